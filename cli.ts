@@ -6,11 +6,11 @@
 import { existsSync } from "node:fs";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Application } from "./src/cli/application.ts";
-import { type Flags, type Invocation, parseArguments } from "./src/cli/arguments.ts";
-import type { BrokerSource } from "./src/cli/broker_source.ts";
-import type { Joined } from "./src/cli/member.ts";
-import { STDERR, STDOUT, writeNow } from "./src/cli/output.ts";
+import type { Application } from "./src/cli/commands/run_child.ts";
+import { type Flags, type Invocation, parseArguments } from "./src/cli/args/parse.ts";
+import type { BrokerSource } from "./src/app/broker_provider.ts";
+import type { Joined } from "./src/app/join_by_invitation.ts";
+import { STDERR, STDOUT, writeNow } from "./src/runtime/stdio.ts";
 import {
   httpOf,
   type ReadConfig,
@@ -18,12 +18,12 @@ import {
   requireDatabase,
   requireDatabaseBesides,
   storeOf,
-} from "./src/cli/read_config.ts";
-import { EXIT, type ExitCode, MarmotError } from "./src/errors.ts";
+} from "./src/app/resolve_config.ts";
+import { EXIT, type ExitCode, MarmotError } from "./src/core/errors.ts";
 import type { HttpServer } from "./src/http/server.ts";
-import { createLog } from "./src/log.ts";
-import type { Log } from "./src/runtime.ts";
-import { systemRuntime } from "./src/runtime/system.ts";
+import { createLog } from "./src/runtime/logger.ts";
+import type { Log } from "./src/core/runtime_interface.ts";
+import { systemRuntime } from "./src/runtime/system_runtime.ts";
 
 /** A stop that takes longer is ended by force. */
 const STOP_TIMEOUT_MS = 2_000;
@@ -46,7 +46,7 @@ function complain(text: string): void {
 async function main(): Promise<number> {
   const invocation = parseArguments(process.argv.slice(2));
   if (invocation.command === "help") print(invocation.text);
-  else if (invocation.command === "version") print((await import("./src/cli/versions.ts")).versionText());
+  else if (invocation.command === "version") print((await import("./src/cli/commands/version.ts")).versionText());
   else if (invocation.command === "config" && invocation.template) {
     print((await import("./src/config/print.ts")).printTemplate());
   } else return await perform(invocation, await readConfig(invocation.flags, SURROUNDINGS));
@@ -75,7 +75,7 @@ function textOf(invocation: Configured): ((value: unknown) => string) | undefine
 async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Promise<ExitCode | undefined> {
   switch (invocation.command) {
     case "snapshots": {
-      const { snapshots, snapshotsOfBroker } = await import("./src/cli/snapshots.ts");
+      const { snapshots, snapshotsOfBroker } = await import("./src/cli/commands/snapshots.ts");
       const kept = read.config.store === undefined
         ? await snapshotsOfBroker(read, log, stopSignal(log), textOf(invocation))
         : undefined;
@@ -84,7 +84,7 @@ async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Prom
     }
     case "restore": {
       if (invocation.cluster && !invocation.list) return undefined;
-      const { moments, restore } = await import("./src/cli/snapshots.ts");
+      const { moments, restore } = await import("./src/cli/commands/snapshots.ts");
       print(await (invocation.list ? moments : restore)(await storeAndSignal(read, log), invocation));
       return EXIT.ok;
     }
@@ -95,7 +95,7 @@ async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Prom
       }
       if (read.config.dbPath !== undefined) return undefined;
       const signal = stopSignal(log);
-      const { cloneOfCluster } = await import("./src/cli/snapshots.ts");
+      const { cloneOfCluster } = await import("./src/cli/commands/snapshots.ts");
       print(await cloneOfCluster(read, invocation.to, log, signal));
       return EXIT.ok;
     }
@@ -112,58 +112,58 @@ async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Pr
   });
   switch (invocation.command) {
     case "join-command": {
-      const { joinCommand } = await import("./src/cli/join.ts");
+      const { joinCommand } = await import("./src/app/join_info.ts");
       const { commands, notes } = joinCommand(read, requireDatabase(read));
       print(commands);
       for (const note of notes) writeNow(STDERR, `# ${note}\n`);
       return EXIT.ok;
     }
     case "invite": {
-      const { invite } = await import("./src/cli/invite.ts");
+      const { invite } = await import("./src/cli/commands/invite.ts");
       const { line, note } = await invite(read, requireDatabase(read), invocation, systemRuntime(log).clock);
       print(line);
       for (const more of note.split("\n")) writeNow(STDERR, `# ${more}\n`);
       return EXIT.ok;
     }
     case "nodes": {
-      const { nodes } = await import("./src/cli/nodes.ts");
+      const { nodes } = await import("./src/cli/commands/nodes.ts");
       print(await nodes(asking(), textOf(invocation)));
       return EXIT.ok;
     }
     case "schema": {
-      const { schema } = await import("./src/cli/schema.ts");
+      const { schema } = await import("./src/cli/commands/schema.ts");
       print(await schema(asking(), invocation, textOf(invocation)));
       return EXIT.ok;
     }
     case "verify": {
-      const { exitCodeOf, formatReport, verify } = await import("./src/cli/verify.ts");
+      const { exitCodeOf, formatReport, verify } = await import("./src/cli/commands/verify.ts");
       const report = await verify(asking(), invocation, (line) => writeNow(STDERR, `# ${line}\n`));
       print(invocation.json ? toJson(report) : formatReport(report, requireDatabase(read)));
       return exitCodeOf(report);
     }
     case "forget": {
       requireDatabaseBesides(read, invocation.node, "a database and a node, as in `marmot forget my.db NODE`");
-      const { forget } = await import("./src/cli/nodes.ts");
+      const { forget } = await import("./src/cli/commands/nodes.ts");
       print(await forget(asking(), invocation.node, invocation.force));
       return EXIT.ok;
     }
     case "cluster": {
-      const { cluster } = await import("./src/cli/cluster.ts");
+      const { cluster } = await import("./src/cli/commands/cluster.ts");
       print(await cluster(asking(), invocation, (line) => writeNow(STDERR, `# ${line}\n`)));
       return EXIT.ok;
     }
     case "diagnose": {
-      const { diagnose } = await import("./src/cli/diagnose.ts");
+      const { diagnose } = await import("./src/cli/commands/diagnose.ts");
       print(await diagnose(asking(), invocation.to, toJson));
       return EXIT.ok;
     }
     case "wait": {
-      const { wait } = await import("./src/cli/wait.ts");
+      const { wait } = await import("./src/cli/commands/wait.ts");
       print(await wait(asking(), invocation));
       return EXIT.ok;
     }
     case "restore": {
-      const { restoreCluster } = await import("./src/cli/restore_cluster.ts");
+      const { restoreCluster } = await import("./src/cli/commands/restore_cluster.ts");
       print(await restoreCluster(asking(), await storeOf(read, SURROUNDINGS), invocation));
       return EXIT.ok;
     }
@@ -174,12 +174,12 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
   const dbPath = requireDatabase(read);
   switch (invocation.command) {
     case "snapshot": {
-      const { snapshot } = await import("./src/cli/snapshots.ts");
+      const { snapshot } = await import("./src/cli/commands/snapshots.ts");
       print(await snapshot(dbPath, await storeAndSignal(read, log), textOf(invocation)));
       break;
     }
     case "verify-restore": {
-      const { formatVerified, verifyRestore } = await import("./src/cli/verify_restore.ts");
+      const { formatVerified, verifyRestore } = await import("./src/cli/commands/verify_restore.ts");
       const { store, signal } = await storeAndSignal(read, log);
       const verified = await verifyRestore({ dbPath, store, runtime: systemRuntime(log), signal });
       print(invocation.json ? toJson(verified) : formatVerified(verified, store));
@@ -187,7 +187,7 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
     }
     case "status": {
       if (invocation.check) return await check(dbPath, invocation.json, log);
-      const { formatStatus, readStatus } = await import("./src/status.ts");
+      const { formatStatus, readStatus } = await import("./src/state/status.ts");
       const show = async () => {
         const report = await readStatus(dbPath);
         print(invocation.json ? toJson(report) : formatStatus(report));
@@ -197,16 +197,19 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
     }
     case "clone": {
       const [{ clock }, signal] = [systemRuntime(log), stopSignal(log)];
-      const { cloneDatabase } = await import("./src/clone.ts");
+      const { cloneDatabase } = await import("./src/backup/snapshot/clone.ts");
       const lane = async () => {
-        const { laneOfClone } = await import("./src/cli/clone_lane.ts");
+        const { laneOfClone } = await import("./src/cli/commands/clone_id_partition.ts");
         return await laneOfClone(read, dbPath, log, signal);
       };
       await cloneDatabase({ from: dbPath, to: invocation.to, log, clock, signal, lane });
       break;
     }
     case "ids": {
-      const [{ formatIds }, ids] = await Promise.all([import("./src/cli/ids.ts"), import("./src/ids.ts")]);
+      const [{ formatIds }, ids] = await Promise.all([
+        import("./src/cli/commands/ids.ts"),
+        import("./src/node/admin/id_report.ts"),
+      ]);
       const table = invocation.autoincrement;
       if (table === undefined) print(formatIds(ids.readIds(dbPath), dbPath));
       else {
@@ -216,12 +219,12 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
       break;
     }
     case "conflicts": {
-      const { conflicts } = await import("./src/cli/conflicts.ts");
+      const { conflicts } = await import("./src/cli/commands/conflicts.ts");
       print(await conflicts(dbPath, invocation, toJson));
       break;
     }
     case "cleanup": {
-      const { cleanUp } = await import("./src/cleanup.ts");
+      const { cleanUp } = await import("./src/node/admin/cleanup.ts");
       const { removed } = await cleanUp({ dbPath, force: invocation.force });
       print(removed.length === 0 ? "Nothing to remove." : removed.map((name) => `Removed ${name}`).join("\n"));
     }
@@ -243,7 +246,7 @@ async function storeAndSignal(read: ReadConfig, log: Log) {
 }
 
 async function check(dbPath: string, json: boolean, log: Log): Promise<ExitCode> {
-  const { checkHealth } = await import("./src/health.ts");
+  const { checkHealth } = await import("./src/state/health_check.ts");
   const { report, wrong } = await checkHealth(dbPath, systemRuntime(log).clock, new AbortController().signal);
   if (json) {
     print(toJson(report));
@@ -268,17 +271,17 @@ async function run(
     const address = await httpOf(given);
     if (address !== undefined) http = await (await import("./src/http/server.ts")).startHttp(address);
     const isNew = !given.config.create && !existsSync(dbPath);
-    const { bringDatabaseOfMember, joinedBy } = await import("./src/cli/member.ts");
+    const { bringDatabaseOfMember, joinedBy } = await import("./src/app/join_by_invitation.ts");
     joined = await joinedBy(given, log, stop);
     const read = joined === undefined ? given : await asMember(flags, joined);
     if (joined !== undefined) await bringDatabaseOfMember(read, systemRuntime(log), stop);
     // what runs once is gone before a cluster could count on it
     const lasting = once ? { ...read, config: { ...read.config, broker: "never" as const } } : read;
-    source = (await import("./src/cli/broker_source.ts")).brokerSource(lasting, log);
-    const { bringLostDatabase } = await import("./src/cli/lost_database.ts");
+    source = (await import("./src/app/broker_provider.ts")).brokerSource(lasting, log);
+    const { bringLostDatabase } = await import("./src/app/recover_missing_database.ts");
     await bringLostDatabase(read.config, source, systemRuntime(log), stop);
     const store = read.config.store === undefined ? undefined : await storeOf(read, SURROUNDINGS);
-    const { runNode } = await import("./src/cli/run.ts");
+    const { runNode } = await import("./src/cli/commands/run.ts");
     return await runNode({ read, dbPath, store, source, log, stop, application, once, isNew, http });
   } catch (error) {
     if (!(error instanceof MarmotError)) throw error;
@@ -293,7 +296,7 @@ async function run(
 }
 
 async function applicationOf(program: readonly string[], log: Log): Promise<Application> {
-  const { Application } = await import("./src/cli/application.ts");
+  const { Application } = await import("./src/cli/commands/run_child.ts");
   return new Application(program, log);
 }
 

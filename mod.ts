@@ -27,26 +27,32 @@
  * other way: a second copy of the SQLite library, or a file descriptor that is closed, would drop the locks of the first. A
  * program with better-sqlite3 or bun:sqlite is run beside its node instead: `marmot run app.db -- node server.js`.
  */
-export type { ArrivedChange, ArrivedTransaction, ChangesOptions, ColumnValue } from "./src/arrived_changes.ts";
-export type { Broker, Lease, Placement, Registry } from "./src/broker.ts";
-export type { ChangeStream, MessageIdentity, StreamMessage, StreamState, Subscription } from "./src/change_stream.ts";
-export { cleanUp, type CleanUpOptions } from "./src/cleanup.ts";
-export { cloneDatabase, type CloneOptions } from "./src/clone.ts";
+export type { ArrivedChange, ArrivedTransaction, ChangesOptions, ColumnValue } from "./src/node/change_feed.ts";
+export type { Broker, Lease, Placement, Registry } from "./src/core/broker_interface.ts";
+export type {
+  ChangeStream,
+  MessageIdentity,
+  StreamMessage,
+  StreamState,
+  Subscription,
+} from "./src/core/change_stream_interface.ts";
+export { cleanUp, type CleanUpOptions } from "./src/node/admin/cleanup.ts";
+export { cloneDatabase, type CloneOptions } from "./src/backup/snapshot/clone.ts";
 export {
   type ConflictReport,
   type ConflictSide,
   formatConflicts,
   listConflicts,
   restoreConflict,
-} from "./src/conflicts.ts";
-export { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "./src/errors.ts";
-export type { NodePlace } from "./src/node_folder.ts";
-export type { NodeOptions } from "./src/node_options.ts";
-export type { ClusterOptions, StartOptions } from "./src/library/options.ts";
-export { type Node, type Settling, startNode } from "./src/library/start.ts";
-export { type BrokerOptions, connectBroker } from "./src/nats/broker.ts";
-export { type EmbeddedServer, type ServerOptions, startServer } from "./src/nats/server/server.ts";
-export type { EventCount, Problem } from "./src/problems.ts";
-export type { Clock, Log, LogFields, Random, Runtime } from "./src/runtime.ts";
-export { systemRuntime } from "./src/runtime/system.ts";
-export { formatStatus, type NodeStatus, readStatus, type ShardStatus, type StatusReport } from "./src/status.ts";
+} from "./src/node/admin/conflicts.ts";
+export { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "./src/core/errors.ts";
+export type { NodePlace } from "./src/state/data_directory.ts";
+export type { NodeOptions } from "./src/node/options.ts";
+export type { ClusterOptions, StartOptions } from "./src/app/library/options.ts";
+export { type Node, type Settling, startNode } from "./src/app/library/start_node.ts";
+export { type BrokerOptions, connectBroker } from "./src/nats/jetstream_broker.ts";
+export { type EmbeddedServer, type ServerOptions, startServer } from "./src/broker/server/supervisor.ts";
+export type { EventCount, Problem } from "./src/core/problems.ts";
+export type { Clock, Log, LogFields, Random, Runtime } from "./src/core/runtime_interface.ts";
+export { systemRuntime } from "./src/runtime/system_runtime.ts";
+export { formatStatus, type NodeStatus, readStatus, type ShardStatus, type StatusReport } from "./src/state/status.ts";

@@ -16,7 +16,7 @@ import { basename, join } from "node:path";
 import { arch, env, pid, platform, stderr, stdout } from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { cacheFolder } from "../src/nats/server/binary.ts";
+import { cacheFolder } from "../src/broker/server/find_binary.ts";
 
 const INSTALL_TIMEOUT_MS = 900_000;
 /** better-sqlite3 crashes older ones */

@@ -33,7 +33,7 @@ import { TOGETHER } from "./bench/scenarios/together.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 import { checkout, compiled, onBun, onDeno, peer, type System } from "./bench/systems.ts";
-import { surroundings } from "./bench/surroundings.ts";
+import { surroundings } from "./bench/environment.ts";
 import { costTable, speedTable } from "./bench/tables.ts";
 
 const ROUNDS = 5;

@@ -9,10 +9,10 @@
 import process, { env } from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { setTimeout as sleep } from "node:timers/promises";
-import { freePort } from "../tests/support/nats.ts";
-import { type Program, runProgram, startProgram } from "../tests/support/process.ts";
-import { marmotCommand } from "../tests/support/runtime.ts";
-import { type TempFolder, tempFolder } from "../tests/support/tmp.ts";
+import { freePort } from "../tests/harness/nats.ts";
+import { type Program, runProgram, startProgram } from "../tests/harness/process.ts";
+import { marmotCommand } from "../tests/harness/runtime.ts";
+import { type TempFolder, tempFolder } from "../tests/harness/tmp.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
 const WRITE_MS = 20;

@@ -17,7 +17,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { arch, platform, stderr, stdout } from "node:process";
 import { promisify } from "node:util";
-import { cacheFolder } from "../src/nats/server/binary.ts";
+import { cacheFolder } from "../src/broker/server/find_binary.ts";
 
 const DENO_VERSION = "2.6.10";
 const DENORT_SHA256 = "1b136202dc147212ad0b129de0c10eb5f17060917c9754c7921cd68f764ad2e2";

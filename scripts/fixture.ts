@@ -7,8 +7,8 @@
 import { access, mkdir, readdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";
-import { VERSION } from "../src/version.ts";
-import { startCluster, until } from "../tests/support/cluster.ts";
+import { VERSION } from "../src/core/version.ts";
+import { startCluster, until } from "../tests/harness/cluster.ts";
 import {
   allRows,
   ARCHIVE,
@@ -20,8 +20,8 @@ import {
   leftFacts,
   takeUp,
   unpackFixture,
-} from "../tests/support/fixture.ts";
-import { runProgram } from "../tests/support/process.ts";
+} from "../tests/harness/fixture.ts";
+import { runProgram } from "../tests/harness/process.ts";
 
 const TABLES = `PRAGMA journal_mode = WAL;
   CREATE TABLE notes(id TEXT PRIMARY KEY, body);

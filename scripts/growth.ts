@@ -11,11 +11,11 @@ import { join } from "node:path";
 import process, { env } from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { type Cluster, startCluster, type TestNode } from "../tests/support/cluster.ts";
-import { FIRST_NODE, joined, writing } from "../tests/support/growing.ts";
-import { runProgram } from "../tests/support/process.ts";
-import { Random } from "../tests/support/random.ts";
-import { marmotCommand } from "../tests/support/runtime.ts";
+import { type Cluster, startCluster, type TestNode } from "../tests/harness/cluster.ts";
+import { FIRST_NODE, joined, writing } from "../tests/harness/autocluster.ts";
+import { runProgram } from "../tests/harness/process.ts";
+import { Random } from "../tests/harness/random.ts";
+import { marmotCommand } from "../tests/harness/runtime.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
 const DEFAULT_ROUNDS = 20;

@@ -11,9 +11,9 @@ import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { emptyCluster, runInstalled } from "../tests/support/applications.ts";
-import { type Cluster, type TestNode, until } from "../tests/support/cluster.ts";
-import { tempFolder } from "../tests/support/tmp.ts";
+import { emptyCluster, runInstalled } from "../tests/harness/applications.ts";
+import { type Cluster, type TestNode, until } from "../tests/harness/cluster.ts";
+import { tempFolder } from "../tests/harness/tmp.ts";
 import { ensureNpm, ensurePython } from "./applications.ts";
 
 const TIMES = 50;

@@ -18,7 +18,7 @@ import {
   NATS_SERVER_VERSION,
   type NatsServerBinary,
   natsServerVersion,
-} from "../src/nats/server/binary.ts";
+} from "../src/broker/server/find_binary.ts";
 import { goBuildInfo } from "./build/go_build_info.ts";
 
 const CONNECT_TIMEOUT_MS = 5_000;

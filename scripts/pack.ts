@@ -12,7 +12,7 @@ import { basename, join, resolve } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs, promisify } from "node:util";
-import { NATS_SERVER_VERSION, natsServerPackage } from "../src/nats/server/binary.ts";
+import { NATS_SERVER_VERSION, natsServerPackage } from "../src/broker/server/find_binary.ts";
 import { goComponents } from "./build/contents.ts";
 import { goBuildInfo } from "./build/go_build_info.ts";
 import { notices } from "./build/manifest.ts";

@@ -6,8 +6,8 @@
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { MUTANTS } from "../tests/simulation/mutants.ts";
-import type { Found } from "../tests/simulation/mutation.ts";
+import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
+import type { Found } from "../tests/harness/simulation/mutation.ts";
 
 const PROJECT = fileURLToPath(new URL("..", import.meta.url));
 const PAGE = join(PROJECT, "docs/PROOF.md");

@@ -18,11 +18,11 @@ import process, { execArgv, execPath } from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { Counters } from "../tests/simulation/counters.ts";
-import { type HistoryOptions, type HistoryResult, runHistory } from "../tests/simulation/history.ts";
-import { MUTANTS } from "../tests/simulation/mutants.ts";
-import { type Found, hunt } from "../tests/simulation/mutation.ts";
-import { RunReport, type SeedReport } from "../tests/simulation/report.ts";
+import { Counters } from "../tests/harness/simulation/counters.ts";
+import { type HistoryOptions, type HistoryResult, runHistory } from "../tests/harness/simulation/history.ts";
+import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
+import { type Found, hunt } from "../tests/harness/simulation/mutation.ts";
+import { RunReport, type SeedReport } from "../tests/harness/simulation/report.ts";
 
 const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;

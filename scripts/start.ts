@@ -1,8 +1,8 @@
 /** `deno task start …`: Marmot from a fresh clone, where the nats-server of the embedded broker may have to be fetched. */
 import process from "node:process";
-import { parseArguments } from "../src/cli/arguments.ts";
-import { readConfig } from "../src/cli/read_config.ts";
-import { EXIT } from "../src/errors.ts";
+import { parseArguments } from "../src/cli/args/parse.ts";
+import { readConfig } from "../src/app/resolve_config.ts";
+import { EXIT } from "../src/core/errors.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
 async function runsEmbeddedBroker(): Promise<boolean> {

@@ -21,26 +21,26 @@ import { bunRuntime, denoRuntime, programRuntime, type TestRuntime } from "./tes
 /** Measured on two cores, since most tests wait more than they work: 92 s with 1, 59 with 2, 48 with 3, 41 with 4. */
 const JOBS = 4;
 /** They take longest, so they come first, and compute all the time, so they leave the processor to those that wait for something. */
-const LONG = /^tests\/random\//;
+const LONG = /^tests\/property\//;
 const NICE = 15;
 /** Up to five machines in one test, all at work: several of these at once would each take four times as long. */
-const ONE_AT_A_TIME = /^tests\/door\//;
+const ONE_AT_A_TIME = /^tests\/cluster\//;
 const FILE_TIMEOUT_MS = 600_000;
 const SLOWEST_SHOWN = 5;
 const RESULTS = ".test-results";
 const RECORDED_SKIPS = "MARMOT_TEST_SKIPS";
 /** Of a compiled program alone. */
-const PROGRAM_ONLY = /^tests\/process\/smoke\.test\.ts$/;
+const PROGRAM_ONLY = /^tests\/e2e\/smoke\.test\.ts$/;
 /** Files whose tests start a Marmot of their own, so that it may be a compiled program. */
-const START_MARMOT = /^tests\/(process|door|applications)\//;
+const START_MARMOT = /^tests\/(e2e|cluster|applications)\//;
 /** They look at the project, or at applications that meet Marmot in the database, whatever runs it. */
 const DENO_ONLY = /^tests\/(project|applications)\//;
 /** Histories are the same on both, to the byte, and Bun takes a fifth less for them. */
-const BUN_ONLY = /^tests\/random\/(simulation|failed_seeds)/;
+const BUN_ONLY = /^tests\/property\/(simulation|regression_seeds)/;
 /** They take most of the time: each file of them runs on one runtime, by turns. */
-const BY_TURNS = /^tests\/(process|door|applications|broker)\/|^tests\/random\/(\w+_histories|torture)/;
+const BY_TURNS = /^tests\/(e2e|cluster|applications|broker)\/|^tests\/property\/(\w+_histories|torture)/;
 /** It takes minutes, and is about something that hardly ever happens: only where it is named, or all are */
-const SELDOM = /^tests\/door\/put_back_early/;
+const SELDOM = /^tests\/cluster\/seed_rollback_early/;
 /** What the tests may be told from outside; any other MARMOT_ variable would configure the nodes that they start. */
 const VARIABLES_KEPT = ["MARMOT_REQUIRE_ALL", "MARMOT_PROGRAM", "MARMOT_NATS_SERVER"];
 

@@ -11,9 +11,9 @@
 import { writeFile } from "node:fs/promises";
 import process, { env } from "node:process";
 import { parseArgs } from "node:util";
-import { commitOf } from "../tests/support/commit.ts";
-import { describeTorture } from "../tests/torture/report.ts";
-import { torture } from "../tests/torture/run.ts";
+import { commitOf } from "../tests/harness/commit.ts";
+import { describeTorture } from "../tests/harness/torture/report.ts";
+import { torture } from "../tests/harness/torture/run.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
 const DEFAULT_MINUTES = 1;
@@ -36,7 +36,7 @@ async function main(): Promise<number> {
   const seed = Number(values.seed ?? Math.floor(Math.random() * SEEDS));
   env.MARMOT_NATS_SERVER = (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path;
   print(`seed ${seed}, ${seconds} s`);
-  const commit = commitOf("src", "tests/torture");
+  const commit = commitOf("src", "tests/harness/torture");
   const started = performance.now();
   const say = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(7)} ${line}`);
   const nodes = values.nodes === undefined ? undefined : Number(values.nodes);

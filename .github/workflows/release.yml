@@ -42,7 +42,7 @@ jobs:
 
       - name: The tag is the version
         if: github.ref_type == 'tag'
-        run: grep -qF "VERSION = \"${GITHUB_REF_NAME#v}\"" src/version.ts
+        run: grep -qF "VERSION = \"${GITHUB_REF_NAME#v}\"" src/core/version.ts
 
       - name: Build
         run: npx -y "$DENO" task build --runtime ${{ matrix.runtime }} --target ${{ matrix.target }} --archive
@@ -58,11 +58,11 @@ jobs:
         if: runner.os == 'Linux' && matrix.runtime == 'deno'
         run: >-
           sudo env "PATH=$PATH" MARMOT_REQUIRE_ALL=1
-          npx -y "$DENO" task test --program dist/marmot smoke process/ cli_ docs fixtures service
+          npx -y "$DENO" task test --program dist/marmot smoke e2e/ cli_ docs fixtures service
 
       - name: Test on macOS
         if: runner.os == 'macOS'
-        run: npx -y "$DENO" task test --program dist/marmot smoke process/ cli_ docs fixtures
+        run: npx -y "$DENO" task test --program dist/marmot smoke e2e/ cli_ docs fixtures
 
       - name: Test on Alpine
         if: endsWith(matrix.target, '-musl')

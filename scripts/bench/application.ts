@@ -1,6 +1,6 @@
 /** The application of a node: Python's sqlite3 in a process of its own (app.py). */
 import { fileURLToPath } from "node:url";
-import { PythonProgram } from "../../tests/support/python_program.ts";
+import { PythonProgram } from "../../tests/harness/python_program.ts";
 
 const PROGRAM = fileURLToPath(new URL("./app.py", import.meta.url));
 

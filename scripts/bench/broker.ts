@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
-import { freePort, type NatsServer, startNatsServer } from "../../tests/support/nats.ts";
+import { freePort, type NatsServer, startNatsServer } from "../../tests/harness/nats.ts";
 
 /** Streams reserve what they may grow to, and 16 of them more than a disk has. */
 const STORE_LIMIT = "10TB";

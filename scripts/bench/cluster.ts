@@ -1,7 +1,7 @@
 /** Databases with their applications, the system's process beside each, and one broker, for one measurement. */
 import { mkdir, stat } from "node:fs/promises";
-import { type Program, startProgram } from "../../tests/support/process.ts";
-import { type TempFolder, tempFolder } from "../../tests/support/tmp.ts";
+import { type Program, startProgram } from "../../tests/harness/process.ts";
+import { type TempFolder, tempFolder } from "../../tests/harness/tmp.ts";
 import { Application } from "./application.ts";
 import { type Broker, startBroker } from "./broker.ts";
 import type { System } from "./systems.ts";

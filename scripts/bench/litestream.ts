@@ -1,5 +1,5 @@
 /** Litestream, beside which snapshots are measured where it is there. */
-import { runProgram } from "../../tests/support/process.ts";
+import { runProgram } from "../../tests/harness/process.ts";
 
 const ON_PATH = "litestream";
 

@@ -6,9 +6,9 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { headline } from "./headline.ts";
-import { barChart, type Chart } from "./pictures.ts";
+import { barChart, type Chart } from "./charts.ts";
 import type { Result } from "./results.ts";
-import type { Surroundings } from "./surroundings.ts";
+import type { Surroundings } from "./environment.ts";
 import { costTable, speedTable } from "./tables.ts";
 
 const FOLDER = fileURLToPath(new URL("../../docs/benchmarks/", import.meta.url));

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Application, Spread, Work, Written } from "./application.ts";
 import { type Cluster, Database, type Node, TABLE } from "./cluster.ts";
-import { tempFolder } from "../../tests/support/tmp.ts";
+import { tempFolder } from "../../tests/harness/tmp.ts";
 import type { Litestream } from "./litestream.ts";
 import type { Measurement } from "./results.ts";
 import type { System } from "./systems.ts";

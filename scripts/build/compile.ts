@@ -12,7 +12,7 @@ const OUTPUT_LIMIT_BYTES = 16 * 1024 * 1024;
 /** as the bundler names it, after cli.ts */
 const BUNDLE = "cli.js";
 
-/** Beside the bundle; src/nats/server/embedded.ts reads them there. */
+/** Beside the bundle; src/broker/server/bundled_binary.ts reads them there. */
 const INSIDE = ["nats-server", "nats-server.json"];
 
 /**

@@ -1,6 +1,6 @@
 /** A configuration, and where each of its values came from. */
-import { type Config, type OptionKey, OPTIONS } from "../config.ts";
-import { parseServerUrl } from "./values.ts";
+import { type Config, type OptionKey, OPTIONS } from "./options.ts";
+import { parseServerUrl } from "./value_parsers.ts";
 
 export type Origin =
   | { readonly kind: "file"; readonly path: string; readonly line: number; readonly column: number }

@@ -1,8 +1,8 @@
 /** A configuration as TOML: the one in effect, and the template with every option. */
 import { stringify as stringifyToml } from "smol-toml";
-import { type ConfigOption, OPTIONS } from "../config.ts";
+import { type ConfigOption, OPTIONS } from "./options.ts";
 import { describeOrigin, type EffectiveConfig, hasAccount } from "./effective.ts";
-import { formatDuration, formatSize, parseServerUrl } from "./values.ts";
+import { formatDuration, formatSize, parseServerUrl } from "./value_parsers.ts";
 
 /** The effective configuration as a file that can be loaded, without secrets; comments say where each value came from. */
 export function printConfig(effective: EffectiveConfig): string {

@@ -1,11 +1,11 @@
 /** What Prometheus reads: names and units by its conventions, made anew from the node's status at each look. */
 import { Counter, Gauge, Registry } from "prom-client";
-import { msSince, type Problem } from "../problems.ts";
-import type { ListedNode } from "../roll_call.ts";
-import type { Manifest } from "../snapshot/manifest.ts";
-import type { ShardStatus, StatusReport } from "../status.ts";
-import { VERSION } from "../version.ts";
-import { reasonsAgainst } from "./state.ts";
+import { msSince, type Problem } from "../core/problems.ts";
+import type { ListedNode } from "../cluster/node_directory.ts";
+import type { Manifest } from "../backup/snapshot/manifest.ts";
+import type { ShardStatus, StatusReport } from "../state/status.ts";
+import { VERSION } from "../core/version.ts";
+import { reasonsAgainst } from "./dashboard_state.ts";
 
 const SUBJECTS: readonly Problem["subject"][] = ["node", "broker", "shard", "table"];
 

@@ -1,10 +1,10 @@
 /** How far the node is: for whoever waits until it has caught up, and for applications whose users read their own writes. */
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Node } from "../node.ts";
-import { formatPosition, inVain, isReached, parsePosition, type Position, positionOf } from "../position.ts";
-import type { NodeStatus } from "../status.ts";
-import { reasonsAgainst, statusOf } from "./state.ts";
-import { Waiting } from "./waiting.ts";
+import type { Node } from "../node/node.ts";
+import { formatPosition, inVain, isReached, parsePosition, type Position, positionOf } from "../state/position.ts";
+import type { NodeStatus } from "../state/status.ts";
+import { reasonsAgainst, statusOf } from "./dashboard_state.ts";
+import { Waiting } from "./position_waiters.ts";
 
 /** How long `/readyz?sync` waits at most, ms */
 const SYNC_MS = 30_000;

@@ -1,16 +1,16 @@
 /** The address of --http: whether the node is well, what arrives there, and a page for people. */
 import { once } from "node:events";
 import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
-import type { HostPort } from "../config/values.ts";
-import { EXIT, type ExitCode, MarmotError } from "../errors.ts";
-import type { Node } from "../node.ts";
-import type { Store } from "../store.ts";
-import { Access } from "./access.ts";
-import { feedOf } from "./changes.ts";
-import { Observer } from "./observer.ts";
-import { PAGE } from "./page.ts";
+import type { HostPort } from "../config/value_parsers.ts";
+import { EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
+import type { Node } from "../node/node.ts";
+import type { Store } from "../core/store_interface.ts";
+import { Access } from "./auth.ts";
+import { feedOf } from "./change_feed.ts";
+import { Observer } from "./cluster_cache.ts";
+import { PAGE } from "./dashboard.ts";
 import { positionAfterWrites, readiness, untilReached } from "./position.ts";
-import { reportOf, stateOf } from "./state.ts";
+import { reportOf, stateOf } from "./dashboard_state.ts";
 
 /** How long `/position` and `/wait` do at most: an application asks them while its user waits, ms */
 const WAIT_MS = 5_000;

@@ -1,5 +1,5 @@
 /** NATS addresses as users write them: parsed once, and from then on without the password they may carry. */
-import { EXIT, MarmotError } from "../errors.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
 
 const DEFAULT_PORT = 4222;
 const EXAMPLE = "Give it as nats://host:4222 or, to insist on TLS, tls://host:4222.";

@@ -8,16 +8,16 @@ import type {
   StreamMessage,
   StreamState,
   Subscription,
-} from "../change_stream.ts";
-import { StreamGapError } from "../errors.ts";
-import { askedAgain } from "./asked_again.ts";
-import type { NatsLink } from "./connect.ts";
-import { JETSTREAM, jetStreamCode, refusalOrSame } from "./failure.ts";
-import { Headroom } from "./headroom.ts";
-import { largestMessage } from "./streams.ts";
-import { readMessages } from "./reading.ts";
+} from "../core/change_stream_interface.ts";
+import { StreamGapError } from "../core/errors.ts";
+import { askedAgain } from "./hedged_request.ts";
+import type { NatsLink } from "./connection.ts";
+import { JETSTREAM, jetStreamCode, refusalOrSame } from "./errors.ts";
+import { Headroom } from "./publish_backpressure.ts";
+import { largestMessage } from "./stream_setup.ts";
+import { readMessages } from "./fetch_messages.ts";
 import { PushSubscription } from "./subscription.ts";
-import type { EndTurn } from "./turns.ts";
+import type { EndTurn } from "./catch_up_scheduler.ts";
 
 /** the answer to a publish; a quorum that takes longer is being elected */
 const PUBLISH_TIMEOUT_MS = 5_000;

@@ -8,7 +8,7 @@ import {
   tokenAuthenticator,
   usernamePasswordAuthenticator,
 } from "@nats-io/transport-node";
-import { EXIT, MarmotError } from "../errors.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NatsAddress } from "./address.ts";
 import type { NatsAuth, NatsTls } from "./options.ts";
 

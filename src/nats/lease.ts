@@ -1,8 +1,8 @@
 /** One process for each node id: a key that expires unless its holder renews it. */
-import type { Lease } from "../broker.ts";
-import { EXIT, MarmotError } from "../errors.ts";
-import type { Log } from "../runtime.ts";
-import type { KeyStore, Stored } from "./key_store.ts";
+import type { Lease } from "../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { Log } from "../core/runtime_interface.ts";
+import type { KeyStore, Stored } from "./kv_store.ts";
 
 export interface LeaseTimes {
   /** whole seconds: the server's unit */

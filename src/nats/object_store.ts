@@ -1,10 +1,10 @@
 /** The broker's object store as a store of snapshots: nodes hand their database to new ones through it. It is no backup. */
 import { jetstream, type JetStreamClient } from "@nats-io/jetstream";
 import { type ObjectStore, Objm, setSha256Backend } from "@nats-io/obj";
-import { BrokerUnreachableError } from "../errors.ts";
-import type { Store } from "../store.ts";
-import type { NatsLink } from "./connect.ts";
-import { jetStreamFailure } from "./failure.ts";
+import { BrokerUnreachableError } from "../core/errors.ts";
+import type { Store } from "../core/store_interface.ts";
+import type { NatsLink } from "./connection.ts";
+import { jetStreamFailure } from "./errors.ts";
 
 /** An object has 4 MiB at most, and a leader may be being elected, ms */
 const WRITE_TIMEOUT_MS = 30_000;

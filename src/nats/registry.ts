@@ -2,16 +2,16 @@
 import { createHash } from "node:crypto";
 import { jetstream, type JetStreamManager } from "@nats-io/jetstream";
 import { type KV, Kvm } from "@nats-io/kv";
-import type { Agreement, Lease, Registry } from "../broker.ts";
-import { DEFAULT_REPLICAS } from "../defaults.ts";
-import { EXIT, MarmotError } from "../errors.ts";
-import type { Log } from "../runtime.ts";
-import type { NatsLink } from "./connect.ts";
-import { JETSTREAM, jetStreamCode, jetStreamFailure } from "./failure.ts";
-import { BROKERS, copiesIn } from "./growth/plan.ts";
-import { KeyStore } from "./key_store.ts";
+import type { Agreement, Lease, Registry } from "../core/broker_interface.ts";
+import { DEFAULT_REPLICAS } from "../core/defaults.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { Log } from "../core/runtime_interface.ts";
+import type { NatsLink } from "./connection.ts";
+import { JETSTREAM, jetStreamCode, jetStreamFailure } from "./errors.ts";
+import { BROKERS, copiesIn } from "../broker/server/cluster_topology.ts";
+import { KeyStore } from "./kv_store.ts";
 import { acquireLease, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
-import { findStream } from "./streams.ts";
+import { findStream } from "./stream_setup.ts";
 
 /** how long the trace of an expired key stays */
 const MARKER_TTL_MS = 60_000;

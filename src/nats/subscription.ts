@@ -1,12 +1,12 @@
 /** The life of one ordered push consumer: messages in sequence order without gaps, then the reason it ended. */
 import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstream";
 import { createInbox, type Msg, nanos, nuid, type Subscription as NatsSubscription } from "@nats-io/transport-node";
-import type { StreamMessage, Subscription } from "../change_stream.ts";
-import { MarmotError, StreamGapError, SubscriptionLostError } from "../errors.ts";
-import { askedAgain } from "./asked_again.ts";
-import type { NatsLink } from "./connect.ts";
-import { refusalOrSame } from "./failure.ts";
-import type { EndTurn } from "./turns.ts";
+import type { StreamMessage, Subscription } from "../core/change_stream_interface.ts";
+import { MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
+import { askedAgain } from "./hedged_request.ts";
+import type { NatsLink } from "./connection.ts";
+import { refusalOrSame } from "./errors.ts";
+import type { EndTurn } from "./catch_up_scheduler.ts";
 
 const HEARTBEAT_MS = 1_000;
 /** How often it is looked for a sign of life, ms; after more looks than this without one the consumer is gone: its server died */

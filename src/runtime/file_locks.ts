@@ -1,8 +1,8 @@
 /** Who holds locks on a file: by fcntl, or by /proc where a runtime calls no functions of the C library, as Node. */
 import process from "node:process";
-import { type CLibrary, cLibrary } from "./c_library.ts";
-import { listedLocks } from "./listed_locks.ts";
-import type { FileLocks, Range } from "./locks.ts";
+import { type CLibrary, cLibrary } from "./libc.ts";
+import { listedLocks } from "./proc_locks.ts";
+import type { FileLocks, Range } from "./file_locks_interface.ts";
 
 /** Of fcntl.h and struct flock, on 64-bit Linux */
 const O_CLOEXEC = 0o2000000;

@@ -9,7 +9,7 @@
 import { existsSync, type FSWatcher, watch } from "node:fs";
 import { basename, dirname } from "node:path";
 import process from "node:process";
-import type { Watcher } from "../runtime.ts";
+import type { Watcher } from "../core/runtime_interface.ts";
 
 /** Without events to wait for (a rollback journal on Deno), look this often, ms */
 const BLIND_MS = 15;

@@ -3,9 +3,9 @@
  * own locks on its -shm file. sqlite.org/walformat.html describes what is read here.
  */
 import { statSync } from "node:fs";
-import type { OpenTransactions } from "../runtime.ts";
+import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { fileLocks } from "./file_locks.ts";
-import type { FileLocks, Range } from "./locks.ts";
+import type { FileLocks, Range } from "./file_locks_interface.ts";
 
 /** In the -shm file, by byte: number and last frame of the last commit, frames that are in the database, what readers see */
 const COMMITS = 8;

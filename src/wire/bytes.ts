@@ -1,5 +1,5 @@
 /** A growing byte buffer and a bounds-checked reader: what the codecs stand on. All numbers are little-endian. */
-import { MessageFormatError } from "../errors.ts";
+import { MessageFormatError } from "../core/errors.ts";
 
 /** capacity of a fresh writer, bytes */
 const INITIAL_BYTES = 16 * 1024;

@@ -22,7 +22,7 @@ import {
   type TableChanges,
   type TableShape,
 } from "./change.ts";
-import { readShape, writeShape } from "./shape_codec.ts";
+import { readShape, writeShape } from "./table_shape_codec.ts";
 import { readValue, writeValue } from "./value_codec.ts";
 
 /** Largest section of a frame, and so the largest row, bytes. SQLite's own rows end at 10^9, or 2^31 - 1 if compiled so. */

@@ -11,7 +11,7 @@ import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";
 import { ByteReader, ByteWriter, malformed } from "./bytes.ts";
 import { type Message, MESSAGE_KINDS } from "./change.ts";
-import { MessageFormatError } from "../errors.ts";
+import { MessageFormatError } from "../core/errors.ts";
 
 export {
   decodeFrame,

@@ -3,8 +3,8 @@ import { cp, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveAlembic, type Installed, runInstalled } from "../support/applications.ts";
-import { type TestNode, until } from "../support/cluster.ts";
+import { emptyCluster, haveAlembic, type Installed, runInstalled } from "../harness/applications.ts";
+import { type TestNode, until } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./alembic/", import.meta.url));
 const LEDGER = "alembic_version";

@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { cp } from "node:fs/promises";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveDjango, type Installed, runInstalled } from "../support/applications.ts";
-import { type Cluster, type TestNode, until } from "../support/cluster.ts";
+import { emptyCluster, haveDjango, type Installed, runInstalled } from "../harness/applications.ts";
+import { type Cluster, type TestNode, until } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./django/", import.meta.url));
 /** each node's own, as Marmot says in its log */

@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveSchemaTools, type Installed, runInstalled } from "../support/applications.ts";
-import { type TestNode, until } from "../support/cluster.ts";
+import { emptyCluster, haveSchemaTools, type Installed, runInstalled } from "../harness/applications.ts";
+import { type TestNode, until } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./schema_tools/", import.meta.url));
 

@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveKnex, type Installed, runInstalled } from "../support/applications.ts";
-import { type Cluster, type TestNode, until } from "../support/cluster.ts";
+import { emptyCluster, haveKnex, type Installed, runInstalled } from "../harness/applications.ts";
+import { type Cluster, type TestNode, until } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./knex/shop.cjs", import.meta.url));
 /** each node's own */

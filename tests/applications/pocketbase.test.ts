@@ -2,14 +2,14 @@ import assert from "node:assert/strict";
 import { mkdir } from "node:fs/promises";
 import { join } from "node:path";
 import { test } from "node:test";
-import { havePocketBase, runInstalled } from "../support/applications.ts";
-import { App } from "../support/app.ts";
-import { Cluster, TestNode, until } from "../support/cluster.ts";
-import { startNatsServer } from "../support/nats.ts";
-import { PASSWORD, PocketBaseServer, SUPERUSER } from "../support/pocketbase.ts";
-import { runProgram } from "../support/process.ts";
-import { marmotCommand } from "../support/runtime.ts";
-import { tempFolder } from "../support/tmp.ts";
+import { havePocketBase, runInstalled } from "../harness/applications.ts";
+import { App } from "../harness/app.ts";
+import { Cluster, TestNode, until } from "../harness/cluster.ts";
+import { startNatsServer } from "../harness/nats.ts";
+import { PASSWORD, PocketBaseServer, SUPERUSER } from "../harness/pocketbase.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const RECORDS = 20;
 

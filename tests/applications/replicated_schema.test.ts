@@ -12,14 +12,14 @@ import {
   havePocketBase,
   haveSchemaTools,
   runInstalled,
-} from "../support/applications.ts";
-import { App } from "../support/app.ts";
-import { Cluster, TestNode, until } from "../support/cluster.ts";
-import { startNatsServer } from "../support/nats.ts";
-import { PocketBaseServer, SUPERUSER } from "../support/pocketbase.ts";
-import { runProgram } from "../support/process.ts";
-import { marmotCommand } from "../support/runtime.ts";
-import { tempFolder } from "../support/tmp.ts";
+} from "../harness/applications.ts";
+import { App } from "../harness/app.ts";
+import { Cluster, TestNode, until } from "../harness/cluster.ts";
+import { startNatsServer } from "../harness/nats.ts";
+import { PocketBaseServer, SUPERUSER } from "../harness/pocketbase.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const REPLICATED = ["--schema", "replicated"];
 const LOCK = "knex_migrations_lock";

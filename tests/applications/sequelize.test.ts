@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveSchemaTools, type Installed, runInstalled } from "../support/applications.ts";
-import { type TestNode, until } from "../support/cluster.ts";
+import { emptyCluster, haveSchemaTools, type Installed, runInstalled } from "../harness/applications.ts";
+import { type TestNode, until } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./schema_tools/sequelize.cjs", import.meta.url));
 

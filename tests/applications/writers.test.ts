@@ -6,10 +6,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { type App, sqliteShell } from "../support/app.ts";
-import { haveBun, haveKnex, runInstalled } from "../support/applications.ts";
-import { startCluster, type TestNode } from "../support/cluster.ts";
-import { haveProgram } from "../support/skip.ts";
+import { type App, sqliteShell } from "../harness/app.ts";
+import { haveBun, haveKnex, runInstalled } from "../harness/applications.ts";
+import { startCluster, type TestNode } from "../harness/cluster.ts";
+import { haveProgram } from "../harness/skip.ts";
 
 const SCHEMA =
   `CREATE TABLE item(id TEXT PRIMARY KEY, name TEXT UNIQUE, amount INTEGER NOT NULL, weight REAL, picture BLOB, big);

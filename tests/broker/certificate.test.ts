@@ -1,14 +1,14 @@
 import assert from "node:assert/strict";
 import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { test } from "node:test";
-import { EXIT, MarmotError } from "../../src/errors.ts";
-import { connectNats } from "../../src/nats/connect.ts";
-import { type CertificateFiles, OwnCertificate } from "../../src/nats/server/certificate.ts";
-import { type Certificates, makeCertificates } from "../support/certificates.ts";
-import { eventually, ownAddress, startEmbedded } from "../support/embedded.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { haveProgram } from "../support/skip.ts";
-import { tempFolder } from "../support/tmp.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+import { connectNats } from "../../src/nats/connection.ts";
+import { type CertificateFiles, OwnCertificate } from "../../src/broker/server/certificate.ts";
+import { type Certificates, makeCertificates } from "../harness/certificates.ts";
+import { eventually, ownAddress, startEmbedded } from "../harness/embedded.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const DAY_MS = 24 * 60 * 60 * 1_000;
 

@@ -4,18 +4,18 @@ import { writeFile } from "node:fs/promises";
 import { type AddressInfo, connect, createServer } from "node:net";
 import { test } from "node:test";
 import { nkeys, type Server } from "@nats-io/transport-node";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/errors.ts";
-import { connectNats, preferKnown } from "../../src/nats/connect.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
+import { connectNats, preferKnown } from "../../src/nats/connection.ts";
 import type { NatsOptions } from "../../src/nats/options.ts";
 import { connectTransport } from "../../src/nats/transport.ts";
-import { type Certificates, makeCertificates } from "../support/certificates.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { freePort, startNatsServer } from "../support/nats.ts";
-import { makeJwtAccounts } from "../support/nats_accounts.ts";
-import { within } from "../support/process.ts";
-import { haveProgram, type SkippableTest } from "../support/skip.ts";
-import { SlowLink } from "../support/slow_link.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { type Certificates, makeCertificates } from "../harness/certificates.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
+import { makeJwtAccounts } from "../harness/nats_accounts.ts";
+import { within } from "../harness/process.ts";
+import { haveProgram, type SkippableTest } from "../harness/skip.ts";
+import { SlowLink } from "../harness/slow_link.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** One address that does not answer takes so long, ms */
 const GIVES_UP_MS = 5_000;

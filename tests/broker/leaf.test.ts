@@ -1,14 +1,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { BrokerUnreachableError } from "../../src/errors.ts";
-import { connectBroker } from "../../src/nats/broker.ts";
-import type { EmbeddedServer, ServerOptions } from "../../src/nats/server/server.ts";
-import { makeCertificates } from "../support/certificates.ts";
-import { connectAs, eventually, ownAddress, startEmbedded } from "../support/embedded.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { freePort, type NatsServer, startNatsServer } from "../support/nats.ts";
-import { haveProgram } from "../support/skip.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { BrokerUnreachableError } from "../../src/core/errors.ts";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import type { EmbeddedServer, ServerOptions } from "../../src/broker/server/supervisor.ts";
+import { makeCertificates } from "../harness/certificates.ts";
+import { connectAs, eventually, ownAddress, startEmbedded } from "../harness/embedded.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { freePort, type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const MB = 1_000_000;
 

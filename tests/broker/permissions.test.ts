@@ -1,14 +1,14 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { MarmotError } from "../../src/errors.ts";
-import { connectBroker } from "../../src/nats/broker.ts";
-import { type Node, startNode } from "../../src/node.ts";
-import { systemRuntime } from "../../src/runtime/system.ts";
-import { eventually } from "../support/embedded.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { type NatsServer, startNatsServer } from "../support/nats.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { MarmotError } from "../../src/core/errors.ts";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { type Node, startNode } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { eventually } from "../harness/embedded.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** more than the server sends before it wants an answer to its flow control */
 const MUCH_BYTES = 12_000_000;

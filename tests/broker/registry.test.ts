@@ -2,13 +2,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
-import type { Agreement, Registry } from "../../src/broker.ts";
-import { EXIT, MarmotError } from "../../src/errors.ts";
-import { connectNats, type NatsLink } from "../../src/nats/connect.ts";
+import type { Agreement, Registry } from "../../src/core/broker_interface.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { openRegistry } from "../../src/nats/registry.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { type NatsServer, startNatsServer } from "../support/nats.ts";
-import { slowdown } from "../support/slowdown.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { slowdown } from "../harness/slowdown.ts";
 
 /** the server's unit is a second, and it sweeps about as often */
 const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100 };

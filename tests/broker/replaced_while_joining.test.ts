@@ -3,14 +3,14 @@ import assert from "node:assert/strict";
 import { copyFileSync, renameSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import type { Broker } from "../../src/broker.ts";
-import { connectBroker } from "../../src/nats/broker.ts";
-import { startNode } from "../../src/node.ts";
-import { systemRuntime } from "../../src/runtime/system.ts";
-import { until } from "../support/cluster.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { startNatsServer } from "../support/nats.ts";
-import { tempFolder } from "../support/tmp.ts";
+import type { Broker } from "../../src/core/broker_interface.ts";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { startNode } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { until } from "../harness/cluster.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { startNatsServer } from "../harness/nats.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 /** Until the node has noticed, and begun anew */
 const NOTICED_MS = 1_500;

@@ -3,12 +3,12 @@ import { copyFile, mkdir, readFile, stat } from "node:fs/promises";
 import process from "node:process";
 import { test } from "node:test";
 import { Kvm } from "@nats-io/kv";
-import { EXIT, MarmotError } from "../../src/errors.ts";
-import { keepCopies } from "../../src/nats/growth/copies.ts";
-import type { ClusterOptions } from "../../src/nats/server/configuration.ts";
-import { connectAs, eventually, startEmbedded, type TestClient, type TestServer } from "../support/embedded.ts";
-import { freePort, startNatsServer } from "../support/nats.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+import { keepCopies } from "../../src/broker/autocluster/replica_count.ts";
+import type { ClusterOptions } from "../../src/broker/server/server_config.ts";
+import { connectAs, eventually, startEmbedded, type TestClient, type TestServer } from "../harness/embedded.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** A member listens on a port of its own and knows the ports of `peers`. */
 function member(port: number, peers: readonly number[]): ClusterOptions {

@@ -1,11 +1,11 @@
 import assert from "node:assert/strict";
 import { mkdir, rm, writeFile } from "node:fs/promises";
 import { test } from "node:test";
-import { MarmotError } from "../../src/errors.ts";
-import { connectAs, eventually, ownAddress, startEmbedded, type TestClient } from "../support/embedded.ts";
-import { runProgram } from "../support/process.ts";
-import { type SkippableTest, skipTest } from "../support/skip.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { MarmotError } from "../../src/core/errors.ts";
+import { connectAs, eventually, ownAddress, startEmbedded, type TestClient } from "../harness/embedded.ts";
+import { runProgram } from "../harness/process.ts";
+import { type SkippableTest, skipTest } from "../harness/skip.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const DISK_BYTES = 32 * 1024 * 1024;
 const BALLAST_BYTES = 20 * 1024 * 1024;

@@ -5,9 +5,9 @@ import { chmod, mkdir, readdir, readFile, stat, writeFile } from "node:fs/promis
 import { dirname, join } from "node:path";
 import { env } from "node:process";
 import { test } from "node:test";
-import { EXIT, MarmotError } from "../../src/errors.ts";
-import { type EmbeddedProgram, unpackNatsServer } from "../../src/nats/server/embedded.ts";
-import { tempFolder } from "../support/tmp.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+import { type EmbeddedProgram, unpackNatsServer } from "../../src/broker/server/bundled_binary.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 /** Says that it is a nats-server, which is all that is asked of it here. */
 function program(text = "#!/bin/sh\necho 'nats-server: v2.14.5'\n"): EmbeddedProgram {

@@ -4,13 +4,13 @@ import { mkdir, readFile, rename, rm, symlink, writeFile } from "node:fs/promise
 import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { startServer } from "../../src/nats/server/server.ts";
-import { connectAs, eventually, ownAddress, startEmbedded, WatchedLog } from "../support/embedded.ts";
-import { natsServerProgram } from "../support/nats.ts";
-import { freezeProcess, startProgram } from "../support/process.ts";
-import { scriptCommand } from "../support/runtime.ts";
-import { unhurried } from "../support/slowdown.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { startServer } from "../../src/broker/server/supervisor.ts";
+import { connectAs, eventually, ownAddress, startEmbedded, WatchedLog } from "../harness/embedded.ts";
+import { natsServerProgram } from "../harness/nats.ts";
+import { freezeProcess, startProgram } from "../harness/process.ts";
+import { scriptCommand } from "../harness/runtime.ts";
+import { unhurried } from "../harness/slowdown.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const GONE_TIMEOUT_MS = 10_000;
 const STOP_LIMIT_MS = 1_000;
@@ -115,7 +115,7 @@ test("a broker that takes long to start is waited for, which is said, and a stop
 
 test("a broker ends with its Marmot, also when that is killed", async () => {
   await using folder = await tempFolder();
-  const command = [...scriptCommand("tests/support/embedded_program.ts"), folder.file("my.db-marmot")];
+  const command = [...scriptCommand("tests/harness/embedded_program.ts"), folder.file("my.db-marmot")];
   await using marmot = await startProgram([...command, await natsServerProgram()]);
   const [, pid = ""] = await marmot.waitFor(/broker (\d+)/);
   running(Number(pid));

@@ -6,12 +6,12 @@ import { join } from "node:path";
 import process from "node:process";
 import { test } from "node:test";
 import { connect } from "@nats-io/transport-node";
-import { EXIT, MarmotError } from "../../src/errors.ts";
-import { startServer } from "../../src/nats/server/server.ts";
-import { connectAs, startEmbedded, WatchedLog } from "../support/embedded.ts";
-import { freePort, startNatsServer } from "../support/nats.ts";
-import { unhurried } from "../support/slowdown.ts";
-import { tempFolder } from "../support/tmp.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+import { startServer } from "../../src/broker/server/supervisor.ts";
+import { connectAs, startEmbedded, WatchedLog } from "../harness/embedded.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
+import { unhurried } from "../harness/slowdown.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const DEFAULT_PORT = 4222;
 const READY_LIMIT_MS = 500;

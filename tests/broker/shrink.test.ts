@@ -3,26 +3,32 @@ import assert from "node:assert/strict";
 import { mkdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
-import type { Registry } from "../../src/broker.ts";
-import { connectBroker, type NatsBroker } from "../../src/nats/broker.ts";
-import { makeCertificates } from "../../src/nats/door/authority.ts";
-import { DoorFolder } from "../../src/nats/door/folder.ts";
-import { bringStoreHome } from "../../src/nats/growth/cluster_broker.ts";
-import { findOthers } from "../../src/nats/growth/come_back.ts";
-import { Founder } from "../../src/nats/growth/founder.ts";
-import { changeFact, type ClusterPlan, parseFact, PlanFolder, readFact } from "../../src/nats/growth/plan.ts";
-import { gatherStreams } from "../../src/nats/growth/shrink.ts";
-import { Succession } from "../../src/nats/growth/succession.ts";
-import { goAlone } from "../../src/nats/growth/take_over.ts";
-import { CARE_TIMES } from "../../src/nats/server/caretaker.ts";
-import { publicKeyOf } from "../../src/nats/server/files.ts";
-import { held } from "../../src/nats/server/hold.ts";
-import type { EmbeddedServer } from "../../src/nats/server/server.ts";
-import { until } from "../support/cluster.ts";
-import { eventually, ownAddress, startEmbedded } from "../support/embedded.ts";
-import { keptLog } from "../support/kept_log.ts";
-import { type TestBroker, ThreeBrokers } from "../support/three_brokers.ts";
-import { tempFolder } from "../support/tmp.ts";
+import type { Registry } from "../../src/core/broker_interface.ts";
+import { connectBroker, type NatsBroker } from "../../src/nats/jetstream_broker.ts";
+import { makeCertificates } from "../../src/broker/gateway/certificate_authority.ts";
+import { DoorFolder } from "../../src/broker/gateway/store.ts";
+import { bringStoreHome } from "../../src/broker/autocluster/clustered_server.ts";
+import { findOthers } from "../../src/broker/autocluster/seed_rejoin.ts";
+import { Founder } from "../../src/broker/autocluster/seed.ts";
+import {
+  changeFact,
+  type ClusterPlan,
+  parseFact,
+  PlanFolder,
+  readFact,
+} from "../../src/broker/server/cluster_topology.ts";
+import { gatherStreams } from "../../src/broker/autocluster/shrink.ts";
+import { Succession } from "../../src/broker/autocluster/replace_server.ts";
+import { goAlone } from "../../src/broker/autocluster/forced_takeover.ts";
+import { CARE_TIMES } from "../../src/broker/server/cluster_monitor.ts";
+import { publicKeyOf } from "../../src/broker/server/files.ts";
+import { held } from "../../src/nats/stream_pause.ts";
+import type { EmbeddedServer } from "../../src/broker/server/supervisor.ts";
+import { until } from "../harness/cluster.ts";
+import { eventually, ownAddress, startEmbedded } from "../harness/embedded.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const GATHERED_MS = 120_000;
 const GUEST = `U${"A".repeat(55)}`;

@@ -8,13 +8,13 @@ import {
   StorageType,
   type StreamConfig,
 } from "@nats-io/jetstream";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/errors.ts";
-import { type BrokerOptions, connectBroker } from "../../src/nats/broker.ts";
-import { connectNats } from "../../src/nats/connect.ts";
-import { type KeptLog, keptLog } from "../support/kept_log.ts";
-import { eventually } from "../support/embedded.ts";
-import { freePort, startNatsServer } from "../support/nats.ts";
-import { tempFolder } from "../support/tmp.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
+import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { connectNats } from "../../src/nats/connection.ts";
+import { type KeptLog, keptLog } from "../harness/recording_log.ts";
+import { eventually } from "../harness/embedded.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const MINUTE_MS = 60_000;
 const DAY_MS = 86_400_000;

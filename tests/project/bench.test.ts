@@ -6,7 +6,7 @@ import { collapsed, recordOf } from "../../scripts/bench/check.ts";
 import { filled, picture, savedReports } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
 import { costTable, speedTable } from "../../scripts/bench/tables.ts";
-import { PROJECT } from "../support/runtime.ts";
+import { PROJECT } from "../harness/runtime.ts";
 
 /** Rounds of one scenario, whose writer got these shares of the speed of bare SQLite. */
 function replicatedAt(...shares: readonly number[]): Measurement {

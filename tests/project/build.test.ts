@@ -8,7 +8,7 @@ import { goBuildInfo } from "../../scripts/build/go_build_info.ts";
 import { checkExecutable } from "../../scripts/build/inspect.ts";
 import { billOfMaterials, notices } from "../../scripts/build/manifest.ts";
 import { findTarget, TARGETS } from "../../scripts/build/targets.ts";
-import { natsServerProgram } from "../support/nats.ts";
+import { natsServerProgram } from "../harness/nats.ts";
 
 function component(name: string, licence: string, text: string): Component {
   return { name, version: "1.0", licence, purl: `pkg:generic/${name}@1.0`, text };

@@ -3,10 +3,10 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { parseArguments } from "../../src/cli/arguments.ts";
-import { VERSION } from "../../src/version.ts";
-import { haveLinters, runInstalled } from "../support/applications.ts";
-import { PROJECT } from "../support/runtime.ts";
+import { parseArguments } from "../../src/cli/args/parse.ts";
+import { VERSION } from "../../src/core/version.ts";
+import { haveLinters, runInstalled } from "../harness/applications.ts";
+import { PROJECT } from "../harness/runtime.ts";
 
 const FILES = ["Containerfile", "compose.yaml", "kubernetes.yaml"];
 const DATABASE = "/data/app.db";

@@ -1,11 +1,11 @@
-/** `deno task demo`, up to the Ctrl-C of somebody who has seen enough. What it shows after that is tried by tests/door/. */
+/** `deno task demo`, up to the Ctrl-C of somebody who has seen enough. What it shows after that is tried by tests/cluster/. */
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { test } from "node:test";
-import { runProgram, startProgram } from "../support/process.ts";
-import { natsServerProgram } from "../support/nats.ts";
-import { scriptCommand } from "../support/runtime.ts";
-import { tempFolder } from "../support/tmp.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { natsServerProgram } from "../harness/nats.ts";
+import { scriptCommand } from "../harness/runtime.ts";
+import { tempFolder } from "../harness/tmp.ts";
 
 const INTERRUPTED = 130;
 const JOINED_MS = 120_000;

@@ -8,10 +8,10 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { pathToFileURL } from "node:url";
 import { ensureNode } from "../../scripts/applications.ts";
-import { VERSION } from "../../src/version.ts";
-import { runProgram, startProgram } from "../support/process.ts";
-import { PROJECT, RUNTIME, scriptCommand } from "../support/runtime.ts";
-import { type TempFolder, tempFolder } from "../support/tmp.ts";
+import { VERSION } from "../../src/core/version.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { PROJECT, RUNTIME, scriptCommand } from "../harness/runtime.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const INSTALL_TIMEOUT_MS = 200_000;
 const SYSTEM_PATH = ["/usr/local/bin", "/usr/bin", "/bin"];

@@ -2,9 +2,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { plain, withTables } from "../../scripts/proof.ts";
-import { MUTANTS } from "../simulation/mutants.ts";
-import type { Found } from "../simulation/mutation.ts";
-import { PROJECT } from "../support/runtime.ts";
+import { MUTANTS } from "../harness/simulation/mutants.ts";
+import type { Found } from "../harness/simulation/mutation.ts";
+import { PROJECT } from "../harness/runtime.ts";
 
 test("each rule that can be broken is one that docs/PROOF.md says showed", () => {
   const { mutants }: { mutants: readonly Found[] } = JSON.parse(

@@ -15,7 +15,7 @@ import {
   WATCHED_ROWS,
   work,
 } from "../run.ts";
-import { tempFolder } from "../../../tests/support/tmp.ts";
+import { tempFolder } from "../../../tests/harness/tmp.ts";
 import type { System } from "../systems.ts";
 
 const SECONDS = 10;

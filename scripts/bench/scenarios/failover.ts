@@ -1,10 +1,10 @@
 /** How long rows wait when a cluster of three brokers loses one, gets one back, or comes into being. */
 import { readdir, readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Cluster, startCluster, type TestNode } from "../../../tests/support/cluster.ts";
-import { FIRST_NODE, joined } from "../../../tests/support/growing.ts";
-import { freezeProcess, runProgram } from "../../../tests/support/process.ts";
-import { marmotCommand } from "../../../tests/support/runtime.ts";
+import { type Cluster, startCluster, type TestNode } from "../../../tests/harness/cluster.ts";
+import { FIRST_NODE, joined } from "../../../tests/harness/autocluster.ts";
+import { freezeProcess, runProgram } from "../../../tests/harness/process.ts";
+import { marmotCommand } from "../../../tests/harness/runtime.ts";
 import { Application } from "../application.ts";
 import { SCHEMA, TABLE } from "../cluster.ts";
 import { Measurement } from "../results.ts";

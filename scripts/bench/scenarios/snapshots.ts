@@ -2,11 +2,11 @@
 import { copyFile, mkdir, open, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
-import { freeBytes } from "../../../src/nats/server/disk.ts";
-import { type Cluster, startCluster } from "../../../tests/support/cluster.ts";
-import { joinedAlone } from "../../../tests/support/growing.ts";
-import { startProgram } from "../../../tests/support/process.ts";
-import { marmotCommand } from "../../../tests/support/runtime.ts";
+import { freeBytes } from "../../../src/broker/server/disk_space.ts";
+import { type Cluster, startCluster } from "../../../tests/harness/cluster.ts";
+import { joinedAlone } from "../../../tests/harness/autocluster.ts";
+import { startProgram } from "../../../tests/harness/process.ts";
+import { marmotCommand } from "../../../tests/harness/runtime.ts";
 import { Application, type Spread } from "../application.ts";
 import { SCHEMA, TABLE } from "../cluster.ts";
 import type { Litestream } from "../litestream.ts";

@@ -1,0 +1,213 @@
+/** Where a node's broker comes from: a NATS server of the user's, or the embedded one, which starts when it is needed. */
+import { hostname } from "node:os";
+import type { Broker } from "../core/broker_interface.ts";
+import type { Config } from "../config/options.ts";
+import type { EffectiveConfig } from "../config/effective.ts";
+import { parseHostPort } from "../config/value_parsers.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { NodePlace } from "../state/data_directory.ts";
+import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jetstream_broker.ts";
+import type { NatsAuth } from "../nats/credentials.ts";
+import { PlanFolder } from "../broker/server/cluster_topology.ts";
+import { freeBytes } from "../broker/server/disk_space.ts";
+import { hostPort } from "../broker/server/server_config.ts";
+import type { EmbeddedServer } from "../broker/server/supervisor.ts";
+import type { Log } from "../core/runtime_interface.ts";
+import { EVERY_ADDRESS } from "./local_addresses.ts";
+import { joinCommands, type JoinInfo, joinInfo, rememberJoin } from "./join_info.ts";
+import { MemberSource } from "./member_broker.ts";
+import { OwnServer, type OwnServerOptions } from "./embedded_broker.ts";
+import { natsAuth } from "./resolve_config.ts";
+
+export interface BrokerSource {
+  /** Rejects with BrokerUnreachableError when the same call may succeed later, with another MarmotError when it won't. */
+  readonly connect: (place: NodePlace, signal: AbortSignal) => Promise<Broker>;
+  /** Stops the embedded broker, if it runs. */
+  readonly close: () => Promise<void>;
+}
+
+export function brokerSource(effective: EffectiveConfig, log: Log): BrokerSource {
+  const announce = announcement(log);
+  if (effective.config.natsUrl.length === 0) {
+    const embedded = new EmbeddedSource(effective, log, announce);
+    return { connect: (place, signal) => embedded.connect(place, signal), close: () => embedded.close() };
+  }
+  const connect = async (place: NodePlace, signal: AbortSignal, urls?: readonly string[]) => {
+    const { config } = effective;
+    const natsUrl = [...urls ?? config.natsUrl];
+    const broker = await connectServer({ ...effective, config: { ...config, natsUrl } }, log, signal);
+    announce(place, joinInfo(effective));
+    return broker;
+  };
+  if (!effective.config.natsUrl.some(isDoor)) {
+    return { connect: (place, signal) => connect(place, signal), close: () => Promise.resolve() };
+  }
+  const member = new MemberSource(effective, log, connect, (other, signal) => connectServer(other, log, signal));
+  return { connect: (place, signal) => member.connect(place, signal), close: () => member.close() };
+}
+
+function isDoor(url: string): boolean {
+  return url.startsWith("marmot://");
+}
+
+type Announce = (place: NodePlace, info: JoinInfo) => void;
+
+/** Says, once, how another node joins, and remembers it for `marmot join-command`. */
+function announcement(log: Log): Announce {
+  let done = false;
+  return ({ dbPath, folder }, info) => {
+    try {
+      rememberJoin(folder, info);
+    } catch (error) {
+      // a full disk must not keep the node from its broker
+      log.warn("`marmot join-command` will not know how to join this node: it can't be written", {
+        error: String(error),
+      });
+    }
+    // the next ones are invited where the broker runs
+    const isMember = info.flags.some(isDoor);
+    if (!done && !isMember) log.info(`Another node joins this one with\n${joinCommands(dbPath, info)}`);
+    done = true;
+  };
+}
+
+/** Connects to the NATS server of nats_url. */
+export async function connectServer(effective: EffectiveConfig, log: Log, signal: AbortSignal): Promise<NatsBroker> {
+  const { config } = effective;
+  const auth = await natsAuth(effective);
+  const options = { ...brokerOptions(effective), urls: config.natsUrl, auth, tls: tls(config) };
+  return await connectUnlessAborted(options, log, signal);
+}
+
+class EmbeddedSource {
+  readonly #own: OwnServer;
+
+  constructor(
+    private readonly effective: EffectiveConfig,
+    private readonly log: Log,
+    private readonly announce: Announce,
+  ) {
+    const { config } = effective;
+    // leaf nodes reach a JetStream by its domain, which a cluster that grows by itself has none of
+    const grows = config.broker === "auto" && config.clusterAddr === undefined && config.leafUrl.length === 0 &&
+      config.leafAddr === undefined && !(config.tlsCert !== undefined && config.listen !== undefined);
+    const { flags } = joinInfo(effective);
+    this.#own = new OwnServer(
+      { server: serverOptions(config), grows, replaceAfterMs: config.replaceAfter, flags },
+      log,
+    );
+  }
+
+  async connect(place: NodePlace, signal: AbortSignal): Promise<Broker> {
+    const { config } = this.effective;
+    requireOwnCluster(config, place);
+    const { server, caretaker } = await unlessAborted(signal, this.#own.start(place), () => {});
+    const { credentialsFile } = server;
+    const auth: NatsAuth = { kind: "credentials", file: credentialsFile };
+    await caretaker?.requireMajority();
+    const options = { ...brokerOptions(this.effective), urls: [server.url], auth, tls: server.tls };
+    const broker = await connectUnlessAborted(options, this.log, signal).catch(async (error) => {
+      throw await caretaker?.explain(error) ?? error;
+    });
+    const caFile = server.tls?.caFile;
+    this.announce(place, joinInfo(this.effective, { url: urlForOthers(server, config), credentialsFile, caFile }));
+    this.#own.found(place, broker.registry);
+    return {
+      ...broker,
+      description: `embedded ${broker.description}`,
+      server: () => this.#own.name,
+      freeBytes: async () => config.leafUrl.length > 0 ? undefined : await freeBytes(place.folder),
+      onTrouble: (listener) => this.#own.trouble.listen(listener),
+      close: async () => {
+        await broker.close();
+        await this.close();
+      },
+    };
+  }
+
+  close(): Promise<void> {
+    return this.#own.close();
+  }
+}
+
+function brokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions, "urls"> {
+  const { streamPrefix, subjectPrefix, shards, replicas, retentionAge, retentionBytes, updateStreams } = config;
+  return {
+    streamPrefix,
+    subjectPrefix,
+    shards,
+    // a cluster that has grown has more than it began with: nobody who doesn't ask for fewer wants them
+    ...(origins.has("replicas") ? { replicas } : {}),
+    retentionAgeMs: retentionAge,
+    retentionBytes,
+    updateStreams,
+  };
+}
+
+function tls({ natsCa, natsCert, natsKey }: Config): BrokerOptions["tls"] {
+  if (natsCa === undefined && natsCert === undefined) return undefined;
+  return {
+    ...(natsCa === undefined ? {} : { caFile: natsCa }),
+    ...(natsCert === undefined ? {} : { certFile: natsCert }),
+    ...(natsKey === undefined ? {} : { keyFile: natsKey }),
+  };
+}
+
+function serverOptions(config: Config): OwnServerOptions["server"] {
+  const address = (text: string | undefined) => text === undefined ? undefined : parseHostPort(text);
+  const clusterListen = address(config.clusterAddr);
+  return {
+    program: config.natsServer,
+    listen: address(config.listen),
+    cluster: clusterListen && { name: config.clusterName, listen: clusterListen, peers: config.clusterPeers },
+    leaf: config.leafUrl.length === 0
+      ? undefined
+      : { urls: config.leafUrl, credentialsFile: config.natsCredentials, tls: tls(config) },
+    leafListen: address(config.leafAddr),
+    tls: ownCertificate(config),
+  };
+}
+
+function ownCertificate({ tlsCert, tlsKey, tlsCa }: Config): OwnServerOptions["server"]["tls"] {
+  if (tlsCert === undefined || tlsKey === undefined || tlsCa === undefined) return undefined;
+  return { certFile: tlsCert, keyFile: tlsKey, caFile: tlsCa };
+}
+
+/** Brokers that found each other have certificates of their own making, and clients on their own machines only. */
+function requireOwnCluster({ tlsCert }: Config, { folder }: NodePlace): void {
+  const plan = tlsCert === undefined ? undefined : new PlanFolder(folder).read();
+  if (plan?.ready !== true || plan.members.length < 2) return;
+  throw new MarmotError(
+    "Cannot use --tls-cert: this node's broker is one of a cluster that came about by invitations, and all that it sends " +
+      "to other machines is encrypted already. Leave --tls-cert, --tls-key and --tls-ca out.",
+    EXIT.usage,
+  );
+}
+
+/** A broker that listens on every address is reached by the name of this machine, or one that its certificate is for. */
+function urlForOthers({ url, tls, certificate }: EmbeddedServer, { listen }: Config): string {
+  const asked = listen === undefined ? undefined : parseHostPort(listen);
+  if (asked === undefined) return url;
+  const host = EVERY_ADDRESS.includes(asked.host) ? hostname() : asked.host;
+  if (tls !== undefined && certificate !== undefined) {
+    return `tls://${hostPort({ host: certificate.isFor(host) ? host : certificate.name, port: asked.port })}`;
+  }
+  return EVERY_ADDRESS.includes(asked.host) ? `nats://${host}:${asked.port}` : url;
+}
+
+function connectUnlessAborted(options: BrokerOptions, log: Log, signal: AbortSignal): Promise<NatsBroker> {
+  signal.throwIfAborted();
+  return unlessAborted(signal, connectBroker(options, log), (late) => void late.close());
+}
+
+/** Rejects with the signal's reason when it is aborted first; `discard` then gets what came too late. */
+function unlessAborted<T>(signal: AbortSignal, work: Promise<T>, discard: (late: T) => void): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const abort = () => {
+      reject(signal.reason);
+      work.then(discard, () => {});
+    };
+    signal.addEventListener("abort", abort, { once: true });
+    work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  });
+}

@@ -1,0 +1,197 @@
+/** The embedded broker of a node, which runs alone, or as one of a cluster: by the user's flags, or since it has grown into one. */
+import type { Registry } from "../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { NodePlace } from "../state/data_directory.ts";
+import { Door } from "../broker/gateway/server.ts";
+import { DoorFolder } from "../broker/gateway/store.ts";
+import { bringStoreHome, ClusterBroker } from "../broker/autocluster/clustered_server.ts";
+import { comeBack, findForgotten } from "../broker/autocluster/seed_rejoin.ts";
+import { Founder } from "../broker/autocluster/seed.ts";
+import { type ClusterPlan, PlanFolder } from "../broker/server/cluster_topology.ts";
+import { findTaker } from "../broker/autocluster/candidates.ts";
+import { Caretaker, Trouble } from "../broker/server/cluster_monitor.ts";
+import type { HostPort } from "../broker/server/server_config.ts";
+import { brokerFiles, publicKeyOf, readState, writeState } from "../broker/server/files.ts";
+import { DEFAULT_LISTEN, type EmbeddedServer, type ServerOptions, startServer } from "../broker/server/supervisor.ts";
+import type { Log } from "../core/runtime_interface.ts";
+import { addressesOf, nameOfHere } from "./local_addresses.ts";
+
+const RETRY_MS = 1_000;
+
+export interface RunningServer {
+  readonly server: EmbeddedServer;
+  /** of one that is in a cluster */
+  readonly caretaker?: Caretaker | undefined;
+  stop(): Promise<void>;
+}
+
+export interface OwnServerOptions {
+  readonly server: Omit<ServerOptions, "folder" | "signal">;
+  /** whether it may become one of three */
+  readonly grows: boolean;
+  /** see Founding */
+  readonly replaceAfterMs: number;
+  /** for the command line of a node that joins */
+  readonly flags: readonly string[];
+}
+
+export class OwnServer {
+  readonly trouble = new Trouble();
+  #running: RunningServer | undefined;
+  #starting: Promise<RunningServer> | undefined;
+  #door: Door | undefined;
+  #founder: Founder | undefined;
+  /** ends a start: the server may have gigabytes to read */
+  #giveUp = new AbortController();
+
+  constructor(private readonly options: OwnServerOptions, private readonly log: Log) {}
+
+  /** Once; a start that failed may be tried again. */
+  async start({ folder }: NodePlace): Promise<RunningServer> {
+    if (this.#running !== undefined) return this.#running;
+    if (this.#starting === undefined) {
+      this.#giveUp = new AbortController();
+      this.#starting = refuseOld(folder, this.log).then(() => this.#launch(folder));
+    }
+    try {
+      const running = this.#running = await this.#starting;
+      const address = async () => ({
+        clients: addressOf(running.server),
+        tls: running.server.tls,
+        routes: (await new PlanFolder(folder).ports()).routes,
+      });
+      const host = { address, reload: async () => await this.#running?.server.reload() };
+      this.#door ??= new Door(folder, host, this.options.flags, this.log);
+      return running;
+    } finally {
+      this.#starting = undefined;
+    }
+  }
+
+  /** Once the node is connected: from now on it looks for two others to make a cluster with. */
+  found({ folder, dbPath }: NodePlace, registry: Registry): void {
+    // one that has grown goes on telling the others whom it lets in
+    if (!this.options.grows && new PlanFolder(folder).read()?.ready !== true) return;
+    if (registry.change === undefined) return;
+    this.#founder ??= new Founder({
+      folder,
+      name: nameOfHere(dbPath),
+      program: this.options.server.program,
+      registry,
+      addressesOf,
+      exchange: (move) => this.#exchange(folder, move),
+      server: () => this.#running?.server,
+      reload: async () => await this.#running?.server.reload(),
+      replaceAfterMs: this.options.replaceAfterMs,
+    }, this.log);
+  }
+
+  /** of the broker, which has another one once it is in a cluster */
+  get name(): string | undefined {
+    return this.#running?.server.name;
+  }
+
+  async close(): Promise<void> {
+    this.#giveUp.abort();
+    await this.#founder?.close();
+    const running = this.#running ?? await this.#starting?.catch(() => undefined);
+    const door = this.#door;
+    this.#running = this.#door = this.#founder = undefined;
+    // other brokers come through the door: this one hands over its streams before
+    await running?.stop();
+    await door?.close();
+  }
+
+  /** @param address where it listened before, for clients that know it */
+  async #launch(folder: string, address?: HostPort): Promise<RunningServer> {
+    const { server: given } = this.options;
+    const plan = given.cluster === undefined ? await planOf(folder, this.log) : undefined;
+    const listen = address ?? given.listen;
+    if (plan?.ready === true) {
+      const files = brokerFiles(folder);
+      const key = await publicKeyOf(files.credentials);
+      const state = await readState(files);
+      if (state !== undefined && state.mode !== "moved") await writeState(files, { ...state, mode: "moved" });
+      const before = { ...DEFAULT_LISTEN, port: state?.port ?? DEFAULT_LISTEN.port };
+      const admitted = () => new DoorFolder(folder).members().map((member) => member.key);
+      const users = () => [...new Set([...new PlanFolder(folder).read()?.users ?? [], ...admitted()])];
+      const options = { folder, key, plan, program: given.program, listen: listen ?? before, users };
+      const broker = await ClusterBroker.start(options, this.log);
+      broker.caretaker.trouble.listen((reason) => this.trouble.is(reason));
+      return broker;
+    }
+    const server = await startServer({ ...given, listen, folder, signal: this.#giveUp.signal }, this.log);
+    const caretaker = given.cluster && new Caretaker(server, given.cluster, this.log);
+    caretaker?.trouble.listen((reason) => this.trouble.is(reason));
+    const stop = async () => {
+      await caretaker?.close();
+      await server.stop();
+    };
+    return { server, caretaker, stop };
+  }
+
+  /** Whatever becomes of the move, a broker serves at the same address afterwards. */
+  async #exchange(folder: string, move: () => Promise<void>): Promise<void> {
+    const { signal } = this.#giveUp;
+    const before = this.#running!;
+    const address = addressOf(before.server);
+    const started = performance.now();
+    await before.stop();
+    try {
+      await move();
+    } finally {
+      for (let failure = ""; !signal.aborted;) {
+        try {
+          this.#running = await this.#launch(folder, address);
+          if (signal.aborted) await this.#running.stop();
+          this.log.info("The embedded broker serves again", { pausedMs: Math.round(performance.now() - started) });
+          break;
+        } catch (error) {
+          const reason = String(error);
+          if (reason !== failure) {
+            this.log.error("The embedded broker can't be started again; another try follows", { reason });
+          }
+          failure = reason;
+          await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+        }
+      }
+    }
+  }
+}
+
+/** @returns that of a broker which is one of several */
+async function planOf(folder: string, log: Log): Promise<ClusterPlan | undefined> {
+  const plan = new PlanFolder(folder).read();
+  if (plan?.ready !== true || plan.members.length > 1) return plan;
+  await bringStoreHome(folder, log);
+  return undefined;
+}
+
+/**
+ * A broker from before its cluster would take changes that the others never see.
+ * @throws MarmotError where it can't become a part of it by itself
+ */
+async function refuseOld(folder: string, log: Log): Promise<void> {
+  const plan = new PlanFolder(folder).read();
+  if (plan?.ready !== true) {
+    const { by, part } = await findForgotten(folder) ?? {};
+    if (part === "too old") throw fromBefore(folder, by!, "three brokers became a cluster");
+    if (part !== undefined) await comeBack(folder, part, log);
+  } else if (plan.members.length > 1) {
+    const taker = await findTaker(plan, await publicKeyOf(brokerFiles(folder).credentials));
+    if (taker !== undefined) throw fromBefore(folder, taker.name, `${taker.name} took over its cluster`);
+  }
+}
+
+function fromBefore(folder: string, successor: string, before: string): MarmotError {
+  return new MarmotError(
+    `Cannot start the embedded broker: ${folder} is from before ${before}, which has gone on since. ` +
+      `Remove that folder, run \`marmot invite\` on ${successor}, and start here with --join.`,
+    EXIT.refused,
+  );
+}
+
+function addressOf({ url }: EmbeddedServer): HostPort {
+  const { hostname, port } = new URL(url);
+  return { host: hostname, port: Number(port) };
+}

@@ -1,0 +1,341 @@
+/**
+ * One node of the cluster, whichever comes first, puts the streams' messages into the store, so that any moment between two
+ * snapshots can come back. It reads them from the streams: while the store is away they wait there.
+ */
+import type { Broker } from "../../core/broker_interface.ts";
+import { clusterOf } from "../../cluster/membership.ts";
+import type { ChangeStream } from "../../core/change_stream_interface.ts";
+import type { Cause, Problems } from "../../core/problems.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import type { NodeStatus } from "../../state/status.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { Archive, isDamaged, type Line } from "./archive.ts";
+import { wantSnapshot } from "../snapshot/scheduler.ts";
+import { hasSnapshot, type Manifest, readManifests, snapshotNames } from "../snapshot/manifest.ts";
+import { saidNext } from "./merge_streams.ts";
+import { type Entry, isFrom, type Position, positionOf, type Positions, type SegmentName } from "./segment.ts";
+
+/** in the registry */
+const KEY = "messages";
+/** A node that stores them says so again before this is over; otherwise another node does it, ms */
+const CLAIM_MS = 30_000;
+/** How often other nodes look whether it still does, ms */
+const OTHERS_MS = 10_000;
+/** How often this node looks whether there is something new, ms */
+const LOOK_MS = 250;
+/** A segment is written so long after the one before, ms */
+const EVERY_MS = 5_000;
+/** Messages of a segment, unless a single one is larger, bytes */
+const SEGMENT_BYTES = 4 * 1024 * 1024;
+/** How often it is looked whether snapshots were removed, ms */
+const PRUNE_MS = 600_000;
+/** Segments that are removed before changes are stored again: a store on another machine may take 30 ms for each */
+const REMOVED_AT_ONCE = 20;
+const STORED_AGAIN = "a file of the store is damaged: the changes that were in it are stored again";
+const LOST = "the store has lost changes: they are stored again";
+const CUT_OFF = "no snapshot in the store leads to the last changes there: those before them are stored again";
+const NO_START = "the changes wait in the streams for the next snapshot";
+const EMPTIED =
+  "has no snapshot that changes can be added to: it may have been emptied, or be another one. A new one follows soon";
+/** How often the store is told that nothing was written, ms */
+const SEEN_MS = 60_000;
+
+interface Surroundings {
+  readonly dbPath: string;
+  readonly runtime: Runtime;
+  readonly problems: Problems;
+  readonly signal: AbortSignal;
+  /** the node is about to stop: what is left is stored at once, and nothing later */
+  readonly stopping?: AbortSignal | undefined;
+  status(): Pick<NodeStatus, "id" | "connected" | "shards">;
+}
+
+/** Until one of the signals is aborted. A broker of a program written for an older Marmot can't: then nothing is stored. */
+export async function storeMessages(
+  store: Store,
+  broker: Pick<Broker, "registry" | "streams">,
+  node: Surroundings,
+): Promise<void> {
+  const { registry, streams } = broker;
+  if (registry.change === undefined || streams.some(({ read }) => read === undefined)) return;
+  const { runtime: { clock }, problems, signal, stopping } = node;
+  const awake = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
+  const says = "the changes can't be stored, and wait in the streams";
+  const failing = problems.cause({ subject: "node", says, warnsOnly: true });
+  const turn = new Turn((change) => registry.change!(KEY, change), node);
+  let archiver: Archiver | undefined;
+  let pruneAt = -Infinity;
+  while (!signal.aborted) {
+    let pause = OTHERS_MS;
+    try {
+      if (await turn.isMine()) {
+        archiver ??= new Archiver(store, broker, node);
+        if (stopping?.aborted) return await archiver.storeRest();
+        // in front of what is new, which a full store has no room for
+        if (clock.now() >= pruneAt) {
+          // set before: where it fails, changes are stored all the same
+          pruneAt = clock.now() + PRUNE_MS;
+          await archiver.findUnused();
+        }
+        await archiver.removeUnused();
+        pause = await archiver.goOn();
+      } else {
+        archiver = undefined;
+        lacking(problems).over();
+      }
+      failing.over();
+    } catch (error) {
+      // another node may have gone on meanwhile: all is looked up again
+      archiver = undefined;
+      if (!signal.aborted && node.status().connected) {
+        failing.met(error instanceof Error ? error.message : String(error));
+      }
+      pause = EVERY_MS;
+    }
+    if (stopping?.aborted) return;
+    await clock.sleep(pause, awake).catch(() => {/* it ends */});
+  }
+}
+
+function lacking(problems: Problems): Cause {
+  return problems.cause({ subject: "node", says: NO_START, level: "warn", warnsOnly: true });
+}
+
+/** Whose turn it is. */
+class Turn {
+  private until = 0;
+
+  constructor(
+    private readonly change: (change: (text: string | undefined) => string | undefined) => Promise<string | undefined>,
+    private readonly node: Pick<Surroundings, "status">,
+  ) {}
+
+  async isMine(): Promise<boolean> {
+    const { id: node, connected, shards } = this.node.status();
+    if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
+    const now = Date.now();
+    if (now < this.until - CLAIM_MS / 2) return true;
+    const claim = JSON.stringify({ node, until: now + CLAIM_MS });
+    const text = await this.change((text) => {
+      const known: { node?: string; until: number } = text === undefined ? { until: 0 } : JSON.parse(text);
+      return known.node !== node && known.until > now ? undefined : claim;
+    });
+    this.until = text === claim ? now + CLAIM_MS : 0;
+    return text === claim;
+  }
+}
+
+class Archiver {
+  private readonly archive: Archive;
+  private readonly cluster: string;
+  /** the one that is written to; none before its first segment */
+  private line: Line = [];
+  /** where it ends, or where it will begin: at this snapshot */
+  private end: { readonly positions: Positions; readonly time: number; readonly snapshot?: string } | undefined;
+  private wroteAt = -Infinity;
+  private seenAt = -Infinity;
+  /** names of the snapshots when it was looked last what they need */
+  private needed = "";
+  /** damaged ones at its end, until what was in them is stored again */
+  private damaged: Line = [];
+  /** what none of them needs, and is still there */
+  private unused: SegmentName[] = [];
+
+  private readonly streams: readonly ChangeStream[];
+
+  constructor(
+    private readonly store: Store,
+    private readonly broker: Pick<Broker, "registry" | "streams">,
+    private readonly node: Surroundings,
+  ) {
+    this.streams = broker.streams;
+    this.cluster = clusterOf(node.dbPath) ?? "";
+    this.archive = new Archive(store, this.cluster, node.signal);
+  }
+
+  /** Stores what this node has applied, if it is time for that. @returns when to do so again, ms */
+  async goOn(): Promise<number> {
+    const { clock } = this.node.runtime;
+    const wanted = this.node.status().shards.map(({ cursor }) => cursor);
+    const left = this.wroteAt + EVERY_MS - clock.now();
+    if (left > 0) return Math.min(left, LOOK_MS);
+    this.end ??= await this.findEnd();
+    if (this.end === undefined) {
+      this.wroteAt = clock.now();
+      // a new cluster makes its first one by itself
+      if (await wantSnapshot(this.broker.registry)) {
+        lacking(this.node.problems).met(`${this.store.description} ${EMPTIED}`);
+      }
+      return LOOK_MS;
+    }
+    lacking(this.node.problems).over();
+    const { positions } = this.end;
+    const news = positions.map(({ sequence }, shard) => sequence < wanted[shard]!);
+    const isNew = news.includes(true);
+    if (!isNew && clock.now() < this.seenAt + SEEN_MS) return LOOK_MS;
+    if (!await this.isEndThere()) {
+      this.end = undefined;
+      return 0;
+    }
+    if (isNew) {
+      if (!await this.isSame(positions, news)) throw new Error("the streams have lost messages, or were made anew");
+      const isAll = await this.write(wanted);
+      this.line = await this.archive.merge(this.line);
+      if (!isAll) return 0;
+      this.wroteAt = clock.now();
+    } else await this.see(positions);
+    return LOOK_MS;
+  }
+
+  /** A disk may have been away while its folder was there, or be an older copy: what follows would never be reached. */
+  private async isEndThere(): Promise<boolean> {
+    const last = this.line.at(-1);
+    if (last === undefined) {
+      const { snapshot } = this.end!;
+      return snapshot !== undefined && await hasSnapshot(this.store, snapshot, this.node.signal);
+    }
+    const isThere = await this.archive.has(last);
+    if (!isThere) this.node.problems.happened("warn", LOST, { name: last.name });
+    return isThere;
+  }
+
+  /** Looks for what no snapshot needs any more. */
+  async findUnused(): Promise<void> {
+    // before, so that nothing unused is merged
+    this.end ??= await this.findEnd();
+    const names = (await snapshotNames(this.store, this.node.signal)).join();
+    if (names === this.needed) return;
+    const snapshots = await this.snapshots();
+    if (snapshots.length === 0) {
+      this.end = undefined;
+      return;
+    }
+    const lines = await this.archive.lines();
+    const unused: Line[] = [];
+    for (const line of lines) {
+      try {
+        unused.push(await this.unusedOf(line, line === lines.at(-1), snapshots));
+      } catch (error) {
+        // nobody can tell what is in it, and the others go
+        if (!isDamaged(error)) throw error;
+      }
+    }
+    this.unused = unused.flat();
+    const gone = new Set(this.unused.map(({ name }) => name));
+    this.line = this.line.filter(({ name }) => !gone.has(name));
+    this.needed = names;
+  }
+
+  private async unusedOf(line: Line, isNewest: boolean, snapshots: readonly Manifest[]): Promise<Line> {
+    const end = await this.archive.readEnd(line);
+    if (end === undefined) return [];
+    const { to } = end.segment;
+    const using = isNewest
+      ? snapshots
+      : snapshots.filter(({ positions }) => to.some(({ sequence }, shard) => sequence > positions[shard]!));
+    if (using.length === 0) return line;
+    const oldest = to.map((_, shard) => Math.min(...using.map(({ positions }) => positions[shard]!)));
+    return line.slice(0, Math.max(0, await this.archive.placeOf(line, oldest)));
+  }
+
+  /** Removes some of it. The newest goes first: so a restore, which reads where a line begins, finds that there. */
+  async removeUnused(): Promise<void> {
+    for (const name of this.unused.splice(-REMOVED_AT_ONCE).reverse()) await this.archive.remove(name);
+  }
+
+  /** Stores what this node has applied by now. */
+  async storeRest(): Promise<void> {
+    do this.wroteAt = -Infinity; while (await this.goOn() === 0);
+  }
+
+  /** Nobody has written, as far as this node knows: if the streams say so, too, the store has all up to now. */
+  private async see(positions: Positions): Promise<void> {
+    this.seenAt = this.node.runtime.clock.now();
+    const time = Date.now();
+    const states = await Promise.all(this.streams.map((stream) => stream.state()));
+    const sequences = positions.map(({ sequence }) => sequence);
+    const isAll = states.every(({ lastSequence }, shard) => lastSequence === sequences[shard]);
+    if (isAll) await this.archive.writeSeen({ time, positions: sequences });
+  }
+
+  /** Writes the next segment. @returns whether that was all */
+  private async write(wanted: readonly number[]): Promise<boolean> {
+    const from = this.end!.positions;
+    let { time } = this.end!;
+    const to = [...from];
+    const entries: Entry[] = [];
+    let bytes = 0;
+    for await (const { shard, message } of saidNext(this.streams, from, wanted)) {
+      // a broker's clock that is ahead would make all that follows later than it is
+      time = Math.max(time, Math.min(message.time, Date.now()));
+      entries.push({ shard, time, message });
+      to[shard] = positionOf(message);
+      bytes += message.data.length;
+      if (bytes >= SEGMENT_BYTES) break;
+    }
+    const written = await this.archive.write({ from, to, entries }, this.end!.time);
+    this.line = [...this.line, written];
+    this.end = { positions: to, time };
+    for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);
+    this.damaged = [];
+    return to.every(({ sequence }, shard) => sequence >= wanted[shard]!);
+  }
+
+  /** Where the store's newest line ends, or where a new one begins: at the oldest snapshot that the streams still follow. */
+  private async findEnd(): Promise<Archiver["end"]> {
+    [this.line, this.damaged] = [[], []];
+    const snapshots = await this.snapshots();
+    const line = await this.newestOfUse(snapshots);
+    const end = line && await this.archive.readEnd(line);
+    if (end !== undefined) {
+      const { place, segment: { to } } = end;
+      if (to.length === this.streams.length && await this.isSame(to)) {
+        [this.line, this.damaged] = [line!.slice(0, place + 1), line!.slice(place + 1)];
+        for (const { name } of this.damaged) this.node.runtime.log.warn(STORED_AGAIN, { name });
+        return { positions: to, time: line![place]!.until };
+      }
+    }
+    for (const { id, positions, time } of snapshots) {
+      const some = positions.map((sequence) => ({ sequence, digest: null }));
+      if (some.length !== this.streams.length || !await this.isSame(some)) continue;
+      const known = await Promise.all(some.map((one, shard) => this.known(one, shard)));
+      return { positions: known, time: Date.parse(time), snapshot: id };
+    }
+    return undefined;
+  }
+
+  /** Of a line that begins behind all snapshots nothing can be restored: changes in front of it are missing. */
+  private async newestOfUse(snapshots: readonly Manifest[]): Promise<Line | undefined> {
+    const lines = snapshots.length === 0 ? [] : await this.archive.lines();
+    for (const line of lines.toReversed()) {
+      const from = await this.archive.read(line[0]!).then((segment) => segment.from, (error) => {
+        if (!isDamaged(error)) throw error;
+      });
+      if (from === undefined || snapshots.some(({ positions }) => isFrom(from, positions))) return line;
+      if (line === lines.at(-1)) this.node.problems.happened("warn", CUT_OFF, { name: line[0]!.name });
+    }
+    return undefined;
+  }
+
+  private async known({ sequence }: Position, shard: number): Promise<Position> {
+    return { sequence, digest: (await this.streams[shard]!.identity(sequence))?.digest ?? null };
+  }
+
+  /** Do the streams still go on there? @param which shards to look at; all when left out */
+  private async isSame(positions: Positions, which?: readonly boolean[]): Promise<boolean> {
+    const answers = await Promise.all(positions.map(async ({ sequence, digest }, shard) => {
+      if (which?.[shard] === false) return true;
+      const stream = this.streams[shard]!;
+      const identity = digest === null ? undefined : await stream.identity(sequence);
+      if (identity !== undefined) return identity.digest === digest;
+      const { firstSequence, lastSequence } = await stream.state();
+      return firstSequence <= sequence + 1 && sequence <= lastSequence;
+    }));
+    return !answers.includes(false);
+  }
+
+  private async snapshots(): Promise<readonly Manifest[]> {
+    const { manifests } = await readManifests(this.store, this.node.signal);
+    return manifests.filter(({ cluster }) => cluster === this.cluster);
+  }
+}

@@ -1,0 +1,128 @@
+/** Lays the changes that followed a snapshot on its database, as the nodes of the cluster did: by apply itself. */
+import type { Queues } from "../../replication/apply/shard_queues.ts";
+import type { Pace } from "../../replication/apply/throttle.ts";
+import type { Database } from "../../core/database_interface.ts";
+import { Engine } from "../../replication/engine.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { Problems } from "../../core/problems.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { SegmentDamagedError } from "../archive/archive.ts";
+import { messagesOf, type Moment } from "./recovery_points.ts";
+import type { Entry, Positions } from "../archive/segment.ts";
+import { dropEntries } from "../../sqlite/changelog/change_log.ts";
+import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { readPositions } from "../../sqlite/metadata/cursors.ts";
+import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
+import { readParked } from "../../sqlite/metadata/parked_changes.ts";
+import { skipChecks } from "../../sqlite/driver/pragmas.ts";
+import { Acceptance, type Delivery } from "../../wire/acceptance.ts";
+import { hex } from "../../wire/bytes.ts";
+import { decodeMessage } from "../../wire/message_codec.ts";
+
+/** Nobody waits for the lock */
+const PACE: Pace = { ms: 1_000, changes: 100_000, tries: 1, apartMs: 0, rests: 0 };
+/** How often progress is logged, ms */
+const SAY_MS = 5_000;
+
+/**
+ * @param path database of a snapshot, with all that is Marmot's in it
+ * @returns tables whose changes wait for a schema that it does not have
+ * @throws MarmotError (refused) where changes are missing
+ */
+export async function replay(
+  path: string,
+  messages: NonNullable<Moment["messages"]>,
+  runtime: Pick<Runtime, "clock" | "log" | "random">,
+): Promise<string[]> {
+  const db = openDatabase(path);
+  try {
+    skipChecks(db);
+    const cursors = readPositions(db);
+    const from = messages.to.map((_, shard) => cursors.get(shard) ?? { sequence: 0, digest: null });
+    await new Replay(db, from, runtime).take(messages);
+    return readParked(db).map(({ table }) => table);
+  } catch (error) {
+    if (!(error instanceof SegmentDamagedError)) throw error;
+    const advice = "Give --at with an earlier time, or --snapshot: `marmot restore --list` shows what there is.";
+    throw new MarmotError(`Cannot restore that moment: ${error.message}. ${advice}`, EXIT.refused, { cause: error });
+  } finally {
+    db.close();
+  }
+}
+
+class Replay {
+  private readonly engine: Engine;
+  private readonly acceptance: readonly Acceptance[];
+  private readonly queues: readonly Delivery[][];
+
+  constructor(
+    private readonly db: Database,
+    private readonly from: Positions,
+    private readonly runtime: Pick<Runtime, "clock" | "log" | "random">,
+  ) {
+    const { clock, random } = runtime;
+    const log = { debug() {}, info() {}, warn() {}, error() {} };
+    // a ledger is replicated only where somebody has named it
+    const { tables } = readCaptured(db);
+    const include = ["*", ...tables.map(({ name }) => name)];
+    const rowidTables = tables.some(({ key, rowid, assignedKey }) => !assignedKey && key[0] === rowid);
+    this.engine = new Engine({
+      db,
+      nonce: hex(random.bytes(8)),
+      clock,
+      log,
+      problems: new Problems({ clock, log }),
+      random,
+      tables: { include, exclude: [], rowidTables, backfill: false },
+      shards: from.length,
+      agreements: () => new Map(),
+      noted: () => {},
+      notice: () => {},
+      acknowledged: () => {},
+      moved: () => {},
+      conflict: () => {},
+      receives: () => false,
+      wake: () => {},
+    });
+    this.install();
+    this.acceptance = from.map((_, shard) => new Acceptance(this.engine.applier.allSeen(shard)));
+    this.queues = from.map(() => []);
+  }
+
+  async take(messages: NonNullable<Moment["messages"]>): Promise<void> {
+    const { clock, log } = this.runtime;
+    let [done, saidAt] = [0, clock.now()];
+    const all = messages.to.reduce((sum, sequence, shard) => sum + sequence - this.from[shard]!.sequence, 0);
+    for await (const entries of messagesOf(messages, this.from)) {
+      this.lay(entries);
+      done += entries.length;
+      if (clock.now() - saidAt < SAY_MS) continue;
+      saidAt = clock.now();
+      log.info("laying the changes that followed the snapshot on it", { done: `${Math.floor(100 * done / all)} %` });
+    }
+  }
+
+  private lay(entries: readonly Entry[]): void {
+    for (const { shard, message: { sequence, time, data } } of entries) {
+      const message = decodeMessage(data);
+      const verdict = this.acceptance[shard]!.accept(message);
+      this.queues[shard]!.push({ sequence, time, data, message, verdict });
+    }
+    for (let queues = this.waiting(); queues.size > 0; queues = this.waiting()) {
+      const applied = this.engine.applier.apply(queues, PACE);
+      if (applied.kind === "schema changed") this.install();
+      else if (applied.kind === "replaced") throw new Error("another process has written to the restored database");
+      else for (const [shard, count] of applied.messages) this.queues[shard]!.splice(0, count);
+    }
+  }
+
+  private waiting(): Queues {
+    return new Map([...this.queues.entries()].filter(([, queue]) => queue.length > 0));
+  }
+
+  /** Nothing in it was written by an application here: all that comes is newer. */
+  private install(): void {
+    this.engine.install();
+    transaction(this.db, "IMMEDIATE", () => dropEntries(this.db));
+  }
+}

@@ -1,0 +1,154 @@
+/** Makes a snapshot of a node's database, and puts it into a store, while applications and Marmot go on. */
+import { readdirSync, rmSync, statSync } from "node:fs";
+import { basename, join } from "node:path";
+import { CLONED, cloneDatabase } from "./clone.ts";
+import type { Database } from "../../core/database_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { commandProblem, findDatabase, type NodePlace, removeBesideWriters } from "../../state/data_directory.ts";
+import { oncePossible } from "../../sqlite/driver/retry.ts";
+import type { Log, Runtime } from "../../core/runtime_interface.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { compact, localTables } from "../../sqlite/copy/compact.ts";
+import { digestOfMigrations } from "../../sqlite/copy/content_digest.ts";
+import { readAhead, readPositions } from "../../sqlite/metadata/cursors.ts";
+import { hasOwnTables, readFact } from "../../sqlite/catalog/internal_tables.ts";
+import { readParked } from "../../sqlite/metadata/parked_changes.ts";
+import { journalMode } from "../../sqlite/driver/pragmas.ts";
+import { lastStatus, type NodeStatus } from "../../state/status.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { whyUnsettled } from "../../sqlite/metadata/resync_state.ts";
+import { VERSION } from "../../core/version.ts";
+import { hex } from "../../wire/bytes.ts";
+import { type Manifest, removeSnapshot, removeUnfinished, writeManifest } from "./manifest.ts";
+import { storePieces } from "./chunks.ts";
+
+const DRAFT = /^snapshot-.*\.db/;
+/** A draft in the node's folder, or pieces in the store, that are older belong to a process that was killed, ms */
+const ABANDONED_MS = 24 * 60 * 60 * 1_000;
+const UNCOMPACTED =
+  "the snapshot can't be rebuilt without the application's functions or collations: rows that were deleted before may be in it";
+
+export interface SnapshotOptions {
+  readonly dbPath: string;
+  readonly store: Store;
+  readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
+  readonly signal: AbortSignal;
+  /** nobody waits for it: it may take several times as long, and disturbs less */
+  readonly isGentle?: boolean;
+}
+
+/** @throws MarmotError; the store has no part of it then that anybody takes for a snapshot */
+export async function makeSnapshot(
+  { dbPath, store, runtime, signal, isGentle = false }: SnapshotOptions,
+): Promise<Manifest> {
+  const { clock, log, random } = runtime;
+  const place = findDatabase(dbPath, false);
+  // with a rollback journal, an application's lock is in the way of readers as well
+  const { node, journal } = await oncePossible(() => sourceOf(place), dbPath, runtime, signal);
+  removeAbandoned(place);
+  const time = new Date();
+  const id = snapshotId(time, hex(random.bytes(3)));
+  await removeUnfinished(store, snapshotId(new Date(time.getTime() - ABANDONED_MS), ""), signal);
+  const [copy, compacted] = ["copy", "whole"].map((kind) => join(place.folder, `snapshot-${id}.${kind}.db`)) as [
+    string,
+    string,
+  ];
+  try {
+    const isRebuilt = await cloneDatabase({
+      from: place.dbPath,
+      to: copy,
+      log: quiet(log),
+      clock,
+      signal,
+      isStep: true,
+    });
+    const excluded = lastStatus(place)?.excluded ?? [];
+    const { about, path } = await prepare(copy, compacted, isRebuilt, excluded, { ...runtime, signal });
+    if (path !== copy) await removeBesideWriters(copy, clock, signal);
+    const bytes = statSync(path).size;
+    const { pieces, stored } = await storePieces(path, bytes, id, { store, clock, log, signal }, isGentle);
+    const made = { id, time: time.toISOString(), database: basename(place.dbPath), node, marmot: VERSION, journal };
+    return await writeManifest(store, { ...made, ...about, bytes, stored }, pieces, signal);
+  } catch (error) {
+    // what a full store holds of it would keep the next one out; removeUnfinished does it where this fails, too
+    await removeSnapshot(store, id, signal).catch((cause) => log.debug("parts of it stay", { reason: String(cause) }));
+    throw commandProblem(dbPath, error);
+  } finally {
+    for (const name of readdirSync(place.folder)) {
+      if (name.startsWith(`snapshot-${id}`)) await removeBesideWriters(join(place.folder, name), clock, signal);
+    }
+  }
+}
+
+/** Sorts by time. */
+function snapshotId(time: Date, mark: string): string {
+  return `${time.toISOString().replace(/[-:.]/g, "").toLowerCase()}-${mark}`;
+}
+
+/** @returns where the database is that is to be stored, the copy itself or `to`, and what the manifest says of it */
+async function prepare(
+  copy: string,
+  to: string,
+  isRebuilt: boolean,
+  excluded: NodeStatus["excluded"],
+  { log, signal }: SnapshotOptions["runtime"] & Pick<SnapshotOptions, "signal">,
+) {
+  const clone = openDatabase(copy);
+  try {
+    const about = describe(clone, excluded);
+    const { path, reason } = await compact(clone, to, about.emptied, isRebuilt, signal);
+    if (reason !== undefined) log.warn(UNCOMPACTED, { reason });
+    return { about, path };
+  } finally {
+    // it is whole without a WAL beside it only then
+    clone.close();
+  }
+}
+
+function describe(clone: Database, excluded: NodeStatus["excluded"]) {
+  const [cursors, ahead] = [readPositions(clone), readAhead(clone)];
+  const shards = Array.from({ length: Number(readFact(clone, "shards") ?? cursors.size) }, (_, shard) => shard);
+  const positions = shards.map((shard) => cursors.get(shard)?.sequence ?? 0);
+  return {
+    cluster: readFact(clone, "cluster") ?? null,
+    positions,
+    whole: positions.map((sequence, shard) => Math.max(sequence, ahead.get(shard)?.sequence ?? 0)),
+    migrations: digestOfMigrations(clone),
+    settled: whyUnsettled(clone) === undefined,
+    emptied: localTables(clone, excluded),
+    behind: readParked(clone).map(({ table }) => table),
+  };
+}
+
+function sourceOf({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal"> {
+  const db = openDatabase(dbPath, { readOnly: true });
+  try {
+    if (hasOwnTables(db)) return { node: readFact(db, "id") ?? "", journal: journalMode(db) };
+    throw new MarmotError(
+      `Cannot make a snapshot of ${dbPath}: Marmot never ran on it. Start it once, or copy the file.`,
+      EXIT.refused,
+    );
+  } catch (error) {
+    throw commandProblem(dbPath, error);
+  } finally {
+    db.close();
+  }
+}
+
+function removeAbandoned({ folder }: NodePlace): void {
+  for (const name of readdirSync(folder).filter((name) => DRAFT.test(name))) {
+    const path = join(folder, name);
+    const made = statSync(path, { throwIfNoEntry: false })?.mtimeMs ?? Infinity;
+    if (made < Date.now() - ABANDONED_MS) rmSync(path, { force: true });
+  }
+}
+
+/** A clone that is only a step of something else is not worth a line; what it waits for is. */
+function quiet(log: Log): Log {
+  return {
+    debug: (message, fields) => log.debug(message, fields),
+    info: (message, fields) => message === CLONED ? log.debug(message, fields) : log.info(message, fields),
+    warn: (message, fields) => log.warn(message, fields),
+    error: (message, fields) => log.error(message, fields),
+  };
+}

@@ -1,0 +1,102 @@
+/** A folder as a store: on another disk, or on a network file system. */
+import { constants } from "node:fs";
+import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { DRAFT, FolderContents, isDraft } from "./directory_tracking.ts";
+
+/** A snapshot holds what the database holds: whoever may not read the one may not read the other. */
+const FOLDER_MODE = 0o700;
+const FILE_MODE = 0o600;
+
+export class FolderStore implements Store {
+  readonly description: string;
+  private readonly contents = new FolderContents();
+
+  constructor(private readonly folder: string) {
+    this.description = folder;
+  }
+
+  async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
+    const path = join(this.folder, name);
+    await this.attempt("write to", signal, async () => {
+      await this.requireFolder();
+      await mkdir(dirname(path), { recursive: true, mode: FOLDER_MODE });
+      const file = await open(path + DRAFT, "w", FILE_MODE);
+      try {
+        await file.writeFile(data);
+        // a power cut would otherwise leave an empty file under the name
+        await file.sync();
+      } finally {
+        await file.close();
+      }
+      await rename(path + DRAFT, path);
+      this.contents.added(name);
+    });
+  }
+
+  get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
+    return this.attempt("read", signal, () => unlessMissing(readFile(join(this.folder, name)), undefined));
+  }
+
+  has(name: string, signal: AbortSignal): Promise<boolean> {
+    const found = () => unlessMissing(access(join(this.folder, name)).then(() => true), false);
+    return this.attempt("read", signal, found);
+  }
+
+  list(folder: string, signal: AbortSignal): Promise<string[]> {
+    return this.attempt("read", signal, async () => {
+      await this.requireFolder();
+      const names = await unlessMissing(readdir(join(this.folder, folder)), []);
+      const whole = names.filter((name) => !isDraft(name)).sort();
+      this.contents.listed(folder, whole);
+      return whole;
+    });
+  }
+
+  remove(name: string, signal: AbortSignal): Promise<void> {
+    return this.attempt("remove from", signal, async () => {
+      const path = join(this.folder, name);
+      await rm(path, { force: true });
+      await rm(path + DRAFT, { force: true });
+      const folder = dirname(path);
+      // the last one takes its folder along, with what a killed process has left half written there
+      if (this.contents.removed(name)) {
+        const left = await unlessMissing(readdir(folder), []);
+        if (!left.every(isDraft)) return;
+        for (const draft of left) await rm(join(folder, draft), { force: true });
+      }
+      await rmdir(folder).catch(() => {/* there are others */});
+    });
+  }
+
+  /** It is not made: a disk that is not mounted would otherwise be taken for an empty store. */
+  private async requireFolder(): Promise<void> {
+    await access(this.folder, constants.R_OK);
+  }
+
+  private async attempt<T>(verb: string, signal: AbortSignal, action: () => Promise<T>): Promise<T> {
+    signal.throwIfAborted();
+    try {
+      return await action();
+    } catch (cause) {
+      const reason = cause instanceof Error ? cause.message : String(cause);
+      const advice = isMissing(cause) ? "Make the folder, or mount its disk." : "Check its owner, mode and disk.";
+      throw new MarmotError(`Cannot ${verb} the store ${this.folder}: ${reason}. ${advice}`, EXIT.failure, { cause });
+    }
+  }
+}
+
+async function unlessMissing<T, Other>(reading: Promise<T>, otherwise: Other): Promise<T | Other> {
+  try {
+    return await reading;
+  } catch (error) {
+    if (isMissing(error)) return otherwise;
+    throw error;
+  }
+}
+
+function isMissing(error: unknown): boolean {
+  return error instanceof Error && "code" in error && error.code === "ENOENT";
+}

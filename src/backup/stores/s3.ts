@@ -1,0 +1,134 @@
+/** A bucket of S3, or of anything that speaks its protocol, as a store. */
+import { createHash } from "node:crypto";
+import { AwsClient } from "aws4fetch";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { type Outcome, persistently, reasonOf, type Refusal, TIMEOUT_MS } from "./retry.ts";
+import { elements } from "./xml.ts";
+
+const TOO_MANY_REQUESTS = 429;
+const SERVER_ERROR = 500;
+const NOT_FOUND = 404;
+
+export interface S3Options {
+  readonly bucket: string;
+  /** begins all names; "" or ends in a slash */
+  readonly prefix: string;
+  readonly region: string;
+  /** of another provider, such as https://s3.example; Amazon's own when left out */
+  readonly endpoint?: string | undefined;
+  readonly keyId: string;
+  readonly secret: string;
+  readonly sessionToken?: string | undefined;
+}
+
+export class S3Store implements Store {
+  readonly description: string;
+  private readonly client: AwsClient;
+  /** of the bucket, with a slash at its end */
+  private readonly url: string;
+
+  constructor(private readonly options: S3Options) {
+    const { bucket, prefix, region, endpoint, keyId, secret, sessionToken } = options;
+    this.description = `s3://${bucket}/${prefix}`;
+    this.url = endpoint === undefined
+      ? `https://${bucket}.s3.${region}.amazonaws.com/`
+      : `${endpoint.replace(/\/+$/, "")}/${bucket}/`;
+    this.client = new AwsClient({
+      accessKeyId: keyId,
+      secretAccessKey: secret,
+      ...(sessionToken === undefined ? {} : { sessionToken }),
+      service: "s3",
+      region,
+    });
+  }
+
+  async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
+    await this.request("PUT", this.path(name), signal, data);
+  }
+
+  async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
+    return await this.request("GET", this.path(name), signal);
+  }
+
+  async has(name: string, signal: AbortSignal): Promise<boolean> {
+    return await this.request("HEAD", this.path(name), signal) !== undefined;
+  }
+
+  async list(folder: string, signal: AbortSignal): Promise<string[]> {
+    const prefix = `${this.options.prefix}${folder}/`;
+    const names: string[] = [];
+    for (let next: string | undefined = "";;) {
+      const query = new URLSearchParams({ "list-type": "2", delimiter: "/", prefix });
+      if (next !== "") query.set("continuation-token", next);
+      const answer = new TextDecoder().decode(await this.request("GET", `?${query}`, signal));
+      const found = [...elements(answer, "Key"), ...elements(answer, "Prefix")];
+      names.push(...found.filter((name) => name.startsWith(prefix)).map((name) => name.slice(prefix.length)));
+      [next] = elements(answer, "NextContinuationToken");
+      if (next === undefined) break;
+    }
+    return names.map((name) => name.replace(/\/$/, "")).filter((name) => name !== "").sort();
+  }
+
+  async remove(name: string, signal: AbortSignal): Promise<void> {
+    await this.request("DELETE", this.path(name), signal);
+  }
+
+  private path(name: string): string {
+    return `${this.options.prefix}${name}`.split("/").map(encodeURIComponent).join("/");
+  }
+
+  /** @returns what it answers; undefined when there is no such object */
+  private request(
+    method: string,
+    path: string,
+    signal: AbortSignal,
+    data: Uint8Array = new Uint8Array(),
+  ): Promise<Uint8Array | undefined> {
+    const attempt = () => this.attempt(method, path, signal, data);
+    return persistently(attempt, (refusal) => this.failure(refusal), signal);
+  }
+
+  private async attempt(
+    method: string,
+    path: string,
+    signal: AbortSignal,
+    data: Uint8Array,
+  ): Promise<Outcome<Uint8Array | undefined>> {
+    try {
+      const request = await this.client.sign(this.url + path, {
+        method,
+        // signed, so that what arrives is what was sent, also without TLS
+        headers: { "x-amz-content-sha256": createHash("sha256").update(data).digest("hex") },
+        ...(method === "PUT" ? { body: data as Uint8Array<ArrayBuffer> } : {}),
+      });
+      const response = await fetch(request, { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) });
+      const answer = new Uint8Array(await response.arrayBuffer());
+      if (response.ok) return { answer };
+      const text = new TextDecoder().decode(answer);
+      const [[code = `status ${response.status}`], [message = ""]] = [
+        elements(text, "Code"),
+        elements(text, "Message"),
+      ];
+      // any other path that is not found is a wrong address
+      const isObject = method !== "PUT" && !path.startsWith("?");
+      if (response.status === NOT_FOUND && isObject && code !== "NoSuchBucket") return { answer: undefined };
+      const mayPass = response.status >= SERVER_ERROR || response.status === TOO_MANY_REQUESTS;
+      return { reason: message === "" ? code : `${code}: ${message.replace(/\.+$/, "")}`, mayPass };
+    } catch (error) {
+      signal.throwIfAborted();
+      return { reason: reasonOf(error), mayPass: true };
+    }
+  }
+
+  private failure({ reason, mayPass }: Refusal): MarmotError {
+    const { description } = this;
+    if (mayPass) {
+      return new MarmotError(`Cannot reach the store ${description}: ${reason}. Try again later.`, EXIT.failure);
+    }
+    return new MarmotError(
+      `Cannot use the store ${description}: ${reason}. Check bucket, region, endpoint and key.`,
+      EXIT.refused,
+    );
+  }
+}

@@ -1,0 +1,127 @@
+/** This node's broker as one of those that form a cluster by themselves. */
+import { existsSync } from "node:fs";
+import { rename, rm } from "node:fs/promises";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Log } from "../../core/runtime_interface.ts";
+import { Caretaker } from "../server/cluster_monitor.ts";
+import type { HostPort } from "../server/server_config.ts";
+import { keepOnce } from "../server/offline_replica_reset.ts";
+import { brokerFiles, makeFolders, readState, writeState } from "../server/files.ts";
+import { endLeftovers } from "../server/orphan_processes.ts";
+import { hasMajority, Overview } from "../server/cluster_view.ts";
+import { probePort } from "../server/ports.ts";
+import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
+import { openOutlets, type Outlets } from "./route_proxy.ts";
+import { type BrokerPorts, type ClusterPlan, PlanFolder, syncFolder } from "../server/cluster_topology.ts";
+import { requireRoom } from "./disk_space_check.ts";
+
+const NAME = "marmot";
+const LOOK_MS = 200;
+
+export interface ClusterBrokerOptions {
+  /** `<database>-marmot`, absolute */
+  readonly folder: string;
+  /** public nkey of this node */
+  readonly key: string;
+  readonly plan: ClusterPlan;
+  /** where clients of this machine connect; by default where the door leads */
+  readonly listen?: HostPort | undefined;
+  /** see ServerOptions */
+  readonly program?: string | undefined;
+  /** public nkeys that are let in, asked for at each start and reload */
+  readonly users: () => readonly string[];
+}
+
+export class ClusterBroker {
+  private constructor(
+    readonly server: EmbeddedServer,
+    readonly caretaker: Caretaker,
+    private readonly outlets: Outlets,
+  ) {}
+
+  /** The node has the secret of the plan. Resolves when it accepts clients; whether it has a majority is another matter. */
+  static async start(options: ClusterBrokerOptions, log: Log): Promise<ClusterBroker> {
+    const { key, plan, program, users } = options;
+    const folder = new PlanFolder(options.folder);
+    // one that was here before has them already
+    if (!existsSync(brokerFiles(folder.path).store)) await requireRoom(options.folder, plan.bytes ?? 0);
+    const ports = await freePorts(folder, log);
+    const others = plan.members.filter((member) => member.key !== key);
+    const outlets = await openOutlets(others);
+    const peers = outlets.ports.map((port) => `nats://127.0.0.1:${port}`);
+    const names = new Map(peers.map((peer, place) => [peer, others[place]!.name]));
+    const cluster = { name: NAME, listen: ports.routes, peers, names };
+    // with the users, the addresses of the others may have changed
+    const known = () => {
+      const members = folder.read()?.members ?? [];
+      outlets.lead(others.map((other) => (members.find((member) => member.key === other.key) ?? other).addresses));
+      return users();
+    };
+    try {
+      const listen = options.listen ?? ports.clients;
+      const server = await startServer({ folder: folder.path, program, listen, cluster, users: known }, log);
+      return new ClusterBroker(server, new Caretaker(server, cluster, log), outlets);
+    } catch (error) {
+      await outlets.close();
+      throw error;
+    }
+  }
+
+  /** Resolves once all brokers are there, reach each other, and have all that is stored. Rejects when the signal is aborted. */
+  async complete(size: number, signal: AbortSignal): Promise<void> {
+    const overview = new Overview(this.server);
+    try {
+      for (;; await sleep(LOOK_MS, undefined, { signal })) {
+        const view = await overview.look(false).catch(() => undefined);
+        if (view === undefined || !hasMajority(view) || view.running.length < size) continue;
+        if (await overview.isComplete(size).catch(() => false)) return;
+      }
+    } finally {
+      await overview.close();
+    }
+  }
+
+  async stop(): Promise<void> {
+    await this.caretaker.close();
+    await this.server.stop();
+    await this.outlets.close();
+  }
+}
+
+/** Another program may have taken one since the last start. Only the door of this node knows them, so others do as well. */
+async function freePorts(folder: PlanFolder, log: Log): Promise<BrokerPorts> {
+  const ports = await folder.ports();
+  const areFree = async () => {
+    const states = await Promise.all([ports.clients, ports.routes].map(probePort));
+    return states.every((state) => state === "free");
+  };
+  if (await areFree()) return ports;
+  // a broker of this node that was killed may still be ending
+  await endLeftovers(brokerFiles(folder.path), log);
+  return await areFree() ? ports : await folder.choosePorts();
+}
+
+/** Removes what a broker had stored before its streams were in the cluster. @returns whether it was there */
+export async function removeFormerStore(nodeFolder: string): Promise<boolean> {
+  const { store } = brokerFiles(nodeFolder);
+  if (!existsSync(store)) return false;
+  await rm(store, { recursive: true, force: true });
+  return true;
+}
+
+/** Of a cluster that has this node's broker alone, the streams are stored here again. What was interrupted is finished. */
+export async function bringStoreHome(nodeFolder: string, log: Log): Promise<void> {
+  const plans = new PlanFolder(nodeFolder);
+  const [home, away] = [brokerFiles(nodeFolder), brokerFiles(plans.path)];
+  if (existsSync(away.store)) {
+    await makeFolders(nodeFolder, home);
+    await rm(home.store, { recursive: true, force: true });
+    await rename(away.store, home.store);
+    for (const { folder } of [home, away]) syncFolder(folder);
+  }
+  const damaged = keepOnce(home.store);
+  if (damaged.length > 0) log.warn("The embedded broker has lost streams", { streams: damaged.join(", ") });
+  const state = await readState(home);
+  if (state !== undefined) await writeState(home, { ...state, mode: "single" });
+  plans.retire();
+}

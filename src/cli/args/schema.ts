@@ -1,0 +1,27 @@
+/** What `marmot schema` is asked for. */
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { SchemaMode } from "../../schema/cluster_schema.ts";
+
+export interface SchemaRequest {
+  readonly mode: SchemaMode | undefined;
+  readonly drop: string | undefined;
+  readonly decide: boolean;
+  readonly json: boolean;
+}
+
+/** @throws MarmotError (usage) */
+export function schemaRequest(mode: string | undefined, own: Record<string, unknown>): SchemaRequest {
+  if (mode !== undefined && mode !== "local" && mode !== "replicated") {
+    throw new MarmotError(`Cannot make the schema ${JSON.stringify(mode)}: it is local or replicated.`, EXIT.usage);
+  }
+  const request: SchemaRequest = {
+    mode,
+    drop: own.drop as string | undefined,
+    decide: own.decide === true,
+    json: own.json === true,
+  };
+  if ([request.mode, request.drop, request.decide || undefined].filter((one) => one !== undefined).length > 1) {
+    throw new MarmotError("Cannot do several things with the schema at once: give one of them.", EXIT.usage);
+  }
+  return request;
+}

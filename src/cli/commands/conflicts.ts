@@ -1,0 +1,25 @@
+/** `marmot conflicts`: what its options mean, and what it prints. */
+import { formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
+import { timeOf } from "../args/timestamps.ts";
+
+export interface ConflictsRequest {
+  readonly json: boolean;
+  readonly table: string | undefined;
+  readonly since: string | undefined;
+  /** ids of those that are written back */
+  readonly restore: readonly string[];
+}
+
+/** @returns what to print. @throws MarmotError */
+export async function conflicts(
+  dbPath: string,
+  { json, table, since, restore }: ConflictsRequest,
+  toJson: (value: unknown) => string,
+): Promise<string> {
+  if (restore.length > 0) return (await restoreConflicts(dbPath, restore)).join("\n");
+  const found = await listConflicts(dbPath, {
+    table,
+    since: since === undefined ? undefined : timeOf("--since", since),
+  });
+  return json ? toJson(found) : formatConflicts(found);
+}

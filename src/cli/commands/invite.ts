@@ -1,0 +1,113 @@
+/** `marmot invite`: prints the line by which a node of another machine joins. */
+import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
+import type { EffectiveConfig } from "../../config/effective.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { makeCertificates } from "../../broker/gateway/certificate_authority.ts";
+import { DoorFolder, type DoorSettings } from "../../broker/gateway/store.ts";
+import { lineOf } from "../../broker/gateway/invitation.ts";
+import { answers } from "../../broker/gateway/client.ts";
+import { PlanFolder } from "../../broker/server/cluster_topology.ts";
+import { type HostPort, hostPort } from "../../broker/server/server_config.ts";
+import { findDatabase, isRunning } from "../../state/data_directory.ts";
+import type { Clock } from "../../core/runtime_interface.ts";
+import { addressesOf, doorAddress } from "../../app/local_addresses.ts";
+import { recallJoin } from "../../app/join_info.ts";
+
+const DEFAULT_EXPIRES = "1h";
+/** A Marmot that runs opens its door within this time, ms */
+const OPEN_TIMEOUT_MS = 15_000;
+const POLL_MS = 200;
+/** What was in its way before may be gone: it has tried again by then, ms */
+const TRIED_AGAIN_MS = 3_000;
+const IN_USE = /EADDR|address/i;
+/** A date has four digits for its year */
+const LATEST = Date.UTC(9999, 0);
+
+export interface InviteRequest {
+  /** how many nodes may use it; one when left out */
+  readonly uses: string | undefined;
+  /** such as 2h */
+  readonly expires: string | undefined;
+  /** HOST:PORT where the new node reaches this machine */
+  readonly address: string | undefined;
+}
+
+/** @returns the line, and what to know about it. @throws MarmotError */
+export async function invite(
+  { config }: EffectiveConfig,
+  dbPath: string,
+  request: InviteRequest,
+  clock: Clock,
+): Promise<{ readonly line: string; readonly note: string }> {
+  const place = findDatabase(dbPath, false);
+  const uses = numberOf(request.uses ?? "1");
+  const expires = parseDuration(request.expires ?? DEFAULT_EXPIRES);
+  if (expires === undefined) throw usage(`--expires ${request.expires}`, "it is no duration, such as 30m or 2h");
+  const address = request.address === undefined ? undefined : parseHostPort(request.address);
+  if (request.address !== undefined && address === undefined) {
+    throw usage(`--address ${request.address}`, "it is not HOST:PORT");
+  }
+  const running = recallJoin(place.dbPath);
+  const isClient = config.natsUrl.length > 0 ||
+    running?.flags.some((flag) => flag.startsWith("marmot://")) === true;
+  if (isClient && new PlanFolder(place.folder).read()?.ready !== true) {
+    throw new MarmotError(
+      "Cannot invite from here: this node has no broker of its own. Run `marmot invite` where a broker runs; with a NATS " +
+        "server of your own, `marmot join-command` shows how a node joins.",
+      EXIT.usage,
+    );
+  }
+  if (!isRunning(place)) {
+    throw new MarmotError(`Cannot invite to ${dbPath}: no Marmot runs on it. Start it first.`, EXIT.refused);
+  }
+  const folder = new DoorFolder(place.folder);
+  const listen = doorAddress({ brokerAddr: config.brokerAddr ?? running?.door });
+  const settings = await openDoor(folder, { ...listen, port: address?.port ?? listen.port }, clock);
+  const until = Date.now() + expires;
+  if (until > LATEST) throw usage(`--expires ${request.expires}`, "it is too long");
+  const addresses = address === undefined ? addressesOf(settings.listen) : [hostPort(address)];
+  const line = lineOf({ addresses, authority: settings.authority, secret: folder.invite(uses, until), expires: until });
+  const forwarded = address !== undefined && address.port !== settings.listen.port;
+  const nodes = uses === 1 ? "one node" : `${uses} nodes`;
+  const note = `Good for ${nodes} until ${new Date(until).toISOString()}. Keep it secret. On the other machine:\n` +
+    `marmot --db-path my.db --join INVITATION\nIt comes in on port ${settings.listen.port} of this machine, which a ` +
+    "firewall must let through" + (forwarded ? `, and to which ${request.address} must lead.` : ".");
+  return { line, note };
+}
+
+/** Once it is open, it keeps its port: nodes that have joined know it. */
+async function openDoor(folder: DoorFolder, listen: HostPort, clock: Clock): Promise<DoorSettings> {
+  const isOpen = ({ listen, authority }: DoorSettings) =>
+    answers(hostPort({ host: "127.0.0.1", port: listen.port }), authority);
+  const known = folder.settings();
+  if (known !== undefined && await isOpen(known)) return known;
+  const stays = known !== undefined && (known.listen.port === listen.port || folder.members().length > 0);
+  // it may be about to open
+  const settings = stays ? known : folder.open(listen, known ?? await makeCertificates(Date.now()));
+  let failure: string | undefined;
+  for (const start = clock.now(); clock.now() - start < OPEN_TIMEOUT_MS && failure === undefined;) {
+    if (await isOpen(settings)) return settings;
+    await clock.sleep(POLL_MS, new AbortController().signal);
+    if (clock.now() - start >= TRIED_AGAIN_MS) failure = folder.failure(settings.listen);
+  }
+  throw cannotOpen(settings, failure, folder.members().length > 0);
+}
+
+function cannotOpen({ listen: { port } }: DoorSettings, failure: string | undefined, hasMembers: boolean): MarmotError {
+  const state = `Cannot invite: this Marmot does not let other machines in on port ${port}`;
+  if (failure === undefined) return new MarmotError(`${state}. Its log has the reason.`, EXIT.failure);
+  const advice = hasMembers
+    ? "Free that port: the nodes that have joined come in there."
+    : "--address HOST:PORT takes another port.";
+  return new MarmotError(`${state}: ${failure}.${IN_USE.test(failure) ? ` ${advice}` : ""}`, EXIT.failure);
+}
+
+function numberOf(uses: string): number {
+  const number = Number(uses);
+  if (Number.isInteger(number) && number > 0) return number;
+  throw usage(`--uses ${uses}`, "it must be a whole number from 1 on");
+}
+
+function usage(what: string, state: string): MarmotError {
+  return new MarmotError(`Cannot use ${what}: ${state}.`, EXIT.usage);
+}

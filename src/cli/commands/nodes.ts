@@ -1,0 +1,186 @@
+/** `marmot nodes` and `marmot forget`: who belongs to a cluster, how each node is doing, and who does not belong to it any more. */
+import { errors } from "@nats-io/transport-node";
+import type { Broker } from "../../core/broker_interface.ts";
+import type { EffectiveConfig } from "../../config/effective.ts";
+import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
+import { DoorFolder } from "../../broker/gateway/store.ts";
+import { PlanFolder, withdraw } from "../../broker/server/cluster_topology.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { onceReached } from "../../sqlite/driver/retry.ts";
+import { type ListedNode, listNodes, removeFromRoll } from "../../cluster/node_directory.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { lastMade, type Made } from "../../backup/snapshot/scheduler.ts";
+import { readManifests } from "../../backup/snapshot/manifest.ts";
+import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
+import { connectOwnBroker } from "./connect.ts";
+
+/** Digits of an id that are enough to name a node */
+export const SHOWN_ID = 8;
+/** Where nodes without a store have their snapshots */
+const KEPT_IN = "the cluster's broker";
+
+export interface Asking {
+  readonly effective: EffectiveConfig;
+  readonly dbPath: string;
+  readonly runtime: Runtime;
+  readonly signal: AbortSignal;
+}
+
+/** @throws MarmotError */
+export async function nodes(asking: Asking, toJson: ((value: unknown) => string) | undefined): Promise<string> {
+  const [listed, made] = await withBroker(asking, (broker) =>
+    Promise.all([
+      listNodes(broker, asking.runtime, asking.signal),
+      madeSnapshots(broker, asking.signal),
+    ]));
+  const shown = listed.map((node): ShownNode => {
+    const last = made.findLast((one) => one.node === node.id);
+    return last === undefined ? node : { ...node, snapshot: last.time, snapshotStore: last.store };
+  });
+  const brokers = await listBrokers(asking.dbPath);
+  if (toJson === undefined) {
+    return [nodeTable(shown), ...brokers ? [brokerTable(brokers, shown)] : [], newestIn(made)].join("\n\n");
+  }
+  return toJson(shown.map(({ server, ...node }) => {
+    const broker = brokers?.find(({ name }) => name === server);
+    return broker === undefined ? node : { ...node, broker };
+  }));
+}
+
+function newestIn(made: readonly Made[]): string {
+  const newest = made.at(-1);
+  if (newest === undefined) return "There is no snapshot yet.";
+  return `The newest snapshot is of ${newest.time}, in ${newest.store}.`;
+}
+
+/**
+ * @param name the beginning of a node's id, or its machine and file
+ * @throws MarmotError (refused) for one that runs, and can't be shut out from here, or that had something to publish
+ */
+export async function forget(asking: Asking, name: string, force: boolean): Promise<string> {
+  return await withBroker(asking, async (broker) => {
+    const node = nodeCalled(name, await listNodes(broker, asking.runtime, asking.signal), `forget ${name}`);
+    const place = findDatabase(asking.dbPath, false);
+    const plan = new PlanFolder(place.folder).read();
+    // one that is only tried, or was given up, has none of the streams
+    if (plan?.ready === true && plan.members.some(({ key }) => key === node.key)) {
+      throw new MarmotError(
+        `Cannot forget ${name}: its broker is one of the three that store the changes of all nodes.`,
+        EXIT.refused,
+      );
+    }
+    const folder = new DoorFolder(place.folder);
+    const member = folder.members().find(({ key }) => key === node.key);
+    if (node.state === "runs" && member === undefined) {
+      throw new MarmotError(
+        `Cannot forget ${name}: it runs, and did not come by an invitation from here. Stop it first.`,
+        EXIT.refused,
+      );
+    }
+    if (node.pending > 0 && !force) {
+      throw new MarmotError(
+        `Cannot forget ${name}: ${node.pending} changes were on no other node at ${node.time}, and are lost without it. ` +
+          "Start it until it has published them, or give --force.",
+        EXIT.refused,
+      );
+    }
+    if (member !== undefined) folder.remove(member);
+    if (node.key !== undefined) await withdraw(broker.registry, node.key);
+    await removeFromRoll(broker.registry, [node.id]);
+    const lost = `${node.pending} changes that were on no other node at ${node.time} are lost with it.`;
+    return node.pending > 0 ? `Forgot ${node.name}. ${lost}` : `Forgot ${node.name}.`;
+  });
+}
+
+/**
+ * @param name the beginning of a node's id, or its machine and file
+ * @param what can't be done without it
+ * @throws MarmotError (usage)
+ */
+export function nodeCalled(name: string, nodes: readonly ListedNode[], what: string): ListedNode {
+  const found = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
+  const [node] = found;
+  if (node !== undefined && found.length === 1) return node;
+  const state = node === undefined ? "there is no such node" : "several nodes begin so";
+  throw new MarmotError(`Cannot ${what}: ${state}. \`marmot nodes\` lists them.`, EXIT.usage);
+}
+
+/**
+ * The broker that a node's Marmot uses, for a command beside it.
+ * @param patienceMs it may take so long until it can be used, as while brokers elect a leader
+ */
+export async function withBroker<T>(
+  { effective, dbPath, runtime: { clock }, signal }: Asking,
+  action: (broker: Broker) => Promise<T>,
+  patienceMs = 0,
+): Promise<T> {
+  const connect = () => connectOwnBroker(effective, dbPath, signal);
+  // one that reads its configuration anew on a busy machine answers late, and the next time at once
+  const broker = await onceReached(connect, clock, signal, patienceMs).catch((error) =>
+    error instanceof BrokerUnreachableError && error.cause instanceof errors.TimeoutError
+      ? connect()
+      : Promise.reject(error)
+  );
+  if (broker === undefined) {
+    throw new MarmotError(`Cannot ask the cluster: no Marmot has run on ${dbPath} yet. Start it first.`, EXIT.usage);
+  }
+  try {
+    return await action(broker);
+  } finally {
+    await broker.close();
+  }
+}
+
+/** Those that the nodes' store has, as far as the registry says, and those that the broker keeps; the oldest first. */
+async function madeSnapshots({ registry, newest }: Broker, signal: AbortSignal): Promise<readonly Made[]> {
+  const { manifests } = newest === undefined ? { manifests: [] } : await readManifests(newest, signal);
+  const kept = manifests.map(({ node, time }) => ({ node, time, store: KEPT_IN }));
+  const stored = await lastMade(registry);
+  return [...kept, ...stored === undefined ? [] : [stored]].sort((one, other) => one.time < other.time ? -1 : 1);
+}
+
+/** A node, when it made its last snapshot that is still there, and where that is. */
+type ShownNode = ListedNode & { readonly snapshot?: string; readonly snapshotStore?: string };
+
+function nodeTable(nodes: readonly ShownNode[]): string {
+  if (nodes.length === 0) return "No node has connected yet.";
+  const most = nodes.map(({ schema }) => schema).toSorted((a, b) => countOf(nodes, b) - countOf(nodes, a))[0];
+  const rows = nodes.map((
+    { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot },
+  ) => [
+    id.slice(0, SHOWN_ID),
+    name,
+    version,
+    state === "runs" ? state : `${state} since ${time}`,
+    messages === 0 ? "no" : `${messages} ${messages === 1 ? "message" : "messages"}, ${seconds} s`,
+    String(pending),
+    schema === most ? "same" : "differs",
+    snapshot ?? "",
+  ]);
+  const head = ["node", "where", "version", "state", "behind", "pending", "schema", "snapshot"];
+  const lines = aligned([head, ...rows]);
+  const stops = nodes.flatMap(({ id, stops }) =>
+    stops.map((reason) => `${id.slice(0, SHOWN_ID)} stands still: ${reason}`)
+  );
+  return [...lines, ...stops].join("\n");
+}
+
+function brokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNode[]): string {
+  const rows = brokers.map(({ name, state, leads, replicas }) => {
+    const states = Object.values(replicas);
+    const behind = states.filter((replica) => replica === "behind").length;
+    const copies = state === "away" ? "unknown" : behind === 0 ? "complete" : `${behind} behind`;
+    const node = nodes.find(({ server }) => server === name);
+    return [name, node?.id.slice(0, SHOWN_ID) ?? "", state, String(leads.length), String(states.length), copies];
+  });
+  return aligned([["broker", "node", "state", "leads", "streams", "copies"], ...rows]).join("\n");
+}
+
+function aligned(rows: readonly (readonly string[])[]): string[] {
+  const widths = rows[0]!.map((_, column) => Math.max(...rows.map((row) => row[column]!.length)));
+  return rows.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
+}
+
+function countOf(nodes: readonly ListedNode[], schema: string): number {
+  return nodes.filter((node) => node.schema === schema).length;
+}

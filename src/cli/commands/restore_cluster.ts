@@ -1,0 +1,144 @@
+/** `marmot restore --cluster`: brings the tables of a running cluster back to what they were. */
+import { join } from "node:path";
+import { BringingBack } from "../../backup/restore/cluster_restore.ts";
+import type { Broker } from "../../core/broker_interface.ts";
+import { clusterOf } from "../../cluster/membership.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import {
+  commandProblem,
+  findDatabase,
+  isRunning,
+  removeBesideWriters,
+  removeDatabase,
+} from "../../state/data_directory.ts";
+import { replay } from "../../backup/restore/replay.ts";
+import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { makeSnapshot } from "../../backup/snapshot/create.ts";
+import { findMoment, type Moment } from "../../backup/restore/recovery_points.ts";
+import { bringDatabase } from "../../backup/restore/restore.ts";
+import { untilStored } from "../../backup/restore/wait_for_archive.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { hex } from "../../wire/bytes.ts";
+import { type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
+import type { RestoreRequest } from "../args/restore.ts";
+import { timeOf } from "../args/timestamps.ts";
+
+const BUSY_TIMEOUT_MS = 10_000;
+/** So long nodes that run have to apply it */
+const REACHED_MS = 60_000;
+const LOOK_MS = 100;
+const ID_BYTES = 8;
+
+const NOT_STORED =
+  "the store does not get the latest changes. Start a node with --store, or name a snapshot with --snapshot";
+
+/** @throws MarmotError; nothing has changed then, unless it says so */
+export async function restoreCluster(asking: Asking, store: Store, request: RestoreRequest): Promise<string> {
+  const { dbPath, runtime, signal } = asking;
+  const place = findDatabase(dbPath, false);
+  if (!isRunning(place)) throw refused(`no Marmot runs on ${place.dbPath}. Start it first`);
+  const { at, snapshot: id, dryRun } = request;
+  const wanted = { id, at: at === undefined ? undefined : timeOf("--at", at), cluster: clusterOf(place.dbPath) };
+  let moment = await findMoment(store, wanted, signal);
+  if (moment.isLast) {
+    // what was written in front of that time may be on its way
+    if (!await untilStored(store, place.dbPath, runtime.clock, signal)) throw refused(NOT_STORED);
+    moment = await findMoment(store, wanted, signal);
+  }
+  requireSameCluster(place.dbPath, moment, store);
+  return await withBroker(asking, async (broker) => {
+    const away = (await listNodes(broker, runtime, signal)).filter(({ state }) => state !== "runs");
+    if (away.length > 0) {
+      const names = away.map(({ id, name }) => `${name} (${id.slice(0, SHOWN_ID)})`).join(", ");
+      runtime.log.info("some nodes do not run: what they have not sent yet goes under the restored rows later", {
+        names,
+      });
+    }
+    if (dryRun) return `Would bring the cluster back to ${moment.time} (${moment.snapshot.id}).`;
+    const path = join(place.folder, `restored-${moment.snapshot.id}.db`);
+    removeDatabase(path);
+    try {
+      await bringDatabase(path, moment.snapshot, { store, ...runtime, signal }, async (draft) => {
+        if (moment.messages !== undefined) await replay(draft, moment.messages, runtime);
+      });
+      return await lay({ ...asking, dbPath: place.dbPath }, { broker, store, moment, path, only: request.tables });
+    } catch (error) {
+      throw commandProblem(place.dbPath, error);
+    } finally {
+      await removeBesideWriters(path, runtime.clock, signal);
+    }
+  });
+}
+
+interface Laying {
+  readonly broker: Broker;
+  readonly store: Store;
+  readonly moment: Moment;
+  /** the database as it was then */
+  readonly path: string;
+  readonly only: readonly string[];
+}
+
+async function lay(
+  { dbPath, runtime, signal }: Asking,
+  { broker, store, moment, path, only }: Laying,
+): Promise<string> {
+  const { clock } = runtime;
+  const [db, past] = [openDatabase(dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS }), openDatabase(path)];
+  try {
+    const back = new BringingBack({
+      id: hex(runtime.random.bytes(ID_BYTES)),
+      db,
+      past,
+      streams: broker.streams,
+      only,
+      clock,
+      signal,
+    });
+    const before = await makeSnapshot({ dbPath, store, runtime, signal });
+    const changed = await back.run();
+    runtime.log.info("the rows are as they were: waiting until all nodes have them");
+    const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
+    const late = await back.settle(() => reached(broker, runtime, signal));
+    const lines = [
+      rows === ""
+        ? `Nothing differed from ${moment.time}.`
+        : `Brought the cluster back to ${moment.time}. Rows that were changed: ${rows}.`,
+    ];
+    if (late > 0) {
+      lines.push(`Other nodes had written ${late} changes before they had it: \`marmot conflicts\` lists them.`);
+    }
+    return [...lines, `The state before is kept: --snapshot ${before.id}`].join("\n");
+  } finally {
+    past.close();
+    db.close();
+  }
+}
+
+/** Resolves once all nodes that run have applied what the streams hold now. */
+async function reached(broker: Broker, runtime: Runtime, signal: AbortSignal): Promise<void> {
+  const { clock, log } = runtime;
+  const ends = await Promise.all(broker.streams.map(async (stream) => (await stream.state()).lastSequence));
+  const isBehind = ({ state, cursors }: ListedNode) =>
+    state === "runs" && ends.some((end, shard) => (cursors[shard] ?? 0) < end);
+  for (const until = clock.now() + REACHED_MS;;) {
+    const behind = (await listNodes(broker, runtime, signal)).filter(isBehind);
+    if (behind.length === 0) return;
+    if (clock.now() < until) {
+      await clock.sleep(LOOK_MS, signal);
+      continue;
+    }
+    return log.warn("some nodes have not applied it yet", { nodes: behind.map(({ name }) => name).join(", ") });
+  }
+}
+
+function requireSameCluster(dbPath: string, { snapshot }: Moment, { description }: Store): void {
+  if (clusterOf(dbPath) === snapshot.cluster) return;
+  throw refused(`the snapshots in ${description} are of another cluster. Restore one to a file, with --to`);
+}
+
+function refused(state: string): MarmotError {
+  return new MarmotError(`Cannot bring the cluster back: ${state}.`, EXIT.refused);
+}

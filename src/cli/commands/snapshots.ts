@@ -1,0 +1,156 @@
+/** `marmot snapshot`, `snapshots` and `restore`: what their options mean, and what they print. */
+import type { EffectiveConfig } from "../../config/effective.ts";
+import type { Log } from "../../core/runtime_interface.ts";
+import { systemRuntime } from "../../runtime/system_runtime.ts";
+import { lastMade } from "../../backup/snapshot/scheduler.ts";
+import { makeSnapshot } from "../../backup/snapshot/create.ts";
+import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
+import { findMoment, listMoments, SHOWN_ID } from "../../backup/restore/recovery_points.ts";
+import { requireFree, restoreMoment } from "../../backup/restore/restore.ts";
+import { replay } from "../../backup/restore/replay.ts";
+import { cloneFromCluster, isEmpty } from "../../backup/transfer/clone_from_cluster.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { connectServer } from "../../app/broker_provider.ts";
+import { placeOf } from "../../app/join_by_invitation.ts";
+import { connectOwnBroker } from "./connect.ts";
+import type { RestoreRequest } from "../args/restore.ts";
+import { missingUntil, timeOf } from "../args/timestamps.ts";
+
+const NONE = "There are no snapshots.";
+
+export interface Surroundings {
+  readonly store: Store;
+  readonly log: Log;
+  readonly signal: AbortSignal;
+}
+
+export async function snapshot(
+  dbPath: string,
+  { store, log, signal }: Surroundings,
+  toJson: ((value: unknown) => string) | undefined,
+): Promise<string> {
+  const made = await makeSnapshot({ dbPath, store, runtime: systemRuntime(log), signal });
+  if (toJson !== undefined) return toJson(made);
+  return [`Stored the snapshot ${made.id} in ${store.description}: ${sizesOf(made)}.`, ...notesOf(made)].join("\n");
+}
+
+/** What the broker of the cluster keeps, for those that have no store. @returns undefined where no broker is known */
+export async function snapshotsOfBroker(
+  effective: EffectiveConfig,
+  log: Log,
+  signal: AbortSignal,
+  toJson: ((value: unknown) => string) | undefined,
+): Promise<string | undefined> {
+  const { dbPath } = effective.config;
+  const broker = dbPath !== undefined
+    ? await connectOwnBroker(effective, dbPath, signal)
+    : effective.config.natsUrl.length > 0
+    ? await connectServer(effective, log, signal)
+    : undefined;
+  if (broker?.newest === undefined) return undefined;
+  try {
+    const kept = await snapshots({ store: broker.newest, log, signal }, toJson);
+    const made = toJson === undefined ? await lastMade(broker.registry) : undefined;
+    if (made === undefined) return kept;
+    const elsewhere = `The nodes store snapshots in ${made.store}, the newest at ${made.time}: --store lists them.`;
+    return kept === NONE ? elsewhere : `${kept}\n${elsewhere}`;
+  } finally {
+    await broker.close();
+  }
+}
+
+export async function snapshots(
+  { store, signal }: Surroundings,
+  toJson: ((value: unknown) => string) | undefined,
+): Promise<string> {
+  const { manifests, unreadable } = await readManifests(store, signal);
+  if (toJson !== undefined) return toJson({ snapshots: manifests, unreadable });
+  const clusters = new Set(manifests.map(({ cluster }) => cluster));
+  const ofSeveral = ({ cluster }: Manifest) => clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHOWN_ID)}` : "";
+  const lines = manifests.map((manifest) =>
+    `${manifest.id}  ${manifest.database}  ${sizesOf(manifest)}${ofSeveral(manifest)}`
+  );
+  return [...lines.length === 0 ? [NONE] : lines, ...unreadable].join("\n");
+}
+
+export async function restore({ store, log, signal }: Surroundings, request: RestoreRequest): Promise<string> {
+  const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = request;
+  const wanted = { id, at: at === undefined ? undefined : timeOf("--at", at), cluster };
+  const runtime = systemRuntime(log);
+  const restored = dryRun ? { behind: [], ...await findMoment(store, wanted, signal) } : await restoreMoment({
+    store,
+    to,
+    wanted,
+    force,
+    replay: (draft, messages) => replay(draft, messages, runtime),
+    runtime,
+    signal,
+  });
+  const { snapshot, time, behind } = restored;
+  const missing = wanted.at === undefined ? undefined : missingUntil(wanted.at, restored.until);
+  if (missing !== undefined) log.warn(missing);
+  if (restored.cutOff !== undefined) log.warn(cutOff(restored.time, restored.cutOff));
+  const done = dryRun ? "Would restore" : "Restored";
+  return [
+    `${done} ${to} as it was at ${time} (${snapshot.id}): ${sizesOf(snapshot)}.`,
+    ...notesOf({ ...snapshot, behind }),
+  ]
+    .join("\n");
+}
+
+function cutOff(time: string, until: string): string {
+  return `the store lacks changes: what was written between ${time} and ${until} is NOT in the restored database, though ` +
+    "some of it is stored. If a node still runs, start it with --store: it adds what the streams still have. Then restore " +
+    "once more";
+}
+
+/** `marmot restore --list` */
+export async function moments({ store, signal }: Surroundings): Promise<string> {
+  const spans = await listMoments(store, signal);
+  const clusters = new Set(spans.map(({ cluster }) => cluster));
+  const lines = spans.map(({ from, to, cluster, snapshot }) => {
+    const ofCluster = clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHOWN_ID)}` : "";
+    return (snapshot === undefined ? `any time from ${from} to ${to}` : `${from}  --snapshot ${snapshot}`) + ofCluster;
+  });
+  return lines.length === 0 ? NONE : lines.join("\n");
+}
+
+/** Makes the database of a new node, which joins this cluster, on a machine that has none. */
+export async function cloneOfCluster(
+  effective: EffectiveConfig,
+  to: string,
+  log: Log,
+  signal: AbortSignal,
+): Promise<string> {
+  const { dbPath } = placeOf(to);
+  if (!isEmpty(dbPath)) requireFree(dbPath, false);
+  const broker = await connectServer(effective, log, signal);
+  try {
+    const manifest = await cloneFromCluster(broker, dbPath, systemRuntime(log), signal);
+    return [`Made ${to}: ${shortSize(manifest.bytes)}.`, ...notesOf(manifest)].join("\n");
+  } finally {
+    await broker.close();
+  }
+}
+
+function sizesOf({ bytes, stored }: Manifest): string {
+  return `${shortSize(bytes)}, ${shortSize(stored)} in the store`;
+}
+
+const STEP = 1_000;
+const UNITS = ["B", "KB", "MB", "GB", "TB"];
+
+/** Such as 1.4 MB. */
+function shortSize(bytes: number): string {
+  const power = Math.min(UNITS.length - 1, Math.floor(Math.log(Math.max(1, bytes)) / Math.log(STEP)));
+  return `${Number((bytes / STEP ** power).toPrecision(3))} ${UNITS[power]}`;
+}
+
+function notesOf({ emptied, behind }: Manifest): string[] {
+  const notes: string[] = [];
+  if (emptied.length > 0) notes.push(`Empty in it, since they are not replicated: ${emptied.join(", ")}`);
+  if (behind.length > 0) {
+    notes.push(`Without changes of other nodes that waited for a migration: ${behind.join(", ")}`);
+  }
+  return notes;
+}

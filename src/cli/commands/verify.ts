@@ -1,0 +1,133 @@
+/** `marmot verify`: asks the node that runs on a database to compare all tables with those of the other nodes, and tells what it finds. */
+import type { Broker } from "../../core/broker_interface.ts";
+import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
+import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
+import { listNodes } from "../../cluster/node_directory.ts";
+import { readStatus } from "../../state/status.ts";
+import { type DifferingRow, readVerified, type VerifyReport } from "../../state/verify_report.ts";
+import { requestVerify, type VerifyRequest } from "../../node/verify_scheduler.ts";
+import { hex } from "../../wire/bytes.ts";
+import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
+import type { VerifyOptions } from "../args/verify.ts";
+
+const LOOK_MS = 100;
+/** A node that was away from its broker may not have heard of it: it is asked again, ms; and given up after this */
+const ASK_AGAIN_MS = 2_000;
+const TAKEN_UP_MS = 30_000;
+const PROGRESS_MS = 2_000;
+const SHOWN = 20;
+
+/**
+ * @param tell gets a line now and then while it goes on
+ * @throws MarmotError when it can't be asked, or does not come to its end
+ */
+export async function verify(
+  asking: Asking,
+  { table, from }: VerifyOptions,
+  tell: (line: string) => void,
+): Promise<VerifyReport> {
+  const { runtime, signal } = asking;
+  const place = findDatabase(asking.dbPath, false);
+  return await withBroker(asking, async (broker) => {
+    const { node, running } = await readStatus(place.dbPath);
+    if (!running || node === undefined) {
+      throw new MarmotError(`Cannot compare tables: no Marmot runs on ${place.dbPath}. Start it first.`, EXIT.usage);
+    }
+    const deciding = from === undefined
+      ? undefined
+      : nodeCalled(from, await listNodes(broker, runtime, signal), `take the rows of ${from}`);
+    const request = { id: hex(runtime.random.bytes(8)), node, table, from: deciding?.id };
+    try {
+      return await follow(asking, broker, place, request, tell);
+    } finally {
+      await requestVerify(broker.registry, undefined);
+    }
+  });
+}
+
+async function follow(
+  { runtime: { clock }, signal }: Asking,
+  { registry }: Broker,
+  place: NodePlace,
+  request: Omit<VerifyRequest, "time">,
+  tell: (line: string) => void,
+): Promise<VerifyReport> {
+  const cannot = (reason: string) => new MarmotError(`Cannot compare all tables: ${reason}.`, EXIT.failure);
+  const start = clock.now();
+  let [askedAt, toldAt, lookedAt] = [-Infinity, start, start];
+  for (;;) {
+    const now = clock.now();
+    const { asked } = readVerified(place);
+    const report = asked?.request === request.id ? asked.report : undefined;
+    if (report === undefined) {
+      if (now - start > TAKEN_UP_MS) throw cannot("the Marmot that runs here does not answer. Is its broker there?");
+      if (now - askedAt > ASK_AGAIN_MS) {
+        await requestVerify(registry, request);
+        askedAt = now;
+      }
+    } else if (report.failure !== null) throw cannot(report.failure);
+    else if (report.finished !== null) return report;
+    else if (now - toldAt > PROGRESS_MS) {
+      tell(`comparing ${report.table ?? "tables"}: ${count(report.rows, "row")} so far`);
+      toldAt = now;
+    }
+    if (now - lookedAt > ASK_AGAIN_MS) {
+      if (!isRunning(place)) throw cannot("the Marmot that runs here has ended");
+      lookedAt = now;
+    }
+    await clock.sleep(LOOK_MS, signal);
+  }
+}
+
+export function exitCodeOf(report: VerifyReport): ExitCode {
+  return report.isEqual ? EXIT.ok : EXIT.failure;
+}
+
+/** @param dbPath as it was given */
+export function formatReport(report: VerifyReport, dbPath: string): string {
+  const { nodes, silent, differing, differences, rows, tables, unfinished, published, skipped, settled } = report;
+  const names = new Map(nodes.map(({ id, name }) => [id, name]));
+  const nameOf = (id: string) => names.get(id) ?? id;
+  const answered = nodes.length - silent.length;
+  const lines = differing.slice(0, SHOWN).map((row) => lineOf(row, nameOf));
+  if (differences > SHOWN) lines.push(`… and ${differences - SHOWN} more; --json names 1,000`);
+  for (const table of unfinished) lines.push(`${table}: too many rows differ; the rest of it was not compared`);
+  for (const { table, node, reason } of skipped) lines.push(`${table} was not compared on ${nameOf(node)}: ${reason}`);
+  for (const node of silent) lines.push(`${nameOf(node)} did not answer${adviceOn(node, nameOf(node), dbPath)}`);
+  if (published > 0) lines.push(`${count(published, "row")} of the node that decides went to all`);
+  for (const { table, node } of settled) {
+    lines.push(
+      `${table}: only ${nameOf(node)} has other rows: written without triggers, or damaged on its disk.`,
+    );
+  }
+  const compared = `${count(rows, "row")} of ${count(tables, "table")} on ${count(answered, "node")}`;
+  const found = differences === 0 ? "no difference" : `${count(differences, "row")} differ`;
+  lines.push(answered < 2 ? "Nothing was compared: no other node answered." : `Compared ${compared}: ${found}.`);
+  if (differences > 0) {
+    lines.push(
+      "Marmot can't know which node is right. To give all nodes the rows of one: " +
+        `marmot verify --db-path ${dbPath} --repair --from NODE`,
+    );
+  }
+  return lines.join("\n");
+}
+
+/** One of version 0.1 is called by its id, and is on no list. */
+function adviceOn(node: string, name: string, dbPath: string): string {
+  if (name.startsWith(node)) return "";
+  return `. If it is gone for good: marmot forget --db-path ${dbPath} ${node.slice(0, SHOWN_ID)}`;
+}
+
+/** Nodes with the same row are named together. */
+function lineOf({ table, key, nodes }: DifferingRow, nameOf: (id: string) => string): string {
+  const groups = Map.groupBy(Object.entries(nodes), ([, row]) => row);
+  const said = [...groups].map(([row, nodes]) => {
+    const names = nodes.map(([id]) => nameOf(id)).join(", ");
+    return row === "missing" ? `missing on ${names}` : `row ${row.slice(0, 8)} on ${names}`;
+  });
+  return `${table} ${JSON.stringify(key)}: ${said.join("; ")}`;
+}
+
+function count(number: number, of: string): string {
+  return `${number.toLocaleString("en")} ${of}${number === 1 ? "" : "s"}`;
+}

@@ -1,0 +1,108 @@
+/** `marmot verify --restore`: writes a row, restores the newest state into a temporary file, and looks for the row there. */
+import { join } from "node:path";
+import { clusterOf } from "../../cluster/membership.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { commandProblem, findDatabase, isRunning, removeBesideWriters } from "../../state/data_directory.ts";
+import { replay } from "../../backup/restore/replay.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import { draftOf, restoreMoment } from "../../backup/restore/restore.ts";
+import { untilStored } from "../../backup/restore/wait_for_archive.ts";
+import { readCheck, writeCheck } from "../../sqlite/metadata/conflicts.ts";
+import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { RESTORED, writeFact } from "../../sqlite/catalog/internal_tables.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { hex } from "../../wire/bytes.ts";
+
+const BUSY_TIMEOUT_MS = 10_000;
+const LOOK_MS = 50;
+/** So long the cluster has to take the row */
+const TAKEN_MS = 60_000;
+const ID_BYTES = 8;
+
+interface Verifying {
+  readonly dbPath: string;
+  readonly store: Store;
+  readonly runtime: Runtime;
+  readonly signal: AbortSignal;
+}
+
+/** How long each step took, s. */
+export interface VerifiedRestore {
+  /** ISO 8601: when the row was written */
+  readonly time: string;
+  readonly taken: number;
+  readonly stored: number;
+  readonly restored: number;
+}
+
+/** @throws MarmotError (failure) when the restored database lacks the row, or there is none */
+export async function verifyRestore({ dbPath, store, runtime, signal }: Verifying): Promise<VerifiedRestore> {
+  const place = findDatabase(dbPath, false);
+  const { clock } = runtime;
+  if (!isRunning(place)) throw failed(`no Marmot runs on ${place.dbPath}. Start it first`);
+  const id = `check-${hex(runtime.random.bytes(ID_BYTES))}`;
+  const to = join(place.folder, `${id}.db`);
+  const db = openDatabase(place.dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
+  try {
+    const [now, started] = [new Date(), clock.now()];
+    writeCheck(db, id, now.getTime());
+    while (readCheck(db, id) !== "came back") {
+      if (clock.now() > started + TAKEN_MS) {
+        throw failed("the cluster does not take a row. `marmot status` may say why");
+      }
+      await clock.sleep(LOOK_MS, signal);
+    }
+    const taken = clock.now();
+    if (!await untilStored(store, place.dbPath, clock, signal)) {
+      throw failed(`${store.description} does not get what is written. Start a node with --store`);
+    }
+    const stored = clock.now();
+    let isThere = false;
+    await restoreMoment({
+      store,
+      to,
+      wanted: { cluster: clusterOf(place.dbPath) },
+      force: false,
+      replay: (draft, messages) => replay(draft, messages, runtime),
+      inspect: (draft) => isThere = hasRow(draft, id),
+      runtime,
+      signal,
+    });
+    if (!isThere) {
+      throw failed("the restored database lacks what was written just before. Keep the other nodes, and report this");
+    }
+    const seconds = (from: number, to: number) => Math.round((to - from) / 100) / 10;
+    const time = now.toISOString();
+    writeFact(db, RESTORED, time);
+    return {
+      time,
+      taken: seconds(started, taken),
+      stored: seconds(taken, stored),
+      restored: seconds(stored, clock.now()),
+    };
+  } catch (error) {
+    throw commandProblem(place.dbPath, error);
+  } finally {
+    db.close();
+    // nobody goes on with what was fetched: the next time it has another name
+    for (const path of [to, draftOf(to)]) await removeBesideWriters(path, clock, signal);
+  }
+}
+
+export function formatVerified({ taken, stored, restored }: VerifiedRestore, { description }: Store): string {
+  return `A row came into ${description} and out again: taken by the cluster after ${taken} s, stored after another ` +
+    `${stored} s, and restored in ${restored} s.`;
+}
+
+function hasRow(path: string, id: string): boolean {
+  const db = openDatabase(path);
+  try {
+    return readCheck(db, id) !== undefined;
+  } finally {
+    db.close();
+  }
+}
+
+function failed(state: string): MarmotError {
+  return new MarmotError(`Cannot vouch for a restore: ${state}.`, EXIT.failure);
+}

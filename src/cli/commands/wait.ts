@@ -1,0 +1,45 @@
+/** `marmot wait`: until what was written on one node can be read on another one, or on all. */
+import { parseDuration } from "../../config/value_parsers.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { arrived, formatPosition, inVain, parsePosition, published, type Waiting } from "../../state/position.ts";
+import { nodesBehind } from "../../cluster/node_directory.ts";
+import { type Asking, withBroker } from "./nodes.ts";
+
+const TIMEOUT_MS = 30_000;
+/** Each look asks every node, ms */
+const LOOK_MS = 100;
+
+export interface WaitRequest {
+  /** none: of what was written on this node */
+  readonly position: string | undefined;
+  readonly nodes: string | undefined;
+  readonly timeout: string | undefined;
+}
+
+/** @returns the position that was reached. @throws MarmotError */
+export async function wait(asking: Asking, { position, nodes, timeout }: WaitRequest): Promise<string> {
+  const { dbPath, runtime: { clock }, signal } = asking;
+  if (nodes !== undefined && nodes !== "all") {
+    throw usage(`--nodes ${nodes}: it can only be all. Another single node is waited for with its own --db-path`);
+  }
+  const timeoutMs = timeout === undefined ? TIMEOUT_MS : parseDuration(timeout);
+  if (timeoutMs === undefined) throw usage(`--timeout ${timeout}: it is no duration, such as 30s or 5m`);
+  const end = clock.now() + timeoutMs;
+  const waiting: Waiting = { clock, timeoutMs, signal };
+  const wanted = position === undefined ? await published(dbPath, waiting) : parsePosition(position);
+  if (position !== undefined) await arrived(dbPath, wanted, waiting);
+  if (nodes === "all") {
+    await withBroker(asking, async (broker) => {
+      for (;; await clock.sleep(LOOK_MS, signal)) {
+        const behind = await nodesBehind(broker, wanted.sequences, asking.runtime, signal);
+        if (behind.length === 0) return;
+        if (clock.now() > end) throw inVain(behind.join("; "));
+      }
+    });
+  }
+  return formatPosition(wanted);
+}
+
+function usage(reason: string): MarmotError {
+  return new MarmotError(`Cannot use ${reason}.`, EXIT.usage);
+}

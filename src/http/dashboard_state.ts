@@ -1,0 +1,58 @@
+/** What the page shows, as JSON. */
+import { setTimeout as sleep } from "node:timers/promises";
+import { listConflicts } from "../node/admin/conflicts.ts";
+import { MarmotError } from "../core/errors.ts";
+import type { Node } from "../node/node.ts";
+import { sqliteProblem } from "../sqlite/driver/connection.ts";
+import { readOwnStatus, type StatusReport } from "../state/status.ts";
+import type { Observer } from "./cluster_cache.ts";
+
+/** Conflicts and snapshots on the page, the newest */
+const CONFLICTS_SHOWN = 50;
+const SNAPSHOTS_SHOWN = 10;
+/** How long an application's lock is waited for, and how often it is tried, ms */
+const LOCKED_MS = 5_000;
+const LOOK_MS = 50;
+const NOTHING = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [] };
+
+export async function reportOf(node: Node | undefined): Promise<StatusReport | undefined> {
+  return node === undefined ? undefined : await statusOf(node);
+}
+
+/** SQLite would block the thread, and with it the node, for as long as an application holds its lock. */
+export async function statusOf(node: Node): Promise<StatusReport> {
+  for (const end = performance.now() + LOCKED_MS;; await sleep(LOOK_MS)) {
+    try {
+      return readOwnStatus(node.dbPath, node.status(), () => {}, 0)[0];
+    } catch (error) {
+      const isLocked = error instanceof MarmotError && sqliteProblem(error.cause) === "busy";
+      if (!isLocked || performance.now() >= end) throw error;
+    }
+  }
+}
+
+type Standing = Pick<StatusReport, "running" | "connected" | "shards" | "parked" | "stops">;
+
+/** Why the node does not replicate: it is not connected, or something of it stands still. */
+export function reasonsAgainst({ running, connected, shards, parked, stops }: Standing): string[] {
+  if (!running) return ["the node starts"];
+  return [
+    ...connected ? [] : ["the broker is away"],
+    ...stops,
+    ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
+    ...parked.map(({ table, reason }) => `${table}: ${reason}`),
+  ];
+}
+
+export async function stateOf(node: Node | undefined, observer: Observer | undefined): Promise<string> {
+  const report = await reportOf(node);
+  if (node === undefined || observer === undefined || report === undefined) return JSON.stringify(NOTHING);
+  const state: Record<keyof typeof NOTHING, unknown> = {
+    report,
+    ready: reasonsAgainst(report).length === 0,
+    nodes: await observer.nodes(),
+    snapshots: (await observer.snapshots()).slice(-SNAPSHOTS_SHOWN).reverse(),
+    conflicts: (await listConflicts(node.dbPath, {})).slice(-CONFLICTS_SHOWN).reverse(),
+  };
+  return JSON.stringify(state, (_, value) => typeof value === "bigint" ? String(value) : value);
+}

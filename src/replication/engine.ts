@@ -1,0 +1,339 @@
+/**
+ * What a node does, in steps without a timer: install, scan, publish, apply. The loop of replication.ts drives it, and so do
+ * tests.
+ */
+import { type Applied, Applier } from "./apply/applier.ts";
+import { FULL_PACE, type Pace } from "./apply/throttle.ts";
+import type { Queues } from "./apply/shard_queues.ts";
+import { TableMapping } from "./apply/table_mapping.ts";
+import type { Agreement } from "../core/broker_interface.ts";
+import { Capture, type Scan } from "./capture/capture.ts";
+import type { ChangeStream } from "../core/change_stream_interface.ts";
+import { Compare } from "./repair/coordinator.ts";
+import { LateChanges } from "./repair/restore_barrier.ts";
+import { References } from "./repair/foreign_key_repair.ts";
+import { type Between, SchemaChangedError } from "./repair/context.ts";
+import type { Verification, VerificationPlan } from "./repair/verification.ts";
+import { ComparedNode } from "./repair/engine_context.ts";
+import type { Database } from "../core/database_interface.ts";
+import type { Problems } from "../core/problems.ts";
+import type { Clock, Log, Random } from "../core/runtime_interface.ts";
+import { SentLog } from "../state/sent_log.ts";
+import { Arrivals } from "../sqlite/writer/change_feed_table.ts";
+import { type Highest, IdLanes, type Lane } from "../sqlite/metadata/id_partitions.ts";
+import { BusyError, transaction } from "../sqlite/driver/connection.ts";
+import { install, type SchemaChange } from "../sqlite/install/install.ts";
+import type { Installed, Note } from "../sqlite/install/installed_state.ts";
+import type { Remembered } from "../sqlite/install/restore_internal_tables.ts";
+import { writeFact } from "../sqlite/catalog/internal_tables.ts";
+import { dataVersion } from "../sqlite/driver/pragmas.ts";
+import { fold } from "../sqlite/driver/quote.ts";
+import { takeSample } from "../sqlite/metadata/row_samples.ts";
+import { schemaVersion } from "../sqlite/catalog/introspect.ts";
+import { Publisher } from "./stream/publisher.ts";
+import { digestOf } from "./stream/subscriber.ts";
+import { hex } from "../wire/bytes.ts";
+import { decodeFrame } from "../wire/message_codec.ts";
+import type { TablePatterns } from "../core/table_filter.ts";
+
+export interface EngineOptions {
+  readonly db: Database;
+  /** beside the database, where it is noted what was sent; left out where nobody asks for that */
+  readonly folder?: string;
+  readonly nonce: string;
+  readonly clock: Clock;
+  readonly log: Log;
+  readonly problems: Problems;
+  readonly random: Random;
+  readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
+  readonly shards: number;
+  /** see Capture */
+  readonly frameBytes?: number | undefined;
+  /** see ApplierOptions */
+  readonly maxLockMs?: number | undefined;
+  /** by folded name, where the rows of the tables go that are agreed about; may grow later */
+  readonly agreements: (installed: Installed) => ReadonlyMap<string, Agreement>;
+  /** what install did */
+  readonly noted: (note: Note) => void;
+  /** something is skipped or parked */
+  readonly notice: (table: string, reason: string, parked: boolean) => void;
+  /** entries of a table's log were deleted: the oldest that is left, undefined when none is */
+  readonly acknowledged: (table: string, lowest: number | undefined) => void;
+  /** logs have other names, or are gone */
+  readonly moved: () => void;
+  /** another process publishes with this node's id */
+  readonly conflict: (other: string) => void;
+  /** does a shard receive what it needs? One that is stopped publishes nothing either */
+  readonly receives: (shard: number) => boolean;
+  /** there is something to do again */
+  readonly wake: () => void;
+  /** may rows be changed that refer to a displaced one? Never when left out */
+  readonly mendsReferences?: () => boolean;
+}
+
+const CUT = "a large batch would hold the write lock for longer than --max-lock: it is applied in several transactions";
+const EMPTIED = { says: "table came back empty: its rows are left on other nodes", level: "warn" } as const;
+/** Tables of which rows are kept in one transaction */
+const SAMPLED_AT_ONCE = 20;
+
+export class Engine {
+  readonly capture: Capture;
+  readonly ids: IdLanes;
+  readonly arrivals: Arrivals;
+  applier!: Applier;
+  installed!: Installed;
+  mapping!: TableMapping;
+  /** by shard, what was sent */
+  readonly sentLogs: readonly SentLog[];
+  /** by shard; none before the broker is there */
+  publishers: readonly Publisher[] = [];
+  private compare: Compare | undefined;
+  references: References | undefined;
+  private readonly late: LateChanges;
+  /** a batch is applied in several transactions, and not at its end */
+  private isCutting = false;
+  /** tables of which enough rows are kept */
+  private readonly sampled = new Set<string>();
+  /** which of the others are next */
+  private samplesFrom = 0;
+  /** what install left, until all of it is taken up: logs may have other names than capture and apply know */
+  private untaken: Installed | undefined;
+
+  constructor(private readonly options: EngineOptions) {
+    const { folder, shards } = options;
+    this.sentLogs = folder === undefined
+      ? []
+      : Array.from({ length: shards }, (_, shard) => new SentLog(folder, shard));
+    this.ids = new IdLanes(options.db);
+    this.arrivals = new Arrivals(options.db);
+    this.late = new LateChanges(options.db, this);
+    this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes);
+  }
+
+  /** Is there something of the last install that a lock kept from being taken up? */
+  get isBehind(): boolean {
+    return this.untaken !== undefined;
+  }
+
+  /** Another number after each commit of an application. */
+  get versionOfOthers(): number {
+    return Number(dataVersion(this.options.db).get()![0]);
+  }
+
+  /** By shard, the last sequence that was applied; none before the broker is there. */
+  get cursors(): readonly number[] {
+    return this.publishers.map((_, shard) => this.applier.cursor(shard).sequence);
+  }
+
+  /** Where each shard stands, while nothing else belongs to that: no changes that wait, and no question of another node. */
+  get positions(): Remembered["shards"] {
+    const { applier, publishers, installed: { nodeId } } = this;
+    const shards = publishers.map((_, shard) => ({ cursor: applier.cursor(shard), seen: applier.allSeen(shard) }));
+    const { questions } = applier.comparisons;
+    // this node's own are asked anew then
+    const isAsked = shards.some((_, shard) => questions.onShard(shard).some(({ origin }) => origin !== nodeId));
+    const isAll = shards.length > 0 && applier.waiting.isEmpty && applier.cursors.isBetweenBatches && !isAsked;
+    return isAll ? shards : undefined;
+  }
+
+  /** What this process knows without Marmot's tables, if somebody has dropped them. */
+  get remembered(): Remembered {
+    const sent = this.publishers.flatMap(({ onTheirWay }) => onTheirWay.flatMap((frame) => decodeFrame(frame)));
+    return { shards: this.positions, sent };
+  }
+
+  /** Puts change logs and triggers right, after the change if there is one, and takes up the schema. Throws what SQLite throws. */
+  install(change?: SchemaChange): void {
+    const { db, tables, random, shards, noted } = this.options;
+    const found = install(db, {
+      patterns: tables,
+      rowidTables: tables.rowidTables,
+      backfill: tables.backfill,
+      shards,
+      newId: (digits) => hex(random.bytes(digits / 2)),
+      scanned: (table) => this.capture.scanned(fold(table)),
+      ids: this.ids,
+      change,
+    });
+    this.capture.follow(found);
+    const moved = new Set([...this.untaken?.moved ?? [], ...found.moved]);
+    const installed = this.untaken = { ...found, moved, ids: this.ids };
+    for (const note of found.notes) noted(note);
+    const mapping = new TableMapping(db, installed, tables, this.arrivals);
+    this.applier ??= this.makeApplier(installed.nodeId);
+    this.applier.useSchema(mapping);
+    // both or none: a lock may be in the way of what a table needs, and it is all done again
+    [this.installed, this.mapping] = [installed, mapping];
+    this.arrivals.useSchema(installed);
+    this.capture.useSchema(mapping.logs, this.options.agreements(installed), installed.version);
+    if (moved.size > 0) {
+      for (const publisher of this.publishers) publisher.restart("a table was renamed or dropped");
+      this.options.moved();
+    }
+    this.untaken = undefined;
+    this.sampled.clear();
+    this.compare ??= this.makeCompare();
+    this.compare.restart();
+    this.references?.restart();
+  }
+
+  /**
+   * Ids of this lane from now on. The application may be at work: the lock is held for much less time than install needs.
+   * @throws BusyError, and nothing has changed, while the schema is not taken up
+   */
+  useLane(lane: Lane, floor: Highest): void {
+    const { options: { db }, ids, installed } = this;
+    const before = ids.lane;
+    try {
+      const version = transaction(db, "IMMEDIATE", () => {
+        if (this.isBehind || schemaVersion(db) !== installed.version) throw new BusyError("the schema is changing");
+        ids.adopt(lane, floor);
+        ids.install(installed.captured.values(), installed.names);
+        const version = schemaVersion(db);
+        if (version !== installed.version) writeFact(db, "schema", String(version));
+        return version;
+      });
+      this.capture.useVersion(installed.version = version);
+    } catch (error) {
+      ids.lane = before;
+      throw error;
+    }
+  }
+
+  /** Marks what was committed since the last scan. */
+  scan(): Scan {
+    this.applier.notes.lookAgain();
+    return this.capture.scan();
+  }
+
+  /** Changes go to these streams from now on, one for each shard. */
+  connect(streams: readonly ChangeStream[]): void {
+    const { nonce, clock, log, problems, conflict, wake } = this.options;
+    this.publishers = streams.map((stream, shard) =>
+      new Publisher({
+        stream,
+        origin: this.installed.nodeId,
+        nonce,
+        clock,
+        log,
+        problems,
+        wake,
+        rewind: () => this.capture.restart(shard),
+        conflict,
+        sends: (part, frame) => this.sentLogs[shard]?.note(part, frame),
+      })
+    );
+  }
+
+  /**
+   * Goes on with a publisher's start, or sends a part.
+   * @param mayRead entries may be read now
+   * @returns whether a part was sent
+   */
+  publish(shard: number, mayRead = true): boolean {
+    const publisher = this.publishers[shard]!;
+    const cursor = this.applier.cursor(shard).sequence;
+    publisher.step(cursor, this.applier.seen(shard, this.installed.nodeId));
+    if (!publisher.open || !mayRead) return false;
+    const part = this.capture.read(shard, cursor, publisher.crowded);
+    if (part === undefined) return false;
+    publisher.send(part);
+    return true;
+  }
+
+  /** One transaction: applies as much of the queues as fits it, and takes what it passed from them. */
+  apply(queues: Queues, pace: Pace = FULL_PACE): Applied {
+    const applied = this.applier.apply(this.late.next(queues), pace);
+    if (applied.kind !== "applied") return applied;
+    if (applied.isCut && !this.isCutting) this.options.problems.happened("info", CUT);
+    this.isCutting = applied.isCut;
+    for (const [shard, count] of applied.messages) {
+      for (const delivery of queues.get(shard)!.slice(0, count)) this.publishers[shard]!.observe(delivery);
+    }
+    return applied;
+  }
+
+  /**
+   * Goes on comparing tables with those of other nodes, to settle what was written without triggers.
+   * @returns how long there is nothing to do, ms
+   */
+  settleGaps(between: Between = (action) => action()): number {
+    if (this.applier.isHalfApplied) return Infinity;
+    try {
+      const now = this.options.clock.now();
+      const pause = Math.min(this.compare!.step(now, between), this.references?.step(now, between) ?? Infinity);
+      const reason = "other nodes have rows in it. On one of them, run DELETE FROM it to delete these everywhere, " +
+        "or UPDATE it SET id = id, with any column, to have them here again";
+      this.options.problems.tablesAre(EMPTIED, this.compare!.undecided.map((table) => ({ table, reason })));
+      return pause;
+    } catch (error) {
+      if (error instanceof SchemaChangedError) return 0;
+      throw error;
+    }
+  }
+
+  /** Compares tables with those of the other nodes: see Verification. */
+  verification(plan: VerificationPlan): Verification {
+    return this.compare!.verification(plan, this.options.clock);
+  }
+
+  /** Keeps some rows of tables that had none, or few, when the schema was taken up. */
+  takeSamples(): void {
+    const { db } = this.options;
+    const { captured, schema, version } = this.installed;
+    const few = [...captured].filter(([name]) => !this.sampled.has(name));
+    if (few.length === 0) return;
+    // all have their turn, also where the first ones never have enough rows
+    const from = this.samplesFrom < few.length ? this.samplesFrom : 0;
+    this.samplesFrom = from + SAMPLED_AT_ONCE;
+    transaction(db, "IMMEDIATE", () => {
+      if (schemaVersion(db) !== version) return;
+      for (const [name, table] of few.slice(from, from + SAMPLED_AT_ONCE)) {
+        if (takeSample(db, table, schema.encoding)) this.sampled.add(name);
+      }
+    });
+  }
+
+  /** Tells the other nodes of conflicts and restores, behind the changes that they are about. */
+  publishNotes(): void {
+    this.late.tell(this.options.clock.now(), this.options.receives);
+    const [publisher] = this.publishers;
+    const isOpen = publisher?.open === true && this.options.receives(0) && this.capture.isBetweenBatches(0);
+    const base = this.applier.cursor(0).sequence;
+    const frame = isOpen ? this.applier.notes.due(publisher!.epoch!, base, this.options.frameBytes) : undefined;
+    if (frame !== undefined) publisher!.send({ frame, base, last: true });
+  }
+
+  private makeCompare(): Compare {
+    const { db, random, problems, wake, mendsReferences } = this.options;
+    const node = new ComparedNode(this, this.options);
+    if (mendsReferences !== undefined) this.references = new References(db, this, node, problems, mendsReferences);
+    return new Compare(node, () => random.bytes(1)[0]! / 256, wake);
+  }
+
+  private makeApplier(nodeId: string): Applier {
+    const { db, nonce, clock, shards, maxLockMs, notice, acknowledged } = this.options;
+    return new Applier({
+      db,
+      nodeId,
+      nonce,
+      clock,
+      maxLockMs,
+      digest: digestOf,
+      arrivals: this.arrivals,
+      restores: this.late.restores,
+      acknowledged: (table, lowest) => {
+        this.capture.acknowledged(table, lowest);
+        acknowledged(table, lowest);
+      },
+      meanwhile: () => this.capture.scanIfDue(),
+      notice,
+      news: {
+        asked: (question, content, digests) => this.compare!.asked(question, content, digests),
+        answered: (answer, tables) => this.compare!.answered(answer, tables),
+        settled: (table) => this.compare!.settled(table),
+        noted: (shard, origin, note) => this.compare!.pieces.noted(shard, origin, note),
+      },
+    }, shards);
+  }
+}

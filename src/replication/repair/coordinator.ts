@@ -1,0 +1,67 @@
+/** Compares tables with those of other nodes, to settle gaps: this node's, and theirs. */
+import type { Clock } from "../../core/runtime_interface.ts";
+import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
+import type { Answer, Question } from "../../wire/gap_repair_codec.ts";
+import { Answers } from "./gap_responder.ts";
+import { GapFiller } from "./gap_repair.ts";
+import { Pieces } from "./chunk_exchange.ts";
+import type { Between, Surroundings } from "./context.ts";
+import { Verification, type VerificationPlan } from "./verification.ts";
+
+export class Compare {
+  readonly pieces: Pieces;
+  private fillers: readonly GapFiller[] = [];
+  private readonly answers: Answers;
+
+  /**
+   * @param random gives numbers from 0 to 1
+   * @param wake there is something to do again
+   */
+  constructor(private readonly node: Surroundings, random: () => number, wake: () => void) {
+    this.answers = new Answers(node, random);
+    this.pieces = new Pieces(node, wake);
+  }
+
+  /** Tables have other schemas, or gaps came: what is under way begins anew. */
+  restart(): void {
+    this.fillers = this.node.gaps().map((gap) => new GapFiller(gap, this.node));
+    this.answers.restart();
+  }
+
+  /** A gap of a table is settled, here or on another node. */
+  settled(table: string): void {
+    const left = this.node.gaps();
+    this.fillers = this.fillers.filter(({ gap }) => left.some(({ id, shard }) => id === gap.id && shard === gap.shard));
+    for (const filler of this.fillers) if (filler.gap.table === table) filler.reconsider();
+  }
+
+  /** Tables that came back empty, while another node has rows in them. */
+  get undecided(): string[] {
+    return [...new Set(this.fillers.filter(({ isUndecided }) => isUndecided).map(({ gap }) => gap.table))];
+  }
+
+  asked(question: OpenQuestion, content: Question, digests: BigUint64Array): void {
+    this.answers.ask({ question, content, digests });
+  }
+
+  answered(answer: Answer, frame: Uint8Array): void {
+    this.answers.answered(answer.id);
+    for (const filler of this.fillers) filler.answered(answer, frame);
+  }
+
+  verification(plan: VerificationPlan, clock: Clock): Verification {
+    return new Verification({ node: this.node, pieces: this.pieces, clock }, plan);
+  }
+
+  /** @returns how long there is nothing to do, ms */
+  step(now: number, between: Between): number {
+    const pauses = [this.pieces.step(now, between), this.answers.step(now)];
+    // one table after the other: a step of each would take long where all were replaced at once
+    for (const filler of this.fillers) {
+      const pause = filler.step(now);
+      if (pause <= 0) return 0;
+      pauses.push(pause);
+    }
+    return Math.min(...pauses);
+  }
+}

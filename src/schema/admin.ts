@@ -1,0 +1,101 @@
+/** What can be said of a node's schema, and decided about it, from outside of its process. */
+import type { Registry } from "../core/broker_interface.ts";
+import type { Database } from "../core/database_interface.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import { readCaptured } from "../sqlite/metadata/id_partitions.ts";
+import { hasOwnTables } from "../sqlite/catalog/internal_tables.ts";
+import { readLedgers } from "../sqlite/ddl/migration_tables.ts";
+import { joinNames, namesOf, readNames } from "../sqlite/ddl/stable_ids.ts";
+import { readObjects } from "../sqlite/ddl/schema_objects.ts";
+import { fold } from "../sqlite/driver/quote.ts";
+import { hex } from "../wire/bytes.ts";
+import {
+  type AgreedSchema,
+  modeOf,
+  pack,
+  readTaken,
+  SCHEMA,
+  SCHEMA_MODE,
+  type SchemaMode,
+  unpack,
+} from "./cluster_schema.ts";
+import { type LocalSchema, proposal, unagreed } from "./reconcile.ts";
+
+const ID_BYTES = 6;
+
+/** What a node has of the cluster's schema. */
+export interface SchemaReport {
+  /** of the agreement that it has taken up; 0 for none */
+  readonly version: number;
+  /** in what it differs from that, such as "table notes" */
+  readonly differs: readonly string[];
+}
+
+function readLocal(db: Database, bytes: (length: number) => Uint8Array): LocalSchema {
+  const objects = readObjects(db);
+  const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
+  const names = namesOf(objects, readNames(db), () => hex(bytes(ID_BYTES)));
+  const captured = new Set(readCaptured(db).tables.map(({ name }) => fold(name)));
+  return { objects, names, ledgers: readLedgers(db, tables, (table) => captured.has(fold(table))) };
+}
+
+export function reportSchema(db: Database): SchemaReport {
+  const taken = readTaken(db);
+  if (taken.version === 0) return { version: 0, differs: [] };
+  let made = 0;
+  const here = readLocal(db, () => new Uint8Array([++made >> 8, made]));
+  return { version: taken.version, differs: unagreed(here, taken) };
+}
+
+export interface ClusterSchema {
+  readonly mode: SchemaMode;
+  readonly agreed: AgreedSchema;
+}
+
+export async function readClusterSchema(registry: Registry): Promise<ClusterSchema> {
+  const get = async (key: string) => await registry.change?.(key, () => undefined);
+  return { mode: modeOf(await get(SCHEMA_MODE)), agreed: unpack(await get(SCHEMA)) };
+}
+
+export async function setSchemaMode(registry: Registry, mode: SchemaMode): Promise<void> {
+  await registry.change?.(SCHEMA_MODE, () => mode);
+}
+
+/** A table that a node has dropped goes on all others. @throws MarmotError (usage) when no node has */
+export async function confirmDrop(registry: Registry, table: string): Promise<void> {
+  const isMeant = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
+  await registry.change?.(SCHEMA, (text) => {
+    const agreed = unpack(text);
+    if (!agreed.dropped.some(isMeant)) {
+      const waiting = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
+      throw new MarmotError(
+        `Cannot drop ${table} on all nodes: first drop it on one, with DROP TABLE. ` +
+          (waiting === "" ? "No dropped table waits." : `These wait: ${waiting}.`),
+        EXIT.usage,
+      );
+    }
+    const dropped = agreed.dropped.map((one) => isMeant(one) ? { ...one, isConfirmed: true } : one);
+    return pack({ ...agreed, version: agreed.version + 1, dropped });
+  });
+}
+
+/** Where nodes have changed the same in two ways, all get it as this one has it. */
+export async function decideSchema(
+  registry: Registry,
+  db: Database,
+  bytes: (length: number) => Uint8Array,
+): Promise<void> {
+  if (!hasOwnTables(db)) throw new MarmotError("Cannot decide: this database is not replicated.", EXIT.usage);
+  const [here, taken] = [readLocal(db, bytes), readTaken(db)];
+  const known = new Set(Object.values(taken.names).map(({ id }) => id));
+  await registry.change?.(SCHEMA, (text) => {
+    const agreed = unpack(text);
+    const names = joinNames(here.names, agreed.names, taken.names);
+    // what others have made since is not here yet
+    const isNew = (table: string) => !known.has(agreed.names[table]?.id ?? "") && names[table] === undefined;
+    const added = Object.entries(agreed.names).filter(([table]) => isNew(table));
+    const objects = [...here.objects, ...agreed.objects.filter(({ table }) => isNew(fold(table)))];
+    const next = proposal({ ...here, objects, names: { ...names, ...Object.fromEntries(added) } }, agreed, {});
+    return pack({ ...next, decided: next.version });
+  });
+}

@@ -1,0 +1,107 @@
+/** What follows from the schema that a node has, the one it had agreed to, and the one that the cluster has agreed on since. */
+import { type LedgerChange, ledgerChanges, type Ledgers, sameLedgers } from "../sqlite/ddl/migration_tables.ts";
+import { mergeSchemas, type SchemaState } from "../sqlite/ddl/three_way_merge.ts";
+import { joinNames, type Names, originsOf } from "../sqlite/ddl/stable_ids.ts";
+import { differences, meaningsOf, nameOf, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
+import { planSchema, type SchemaPlan } from "../sqlite/ddl/migration_planner.ts";
+import { fold } from "../sqlite/driver/quote.ts";
+import type { AgreedSchema, DroppedTable } from "./cluster_schema.ts";
+
+/** Among what differs, for all of them */
+export const LEDGERS = "migration ledgers";
+
+/** The schema of a node. */
+export interface LocalSchema extends SchemaState {
+  readonly ledgers: Ledgers;
+}
+
+export interface NextSchema extends SchemaPlan {
+  readonly names: Names;
+  readonly ledgers: readonly LedgerChange[];
+}
+
+/** The tables that another node has dropped, and this one keeps. */
+export function keptTables(here: SchemaState, agreed: AgreedSchema): DroppedTable[] {
+  const ids = new Set(Object.values(here.names).map(({ id }) => id));
+  const there = new Set(Object.values(agreed.names).map(({ id }) => id));
+  return agreed.dropped.filter(({ id, isConfirmed }) => !isConfirmed && ids.has(id) && !there.has(id));
+}
+
+/** The schema without these tables, and what belongs to them. */
+function without({ objects, names }: SchemaState, dropped: readonly DroppedTable[]): SchemaState {
+  if (dropped.length === 0) return { objects, names };
+  const ids = new Set(dropped.map(({ id }) => id));
+  const isGone = (table: string) => ids.has(names[fold(table)]?.id ?? "");
+  return {
+    objects: objects.filter(({ table }) => !isGone(table)),
+    names: Object.fromEntries(Object.entries(names).filter(([, { id }]) => !ids.has(id))),
+  };
+}
+
+/** What a node has that is not agreed: names of objects, and of ledgers. */
+export function unagreed(here: LocalSchema, agreed: AgreedSchema): string[] {
+  const own = without(here, keptTables(here, agreed));
+  const found = differences(meaningsOf(own.objects), meaningsOf(agreed.objects));
+  return sameLedgers(here.ledgers, agreed.ledgers) ? found : [...found, LEDGERS];
+}
+
+/**
+ * How a node comes to what the cluster has agreed on, and keeps what it has changed itself since.
+ * @param base what it had agreed to before
+ * @throws Error where both can't be had together
+ */
+export function follow(given: LocalSchema, base: AgreedSchema, agreed: AgreedSchema): NextSchema {
+  const here = { ...given, names: joinNames(given.names, agreed.names, base.names) };
+  const kept = keptTables(here, agreed);
+  const own = without(here, kept);
+  const isDecided = (agreed.decided ?? 0) > base.version;
+  const changed = differences(meaningsOf(without(here, keptTables(here, base)).objects), meaningsOf(base.objects));
+  const merged = changed.length === 0 ? agreed : mergeSchemas(isDecided ? decidedBase(own, agreed) : base, agreed, own);
+  const names = { ...merged.names };
+  const objects: SchemaObject[] = [...merged.objects];
+  const taken = new Set(objects.map(nameOf));
+  const isKept = new Set(kept.map(({ id }) => id));
+  for (const [name, table] of Object.entries(here.names)) {
+    if (!isKept.has(table.id) || names[name] !== undefined) continue;
+    names[name] = table;
+    objects.push(...here.objects.filter((object) => fold(object.table) === name && !taken.has(nameOf(object))));
+  }
+  const isSame = differences(meaningsOf(here.objects), meaningsOf(objects)).length === 0;
+  const plan = isSame ? { statements: [], rebuilt: new Map() } : planSchema(
+    here.objects,
+    objects,
+    originsOf(here.names, names, agreed.fills),
+  );
+  return { ...plan, names, ledgers: ledgerChanges(base.ledgers, agreed.ledgers, here.ledgers) };
+}
+
+/** Where a person has decided, only tables that the others don't have are this node's own change. */
+function decidedBase({ objects, names }: SchemaState, agreed: AgreedSchema): SchemaState {
+  const isOwn = (table: string) => agreed.names[fold(table)] === undefined && names[fold(table)] !== undefined;
+  return {
+    objects: objects.filter(({ table }) => !isOwn(table)),
+    names: Object.fromEntries(Object.entries(names).filter(([name]) => !isOwn(name))),
+  };
+}
+
+/** What the cluster is to agree on next: the schema of this node. */
+export function proposal(
+  here: LocalSchema,
+  agreed: AgreedSchema,
+  { fills = {}, formerly = agreed.formerly }: Partial<Pick<AgreedSchema, "fills" | "formerly">>,
+): AgreedSchema {
+  const { objects, names } = without(here, keptTables(here, agreed));
+  const ids = new Set(Object.values(names).map(({ id }) => id));
+  const gone = Object.entries(agreed.names).filter(([, { id }]) => !ids.has(id)).map(([name, { id }]) => {
+    return { id, name, isConfirmed: false };
+  });
+  return {
+    version: agreed.version + 1,
+    objects,
+    names,
+    fills: { ...agreed.fills, ...fills },
+    dropped: [...agreed.dropped, ...gone],
+    ledgers: here.ledgers,
+    formerly,
+  };
+}

@@ -1,0 +1,96 @@
+/**
+ * Adds AUTOINCREMENT to a table that is there. SQLite has no statement for it, and a rebuild would cost triggers, views and
+ * foreign keys. The word changes nothing but how ids are given, so the table's text is edited in sqlite_schema.
+ */
+import type { Database, Row } from "../../core/database_interface.ts";
+import { openDatabase, transaction } from "../driver/connection.ts";
+import { skipQuoted } from "./sql_scanner.ts";
+import { id } from "../driver/quote.ts";
+import { PREFIX, schemaVersion } from "./introspect.ts";
+
+const WORD = " AUTOINCREMENT";
+
+/** The text of CREATE TABLE with the word in it; undefined where the place for it is not found. */
+export function withAutoincrement(sql: string): string | undefined {
+  const at = placeOf(sql);
+  return at === undefined ? undefined : sql.slice(0, at) + WORD + sql.slice(at);
+}
+
+function placeOf(sql: string): number | undefined {
+  const words: { readonly text: string; readonly end: number }[] = [];
+  for (let i = 0; i < sql.length;) {
+    const quoted = skipQuoted(sql, i);
+    const isComment = sql.startsWith("--", i) || sql.startsWith("/*", i);
+    const end = quoted > i ? quoted : i + (/^(\w+|\s+|.)/s.exec(sql.slice(i, i + 256))?.[0].length ?? 1);
+    const text = quoted > i ? '"' : sql.slice(i, end).toUpperCase();
+    if (!isComment && text.trim() !== "") words.push({ text, end });
+    i = end;
+  }
+  const key = words.findIndex(({ text }, place) => text === "PRIMARY" && words[place + 1]?.text === "KEY");
+  if (key < 0) return undefined;
+  const after = (place: number) => words[place]?.text;
+  let last = key + 1;
+  // PRIMARY KEY (id): the word goes into the parenthesis
+  if (after(last + 1) === "(") return after(last + 3) === ")" ? words[last + 2]!.end : undefined;
+  if (after(last + 1) === "ASC") last++;
+  if (after(last + 1) === "ON" && after(last + 2) === "CONFLICT") last += 3;
+  return words[last]!.end;
+}
+
+/** What SQLite makes of a table's text, in a database of its own. Throws where it understands it only here. */
+function describe(sql: string): { readonly columns: Row[]; readonly counts: boolean } {
+  const db = openDatabase(":memory:");
+  try {
+    db.exec(sql);
+    const columns = db.prepare(
+      `SELECT l.name, l.wr, l.strict, c.* FROM pragma_table_list AS l, pragma_table_xinfo(l.name) AS c
+        WHERE l.schema = 'main' AND l.name NOT LIKE 'sqlite_%' ORDER BY c.cid`,
+    ).all();
+    const counts = db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+    return { columns, counts };
+  } finally {
+    db.close();
+  }
+}
+
+/**
+ * Does it, in one transaction, which `also` belongs to.
+ * @param db may edit its schema
+ * @returns false when the table's text is not understood: nothing has changed then
+ */
+export function addAutoincrement(db: Database, table: string, sql: string, also: () => void): boolean {
+  const edited = withAutoincrement(sql);
+  if (edited === undefined || !isSameBut(sql, edited)) return false;
+  transaction(db, "IMMEDIATE", () => {
+    const now = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)?.[0];
+    if (now !== sql) throw new Error(`the table ${table} has just been changed`);
+    // SQLite makes sqlite_sequence with the first such table, and keeps it
+    const first = id(`${PREFIX}first_sequence`);
+    db.exec(`CREATE TABLE main.${first}(id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE main.${first}`);
+    db.exec("PRAGMA writable_schema = ON");
+    db.prepare("UPDATE main.sqlite_schema SET sql = ? WHERE type = 'table' AND name = ?").run(edited, table);
+    db.exec(`PRAGMA main.schema_version = ${schemaVersion(db) + 1}`);
+    // reads the schema again, as every other connection does before its next statement
+    db.exec("PRAGMA writable_schema = RESET");
+    db.prepare("DELETE FROM main.sqlite_sequence WHERE name = ?").run(table);
+    db.prepare(`INSERT INTO main.sqlite_sequence(name, seq) SELECT ?, coalesce(max(rowid), 0) FROM main.${id(table)}`)
+      .run(table);
+    also();
+  });
+  return true;
+}
+
+function isSameBut(sql: string, edited: string): boolean {
+  try {
+    const [before, after] = [describe(sql), describe(edited)];
+    const text = (rows: Row[]) => JSON.stringify(rows, (_, value) => typeof value === "bigint" ? String(value) : value);
+    return !before.counts && after.counts && text(before.columns) === text(after.columns);
+  } catch {
+    return false;
+  }
+}
+
+/** What SQLite finds wrong with a database; "ok" as a rule. */
+export function integrityOf(db: Database): string {
+  return String(db.prepare("PRAGMA main.integrity_check(1)").get()![0]);
+}

@@ -1,0 +1,89 @@
+/** Declared foreign keys, and the rows that refer to another one by them. */
+import type { Database } from "../../core/database_interface.ts";
+import type { SqlValue } from "../../wire/change.ts";
+import { fold, id, LIMIT } from "../driver/quote.ts";
+import type { Table } from "./introspect.ts";
+import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+
+/** Values that are looked for at once: SQLite takes 32,766 */
+const LISTED = 30_000;
+/** The newest rows of a table, which are read where no index leads to those that are looked for */
+const UNINDEXED_ROWS = 200_000;
+
+export interface ForeignKey {
+  /** folded names of the tables */
+  readonly from: string;
+  readonly to: string;
+  /** folded names of the columns that refer, and of those that they refer to: none for the primary key */
+  readonly columns: readonly string[];
+  readonly parents: readonly string[];
+}
+
+export function readForeignKeys(db: Database): ForeignKey[] {
+  const rows = db.prepare(
+    `SELECT l.name, f.id, f."table", f."from", f."to" FROM pragma_table_list AS l, pragma_foreign_key_list(l.name) AS f
+    WHERE l.schema = 'main' ORDER BY l.name, f.id, f.seq`,
+  ).all();
+  const keys = Map.groupBy(rows, ([table, number]) => `${number} ${table}`);
+  return [...keys.values()].map((terms) => ({
+    from: fold(String(terms[0]![0])),
+    to: fold(String(terms[0]![2])),
+    columns: terms.map(([, , , column]) => fold(String(column))),
+    parents: terms.flatMap(([, , , , column]) => column === null ? [] : [fold(String(column))]),
+  }));
+}
+
+/** Does an index lead to the rows that have some values in these columns? */
+export function hasIndexOver(db: Database, { name, columns }: Table, places: readonly number[]): boolean {
+  const terms = places.map((place) => `t.${id(columns[place]!)}`).join(", ");
+  const nothing = places.map(() => "0").join(", ");
+  const sql = `EXPLAIN QUERY PLAN SELECT 1 FROM main.${id(name)} AS t WHERE (${terms}) IN (VALUES (${nothing}))`;
+  return db.prepare(sql).all().some((row) => String(row[3]).startsWith("SEARCH t "));
+}
+
+interface Wanted {
+  readonly table: Table;
+  readonly columns: readonly number[];
+  /** none of them NULL */
+  readonly values: readonly (readonly SqlValue[])[];
+  /** only rows that refer to nothing by these columns of this table */
+  readonly missing: { readonly table: Table; readonly columns: readonly number[] } | undefined;
+  /** otherwise only the newest rows are looked at */
+  readonly isIndexed: boolean;
+  readonly limit: number;
+}
+
+/** Rows that have one of these lists of values in these columns: the key of each, and those values. */
+export function rowsWith(
+  db: Database,
+  { table, columns, values, missing, isIndexed, limit }: Wanted,
+  encoding: TextEncoding,
+): { readonly key: SqlValue[]; readonly values: SqlValue[] }[] {
+  const named = ({ columns }: Table, places: readonly number[], as: string) =>
+    places.map((at) => `${as}.${id(columns[at]!)}`);
+  const terms = named(table, columns, "t");
+  const exact = exactColumns([...named(table, table.keyIndexes, "t"), ...terms]);
+  const order = table.rowid === undefined
+    ? table.key.map((column) => `${id(column)} DESC`).join(", ")
+    : `${id(table.rowid)} DESC`;
+  const rows = isIndexed
+    ? `main.${id(table.name)}`
+    : `(SELECT * FROM main.${id(table.name)} ORDER BY ${order} LIMIT ${UNINDEXED_ROWS})`;
+  const isMissing = missing === undefined ? "" : `AND NOT EXISTS (SELECT 1 FROM main.${id(missing.table.name)} AS p
+      WHERE (${named(missing.table, missing.columns, "p").join(", ")}) = (${terms.join(", ")}))`;
+  const found: { key: SqlValue[]; values: SqlValue[] }[] = [];
+  const count = Math.floor(LISTED / columns.length);
+  for (let at = 0; at < values.length && found.length < limit; at += count) {
+    const some = values.slice(at, at + count);
+    const listed = some.map((row) => `(${row.map((value) => placeholder(value, encoding)).join(", ")})`);
+    const sql = `SELECT ${exact} FROM ${rows} AS t WHERE (${terms.join(", ")}) IN (VALUES ${
+      listed.join(", ")
+    }) ${isMissing} ${LIMIT}`;
+    const bound = some.flat().map((value) => toDriver(value, encoding));
+    for (const row of db.prepare(sql).all(...bound, BigInt(limit - found.length))) {
+      const read = readExact(row, 0, table.key.length + columns.length, encoding);
+      found.push({ key: read.slice(0, table.key.length), values: read.slice(table.key.length) });
+    }
+  }
+  return found;
+}

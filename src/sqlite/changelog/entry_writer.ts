@@ -1,0 +1,28 @@
+/** Writes entries into a change log, as Marmot's triggers do: for rows that were written past them. */
+import type { Database, Statement } from "../../core/database_interface.ts";
+import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
+import { id } from "../driver/quote.ts";
+import type { Table } from "../catalog/introspect.ts";
+import { logName, valueColumn } from "./triggers.ts";
+import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
+
+export class EntryWriter {
+  private readonly statements = new Map<string, Statement>();
+
+  constructor(private readonly db: Database, private readonly table: Table, private readonly encoding: TextEncoding) {}
+
+  /** @param values of all columns, and of a delete those of the key */
+  add({ op, values }: Pick<Change, "op" | "values">): void {
+    const { columns, key } = this.table;
+    const marks = values.map((value: SqlValue) => placeholder(value, this.encoding));
+    const kind = `${op === OP_DELETE}${marks.join()}`;
+    let statement = this.statements.get(kind);
+    if (statement === undefined) {
+      const names = (op === OP_DELETE ? key : columns).map((column) => id(valueColumn(column)));
+      const log = id(logName(this.table.name));
+      statement = this.db.prepare(`INSERT INTO ${log}(op, ${names.join(", ")}) VALUES (?, ${marks.join(", ")})`);
+      this.statements.set(kind, statement);
+    }
+    statement.run(BigInt(op), ...values.map((value) => toDriver(value, this.encoding)));
+  }
+}

@@ -1,0 +1,29 @@
+/** Logs rows of a table as they are, as if the application had written them again. */
+import type { Database } from "../../core/database_interface.ts";
+import { OP_DELETE, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
+import { id } from "../driver/quote.ts";
+import type { Table } from "../catalog/introspect.ts";
+import { logName, valueColumn } from "./triggers.ts";
+import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
+
+/** Rows that are not there are logged as deleted. */
+export function logRowsOf(
+  db: Database,
+  table: Table,
+  keys: readonly (readonly SqlValue[])[],
+  encoding: TextEncoding,
+): void {
+  const log = id(logName(table.name));
+  const named = (columns: readonly string[]) => columns.map((column) => id(valueColumn(column))).join(", ");
+  for (const key of keys) {
+    const marks = key.map((value) => placeholder(value, encoding));
+    const bound = key.map((value) => toDriver(value, encoding));
+    const same = table.key.map((column, i) => `t.${id(column)}${table.keyCollates[i]!} IS ${marks[i]}`).join(" AND ");
+    const row = `SELECT ${OP_UPDATE}, ${table.columns.map((column) => `t.${id(column)}`).join(", ")}`;
+    const logged = db.prepare(
+      `INSERT INTO ${log}(op, ${named(table.columns)}) ${row} FROM main.${id(table.name)} AS t WHERE ${same}`,
+    ).run(...bound);
+    if (logged > 0) continue;
+    db.prepare(`INSERT INTO ${log}(op, ${named(table.key)}) VALUES (${OP_DELETE}, ${marks.join(", ")})`).run(...bound);
+  }
+}

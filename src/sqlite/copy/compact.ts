@@ -1,0 +1,133 @@
+/**
+ * Makes the database of a snapshot: rebuilt without free pages, and without the rows of tables that are not replicated. A plain
+ * copy of the file would carry both into the store.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { isLedger } from "../../core/table_filter.ts";
+import { readCaptured } from "../metadata/id_partitions.ts";
+import { fold } from "../driver/quote.ts";
+import { readSchema, type Schema } from "../catalog/introspect.ts";
+import { inThread } from "../driver/worker_thread.ts";
+
+/** A table that is emptied, and what hangs on its rows. */
+interface Emptied {
+  readonly table: string;
+  /** they must not run; made again in the same order */
+  readonly triggers: readonly { readonly name: string; readonly sql: string }[];
+  /** full-text indexes over its rows */
+  readonly searches: readonly string[];
+}
+
+/** Pages that may be free in a snapshot, without content: more are worth another rebuilding */
+const FREE_SHARE = 0.02;
+const BUSY_TIMEOUT_MS = 5_000;
+
+export interface Compacted {
+  /** where the database is: the clone itself, or `to` */
+  readonly path: string;
+  /** what kept SQLite from rebuilding it, such as a collation that only the application has: it may have rows that were deleted */
+  readonly reason?: string;
+}
+
+const SEARCH =
+  /^CREATE\s+VIRTUAL\s+TABLE\b.*\bUSING\s+["'`[]?fts[345]\b.*\bcontent\s*=\s*(?:'([^']+)'|"([^"]+)"|(\w+))/is;
+
+/**
+ * The tables of a clone whose rows belong to the node that it was made from. Migration ledgers are not replicated either, but
+ * without their rows a framework would migrate a restored database anew.
+ * @param excluded what the node last said: a table that is in neither list is a new one, or has a new name, and keeps its rows
+ */
+export function localTables(clone: Database, excluded: readonly { readonly name: string }[]): string[] {
+  const captured = new Set(readCaptured(clone).tables.map(({ name }) => fold(name)));
+  const left = new Set(excluded.map(({ name }) => fold(name)));
+  return [...readSchema(clone, true).tables.values()].map(({ name }) => name)
+    .filter((name) => left.has(fold(name)) && !captured.has(fold(name)) && !isLedger(name));
+}
+
+/**
+ * Empties these tables of the clone, and writes the rest to `to`, which is not there, unless the clone does.
+ * @param isRebuilt the clone was written anew, and what was deleted since is overwritten
+ */
+export async function compact(
+  clone: Database,
+  to: string,
+  tables: readonly string[],
+  isRebuilt: boolean,
+  signal: AbortSignal,
+): Promise<Compacted> {
+  const schema = readSchema(clone, true);
+  const searches = searchIndexes(clone);
+  const emptied = tables.map((table) => ({
+    table,
+    triggers: triggersOf(schema, table),
+    searches: searches.filter(({ content }) => fold(content) === fold(table)).map(({ name }) => name),
+  }));
+  const freeShare = await inThread(emptyTables, { path: clone.path, emptied }, signal);
+  if (isRebuilt && freeShare <= FREE_SHARE) return { path: clone.path };
+  const reason = await rebuildDatabase(clone, to, signal);
+  return reason === undefined ? { path: to } : { path: clone.path, reason };
+}
+
+/**
+ * Writes a database anew into `to`, which is empty or not there: as it is at one moment, and without free pages. Rejects with what
+ * SQLite throws.
+ * @returns what SQLite lacks for it, such as a collation that only the application has: what is at `to` then is of no use
+ */
+export async function rebuildDatabase(from: Database, to: string, signal: AbortSignal): Promise<string | undefined> {
+  const rebuilding = { from: from.path, to, busyTimeoutMs: BUSY_TIMEOUT_MS };
+  return await inThread(rebuildPages, rebuilding, signal) ?? undefined;
+}
+
+function triggersOf({ triggers }: Schema, table: string): Emptied["triggers"] {
+  const own = triggers.filter((trigger) => fold(trigger.table) === fold(table));
+  return own.sort((a, b) => a.order - b.order).map(({ name, sql }) => ({ name, sql }));
+}
+
+function searchIndexes(db: Database): { readonly name: string; readonly content: string }[] {
+  const virtual = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE sql LIKE 'create virtual table%'").all();
+  return virtual.flatMap(([name, sql]) => {
+    const [, single, double, plain] = SEARCH.exec(String(sql)) ?? [];
+    const content = single ?? double ?? plain;
+    return content === undefined ? [] : [{ name: String(name), content }];
+  });
+}
+
+/** Runs in a thread: see inThread. @returns the share of pages that are free now */
+function emptyTables({ path, emptied }: { path: string; emptied: readonly Emptied[] }): number {
+  const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
+  const db = new DatabaseSync(path, { enableForeignKeyConstraints: false, enableDoubleQuotedStringLiterals: true });
+  const quoted = (name: string) => `"${name.replaceAll('"', '""')}"`;
+  const pages = (what: string) => Number(Object.values(db.prepare(`PRAGMA ${what}`).get()!)[0]);
+  try {
+    // a power cut may take the clone
+    db.exec("PRAGMA synchronous = OFF; PRAGMA secure_delete = ON; BEGIN");
+    for (const { table, triggers, searches } of emptied) {
+      for (const { name } of triggers) db.exec(`DROP TRIGGER ${quoted(name)}`);
+      db.exec(`DELETE FROM ${quoted(table)}`);
+      for (const { sql } of triggers) db.exec(sql);
+      for (const name of searches) db.exec(`INSERT INTO ${quoted(name)}(${quoted(name)}) VALUES ('rebuild')`);
+    }
+    db.exec("COMMIT");
+    return pages("freelist_count") / pages("page_count");
+  } finally {
+    db.close();
+  }
+}
+
+/** Runs in a thread: see inThread. */
+function rebuildPages({ from, to, busyTimeoutMs }: { from: string; to: string; busyTimeoutMs: number }): string | null {
+  const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
+  const db = new DatabaseSync(from, { timeout: busyTimeoutMs, enableDoubleQuotedStringLiterals: true });
+  try {
+    // of what is written: see overwriteDeleted
+    db.exec("PRAGMA synchronous = OFF");
+    db.prepare("VACUUM INTO ?").run(to);
+    return null;
+  } catch (error) {
+    const { message } = error as Error;
+    if (/no such (function|collation|module)/.test(message)) return message;
+    throw error;
+  } finally {
+    db.close();
+  }
+}

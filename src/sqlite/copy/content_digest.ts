@@ -1,0 +1,182 @@
+/** What a database contains, in a few bytes: enough to tell whether two files have the same rows. */
+import { createHash } from "node:crypto";
+import { crc32 } from "node:zlib";
+import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
+import { isLedger, isOfBackup, type TablePatterns, whyExcluded } from "../../core/table_filter.ts";
+import { SqlText, type SqlValue } from "../../wire/change.ts";
+import { sqliteProblem } from "../driver/connection.ts";
+import { readCaptured } from "../metadata/id_partitions.ts";
+import { TABLES_TABLE } from "../catalog/internal_tables.ts";
+import { dataVersion } from "../driver/pragmas.ts";
+import { fold, id } from "../driver/quote.ts";
+import { ledgerChanges, namesOfMigrations, readLedgers } from "../ddl/migration_tables.ts";
+import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
+import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
+
+/** Rows read in one statement: no snapshot is held between two */
+const PIECE_ROWS = 2_000;
+const BEFORE_ALL_ROWIDS = -(2n ** 63n);
+
+/** Number of rows, and a digest of them that does not depend on their order. */
+export type TableContents = readonly [rows: number, digest: number];
+
+/** By folded name, of the tables that are replicated and have rows. */
+export type Contents = Readonly<Record<string, TableContents>>;
+
+export class ContentsReader {
+  private readonly version: Statement;
+  private seen: DriverValue | undefined;
+
+  constructor(
+    readonly db: Database,
+    private readonly patterns: TablePatterns,
+    private readonly rowidTables: boolean,
+  ) {
+    this.version = dataVersion(db);
+  }
+
+  /** Did another connection commit since `read` began? Then what it said may be true of no moment. */
+  get isOutdated(): boolean {
+    return this.version.get()![0] !== this.seen;
+  }
+
+  /**
+   * @param possible runs a short read once no lock is in its way
+   * @param pause called between them; what it throws ends the reading
+   */
+  async read(possible: <T>(read: () => T) => Promise<T>, pause: () => Promise<void>): Promise<Contents> {
+    this.seen = await possible(() => this.version.get()![0]);
+    const { tables, encoding } = await possible(() => readSchema(this.db, this.rowidTables));
+    const contents: Record<string, TableContents> = {};
+    for (const [name, table] of tables) {
+      if (whyExcluded(table.name, this.patterns) !== undefined) continue;
+      const columns = [...table.columns].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
+      const next = this.pieces(table, exactColumns(columns));
+      let [rows, digest] = [0, 0];
+      for (let piece: Row[]; (piece = await possible(next)).length > 0;) {
+        for (const row of piece) digest = (digest + mixed(row, columns.length, encoding)) % Number.MAX_SAFE_INTEGER;
+        rows += piece.length;
+        await pause();
+      }
+      if (rows > 0) contents[name] = [rows, digest];
+    }
+    return contents;
+  }
+
+  /** @returns what reads the next rows, none at the end. A table without a rowid is read at once. */
+  private pieces(table: Table, values: string): () => Row[] {
+    const [from, rowid] = [`FROM main.${id(table.name)}`, table.rowid];
+    const sql = rowid === undefined
+      ? `SELECT 0, ${values} ${from} WHERE ? IS NOT NULL`
+      : `SELECT ${rowid}, ${values} ${from} WHERE ${rowid} > ? ORDER BY ${rowid} LIMIT ${PIECE_ROWS}`;
+    let last: DriverValue = BEFORE_ALL_ROWIDS;
+    return () => {
+      const piece = this.db.prepare(sql).all(last);
+      last = rowid === undefined ? null : piece.at(-1)?.[0] ?? last;
+      return piece;
+    };
+  }
+}
+
+/**
+ * Names the tables in which `here` has something that `there` has not: rows, a column, a migration that has run, or itself.
+ * @param possible, pause as for ContentsReader.read
+ */
+export async function findLost(
+  here: Database,
+  there: Database,
+  possible: <T>(read: () => T) => Promise<T>,
+  pause: () => Promise<void>,
+): Promise<string[]> {
+  const [own, others] = await possible(() => [readSchema(here, true), readSchema(there, true)] as const);
+  const names = [...own.tables.values()].map(({ name }) => name).filter((name) => !isOfBackup(name));
+  const lost = new Set(names.filter((name) => {
+    const [mine, other] = [own.tables, others.tables].map((tables) => tables.get(fold(name)));
+    const columns = new Set([...other?.columns ?? [], ...other?.generated ?? []].map(fold));
+    return [...mine!.columns, ...mine!.generated].some((column) => !columns.has(fold(column)));
+  }));
+  const ledgersOf = (db: Database) => possible(() => readLedgers(db, tablesOf(db, "table"), () => false));
+  for (const { table, added } of ledgerChanges({}, await ledgersOf(here), await ledgersOf(there))) {
+    if (added.length > 0) lost.add(table);
+  }
+  const read = (db: Database, include: readonly string[]) =>
+    new ContentsReader(db, { include, exclude: [] }, true).read(possible, pause);
+  const rows = await read(here, names.filter((name) => !isLedger(name)));
+  const filled = Object.keys(rows);
+  // that one may be large: only what has rows here is read there
+  const theirs = filled.length === 0 ? {} : await read(there, filled);
+  for (const table of filled) if (String(rows[table]) !== String(theirs[table])) lost.add(table);
+  const virtual = await possible(() => tablesOf(here, "virtual").filter((name) => hasOtherCount(name, here, there)));
+  return [...new Set([...lost, ...virtual].map(fold))];
+}
+
+function tablesOf(db: Database, type: "table" | "virtual"): string[] {
+  return db.prepare("SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = ?").all(type).map(String);
+}
+
+/** Virtual tables are an index of others as a rule, so their number of rows will do. */
+function hasOtherCount(table: string, here: Database, there: Database): boolean {
+  const count = (db: Database) => Number(db.prepare(`SELECT count(*) FROM main.${id(table)}`).get()![0]);
+  try {
+    const rows = count(here);
+    return rows > 0 &&
+      (!tablesOf(there, "virtual").some((name) => fold(name) === fold(table)) || rows !== count(there));
+  } catch (error) {
+    // only the application has its module
+    if (sqliteProblem(error) === "other") return false;
+    throw error;
+  }
+}
+
+/** Equal for databases whose replicated tables have the same columns and keys. */
+export function digestOfSchema(db: Database): string {
+  const tables = readCaptured(db).tables.map(({ name, columns, affinities, fingerprint }) =>
+    [fold(name), columns.map(fold), affinities, fingerprint].join()
+  );
+  return createHash("sha256").update(tables.sort().join("\n")).digest("hex").slice(0, 16);
+}
+
+/** Tells `digestOfSchema` again and again: that takes almost a millisecond for each table, and the schema seldom changes. */
+export class SchemaDigest {
+  private known: { readonly source: string; readonly digest: string } | undefined;
+
+  read(db: Database): string {
+    const source = createHash("sha256").update(JSON.stringify(sourceOfSchema(db))).digest("hex");
+    if (this.known?.source !== source) this.known = { source, digest: digestOfSchema(db) };
+    return this.known.digest;
+  }
+}
+
+/** All that the digest is made of. Not SQLite's number of the schema: a file that was put back may reach it again. */
+function sourceOfSchema(db: Database): unknown[] {
+  const objects = db.prepare(
+    `SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE type IN ('table', 'index') AND tbl_name NOT GLOB '${PREFIX}*'`,
+  ).all();
+  return [objects, db.prepare(`SELECT name FROM ${TABLES_TABLE} WHERE state = 'captured'`).all()];
+}
+
+/** Equal for databases whose schemas were written in the same words, and on which the same migrations have run. */
+export function digestOfMigrations(db: Database): string {
+  const objects = db.prepare(
+    `SELECT type, name, sql FROM main.sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB '${PREFIX}*' ORDER BY name`,
+  ).all();
+  const captured = new Set(readCaptured(db).tables.map(({ name }) => fold(name)));
+  const tables = objects.filter(([type]) => type === "table").map(([, name]) => String(name));
+  const migrations = namesOfMigrations(readLedgers(db, tables, (table) => captured.has(fold(table))));
+  return createHash("sha256").update(JSON.stringify([objects, migrations])).digest("hex").slice(0, 16);
+}
+
+/** A row's number. Sums of plain CRCs stay equal when two rows exchange a value, so it is stirred. */
+function mixed(row: Row, count: number, encoding: TextEncoding): number {
+  let hash = 0;
+  for (const value of readExact(row, 1, count, encoding)) hash = withValue(hash, value);
+  hash = Math.imul(hash ^ (hash >>> 16), 0x85ebca6b);
+  hash = Math.imul(hash ^ (hash >>> 13), 0xc2b2ae35);
+  return (hash ^ (hash >>> 16)) >>> 0;
+}
+
+function withValue(hash: number, value: SqlValue): number {
+  if (value instanceof SqlText) return crc32(value.bytes, crc32(`text ${value.bytes.length} `, hash));
+  if (value instanceof Uint8Array) return crc32(value, crc32(`blob ${value.length} `, hash));
+  return crc32(`${typeof value} ${value} `, hash);
+}

@@ -1,0 +1,76 @@
+/** What install left in the database, and whether it is still there. */
+import type { Database } from "../../core/database_interface.ts";
+import { type IdLanes, readCaptured } from "../metadata/id_partitions.ts";
+import type { Names } from "../metadata/schema_history.ts";
+import { readFact } from "../catalog/internal_tables.ts";
+import { fold } from "../driver/quote.ts";
+import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/introspect.ts";
+import { columnsOfTrigger, tableOfTrigger } from "../changelog/triggers.ts";
+
+/** What the log should say, once. */
+export interface Note {
+  readonly level: "info" | "warn";
+  readonly message: string;
+  readonly table?: string;
+  readonly reason?: string;
+}
+
+export interface Installed {
+  readonly nodeId: string;
+  readonly schema: Schema;
+  /** PRAGMA schema_version after it, and after triggers for another lane of ids */
+  version: number;
+  /** by folded name */
+  readonly captured: ReadonlyMap<string, Table>;
+  readonly excluded: readonly { name: string; reason: string }[];
+  readonly names: Names;
+  /** folded names of tables that have a change log, dropped ones with entries left included */
+  readonly logs: ReadonlySet<string>;
+  /** folded names, old and new, of logs that this install gave another name, or took entries from */
+  readonly moved: ReadonlySet<string>;
+  /** of these, folded then → now: logs that hold what they held, under another name */
+  readonly renames: ReadonlyMap<string, string>;
+  readonly notes: readonly Note[];
+  /** as in the request */
+  readonly ids?: IdLanes;
+}
+
+/** What a running node's install left, for who writes to its tables beside it. */
+export function readInstalled(db: Database): Installed {
+  const { names, tables } = readCaptured(db);
+  return {
+    nodeId: readFact(db, "id") ?? "",
+    schema: readSchema(db, true),
+    version: schemaVersion(db),
+    captured: new Map(tables.map((table) => [fold(table.name), table])),
+    excluded: [],
+    names,
+    logs: new Set(tables.map(({ name }) => fold(name))),
+    moved: new Set(),
+    renames: new Map(),
+    notes: [],
+  };
+}
+
+/**
+ * Has a table that was captured no triggers, because it was rebuilt or they were dropped? What is written to it meanwhile
+ * is lost to the other nodes, so it can't wait. Nor can triggers that know a column by the name it had when they were made:
+ * SQLite refuses to drop it until they are made anew, and the next migration may do that.
+ */
+export function missesCapture(db: Database, { names, schema }: Installed): boolean {
+  const skipped = new Set(schema.skipped.map(({ name }) => fold(name)));
+  const objects = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema").all();
+  const captured = new Set<string>();
+  for (const [type, name, table, sql] of objects) {
+    const ours = type === "trigger" ? tableOfTrigger(String(name)) : undefined;
+    if (ours === undefined) continue;
+    captured.add(fold(String(table)));
+    const columns = ours.suffix === "insert" ? columnsOfTrigger(String(sql)) : [];
+    if (columns.some(([then, now]) => fold(then) !== fold(now))) return true;
+  }
+  return objects.some(([type, name]) => {
+    const state = type === "table" ? names.tables.get(fold(String(name)))?.state : undefined;
+    const isExpected = (state === "captured" || state === "dropped") && !skipped.has(fold(String(name)));
+    return isExpected && !captured.has(fold(String(name)));
+  });
+}

@@ -1,0 +1,215 @@
+/**
+ * Conflicts: two nodes changed a row, and neither had seen the other's change. The later one in the stream stays, and what the
+ * other one said is kept here, the same on every node. The node whose change stays notes it, and publishes that.
+ */
+import type { Database, Row, Statement } from "../../core/database_interface.ts";
+import {
+  type Change,
+  NO_AFFINITY,
+  SqlText,
+  type SqlValue,
+  type TableChanges,
+  type TableShape,
+} from "../../wire/change.ts";
+import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
+import { LazyStatement } from "../driver/lazy_statement.ts";
+import { CONFLICTS } from "../catalog/internal_tables.ts";
+import { LIMIT } from "../driver/quote.ts";
+import { PREFIX } from "../catalog/introspect.ts";
+
+/** The newest are kept, so many of them, and so many bytes, and none that is so much older than the newest, ms */
+const MOST_CONFLICTS = 10_000;
+const MOST_BYTES = 64 * 1024 * 1024;
+const OLDEST_MS = 30 * 24 * 3_600_000;
+/** Notes between two looks at these limits */
+const LOOK_NOTES = 200;
+
+/** Kind of a row that is no conflict, and begins its id: see writeCheck */
+const CHECK = "check";
+
+export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced";
+
+export interface Conflict {
+  readonly id: string;
+  /** when the stream stored the change that lost, ms since 1970 */
+  readonly time: number;
+  readonly table: string;
+  readonly kind: ConflictKind;
+  /** ids of the nodes */
+  readonly winnerNode: string;
+  readonly loserNode: string;
+  /** the row that stayed, and the change that lost, each as a table with one change; none for a deleted row */
+  readonly winner: TableChanges | undefined;
+  readonly loser: TableChanges | undefined;
+}
+
+const COLUMNS = ["id", "time", "table_name", "kind", "winner_node", "loser_node", "winner", "loser"];
+
+/** As notes travel: like rows of a table, which a node that does not know them yet keeps waiting. */
+export const CONFLICT_SHAPE: TableShape = {
+  table: `${PREFIX}conflicts`,
+  columns: COLUMNS,
+  key: [0],
+  fingerprint: "0".repeat(16),
+  affinities: COLUMNS.map(() => NO_AFFINITY),
+};
+
+const text = (value: string) => new SqlText(new TextEncoder().encode(value));
+const textOf = (value: SqlValue | undefined) => value instanceof SqlText ? new TextDecoder().decode(value.bytes) : "";
+const packed = (row: TableChanges | undefined) => row === undefined ? null : encodeFrame([row]);
+const unpacked = (row: unknown) => row instanceof Uint8Array ? decodeFrame(row)[0] : undefined;
+
+export class Conflicts {
+  private readonly put: Statement;
+  private readonly putSent: Statement;
+  private readonly waiting: Statement;
+  private readonly checks: Statement;
+  private notes = 0;
+
+  constructor(private readonly db: Database) {
+    const places = COLUMNS.map(() => "?").join(", ");
+    // a row that was inserted is often changed at once, and that loses against the same change: it is no other record then
+    const kind =
+      `iif(?4 = 'update/update' AND (SELECT kind FROM ${CONFLICTS} WHERE id = ?1) = 'insert/insert', 'insert/insert', ?4)`;
+    this.put = new LazyStatement(
+      db,
+      () => `INSERT OR REPLACE INTO ${CONFLICTS} VALUES (?1, ?2, ?3, ${kind}, ?5, ?6, ?7, ?8, ?9)`,
+    );
+    const [all, excluded] = [COLUMNS.join(", "), COLUMNS.map((column) => `excluded.${column}`).join(", ")];
+    // another change may have lost against the same one since: that note is still to be sent
+    const isNewer = "NOT sent AND (winner, loser) IS NOT (excluded.winner, excluded.loser)";
+    this.putSent = new LazyStatement(
+      db,
+      () =>
+        `INSERT INTO ${CONFLICTS} VALUES (${places}, 1) ` +
+        `ON CONFLICT (id) DO UPDATE SET (${all}, sent) = (${excluded}, 1) WHERE NOT (${isNewer})`,
+    );
+    this.waiting = new LazyStatement(
+      db,
+      () => `SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS} WHERE NOT sent ORDER BY time ${LIMIT}`,
+    );
+    // by their ids, since the rows before them may be large
+    const isCheck = `id >= '${CHECK}-' AND id < '${CHECK}.'`;
+    this.checks = new LazyStatement(db, () => `SELECT 1 FROM ${CONFLICTS} WHERE ${isCheck} AND NOT sent LIMIT 1`);
+  }
+
+  /** Has a command left a row that is to be sent? */
+  hasCheck(): boolean {
+    return this.checks.get() !== undefined;
+  }
+
+  /** Notes a conflict that this node has seen. */
+  note(conflict: Conflict): void {
+    const { id, time, table, kind, winnerNode, loserNode, winner, loser } = conflict;
+    this.put.run(id, BigInt(time), table, kind, winnerNode, loserNode, packed(winner), packed(loser), 0n);
+    this.limit(1);
+  }
+
+  /** Notes that were not read back from the stream, the oldest first. */
+  unsent(limit: number): Change[] {
+    return this.waiting.all(BigInt(limit)).map((row): Change => {
+      const values = row.map((value) => typeof value === "string" ? text(value) : value as SqlValue);
+      return { op: 1, seq: 0, stamp: 0n, values };
+    });
+  }
+
+  /** Takes notes from the stream, this node's own included. */
+  take({ changes }: TableChanges): void {
+    for (const { values } of changes) {
+      const bound = values.map((value) => value instanceof SqlText ? textOf(value) : value);
+      this.putSent.run(...bound);
+    }
+    this.limit(changes.length);
+  }
+
+  private limit(notes: number): void {
+    this.notes += notes;
+    if (this.notes < LOOK_NOTES) return;
+    this.notes = 0;
+    this.db.exec(`DELETE FROM ${CONFLICTS} WHERE time < (SELECT max(time) FROM ${CONFLICTS}) - ${OLDEST_MS}`);
+    const bytes = "sum(coalesce(length(winner), 0) + coalesce(length(loser), 0)) OVER newest";
+    const ranked = `SELECT id, row_number() OVER newest AS place, ${bytes} AS bytes FROM ${CONFLICTS}
+      WINDOW newest AS (ORDER BY time DESC, id)`;
+    const many = `SELECT id FROM (${ranked}) WHERE place > ${MOST_CONFLICTS} OR bytes > ${MOST_BYTES}`;
+    this.db.exec(`DELETE FROM ${CONFLICTS} WHERE id IN (${many})`);
+  }
+}
+
+/**
+ * Writes a row that travels as notes do, from this node to all others and into the store: a restored database must have it.
+ * Nobody else is shown it, and it goes as old notes go.
+ */
+export function writeCheck(db: Database, id: string, time: number): void {
+  db.prepare(`INSERT INTO ${CONFLICTS} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`).run(id, BigInt(time));
+}
+
+/** @returns undefined when it is not there, or whether it has come back through the stream */
+export function readCheck(db: Database, id: string): "waits" | "came back" | undefined {
+  const row = db.prepare(`SELECT sent FROM ${CONFLICTS} WHERE id = ? AND kind = '${CHECK}'`).get(id);
+  return row === undefined ? undefined : Number(row[0]) === 1 ? "came back" : "waits";
+}
+
+export interface ConflictFilter {
+  readonly table?: string | undefined;
+  /** ms since 1970 */
+  readonly since?: number | undefined;
+  readonly id?: string | undefined;
+}
+
+/** The newest last. */
+export function readConflicts(db: Database, { table, since, id }: ConflictFilter): Conflict[] {
+  if (!isThere(db)) return [];
+  const where =
+    `kind <> '${CHECK}' AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND (?3 IS NULL OR id = ?3)`;
+  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS} WHERE ${where} ORDER BY time, id`)
+    .all(table ?? null, BigInt(since ?? 0), id ?? null);
+  return rows.map(conflictOf);
+}
+
+function conflictOf([id, time, table, kind, winnerNode, loserNode, winner, loser]: Row): Conflict {
+  return {
+    id: String(id),
+    time: Number(time),
+    table: String(table),
+    kind: String(kind) as ConflictKind,
+    winnerNode: String(winnerNode),
+    loserNode: String(loserNode),
+    winner: unpacked(winner),
+    loser: unpacked(loser),
+  };
+}
+
+/**
+ * Rows that were displaced by a UNIQUE value, in the order in which this node heard of them.
+ * @param from the end of those that are known; the last of them comes again, since its place may be another one's by now
+ */
+export function readDisplaced(db: Database, from: number): { readonly conflicts: Conflict[]; readonly end: number } {
+  const where = "kind = 'displaced' AND rowid >= ? ORDER BY rowid";
+  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")}, rowid FROM ${CONFLICTS} WHERE ${where}`).all(BigInt(from));
+  return { conflicts: rows.map(conflictOf), end: Number(rows.at(-1)?.at(-1) ?? from) };
+}
+
+/** Where those begin, for `readDisplaced`, that lost since a time, or that other nodes don't have yet. @param since ms since 1970 */
+export function endOfOldNotes(db: Database, since: number): number {
+  const [first, last] = db.prepare(
+    `SELECT (SELECT min(rowid) FROM ${CONFLICTS} WHERE time >= ? OR NOT sent), (SELECT max(rowid) FROM ${CONFLICTS})`,
+  ).get(BigInt(since))!;
+  return Number(first ?? last ?? 0);
+}
+
+/** Are there some of rows that were displaced among notes as they travel? */
+export function hasDisplaced({ changes }: TableChanges): boolean {
+  const place = COLUMNS.indexOf("kind");
+  return changes.some(({ values }) => textOf(values[place]) === "displaced");
+}
+
+/** A database that only an older Marmot ran on has no place for them. */
+function isThere(db: Database): boolean {
+  return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}conflicts`) !== undefined;
+}
+
+/** @param kind only those; all when left out */
+export function countConflicts(db: Database, kind?: ConflictKind): number {
+  const sql = `SELECT count(*) FROM ${CONFLICTS} WHERE kind <> '${CHECK}' AND (?1 IS NULL OR kind = ?1)`;
+  return !isThere(db) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);
+}

@@ -1,0 +1,116 @@
+/** Lets SQLite compute what a row would hold, and whom it would displace. */
+import type { SqlValue } from "../../wire/change.ts";
+import type { Database, Statement } from "../../core/database_interface.ts";
+import { canonicalKey } from "../../wire/row_key.ts";
+import { sqliteProblem } from "../driver/connection.ts";
+import { scan } from "../catalog/sql_scanner.ts";
+import { COLUMNS } from "../catalog/internal_tables.ts";
+import { fold, id } from "../driver/quote.ts";
+import type { Table } from "../catalog/introspect.ts";
+import type { TriggerPolicy } from "./trigger_policy.ts";
+import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+
+/** A DEFAULT that gives all rows one value. */
+const isConstant = (sql: string) => sql !== "NULL" && !/\(|^CURRENT_/i.test(sql);
+
+/**
+ * Columns that the origin of a new row does not know: a migration added them here. Their value is what it gave to the rows
+ * it found, else the DEFAULT or the zero of the type. Other DEFAULTs are left to SQLite.
+ */
+export function fillings(table: Table, given: (column: number) => boolean): { columns: number[]; sql: string[] } {
+  const other = table.defaults.map((sql, i) => isConstant(sql) ? sql : table.zeros[i]);
+  const columns = table.columns.map((_, column) => column).filter((i) => other[i] != null && !given(i));
+  const sql = columns.map((column) => {
+    const where = [fold(table.name), fold(table.columns[column]!)].map((name) => `'${name.replaceAll("'", "''")}'`);
+    const fill = `SELECT fill FROM main.${COLUMNS} WHERE table_name = ${where[0]} AND name = ${where[1]}`;
+    return `coalesce((${fill}), ${other[column]})`;
+  });
+  return { columns, sql };
+}
+
+/**
+ * An empty TEMP copy of a table that takes the row to be written, so that SQLite itself computes what a UNIQUE index
+ * over expressions, generated columns or a part of the rows would hold for it.
+ */
+export class Twin {
+  private readonly name: string;
+  /** for each UNIQUE constraint the rows that hold what the twin's row does, and what that is */
+  private readonly queries: Statement[];
+  private readonly values: Statement[];
+
+  constructor(
+    private readonly db: Database,
+    private readonly table: Table,
+    policy: TriggerPolicy,
+    private readonly encoding: TextEncoding,
+  ) {
+    this.name = `temp.${id(`marmot_twin_${table.name}`)}`;
+    const rest = table.sql.slice(scan(table.sql, 0, (char) => char === "("));
+    db.exec(`DROP TABLE IF EXISTS ${this.name}`);
+    policy.withStubs(() => db.exec(`CREATE TABLE ${this.name}${rest}`));
+    const key = exactColumns(table.key.map(id));
+    this.queries = table.uniques.map(({ terms, where }) => {
+      const equal = terms.map(({ sql, collation }) =>
+        `${sql} COLLATE ${id(collation)} = (SELECT ${sql} FROM ${this.name})`
+      );
+      if (where !== null) equal.push(`(${where})`, `(SELECT (${where}) FROM ${this.name})`);
+      return db.prepare(`SELECT ${key} FROM main.${id(table.name)} WHERE ${equal.join(" AND ")}`);
+    });
+    this.values = table.uniques.map(({ terms, where }) => {
+      const condition = where === null ? "" : ` WHERE (${where})`;
+      return db.prepare(`SELECT ${exactColumns(terms.map(({ sql }) => sql))} FROM ${this.name}${condition}`);
+    });
+  }
+
+  /** The rows that hold one of `row`'s UNIQUE values, its own perhaps among them, and by which constraints. */
+  conflicts(row: readonly (SqlValue | undefined)[]): Iterable<{ key: SqlValue[]; constraints: number[] }> {
+    this.take(row);
+    const found = new Map<string, { key: SqlValue[]; constraints: number[] }>();
+    this.queries.forEach((query, constraint) => {
+      for (const values of unlessRefused(() => query.all()) ?? []) {
+        const key = readExact(values, 0, this.table.key.length, this.encoding);
+        const name = canonicalKey(key, this.table.collations);
+        const known = found.get(name);
+        if (known === undefined) found.set(name, { key, constraints: [constraint] });
+        else known.constraints.push(constraint);
+      }
+    });
+    return found.values();
+  }
+
+  uniqueValues(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[] | undefined)[] {
+    this.take(row);
+    return this.table.uniques.map(({ terms }, place) => {
+      const found = unlessRefused(() => this.values[place]!.get());
+      return found === undefined ? undefined : readExact(found, 0, terms.length, this.encoding);
+    });
+  }
+
+  /** @param row undefined where the column takes its default */
+  private take(row: readonly (SqlValue | undefined)[]): void {
+    this.db.exec(`DELETE FROM ${this.name}`);
+    const filled = fillings(this.table, (column) => row[column] !== undefined);
+    const given = this.table.columns.map((_, column) => column).filter((column) => row[column] !== undefined);
+    const names = [...given, ...filled.columns].map((column) => id(this.table.columns[column]!));
+    const values = row.filter((value) => value !== undefined);
+    const marks = values.map((value) => placeholder(value, this.encoding));
+    const into = `INSERT OR ABORT INTO ${this.name}(${names.join(", ")}) VALUES (${
+      [...marks, ...filled.sql].join(", ")
+    })`;
+    const insert = this.db.prepare(into);
+    unlessRefused(() => insert.run(...values.map((value) => toDriver(value, this.encoding))));
+  }
+}
+
+/**
+ * A row of another node may break a CHECK or NOT NULL of this table, or have no value under an expression. It holds nothing
+ * then: whoever writes it is told why it can't be here, and one that has been mended since needs no more.
+ */
+function unlessRefused<T>(compute: () => T): T | undefined {
+  try {
+    return compute();
+  } catch (error) {
+    if (sqliteProblem(error) !== "other") throw error;
+    return undefined;
+  }
+}

@@ -1,0 +1,37 @@
+/** What the registry says of the brokers that form a cluster by themselves. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import {
+  BROKERS,
+  type BrokersFact,
+  contribute,
+  parseFact,
+  withdraw,
+} from "../../src/broker/server/cluster_topology.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { startNatsServer } from "../harness/nats.ts";
+
+test("each of the three says where its door is by now, and one that offers no broker any more withdraws", async () => {
+  await using server = await startNatsServer();
+  const broker = await connectBroker({ urls: [server.url] }, keptLog());
+  const { registry } = broker;
+  const member = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
+  const cluster = { id: "", digest: "", members: [member("a"), member("b")], users: [], ready: true };
+  const fact: BrokersFact = {
+    offers: [member("a"), member("b")],
+    cluster,
+    single: false,
+    size: 3,
+    informed: [],
+    admitted: {},
+    servers: {},
+  };
+  await registry.change!(BROKERS, () => JSON.stringify(fact));
+  const { cluster: known } = await contribute(registry, { key: "b", admitted: [], server: "s", addresses: ["b:2"] });
+  await withdraw(registry, "b");
+  const { offers } = parseFact(await registry.change!(BROKERS, () => undefined));
+  await broker.close();
+  assert.deepEqual(offers.map(({ key }) => key), ["a"]);
+  assert.deepEqual(known!.members.map(({ addresses }) => addresses), [["a:1"], ["b:2"]]);
+});

@@ -1,0 +1,31 @@
+import { test } from "node:test";
+import assert from "node:assert/strict";
+import { eventually } from "../harness/embedded.ts";
+import { ThreeBrokers } from "../harness/three_brokers.ts";
+
+const STREAMS = 6;
+const QUICK = { lookMs: 100, restMs: 500, handOverMs: 400 };
+
+test("three brokers come to lead equally many streams, and again when one of them was away", async () => {
+  await using brokers = await ThreeBrokers.start(QUICK);
+  const [first, , third] = brokers.all;
+  await using client = await first!.client();
+  for (let number = 1; number <= STREAMS; number++) {
+    const name = `s${number}`;
+    await eventually(() => client.manager.streams.add({ name, subjects: [name], num_replicas: 3 }));
+  }
+  const names = brokers.all.map(({ server }) => server.name);
+  const leads = async () => {
+    const streams = await Promise.all(
+      Array.from({ length: STREAMS }, (_, index) => client.manager.streams.info(`s${index + 1}`)),
+    );
+    const leaders = streams.map(({ cluster }) => cluster?.leader);
+    return names.map((name) => leaders.filter((leader) => leader === name).length);
+  };
+  const spread = () => eventually(async () => assert.deepEqual(await leads(), [2, 2, 2]));
+  await spread();
+  await third!.stop();
+  await eventually(async () => assert.deepEqual(await leads(), [3, 3, 0]));
+  await third!.start();
+  await spread();
+});

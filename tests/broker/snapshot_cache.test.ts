@@ -1,0 +1,214 @@
+/** Without a store, the cluster's broker keeps the newest snapshots, and nodes begin with them. */
+import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { Broker } from "../../src/core/broker_interface.ts";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { type Node, startNode } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.ts";
+import { readManifests } from "../../src/backup/snapshot/manifest.ts";
+import type { Store } from "../../src/core/store_interface.ts";
+import { until } from "../harness/cluster.ts";
+import { type KeptLog, keptLog } from "../harness/recording_log.ts";
+import { emptyStream, type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+const EVERY_MS = 300;
+const RETENTION_BYTES = 64 * 1024 * 1024;
+const MADE = "a snapshot was stored";
+const GIVEN = "a new node is given a snapshot of this database";
+/** A broker that is killed is back after this, ms */
+const AWAY_MS = 1_500;
+/** of a clock for which a node's patience is over soon */
+const FASTER = 40;
+
+interface Started {
+  readonly node: Node;
+  readonly log: KeptLog;
+  readonly app: DatabaseSync;
+}
+
+const signal = new AbortController().signal;
+const says = ({ log }: Started, wanted: string) => log.entries.filter(({ message }) => message === wanted);
+
+async function start(folder: TempFolder, { url }: NatsServer, name: string, urls = [url]): Promise<Started> {
+  const log = keptLog();
+  const dbPath = folder.file(name);
+  const connect = () => connectBroker({ urls, retentionBytes: RETENTION_BYTES }, log);
+  const runtime = systemRuntime(log);
+  const node = await startNode({ dbPath, create: true, connect, runtime, snapshotEveryMs: EVERY_MS });
+  return { node, log, app: new DatabaseSync(dbPath, { timeout: 5_000 }) };
+}
+
+async function end(...all: readonly Started[]): Promise<void> {
+  for (const { app } of all) if (app.isOpen) app.close();
+  await Promise.all(all.map(({ node }) => node.stop()));
+}
+
+async function withBroker<T>({ url }: NatsServer, action: (broker: Broker) => Promise<T>): Promise<T> {
+  const broker = await connectBroker({ urls: [url], retentionBytes: RETENTION_BYTES }, keptLog());
+  try {
+    return await action(broker);
+  } finally {
+    await broker.close();
+  }
+}
+
+const kept = (server: NatsServer) =>
+  withBroker(server, async ({ newest }) => (await readManifests(newest!, signal)).manifests);
+
+test("two stay, none is made where nothing changed, and a new node begins with the newest at once", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const nodes = [await start(folder, server, "a.db"), await start(folder, server, "b.db")];
+  const [a, b] = nodes as [Started, Started];
+  const made = () => nodes.flatMap((node) => says(node, MADE)).length;
+  try {
+    for (const { app } of nodes) app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body)");
+    for (let count = made(), round = 1; round <= 4; round++, count = made()) {
+      // as much as there was before
+      a.app.exec(`INSERT INTO t(body) VALUES (randomblob(${100_000 * 2 ** round}))`);
+      await until("a snapshot follows", () => Promise.resolve(made() > count));
+    }
+    await Promise.all(nodes.map(({ node }) => node.settled()));
+    await sleep(3 * EVERY_MS);
+    const before = made();
+    await sleep(6 * EVERY_MS);
+    assert.equal(made(), before);
+    const both = await kept(server);
+    assert.equal(both.length, 2);
+    await withBroker(server, async ({ newest }) => {
+      const found = [both[0]!.id, "other"].map((id) => newest!.has(`snapshots/${id}.json`, signal));
+      assert.deepEqual(await Promise.all(found), [true, false]);
+    });
+
+    // less than what makes the next one worth while
+    b.app.exec("INSERT INTO t(id, body) VALUES (1000, 'later')");
+    await b.node.settled();
+    await withBroker(
+      server,
+      (broker) => cloneFromCluster(broker, folder.file("c.db"), systemRuntime(keptLog()), signal),
+    );
+    assert.deepEqual([a, b].flatMap((node) => says(node, GIVEN)), []);
+    nodes.push(await start(folder, server, "c.db"));
+    const of = ({ app }: Started) => app.prepare("SELECT count(*), total(length(body)) FROM t").get();
+    await until(
+      "the new node has what came later",
+      () => Promise.resolve(JSON.stringify(of(nodes[2]!)) === JSON.stringify(of(a))),
+    );
+
+    // it would lack the new table
+    for (const { app } of nodes) app.exec("CREATE TABLE IF NOT EXISTS u(id INTEGER PRIMARY KEY)");
+    await withBroker(
+      server,
+      (broker) => cloneFromCluster(broker, folder.file("d.db"), systemRuntime(keptLog()), signal),
+    );
+    assert.equal(nodes.flatMap((node) => says(node, GIVEN)).length, 1);
+  } finally {
+    await end(...nodes);
+  }
+});
+
+test("a new node needs no other one that runs, and one that the streams have left behind heals from it", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const a = await start(folder, server, "a.db");
+  const runtime = systemRuntime(keptLog());
+  const clock = {
+    now: () => runtime.clock.now() * FASTER,
+    sleep: (ms: number, stop: AbortSignal) => runtime.clock.sleep(ms / FASTER, stop),
+  };
+  let b: Started | undefined;
+  try {
+    a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, 'first')");
+    await until("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
+    await end(a);
+    await withBroker(server, (broker) => cloneFromCluster(broker, folder.file("b.db"), { ...runtime, clock }, signal));
+    b = await start(folder, server, "b.db");
+    assert.equal(b.app.prepare("SELECT body FROM t").get()!.body, "first");
+    const count = says(b, MADE).length;
+    b.app.exec("INSERT INTO t VALUES (2, randomblob(100000)); DELETE FROM t WHERE id = 1");
+    await until("the next one is kept", () => Promise.resolve(says(b!, MADE).length > count));
+    await b.node.settled();
+    await emptyStream(server);
+    const again = await start(folder, server, "a.db");
+    try {
+      const ids = () => JSON.stringify(again.app.prepare("SELECT id FROM t").all());
+      await until("it has healed", () => Promise.resolve(ids() === '[{"id":2}]'));
+      assert.deepEqual(says(b, GIVEN), []);
+    } finally {
+      await end(again);
+    }
+  } finally {
+    if (b !== undefined) await end(b);
+  }
+});
+
+test("a broker that is started anew while a new node reads its snapshot does not keep that from it", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const a = await start(folder, server, "a.db");
+  try {
+    a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, randomblob(10000000))");
+    await until("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
+    await a.node.settled();
+    let restarted: Promise<void> | undefined;
+    await withBroker(server, async (broker) => {
+      const newest = broker.newest!;
+      const get: Store["get"] = async (name, stop) => {
+        if (restarted === undefined && name.endsWith("/000001")) {
+          await server.kill();
+          restarted = sleep(AWAY_MS).then(() => server.restart());
+        }
+        return await newest.get(name, stop);
+      };
+      const cut: Store = {
+        description: newest.description,
+        get,
+        has: (name, stop) => newest.has(name, stop),
+        list: (name, stop) => newest.list(name, stop),
+        put: () => Promise.reject(new Error("a new node stores nothing")),
+        remove: () => Promise.reject(new Error("a new node removes nothing")),
+      };
+      await cloneFromCluster({ ...broker, newest: cut }, folder.file("b.db"), systemRuntime(keptLog()), signal);
+    });
+    await restarted;
+    const b = new DatabaseSync(folder.file("b.db"));
+    assert.equal(b.prepare("SELECT length(body) AS length FROM t").get()!.length, 10_000_000);
+    b.close();
+  } finally {
+    await end(a);
+  }
+});
+
+test("an account without room for snapshots, or without the permission, is no trouble", async () => {
+  const user = "user: m, password: secret";
+  const subjects = `["marmot.changes-1", "$JS.API.>", "$JS.FC.>", "$KV.>", "_INBOX.>"]`;
+  const accounts = [
+    `jetstream: { max_mem: 1MB, max_file: 200MB }, users: [ { ${user} } ]`,
+    `jetstream: enabled, users: [ { ${user}, permissions: { publish: ${subjects}, subscribe: ${subjects} } } ]`,
+  ];
+  for (const [place, account] of accounts.entries()) {
+    await using folder = await tempFolder();
+    await using server = await startNatsServer({ config: `accounts { M { ${account} } }` });
+    const urls = [server.url.replace("//", "//m:secret@")];
+    const a = await start(folder, server, "a.db", urls);
+    try {
+      a.app.exec("CREATE TABLE t(id TEXT PRIMARY KEY); INSERT INTO t VALUES ('one')");
+      const refused = "the broker keeps no snapshot for now";
+      await until("it is refused", () => Promise.resolve(says(a, refused).length > 0));
+      assert.deepEqual(a.node.status().problems, []);
+      assert.deepEqual(a.log.entries.filter(({ level }) => level === "warn" || level === "error"), []);
+      if (place > 0) continue;
+      // one that joins gets its database as it did before
+      const broker = await connectBroker({ urls, retentionBytes: RETENTION_BYTES }, keptLog());
+      await cloneFromCluster(broker, folder.file("b.db"), systemRuntime(keptLog()), signal);
+      await broker.close();
+      assert.equal(says(a, GIVEN).length, 1);
+    } finally {
+      await end(a);
+    }
+  }
+});

@@ -1,0 +1,96 @@
+/** One of three brokers has damaged files: it finds them, and has all again from the others. */
+import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { copyFileSync, mkdirSync, readdirSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Overview } from "../../src/broker/server/cluster_view.ts";
+import { encodeMessage } from "../../src/wire/message_codec.ts";
+import { connectAs, eventually, startEmbedded } from "../harness/embedded.ts";
+import { freePort } from "../harness/nats.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const LOOK_MS = 200;
+const MESSAGES = 24;
+const MESSAGE_BYTES = 900_000;
+
+/** The others listen, and are read, while one of them starts again. */
+async function startThree(folder: (name: string) => string) {
+  const routes = [await freePort(), await freePort(), await freePort()];
+  const starts = await Promise.all(routes.map(async (port, place) => {
+    const path = folder(`${place}.db-marmot`);
+    mkdirSync(path);
+    const peers = routes.filter((peer) => peer !== port).map((peer) => `nats://127.0.0.1:${peer}`);
+    const cluster = { name: "c", listen: { host: "127.0.0.1", port }, peers };
+    const listen = { host: "127.0.0.1", port: await freePort() };
+    return () => startEmbedded({ folder: path, cluster, listen });
+  }));
+  const first = await starts[0]!();
+  for (const place of [1, 2]) {
+    copyFileSync(folder("0.db-marmot/cluster-secret"), folder(`${place}.db-marmot/cluster-secret`));
+  }
+  return { first, second: await starts[1]!(), third: await starts[2]!(), again: starts[2]! };
+}
+
+test("a block that was changed, or cut, while a broker was stopped is found, and comes again from the others", async () => {
+  await using folder = await tempFolder();
+  const { first, second, third, again } = await startThree((name) => folder.file(name));
+  await using _first = first;
+  await using _second = second;
+  await using client = await connectAs(first.server.url, first.server.credentialsFile);
+  await eventually(() => client.manager.streams.add({ name: "s", subjects: ["s"], num_replicas: 3 }));
+  const header = {
+    kind: "changes",
+    origin: "0".repeat(32),
+    nonce: "0".repeat(16),
+    epoch: 1,
+    base: 0,
+    part: 1,
+  } as const;
+  const messages = Array.from({ length: MESSAGES }, (_, place) => {
+    const frame = new Uint8Array(randomBytes(place % 5 === 0 ? 10 : MESSAGE_BYTES));
+    // those of others have no checksum of Marmot's
+    if (place % 5 === 0) return frame;
+    return encodeMessage({ ...header, number: place + 1, last: true, continues: false, frame });
+  });
+  for (const [place, message] of messages.entries()) {
+    await eventually(() => client.jetstream.publish("s", message, { msgID: `${place}` }));
+  }
+  const blocks = folder.file("2.db-marmot", "nats", "jetstream", "$G", "streams", "s", "msgs");
+  const flip = (path: string) => {
+    const bytes = readFileSync(path);
+    bytes[bytes.length >> 1]! ^= 1;
+    writeFileSync(path, bytes);
+  };
+  const cut = (path: string) => truncateSync(path, readFileSync(path).length - 20);
+  const overview = new Overview(first.server);
+  let broker = third;
+  for (const [harm, place] of [[flip, 0], [cut, -1]] as const) {
+    while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
+    await broker.server.stop();
+    const names = readdirSync(blocks).filter((name) => name.endsWith(".blk")).sort((a, b) => parseInt(a) - parseInt(b));
+    assert.ok(names.length > 2, names.join());
+    harm(join(blocks, names.at(place)!));
+    broker = await again();
+    await broker.log.told(/warn The store of the embedded broker was damaged.* streams=s$/);
+    // the stream calls a copy current some time before it is
+    while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
+    const preferred = JSON.stringify({ placement: { preferred: broker.server.name } });
+    await eventually(async () => {
+      const { cluster } = await client.manager.streams.info("s");
+      const isLed = cluster?.leader !== undefined && cluster.leader !== broker.server.name;
+      if (isLed) await client.connection.request("$JS.API.STREAM.LEADER.STEPDOWN.s", preferred);
+      assert.equal(cluster?.leader, broker.server.name);
+    });
+    for (const [place, message] of messages.entries()) {
+      const stored = await eventually(() => client.manager.streams.getMessage("s", { seq: place + 1 }));
+      assert.deepEqual(stored?.data, message, `message ${place + 1}`);
+    }
+  }
+  await overview.close();
+  await broker.server.stop();
+  broker = await again();
+  await broker.server.stop();
+  assert.ok(!broker.log.lines.some((line) => line.includes("damaged")));
+});

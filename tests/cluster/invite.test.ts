@@ -1,0 +1,263 @@
+/** A node of another machine joins by one command, through an encrypted door, with a key of its own. */
+import assert from "node:assert/strict";
+import { mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { connect as connectPlain } from "node:net";
+import process from "node:process";
+import { connect } from "@nats-io/transport-node";
+import { DOOR_NAME } from "../../src/broker/gateway/certificate_authority.ts";
+import { lineOf, parseInvitation } from "../../src/broker/gateway/invitation.ts";
+import { App } from "../harness/app.ts";
+import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { freePort, startNatsServer } from "../harness/nats.ts";
+import { type Finished, type Program, runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const FAILURE = 1;
+const USAGE = 2;
+const CONFLICT = 5;
+const REFUSED = 6;
+const ROWS = 2_000;
+
+// that the brokers of three nodes become a cluster is another matter
+process.env.MARMOT_BROKER = "never";
+
+const test = ownClusterTests({
+  nodes: 1,
+  broker: "embedded",
+  prepare:
+    `PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body); CREATE TABLE draft(id TEXT PRIMARY KEY);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS}) INSERT INTO page SELECT i, 'x' FROM n`,
+  args: ["--exclude", "draft"],
+});
+
+async function done(running: Promise<Finished>): Promise<string> {
+  const { code, stdout, stderr } = await running;
+  assert.equal(code, 0, stderr);
+  return stdout.trim();
+}
+
+async function invited({ a }: Cluster, ...args: string[]): Promise<string> {
+  const known = /listen=127\.0\.0\.1:(\d+)/.exec(a.log)?.[1];
+  const address = `127.0.0.1:${known ?? await freePort()}`;
+  const door = ["--address", address, "--broker-addr", address];
+  return await done(runProgram([...marmotCommand(), "invite", "--db-path", a.path, ...door, ...args]));
+}
+
+/** A machine of its own has a folder of its own. */
+function databaseOf({ folder }: Cluster, name: string): string {
+  mkdirSync(folder.file(name), { recursive: true });
+  return folder.file(name, "my.db");
+}
+
+interface Joined extends AsyncDisposable {
+  readonly marmot: Program;
+  readonly app: App;
+}
+
+async function joined(path: string, ...args: string[]): Promise<Joined> {
+  const marmot = await startProgram([...marmotCommand(), "--db-path", path, ...args]);
+  await marmot.waitFor(/ connected broker=/);
+  const app = await App.start(path);
+  const end = async () => {
+    await app[Symbol.asyncDispose]();
+    await marmot.stop();
+  };
+  return { marmot, app, [Symbol.asyncDispose]: end };
+}
+
+const hasPage = (app: App, id: number) => async () =>
+  await app.value("SELECT count(*) FROM page WHERE id = ?", id) === 1;
+
+test("one line makes a node on another machine, and its later starts need nothing", async (cluster) => {
+  const { a } = cluster;
+  const line = await invited(cluster);
+  const path = databaseOf(cluster, "other");
+  {
+    await using other = await joined(path, "--join", line);
+    assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS);
+    await a.app.run("INSERT INTO page VALUES (-1, 'from the first node')");
+    await other.app.run("INSERT INTO page VALUES (-2, 'from the new node')");
+    await other.app.run("INSERT INTO draft VALUES ('its own')");
+    await until("rows arrive", hasPage(other.app, -1));
+    await until("rows arrive", hasPage(a.app, -2));
+    assert.equal(await a.app.value("SELECT count(*) FROM draft"), 0);
+    const { secret } = parseInvitation(line);
+    for (const log of [other.marmot.output, a.log]) assert.ok(!log.includes(line) && !log.includes(secret), log);
+  }
+  await a.app.run("INSERT INTO page VALUES (-3, 'while it was away')");
+  {
+    await using other = await joined(path);
+    await until("rows arrive", hasPage(other.app, -3));
+  }
+  // its disk was lost, but not Marmot's folder; a container starts with the same line each time
+  rmSync(path);
+  await using other = await joined(path, "--join", line);
+  assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS + 3);
+});
+
+test("an invitation comes from a file, a variable or standard input, and an application may have the new file open", async (cluster) => {
+  const line = await invited(cluster, "--uses", "3");
+  writeFileSync(cluster.folder.file("invitation"), `${line}\n`);
+  await using _ = await joined(databaseOf(cluster, "file"), "--join", cluster.folder.file("invitation"));
+  const path = databaseOf(cluster, "variable");
+  await using waiting = await App.start(path);
+  assert.equal(await waiting.value("SELECT count(*) FROM sqlite_schema"), 0);
+  const command = [...marmotCommand(), "--db-path", path];
+  await using byVariable = await startProgram(command, { env: { MARMOT_JOIN: line } });
+  await byVariable.waitFor(/ connected broker=/);
+  assert.equal(await waiting.value("SELECT count(*) FROM page"), ROWS);
+  const third = databaseOf(cluster, "input");
+  await using byInput = await startProgram([...marmotCommand(), "--db-path", third, "--join", "-"]);
+  byInput.write(line);
+  await byInput.waitFor(/ connected broker=/);
+  const fourth = await runProgram([...marmotCommand(), "--db-path", databaseOf(cluster, "fourth"), "--join", line]);
+  assert.equal(fourth.code, REFUSED, fourth.stderr);
+  assert.match(fourth.stderr, /the invitation was used already/);
+});
+
+test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves no database", async (cluster) => {
+  const refused = async (name: string, line: string, code: number, reason: RegExp) => {
+    const path = databaseOf(cluster, name);
+    const ended = await runProgram([...marmotCommand(), "--db-path", path, "--join", line]);
+    assert.equal(ended.code, code, ended.stderr);
+    assert.match(ended.stderr, reason);
+    assert.equal(readdirSync(cluster.folder.file(name)).includes("my.db"), false);
+  };
+  const line = await invited(cluster);
+  await refused("cut", line.slice(0, -20), USAGE, /no invitation, or only a part of one/);
+  await refused("other", "hello", USAGE, /no invitation/);
+  await refused("expired", await invited(cluster, "--expires", "1ms"), REFUSED, /the invitation has expired/);
+  await refused(
+    "guessed",
+    lineOf({ ...parseInvitation(line), secret: "guessed" }),
+    REFUSED,
+    /there is no such invitation/,
+  );
+  // a door of somebody else, at the same address: nothing is said to it
+  const foreign = parseInvitation(await invited(cluster));
+  const { makeCertificates } = await import("../../src/broker/gateway/certificate_authority.ts");
+  const { authority } = await makeCertificates(Date.now());
+  const stranger = runProgram([
+    ...marmotCommand(),
+    ...["--db-path", databaseOf(cluster, "foreign"), "--join", lineOf({ ...foreign, authority })],
+  ]);
+  assert.match((await stranger).stderr, /Cannot reach the node that invited.*certificate/i);
+});
+
+test("a port that another program has is named by the invitation that needs it, and another one does", async (cluster) => {
+  await using other = await startNatsServer();
+  const invite = (port: number) => {
+    const address = `127.0.0.1:${port}`;
+    const door = ["--address", address, "--broker-addr", address];
+    return runProgram([...marmotCommand(), "invite", "--db-path", cluster.a.path, ...door]);
+  };
+  const taken = await invite(other.port);
+  assert.equal(taken.code, FAILURE, taken.stderr);
+  assert.match(
+    taken.stderr,
+    new RegExp(`on port ${other.port}: .*in use.*--address HOST:PORT takes another port`, "i"),
+  );
+  await done(invite(await freePort()));
+});
+
+test("the node that invites can't join by its own invitation, and goes on as it was", async (cluster) => {
+  const { a } = cluster;
+  const line = await invited(cluster);
+  const join = () => runProgram([...marmotCommand(), a.path, "--join", line]);
+  const beside = await join();
+  assert.equal(beside.code, CONFLICT, beside.stderr);
+  const path = databaseOf(cluster, "other");
+  await using other = await joined(path, "--join", line);
+  await a.stop();
+  const alone = await join();
+  assert.equal(alone.code, REFUSED, alone.stderr);
+  assert.match(alone.stderr, /runs the broker of a cluster itself/);
+  await a.start();
+  await a.app.run("INSERT INTO page VALUES (-1, 'after all that')");
+  await until("the door is open again", hasPage(other.app, -1), { nodes: [a] });
+});
+
+test("the node that runs the broker gets its database back from those that it has invited", async (cluster) => {
+  const { a } = cluster;
+  await using other = await joined(databaseOf(cluster, "other"), "--join", await invited(cluster));
+  await other.app.run("INSERT INTO page VALUES (-1, 'from the new node')");
+  await until("it arrives", hasPage(a.app, -1));
+  await a.loseFile();
+  assert.equal(await a.app.value("SELECT count(*) FROM page"), ROWS + 1);
+  await a.app.run("INSERT INTO page VALUES (-2, 'after that')");
+  await until("it arrives", hasPage(other.app, -2));
+});
+
+test("a member can be moved, and gets its database again where only a WAL is left of it", async (cluster) => {
+  const line = await invited(cluster);
+  const path = databaseOf(cluster, "before");
+  await (await joined(path, "--join", line))[Symbol.asyncDispose]();
+  renameSync(cluster.folder.file("before"), cluster.folder.file("after"));
+  const moved = cluster.folder.file("after", "my.db");
+  rmSync(moved);
+  writeFileSync(`${moved}-wal`, "left over");
+  await using other = await joined(moved);
+  assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS);
+});
+
+test("whoever is no member gets nothing through the door", async (cluster) => {
+  const { addresses: [address = ""], authority: ca } = parseInvitation(await invited(cluster));
+  const port = Number(address.split(":")[1]);
+  const tls = { handshakeFirst: true, ca, servername: DOOR_NAME };
+  const options = { servers: address, maxReconnectAttempts: 0, timeout: 5_000 };
+  await assert.rejects(connect({ ...options, tls }), /authorization/i);
+  const trusting = { handshakeFirst: true, servername: DOOR_NAME };
+  await assert.rejects(connect({ ...options, tls: trusting }), /certificate/i);
+  const plain = connectPlain(port, "127.0.0.1");
+  plain.write("CONNECT {}\r\nPING\r\n");
+  const said: string[] = [];
+  plain.setEncoding("latin1").on("data", (text: string) => said.push(text));
+  await new Promise((resolve) => plain.once("error", resolve).once("close", resolve));
+  assert.doesNotMatch(said.join(""), /INFO|PONG/);
+});
+
+test("the nodes of a cluster are listed, and one that is forgotten is shut out", async (cluster) => {
+  const { a } = cluster;
+  const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", a.path]);
+  const path = databaseOf(cluster, "other");
+  const line = await invited(cluster);
+  await using other = await joined(path, "--join", line);
+  const nodes = async () => JSON.parse(await done(marmot("nodes", "--json")));
+  const of = async (name: string) => (await nodes()).find((node: { name: string }) => node.name.endsWith(name));
+  assert.deepEqual([(await of("a.db")).state, (await of("other/my.db")).state], ["runs", "runs"]);
+  assert.match(await done(marmot("nodes")), /other\/my\.db +\d\S+ +runs +no +0 +same[^]*There is no snapshot yet/);
+  await other.marmot.kill();
+  await a.app.run("INSERT INTO page VALUES (-1, 'it does not get this')");
+  const { state, behind, id } = await of("other/my.db");
+  assert.deepEqual([state, behind.messages > 0], ["silent", true]);
+  await using again = await startProgram([...marmotCommand(), "--db-path", path]);
+  await again.waitFor(/ connected broker=/);
+  await until("it has caught up", hasPage(other.app, -1));
+  assert.match(await done(marmot("forget", id)), /Forgot .*other\/my\.db/);
+  await again.waitFor(/refuses the credentials\. .*join again with a new invitation/);
+  await again.stop();
+  rmSync(`${path}-marmot/member.json`);
+  const returning = await runProgram([...marmotCommand(), path, "--join", line]);
+  assert.equal(returning.code, REFUSED, returning.stderr);
+  assert.match(returning.stderr, /this node was forgotten/);
+  {
+    await using invitedAgain = await joined(path, "--join", await invited(cluster));
+    await until("it is back", hasPage(invitedAgain.app, -1));
+  }
+  assert.match(await done(marmot("forget", id)), /Forgot/);
+  assert.equal(await of("other/my.db"), undefined);
+  const unknown = await marmot("forget", id);
+  assert.equal(unknown.code, USAGE, unknown.stderr);
+  assert.equal(readFileSync(path).length > 0, true);
+});
+
+test("others come in where the Marmot that runs was told, and `marmot invite` need not know it", async (cluster) => {
+  const path = databaseOf(cluster, "told");
+  const address = `127.0.0.1:${await freePort()}`;
+  const told = await startProgram([...marmotCommand(), "--db-path", path, "--create", "--broker-addr", address]);
+  await told.waitFor(/ connected broker=/);
+  const line = await done(runProgram([...marmotCommand(), "invite", "--db-path", path]));
+  assert.deepEqual(parseInvitation(line).addresses, [address]);
+  await told.waitFor(new RegExp(`let in listen=${address}`));
+  await told.stop();
+});

@@ -1,0 +1,61 @@
+/** The commands of docs/BACKUP.md, one after the other, as they stand there. */
+import assert from "node:assert/strict";
+import { readdirSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { natsServerFlags } from "../harness/nats.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand, PROJECT } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const STORE = "/mnt/backup/my";
+const TIME = /2026-01-31T12:00:05/g;
+
+test("the backup guide's commands make backups, try them, and bring back a file, some rows and the cluster", async (context) => {
+  if (!await haveProgram(context, ["sqlite3", "--version"])) return;
+  await using folder = await tempFolder();
+  const guide = readFileSync(join(PROJECT, "docs/BACKUP.md"), "utf8");
+  const blocks = [...guide.slice(0, guide.indexOf("## S3")).matchAll(/^```sh\n(.*?)^```/gms)].map(([, block]) =>
+    block!.replaceAll(STORE, folder.file("store"))
+  );
+  const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
+  const run = async (script: string): Promise<string> => {
+    const command = ["bash", "-ec", `marmot() { ${marmot} "$@"; }\n${script}`];
+    const { code, stdout, stderr } = await runProgram(command, { cwd: folder.path });
+    assert.equal(code, 0, `${script}: ${stderr}`);
+    return stdout;
+  };
+  const sql = (text: string) => run(`sqlite3 -cmd ".timeout 9000" my.db "${text}"`);
+  await sql(
+    "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body); INSERT INTO notes VALUES (1, 'a')",
+  );
+  const [start = "", snapshot = "", newest = "", older = "", rows = "", cluster = "", verify = ""] = blocks;
+  assert.equal(blocks.length, 7);
+  const [make = "", line = ""] = start.trim().split("\n");
+  await run(make);
+  const args = line.split(" ").slice(1);
+  await using node = await startProgram([...marmotCommand(), ...args, ...await natsServerFlags()], {
+    cwd: folder.path,
+  });
+  await node.waitFor(/a snapshot was stored/, { timeoutMs: 100_000 });
+  assert.match(await run(snapshot), /^Stored the snapshot (\S+) in .*\n(.*\n)*\1 /);
+  await sql("INSERT INTO notes VALUES (2, 'b')");
+  assert.match(await run(verify), /A row came into .*store and out again/);
+  assert.match(await run("marmot status my.db"), /restore +tried at 20/);
+  const time = new Date().toISOString();
+  await sql("DELETE FROM notes");
+  await run(verify);
+  await run(newest);
+  assert.match(await run(older.replace(TIME, time)), /^any time from/);
+  const notes = (file: string) => run(`sqlite3 -cmd ".timeout 9000" ${file} "SELECT id, body FROM notes"`);
+  assert.deepEqual([await notes("restored.db"), await notes("before.db")], ["", "1|a\n2|b\n"]);
+  await run(rows);
+  assert.equal(await notes("my.db"), "1|a\n2|b\n");
+  await sql("UPDATE notes SET body = 'by mistake'");
+  assert.match(await run(cluster.replace(TIME, time)), /Rows that were changed: notes 2/);
+  assert.equal(await notes("my.db"), "1|a\n2|b\n");
+  // a folder is no piece that can be read: a restore to a file would go on with the rest later
+  await run(`find store -name 000000 -exec rm {} ";" -exec mkdir {} ";"; if ${verify.trim()}; then exit 1; fi`);
+  assert.deepEqual(readdirSync(folder.file("my.db-marmot")).filter((name) => name.startsWith("check-")), []);
+});

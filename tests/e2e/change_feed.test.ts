@@ -1,0 +1,135 @@
+/** What arrived from other nodes, as applications read it: GET /changes. */
+import assert from "node:assert/strict";
+import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { freePort } from "../harness/nats.ts";
+
+const TABLES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body, slug UNIQUE); " +
+  "CREATE TABLE tags(note INTEGER, tag TEXT, PRIMARY KEY (note, tag)) WITHOUT ROWID; CREATE TABLE other(id TEXT PRIMARY KEY)";
+const MANY = 3_000;
+
+const test = ownClusterTests({ prepare: TABLES });
+
+interface Transaction {
+  readonly id: string;
+  readonly changes: readonly { readonly table: string; readonly key: unknown; readonly row: unknown }[];
+}
+
+/** Starts the first node anew, at a port of its own. */
+async function serve({ a }: Cluster, port: number): Promise<void> {
+  await a.stop();
+  await a.start("--http", `127.0.0.1:${port}`);
+  const isReady = () => fetch(`http://127.0.0.1:${port}/readyz`).then(({ ok }) => ok, () => false);
+  await until("it is ready", isReady, { nodes: [a] });
+}
+
+class Feed implements AsyncDisposable {
+  private text = "";
+  private constructor(
+    private readonly reader: ReadableStreamDefaultReader<string>,
+    private readonly end: AbortController,
+  ) {}
+
+  static async open(port: number, query = "", headers: Record<string, string> = {}): Promise<Feed> {
+    const end = new AbortController();
+    const answer = await fetch(`http://127.0.0.1:${port}/changes${query}`, { headers, signal: end.signal });
+    assert.equal(answer.status, 200);
+    return new Feed(answer.body!.pipeThrough(new TextDecoderStream()).getReader(), end);
+  }
+
+  /** Up to a separator. */
+  async piece(separator: string): Promise<string> {
+    while (!this.text.includes(separator)) {
+      const { value, done } = await this.reader.read();
+      assert.ok(!done, `the feed has ended: ${this.text}`);
+      this.text += value;
+    }
+    const at = this.text.indexOf(separator);
+    const piece = this.text.slice(0, at);
+    this.text = this.text.slice(at + separator.length);
+    return piece;
+  }
+
+  /** The next one that has changes. */
+  async next(): Promise<Transaction> {
+    for (;;) {
+      const transaction: Transaction = JSON.parse(await this.piece("\n"));
+      if (transaction.changes.length > 0) return transaction;
+    }
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    this.end.abort();
+    return this.reader.cancel().catch(() => {});
+  }
+}
+
+test("what other nodes write comes in whole transactions, with rows as they are, and goes on after a crash", async (cluster) => {
+  const { a, b, converged } = cluster;
+  const port = await freePort();
+  await serve(cluster, port);
+  let last: Transaction;
+  {
+    await using feed = await Feed.open(port);
+    assert.deepEqual(JSON.parse(await feed.piece("\n")).changes, []);
+    await a.app.run("INSERT INTO notes VALUES (7, 'own', NULL)");
+    await b.app.script(
+      "BEGIN; INSERT INTO notes VALUES (1, x'00ff', 's'), (2, 9007199254740993, NULL); " +
+        "INSERT INTO tags VALUES (1, 'new'); COMMIT",
+    );
+    last = await feed.next();
+    // within a transaction they are in order of their tables, which is not that of a name
+    assert.deepEqual(last.changes.toSorted((x, y) => x.table < y.table ? -1 : 1), [
+      { table: "notes", key: { id: 1 }, row: { id: 1, body: { hex: "00ff" }, slug: "s" } },
+      { table: "notes", key: { id: 2 }, row: { id: 2, body: "9007199254740993", slug: null } },
+      { table: "tags", key: { note: 1, tag: "new" }, row: { note: 1, tag: "new" } },
+    ]);
+
+    // no trigger runs for the row that makes place, at b
+    await b.app.run("INSERT OR REPLACE INTO notes VALUES (3, 'takes its place', 's')");
+    const displaced = await feed.next();
+    assert.deepEqual(displaced.changes.map(({ key, row }) => [key, row === null]), [[{ id: 1 }, true], [
+      { id: 3 },
+      false,
+    ]]);
+
+    const rows = Array.from({ length: MANY }, (_, place) => [100 + place, "many"]);
+    await b.app.many("INSERT INTO notes(id, body) VALUES (?, ?)", rows);
+    last = await feed.next();
+    assert.equal(last.changes.length, MANY);
+  }
+  await a.kill();
+  await b.app.run("DELETE FROM notes WHERE id >= 100");
+  await serve(cluster, port);
+  await converged();
+  await using feed = await Feed.open(port, `?since=${last.id}`);
+  const deleted = await feed.next();
+  assert.equal(deleted.changes.length, MANY);
+  assert.ok(deleted.changes.every(({ row }) => row === null));
+});
+
+test("a browser follows one table, and takes up where it was", async (cluster) => {
+  const { b } = cluster;
+  const port = await freePort();
+  await serve(cluster, port);
+  const events = { accept: "text/event-stream" };
+  let id = "";
+  {
+    await using feed = await Feed.open(port, "?table=Other", events);
+    [, id = ""] = /^id: (\S+)$/.exec(await feed.piece("\n\n")) ?? [];
+  }
+  await b.app.run("INSERT INTO notes(id) VALUES (1)");
+  await b.app.run("INSERT INTO other VALUES ('x')");
+  await using feed = await Feed.open(port, "?table=Other", { ...events, "last-event-id": id });
+  await feed.piece("\n\n");
+  const event = await feed.piece("\n\n");
+  assert.match(event, /^id: \S+\ndata: \[\{"table":"other","key":\{"id":"x"\},"row":\{"id":"x"\}\}\]$/);
+
+  const refused = async (query: string) => {
+    const answer = await fetch(`http://127.0.0.1:${port}/changes?${query}`);
+    return [answer.status, await answer.text()] as const;
+  };
+  assert.match((await refused("table=nots")).join(), /^400,Cannot follow "nots": there is no such table/);
+  assert.match((await refused("since=yesterday")).join(), /^400,Cannot go on from "yesterday"/);
+  assert.match((await refused("since=00000000-1")).join(), /^410,.*another node/);
+  assert.match((await refused(`since=${id.replace(/-.*/, "-1")}`)).join(), /^410,.*no longer kept/);
+});

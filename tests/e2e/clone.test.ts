@@ -1,0 +1,61 @@
+/** `marmot clone` of a database that is in use, and large enough to be copied in a thread of its own. */
+import assert from "node:assert/strict";
+import { readdirSync, statSync, writeFileSync } from "node:fs";
+import { App } from "../harness/app.ts";
+import { clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const FAILURE = 1;
+const AT_ONCE_MS = 1_500;
+const ROWS = 60_000;
+const MEGABYTE = 1024 * 1024;
+
+const test = clusterTests({
+  nodes: 1,
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body, visits DEFAULT 0);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
+    INSERT INTO page SELECT i, printf('%.1000c', 'x'), 0 FROM n`,
+});
+
+const cloneCommand = (node: TestNode, to: string) => [...marmotCommand(), "clone", "--db-path", node.path, "--to", to];
+
+test("a clone ends while the application commits all the time, and is whole and in WAL mode", async (cluster) => {
+  const { a, folder } = cluster;
+  await using writer = await a.anotherApp();
+  const ended = folder.file("ended");
+  const writing = writer.python(`import os
+i = 0
+while not os.path.exists(${JSON.stringify(ended)}):
+    db.execute("UPDATE page SET visits = visits + 1 WHERE id = ?", (i % 100 + 1,))
+    i += 1
+    time.sleep(0.001)
+result = i`);
+  await until("it writes", async () => await a.app.value("SELECT sum(visits) FROM page") !== 0, { nodes: [a] });
+  const before = Number(await a.app.value("SELECT sum(visits) FROM page"));
+  const made = await runProgram(cloneCommand(a, folder.file("clone.db")));
+  writeFileSync(ended, "");
+  const written = Number(await writing);
+  assert.equal(made.code, 0, made.stderr);
+  await using clone = await App.start(folder.file("clone.db"));
+  assert.equal(await clone.value("PRAGMA journal_mode"), "wal");
+  assert.equal(await clone.value("PRAGMA integrity_check"), "ok");
+  const visits = Number(await clone.value("SELECT sum(visits) FROM page"));
+  assert.ok(visits >= before && visits <= written, `${before} ≤ ${visits} ≤ ${written}`);
+});
+
+test("SIGTERM and Ctrl-C end a clone at once, and leave nothing of it", async ({ a, folder }) => {
+  for (const signal of ["SIGTERM", "SIGINT"] as const) {
+    await using cloning = await startProgram(cloneCommand(a, folder.file("ended.db")));
+    const draft = folder.file("ended.db.marmot-clone");
+    const copied = () => statSync(draft, { throwIfNoEntry: false })?.size ?? 0;
+    await until("it copies", () => Promise.resolve(copied() > MEGABYTE));
+    const from = performance.now();
+    cloning.signal(signal);
+    const { code } = await cloning.exited;
+    const took = performance.now() - from;
+    assert.equal(code, FAILURE, cloning.output);
+    assert.ok(took < AT_ONCE_MS, `it took ${took} ms`);
+    assert.deepEqual(readdirSync(folder.path).filter((name) => name.startsWith("ended.db")), []);
+  }
+});

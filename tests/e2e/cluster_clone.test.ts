@@ -1,0 +1,137 @@
+/** `marmot clone` on a machine that has no database: a node of the cluster hands over its own. */
+import assert from "node:assert/strict";
+import { existsSync, readdirSync } from "node:fs";
+import { connectBroker } from "../../src/nats/jetstream_broker.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.ts";
+import { App } from "../harness/app.ts";
+import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { type Finished, type Program, runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const FAILURE = 1;
+const REFUSED = 6;
+const ROWS = 20_000;
+
+const test = ownClusterTests({
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body, visits DEFAULT 0);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
+    INSERT INTO page SELECT i, printf('%.1000c', 'x'), 0 FROM n`,
+});
+
+const command = ({ a }: Cluster, to: string) => [...marmotCommand(), "clone", ...a.args, "--to", to];
+
+async function done(running: Promise<Finished>): Promise<void> {
+  const { code, stderr } = await running;
+  assert.equal(code, 0, stderr);
+}
+
+async function joined(cluster: Cluster, name: string): Promise<TestNode> {
+  const node = await cluster.join(name);
+  await node.start();
+  return node;
+}
+
+const GIVEN = /a new node is given a snapshot of this database/g;
+const isGiving = (node: TestNode) => node.log.match(GIVEN) !== null;
+
+test("a new node gets its database from the cluster while all nodes write, and is equal to them", async (cluster) => {
+  const { a, b, folder } = cluster;
+  const update = `for i in range(400):
+    db.execute("UPDATE page SET visits = visits + 1 WHERE id = ?", (i % 50 + 1,))
+    time.sleep(0.002)`;
+  const writing = [a, b].map((node) => node.app.python(update));
+  await done(runProgram(command(cluster, folder.file("c.db"))));
+  assert.deepEqual(readdirSync(folder.path).filter((name) => name.startsWith("c.db")), ["c.db"]);
+  const c = await joined(cluster, "c");
+  await Promise.all(writing);
+  await c.app.run("INSERT INTO page(id, body) VALUES (-1, 'written on the new node')");
+  await cluster.converged();
+
+  for (const name of ["d.db", "e.db"]) await done(runProgram(command(cluster, folder.file(name))));
+  const broker = await connectBroker({ urls: [cluster.server!.url] }, keptLog());
+  try {
+    const kept = () => broker.handover!.list("snapshots", AbortSignal.timeout(20_000));
+    await until("the broker keeps the last two only", async () => (await kept()).length === 2);
+  } finally {
+    await broker.close();
+  }
+});
+
+test("when the node that hands over its database dies, another one does", async (cluster) => {
+  const { folder, nodes } = cluster;
+  await using cloning: Program = await startProgram(command(cluster, folder.file("c.db")));
+  await until("one of them answers", () => Promise.resolve(nodes.some(isGiving)));
+  const giver = nodes.find(isGiving)!;
+  await giver.kill();
+  assert.equal((await cloning.exited).code, 0, cloning.output);
+  await giver.start();
+  await joined(cluster, "c");
+  await cluster.converged();
+});
+
+test("one that asks while the only node that runs makes a snapshot for another one gets that", async (cluster) => {
+  const { a, b, folder, server } = cluster;
+  await b.stop();
+  const clone = async (name: string) => {
+    const broker = await connectBroker({ urls: [server!.url] }, keptLog());
+    const { signal } = new AbortController();
+    await cloneFromCluster(broker, folder.file(name), systemRuntime(keptLog()), signal).finally(() => broker.close());
+  };
+  const first = clone("c.db");
+  await until("it answers", () => Promise.resolve(isGiving(a)));
+  await Promise.all([first, clone("d.db")]);
+  assert.equal(a.log.match(GIVEN)?.length, 1);
+});
+
+test("an application that has made the new file meanwhile gets the database, and loses no row of its own", async (cluster) => {
+  const { a, b, folder } = cluster;
+  await b.stop();
+  const clone = async (name: string, meanwhile: string) => {
+    await a.stop();
+    const to = folder.file(name);
+    await using cloning = await startProgram(command(cluster, to));
+    await cloning.waitFor("asking the cluster");
+    const app = await App.start(to);
+    await app.script(meanwhile);
+    assert.equal(existsSync(to), true);
+    await a.start();
+    return { app, code: (await cloning.exited).code, output: cloning.output };
+  };
+  for (const meanwhile of ["SELECT * FROM sqlite_schema", "CREATE TABLE page(id INTEGER PRIMARY KEY, body)"]) {
+    const { app, code, output } = await clone(`${meanwhile.length}.db`, meanwhile);
+    await using _ = app;
+    assert.equal(code, 0, output);
+    assert.equal(await app.value("SELECT count(visits) FROM page"), ROWS);
+  }
+  const { app, code, output } = await clone(
+    "own.db",
+    "CREATE TABLE own(id INTEGER PRIMARY KEY); INSERT INTO own VALUES (7)",
+  );
+  await using _ = app;
+  assert.equal(code, REFUSED, output);
+  assert.match(output, /written there meanwhile what the cluster does not have \(own\)/);
+  assert.equal(await app.value("SELECT id FROM own"), 7);
+  assert.deepEqual(
+    readdirSync(folder.path).filter((name) => name.startsWith("own.db-") || name.includes("fetched")),
+    [],
+  );
+});
+
+test("without a node that runs it waits for one, and a signal ends it", async (cluster) => {
+  const { a, b, folder } = cluster;
+  await a.stop();
+  await b.stop();
+  await using ended = await startProgram(command(cluster, folder.file("ended.db")));
+  await ended.waitFor("asking the cluster");
+  ended.signal("SIGTERM");
+  assert.equal((await ended.exited).code, FAILURE);
+  await using cloning = await startProgram(command(cluster, folder.file("c.db")));
+  await cloning.waitFor("no node answers: start one that has the database", { timeoutMs: 60_000 });
+  await a.start();
+  assert.equal((await cloning.exited).code, 0, cloning.output);
+  assert.equal(existsSync(folder.file("ended.db")), false);
+  const again = await runProgram(command(cluster, folder.file("c.db")));
+  assert.equal(again.code, REFUSED, again.stderr);
+});

@@ -1,0 +1,59 @@
+import assert from "node:assert/strict";
+import type { ConflictReport } from "../../src/node/admin/conflicts.ts";
+import { ownClusterTests, type TestNode } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const USAGE = 2;
+const REFUSED = 6;
+
+const test = ownClusterTests({
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE guest(id INTEGER PRIMARY KEY, name TEXT, photo BLOB);
+    CREATE TABLE room(name TEXT PRIMARY KEY, beds); INSERT INTO room VALUES ('blue', 1), ('red', 1)`,
+});
+
+const conflicts = (node: TestNode, ...args: string[]) =>
+  runProgram([...marmotCommand(), "conflicts", "--db-path", node.path, ...args]);
+
+async function listed(node: TestNode, ...args: string[]): Promise<readonly ConflictReport[]> {
+  const { code, stdout, stderr } = await conflicts(node, "--json", ...args);
+  assert.equal(code, 0, stderr);
+  return JSON.parse(stdout);
+}
+
+test("two guests under one id: every node lists the same conflict, and the one that lost comes back as a new row", async ({ a, b, apart, converged }) => {
+  assert.match((await conflicts(a)).stdout, /^No conflicts\.$/m);
+  await apart(async () => {
+    await a.app.script(
+      "INSERT INTO guest(name, photo) VALUES ('Ann', x'00ff'); UPDATE room SET beds = 2 WHERE name = 'blue'",
+    );
+    await b.app.script("INSERT INTO guest(name, photo) VALUES ('Bob', x'00ff'); DELETE FROM room WHERE name = 'blue'");
+  });
+  await converged();
+  const all = await listed(a);
+  assert.deepEqual(await listed(b), all);
+  assert.deepEqual(all.map(({ table, kind }) => `${table} ${kind}`).sort(), [
+    "guest insert/insert",
+    "room update/delete",
+  ]);
+  const [lost] = await listed(a, "--table", "guest", "--since", "1h");
+  assert.ok(lost?.loser.row && lost.winner.row);
+  assert.deepEqual(lost.loser.row.photo, { hex: "00ff" });
+  assert.deepEqual([lost.loser.row.name, lost.winner.row.name].sort(), ["Ann", "Bob"]);
+  assert.match((await conflicts(a)).stdout, /one of two records is gone from the table/);
+
+  const restored = await conflicts(b, "--restore", lost.id);
+  assert.equal(restored.code, 0, restored.stderr);
+  await converged();
+  const names = "SELECT group_concat(name || hex(photo)) FROM (SELECT * FROM guest ORDER BY name)";
+  assert.equal(await a.app.value(names), "Ann00FF,Bob00FF");
+});
+
+test("what can't be listed or restored is refused by name", async ({ a }) => {
+  const unknown = await conflicts(a, "--restore", "12-34");
+  assert.equal(unknown.code, REFUSED);
+  assert.match(unknown.stderr, /there is no such conflict/);
+  const when = await conflicts(a, "--since", "yesterday");
+  assert.equal(when.code, USAGE);
+  assert.match(when.stderr, /such as 2h/);
+});

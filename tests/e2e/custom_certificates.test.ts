@@ -1,0 +1,73 @@
+/** Nodes whose broker has a certificate of the user's. */
+import assert from "node:assert/strict";
+import { copyFile } from "node:fs/promises";
+import { test } from "node:test";
+import { connectNats } from "../../src/nats/connection.ts";
+import { App } from "../harness/app.ts";
+import { type CertificateFiles, makeCa, makeLeaf } from "../harness/certificates.ts";
+import { Cluster, logged, TestNode } from "../harness/cluster.ts";
+import { eventually } from "../harness/embedded.ts";
+import { joined } from "../harness/autocluster.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { freePort, natsServerFlags } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+test("nodes replicate by TLS, one without the right authority is refused, and a renewed certificate needs no restart", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  if (!await haveProgram(context, ["openssl", "version"])) return;
+  const folder = await tempFolder();
+  const url = `tls://127.0.0.1:${await freePort()}`;
+  const authority = await makeCa(folder, "authority");
+  const another = await makeCa(folder, "another");
+  const used = { ca: folder.file("ca.pem"), cert: folder.file("node.pem"), key: folder.file("node-key.pem") };
+  const use = async (ca: CertificateFiles, { cert, key }: CertificateFiles) => {
+    for (const [from, to] of [[ca.cert, used.ca], [key, used.key], [cert, used.cert]] as const) {
+      await copyFile(from, to);
+    }
+  };
+  await use(authority, await makeLeaf(folder, "first", authority));
+  const certificate = ["--tls-cert", used.cert, "--tls-key", used.key, "--tls-ca", used.ca];
+  const credentials = folder.file("a.db-marmot", "credentials");
+  const joining = ["--nats-url", url, "--nats-credentials", credentials, "--nats-ca"];
+  const args = {
+    a: ["--listen", new URL(url).host, ...certificate, ...await natsServerFlags()],
+    b: [...joining, authority.cert],
+  };
+  const nodes = await Promise.all(
+    Object.entries(args).map(async ([name, flags]) => {
+      const path = folder.file(`${name}.db`);
+      const app = await App.start(path, { functions: false });
+      await app.script("PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY)");
+      return new TestNode(name, path, app, flags, false);
+    }),
+  );
+  await using cluster = new Cluster(nodes, undefined, folder);
+  const { a, b } = cluster;
+  await a.start();
+  await b.start();
+  await a.app.run("INSERT INTO note VALUES ('encrypted')");
+  await cluster.converged();
+  // commands beside the node find their way, too
+  const listed = await runProgram([...marmotCommand(), "nodes", a.path]);
+  assert.equal(listed.code, 0, listed.stderr);
+
+  // what comes in by an invitation is handed on to the same broker
+  await joined(cluster, "invited");
+  await cluster.converged();
+
+  const stranger = ["--db-path", folder.file("c.db"), "--create", ...joining, another.cert];
+  const refused = await runProgram([...marmotCommand(), ...stranger]);
+  assert.notEqual(refused.code, 0);
+  assert.match(refused.stderr, /certificate is not signed by a CA that is trusted here.*--nats-ca/);
+
+  await use(another, await makeLeaf(folder, "second", another));
+  await logged(a, /The embedded broker uses the renewed certificate/);
+  const auth = { kind: "credentials", file: credentials } as const;
+  const link = await eventually(() => connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, keptLog()));
+  await link.close();
+  await b.app.run("INSERT INTO note VALUES ('still connected')");
+  await cluster.converged();
+});

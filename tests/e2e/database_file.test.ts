@@ -1,0 +1,125 @@
+/** The file itself: who may write to it, its journal mode, and what users do to it under a running Marmot. */
+import assert from "node:assert/strict";
+import { chmodSync, chownSync, statSync } from "node:fs";
+import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { startNatsServer } from "../harness/nats.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const ROWS = 400;
+const PREPARE = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+const clustered = clusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
+
+/** Nobody has committed for a moment: until then it holds what a new file would be read together with. */
+function emptied(node: TestNode): Promise<void> {
+  const isEmpty = () => Promise.resolve(statSync(`${node.path}-wal`).size === 0);
+  return until("the WAL is empty", isEmpty, { nodes: [node] });
+}
+
+function rows(from: number): string {
+  return `WITH RECURSIVE n(i) AS (SELECT ${from} UNION ALL SELECT i + 1 FROM n WHERE i < ${from + ROWS - 1})
+    INSERT INTO t SELECT i, printf('%.200c', 'x') FROM n`;
+}
+
+for (const command of ["mv", "cp"]) {
+  clustered(
+    `a backup that is put back by ${command} under a running Marmot is whole, and goes on from there`,
+    async (cluster) => {
+      const { a, b, folder, converged } = cluster;
+      const backup = folder.file("backup.db");
+      const first = command === "mv" ? 1 : 1 + 2 * ROWS;
+      await a.app.script(rows(first));
+      await converged();
+      await a.app.run("VACUUM INTO ?", backup);
+      await a.app.script(`DELETE FROM t WHERE id % 2; ${rows(first + ROWS)}`);
+      await converged();
+      await emptied(a);
+      const from = a.log.length;
+      await a.restartApp(async () => {
+        const put = await runProgram([command, backup, a.path]);
+        assert.equal(put.code, 0, put.stderr);
+      });
+      assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
+      await a.app.run("INSERT INTO t VALUES (?, 'after')", -first);
+      await until(
+        "b has the new row",
+        async () => await b.app.value("SELECT count(*) FROM t WHERE id = ?", -first) === 1,
+        {
+          nodes: [a, b],
+        },
+      );
+      await converged();
+      assert.match(a.log.slice(from), /older copy: what the cluster changed since then comes back/);
+    },
+  );
+}
+
+clustered(
+  "a backup program that checkpoints, and then writes a number, comes to rest beside Marmot",
+  async (cluster) => {
+    const { a, converged } = cluster;
+    await a.app.script(
+      "CREATE TABLE _litestream_seq(id INTEGER PRIMARY KEY, seq INTEGER); INSERT INTO t VALUES (-1000, 'x')",
+    );
+    await converged({ except: ["_litestream_seq"] });
+    const numbers = await a.app.python(`result = []
+for i in range(30):
+    if db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()[1] > 1:
+        db.execute("INSERT INTO _litestream_seq VALUES (1, 1) ON CONFLICT(id) DO UPDATE SET seq = seq + 1")
+        result.append(i)
+    time.sleep(0.1)`);
+    assert.ok((numbers as number[]).every((i) => i < 15), `it writes again and again: ${numbers}`);
+  },
+);
+
+const [OWNER, OTHER, GROUP] = [2001, 2002, 2100];
+/** Whoever it is may read the programs, wherever they are installed. */
+const MAY_READ = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
+
+test("who may write to a database by its group can write beside Marmot", async (context) => {
+  if (process.getuid?.() !== 0 || !await haveProgram(context, ["setpriv", "--version"])) return;
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const path = folder.file("my.db");
+  const db = new DatabaseSync(path);
+  db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY)");
+  db.close();
+  for (const [shared, mode] of [[folder.path, 0o775], [path, 0o664]] as const) {
+    chownSync(shared, OWNER, GROUP);
+    chmodSync(shared, mode);
+  }
+  const owner = ["setpriv", `--reuid=${OWNER}`, `--regid=${OWNER}`, `--groups=${GROUP}`, ...MAY_READ];
+  const env = { HOME: folder.path };
+  const command = [...owner, ...marmotCommand(), "--db-path", path, "--nats-url", server.url];
+  await using marmot = await startProgram(command, { env });
+  await marmot.waitFor("connected");
+  const other = ["setpriv", `--reuid=${OTHER}`, `--regid=${GROUP}`, "--clear-groups", ...MAY_READ];
+  const write = `import sqlite3
+db = sqlite3.connect(${JSON.stringify(path)}, timeout=10, isolation_level=None)
+db.execute("INSERT INTO t VALUES (1)")`;
+  const written = await runProgram([...other, "python3", "-c", write], { env });
+  assert.equal(written.code, 0, written.stderr);
+});
+
+test("a database that Marmot makes is in WAL mode", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const path = folder.file("my.db");
+  await using marmot = await startProgram([
+    ...marmotCommand(),
+    "--create",
+    "--db-path",
+    path,
+    "--nats-url",
+    server.url,
+  ]);
+  await marmot.waitFor("connected");
+  const db = new DatabaseSync(path);
+  assert.equal(db.prepare("PRAGMA journal_mode").get()!.journal_mode, "wal");
+  db.close();
+});

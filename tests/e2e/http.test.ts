@@ -1,0 +1,107 @@
+/** The address of --http: health checks, Prometheus's metrics, and the page, in a real browser. */
+import assert from "node:assert/strict";
+import { request } from "node:http";
+import { test as plainTest } from "node:test";
+import { type Cluster, ownClusterTests, startCluster, until } from "../harness/cluster.ts";
+import { freePort } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const USAGE = 2;
+const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body)";
+const test = ownClusterTests({ prepare: TABLE });
+
+interface Answer {
+  readonly status: number | undefined;
+  readonly text: string;
+}
+
+/** Not fetch: it does not let go of the Host. */
+function get(port: number, path: string, headers: Record<string, string> = {}, method = "GET"): Promise<Answer> {
+  return new Promise((resolve, reject) => {
+    const asking = request({ port, host: "127.0.0.1", path, headers, method }, (answer) => {
+      let text = "";
+      answer.setEncoding("utf8").on("data", (more: string) => text += more);
+      answer.once("end", () => resolve({ status: answer.statusCode, text }));
+    });
+    asking.once("error", reject).end();
+  });
+}
+
+/** Starts the first node anew, with an address. */
+async function watched({ a }: Cluster): Promise<number> {
+  const port = await freePort();
+  await a.stop();
+  await a.start("--http", `127.0.0.1:${port}`);
+  // nobody listens there at first
+  const isReady = () => get(port, "/readyz").then(({ status }) => status === 200, () => false);
+  await until("it is ready", isReady, { nodes: [a] });
+  return port;
+}
+
+test("health checks tell a node that replicates from one that does not", async (cluster) => {
+  const { a, b, server } = cluster;
+  const port = await watched(cluster);
+  assert.deepEqual(await get(port, "/healthz"), { status: 200, text: "ok\n" });
+  await b.app.run("INSERT INTO page VALUES (1, 'x')");
+  assert.deepEqual(await get(port, "/readyz?sync"), { status: 200, text: "ok\n" });
+  assert.equal(await a.app.value("SELECT count(*) FROM page"), 1);
+  await server!.stop();
+  const isAway = async () => (await get(port, "/readyz")).status === 503;
+  await until("it says that the broker is away", isAway, { nodes: [a] });
+  assert.match((await get(port, "/readyz")).text, /the broker is away/);
+  assert.equal((await get(port, "/healthz")).status, 200);
+  await a.app.run("INSERT INTO page VALUES (2, 'x')");
+  const isPending = async () => /^marmot_pending_changes 1$/m.test((await get(port, "/metrics")).text);
+  await until("what waits is counted", isPending, { nodes: [a] });
+  await server!.restart();
+  await until("it is ready again", async () => !await isAway(), { nodes: [a] });
+});
+
+test("no other web page reads rows through it", async (cluster) => {
+  const port = await watched(cluster);
+  const refused = async (...args: [Record<string, string>, string?]) => (await get(port, "/state", ...args)).status;
+  assert.equal((await get(port, "/state")).status, 200);
+  assert.equal((await get(port, "/state", { origin: `http://127.0.0.1:${port}` })).status, 200);
+  assert.equal(await refused({ host: "evil.example" }), 403);
+  assert.equal(await refused({ host: `evil.example:${port}` }), 403);
+  assert.equal(await refused({ origin: "http://evil.example" }), 403);
+  assert.equal(await refused({}, "POST"), 405);
+  assert.equal((await get(port, "/none")).status, 404);
+});
+
+plainTest("an address that other machines reach needs a token", async () => {
+  await using folder = await tempFolder();
+  const command = [...marmotCommand(), "--db-path", folder.file("my.db"), "--create", "--http"];
+  const open = await runProgram([...command, `0.0.0.0:${await freePort()}`]);
+  assert.equal(open.code, USAGE, open.stderr);
+  assert.match(open.stderr, /--http-token-file/);
+});
+
+plainTest("the page shows nodes and conflicts, and what rows contain stays text", async (context) => {
+  if (!await haveProgram(context, ["chromium", "--version"])) return;
+  await using cluster = await startCluster({ prepare: TABLE });
+  const { a, b, apart, converged } = cluster;
+  const port = await watched(cluster);
+  const hostile = `<img src=x onerror="document.title='owned'"></script><script>document.title='owned'</script>`;
+  await a.app.run("INSERT INTO page VALUES (1, 'first')");
+  await apart(async () => {
+    await a.app.run("UPDATE page SET body = ?", hostile);
+    await b.app.run("UPDATE page SET body = 'from the other node'");
+  });
+  await converged();
+  const isNoted = async () => JSON.parse((await get(port, "/state")).text).conflicts.length > 0;
+  await until("the conflict is shown", isNoted, { nodes: [a] });
+  const browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu"];
+  const { stdout, stderr } = await runProgram([
+    ...browser,
+    ...["--virtual-time-budget=10000", "--dump-dom", `http://127.0.0.1:${port}/`],
+  ]);
+  assert.match(stdout, /<title>Marmot<\/title>/, stderr);
+  assert.match(stdout, /replicates/);
+  assert.match(stdout, /a\.db \(this one\)[\s\S]*b\.db/);
+  // which of the two was published last is not sure
+  assert.match(stdout, /<td[^>]*>&lt;img src=x/);
+});

@@ -1,0 +1,93 @@
+import assert from "node:assert/strict";
+import { App } from "../harness/app.ts";
+import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const USAGE = 2;
+const REFUSED = 6;
+const LARGE = 2 ** 30;
+
+const test = ownClusterTests({
+  nodes: 1,
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE ticket(id INTEGER PRIMARY KEY AUTOINCREMENT, text);
+    CREATE TABLE person(id INTEGER PRIMARY KEY, name TEXT DEFAULT 'AUTOINCREMENT' /* , */, age);
+    CREATE VIEW adult AS SELECT * FROM person WHERE age >= 18; CREATE TABLE note(id TEXT PRIMARY KEY)`,
+});
+
+const marmot = (node: TestNode, ...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", node.path]);
+
+async function clone(cluster: Cluster, name: string): Promise<TestNode> {
+  const made = await marmot(cluster.a, "clone", "--to", cluster.folder.file(`${name}.db`));
+  assert.equal(made.code, 0, made.stderr);
+  assert.doesNotMatch(made.stderr, /WARN/);
+  return await cluster.join(name);
+}
+
+/** Inserts row by row and several at once. @returns the id that the application was told for each text */
+async function insert(app: App, who: string, count = 60): Promise<[id: number, text: string][]> {
+  const told = await app.python(`told = []
+for i in range(${count}):
+    texts = [f"${who} {i}.{part}" for part in range(1 if i % 3 else 4)]
+    last = db.execute("INSERT INTO ticket(text) VALUES " + ", ".join("(?)" for _ in texts), texts).lastrowid
+    told.append([last, texts[-1]])
+    time.sleep(0.005)
+result = told`);
+  return told as [number, string][];
+}
+
+test("rows keep the ids that the application was told, whoever writes, also on a clone before its Marmot starts", async (cluster) => {
+  const { a, converged } = cluster;
+  const b = await clone(cluster, "b");
+  const c = await clone(cluster, "c");
+  const told = (await Promise.all([insert(a.app, "a"), insert(b.app, "b"), insert(c.app, "c")])).flat();
+  await b.start();
+  await c.start();
+  told.push(...(await Promise.all([insert(a.app, "a again"), insert(b.app, "b again")])).flat());
+  await converged();
+  for (const [id, text] of told) assert.equal(await c.app.value("SELECT text FROM ticket WHERE id = ?", id), text);
+  assert.equal(await a.app.value("SELECT count(*) FROM ticket"), 5 * (20 * 4 + 40));
+});
+
+test("--id-block is what the first node was given", async (cluster) => {
+  const b = await clone(cluster, "b");
+  const refused = await marmot(b, ...b.args, "--id-block", "16");
+  assert.equal(refused.code, REFUSED, refused.stderr);
+  assert.match(refused.stderr, /Give --id-block 64/);
+});
+
+test("marmot ids tells which tables may get one id twice, and ends that while all goes on", async (cluster) => {
+  const { a, converged } = cluster;
+  await a.app.script("INSERT INTO person(age) VALUES (17), (18)");
+  const b = await clone(cluster, "b");
+  await b.start();
+  const isSaid = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
+  await until("b says which tables may get one id twice", isSaid, { nodes: [b] });
+  const before = await marmot(a, "ids");
+  assert.match(
+    before.stdout,
+    /^note +the application gives them\nperson +two nodes may give the same.*\nticket +each node/,
+  );
+  await using open = await a.anotherApp();
+  assert.equal(await open.value("SELECT count(*) FROM adult"), 1);
+  for (const node of [a, b]) {
+    const done = await marmot(node, "ids", "--autoincrement", "person");
+    assert.equal(done.code, 0, done.stderr);
+  }
+  await open.script("INSERT INTO person(age) VALUES (1)");
+  await b.app.script("INSERT INTO person(age) VALUES (2)");
+  await converged();
+  assert.equal(await a.app.value("SELECT count(DISTINCT id) FROM person"), 4);
+  assert.equal(await a.app.value("SELECT count(*) FROM adult"), 1);
+  assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
+  assert.match((await marmot(a, "ids")).stdout, /person +each node gives its own/);
+  for (const table of ["person", "note", "none"]) {
+    assert.equal((await marmot(a, "ids", "--autoincrement", table)).code, USAGE);
+  }
+});
+
+test("status warns of ids that clients with 32-bit integers will not know for long", async ({ a }) => {
+  assert.doesNotMatch((await marmot(a, "status")).stdout, /32-bit/);
+  await a.app.run("INSERT INTO ticket VALUES (?, 'imported')", LARGE);
+  await until("status says so", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), { nodes: [a] });
+});

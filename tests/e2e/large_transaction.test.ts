@@ -1,0 +1,34 @@
+/** A DELETE of a large table on one node, and `--max-lock` on both. */
+import assert from "node:assert/strict";
+import { App } from "../harness/app.ts";
+import { clusterTests, logged, until } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const ROWS = 300_000;
+const IS_CUT = /it is applied in several transactions/;
+
+const test = clusterTests({
+  args: ["--max-lock", "100ms"],
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE visit(id INTEGER PRIMARY KEY);
+    CREATE TABLE event(id INTEGER PRIMARY KEY, text);
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
+    INSERT INTO event SELECT i, 'text ' || i FROM n`,
+});
+
+test("another node's large transaction lets the application write in between, and a clone waits for all of it", async (cluster) => {
+  const { a, b, folder, converged } = cluster;
+  await a.app.script("DELETE FROM event");
+  const left = async () => Number(await b.app.value("SELECT count(*) FROM event"));
+  await until("a part is gone", async () => await left() < ROWS, { nodes: [b] });
+  assert.ok(await left() > 0);
+  await b.app.script("INSERT INTO visit VALUES (1)");
+  assert.ok(await left() > 0);
+  const made = await runProgram([...marmotCommand(), "clone", "--db-path", b.path, "--to", folder.file("clone.db")]);
+  assert.equal(made.code, 0, made.stderr);
+  await using clone = await App.start(folder.file("clone.db"));
+  assert.equal(await clone.value("SELECT count(*) FROM event"), 0);
+  await converged();
+  assert.equal(await left(), 0);
+  await logged(b, IS_CUT, 1);
+});

@@ -1,0 +1,125 @@
+/** A program that has its node inside itself. */
+import assert from "node:assert/strict";
+import { mkdirSync } from "node:fs";
+import { writeFile } from "node:fs/promises";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { pathToFileURL } from "node:url";
+import { join } from "node:path";
+import { type MarmotError, startNode, type StartOptions } from "../../mod.ts";
+import { freePort, natsServerFlags, startNatsServer } from "../harness/nats.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+const LIBRARY = JSON.stringify(pathToFileURL(join(PROJECT, "mod.ts")).href);
+
+async function run(command: readonly string[], folder: TempFolder): Promise<string> {
+  const { code, stdout, stderr } = await runProgram(command, { cwd: folder.path });
+  assert.equal(code, 0, stderr);
+  return stdout.trim();
+}
+
+async function runScript(text: string, folder: TempFolder): Promise<string> {
+  await writeFile(folder.file("program.ts"), text);
+  return await run(scriptCommand("mod.ts").with(-1, folder.file("program.ts")), folder);
+}
+
+function bodies(path: string): unknown[] {
+  const db = new DatabaseSync(path, { timeout: 5_000 });
+  try {
+    return db.prepare("SELECT body FROM notes ORDER BY id").all().map(({ body }) => body);
+  } finally {
+    db.close();
+  }
+}
+
+test("a program joins by an invitation, answers health checks, and is told when every node has what it wrote", async () => {
+  await using folder = await tempFolder();
+  const marmot = marmotCommand();
+  await using first = await startProgram([...marmot, "app.db", "--create", ...await natsServerFlags()], {
+    cwd: folder.path,
+  });
+  await first.waitFor(/ connected broker=/);
+  const db = new DatabaseSync(folder.file("app.db"), { timeout: 5_000 });
+  db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'first')");
+  db.close();
+  const invitation = await run([...marmot, "invite", "app.db", "--address", `127.0.0.1:${await freePort()}`], folder);
+  // a machine of its own has a folder of its own
+  mkdirSync(folder.file("other"));
+  const http = `127.0.0.1:${await freePort()}`;
+  const printed = await runScript(
+    `import { DatabaseSync } from "node:sqlite";
+    import { startNode } from ${LIBRARY};
+    const node = await startNode({ dbPath: "other/app.db", join: ${JSON.stringify(invitation)}, http: "${http}" });
+    const db = new DatabaseSync("other/app.db", { timeout: 5000 });
+    console.log(db.prepare("SELECT body FROM notes").get().body);
+    db.exec("INSERT INTO notes VALUES ('b', 'second')");
+    await node.settled({ on: "all nodes", signal: AbortSignal.timeout(30_000) });
+    const first = new DatabaseSync("app.db", { timeout: 5000 });
+    console.log(first.prepare("SELECT count(*) AS n FROM notes").get().n);
+    first.close();
+    db.close();
+    const ask = () => fetch("http://${http}/readyz?sync").then((answer) => answer.text(), () => "nobody");
+    console.log((await ask()).trim());
+    await node.stop();
+    console.log(await ask());`,
+    folder,
+  );
+  assert.equal(printed, "first\n2\nok\nnobody");
+  assert.deepEqual(bodies(folder.file("app.db")), ["first", "second"]);
+});
+
+test("a program that was written for the first release runs as it is", async () => {
+  await using server = await startNatsServer();
+  await using folder = await tempFolder();
+  const printed = await runScript(
+    `import { DatabaseSync } from "node:sqlite";
+    import { connectBroker, startNode, systemRuntime } from ${LIBRARY};
+
+    const node = await startNode({
+      dbPath: "my.db",
+      create: true,
+      connect: () => connectBroker({ urls: ["${server.url}"] }, console),
+      runtime: systemRuntime(console),
+    });
+    const db = new DatabaseSync("my.db", { timeout: 5000 });
+    db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'hello')");
+    await node.settled(); // what was written so far was ordered by the cluster and read back
+    console.log(node.status().shards);
+    await node.stop();`,
+    folder,
+  );
+  assert.match(printed, /marmot-changes-1/);
+  assert.deepEqual(bodies(folder.file("my.db")), ["hello"]);
+});
+
+test("errors speak of options, and say what to do", async () => {
+  await using folder = await tempFolder();
+  const dbPath = folder.file("app.db");
+  const cases: readonly [Omit<StartOptions, "dbPath">, RegExp][] = [
+    [
+      { create: false },
+      /^Cannot open .*app\.db: there is no such file\. create: true starts with an empty database\.$/,
+    ],
+    [{ shards: 0 }, /^Cannot use shards 0: it must be a whole number from 1 to 256\.$/],
+    [{ natsUser: "me", natsUrl: "nats://127.0.0.1:1" }, /give natsPasswordFile, or natsPassword\.$/],
+    [{ natsServer: folder.file("none") }, /natsServer .*none: there is no such file/],
+    [
+      { natUrl: "nats://127.0.0.1:1" } as object,
+      /^Cannot use natUrl: there is no such option\. Did you mean natsUrl\?$/,
+    ],
+    [
+      { http: "0.0.0.0:9180" },
+      /^Cannot use http 0\.0\.0\.0:9180 without a token: .* Give httpTokenFile, or 127\.0\.0\.1\.$/,
+    ],
+    [{ connect: () => Promise.reject(), join: "x" }, /^Cannot use join together with connect/],
+  ];
+  for (const [options, message] of cases) {
+    await assert.rejects(startNode({ dbPath, ...options }), (error: MarmotError) => {
+      assert.match(error.message, message);
+      assert.doesNotMatch(error.message, /--|MARMOT_/);
+      return true;
+    });
+  }
+});

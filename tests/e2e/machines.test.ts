@@ -1,0 +1,60 @@
+/** docs/TOPOLOGIES.md on machines with addresses of their own: three of them become a cluster, and a cable is cut. */
+import assert from "node:assert/strict";
+import { copyFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { DatabaseSync } from "node:sqlite";
+import { until } from "../harness/cluster.ts";
+import { blocksOf, readDocument } from "../harness/documents.ts";
+import { type Machine, Machines } from "../harness/machines.ts";
+
+const GROWN_MS = 120_000;
+const LOCK_TIMEOUT_MS = 10_000;
+
+function query(machine: Machine, sql: string): readonly unknown[] {
+  const db = new DatabaseSync(join(machine.folder, "app.db"), { timeout: LOCK_TIMEOUT_MS });
+  try {
+    return db.prepare(sql).all().flatMap((row) => Object.values(row));
+  } finally {
+    db.close();
+  }
+}
+
+const write = (machine: Machine, id: string) => query(machine, `INSERT INTO notes VALUES ('${id}') RETURNING id`);
+
+async function have(expected: readonly string[], ...machines: readonly Machine[]): Promise<void> {
+  const all = () =>
+    machines.every((machine) => query(machine, "SELECT id FROM notes ORDER BY id").join() === expected.join());
+  await until(`all have ${expected}`, () => Promise.resolve(all()));
+}
+
+test("three machines become a cluster by the guide's commands as they stand, and one that is cut off misses nothing", async (context) => {
+  // a container may forbid networks, and nothing can be installed against that
+  if (!await Machines.areAllowed()) return context.skip("no networks can be made here");
+  await using machines = await Machines.start(3);
+  const [first, second, third] = machines.all as [Machine, Machine, Machine];
+  const [, chapter = ""] = readDocument("docs/TOPOLOGIES.md").split("## Two machines\n");
+  const [[invite], [join_]] = blocksOf(chapter) as [[string], [string]];
+  const database = new DatabaseSync(join(first.folder, "app.db"));
+  database.exec("PRAGMA journal_mode = WAL; CREATE TABLE notes(id TEXT PRIMARY KEY)");
+  database.close();
+
+  await using one = await first.start("marmot app.db");
+  const joined = async (machine: Machine) => {
+    await first.run(invite);
+    copyFileSync(join(first.folder, "invitation"), join(machine.folder, "invitation"));
+    return await machine.start(join_);
+  };
+  await using _two = await joined(second);
+  await using _three = await joined(third);
+  await one.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
+  assert.equal((await second.run("marmot nodes app.db")).match(/^marmot-.* complete$/gm)?.length, 3);
+
+  await first.cutCable();
+  write(first, "1: alone");
+  write(second, "2: without the first");
+  await have(["2: without the first"], second, third);
+  await have(["1: alone"], first);
+  await first.mendCable();
+  await have(["1: alone", "2: without the first"], ...machines.all);
+});

@@ -1,0 +1,220 @@
+/** docs/MONITORING.md: what it says, done as it says it. */
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { mkdir, writeFile } from "node:fs/promises";
+import { join } from "node:path";
+import { test as plainTest } from "node:test";
+import { connectBroker, startNode, systemRuntime } from "../../mod.ts";
+import { metricsOf } from "../../src/http/metrics.ts";
+import { parsePosition } from "../../src/state/position.ts";
+import { readStatus } from "../../src/state/status.ts";
+import { type Cluster, ownClusterTests, startCluster, type TestNode, until } from "../harness/cluster.ts";
+import { freePort } from "../harness/nats.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { marmotCommand, PROJECT } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+
+const GUIDE = readFileSync(join(PROJECT, "docs", "MONITORING.md"), "utf8");
+const NOTES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)";
+const FAILURE = 1;
+const USAGE = 2;
+
+const test = ownClusterTests({ prepare: NOTES });
+
+/** The blocks of one section. */
+function blocks(language: string, section: string): string[] {
+  const text = GUIDE.split(/^## /m).find((part) => part.startsWith(section)) ?? "";
+  return [...text.matchAll(new RegExp(`^\`\`\`${language}\\n(.*?)^\`\`\``, "gms"))].map(([, block]) => block!);
+}
+
+/** Starts the nodes anew, each with an address. */
+async function watched({ nodes }: Cluster): Promise<number[]> {
+  return await Promise.all(nodes.map(async (node) => {
+    const port = await freePort();
+    await node.stop();
+    await node.start("--http", `127.0.0.1:${port}`);
+    const isReady = () => fetch(`http://127.0.0.1:${port}/readyz`).then(({ ok }) => ok, () => false);
+    await until(`${node.name} is ready`, isReady, { nodes: [node] });
+    return port;
+  }));
+}
+
+/** The first shell block of a section, with these databases for its own. @returns what it printed */
+async function shell(section: string, { a, b, folder }: Cluster): Promise<string> {
+  const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
+  const commands = blocks("sh", section)[0]!.replaceAll("my-2.db", b.path).replaceAll("my.db", a.path)
+    .replaceAll("/etc/prometheus", folder.path).replace("packaging", join(PROJECT, "packaging"));
+  const done = await runProgram(["bash", "-ec", `marmot() { ${marmot} "$@"; }\n${commands}`], { cwd: folder.path });
+  assert.equal(done.code, 0, done.stderr + done.stdout);
+  return done.stdout;
+}
+
+test("marmot wait ends once another node has what was written here, and not before", async (cluster) => {
+  const { a, b } = cluster;
+  const wait = (node: TestNode, ...args: string[]) =>
+    runProgram([...marmotCommand(), "wait", "--db-path", node.path, ...args]);
+  assert.match(await shell("Read your own writes", cluster), /^[0-9a-f]{8}-\d+\n[0-9a-f]{8}-\d+\n$/);
+
+  b.freeze();
+  await a.app.run("INSERT INTO notes VALUES (1, 'x')");
+  const position = (await wait(a)).stdout.trim();
+  const late = await wait(b, position, "--timeout", "1s");
+  assert.deepEqual([late.code, late.stdout], [FAILURE, ""]);
+  assert.match(late.stderr, /Waited in vain: \S+b\.db is not so far after 1 s: it is at/);
+  const waiting = wait(b, position);
+  b.thaw();
+  assert.equal((await waiting).code, 0);
+  assert.equal(await b.app.value("SELECT body FROM notes"), "x");
+
+  assert.throws(() => parsePosition("yesterday"), /it is no position, such as/);
+  const other = await wait(b, "00000000-1");
+  assert.equal(other.code, USAGE, other.stderr);
+  await b.stop();
+  const stopped = wait(a, "--nodes", "all", "--timeout", "1s");
+  assert.match((await wait(b, position.replace(/\d+$/, "99999"))).stderr, /no Marmot runs on/);
+  assert.match((await stopped).stderr, /b\.db has stopped since/);
+});
+
+test("a program that embeds Marmot reads what arrives, until its node stops", async ({ a, b, server }) => {
+  await a.stop();
+  const log = { debug() {}, info() {}, warn() {}, error() {} };
+  const connect = () => connectBroker({ urls: [server!.url] }, log);
+  const node = await startNode({ dbPath: a.path, connect, runtime: systemRuntime(log) });
+  const said: unknown[][] = [];
+  const [example] = blocks("ts", "What arrives");
+  const AsyncFunction = Object.getPrototypeOf(async () => {}).constructor;
+  const following: Promise<void> = new AsyncFunction("node", "console", example)(node, {
+    log: (...words: unknown[]) => said.push(words),
+  });
+  await b.app.run("INSERT INTO notes VALUES (5, 'x')");
+  await until("it is told", () => Promise.resolve(said.length > 0), { nodes: [b] });
+  assert.deepEqual(said[0]!.slice(1), ["notes", { id: 5 }, { id: 5, body: "x" }]);
+  await node.stop();
+  await following;
+});
+
+const APPLICATION = `
+import sqlite3, sys
+from wsgiref.simple_server import make_server
+
+def notes(environ, start_response):
+    db = sqlite3.connect(sys.argv[2], timeout=10)
+    if environ["REQUEST_METHOD"] == "POST":
+        db.execute("INSERT INTO notes(body) VALUES ('written')")
+        db.commit()
+    found = db.execute("SELECT count(*) FROM notes").fetchone()[0]
+    start_response("200 OK", [("Content-Type", "text/plain")])
+    return [str(found).encode()]
+
+MARMOT = "http://127.0.0.1:" + sys.argv[1]
+server = make_server("127.0.0.1", 0, reads_own_writes(notes))
+print("listens on", server.server_port, flush=True)
+server.serve_forever()
+`;
+
+test("with the guide's cookie, whoever has written something reads it on every node", async (cluster) => {
+  const { a, b, folder } = cluster;
+  const ports = await watched(cluster);
+  await writeFile(folder.file("app.py"), blocks("python", "Read your own writes")[0]! + APPLICATION);
+  const start = async (node: TestNode, place: number) => {
+    const command = ["python3", folder.file("app.py"), String(ports[place]), node.path];
+    const program = await startProgram(command, { env: { no_proxy: "127.0.0.1" } });
+    const [, port] = await program.waitFor(/listens on (\d+)/);
+    return { program, url: `http://127.0.0.1:${port}/` };
+  };
+  const one = await start(a, 0);
+  await using _one = one.program;
+  const other = await start(b, 1);
+  await using _other = other.program;
+
+  await b.freezeAtRest();
+  const written = await fetch(one.url, { method: "POST" });
+  const [cookie = ""] = written.headers.getSetCookie()[0]?.split(";") ?? [];
+  assert.match(cookie, /^position=/, one.program.output);
+  assert.equal(await (await fetch(other.url)).text(), "0");
+  const reading = fetch(other.url, { headers: { cookie } });
+  b.thaw();
+  assert.equal(await (await reading).text(), "1", other.program.output);
+});
+
+interface Rule {
+  readonly name: string;
+  readonly health: string;
+  readonly state: string;
+}
+
+plainTest("Prometheus takes the alerts and the dashboard, and says when the broker is away", async (context) => {
+  if (!await haveProgram(context, ["prometheus", "--version"])) return;
+  await using cluster = await startCluster({ prepare: NOTES });
+  const { a, b, server, folder, converged } = cluster;
+  await a.app.run("INSERT INTO notes VALUES (1, 'x')");
+  await b.app.run("INSERT INTO notes VALUES (2, 'y')");
+  await converged();
+  await mkdir(folder.file("store"));
+  const store = ["--store", folder.file("store")];
+  const snapshot = await runProgram([...marmotCommand(), "snapshot", "--db-path", a.path, ...store]);
+  assert.equal(snapshot.code, 0, snapshot.stderr);
+  const [port, web] = [await freePort(), await freePort()];
+  await a.stop();
+  await a.start("--http", `127.0.0.1:${port}`, ...store);
+
+  await shell("Prometheus and Grafana", cluster);
+  const alerts = readFileSync(folder.file("alerts.yml"), "utf8");
+  const settings = readFileSync(folder.file("prometheus.yml"), "utf8").replace("9180", String(port))
+    .replaceAll("15s", "1s");
+  await writeFile(folder.file("prometheus.yml"), settings);
+  await writeFile(folder.file("alerts.yml"), alerts.replace(/for: \d+m/g, "for: 1s"));
+  await using prometheus = await startProgram([
+    ...["prometheus", `--config.file=${folder.file("prometheus.yml")}`, `--web.listen-address=127.0.0.1:${web}`],
+    `--storage.tsdb.path=${folder.file("prometheus")}`,
+  ]);
+  await prometheus.waitFor("ready to receive web requests");
+  const ask = async (path: string) => {
+    const answer = await fetch(`http://127.0.0.1:${web}/api/v1/${path}`);
+    return (await answer.json()).data;
+  };
+  const query = async (text: string): Promise<unknown[]> =>
+    (await ask(`query?query=${encodeURIComponent(text.replaceAll("$__rate_interval", "1m"))}`)).result;
+  await until("it has read the node", async () => (await query("marmot_ready == 1")).length > 0, { nodes: [a] });
+
+  const dashboard: { panels: { title: string; targets: { expr: string }[] }[] } = JSON.parse(
+    readFileSync(join(PROJECT, "packaging", "monitoring", "grafana.json"), "utf8"),
+  );
+  const shown = dashboard.panels.flatMap(({ targets }) => targets.map(({ expr }) => expr));
+  for (const expression of shown) assert.ok(Array.isArray(await query(expression)), expression);
+  const metrics = await (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
+  const named = new Set([alerts, ...shown].join().match(/\bmarmot_\w+/g));
+  for (const name of named) assert.match(metrics, new RegExp(`^# TYPE ${name} `, "m"), name);
+  const tried = await metricsOf({ ...await readStatus(a.path), restored: "2026-01-31T12:00:00Z" }, undefined);
+  assert.match(tried.text, /^marmot_last_verified_restore_timestamp_seconds 1769860800$/m);
+
+  await server!.stop();
+  const rules = async (): Promise<Rule[]> => (await ask("rules")).groups[0].rules;
+  const isFiring = async () =>
+    (await rules()).some(({ name, state }) => name === "MarmotNotReady" && state === "firing");
+  await until("it says that the node does not replicate", isFiring, { nodes: [a] });
+  for (const { name, health } of await rules()) assert.equal(health, "ok", name);
+});
+
+test("marmot diagnose writes one file that has no rows and no secrets", async (cluster) => {
+  const { a, folder, converged } = cluster;
+  await a.app.script("CREATE TABLE codes(id INTEGER PRIMARY KEY, code TEXT DEFAULT 'geheim-default')");
+  await a.app.run("INSERT INTO notes VALUES (1, 'geheim-row')");
+  await converged({ nodes: [a] });
+  assert.match(await shell("Is it well?", cluster), /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicated\.\n$/);
+  assert.match(await shell("Report a bug", cluster), /^Wrote \S+\/marmot-diagnosis\.json\. /);
+  const file = folder.file("report.json");
+  const env = { MARMOT_STORE_SECRET: "geheim-secret", MARMOT_NATS_URL: "nats://me:geheim-password@127.0.0.1:1" };
+  const command = [...marmotCommand(), "diagnose", "--db-path", a.path, "--to", file];
+  const { code, stderr } = await runProgram(command, { env });
+  assert.equal(code, 0, stderr);
+  const text = readFileSync(file, "utf8");
+  assert.doesNotMatch(text, /geheim/);
+  const report = JSON.parse(text);
+  assert.match(report.versions.join(), /^marmot \d/);
+  assert.deepEqual(report.database.tables.map(({ name }: { name: string }) => name).toSorted(), ["codes", "notes"]);
+  assert.equal(report.status.running, true);
+  // nobody listens there: that is a part of the report, and not its end
+  assert.match(report.nodes.error, /127\.0\.0\.1:1/);
+  assert.match((await runProgram(command)).stderr, /^marmot: Cannot write \S+report\.json: .*--to/);
+});

@@ -1,0 +1,99 @@
+/** The streams' messages in a store: any moment between snapshots comes back. */
+import assert from "node:assert/strict";
+import { mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { App } from "../harness/app.ts";
+import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, body)";
+
+const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
+
+const segments = (store: string): string[] => {
+  const [cluster] = readdirSync(join(store, "messages"));
+  return readdirSync(join(store, "messages", cluster!)).map((name) => join(store, "messages", cluster!, name)).sort();
+};
+
+/** Waits until the store has all that was said so far. */
+async function stored({ a }: Cluster, store: string): Promise<void> {
+  await until("the store has all changes", async () => {
+    const { pending, cursors } = await a.app.facts();
+    const wanted = cursors.reduce((sum, [, cursor]) => sum + cursor, 0);
+    const has = () => Math.max(...segments(store).map((path) => Number(path.split("/").at(-1)!.split("-")[3])));
+    return Object.keys(pending).length === 0 && readdirSync(store).includes("messages") && has() >= wanted;
+  }, { nodes: [a] });
+}
+
+const test = ownClusterTests({ nodes: 1, prepare: SCHEMA, args: ["--shards", "2"] });
+
+test("any moment between two snapshots comes back, also one of while the store was away", async (cluster) => {
+  const { a, folder } = cluster;
+  const store = folder.file("store");
+  mkdirSync(store);
+  await a.app.run("INSERT INTO note(body) VALUES ('first')");
+  await cluster.settled();
+  await a.stop();
+  await a.start("--store", store);
+  const isThere = async () => !/no snapshots/.test((await marmot("snapshots", "--store", store)).stdout);
+  await until("there is a snapshot", isThere, { nodes: [a] });
+  const { stdout: ofCluster } = await marmot("snapshots", a.path);
+  assert.match(ofCluster, /The nodes store snapshots in \S+store, the newest at 20\S+: --store lists them\.\n$/);
+  const times: string[] = [];
+  const write = async (sql: string) => {
+    await a.app.script(sql);
+    await cluster.settled();
+    times.push(new Date().toISOString());
+  };
+  await write(
+    "BEGIN; INSERT INTO note(body) VALUES ('second'), ('third'); UPDATE note SET body = 'changed' WHERE id = 1; COMMIT",
+  );
+  await stored(cluster, store);
+  renameSync(store, `${store}-away`);
+  await write("INSERT INTO note(body) VALUES ('written while the store was away')");
+  await write("DELETE FROM note");
+  renameSync(`${store}-away`, store);
+  await stored(cluster, store);
+  const restored = async (name: string, ...args: string[]) => {
+    const to = folder.file(`${name}.db`);
+    const { code, stdout, stderr } = await marmot("restore", "--store", store, "--to", to, ...args);
+    assert.equal(code, 0, stdout + stderr);
+    await using app = await App.start(to);
+    return (await app.run("SELECT body FROM note ORDER BY id")).flat();
+  };
+  assert.deepEqual(await restored("second", "--at", times[0]!), ["changed", "second", "third"]);
+  assert.deepEqual(await restored("away", "--at", times[1]!), [
+    "changed",
+    "second",
+    "third",
+    "written while the store was away",
+  ]);
+  assert.deepEqual(await restored("newest"), []);
+  // a stop stores the rest; nothing more is stored then
+  await a.app.run("INSERT INTO note(body) VALUES ('last')");
+  await a.stop();
+  assert.deepEqual(await restored("last"), ["last"]);
+  const later = new Date(Date.now() + 1).toISOString();
+  const { stderr } = await marmot(
+    "restore",
+    "--store",
+    store,
+    "--to",
+    folder.file("no.db"),
+    "--at",
+    later,
+    "--dry-run",
+  );
+  assert.match(
+    stderr,
+    /nothing that was written between 20\S+ and 20\S+\. If something was, it is NOT in the restored/,
+  );
+  const { stdout: list } = await marmot("restore", "--store", store, "--list");
+  assert.match(list, /^any time from 20\S+ to 20\S+\n$/);
+  // what is behind a gap can't be reached, which is said
+  rmSync(segments(store).at(-2)!);
+  const { code, stderr: warned } = await marmot("restore", "--store", store, "--to", folder.file("gap.db"));
+  assert.equal(code, 0);
+  assert.match(warned, /the store lacks changes: what was written between 20\S+ and 20\S+ is NOT in the restored/);
+});

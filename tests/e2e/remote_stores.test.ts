@@ -1,0 +1,210 @@
+/** Snapshots on another machine, reached by SFTP and by WebDAV: real servers. */
+import assert from "node:assert/strict";
+import { chmodSync, mkdirSync, readdirSync, renameSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { after, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { openStore } from "../../src/backup/stores/open_store.ts";
+import type { Store } from "../../src/core/store_interface.ts";
+import { App } from "../harness/app.ts";
+import { startCluster } from "../harness/cluster.ts";
+import { LimitedDisk } from "../harness/disk.ts";
+import {
+  type FileServer,
+  serve,
+  SFTP_PROGRAM,
+  type SftpServer,
+  startSftp,
+  startWebDav,
+  strangeKnownHosts,
+  WEBDAV_LOGIN,
+  WEBDAV_PROGRAM,
+} from "../harness/file_servers.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram, type SkippableTest, skipTest } from "../harness/skip.ts";
+import { SlowLink } from "../harness/slow_link.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const USAGE = 2;
+const TIMEOUT_MS = 120_000;
+const OBJECT_BYTES = 4 * 1024 * 1024 - 5;
+const DISK_BYTES = 4 * 1024 * 1024;
+const BYTES_PER_SECOND = 8 * 1024 * 1024;
+
+interface Kind {
+  readonly name: string;
+  readonly program: readonly string[];
+  readonly login: { readonly keyId?: string; readonly secret?: string };
+  start(): Promise<FileServer>;
+}
+
+const SFTP: Kind = { name: "SFTP", program: SFTP_PROGRAM, login: {}, start: startSftp };
+const WEBDAV: Kind = { name: "WebDAV", program: WEBDAV_PROGRAM, login: WEBDAV_LOGIN, start: startWebDav };
+
+const started = new Map<Kind, Promise<FileServer>>();
+after(async () => {
+  for (const server of started.values()) await (await server)[Symbol.asyncDispose]();
+});
+
+async function server(kind: Kind, context: SkippableTest): Promise<FileServer | undefined> {
+  if (!await haveProgram(context, kind.program)) return undefined;
+  const running = started.get(kind) ?? kind.start();
+  started.set(kind, running);
+  return await running;
+}
+
+const signal = () => AbortSignal.timeout(TIMEOUT_MS);
+const open = (address: string, login: Kind["login"]): Store => openStore(address, { ...login, variables: {} });
+const refusal = (asking: Promise<unknown>): Promise<string> =>
+  asking.then(() => assert.fail("it was not refused"), (error) => String(error.message));
+
+for (const kind of [SFTP, WEBDAV]) {
+  const { name, login } = kind;
+
+  test(`${name}: a folder holds objects under their names, and what is empty goes`, async (context) => {
+    const there = await server(kind, context);
+    if (there === undefined) return;
+    serve(there, "a folder+of mine");
+    const store = open(there.store("a folder+of mine"), login);
+    assert.equal(await store.get("snapshots/a.json", signal()), undefined);
+    assert.deepEqual(await store.list("snapshots", signal()), []);
+    const data = crypto.getRandomValues(new Uint8Array(50_000));
+    await store.put("snapshots/a.json", data, signal());
+    await store.put("snapshots/a.json", data.subarray(1), signal());
+    await Promise.all(["000001", "000000"].map((name) => store.put(`pieces/b/${name}`, new Uint8Array(), signal())));
+    assert.deepEqual(new Uint8Array((await store.get("snapshots/a.json", signal()))!), data.subarray(1));
+    assert.equal((await store.get("pieces/b/000000", signal()))?.length, 0);
+    const found = await Promise.all(["a.json", "b.json"].map((name) => store.has(`snapshots/${name}`, signal())));
+    assert.deepEqual(found, [true, false]);
+    assert.deepEqual(await store.list("snapshots", signal()), ["a.json"]);
+    assert.deepEqual(await store.list("pieces", signal()), ["b"]);
+    assert.deepEqual(await store.list("pieces/b", signal()), ["000000", "000001"]);
+    writeFileSync(join(there.folder, "a folder+of mine", "pieces", "b", "000002.new"), "half");
+    assert.deepEqual(await store.list("pieces/b", signal()), ["000000", "000001"]);
+    for (const name of ["000000", "000001"]) await store.remove(`pieces/b/${name}`, signal());
+    assert.deepEqual(await store.list("pieces", signal()), []);
+    await store.put("pieces/b/000000", data, signal());
+    assert.deepEqual(await store.list("pieces/b", signal()), ["000000"]);
+    await open(there.store("a folder+of mine"), login).remove("pieces/b/000000", signal());
+    await store.put("pieces/b/000001", data, signal());
+    assert.deepEqual(await store.list("pieces/b", signal()), ["000001"]);
+  });
+
+  test(`${name}: a connection that is lost in the middle of an object is tried again`, async (context) => {
+    const there = await server(kind, context);
+    if (there === undefined) return;
+    serve(there, "cut");
+    await using link = await SlowLink.to(there.port, BYTES_PER_SECOND);
+    const store = open(there.store("cut", link.port), login);
+    const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
+    const object = new Uint8Array(OBJECT_BYTES).map((_, place) => data[place % data.length]!);
+    await store.list("large", signal());
+    const cutOnce = async <T>(working: Promise<T>): Promise<T> => {
+      await sleep(200);
+      assert.deepEqual(readdirSync(join(there.folder, "cut")).filter((name) => name === "large"), []);
+      link.cut();
+      return await working;
+    };
+    await cutOnce(store.put("large", object, signal()));
+    const reading = store.get("large", signal());
+    await sleep(200);
+    link.cut();
+    assert.ok(Buffer.from(object).equals((await reading)!));
+  });
+
+  test(`${name}: a folder that is missing, one that may not be written to, and a server that is away are told apart`, async (context) => {
+    const there = await server(kind, context);
+    if (there === undefined) return;
+    const missing = open(there.store("not mounted"), login);
+    assert.match(await refusal(missing.list("snapshots", signal())), /Cannot use .*Make the folder, or mount its disk/);
+    assert.match(await refusal(missing.put("pieces/a/0", new Uint8Array(1), signal())), /Make the folder/);
+    serve(there, "closed");
+    chmodSync(join(there.folder, "closed"), 0o555);
+    const closed = open(there.store("closed"), login);
+    assert.match(await refusal(closed.put("pieces/a/0", new Uint8Array(1), signal())), /Cannot use the store .*Check/);
+    const link = await SlowLink.to(there.port, BYTES_PER_SECOND);
+    const address = there.store("closed", link.port);
+    await link[Symbol.asyncDispose]();
+    assert.match(await refusal(open(address, login).list("x", signal())), /Cannot reach the store .*Try again later/);
+  });
+
+  test(`${name}: what does not fit on the disk is not there`, async (context) => {
+    const there = await server(kind, context);
+    if (there === undefined) return;
+    const path = join(there.folder, "small");
+    await using disk = await LimitedDisk.mount(path, DISK_BYTES);
+    if (disk === undefined) return skipTest(context, "no file system can be mounted here");
+    chmodSync(path, 0o777);
+    const store = open(there.store("small"), login);
+    await store.put("pieces/a/0", new Uint8Array(9), signal());
+    const large = new Uint8Array(2 * DISK_BYTES).fill(7);
+    assert.match(await refusal(store.put("pieces/a/1", large, signal())), /Cannot (use|reach) the store/);
+    assert.deepEqual(await store.list("pieces/a", signal()), ["0"]);
+  });
+
+  test(`${name}: a snapshot goes there and comes back`, async (context) => {
+    const there = await server(kind, context);
+    if (there === undefined) return;
+    serve(there, "db");
+    await using cluster = await startCluster({ nodes: 1 });
+    const { a, folder } = cluster;
+    await cluster.schema("CREATE TABLE page(id INTEGER PRIMARY KEY, body); INSERT INTO page VALUES (1, 'one')");
+    const env = { MARMOT_STORE_KEY_ID: login.keyId, MARMOT_STORE_SECRET: login.secret };
+    const marmot = (...args: string[]) =>
+      runProgram([...marmotCommand(), ...args, "--store", there.store("db")], { env });
+    const stored = await marmot("snapshot", "--db-path", a.path);
+    assert.equal(stored.code, 0, stored.stderr);
+    const restored = await marmot("restore", "--to", folder.file("restored.db"));
+    assert.equal(restored.code, 0, restored.stderr);
+    await using app = await App.start(folder.file("restored.db"));
+    assert.deepEqual(await app.run("SELECT id, body FROM page"), [[1, "one"]]);
+    assert.doesNotMatch(stored.stdout + stored.stderr + restored.stderr, /of secrets/);
+  });
+}
+
+test("SFTP: a server whose host key is unknown, or another one than before, gets nothing", async (context) => {
+  const there = await server(SFTP, context) as SftpServer | undefined;
+  if (there === undefined) return;
+  await using folder = await tempFolder();
+  writeFileSync(folder.file("none"), "");
+  const knowing = (file: string) => open(there.store("").replace(/known-hosts=.*/, `known-hosts=${file}`), {});
+  assert.match(await refusal(knowing(folder.file("none")).list("x", signal())), /its host key is not known/);
+  const strange = strangeKnownHosts(there, folder.file("strange"));
+  assert.match(await refusal(knowing(strange).list("x", signal())), /its host key is not the one that is known/);
+  mkdirSync(folder.file("other"));
+  const key = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder.file("other", "key")]);
+  assert.equal(key.code, 0, key.stderr);
+  const stranger = open(there.store("").replace(/key=[^&]*/, `key=${folder.file("other", "key")}`), {});
+  assert.match(await refusal(stranger.list("x", signal())), /it refuses the user or the key/);
+});
+
+test("SFTP: a machine without ssh is told so", async () => {
+  await using folder = await tempFolder();
+  const command = [...marmotCommand(), "snapshots", "--store", "sftp://127.0.0.1/x"];
+  const { stderr } = await runProgram(command, { env: { PATH: folder.path } });
+  assert.match(stderr, /this machine has no ssh program/);
+});
+
+test("WebDAV: a wrong password, and a server that speaks no WebDAV, are said", async (context) => {
+  const there = await server(WEBDAV, context);
+  if (there === undefined) return;
+  const wrong = open(there.store(""), { ...WEBDAV_LOGIN, secret: "wrong" });
+  assert.match(await refusal(wrong.list("x", signal())), /status 401.*Check address, user and password/);
+  serve(there, "moved");
+  const store = open(there.store("moved"), WEBDAV_LOGIN);
+  await store.put("pieces/a/0", new Uint8Array(1), signal());
+  // somebody has put the disk away while it is used
+  renameSync(join(there.folder, "moved"), join(there.folder, "away"));
+  assert.match(await refusal(store.put("pieces/a/1", new Uint8Array(1), signal())), /Make the folder/);
+});
+
+test("a password in a store's address is refused, and not shown", async () => {
+  const { code, stderr } = await runProgram([
+    ...marmotCommand(),
+    ...["snapshots", "--store", "webdavs://keeper:hidden@127.0.0.1/x"],
+  ]);
+  assert.equal(code, USAGE);
+  assert.match(stderr, /with a password in it.*--store-secret-file/);
+  assert.doesNotMatch(stderr, /hidden/);
+});

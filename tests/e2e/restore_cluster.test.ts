@@ -1,0 +1,111 @@
+/** `marmot restore --cluster`: a running cluster goes back to what it was, while its applications go on. */
+import assert from "node:assert/strict";
+import { mkdirSync, readdirSync } from "node:fs";
+import { ownClusterTests, until } from "../harness/cluster.ts";
+import { emptyStream } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const REFUSED = 6;
+const SCHEMA = `PRAGMA journal_mode = WAL;
+  CREATE TABLE note(id INTEGER PRIMARY KEY AUTOINCREMENT, title UNIQUE, body);
+  CREATE TABLE visit(id INTEGER PRIMARY KEY AUTOINCREMENT, page);
+  CREATE TABLE local_seen(id INTEGER PRIMARY KEY, title);
+  CREATE VIRTUAL TABLE found USING fts5(title, content='note', content_rowid='id');
+  CREATE TRIGGER note_found AFTER INSERT ON note BEGIN INSERT INTO found(rowid, title) VALUES (NEW.id, NEW.title); END;
+  CREATE TRIGGER note_lost AFTER DELETE ON note
+    BEGIN INSERT INTO found(found, rowid, title) VALUES ('delete', OLD.id, OLD.title); END;
+  CREATE TRIGGER note_moved AFTER UPDATE ON note BEGIN
+    INSERT INTO found(found, rowid, title) VALUES ('delete', OLD.id, OLD.title);
+    INSERT INTO found(rowid, title) VALUES (NEW.id, NEW.title); END;
+  CREATE TRIGGER note_counted AFTER UPDATE ON note BEGIN INSERT INTO visit(page) VALUES (NEW.title); END;`;
+const NOTES = "SELECT id, title, body FROM note ORDER BY id";
+
+const test = ownClusterTests({ nodes: 2, prepare: SCHEMA, args: ["--exclude", "local_*"] });
+
+test("a cluster goes back to a time on all nodes, and goes on from there", async (cluster) => {
+  const { a, b, folder } = cluster;
+  const store = folder.file("store");
+  mkdirSync(store);
+  await a.stop();
+  await a.start("--store", store);
+  await until("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
+  await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
+  await cluster.settled();
+  const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
+  await b.app.script(
+    `UPDATE note SET title = 'x' WHERE title = 'one'; UPDATE note SET title = 'one' WHERE title = 'two';
+    UPDATE note SET title = 'two' WHERE title = 'x'; DELETE FROM note WHERE title = 'three';
+    INSERT INTO note(title) VALUES ('four')`,
+  );
+  await cluster.settled();
+  const highest = Number(await b.app.value("SELECT max(id) FROM note"));
+  const restore = (...args: string[]) =>
+    runProgram([...marmotCommand(), "restore", "--db-path", a.path, "--store", store, "--cluster", ...args]);
+  const refused = async (reason: RegExp, ...args: string[]) => {
+    const { code, stdout, stderr } = await restore(...args);
+    assert.equal(code, REFUSED, stdout + stderr);
+    assert.match(stderr, reason);
+  };
+  const visits = await a.app.rows("visit");
+  await refused(/no_such is not a table that is replicated/, "--at", time, "--table", "no_such");
+  const { code, stdout, stderr } = await restore("--at", time, "--table", "note");
+  assert.equal(code, 0, stderr);
+  assert.match(stdout, /Brought the cluster back to 20\S+\. Rows that were changed: note 4\.\n.*--snapshot 20/);
+  await cluster.converged();
+  assert.deepEqual(await b.app.run(NOTES), good);
+  // triggers of the application that write to replicated tables have had their say, full-text indexes follow
+  assert.deepEqual(await a.app.rows("visit"), visits);
+  for (const { app } of [a, b]) assert.deepEqual(await app.run("SELECT rowid FROM found('one')"), [[good[0]![0]!]]);
+  await b.app.run("INSERT INTO note(title) VALUES ('five')");
+  assert.ok(Number(await b.app.value("SELECT id FROM note WHERE title = 'five'")) > highest);
+  // what a node that is away has not sent yet goes under it, and can be had back
+  await b.stop();
+  await b.app.script(
+    "DELETE FROM note WHERE title = 'one'; INSERT OR REPLACE INTO note(title, body) VALUES ('two', 'away'), ('six', 6)",
+  );
+  const away = await restore("--at", time, "--table", "note");
+  assert.match(away.stderr, /some nodes do not run.*b\.db/, away.stderr);
+  assert.equal(away.code, 0, away.stderr);
+  await b.start();
+  await cluster.converged();
+  assert.deepEqual(await a.app.run(NOTES), good);
+  const { stdout: lost } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
+  assert.match(lost, /away/);
+  await cluster.schema("ALTER TABLE visit ADD COLUMN place");
+  await refused(/the table visit has other columns or constraints than then/, "--at", time);
+});
+
+test("what a node wrote before goes under it, too, if the streams have left that node behind", async (cluster) => {
+  const { a, b, folder } = cluster;
+  const store = folder.file("store");
+  mkdirSync(store);
+  await a.stop();
+  await a.start("--store", store);
+  await until("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
+  await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
+  await cluster.settled();
+  const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
+  await b.stop();
+  await b.app.script(
+    "DELETE FROM note WHERE title = 'one'; INSERT OR REPLACE INTO note(title, body) VALUES ('two', 'away'), ('six', 6)",
+  );
+  await a.app.run("UPDATE note SET body = 'a mistake'");
+  const { code, stderr } = await runProgram(
+    [...marmotCommand(), "restore", "--db-path", a.path, "--store", store, "--cluster", "--at", time],
+  );
+  assert.equal(code, 0, stderr);
+  await emptyStream(cluster.server!);
+  await b.start();
+  await until("b has healed", () => Promise.resolve(/it has got its state from another one/.test(b.log)), {
+    nodes: [b],
+  });
+  await cluster.converged();
+  assert.deepEqual(await b.app.run(NOTES), good);
+  const { stdout: lost } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
+  assert.match(lost, /away/);
+  // what it writes from now on stays
+  await b.app.run("UPDATE note SET body = 'new' WHERE title = 'two'");
+  await cluster.converged();
+  assert.equal(await a.app.value("SELECT body FROM note WHERE title = 'two'"), "new");
+});

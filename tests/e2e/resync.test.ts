@@ -1,0 +1,97 @@
+/** A node that was away for longer than the streams keep messages gets the state of another one, and loses nothing. */
+import assert from "node:assert/strict";
+import { renameSync, statSync } from "node:fs";
+import { ownClusterTests, until } from "../harness/cluster.ts";
+import { emptyStream } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const DATABASE = 3;
+const ROWS = 3_000;
+const HEALED = /it has got its state from another one/;
+
+const test = ownClusterTests({
+  prepare: `PRAGMA journal_mode = WAL;
+    CREATE TABLE page(id INTEGER PRIMARY KEY AUTOINCREMENT, title TEXT UNIQUE, body);
+    CREATE TABLE tag(id TEXT PRIMARY KEY, name UNIQUE); INSERT INTO tag VALUES ('a', 'one');
+    CREATE TABLE local_note(id INTEGER PRIMARY KEY, body);
+    CREATE VIRTUAL TABLE page_search USING fts5(title, content='page', content_rowid='id');
+    CREATE TRIGGER page_new AFTER INSERT ON page BEGIN INSERT INTO page_search(rowid, title) VALUES (NEW.id, NEW.title); END;
+    CREATE TRIGGER page_gone AFTER DELETE ON page BEGIN
+      INSERT INTO page_search(page_search, rowid, title) VALUES ('delete', OLD.id, OLD.title); END;
+    CREATE TRIGGER page_other AFTER UPDATE ON page BEGIN
+      INSERT INTO page_search(page_search, rowid, title) VALUES ('delete', OLD.id, OLD.title);
+      INSERT INTO page_search(rowid, title) VALUES (NEW.id, NEW.title); END;
+    WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
+      INSERT INTO page(title, body) SELECT 'page ' || i, printf('%.300c', 'x') FROM n`,
+  args: ["--exclude", "local_*"],
+});
+
+test("it heals by itself, keeps what its application wrote, and the file stays the same", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await b.app.run("INSERT INTO local_note VALUES (1, 'its own')");
+  await converged();
+  await b.stop();
+  const { ino } = statSync(b.path);
+  await a.app.script(`UPDATE page SET title = 'changed ' || id WHERE id % 3 = 0; DELETE FROM page WHERE id % 7 = 0;
+    INSERT INTO page(title) VALUES ('of a'); UPDATE page SET title = 'swap' WHERE id = 1;
+    UPDATE page SET title = 'page 1' WHERE id = 2; UPDATE page SET title = 'page 2' WHERE id = 1`);
+  await b.app.script(`INSERT INTO page(title) VALUES ('of b'); UPDATE page SET body = 'b was here' WHERE id = 5;
+    DELETE FROM page WHERE id IN (8, 10); UPDATE page SET title = 'page 10' WHERE id = 4;
+    INSERT OR REPLACE INTO tag VALUES ('b', 'one')`);
+  await converged({ nodes: [a] });
+  await emptyStream(cluster.server!);
+  await b.start();
+  await until("b has healed", () => Promise.resolve(HEALED.test(b.log)), { nodes: [b] });
+  await converged();
+  assert.equal(statSync(b.path).ino, ino);
+  const of = (title: string) => a.app.value("SELECT count(*) FROM page WHERE title = ?", title);
+  assert.deepEqual([await of("of a"), await of("of b"), await of("page 10")], [1, 1, 1]);
+  assert.equal(await a.app.value("SELECT body FROM page WHERE id = 5"), "b was here");
+  assert.deepEqual(await a.app.run("SELECT id FROM tag"), [["b"]]);
+  assert.equal(await a.app.value("SELECT count(*) FROM page WHERE id IN (7, 8, 10)"), 0);
+  assert.deepEqual(await b.app.run("SELECT body FROM local_note"), [["its own"]]);
+  for (const { app } of [a, b]) {
+    await app.run("INSERT INTO page_search(page_search, rank) VALUES ('integrity-check', 1)");
+  }
+});
+
+test("it heals while applications write, also when it is killed in the middle", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await converged();
+  await b.stop();
+  await a.app.script("UPDATE page SET body = 'new' WHERE id % 2 = 0; DELETE FROM page WHERE id % 5 = 0");
+  await converged({ nodes: [a] });
+  await emptyStream(cluster.server!);
+  const write = `for i in range(600):
+    db.execute("INSERT INTO page(title) VALUES (?)", (NAME + str(i),))
+    db.execute("UPDATE page SET body = ? WHERE id = ?", (NAME, i * 3 % 500 + 1))
+    time.sleep(0.003)`;
+  const writing = [a, b].map((node) => node.app.python(write.replaceAll("NAME", JSON.stringify(`${node.name} `))));
+  for (const pause of [1_000, 1_400, 1_800]) {
+    await b.start();
+    await new Promise((resolve) => setTimeout(resolve, pause));
+    await b.kill();
+  }
+  await b.start();
+  await Promise.all(writing);
+  await converged();
+  const written = "SELECT count(*) FROM page WHERE title LIKE 'a %' OR title LIKE 'b %'";
+  assert.equal(await a.app.value(written), 1_200);
+  assert.match(b.log, HEALED);
+});
+
+test("a node whose database file is gone gets that of the others, unless it is told not to", async (cluster) => {
+  const { a, b, folder, converged } = cluster;
+  await a.app.run("UPDATE page SET body = 'new' WHERE id = 1");
+  await converged();
+  await b.loseFile();
+  await b.app.run("UPDATE page SET body = 'newer' WHERE id = 1");
+  await converged();
+  assert.equal(await a.app.value("SELECT body FROM page WHERE id = 1"), "newer");
+  await b.stop();
+  renameSync(b.path, folder.file("away.db"));
+  const { code, stderr } = await runProgram([...marmotCommand(), "--db-path", b.path, ...b.args, "--no-heal"]);
+  assert.equal(code, DATABASE, stderr);
+  assert.match(stderr, /there is no such file/);
+});

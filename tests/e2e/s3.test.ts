@@ -1,0 +1,117 @@
+/** Snapshots in a bucket of S3: a real server that checks signatures. */
+import assert from "node:assert/strict";
+import { after, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { openStore } from "../../src/backup/stores/open_store.ts";
+import { App } from "../harness/app.ts";
+import { startCluster } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { S3_KEY, S3_LISTED, S3_PROGRAM, type S3Server, startS3 } from "../harness/s3.ts";
+import { haveProgram, type SkippableTest } from "../harness/skip.ts";
+import { SlowLink } from "../harness/slow_link.ts";
+
+const REFUSED = 6;
+const TIMEOUT_MS = 60_000;
+const OBJECT_BYTES = 4 * 1024 * 1024;
+const BYTES_PER_SECOND = 8 * 1024 * 1024;
+
+let shared: Promise<S3Server> | undefined;
+after(async () => await (await shared)?.[Symbol.asyncDispose]());
+
+async function server(context: SkippableTest): Promise<S3Server | undefined> {
+  if (!await haveProgram(context, S3_PROGRAM)) return undefined;
+  return await (shared ??= startS3());
+}
+
+const signal = () => AbortSignal.timeout(TIMEOUT_MS);
+const open = (address: string, login = S3_KEY) => openStore(address, { ...login, variables: {} });
+
+test("a bucket holds objects under their names, and lists them by folder, however many there are", async (context) => {
+  const s3 = await server(context);
+  if (s3 === undefined) return;
+  const store = open(s3.store("a folder/of+mine"));
+  assert.equal(await store.get("snapshots/a.json", signal()), undefined);
+  assert.deepEqual(await store.list("snapshots", signal()), []);
+  const data = crypto.getRandomValues(new Uint8Array(1_000));
+  await store.put("snapshots/a.json", data, signal());
+  await store.put("snapshots/a.json", data.subarray(1), signal());
+  await store.put("pieces/b/000000", new Uint8Array(), signal());
+  assert.deepEqual(await store.get("snapshots/a.json", signal()), data.subarray(1));
+  assert.deepEqual(await store.get("pieces/b/000000", signal()), new Uint8Array());
+  const found = await Promise.all(["a.json", "b.json"].map((name) => store.has(`snapshots/${name}`, signal())));
+  assert.deepEqual(found, [true, false]);
+  assert.deepEqual([await store.list("snapshots", signal()), await store.list("pieces", signal())], [["a.json"], [
+    "b",
+  ]]);
+  assert.deepEqual(await open(s3.store("a folder")).list("of+mine", signal()), ["pieces", "snapshots"]);
+  await store.remove("snapshots/a.json", signal());
+  await store.remove("snapshots/never.json", signal());
+  assert.deepEqual(await store.list("snapshots", signal()), []);
+
+  const names = Array.from({ length: 2 * S3_LISTED + 5 }, (_, place) => String(place).padStart(6, "0"));
+  const waiting = names.values();
+  const put = async () => {
+    for (const name of waiting) await store.put(`pieces/c/${name}`, new Uint8Array(), signal());
+  };
+  await Promise.all(Array.from({ length: 16 }, put));
+  assert.deepEqual(await store.list("pieces/c", signal()), names);
+});
+
+test("a connection that is lost in the middle of an object is tried again", async (context) => {
+  const s3 = await server(context);
+  if (s3 === undefined) return;
+  await using link = await SlowLink.to(s3.port, BYTES_PER_SECOND);
+  const store = open(s3.store("cut", link.port));
+  const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
+  const object = new Uint8Array(OBJECT_BYTES).map((_, place) => data[place % data.length]!);
+  const cutOnce = async <T>(working: Promise<T>): Promise<T> => {
+    await sleep(200);
+    link.cut();
+    return await working;
+  };
+  await cutOnce(store.put("large", object, signal()));
+  assert.deepEqual(await cutOnce(store.get("large", signal())), object);
+});
+
+test("a wrong key, a bucket that is not there and a server that is away are told apart", async (context) => {
+  const s3 = await server(context);
+  if (s3 === undefined) return;
+  const refusal = async (address: string, login = S3_KEY) => {
+    const error = await open(address, login).get("x", signal()).then(() => assert.fail("it was not refused"), (e) => e);
+    return String(error.message);
+  };
+  assert.match(
+    await refusal(s3.store("x"), { ...S3_KEY, secret: "wrong" }),
+    /Cannot use .*SignatureDoesNotMatch.*Check/,
+  );
+  assert.match(await refusal(s3.store("x").replace("bucket", "nobucket")), /Cannot use .*NoSuchBucket/);
+  const link = await SlowLink.to(s3.port, BYTES_PER_SECOND);
+  const address = s3.store("x", link.port);
+  await link[Symbol.asyncDispose]();
+  const away = await refusal(address);
+  assert.match(away, /Cannot reach the store s3:\/\/bucket\/x\/: .*Try again later/);
+  assert.doesNotMatch(away, new RegExp(S3_KEY.secret));
+});
+
+test("a snapshot goes into a bucket and comes back, with a key from the variables that Amazon's tools use", async (context) => {
+  const s3 = await server(context);
+  if (s3 === undefined) return;
+  await using cluster = await startCluster({ nodes: 1 });
+  const { a, folder } = cluster;
+  await cluster.schema("CREATE TABLE page(id INTEGER PRIMARY KEY, body); INSERT INTO page VALUES (1, 'one')");
+  const env = { AWS_ACCESS_KEY_ID: S3_KEY.keyId, AWS_SECRET_ACCESS_KEY: S3_KEY.secret };
+  const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args, "--store", s3.store("db")], { env });
+  const stored = await marmot("snapshot", "--db-path", a.path);
+  assert.equal(stored.code, 0, stored.stderr);
+  assert.match(stored.stdout, /in s3:\/\/bucket\/db\//);
+  const restored = await marmot("restore", "--to", folder.file("restored.db"));
+  assert.equal(restored.code, 0, restored.stderr);
+  await using app = await App.start(folder.file("restored.db"));
+  assert.deepEqual(await app.run("SELECT id, body FROM page"), [[1, "one"]]);
+  const other = await runProgram([...marmotCommand(), "snapshots", "--store", s3.store("db")], {
+    env: { ...env, AWS_SECRET_ACCESS_KEY: "wrong" },
+  });
+  assert.equal(other.code, REFUSED, other.stdout);
+  assert.doesNotMatch(other.stderr, /wrong/);
+});

@@ -1,0 +1,343 @@
+/** `marmot snapshot`, `snapshots` and `restore`, with a folder as the store. */
+import assert from "node:assert/strict";
+import {
+  chmodSync,
+  copyFileSync,
+  existsSync,
+  lstatSync,
+  mkdirSync,
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  truncateSync,
+  writeFileSync,
+} from "node:fs";
+import { join } from "node:path";
+import { App } from "../harness/app.ts";
+import { type Cluster, clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { type Finished, runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const FAILURE = 1;
+const USAGE = 2;
+const REFUSED = 6;
+const PIECE_BYTES = 4 * 1024 * 1024;
+
+const SECRET = "what was deleted is not to be found";
+const SCHEMA = `PRAGMA journal_mode = WAL;
+  CREATE TABLE page(id INTEGER PRIMARY KEY AUTOINCREMENT, title UNIQUE, body);
+  CREATE TABLE cache_page(id INTEGER PRIMARY KEY, body);
+  CREATE TABLE seen(what);
+  CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name);
+  CREATE VIRTUAL TABLE page_search USING fts5(title, content='page', content_rowid='id');
+  CREATE VIRTUAL TABLE cache_search USING fts5(body, content='cache_page', content_rowid='id');
+  CREATE TRIGGER page_found AFTER INSERT ON page BEGIN INSERT INTO page_search(rowid, title) VALUES (NEW.id, NEW.title); END;
+  CREATE TRIGGER cache_gone AFTER DELETE ON cache_page BEGIN INSERT INTO seen VALUES ('a trigger ran'); END;
+  CREATE VIEW titles AS SELECT title FROM page`;
+const ROWS = `INSERT INTO page(title, body) VALUES ('first', 'one'), ('second', NULL), ('third', x'00ff');
+  DELETE FROM page WHERE title = 'second';
+  INSERT INTO cache_page VALUES (1, '${SECRET}');
+  INSERT INTO cache_search(cache_search) VALUES ('rebuild');
+  INSERT INTO seen VALUES ('${SECRET}');
+  INSERT INTO django_migrations VALUES (1, '0001_initial')`;
+
+const test = clusterTests({ nodes: 1, prepare: `${SCHEMA}; ${ROWS}`, args: ["--exclude", "cache_*"] });
+
+const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
+
+async function done(running: Promise<Finished>): Promise<string> {
+  const { code, stdout, stderr } = await running;
+  assert.equal(code, 0, stderr);
+  return stdout;
+}
+
+const DAMAGED_BYTES = 8;
+
+async function refused(running: Promise<Finished>, code: number, reason: RegExp): Promise<void> {
+  const ended = await running;
+  assert.equal(ended.code, code, ended.stdout + ended.stderr);
+  assert.match(ended.stderr, reason);
+}
+
+/** A store with a snapshot of the node. */
+async function stored({ a, folder }: Cluster, name: string): Promise<string> {
+  const store = folder.file(name);
+  mkdirSync(store);
+  await done(marmot("snapshot", "--db-path", a.path, "--store", store));
+  return store;
+}
+
+const snapshotOf = (store: string) => readdirSync(join(store, "pieces"))[0]!;
+
+test("a restored snapshot has the schema and all replicated rows, and nothing else", async (cluster) => {
+  const { a, folder } = cluster;
+  const store = await stored(cluster, "whole");
+  const to = folder.file("restored.db");
+  const said = await done(marmot("restore", "--store", store, "--to", to));
+  assert.match(said, /Empty in it, since they are not replicated: cache_page, seen/);
+  assert.equal(readFileSync(to).includes(SECRET), false);
+  await using app = await App.start(to);
+  const schema = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name NOT LIKE '%marmot%' ORDER BY name";
+  assert.deepEqual(await app.run(schema), await a.app.run(schema));
+  assert.deepEqual(await app.run("SELECT count(*) FROM sqlite_schema WHERE sql LIKE '%marmot%'"), [[0]]);
+  assert.deepEqual(await app.rows("page"), await a.app.rows("page"));
+  assert.deepEqual(await app.run("SELECT name FROM django_migrations"), [["0001_initial"]]);
+  assert.deepEqual(await app.run("SELECT (SELECT count(*) FROM cache_page), (SELECT count(*) FROM seen)"), [[0, 0]]);
+  assert.deepEqual(await app.run("SELECT rowid FROM page_search('third')"), [[3]]);
+  assert.deepEqual(await app.run("SELECT rowid FROM cache_search('deleted')"), []);
+  assert.equal(await app.value("PRAGMA journal_mode"), "wal");
+  await app.run("INSERT INTO page(title) VALUES ('fourth')");
+  assert.ok(Number(await app.value("SELECT id FROM page WHERE title = 'fourth'")) > 3);
+});
+
+test("snapshots are listed, and one is chosen by its time or its name", async (cluster) => {
+  const { a, folder } = cluster;
+  const store = await stored(cluster, "several");
+  const between = new Date().toISOString();
+  await a.app.run("INSERT INTO page(title) VALUES ('later')");
+  await done(marmot("snapshot", "--db-path", a.path, "--store", store));
+  const { snapshots } = JSON.parse(await done(marmot("snapshots", "--store", store, "--json")));
+  assert.equal(snapshots.length, 2);
+  const [first, second] = snapshots.map(({ id }: { id: string }) => id);
+  const listed = (await done(marmot("snapshots", "--store", store))).trim().split("\n");
+  assert.deepEqual(listed.map((line) => line.split("  ").slice(0, 2)), [[first, "a.db"], [second, "a.db"]]);
+  const chosen = async (...args: string[]) =>
+    /\((\S+)\)/.exec(
+      await done(marmot("restore", "--store", store, "--to", folder.file("no.db"), "--dry-run", ...args)),
+    );
+  assert.equal((await chosen())?.[1], second);
+  assert.equal((await chosen("--at", between))?.[1], first);
+  assert.equal((await chosen("--snapshot", first))?.[1], first);
+  assert.equal(existsSync(folder.file("no.db")), false);
+  const restore = (...args: string[]) => marmot("restore", "--store", store, "--to", folder.file("no.db"), ...args);
+  await refused(
+    restore("--at", "2001-01-01"),
+    REFUSED,
+    /there is no snapshot from before that time: the first is of 20/,
+  );
+  await refused(restore("--snapshot", "none"), REFUSED, /there is no snapshot none/);
+  await refused(restore("--at", "yesterday"), USAGE, /--at yesterday: it is neither a time/);
+});
+
+test("a snapshot with a piece that is damaged or missing is refused, and leaves nothing behind", async (cluster) => {
+  const store = await stored(cluster, "damaged");
+  const to = cluster.folder.file("damaged.db");
+  const piece = join(store, "pieces", snapshotOf(store), "000000");
+  const whole = readFileSync(piece);
+  const restore = () => marmot("restore", "--store", store, "--to", to);
+  for (const place of [0, 9, whole.length >> 1, whole.length - 1]) {
+    // a single bit may mean nothing to the compression, and then the content is whole
+    const damaged = whole.map((byte, at) => at >= place && at < place + DAMAGED_BYTES ? ~byte : byte);
+    writeFileSync(piece, damaged);
+    await refused(restore(), REFUSED, /000000 is damaged.*marmot snapshots/);
+  }
+  truncateSync(piece, whole.length - 5);
+  await refused(restore(), REFUSED, /000000 is damaged/);
+  rmSync(piece);
+  await refused(restore(), REFUSED, /000000 is missing/);
+  assert.deepEqual(readdirSync(cluster.folder.path).filter((name) => name.startsWith("damaged.db")), []);
+  writeFileSync(piece, whole);
+  await done(restore());
+});
+
+test("a snapshot that was not finished is none, and one that can't be read hides no other", async (cluster) => {
+  const store = await stored(cluster, "unfinished");
+  const id = snapshotOf(store);
+  const manifest = join(store, "snapshots", `${id}.json`);
+  writeFileSync(join(store, "snapshots", "20990101t000000000z-aaaaaa.json"), "{");
+  const listed = await done(marmot("snapshots", "--store", store));
+  assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json can't be read: it is damaged`));
+  await done(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
+  rmSync(manifest);
+  const restore = marmot("restore", "--store", store, "--to", cluster.folder.file("none.db"));
+  await refused(restore, REFUSED, /there is no snapshot/);
+});
+
+test("a restore that was interrupted fetches only the rest", async (cluster) => {
+  const { a, folder } = cluster;
+  await a.app.run(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
+    INSERT INTO page(body) SELECT randomblob(1000) FROM n`);
+  const store = await stored(cluster, "interrupted");
+  const to = folder.file("resumed.db");
+  const piece = join(store, "pieces", snapshotOf(store), "000002");
+  const kept = readFileSync(piece);
+  // a folder is no object that can be read: the store fails, which may pass
+  rmSync(piece);
+  mkdirSync(piece);
+  await refused(marmot("restore", "--store", store, "--to", to), FAILURE, /Cannot read the store/);
+  assert.equal(existsSync(to), false);
+  rmSync(piece, { recursive: true });
+  writeFileSync(piece, kept);
+  const draft = `${to}.marmot-restore`;
+  assert.ok(readFileSync(draft).length >= PIECE_BYTES);
+  rmSync(join(store, "pieces", snapshotOf(store), "000000"));
+  await done(marmot("restore", "--store", store, "--to", to));
+  assert.equal(existsSync(draft), false);
+  await using app = await App.start(to);
+  assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
+});
+
+test("a database that is there is replaced only with --force, and not while anybody has it open", async (cluster) => {
+  const { a, folder } = cluster;
+  const store = await stored(cluster, "force");
+  const to = folder.file("old.db");
+  const restore = (...args: string[]) => marmot("restore", "--store", store, "--to", to, ...args);
+  await using app = await App.start(to);
+  await app.script("PRAGMA journal_mode = WAL; CREATE TABLE old(x); INSERT INTO old VALUES (1)");
+  await refused(restore(), REFUSED, /old\.db exists.*--force/);
+  await refused(restore("--force"), REFUSED, /an application has it open/);
+  await refused(marmot("restore", "--store", store, "--to", a.path, "--force"), REFUSED, /a Marmot runs on it/);
+  assert.deepEqual(await app.run("SELECT x FROM old"), [[1]]);
+  await app[Symbol.asyncDispose]();
+  await done(restore("--force"));
+  await using restored = await App.start(to);
+  assert.deepEqual(await restored.dump(["page"]), await a.app.dump(["page"]));
+});
+
+test("a restored database does not slip into the cluster that it is of, and begins one of its own", async (cluster) => {
+  // what a cluster began with may join it: that is no older state
+  await cluster.a.app.run("INSERT INTO page(title) VALUES ('before the snapshot')");
+  const store = await stored(cluster, "again");
+  await cluster.a.app.run("INSERT INTO page(title) VALUES ('after the snapshot')");
+  await cluster.settled();
+  const path = cluster.folder.file("again.db");
+  await done(marmot("restore", "--store", store, "--to", path));
+  const start = marmot("--db-path", path, ...cluster.a.args);
+  await refused(start, REFUSED, /Cannot join the cluster on this broker/);
+  const node: TestNode = await cluster.join("again");
+  cluster.nodes.pop();
+  try {
+    await node.start("--stream-prefix", "again", "--subject-prefix", "again");
+    await node.running();
+  } finally {
+    await node.kill();
+    await node.app[Symbol.asyncDispose]();
+  }
+});
+
+test("a snapshot made while the application writes is of one moment", async (cluster) => {
+  const { a, folder } = cluster;
+  await cluster.schema(
+    "CREATE TABLE account(id INTEGER PRIMARY KEY, amount); INSERT INTO account VALUES (1, 500), (2, 500)",
+  );
+  const ended = folder.file("ended");
+  await using writer = await a.anotherApp();
+  const writing = writer.python(`import os
+i = 0
+while not os.path.exists(${JSON.stringify(ended)}):
+    db.execute("BEGIN IMMEDIATE")
+    db.execute("UPDATE account SET amount = amount - 1 WHERE id = 1")
+    db.execute("UPDATE account SET amount = amount + 1 WHERE id = 2")
+    db.execute("COMMIT")
+    i += 1
+    time.sleep(0.001)
+result = i`);
+  await until("it writes", async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500);
+  const store = await stored(cluster, "moment");
+  writeFileSync(ended, "");
+  await writing;
+  await done(marmot("restore", "--store", store, "--to", folder.file("moment.db")));
+  await using app = await App.start(folder.file("moment.db"));
+  assert.equal(await app.value("SELECT sum(amount) FROM account"), 1000);
+  assert.ok(Number(await app.value("SELECT amount FROM account WHERE id = 1")) < 500);
+});
+
+test("a table that Marmot has not taken up yet keeps its rows, and rows that break a constraint stay", async (cluster) => {
+  const { a, folder } = cluster;
+  await cluster.schema(
+    "CREATE TABLE priced(id INTEGER PRIMARY KEY, price CHECK (price > 0)); CREATE TABLE note(id INTEGER PRIMARY KEY)",
+  );
+  await a.app.script(
+    "PRAGMA ignore_check_constraints = ON; INSERT INTO priced VALUES (1, -5); INSERT INTO note VALUES (7)",
+  );
+  await cluster.settled();
+  await a.stop();
+  await a.app.script("CREATE TABLE invoice(id INTEGER PRIMARY KEY); INSERT INTO invoice VALUES (1), (2)");
+  await a.app.script("ALTER TABLE note RENAME TO memo");
+  const store = await stored(cluster, "migrated");
+  const to = folder.file("migrated.db");
+  const { code, stderr } = await marmot("restore", "--store", store, "--to", to);
+  assert.equal(code, 0, stderr);
+  assert.match(stderr, /CHECK constraint failed in priced/);
+  await using app = await App.start(to);
+  const count = "SELECT (SELECT count(*) FROM invoice), (SELECT id FROM memo), (SELECT price FROM priced)";
+  assert.deepEqual(await app.run(count), [[2, 7, -5]]);
+  assert.equal(await app.value("SELECT count(*) FROM seen"), 0);
+  await a.start();
+});
+
+test("what an old database left behind is not played into the restored one", async (cluster) => {
+  const store = await stored(cluster, "left");
+  const to = cluster.folder.file("left.db");
+  {
+    await using old = await App.start(to);
+    await old.script("PRAGMA journal_mode = WAL; CREATE TABLE old(x)");
+    copyFileSync(`${to}-wal`, `${to}-kept`);
+  }
+  rmSync(to);
+  renameSync(`${to}-kept`, `${to}-wal`);
+  mkdirSync(`${to}-marmot`);
+  await refused(marmot("restore", "--store", store, "--to", to), REFUSED, /left\.db-wal exists/);
+  await done(marmot("restore", "--store", store, "--to", to, "--force"));
+  await using app = await App.start(to);
+  assert.deepEqual(await app.dump(["page"]), await cluster.a.app.dump(["page"]));
+  assert.equal(existsSync(`${to}-marmot`), false);
+  await done(marmot("restore", "--store", store, "--to", cluster.folder.file("second.db")));
+});
+
+test("a link to a database stays one, and who could write to it still can", async (cluster) => {
+  const store = await stored(cluster, "linked");
+  const [real, link] = [cluster.folder.file("real.db"), cluster.folder.file("link.db")];
+  writeFileSync(real, "", { mode: 0o600 });
+  chmodSync(real, 0o664);
+  symlinkSync(real, link);
+  await done(marmot("restore", "--store", store, "--to", link, "--force"));
+  assert.ok(lstatSync(link).isSymbolicLink());
+  assert.equal(statSync(real).mode & 0o777, 0o664);
+  assert.ok(statSync(real).size > 0);
+});
+
+test("nodes that use a new encrypted store at the same time can all read it", async ({ a, folder }) => {
+  const store = folder.file("together");
+  mkdirSync(store);
+  writeFileSync(folder.file("together-passphrase"), "together\n", { mode: 0o600 });
+  const at = [...["--store", store], ...["--store-passphrase-file", folder.file("together-passphrase")]];
+  const both = await Promise.all([1, 2].map(() => done(marmot("snapshot", "--db-path", a.path, ...at))));
+  const ids = both.map((said) => /snapshot (\S+)/.exec(said)![1]!);
+  const listed = await done(marmot("snapshots", ...at));
+  assert.doesNotMatch(listed, /damaged/);
+  for (const id of ids) await done(marmot("restore", "--to", folder.file(`${id}.db`), "--snapshot", id, ...at));
+});
+
+test("an encrypted store tells nothing without its passphrase", async (cluster) => {
+  const { a, folder } = cluster;
+  await a.app.run("INSERT INTO page(title, body) VALUES ('secret page', ?)", SECRET.repeat(100));
+  const store = folder.file("sealed");
+  mkdirSync(store);
+  for (const name of ["right", "wrong"]) writeFileSync(folder.file(name), `${name} passphrase\n`, { mode: 0o600 });
+  const at = (...args: string[]) => marmot(...args, "--store", store);
+  const right = ["--store-passphrase-file", folder.file("right")];
+  await done(at("snapshot", "--db-path", a.path, ...right));
+  await refused(at("snapshots"), REFUSED, /it is encrypted. Give --store-passphrase-file/);
+  const wrong = ["--store-passphrase-file", folder.file("wrong")];
+  await refused(at("snapshots", ...wrong), REFUSED, /the passphrase is not that of this store/);
+  await done(at("restore", "--to", folder.file("sealed.db"), ...right));
+  await using app = await App.start(folder.file("sealed.db"));
+  assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
+  const manifest = readFileSync(join(store, "snapshots", readdirSync(join(store, "snapshots"))[0]!));
+  assert.equal(manifest.includes("page"), false);
+  await refused(marmot("snapshots", "--store", await stored(cluster, "open"), ...right), REFUSED, /are not encrypted/);
+});
+
+test("a store that is not there, or no store, is said at once", async ({ a, folder }) => {
+  const missing = folder.file("missing");
+  const snapshot = (...args: string[]) => marmot("snapshot", "--db-path", a.path, ...args);
+  await refused(snapshot("--store", missing), FAILURE, /Cannot read the store .*missing.*Make the folder, or mount/);
+  await refused(snapshot(), USAGE, /no store is given/);
+  await refused(snapshot("--store", "ftp://host/x"), USAGE, /neither a folder nor s3/);
+  await refused(marmot("restore", "--store", missing), USAGE, /Give --to FILE/);
+  assert.deepEqual(readdirSync(a.folder).filter((name) => name.startsWith("snapshot-")), []);
+});

@@ -1,0 +1,101 @@
+/** Nodes whose embedded brokers form a cluster: no machine is needed for the others to go on. */
+import assert from "node:assert/strict";
+import { mkdirSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { App } from "../harness/app.ts";
+import { Cluster, TestNode, until } from "../harness/cluster.ts";
+import { freePort, natsServerFlags } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { haveProgram } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const SECRET = "the-same-on-all-of-them";
+/** an election may be under way */
+const PATIENT = { timeoutMs: 60_000 };
+const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";
+
+/** Three nodes that know each other's cluster addresses; none of them runs. */
+async function threeNodes(): Promise<{ readonly cluster: Cluster; readonly addresses: readonly string[] }> {
+  const folder = await tempFolder();
+  const addresses = await Promise.all([1, 2, 3].map(async () => `127.0.0.1:${await freePort()}`));
+  const nodes = await Promise.all(addresses.map(async (address, place) => {
+    const path = folder.file(`${"abc"[place]}.db`);
+    mkdirSync(`${path}-marmot`, { mode: 0o700 });
+    writeFileSync(`${path}-marmot/cluster-secret`, SECRET);
+    const app = await App.start(path, { functions: false });
+    await app.script(TABLE);
+    const peers = addresses.filter((other) => other !== address).flatMap((other) => ["--cluster-peers", other]);
+    const listen = ["--listen", `127.0.0.1:${await freePort()}`, "--cluster-addr", address];
+    const args = [...listen, ...peers, "--replicas", "3", ...await natsServerFlags()];
+    return new TestNode("abc"[place]!, path, app, args, false);
+  }));
+  return { cluster: new Cluster(nodes, undefined, folder), addresses };
+}
+
+async function marmot(...args: string[]): Promise<string> {
+  const { code, stdout, stderr } = await runProgram([...marmotCommand(), ...args]);
+  assert.equal(code, 0, stderr);
+  return stdout;
+}
+
+test("nodes that form a cluster of brokers are started one by one, say whom they wait for, and lose nothing written meanwhile", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  const { cluster, addresses: [, second = "", third = ""] } = await threeNodes();
+  await using _ = cluster;
+  const { a, b, c } = cluster;
+  await a.start();
+  await a.app.run("INSERT INTO note VALUES ('a', 'before there is another node')");
+  await a.marmot!.waitFor(`waits for the brokers at ${second} (nothing listens there), ${third} (nothing`, PATIENT);
+  await b.start();
+  await b.app.run("INSERT INTO note VALUES ('b', 'before there is a third node')");
+  await b.marmot!.waitFor(`waits for the brokers at ${third} (nothing listens there).`, PATIENT);
+  await c.start();
+  await cluster.converged();
+  assert.equal(await c.app.value("SELECT count(*) FROM note"), 2);
+});
+
+test("a node that has lost the brokers of both others keeps what is written, says who is missing, and sends it once they are back", async (context) => {
+  if (!await haveProgram(context, ["python3", "--version"])) return;
+  const { cluster, addresses: [, second = "", third = ""] } = await threeNodes();
+  await using _ = cluster;
+  const { a, b, c } = cluster;
+  await Promise.all(cluster.nodes.map((node) => node.start()));
+  await b.app.run("INSERT INTO note VALUES ('b', 'while all are there')");
+  await cluster.converged();
+  const listed = await marmot("nodes", a.path);
+  assert.match(listed, /^broker +node +state +leads +streams +copies$/m);
+  assert.equal(listed.match(/^marmot-\S+ +\w{8} +runs +\d +\d +complete$/gm)?.length, 3, listed);
+
+  // one of three may stop at any time
+  await c.stop();
+  await a.app.run("INSERT INTO note VALUES ('a', 'while one is away')");
+  await cluster.settled({ nodes: [a, b] });
+  assert.match(await marmot("nodes", a.path), /^marmot-\S+ +\w{8} +away /m);
+
+  await b.kill();
+  await a.app.run("INSERT INTO note VALUES ('alone', 'while two are away')");
+  const missing = `waits for the brokers at ${second} (nothing listens there), ${third} (nothing listens there)`;
+  await a.marmot!.waitFor(missing, PATIENT);
+  // the log says it at once, the status up to half a second later
+  const says = async () => (await marmot("status", a.path)).includes(missing);
+  await until("the status names them, too", says, { nodes: [a] });
+  await Promise.all([b.start(), c.start()]);
+  await cluster.converged();
+  assert.equal(await c.app.value("SELECT count(*) FROM note"), 3);
+
+  const shrinking = await runProgram([...marmotCommand(), "cluster", "shrink", a.path]);
+  assert.match(shrinking.stderr, /its brokers are those that --cluster-peers names/);
+  const reachable = await runProgram([...marmotCommand(), "cluster", "take-over", a.path, "--force"]);
+  assert.match(reachable.stderr, new RegExp(`${second} and ${third} can be reached`));
+  for (const node of [b, c, a]) await node.kill();
+  await a.app.run("INSERT INTO note VALUES ('last', 'two are gone for good')");
+  await marmot("cluster", "take-over", a.path, "--force");
+  const alone = new TestNode("a", a.path, a.app, [...a.args.slice(0, 2), ...await natsServerFlags()], false);
+  await alone.start();
+  const client = ["--nats-url", `nats://${a.args[1]}`, "--nats-credentials", `${a.folder}/credentials`];
+  const other = new TestNode("b", b.path, b.app, client, false);
+  cluster.nodes.push(alone, other);
+  await other.start();
+  await cluster.converged({ nodes: [alone, other] });
+});

@@ -1,0 +1,238 @@
+/** The broker has lost what nodes have applied already: it gets that back, or they keep it, and nobody applies anything from a wrong place. */
+import assert from "node:assert/strict";
+import { cpSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { jetstreamManager } from "@nats-io/jetstream";
+import { connectNats } from "../../src/nats/connection.ts";
+import { readStatus } from "../../src/state/status.ts";
+import { type Cluster, logged, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { keptLog } from "../harness/recording_log.ts";
+
+const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";
+const test = ownClusterTests({ broker: "embedded", prepare });
+const testThree = ownClusterTests({ broker: "embedded", prepare, nodes: 3, args: ["--shards", "3"] });
+const testBeside = ownClusterTests({ prepare });
+
+const storeOf = ({ folder }: TestNode) => join(folder, "nats", "jetstream");
+
+async function write(node: TestNode, name: string, count = 10): Promise<void> {
+  for (let i = 0; i < count; i++) await node.app.run("INSERT INTO note VALUES (?, 'written')", `${name} ${i}`);
+}
+
+const countOf = (node: TestNode, name: string) =>
+  node.app.value("SELECT count(*) FROM note WHERE id GLOB ?", `${name} [0-9]*`);
+
+/** All nodes are the same, and nothing is to be brought back any more. */
+async function whole({ nodes, settled, converged }: Cluster): Promise<void> {
+  await settled();
+  const open = () => Promise.all(nodes.map(({ app }) => app.value("SELECT count(*) FROM __marmot__gaps")));
+  await until("what was lost is back", async () => (await open()).every((count) => count === 0), { nodes });
+  await converged();
+}
+
+/** Flips some bits, so that all behind them is lost once the server reads its blocks again. */
+function damage(store: string): void {
+  const folder = join(store, "$G", "streams", "marmot-changes-1", "msgs");
+  const block = join(folder, readdirSync(folder).find((name) => name.endsWith(".blk"))!);
+  const bytes = readFileSync(block);
+  for (let at = bytes.length >> 1; at < (bytes.length >> 1) + 8; at++) bytes[at]! ^= 0xff;
+  writeFileSync(block, bytes);
+  rmSync(join(folder, "index.db"));
+}
+
+test("a broker whose store is an older copy, damaged or gone gets back what the nodes have", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await write(a, "first");
+  await converged();
+  await a.stop();
+  const old = `${a.folder}.old`;
+  cpSync(storeOf(a), old, { recursive: true });
+  await a.start();
+  await write(b, "second");
+  await converged();
+
+  // b is behind a
+  await b.stop();
+  await write(a, "third");
+  await converged({ nodes: [a] });
+  await a.stop();
+  rmSync(storeOf(a), { recursive: true });
+  cpSync(old, storeOf(a), { recursive: true });
+  await write(b, "pending");
+  await Promise.all([a.start(), b.start()]);
+  await whole(cluster);
+
+  for (const harm of [damage, (store: string) => rmSync(store, { recursive: true })]) {
+    await write(a, harm.name || "gone");
+    await whole(cluster);
+    await a.stop();
+    harm(storeOf(a));
+    await a.start();
+    await write(b, `${harm.name || "gone"} since`);
+    await whole(cluster);
+  }
+  const names = ["first", "second", "third", "pending", "damage", "damage since", "gone", "gone since"];
+  assert.deepEqual(await Promise.all(names.map((name) => countOf(a, name))), names.map(() => 10));
+});
+
+testThree(
+  "nodes write all the time, one of them is away, and the broker's store is put back: no write is lost",
+  async (cluster) => {
+    const { a, b, c, nodes } = cluster;
+    // each node counts up in rows of its own, and deletes and makes anew one of them
+    const count = (from: number) => (node: TestNode) =>
+      node.app.python(`for i in range(${from}, ${from + 300}):
+    db.execute("INSERT OR REPLACE INTO note VALUES (?, ?)", ("${node.name} " + str(i % 7), i))
+    db.execute("INSERT INTO note VALUES (?, 'written')", ("${node.name} row " + str(i),))
+    if i % 5 == 0: db.execute("DELETE FROM note WHERE id = ?", ("${node.name} row " + str(i - 3),))
+    time.sleep(0.004)`);
+    await Promise.all(nodes.map(count(0)));
+    await whole(cluster);
+    await a.stop();
+    const old = `${a.folder}.old`;
+    cpSync(storeOf(a), old, { recursive: true });
+    await a.start();
+    const writing = nodes.map(count(300));
+    await c.stop();
+    await Promise.all(writing);
+    await cluster.converged({ nodes: [a, b] });
+    const later = nodes.map(count(600));
+    await a.stop();
+    rmSync(storeOf(a), { recursive: true });
+    cpSync(old, storeOf(a), { recursive: true });
+    await a.start();
+    const hasBegun = () => [a, b].some(({ log }) => /it begins anew with the state of this node/.test(log));
+    await until("the streams begin anew", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
+    await c.start();
+    await Promise.all(later);
+    await whole(cluster);
+    for (const { name } of nodes) {
+      const counters = "SELECT group_concat(body) FROM (SELECT body FROM note WHERE id GLOB ? ORDER BY id)";
+      assert.equal(await a.app.value(counters, `${name} [0-6]`), "896,897,898,899,893,894,895", name);
+      assert.equal(await a.app.value("SELECT count(*) FROM note WHERE id GLOB ?", `${name} row *`), 721, name);
+    }
+  },
+);
+
+testBeside("all streams are deleted, while nodes run and while they are stopped", async (cluster) => {
+  const { a, b, nodes } = cluster;
+  const deleteAll = async () => {
+    const link = await connectNats({ urls: [cluster.server!.url] }, keptLog());
+    const manager = await jetstreamManager(link.connection, { checkAPI: false });
+    const names: string[] = [];
+    for await (const name of manager.streams.names()) names.push(name);
+    for (const name of names) await manager.streams.delete(name);
+    await link.close();
+  };
+  await write(a, "before");
+  await whole(cluster);
+  await deleteAll();
+  await write(a, "running a");
+  await write(b, "running b");
+  await whole(cluster);
+  for (const node of nodes) await node.stop();
+  await deleteAll();
+  await write(b, "stopped");
+  for (const node of nodes) await node.start();
+  await write(a, "after");
+  await whole(cluster);
+  const names = ["before", "running a", "running b", "stopped", "after"];
+  assert.deepEqual(await Promise.all(names.map((name) => countOf(b, name))), names.map(() => 10));
+});
+
+/** Its own application goes on there, and nothing of it is changed. */
+async function keepsItsRows(node: TestNode, name: string): Promise<void> {
+  await logged(node, /shard stopped.* that this node has.*the rows here are kept/);
+  await write(node, "later");
+  assert.deepEqual([await countOf(node, name), await countOf(node, "later")], [10, 10]);
+}
+
+test("a machine is put back to a backup: a node that has more stops by name, and keeps its rows", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await write(a, "kept");
+  await converged();
+  await a.stop();
+  const copies = [[a.folder, `${a.folder}.old`], [a.path, `${a.path}.old`]] as const;
+  for (const [from, to] of copies) cpSync(from, to, { recursive: true });
+  await a.start();
+  await write(a, "lost");
+  await converged();
+  await a.stop();
+  await a.restartApp(() => {
+    for (const path of [a.folder, a.path, `${a.path}-wal`, `${a.path}-shm`]) {
+      rmSync(path, { recursive: true, force: true });
+    }
+    for (const [to, from] of copies) cpSync(from, to, { recursive: true });
+    return Promise.resolve();
+  });
+  await write(a, "newest");
+  await a.start();
+  await keepsItsRows(b, "lost");
+});
+
+test("a node that was alone with old copies of itself and the broker keeps what it wrote there, and the others keep theirs", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await write(a, "first");
+  await converged();
+  await a.stop();
+  const [store, old, since] = [storeOf(a), `${a.folder}.old`, `${a.folder}.since`];
+  cpSync(store, old, { recursive: true });
+  cpSync(a.path, `${a.path}.old`);
+  await a.start();
+  await write(a, "a since");
+  await write(b, "b since");
+  await converged();
+  await b.stop();
+  await a.stop();
+  renameSync(store, since);
+  renameSync(old, store);
+  await a.restartApp(() => {
+    for (const path of [`${a.path}-wal`, `${a.path}-shm`]) rmSync(path, { force: true });
+    renameSync(`${a.path}.old`, a.path);
+    return Promise.resolve();
+  });
+  await a.start();
+  await write(a, "alone");
+  await converged({ nodes: [a] });
+  await a.stop();
+  rmSync(store, { recursive: true });
+  renameSync(since, store);
+  await a.start();
+  await b.start();
+  await keepsItsRows(a, "alone");
+  const names = ["first", "a since", "b since"];
+  assert.deepEqual(await Promise.all(names.map((name) => countOf(b, name))), names.map(() => 10));
+});
+
+test("a node that has more than the streams, which began anew twice, stops by name and keeps its rows", async (cluster) => {
+  const { a, b, converged } = cluster;
+  await write(a, "both");
+  await converged();
+  await a.freezeAtRest();
+  await write(b, "only b");
+  const isBack = async () => (await readStatus(b.path)).pending.length === 0;
+  await until("b has read back what it wrote", isBack, { nodes: [b] });
+  await a.kill();
+  await b.kill();
+  for (const time of [1, 2]) {
+    rmSync(storeOf(a), { recursive: true });
+    await a.start();
+    await logged(a, /it begins anew with the state of this node/, time);
+    await write(a, `since ${time}`);
+    await converged({ nodes: [a] });
+    await a.stop();
+  }
+  await a.start();
+  await b.start();
+  await keepsItsRows(b, "only b");
+
+  // as docs/TROUBLESHOOTING.md has it
+  const kept = cluster.folder.file("kept.db");
+  await b.stop();
+  await b.app.run("VACUUM INTO ?", kept);
+  await b.loseFile();
+  await b.app.script(`ATTACH '${kept}' AS kept; INSERT OR IGNORE INTO note SELECT * FROM kept.note; DETACH kept`);
+  await converged();
+  const names = ["both", "since 1", "since 2", "only b", "later"];
+  assert.deepEqual(await Promise.all(names.map((name) => countOf(a, name))), names.map(() => 10));
+});

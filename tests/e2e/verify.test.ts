@@ -1,0 +1,97 @@
+/** `marmot verify`: rows that no trigger saw are found, named and repaired, on real nodes whose applications write meanwhile. */
+import assert from "node:assert/strict";
+import { sqliteShell } from "../harness/app.ts";
+import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { type Finished, runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const DIFFERS = 1;
+/** Nothing is promised of it: while all write, on a busy machine, each question waits for its turn */
+const VERIFY_MS = 150_000;
+const ROWS = 5_000;
+const PREPARE = `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY, visits);
+  CREATE TABLE other(id INTEGER PRIMARY KEY, body UNIQUE);
+  WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
+  INSERT INTO page SELECT printf('p%04d', i), 0 FROM n`;
+
+const two = ownClusterTests({ prepare: PREPARE });
+const three = ownClusterTests({ prepare: PREPARE, nodes: 3 });
+
+const verify = ({ path }: TestNode, ...args: string[]): Promise<Finished> =>
+  runProgram([...marmotCommand(), "verify", "--db-path", path, ...args], { timeoutMs: VERIFY_MS });
+
+/** As a tool does that turns triggers off. */
+const unseen = ({ path }: TestNode, sql: string) => sqliteShell(path, `.dbconfig enable_trigger off\n${sql};\n`);
+
+/** All applications write while `body` runs, among others the rows next to those that differ. */
+async function whileAllWrite({ nodes }: Cluster, body: () => Promise<void>): Promise<void> {
+  const writing = `import threading
+over = connect.__self__.over = threading.Event()
+def write():
+    db = connect()
+    for i in range(10**9):
+        if over.wait(0.2): return
+        db.execute("UPDATE page SET visits = visits + 1 WHERE name = ?", ("p%04d" % (i % 40 + 1),))
+        db.execute("INSERT OR REPLACE INTO other VALUES (?, ?)", (i % 30, i % 37))
+writer = connect.__self__.writer = threading.Thread(target=write, daemon=True)
+writer.start()`;
+  await Promise.all(nodes.map(({ app }) => app.python(writing)));
+  try {
+    await body();
+  } finally {
+    await Promise.all(nodes.map(({ app }) => app.python("app = connect.__self__\napp.over.set()\napp.writer.join()")));
+  }
+}
+
+two("a row that no trigger saw is named while all write, and one node decides what becomes of it", async (cluster) => {
+  const { a, b } = cluster;
+  await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'; DELETE FROM page WHERE name = 'p4000'");
+  await whileAllWrite(cluster, async () => {
+    const { code, stdout, stderr } = await verify(a, "--json");
+    assert.equal(code, DIFFERS, stderr);
+    const { differing, nodes, silent } = JSON.parse(stdout);
+    assert.deepEqual(differing.map(({ key }: { key: unknown }) => key), [{ name: "p0100" }, { name: "p4000" }]);
+    const { id, name } = nodes.find(({ name }: { name: string }) => name.endsWith("b.db"));
+    assert.deepEqual([differing[1].nodes[id], silent], ["missing", []]);
+
+    const repaired = await verify(a, "--repair", "--from", name);
+    assert.equal(repaired.code, 0, repaired.stdout + repaired.stderr);
+  });
+  await cluster.converged();
+  assert.deepEqual(await a.app.run("SELECT * FROM page WHERE name IN ('p0100', 'p4000')"), [["p0100", -1]]);
+  const compared = async () => {
+    const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
+    return /^compared +\d+ rows at .*: the same on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
+  };
+  const before = await compared();
+
+  await b.stop();
+  const alone = await verify(a);
+  assert.equal(alone.code, DIFFERS);
+  assert.match(
+    alone.stdout,
+    /b\.db did not answer\. If it is gone for good: marmot forget --db-path \S+ \w{8}\nNothing was compared/,
+  );
+  assert.equal(await compared(), before);
+});
+
+three(
+  "a node that alone has another row is named, and its row stays where it is until somebody decides",
+  async (cluster) => {
+    const { a, b, c } = cluster;
+    await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'");
+    let name: string | undefined;
+    // on a busy machine a node may answer too late to be compared
+    await until("all have answered, and one is named", async () => {
+      const { code, stdout } = await verify(a);
+      assert.equal(code, DIFFERS);
+      name = /page: only (\S*b\.db) has other rows/.exec(stdout)?.[1];
+      return name !== undefined;
+    });
+    assert.equal(await c.app.value("SELECT visits FROM page WHERE name = 'p0100'"), 0);
+    const repaired = await verify(a, "--repair", "--from", name!);
+    assert.equal(repaired.code, 0, repaired.stdout + repaired.stderr);
+    await cluster.converged();
+    assert.equal(await c.app.value("SELECT visits FROM page WHERE name = 'p0100'"), -1);
+  },
+);

@@ -1,0 +1,139 @@
+/** Streams whose messages say nothing, and a node that stores them. Nobody waits for a clock. */
+import assert from "node:assert/strict";
+import { existsSync, readdirSync, renameSync } from "node:fs";
+import { storeMessages } from "../../src/backup/archive/archiver.ts";
+import { writeManifest } from "../../src/backup/snapshot/manifest.ts";
+import { findMoment, messagesOf } from "../../src/backup/restore/recovery_points.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { createOwnTables, writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
+import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { keptLog, problemsIn } from "./recording_log.ts";
+import { MemoryStream } from "./memory_stream.ts";
+import type { TempFolder } from "./tmp.ts";
+
+export const CLUSTER = "c1";
+export const SIGNAL = new AbortController().signal;
+const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
+
+/** Nodes of one cluster that write, and one of them that stores it. */
+export class World {
+  readonly streams = [new MemoryStream("one"), new MemoryStream("two")];
+  readonly store: FolderStore;
+  readonly log = keptLog();
+  /** of all that happens, ms */
+  now = 1_000;
+  readonly facts = new Map<string, string>();
+
+  constructor(private readonly folder: TempFolder) {
+    this.store = new FolderStore(folder.path);
+    const db = openDatabase(folder.file("node.db"));
+    createOwnTables(db, new Map());
+    writeFact(db, "cluster", CLUSTER);
+    db.close();
+  }
+
+  /** Both nodes' applications write. */
+  say(shard: number): number {
+    const stream = this.streams[shard]!;
+    this.now += 10;
+    stream.messages.push({
+      sequence: stream.messages.length + 1,
+      time: this.now,
+      data: new Uint8Array([shard, this.now % 251]),
+    });
+    return this.now;
+  }
+
+  get positions(): number[] {
+    return this.streams.map(({ messages }) => messages.length);
+  }
+
+  /** @param pending messages of it that come back later */
+  async snapshot(pending = 0, positions = this.positions, cluster = CLUSTER): Promise<string> {
+    const time = new Date(this.now).toISOString();
+    const id = `s${this.now}`;
+    const about = {
+      id,
+      time,
+      cluster,
+      positions,
+      whole: positions.map((one) => one + pending),
+    };
+    const rest = {
+      database: "a.db",
+      node: "n",
+      marmot: "",
+      journal: "wal",
+      bytes: 0,
+      stored: 0,
+      emptied: [],
+      behind: [],
+    };
+    await writeManifest(this.store, { ...about, ...rest }, [], SIGNAL);
+    return id;
+  }
+
+  /** A node runs until it has looked so often, and stores what there is. */
+  async run(looks: number, each: (look: number) => unknown = () => {}): Promise<void> {
+    const end = new AbortController();
+    let [clock, look] = [0, 0];
+    const sleep = async (ms: number) => {
+      clock += ms;
+      await each(++look);
+      if (look >= looks) end.abort();
+    };
+    const change = (key: string, change: (text: string | undefined) => string | undefined) => {
+      const text = change(this.facts.get(key));
+      if (text !== undefined) this.facts.set(key, text);
+      return Promise.resolve(this.facts.get(key));
+    };
+    const shards = () => this.positions.map((cursor) => ({ cursor, stopped: null, stream: "", end: 0, publisher: "" }));
+    const registry = { change } as unknown as Parameters<typeof storeMessages>[1]["registry"];
+    await storeMessages(this.store, { registry, streams: this.streams }, {
+      dbPath: this.folder.file("node.db"),
+      runtime: { clock: { now: () => clock, sleep }, log: SILENT } as unknown as Parameters<
+        typeof storeMessages
+      >[2]["runtime"],
+      problems: problemsIn(this.log),
+      signal: end.signal,
+      status: () => ({ id: "n", connected: true, shards: shards() }),
+    });
+  }
+
+  /** Each change gets a segment of its own. */
+  async segmentsOf(shards: readonly number[]): Promise<void> {
+    for (const shard of shards) {
+      this.say(shard);
+      await this.run(1);
+    }
+  }
+
+  /**
+   * @param each what happens while the messages are read
+   * @returns the sequences that a moment ends at, as its messages lead there
+   */
+  async at(at?: number, each: () => unknown = () => {}): Promise<number[]> {
+    const { snapshot, messages } = await findMoment(this.store, { at }, SIGNAL);
+    const ends = [...snapshot.positions];
+    if (messages === undefined) return ends;
+    for await (const entries of messagesOf(messages, ends.map((sequence) => ({ sequence, digest: null })))) {
+      for (const { shard, message: { sequence } } of entries) assert.equal(sequence, ++ends[shard]!);
+      await each();
+    }
+    return ends;
+  }
+
+  /** Another, empty folder stands in the store's place, or the store comes back. */
+  swap(): void {
+    for (const name of ["snapshots", "pieces", "messages", "seen"]) {
+      const [path, kept, other] = [name, `${name}-kept`, `${name}-other`].map((one) => this.folder.file(one));
+      if (existsSync(path!)) renameSync(path!, other!);
+      if (existsSync(kept!)) renameSync(kept!, path!);
+      if (existsSync(other!)) renameSync(other!, kept!);
+    }
+  }
+
+  get segments(): string[] {
+    return readdirSync(this.folder.file("messages", CLUSTER)).sort();
+  }
+}

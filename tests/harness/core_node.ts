@@ -1,0 +1,204 @@
+/** The engine of a node, driven one step at a time: no timers, no broker, no process. */
+import { Buffer } from "node:buffer";
+import { Acceptance, type Delivery } from "../../src/wire/acceptance.ts";
+import type { Applied, Applier } from "../../src/replication/apply/applier.ts";
+import type { TableMapping } from "../../src/replication/apply/table_mapping.ts";
+import type { Agreement } from "../../src/core/broker_interface.ts";
+import type { Capture } from "../../src/replication/capture/capture.ts";
+import type { Database } from "../../src/core/database_interface.ts";
+import { Engine } from "../../src/replication/engine.ts";
+import type { Log } from "../../src/core/runtime_interface.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
+import type { Installed } from "../../src/sqlite/install/installed_state.ts";
+import type { Publisher } from "../../src/replication/stream/publisher.ts";
+import type { TablePatterns } from "../../src/core/table_filter.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
+import { problemsIn } from "./recording_log.ts";
+import type { MemoryStream } from "./memory_stream.ts";
+
+const SILENT: Log = { debug() {}, info() {}, warn() {}, error() {} };
+
+export interface CoreNodeOptions {
+  readonly path: string;
+  readonly streams: readonly MemoryStream[];
+  /** random hex digits */
+  readonly hex: (digits: number) => string;
+  /** ms */
+  readonly now?: () => number;
+  readonly patterns?: TablePatterns;
+  readonly rowidTables?: boolean;
+  readonly backfill?: boolean;
+  readonly maxLockMs?: number | undefined;
+  readonly frameBytes?: number;
+  /** all rows of a table are on one shard, as where it has UNIQUE constraints; otherwise each has its own */
+  readonly whole?: boolean;
+  /** changes what the node's connection does: a test lets the application write in between, or locks fail */
+  readonly wrap?: (db: Database) => Database;
+}
+
+interface CoreShard {
+  readonly publisher: Publisher;
+  readonly acceptance: Acceptance;
+  received: number;
+  readonly queue: Delivery[];
+}
+
+function agree({ logs, names }: Installed, placement: Agreement["placement"]): Map<string, Agreement> {
+  return new Map([...logs].map((name) => [name, { placement, home: names.homeOf(name) }]));
+}
+
+/** One process of a node. A crash is `close`, and a new CoreNode on the same file. */
+export class CoreNode {
+  readonly problems = problemsIn(SILENT);
+  readonly engine: Engine;
+  readonly db: Database;
+  readonly nonce: string;
+  readonly shards: readonly CoreShard[];
+  /** table and reason of what was parked or skipped */
+  readonly notices: string[] = [];
+  conflict: string | undefined;
+
+  constructor(private readonly given: CoreNodeOptions) {
+    const db = openDatabase(given.path);
+    db.exec("PRAGMA ignore_check_constraints = ON; PRAGMA journal_mode = MEMORY; PRAGMA synchronous = OFF");
+    const { hex, now = () => 0, patterns = { include: [], exclude: [] }, rowidTables = false, backfill = false } =
+      given;
+    this.engine = new Engine({
+      db: this.db = given.wrap?.(db) ?? db,
+      nonce: this.nonce = hex(16),
+      clock: { now, sleep: () => Promise.resolve() },
+      log: SILENT,
+      problems: this.problems,
+      tables: { ...patterns, rowidTables, backfill },
+      shards: given.streams.length,
+      maxLockMs: given.maxLockMs,
+      frameBytes: given.frameBytes,
+      random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
+      agreements: (installed) => agree(installed, given.whole === true ? "whole" : "rows"),
+      noted: () => {},
+      notice: (table, reason) => this.notices.push(`${table}: ${reason}`),
+      acknowledged: () => {},
+      moved: () => {},
+      conflict: (other) => this.conflict = other,
+      receives: () => true,
+      wake: () => {},
+      mendsReferences: () => true,
+    });
+    this.install();
+    this.engine.connect(given.streams);
+    this.shards = given.streams.map((_, shard) => {
+      const acceptance = new Acceptance(this.applier.allSeen(shard));
+      const publisher = this.engine.publishers[shard]!;
+      return { publisher, acceptance, received: this.applier.cursor(shard).sequence, queue: [] };
+    });
+  }
+
+  get capture(): Capture {
+    return this.engine.capture;
+  }
+
+  get ids(): Engine["ids"] {
+    return this.engine.ids;
+  }
+
+  get applier(): Applier {
+    return this.engine.applier;
+  }
+
+  get installed(): Installed {
+    return this.engine.installed;
+  }
+
+  get mapping(): TableMapping {
+    return this.engine.mapping;
+  }
+
+  get id(): string {
+    return this.installed.nodeId;
+  }
+
+  install(): void {
+    this.engine.install();
+  }
+
+  /** Scans, and lets the publisher of a shard do what it can: start, or send `parts` pieces. */
+  publish(shard: number, parts = Infinity): void {
+    while (this.engine.scan().kind === "schema changed") this.install();
+    for (let sent = 0; sent < parts && this.engine.publish(shard); sent++);
+  }
+
+  /** Receives up to `count` messages. */
+  receive(shard: number, count: number): void {
+    const state = this.shards[shard]!;
+    for (
+      const { sequence, time, data } of this.given.streams[shard]!.messages.slice(state.received).slice(0, count)
+    ) {
+      const message = decodeMessage(data);
+      state.queue.push({ sequence, time, data, message, verdict: state.acceptance.accept(message) });
+      state.received = sequence;
+    }
+  }
+
+  /** Applies what was received, as far as it fits one transaction. */
+  apply(shard: number): Applied | undefined {
+    const { queue } = this.shards[shard]!;
+    if (queue.length === 0) return undefined;
+    const applied = this.engine.apply(new Map([[shard, queue]]));
+    if (applied.kind === "schema changed") this.install();
+    if (applied.kind === "applied") queue.splice(0, applied.messages.get(shard));
+    return applied;
+  }
+
+  /** Lays on what is parked, as far as it can be. */
+  layParked(): void {
+    this.applier.waiting.retry();
+    while (this.applier.layParked());
+  }
+
+  close(): void {
+    this.db.close();
+  }
+}
+
+/** Lets promises that are settled run what waits for them. */
+export async function settle(): Promise<void> {
+  for (let i = 0; i < 8; i++) await Promise.resolve();
+}
+
+/** A gap can't be settled while no other node has the table's schema: rounds after which it is left. */
+const GAP_ROUNDS = 60;
+/** Time goes fast here: with each look at the clock. */
+const GAP_STEPS = 10;
+
+/** Publishes, delivers and applies until no node has anything to do. */
+export async function converge(nodes: readonly CoreNode[], streams: readonly MemoryStream[]): Promise<void> {
+  let gapsAlone = 0;
+  for (let round = 0; round < 400; round++) {
+    let [quiet, owed] = [true, false];
+    for (const [shard, stream] of streams.entries()) {
+      for (const node of nodes) {
+        node.publish(shard);
+        await settle();
+        node.publish(shard);
+        quiet &&= node.shards[shard]!.publisher.kind === "ready";
+      }
+      quiet &&= stream.network.length === 0;
+      stream.flush();
+      await settle();
+      for (const node of nodes) {
+        node.receive(shard, Infinity);
+        for (let kind = node.apply(shard)?.kind; kind !== undefined; kind = node.apply(shard)?.kind) {
+          if (kind === "replaced") throw new Error("replaced");
+        }
+        node.layParked();
+        node.engine.publishNotes();
+        for (let step = 0; step < GAP_STEPS; step++) node.engine.settleGaps();
+        owed ||= readGaps(node.db).length > 0 || node.engine.references?.areWhole === false;
+      }
+    }
+    if (quiet && owed) gapsAlone++;
+    if (quiet && (!owed || gapsAlone > GAP_ROUNDS)) return;
+  }
+  throw new Error("the nodes do not come to rest");
+}

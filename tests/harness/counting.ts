@@ -1,0 +1,29 @@
+/** How much work is done on a database: a test that measured time would depend on the machine. */
+import type { Database } from "../../src/core/database_interface.ts";
+
+export interface Counting extends Database {
+  /** rows that were read or written through it */
+  rows: number;
+}
+
+export function counting(db: Database): Counting {
+  const counted: Counting = Object.assign(Object.create(db), { rows: 0 });
+  const count = <T extends readonly unknown[]>(rows: T): T => {
+    counted.rows += rows.length;
+    return rows;
+  };
+  counted.prepare = (sql) => {
+    const statement = db.prepare(sql);
+    return {
+      run: (...params) => {
+        const rows = statement.run(...params);
+        counted.rows += rows;
+        return rows;
+      },
+      get: (...params) => count([statement.get(...params)])[0],
+      all: (...params) => count(statement.all(...params)),
+      iterate: (...params) => count([...statement.iterate(...params)]),
+    };
+  };
+  return counted;
+}

@@ -1,0 +1,26 @@
+/** A log for tests, which keeps what it is told. */
+import { Problems } from "../../src/core/problems.ts";
+import type { Log, LogFields } from "../../src/core/runtime_interface.ts";
+
+export interface LogEntry {
+  readonly level: "debug" | "info" | "warn" | "error";
+  readonly message: string;
+  readonly fields: LogFields;
+}
+
+export interface KeptLog extends Log {
+  readonly entries: readonly LogEntry[];
+}
+
+export function keptLog(): KeptLog {
+  const entries: LogEntry[] = [];
+  const at = (level: LogEntry["level"]) => (message: string, fields: LogFields = {}): void => {
+    entries.push({ level, message, fields });
+  };
+  return { entries, debug: at("debug"), info: at("info"), warn: at("warn"), error: at("error") };
+}
+
+/** A registry of its own, which tells this log. */
+export function problemsIn(log: Log): Problems {
+  return new Problems({ log, clock: performance });
+}

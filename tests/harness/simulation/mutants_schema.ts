@@ -1,0 +1,103 @@
+/** What triggers, the schema and clones promise, broken one at a time. */
+import { type Mutant, mutant } from "./mutant.ts";
+
+export const SCHEMA: readonly Mutant[] = [
+  mutant(
+    "key counts as changed as a whole",
+    "a key has changed when any of its columns has",
+    "sqlite/changelog/triggers",
+    '.join(" OR ");',
+    '.join(" AND ");',
+  ),
+  mutant(
+    "displaced parent forgotten",
+    "a row that is displaced by its own child, and takes it along, is logged as deleted",
+    "sqlite/changelog/triggers",
+    'trigger("gone", "DELETE", settleDeleted, ` WHEN ${marked}`),',
+    "",
+  ),
+  mutant(
+    "key change not logged",
+    "an UPDATE that changes the key is a delete and an upsert",
+    "sqlite/changelog/triggers",
+    "` WHEN ${keyChanged}`",
+    '" WHEN 0"',
+  ),
+  mutant(
+    "stale image after a cascade",
+    "where a foreign key has an action for UPDATE, the image is read from the row",
+    "sqlite/catalog/introspect",
+    'if (cascades.length === 0) return "none";',
+    'if (cascades.length >= 0) return "none";',
+  ),
+  mutant(
+    "triggers not put last",
+    "Marmot's triggers are the last of their table",
+    "sqlite/install/install",
+    "const overtaken = this.overtaken.has(fold(table.name)) || (ours.length > 0 && isOvertaken(triggers));",
+    "const overtaken = false;",
+  ),
+  mutant(
+    "stale images kept",
+    "rows with entries made before the triggers were last again are logged anew",
+    "sqlite/install/install",
+    "this.logs.refresh(table, since);",
+    "",
+  ),
+  mutant(
+    "echo",
+    "what a trigger inserts into a replicated table or a change log is left out on the applying connection",
+    "sqlite/writer/trigger_policy",
+    "if (action === SQLITE_INSERT && (this.arrives(first) || this.silenced.has(trigger))) return SQLITE_IGNORE;",
+    "",
+  ),
+  mutant(
+    "triggers insert twice",
+    "what a trigger inserted at the origin is not inserted again",
+    "sqlite/writer/trigger_policy",
+    "return table !== null && (fold(table).startsWith(PREFIX) || this.captured.has(fold(table)));",
+    "return table !== null && fold(table).startsWith(PREFIX);",
+  ),
+  mutant(
+    "triggers update and delete twice",
+    "what a trigger changed at the origin is not changed again",
+    "sqlite/writer/trigger_policy",
+    "for (const target of learned.changes) this.guard(target);",
+    "",
+  ),
+  mutant(
+    "validation twice",
+    "a trigger that refuses a change ran at the origin",
+    "sqlite/writer/trigger_policy",
+    "if (parts !== undefined && !this.mute.has(name)) this.silenceSelects(trigger!, parts, silenced);",
+    "",
+  ),
+  mutant(
+    "all triggers silent",
+    "what a trigger writes outside of replication happens on each node",
+    "sqlite/writer/trigger_policy",
+    "if (silenced) this.silenced.add(name);",
+    "this.silenced.add(name);",
+  ),
+  mutant(
+    "clone with pending entries handed out",
+    "a clone is handed out once its source has read back what is pending in it",
+    "backup/snapshot/clone",
+    "if (marks.ends.size > 0) {",
+    "if (marks.ends.size < 0) {",
+  ),
+  mutant(
+    "clone keeps identity",
+    "a clone is a node of its own",
+    "backup/snapshot/clone",
+    "      forgetIdentity(copy);\n",
+    "",
+  ),
+  mutant(
+    "trouble parks a table",
+    "a lock or a full disk passes: it parks nothing",
+    "replication/apply/table_mapping",
+    `      if (sqliteProblem(error) !== "other") throw error;\n      return error instanceof Error`,
+    "      return error instanceof Error",
+  ),
+];

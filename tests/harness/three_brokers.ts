@@ -1,0 +1,94 @@
+/** Three embedded brokers that are a cluster, each looked after as in a node. */
+import { mkdir, writeFile } from "node:fs/promises";
+import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
+import { Caretaker, type CareTimes } from "../../src/broker/server/cluster_monitor.ts";
+import type { ClusterOptions } from "../../src/broker/server/server_config.ts";
+import type { EmbeddedServer } from "../../src/broker/server/supervisor.ts";
+import { connectAs, eventually, startEmbedded, type TestClient } from "./embedded.ts";
+import { keptLog } from "./recording_log.ts";
+import { freePort } from "./nats.ts";
+import { type TempFolder, tempFolder } from "./tmp.ts";
+
+const PLACES = [0, 1, 2] as const;
+
+export class TestBroker {
+  #running: { readonly server: EmbeddedServer; readonly caretaker: Caretaker } | undefined;
+
+  constructor(private readonly launch: () => Promise<{ server: EmbeddedServer; caretaker: Caretaker }>) {}
+
+  get server(): EmbeddedServer {
+    if (this.#running === undefined) throw new Error("the broker does not run");
+    return this.#running.server;
+  }
+
+  async start(): Promise<void> {
+    this.#running = await this.launch();
+  }
+
+  /** As a node that stops does. */
+  async stop(): Promise<void> {
+    const running = this.#running;
+    this.#running = undefined;
+    await running?.caretaker.close();
+    await running?.server.stop();
+  }
+
+  /** Without leave: nobody takes over. */
+  async end(): Promise<void> {
+    const running = this.#running;
+    this.#running = undefined;
+    await Promise.all([running?.server.stop(), running?.caretaker.close()]);
+  }
+
+  client(): Promise<TestClient> {
+    const { url, credentialsFile } = this.server;
+    return eventually(() => connectAs(url, credentialsFile));
+  }
+
+  /** A node's connection. */
+  link(): Promise<NatsLink> {
+    const { url, credentialsFile: file } = this.server;
+    return eventually(() => connectNats({ urls: [url], auth: { kind: "credentials", file } }, keptLog()));
+  }
+}
+
+export class ThreeBrokers implements AsyncDisposable {
+  private constructor(readonly all: readonly TestBroker[], private readonly folder: TempFolder) {}
+
+  static async start(times: CareTimes): Promise<ThreeBrokers> {
+    const folder = await tempFolder();
+    const ports = await Promise.all(PLACES.map(() => freePort()));
+    const all = await Promise.all(ports.map(async (port, place) => {
+      const path = folder.file(`${place}.db-marmot`);
+      await mkdir(path);
+      await writeFile(`${path}/cluster-secret`, "the-same-on-all-of-them");
+      const peers = ports.filter((other) => other !== port).map((other) => `nats://127.0.0.1:${other}`);
+      const cluster: ClusterOptions = { name: "c", listen: { host: "127.0.0.1", port }, peers };
+      const listen = { host: "127.0.0.1", port: await freePort() };
+      return new TestBroker(async () => {
+        const { server, log } = await startEmbedded({ folder: path, cluster, listen });
+        return { server, caretaker: new Caretaker(server, cluster, log, times) };
+      });
+    }));
+    const brokers = new ThreeBrokers(all, folder);
+    try {
+      await Promise.all(all.map((broker) => broker.start()));
+      return brokers;
+    } catch (error) {
+      await brokers[Symbol.asyncDispose]();
+      throw error;
+    }
+  }
+
+  /** @param name of a broker */
+  named(name: string | undefined): TestBroker {
+    const found = this.all.find(({ server }) => server.name === name);
+    if (found === undefined) throw new Error(`there is no broker ${name}`);
+    return found;
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await Promise.all(this.all.map((broker) => broker.end()));
+    await this.folder[Symbol.asyncDispose]();
+  }
+}

@@ -1,0 +1,251 @@
+/**
+ * Ids that SQLite assigns by itself never collide, whatever the applications of a cluster do, and whatever becomes of its
+ * nodes. Not judged: ids that an application chooses itself, and those that were lost with a file before anyone saw them.
+ */
+import assert from "node:assert/strict";
+import { copyFileSync } from "node:fs";
+import { env } from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import type { Highest, Lane } from "../../src/sqlite/metadata/id_partitions.ts";
+import { dropEntries } from "../../src/sqlite/changelog/change_log.ts";
+import { forgetIdentity } from "../../src/sqlite/catalog/internal_tables.ts";
+import { CoreNode, settle } from "../harness/core_node.ts";
+import { MemoryStream } from "../harness/memory_stream.ts";
+import { Random } from "../harness/random.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+const HISTORIES = 60;
+const BLOCK = 64;
+const MOST_NODES = 6;
+
+const AT_EACH_INSERT = "CREATE TRIGGER app AFTER INSERT ON t BEGIN INSERT INTO u(tid) VALUES (NEW.id), (NEW.id); END";
+const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v TEXT UNIQUE, w INT);
+  CREATE TABLE u(id INTEGER PRIMARY KEY AUTOINCREMENT, tid INT); ${AT_EACH_INSERT}`;
+const COLUMNS = ["x", "y", "z"];
+/** seen by the application's connection alone */
+const note = (table: string) =>
+  `CREATE TEMP TRIGGER note_${table} AFTER INSERT ON main.${table} BEGIN INSERT INTO given VALUES ('${table}', NEW.id); END`;
+
+interface Offer {
+  readonly lane: Lane;
+  readonly floor: Highest;
+}
+
+class Member {
+  node!: CoreNode;
+  app!: DatabaseSync;
+  copy: { readonly path: string; readonly given: ReadonlySet<string>; readonly columns: number } | undefined;
+  /** cut off for so many events */
+  away = 0;
+  columns = 0;
+
+  constructor(private readonly history: History, readonly path: string, public lane: Lane) {}
+
+  open(): void {
+    const { random, stream } = this.history;
+    this.node = new CoreNode({ path: this.path, streams: [stream], hex: (digits) => random.hex(digits) });
+    this.app = new DatabaseSync(this.path, { timeout: 0 });
+    this.app.exec(`PRAGMA synchronous = OFF; CREATE TEMP TABLE given(name, id); ${note("t")}; ${note("u")}`);
+  }
+
+  /** From the next install on. */
+  use(lane: Lane, floor: Highest = {}): void {
+    this.lane = lane;
+    this.node.ids.adopt(lane, floor);
+    this.node.install();
+  }
+
+  close(): void {
+    this.node.close();
+    this.app.close();
+  }
+
+  /** Publishes all there is. A publisher that starts needs what the stream has. */
+  async publish(): Promise<void> {
+    const { stream, given, published } = this.history;
+    for (let quiet = 0; quiet < 2;) {
+      const before = stream.messages.length;
+      this.node.publish(0);
+      await settle();
+      stream.flush();
+      await settle();
+      const isReady = this.node.shards[0]!.publisher.kind === "ready";
+      if (!isReady) this.apply(Infinity);
+      quiet = isReady && stream.messages.length === before ? quiet + 1 : 0;
+    }
+    for (const [key, member] of given) if (member === this) published.add(key);
+  }
+
+  apply(count: number): void {
+    this.node.receive(0, count);
+    while (this.node.apply(0) !== undefined);
+    this.node.layParked();
+  }
+}
+
+class History {
+  readonly stream = new MemoryStream("changes-1");
+  readonly given = new Map<string, Member>();
+  readonly published = new Set<string>();
+  private readonly members: Member[] = [];
+  private offer: Offer = { lane: this.lane(1, 2), floor: {} };
+  private born = 0;
+  private serial = 100;
+
+  constructor(readonly random: Random, private readonly folder: TempFolder) {}
+
+  private lane(place: number, of: number): Lane {
+    return { place, of, block: BLOCK, holder: "" };
+  }
+
+  async run(): Promise<void> {
+    const first = new Member(this, this.folder.file("0"), this.lane(0, 2));
+    const file = new DatabaseSync(first.path);
+    file.exec(`PRAGMA synchronous = OFF; ${SCHEMA}`);
+    file.close();
+    first.open();
+    first.use(first.lane);
+    this.members.push(first);
+    const size = 2 + this.random.below(MOST_NODES - 1);
+    await this.clone(first);
+    for (let left = 30 + this.random.below(30); left > 0; left--) await this.event(size);
+    for (const member of this.members) member.close();
+  }
+
+  private async event(size: number): Promise<void> {
+    const { random } = this;
+    const member = random.pick(this.members);
+    const x = random.next();
+    member.away = Math.max(0, member.away - 1);
+    if (x < .52) this.write(member);
+    else if (x < .77 && member.away === 0) {
+      await member.publish();
+      member.apply(random.below(this.stream.messages.length + 1));
+    } else if (x < .80) member.away = 5 + random.below(16);
+    else if (x < .87 && this.members.length < size && member.away === 0) await this.clone(member);
+    else if (x < .877 && this.members.length > 2) this.members.splice(this.members.indexOf(member), 1)[0]!.close();
+    else if (x < .91 && member.copy === undefined) this.copy(member);
+    else if (x < .95 && member.copy !== undefined && member.away === 0) await this.putBack(member);
+    else if (x < .96 && member.columns < COLUMNS.length) {
+      // what it writes from now on waits on the others for their column
+      member.app.exec(`ALTER TABLE t ADD COLUMN ${COLUMNS[member.columns++]}`);
+      member.node.install();
+    } else if (x < .97) member.app.exec("VACUUM");
+    else if (x < .985) this.rebuild(member);
+    else {
+      member.app.exec("DELETE FROM sqlite_sequence");
+      member.node.ids.look();
+    }
+  }
+
+  private copy(member: Member): void {
+    const given = new Set([...this.given].filter(([, giver]) => giver === member).map(([key]) => key));
+    const path = `${member.path}.copy`;
+    copyFileSync(member.path, path);
+    member.copy = { path, given, columns: member.columns };
+  }
+
+  /** The stream is read to its end, and the lane is what the registry says. */
+  private async putBack(member: Member): Promise<void> {
+    const { path, given, columns } = member.copy!;
+    member.close();
+    copyFileSync(path, member.path);
+    for (const [key, giver] of this.given) {
+      if (giver === member && !this.published.has(key) && !given.has(key)) this.given.delete(key);
+    }
+    member.columns = columns;
+    member.open();
+    member.apply(Infinity);
+    await member.publish();
+    member.use(member.lane);
+  }
+
+  private async clone(source: Member): Promise<void> {
+    await source.publish();
+    source.apply(Infinity);
+    const member = new Member(this, this.folder.file(String(++this.born)), this.offer.lane);
+    copyFileSync(source.path, member.path);
+    const file = openDatabase(member.path);
+    file.exec("PRAGMA synchronous = OFF");
+    dropEntries(file);
+    forgetIdentity(file);
+    file.close();
+    member.columns = source.columns;
+    member.open();
+    member.use(this.offer.lane, this.offer.floor);
+    this.members.push(member);
+    const widest = this.members.filter(({ away }) => away === 0).sort((a, b) => a.lane.of - b.lane.of)[0]!;
+    const { place, of } = widest.lane;
+    widest.use(this.lane(place, 2 * of));
+    this.offer = { lane: this.lane(place + of, 2 * of), floor: widest.node.ids.floor() };
+  }
+
+  private rebuild({ app, node, columns }: Member): void {
+    const added = COLUMNS.slice(0, columns).map((name) => `, ${name}`).join("");
+    app.exec(`BEGIN IMMEDIATE; CREATE TABLE new_t(id INTEGER PRIMARY KEY AUTOINCREMENT, v TEXT UNIQUE, w INT${added});
+      INSERT INTO new_t SELECT * FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t; ${AT_EACH_INSERT}; COMMIT;
+      DROP TRIGGER IF EXISTS temp.note_t; ${note("t")}`);
+    // a migration's end: Marmot looks, and puts triggers and counter right
+    node.install();
+  }
+
+  /** One transaction of the application, after which Marmot mostly looks. */
+  private write(member: Member): void {
+    const { app } = member;
+    app.exec("DELETE FROM given; BEGIN IMMEDIATE");
+    for (let i = this.random.pick([1, 1, 1, 3]); i > 0; i--) this.statement(app);
+    app.exec(this.random.next() < .1 ? "ROLLBACK" : "COMMIT");
+    for (const { name, id } of app.prepare("SELECT name, id FROM given").all()) {
+      const key = `${name} ${id}`;
+      assert.ok(!this.given.has(key), `${key} was given twice, by ${this.given.get(key)?.path} and ${member.path}`);
+      this.given.set(key, member);
+    }
+    if (this.random.next() < .9) member.node.ids.look();
+  }
+
+  private statement(app: DatabaseSync): void {
+    const { random } = this;
+    const fresh = () => String(this.serial++);
+    const some = () => random.below(2) === 0 ? fresh() : String(random.below(60));
+    const rows = (count: number, value: () => string) =>
+      Array.from({ length: count }, () => `('${value()}', 0)`).join(", ");
+    const kind = random.below(12);
+    const few = random.pick([1, BLOCK / 4]);
+    if (kind < 5) app.exec(`INSERT INTO t(v, w) VALUES ${rows(1, fresh)}`);
+    else if (kind === 5) app.exec(`INSERT INTO t(v, w) VALUES ${rows(random.pick([5, 10, BLOCK / 4]), fresh)}`);
+    else if (kind === 6) {
+      app.exec(`INSERT INTO t(v, w) SELECT 's${fresh()}-' || id, w FROM t LIMIT ${random.below(BLOCK / 4)}`);
+    } else if (kind === 7) {
+      app.exec(`INSERT INTO t(v, w) VALUES ${rows(few, some)} ON CONFLICT (v) DO UPDATE SET w = w + 1`);
+    } else if (kind === 8) {
+      app.exec(`INSERT OR ${random.pick(["IGNORE", "REPLACE"])} INTO t(v, w) VALUES ${rows(few, some)}`);
+    } else if (kind === 9) {
+      const table = random.pick(["t", "u"]);
+      app.exec(`DELETE FROM ${table} WHERE id > (SELECT max(id) FROM t) - ${random.pick([1, 10, 1000])}`);
+    } else if (kind === 10) app.exec("INSERT INTO u(tid) VALUES (1), (2), (3)");
+    else if (random.next() < .1) {
+      const other = `(SELECT max(id) FROM t) + ${1 + random.below(98)}`;
+      app.exec(`UPDATE t SET id = ${other} WHERE id = (SELECT min(id) FROM t)`);
+    } else if (random.next() < .2) {
+      app.exec(
+        `INSERT INTO t(id, v) SELECT max(id) + ${1 + random.below(98)}, 'own${fresh()}' FROM t HAVING max(id) > 0`,
+      );
+      app.exec("DELETE FROM given WHERE name = 't' AND id = last_insert_rowid()");
+    }
+  }
+}
+
+test("no id that SQLite assigns is given twice", async () => {
+  const first = Number(env.MARMOT_SEED ?? 1);
+  const last = env.MARMOT_SEED === undefined ? Number(env.MARMOT_HISTORIES ?? HISTORIES) : first;
+  for (let seed = first; seed <= last; seed++) {
+    await using folder = await tempFolder();
+    try {
+      await new History(new Random(seed), folder).run();
+    } catch (error) {
+      throw new Error(`history of seed ${seed} (MARMOT_SEED=${seed}): ${error}`, { cause: error });
+    }
+  }
+});

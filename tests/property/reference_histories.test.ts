@@ -1,0 +1,195 @@
+/**
+ * Three nodes insert the same rows at random, each under ids of its own, and rows that refer to them, while messages come when
+ * they like, nodes are killed and a table is rebuilt: in the end nobody refers to what is gone, and what was written last of each
+ * row is there. SEED and SEEDS say which histories.
+ */
+import assert from "node:assert/strict";
+import { env } from "node:process";
+import { test } from "node:test";
+import { converge, settle } from "../harness/core_node.ts";
+import { CoreMember } from "../harness/core_pair.ts";
+import { MemoryStream } from "../harness/memory_stream.ts";
+import { Random } from "../harness/random.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+/** Of each shape */
+const HISTORIES = 4;
+const STEPS = 500;
+/** So long all nodes insert the same, and one of them is away */
+const TIME_STEPS = 100;
+/** Each node gives ids of its own, as lanes do */
+const LANE = 1_000;
+
+/** Rows that all nodes insert, each of which refers to one of the table before, and in the end rows of one node alone. */
+interface Shape {
+  readonly schema: string;
+  /** by table: how a row is known, but for its id; in it, $time and $code stand for what nodes agree about, $1 for what it refers to */
+  readonly same: readonly (readonly [table: string, key: string, row: Readonly<Record<string, string>>])[];
+  /** what a row of one node refers to, as people would say it */
+  readonly said: string;
+}
+
+const GRANTED = "granted(id INTEGER PRIMARY KEY, mark TEXT, said INTEGER";
+
+const SHAPES: Readonly<Record<string, Shape>> = {
+  "as Django has them": {
+    schema: `CREATE TABLE model(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
+      CREATE TABLE permission(id INTEGER PRIMARY KEY, model INTEGER NOT NULL REFERENCES model, code TEXT, UNIQUE (model, code));
+      CREATE TABLE ${GRANTED}, a INTEGER REFERENCES permission)`,
+    same: [["model", "id", { name: "'$time'" }], ["permission", "id", { model: "$1", code: "'$code'" }]],
+    said: "SELECT name || code FROM permission AS p JOIN model AS m ON m.id = model WHERE p.id = a",
+  },
+  "a tree in one table": {
+    schema:
+      `CREATE TABLE folder(id INTEGER PRIMARY KEY, parent INTEGER REFERENCES folder ON DELETE CASCADE, path TEXT UNIQUE);
+      CREATE TABLE ${GRANTED}, a INTEGER REFERENCES folder(id) ON DELETE CASCADE)`,
+    same: [["folder", "id", { path: "'$time'" }], ["folder", "id", { parent: "$1", path: "'$time$code'" }]],
+    said: "SELECT f.path FROM folder AS f JOIN folder AS p ON p.id = f.parent WHERE f.id = a",
+  },
+  "keys of two columns": {
+    schema: `CREATE TABLE place(a INTEGER, b TEXT, name TEXT UNIQUE, PRIMARY KEY (b, a)) WITHOUT ROWID;
+      CREATE TABLE part(a INTEGER, b TEXT, x INTEGER, y TEXT, name TEXT, PRIMARY KEY (a, b), UNIQUE (x, y, name),
+        FOREIGN KEY (x, y) REFERENCES place(a, b));
+      CREATE TABLE ${GRANTED}, a INTEGER, b TEXT, FOREIGN KEY (a, b) REFERENCES part)`,
+    same: [["place", "a, b", { name: "'$time'" }], ["part", "a, b", { "x, y": "$1", name: "'$code'" }]],
+    said: `SELECT q.name || p.name FROM part AS p JOIN place AS q ON (q.a, q.b) = (x, y)
+      WHERE (p.a, p.b) = (granted.a, granted.b)`,
+  },
+};
+
+class Application {
+  private last = 0;
+  /** model and code of each permission that is granted, and what was said of it last, by its mark */
+  readonly granted = new Map<string, readonly [permission: string, said: number]>();
+  private said = 0;
+
+  constructor(
+    readonly member: CoreMember,
+    private readonly shape: Shape,
+    private readonly place: number,
+    private readonly random: Random,
+  ) {
+    member.run("PRAGMA foreign_keys = ON");
+  }
+
+  private insert(table: string, row: Readonly<Record<string, string>>): void {
+    // a row of that name may still refer to what was displaced
+    this.member.run(`INSERT OR IGNORE INTO ${table}(${Object.keys(row).join()}) VALUES (${Object.values(row).join()})`);
+  }
+
+  /** The table is made anew, as migrations do: a gap beside what is being mended. */
+  rebuild(): void {
+    const [sql] = this.member.rows("SELECT sql FROM sqlite_schema WHERE name = 'granted'").flat();
+    this.member.run(`PRAGMA foreign_keys = OFF; ${String(sql).replace(/"?granted"?/, "made")};
+      INSERT INTO made SELECT * FROM granted; DROP TABLE granted; ALTER TABLE made RENAME TO granted;
+      PRAGMA foreign_keys = ON`);
+  }
+
+  /** Changes or deletes a row of its own, which refers to what any node has inserted. */
+  private change(): void {
+    const { member, random, granted } = this;
+    const mark = random.pick([...granted.keys()]);
+    if (random.below(12) === 0) {
+      member.run(`DELETE FROM granted WHERE mark = '${mark}'`);
+      granted.delete(mark);
+    } else {
+      member.run(`UPDATE granted SET said = ${++this.said} WHERE mark = '${mark}'`);
+      granted.set(mark, [granted.get(mark)![0], this.said]);
+    }
+  }
+
+  /** As frameworks do: what is there already is not inserted. @param time all nodes insert the same at one time */
+  step(time: number): void {
+    const { member, random } = this;
+    if (this.granted.size > 0 && random.below(3) > 0) return this.change();
+    const id = this.place * LANE + ++this.last;
+    const code = random.pick(["x", "y"]);
+    let above = "NULL";
+    for (const [table, key, same] of this.shape.same) {
+      const row = Object.fromEntries(
+        Object.entries(same).map(([column, value]) => {
+          return [column, value.replace("$time", `${time}`).replace("$code", code).replace("$1", above)];
+        }),
+      );
+      const where = Object.entries(row).map(([columns, value]) => `(${columns}) = (${value})`).join(" AND ");
+      const [found] = member.rows(`SELECT ${key} FROM ${table} WHERE ${where}`);
+      if (found === undefined) return this.insert(table, { [key]: key === "id" ? `${id}` : `${id}, 'k${id}'`, ...row });
+      above = found.map((value) => typeof value === "string" ? `'${value}'` : `${value}`).join();
+    }
+    const mark = `${this.place}-${this.last}`;
+    const columns = this.shape.same.at(-1)![1] === "id" ? "a" : "a, b";
+    this.insert("granted", { id: `${id}`, mark: `'${mark}'`, said: "0", [columns]: above });
+    this.granted.set(mark, [`${time}${code}`, 0]);
+  }
+}
+
+async function history(seed: number, shape: Shape): Promise<void> {
+  const random = new Random(seed);
+  await using folder = await tempFolder();
+  const streams = Array.from({ length: 1 + seed % 2 }, (_, shard) => new MemoryStream(`changes-${shard + 1}`));
+  let [count, time] = [0, 0];
+  const options = {
+    hex: (digits: number) => (++count).toString(16).padStart(digits, "0"),
+    now: () => time += 50,
+    streams,
+    whole: true,
+  };
+  const applications = [1, 2, 3].map((place) => {
+    const member = new CoreMember({ ...options, path: folder.file(`${place}.db`) }, shape.schema, () => {});
+    return new Application(member, shape, place, random);
+  });
+  const act = async (application: Application) => {
+    const { member, member: { node } } = application;
+    const shard = random.below(streams.length);
+    const stream = streams[shard]!;
+    const what = random.below(20);
+    if (what < 7) {
+      node.publish(shard, 1 + random.below(3));
+      if (random.below(2) === 0) node.engine.publishNotes();
+    } else if (what < 12) {
+      for (let left = random.below(4); left > 0 && stream.network.length > 0; left--) stream.deliver();
+    } else if (what < 18) {
+      node.receive(shard, 1 + random.below(3));
+      node.apply(shard);
+    } else if (what < 19) node.engine.settleGaps();
+    else if (random.below(4) > 0) member.restart();
+    else application.rebuild();
+    await settle();
+  };
+  try {
+    for (let step = 0; step < STEPS; step++) {
+      const application = random.pick(applications);
+      const time = Math.floor(step / TIME_STEPS);
+      const isAway = time % (applications.length + 1) === applications.indexOf(application);
+      if (random.below(3) === 0) application.step(time);
+      else if (!isAway) await act(application);
+    }
+    // the last notes come behind what they are about
+    const members = applications.map(({ member }) => member);
+    for (let round = 0; round < 6; round++) await converge(members.map(({ node }) => node), streams);
+    const granted = `SELECT mark, (${shape.said}), said FROM granted ORDER BY mark`;
+    const all = applications.flatMap((application) => [...application.granted]);
+    const written = all.map(([mark, rest]) => [mark, ...rest]).sort(([a], [b]) => a! < b! ? -1 : 1);
+    for (const member of members) {
+      assert.deepEqual(member.rows("SELECT * FROM pragma_foreign_key_check"), []);
+      assert.deepEqual(member.rows(granted), written);
+      for (const table of new Set(["granted", ...shape.same.map(([table]) => table)])) {
+        const sql = `SELECT * FROM ${table} ORDER BY 1, 2`;
+        assert.deepEqual(member.rows(sql), members[0]!.rows(sql));
+      }
+    }
+  } finally {
+    for (const { member } of applications) member.close();
+  }
+}
+
+for (const [name, shape] of Object.entries(SHAPES)) {
+  test(`rows that refer to what several nodes have inserted refer to the one that stays, in random histories: ${name}`, async () => {
+    const [first, count] = env.SEED === undefined ? [1, HISTORIES] : [Number(env.SEED), Number(env.SEEDS ?? 1)];
+    for (let seed = first; seed < first + count; seed++) {
+      await history(seed, shape).catch((error) => {
+        throw new Error(`SEED=${seed}: ${error instanceof Error ? error.stack : error}`);
+      });
+    }
+  });
+}

@@ -1,0 +1,107 @@
+/**
+ * Two nodes change one schema at random, each its own copy, while both write, and the changes travel: nothing is refused that
+ * would not be refused alone, no row is lost, and in the end both are equal.
+ */
+import assert from "node:assert/strict";
+import { env } from "node:process";
+import { test } from "node:test";
+import { differences, meaningsOf, readObjects } from "../../src/sqlite/ddl/schema_objects.ts";
+import type { CoreMember } from "../harness/core_pair.ts";
+import { Random } from "../harness/random.ts";
+import { schemaPair } from "../harness/schema_pair.ts";
+
+const HISTORIES = 4;
+const STEPS = 30;
+const MOST_MS = 1_500;
+
+/** The application of a node: it knows its own schema only, as SQLite tells it. */
+class Application {
+  /** keys of the rows that it wrote */
+  readonly written: string[] = [];
+
+  constructor(private readonly member: CoreMember, private readonly random: Random, private readonly name: string) {}
+
+  private names(sql: string): string[] {
+    return this.member.rows(sql).map(([name]) => String(name));
+  }
+
+  step(place: number): void {
+    const { random, member } = this;
+    const tables = this.names(
+      "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB '__marmot__*' AND name NOT GLOB 'sqlite_*'",
+    );
+    const table = random.pick(tables);
+    const columns = this.names(`SELECT name FROM pragma_table_info('${table}') WHERE pk = 0`);
+    const column = columns.length > 0 ? random.pick(columns) : undefined;
+    const fresh = `${this.name}${place}`;
+    const write = () => {
+      this.written.push(`${fresh}`);
+      const [into, value] = column === undefined ? ["", ""] : [`, ${column}`, `, '${fresh}'`];
+      member.run(`INSERT INTO ${table}(id${into}) VALUES ('${fresh}'${value})`);
+    };
+    const change = random.pick([
+      write,
+      write,
+      write,
+      () => column !== undefined && member.run(`UPDATE ${table} SET ${column} = '${fresh}'`),
+      () => member.run(`CREATE TABLE t_${fresh}(id TEXT PRIMARY KEY, first)`),
+      () =>
+        member.run(
+          `ALTER TABLE ${table} ADD COLUMN c_${fresh}${random.pick(["", " DEFAULT 5", " TEXT NOT NULL DEFAULT ''"])}`,
+        ),
+      () => column !== undefined && member.run(`ALTER TABLE ${table} RENAME COLUMN ${column} TO r_${fresh}`),
+      () => member.run(`ALTER TABLE ${table} RENAME TO n_${fresh}`),
+      () => column !== undefined && member.run(`CREATE INDEX i_${fresh} ON ${table}(${column})`),
+      () => member.run(`CREATE VIEW v_${fresh} AS SELECT id FROM ${table}`),
+      () => this.rebuild(table, columns, fresh),
+    ]);
+    change();
+  }
+
+  private rebuild(table: string, columns: readonly string[], fresh: string): void {
+    const kept = ["id", ...columns].join(", ");
+    this.member.run(
+      `BEGIN; CREATE TABLE new__${table}(id TEXT PRIMARY KEY${
+        columns.map((name) => `, ${name}`).join("")
+      }, b_${fresh} DEFAULT 1);
+        INSERT INTO new__${table}(${kept}) SELECT ${kept} FROM ${table}; DROP TABLE ${table};
+        PRAGMA legacy_alter_table = ON; ALTER TABLE new__${table} RENAME TO ${table}; PRAGMA legacy_alter_table = OFF; COMMIT`,
+    );
+  }
+}
+
+async function history(seed: number): Promise<void> {
+  const random = new Random(seed);
+  await using pair = await schemaPair("CREATE TABLE t(id TEXT PRIMARY KEY, v); CREATE TABLE u(id TEXT PRIMARY KEY, w)");
+  await pair.travelled();
+  const nodes = [pair.a, pair.b].map((member, place) => {
+    return { member, application: new Application(member, random, "ab"[place]!) };
+  });
+  for (let place = 0; place < STEPS; place++) {
+    const { member, application } = random.pick(nodes);
+    application.step(place);
+    await pair.alone(member, random.below(MOST_MS));
+    if (random.below(5) === 0) await pair.travelled();
+  }
+  await pair.travelled();
+  const [here, there] = nodes.map(({ member }) => meaningsOf(readObjects(member.node.db)));
+  assert.deepEqual([...pair.problems(pair.a), ...pair.problems(pair.b)], []);
+  assert.deepEqual(differences(here!, there!), []);
+  const tables = [...here!.keys()].filter((name) => name.startsWith("table ")).map((name) => name.slice(6));
+  const ids = (member: CoreMember) => tables.flatMap((table) => member.rows(`SELECT id FROM ${table}`)).flat().sort();
+  const written = nodes.flatMap(({ application }) => application.written).sort();
+  for (const { member } of nodes) assert.deepEqual(ids(member), written);
+  for (const table of tables) {
+    const sql = `SELECT * FROM ${table} ORDER BY id`;
+    assert.deepEqual(pair.b.rows(sql), pair.a.rows(sql), table);
+  }
+}
+
+test("two nodes that change one schema at random end with all of it, and with all rows", async () => {
+  const [first, count] = env.SEED === undefined ? [1, HISTORIES] : [Number(env.SEED), 1];
+  for (let seed = first; seed < first + count; seed++) {
+    await history(seed).catch((error) => {
+      throw new Error(`SEED=${seed}: ${error instanceof Error ? error.stack : error}`);
+    });
+  }
+});

@@ -1,0 +1,176 @@
+/** A table that one node wrote to without triggers, where others know less of it than they seem to. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
+import { settle } from "../harness/core_node.ts";
+import { CoreMember, corePair } from "../harness/core_pair.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
+  "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT;";
+
+async function trio(schema = SCHEMA) {
+  const folder = await tempFolder();
+  let [count, time] = [0, 0];
+  const options = { hex: (digits: number) => (++count).toString(16).padStart(digits, "0"), now: () => time += 50 };
+  const pair = await corePair(schema, options);
+  const { stream } = pair;
+  const third = (path = folder.file("c.db"), its = schema) =>
+    new CoreMember({ ...options, streams: [stream], path }, its, () => {});
+  const hear = ({ node }: CoreMember) => {
+    node.receive(0, Infinity);
+    while (node.apply(0) !== undefined);
+    node.layParked();
+  };
+  /** They go on for so many rounds, of half a second and more. */
+  const go = async (members: readonly CoreMember[], rounds: number) => {
+    for (let round = 0; round < rounds; round++) {
+      time += 500;
+      for (const member of members) {
+        member.node.publish(0);
+        member.node.engine.settleGaps();
+        stream.flush();
+        await settle();
+        hear(member);
+      }
+    }
+  };
+  const kinds = () => stream.messages.map(({ data }) => decodeMessage(data).kind);
+  /** Goes on until the node has asked so often. */
+  const asked = async (member: CoreMember, times: number) => {
+    while (kinds().filter((kind) => kind === "question").length < times) await go([member], 1);
+  };
+  const [c, copies] = [third(), [] as CoreMember[]];
+  /** A node on a copy of the database of another one. */
+  const copyOf = async ({ node }: CoreMember) => {
+    const to = folder.file("copy.db");
+    const clock = { now: () => 0, sleep: () => Promise.resolve() };
+    await cloneDatabase({ from: node.db.path, to, log: keptLog(), clock, signal: new AbortController().signal });
+    copies.push(third(to, ""));
+    return copies.at(-1)!;
+  };
+  return {
+    ...pair,
+    c,
+    copyOf,
+    hear,
+    go,
+    kinds,
+    asked,
+    async [Symbol.asyncDispose]() {
+      for (const member of [c, ...copies]) member.close();
+      await pair[Symbol.asyncDispose]();
+      await folder[Symbol.asyncDispose]();
+    },
+  };
+}
+
+test("a copy that was made before a table was compared does not say that all nodes have its rows", async () => {
+  await using nodes = await trio();
+  const { a, b, copyOf, go } = nodes;
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await go([a, b], 3);
+  a.run(`${REBUILD} INSERT INTO t VALUES (2, 'unseen')`);
+  await go([a], 1);
+  const copy = await copyOf(a);
+  await go([a, copy], 60);
+  assert.deepEqual([a, copy].map(({ node }) => readGaps(node.db).length), [1, 1]);
+  await go([a, b, copy], 60);
+  assert.deepEqual([a, b, copy].map(({ node }) => readGaps(node.db).length), [0, 0, 0]);
+  assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "one"], [2, "unseen"]]);
+});
+
+test("a node that has not renamed a table yet takes what is asked about it under the new name", async () => {
+  await using nodes = await trio();
+  const { a, b, c, hear, go, asked } = nodes;
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await go([a, b, c], 3);
+  a.run(`${REBUILD} UPDATE t SET v = 'unseen'`);
+  await asked(a, 1);
+  [b, c].forEach(hear);
+  for (const { app } of [a, c]) app.exec("ALTER TABLE t RENAME TO n");
+  await asked(a, 2);
+  hear(b);
+  b.run("ALTER TABLE t RENAME TO n");
+  b.node.publish(0);
+  await go([c, a], 20);
+  assert.deepEqual(readGaps(a.node.db), []);
+  hear(b);
+  assert.deepEqual([b, c].map((member) => member.rows("SELECT v FROM n")), [[["unseen"]], [["unseen"]]]);
+});
+
+test("what a node wrote under the old name behind such a question stays, and so does its UNIQUE value", async () => {
+  const unique = "id INTEGER PRIMARY KEY, v UNIQUE";
+  await using nodes = await trio(`CREATE TABLE t(${unique})`);
+  const { a, b, c, hear, go, kinds, asked } = nodes;
+  a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
+  await go([a, b, c], 3);
+  a.run(`${REBUILD.replace("id INTEGER PRIMARY KEY, v", unique)} UPDATE t SET v = v || ' unseen'`);
+  await asked(a, 1);
+  [b, c].forEach(hear);
+  for (const { app } of [a, c]) app.exec("ALTER TABLE t RENAME TO n");
+  await asked(a, 2);
+  hear(b);
+  b.run("UPDATE t SET v = 'of b' WHERE id = 1; INSERT INTO t VALUES (3, 'two unseen')");
+  b.node.publish(0);
+  const late = nodes.stream.network.splice(0);
+  while (!kinds().includes("answer")) await go([c], 1);
+  hear(a);
+  while (nodes.stream.network.length === 0) a.node.engine.settleGaps();
+  nodes.stream.network.unshift(...late);
+  await go([b], 1);
+  b.run("ALTER TABLE t RENAME TO n");
+  await go([a, b, c], 20);
+  assert.deepEqual(readGaps(a.node.db), []);
+  const rows = [[1, "of b"], [3, "two unseen"]];
+  assert.deepEqual([a, b, c].map((member) => member.rows("SELECT * FROM n ORDER BY id")), [rows, rows, rows]);
+});
+
+test("what another node writes behind such a question may have no UNIQUE value that this one can compute", async () => {
+  await using nodes = await trio();
+  const { a, b, hear, go, asked } = nodes;
+  a.run("INSERT INTO t VALUES (1, '{}')");
+  await go([a, b], 3);
+  const index = "CREATE UNIQUE INDEX name ON t(json_extract(v, '$.name'))";
+  a.run(`${REBUILD} INSERT INTO t VALUES (2, '{}'); ${index}`);
+  await asked(a, 1);
+  hear(b);
+  b.run("INSERT INTO t VALUES (3, 'no JSON')");
+  await go([a, b], 3);
+  assert.deepEqual(a.rows("SELECT id FROM t"), [[1], [2]]);
+  b.run(`UPDATE t SET v = '{}' WHERE id = 3; ${index}`);
+  await go([a, b], 20);
+  assert.deepEqual(
+    [a, b].map((member) => member.rows("SELECT * FROM t")),
+    Array(2).fill([[1, "{}"], [2, "{}"], [3, "{}"]]),
+  );
+});
+
+test("a question about a renamed table and one about the next that got its old name are two", async () => {
+  await using nodes = await trio();
+  const { a, b, c, go } = nodes;
+  const other = "k TEXT PRIMARY KEY, w";
+  const rename = ({ node, app }: CoreMember) => {
+    app.exec("ALTER TABLE t RENAME TO n");
+    node.install();
+    app.exec(`CREATE TABLE t(${other})`);
+    node.install();
+  };
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await go([a, b, c], 3);
+  [a, c].forEach(rename);
+  a.run("INSERT INTO t VALUES ('k', 'first')");
+  await go([a, c, b], 5);
+  const [ofN, ofT] = [REBUILD.replaceAll(/\bt\b/g, "n"), REBUILD.replace("id INTEGER PRIMARY KEY, v", other)];
+  a.run(`${ofN} UPDATE n SET v = 'unseen'; ${ofT} UPDATE t SET w = 'unseen, too'`);
+  await go([a, b, c], 30);
+  rename(b);
+  await go([a, b, c], 30);
+  const rows = [["unseen", "unseen, too"]];
+  const read = (member: CoreMember) => member.rows("SELECT v, w FROM n, t");
+  assert.deepEqual([a, b, c].map(read), [rows, rows, rows]);
+});

@@ -1,0 +1,199 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { parseArguments } from "../../src/cli/args/parse.ts";
+import { OPTIONS } from "../../src/config/options.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+
+function parse(...argv: string[]) {
+  return parseArguments(argv);
+}
+
+function refusal(...argv: string[]): string {
+  try {
+    parseArguments(argv);
+  } catch (error) {
+    assert.ok(error instanceof MarmotError, String(error));
+    assert.equal(error.exitCode, EXIT.usage);
+    return error.message;
+  }
+  return assert.fail(`${argv.join(" ")} was accepted`);
+}
+
+test("one dash does as well as two, with a blank or an equals sign before the value", () => {
+  const expected = { command: "run", flags: { dbPath: "a b.db" } };
+  assert.deepEqual(parse("--db-path", "a b.db"), expected);
+  assert.deepEqual(parse("--db-path=a b.db"), expected);
+  assert.deepEqual(parse("-db-path", "a b.db"), expected);
+  assert.deepEqual(parse("-db-path=a b.db"), expected);
+  assert.deepEqual(parse("-cleanup", "-db-path=x"), { command: "cleanup", flags: { dbPath: "x" }, force: false });
+  assert.deepEqual(parse("--cleanup", "-force"), { command: "cleanup", flags: {}, force: true });
+});
+
+test("a value is taken as it is, even when it looks like a flag that has one dash too few", () => {
+  assert.deepEqual(parse("--db-path=-create"), { command: "run", flags: { dbPath: "-create" } });
+  assert.deepEqual(parse("--db-path", "-x"), { command: "run", flags: { dbPath: "-x" } });
+  assert.deepEqual(parse("--db-path", "a=b"), { command: "run", flags: { dbPath: "a=b" } });
+});
+
+test("every option has a flag, but for secrets", () => {
+  const { command, ...rest } = parse("--help", "--all");
+  assert.equal(command, "help");
+  const text = "text" in rest ? rest.text : "";
+  for (const option of OPTIONS) {
+    assert.equal(new RegExp(`^ +--${option.flag}[ \n]`, "m").test(text), !option.noFlag, option.flag);
+  }
+  for (const name of ["Examples:", "Exit codes:", "--cleanup", "--version", "status", "clone", "join-command"]) {
+    assert.ok(text.includes(name), name);
+  }
+  for (const code of Object.values(EXIT)) assert.match(text, new RegExp(`^  ${code}  \\w`, "m"));
+});
+
+test("the help fits a screen, and names every command", () => {
+  const help = (...argv: string[]) => {
+    const invocation = parse(...argv);
+    assert.equal(invocation.command, "help");
+    return "text" in invocation ? invocation.text : "";
+  };
+  const short = help("--help");
+  assert.ok(short.split("\n").length <= 25 && short.split("\n").every((line) => line.length <= 84), short);
+  const [, commands = ""] = help("--help", "--all").split("\nCommands:\n");
+  const names = [...commands.matchAll(/^ {2}([a-z][a-z-]+)/gm)].map(([, name]) => name!).filter((name) =>
+    name !== "help"
+  );
+  assert.ok(names.length > 10, commands);
+  for (const name of names) assert.ok(name === "version" || short.includes(name), name);
+});
+
+test("cleanup and version are commands as well", () => {
+  assert.deepEqual(parse("cleanup", "a/my.db", "--force"), {
+    command: "cleanup",
+    flags: { dbPath: "a/my.db" },
+    force: true,
+  });
+  assert.deepEqual(parse("version"), { command: "version" });
+});
+
+test("options stand before or after the command", () => {
+  const expected = {
+    command: "status",
+    flags: { dbPath: "x", logLevel: "debug" },
+    json: true,
+    check: false,
+    watch: false,
+  };
+  assert.deepEqual(parse("status", "--json", "--db-path", "x", "--log-level=debug"), expected);
+  assert.deepEqual(parse("--db-path", "x", "status", "-log-level", "debug", "-json"), expected);
+  const clone = { command: "clone", flags: { dbPath: "a" }, to: "b" };
+  assert.deepEqual(parse("clone", "--db-path", "a", "--to", "b"), clone);
+  assert.deepEqual(parse("--db-path", "a", "clone", "-to=b"), clone);
+});
+
+test("a list is a flag given again, a switch is taken back with --no- or =false", () => {
+  const flags = { include: ["a", "b,c"], wal: false, create: true, backfill: false };
+  const argv = ["--include", "a", "-include=b,c", "--no-wal", "--create=true", "-backfill=false"];
+  assert.deepEqual(parse(...argv), { command: "run", flags });
+});
+
+test("help and versions are given without a database, on every command", () => {
+  assert.equal(parse("--version").command, "version");
+  assert.equal(parse("-v").command, "version");
+  for (const argv of [["-h"], ["help"], ["status", "--help"], ["help", "clone"], ["clone", "-h"]]) {
+    assert.equal(parse(...argv).command, "help", argv.join(" "));
+  }
+});
+
+test("an unknown flag or command is refused, with what was probably meant", () => {
+  const meant: [string[], RegExp][] = [
+    [["--db-pth", "x"], /^Cannot use --db-pth: there is no such flag\. Did you mean --db-path\?$/],
+    [["-db-pth=x"], /^Cannot use -db-pth: there is no such flag\. Did you mean --db-path\?$/],
+    [["--shrads", "2"], /Did you mean --shards\?$/],
+    [["--clean-up"], /Did you mean --cleanup\?$/],
+    [["--nats-credential", "x"], /Did you mean --nats-credentials\?$/],
+    [["status", "--jsno"], /Did you mean --json\?$/],
+    [["--frobnicate"], /there is no such flag\. See marmot --help\.$/],
+    [["statsu", "--db-path", "x"], /"statsu": it is neither a command nor a flag\. Did you mean status\?$/],
+    [["mydb"], /A database is given with --db-path mydb\.$/],
+    [["my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],
+    [["--json"], /belongs to another command/],
+    [["help", "bogus"], /there is no such command\. See marmot --help\.$/],
+  ];
+  for (const [argv, expected] of meant) assert.match(refusal(...argv), expected);
+});
+
+test("a database may stand without its flag, and an application behind --", () => {
+  const flags = { dbPath: "a/my.db" };
+  assert.deepEqual(parse("a/my.db"), { command: "run", flags });
+  assert.deepEqual(parse("status", "a/my.db"), { command: "status", flags, json: false, check: false, watch: false });
+  assert.deepEqual(parse("clone", "a/my.db", "b.db"), { command: "clone", flags, to: "b.db" });
+  assert.deepEqual(parse("clone", "--db-path", "a/my.db", "b.db"), { command: "clone", flags, to: "b.db" });
+  const program = ["./app", "--db-path", "x", "--", "-v"];
+  assert.deepEqual(parse("run", "a/my.db", "--", ...program), { command: "run", flags, program });
+  assert.deepEqual(parse("forget", "vm:/b.db", "--db-path", "a/my.db"), {
+    command: "forget",
+    flags,
+    node: "vm:/b.db",
+    force: false,
+  });
+  assert.match(refusal("status", "a/my.db", "--", "./app"), /an application is run with `marmot run`/);
+});
+
+test("a flag without its value is refused, and says so", () => {
+  assert.match(refusal("--db-path"), /its value is missing\. Give --db-path FILE\.$/);
+  assert.match(refusal("--db-path", "--create"), /Give --db-path FILE, or --db-path=--create if that is meant/);
+  assert.match(refusal("clone", "--db-path", "a"), /Give --to FILE/);
+  assert.match(refusal("--create=maybe"), /must be true or false/);
+});
+
+test("flags that belong to another command are refused", () => {
+  assert.match(refusal("--db-path", "x", "--force"), /goes with --cleanup/);
+  assert.match(refusal("status", "--cleanup"), /give one of them/);
+});
+
+test("a password is not taken as a flag, and not repeated", () => {
+  for (const argv of [["--nats-password", "geheim"], ["--nats-password=geheim"], ["-nats-token=geheim"]]) {
+    const message = refusal(...argv);
+    assert.match(message, /every process of this machine can read a command line.* --nats-(password|token)-file/);
+    assert.doesNotMatch(message, /geheim/);
+  }
+});
+
+test("an option that takes one value refuses another one, and those that may be repeated keep all", () => {
+  const conflicts = parse("conflicts", "a.db", "--restore", "1-2", "--restore=3-4");
+  assert.deepEqual("restore" in conflicts && conflicts.restore, ["1-2", "3-4"]);
+  const restore = parse("restore", "--cluster", "--table", "a", "--table", "b");
+  assert.deepEqual("tables" in restore && restore.tables, ["a", "b"]);
+  const twice = [
+    ["conflicts", "a.db", "--table", "a", "--table", "b"],
+    ["verify", "a.db", "--table", "a", "--table=b"],
+    ["a.db", "--store", "/mnt/one", "--store", "/mnt/other"],
+    ["restore", "--to", "one.db", "--to", "other.db"],
+    ["a.db", "--join", "geheim", "--join", "secret"],
+  ];
+  for (const argv of twice) assert.match(refusal(...argv), /^Cannot use --\w+ twice: .* Give one of them\.$/);
+  assert.doesNotMatch(refusal(...twice.at(-1)!), /geheim|secret/);
+  assert.deepEqual(parse("a.db", "--store", "s", "--store", "s"), {
+    command: "run",
+    flags: { dbPath: "a.db", store: "s" },
+  });
+});
+
+test("of an option that version 0.1 had, the last value counts, as there", () => {
+  const flags = { dbPath: "b", shards: "4", logLevel: "debug" };
+  const argv = [
+    "--db-path",
+    "a",
+    "--shards",
+    "2",
+    "--log-level=info",
+    "--db-path=b",
+    "--shards=4",
+    "--log-level",
+    "debug",
+  ];
+  assert.deepEqual(parse(...argv), { command: "run", flags });
+  assert.deepEqual(parse("clone", "--db-path", "a", "--to", "b", "--to", "c"), {
+    command: "clone",
+    flags: { dbPath: "a" },
+    to: "c",
+  });
+});

@@ -1,0 +1,56 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { timeOf } from "../../src/cli/args/timestamps.ts";
+import { EXIT, MarmotError } from "../../src/core/errors.ts";
+
+const NOW = Date.UTC(2026, 5, 15, 12);
+
+function timeAt(text: string): string {
+  return new Date(timeOf("--at", text, NOW)).toISOString();
+}
+
+function refusal(text: string): string {
+  try {
+    timeOf("--at", text, NOW);
+  } catch (error) {
+    assert.ok(error instanceof MarmotError && error.exitCode === EXIT.usage, String(error));
+    return error.message;
+  }
+  return assert.fail(`${text} was accepted`);
+}
+
+test("a time is in UTC, unless it names a zone", () => {
+  const times: Record<string, string> = {
+    "2026-01-31": "2026-01-31T00:00:00.000Z",
+    "2026-01-31T12:00": "2026-01-31T12:00:00.000Z",
+    "2026-01-31 12:00:05": "2026-01-31T12:00:05.000Z",
+    "2026-01-31T12:00:05.1239Z": "2026-01-31T12:00:05.123Z",
+    "2026-01-31T12:00:05+02:00": "2026-01-31T10:00:05.000Z",
+    "2026-01-31T23:00:05,5-0330": "2026-02-01T02:30:05.500Z",
+    "2026-01-31 12:00:05+02": "2026-01-31T10:00:05.000Z",
+    "2024-02-29T00:00": "2024-02-29T00:00:00.000Z",
+    "2h": "2026-06-15T10:00:00.000Z",
+  };
+  for (const [text, expected] of Object.entries(times)) assert.equal(timeAt(text), expected, text);
+});
+
+test("a day, an hour or a zone that does not exist is refused", () => {
+  const times = ["2026-02-30T00:00", "2026-02-29", "2026-13-01", "2026-01-31T25:00", "2026-01-31T12:61"];
+  for (const text of [...times, "2026-01-31T12:00+99:00"]) {
+    assert.match(refusal(text), /there is no such time\.$/, text);
+  }
+  for (const text of ["yesterday", "5", "2026", "2026-01-31T12:00 or so", "2x"]) {
+    assert.match(refusal(text), /neither a time, such as/, text);
+  }
+});
+
+test("a time in the future is refused, and told what time it is", () => {
+  assert.match(
+    refusal("2027-01-31T12:00"),
+    /^Cannot use --at 2027-01-31T12:00: that is in the future\. It is 2026-06-15T12:00/,
+  );
+  assert.match(refusal("2026-06-15T14:00"), /in the future.* UTC/);
+  assert.equal(timeAt("2026-06-15T14:00+02:00"), "2026-06-15T12:00:00.000Z");
+  // the broker's clock is ahead
+  assert.equal(timeAt("2026-06-15T12:00:01"), "2026-06-15T12:00:01.000Z");
+});

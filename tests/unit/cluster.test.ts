@@ -1,0 +1,49 @@
+import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import type { Broker } from "../../src/core/broker_interface.ts";
+import { startNode } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+function write(path: string, sql: string): void {
+  const app = new DatabaseSync(path);
+  app.exec(sql);
+  app.close();
+}
+
+/** @param changed called after each change of what is said of the cluster */
+function withFacts(facts: Map<string, string>, changed: () => void): Broker {
+  const broker = memoryBroker(new MemoryStream("changes-1"));
+  const change = (key: string, change: (text: string | undefined) => string | undefined) => {
+    const next = change(facts.get(key));
+    if (next !== undefined) {
+      facts.set(key, next);
+      if (key === "cluster") changed();
+    }
+    return Promise.resolve(facts.get(key));
+  };
+  return { ...broker, registry: { ...broker.registry, change } };
+}
+
+test("what the application writes while the first node starts counts among the rows that the cluster began with", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("a.db");
+  write(path, "CREATE TABLE t(id INTEGER PRIMARY KEY)");
+  const facts = new Map<string, string>();
+  const seen: unknown[] = [];
+  const broker = withFacts(facts, () => {
+    const { rows, inStreams } = JSON.parse(facts.get("cluster")!);
+    seen.push([rows?.t?.[0], inStreams]);
+    if (seen.length === 1) write(path, "INSERT INTO t VALUES (1), (2)");
+  });
+  const node = await startNode({
+    dbPath: path,
+    connect: () => Promise.resolve(broker),
+    runtime: systemRuntime(keptLog()),
+  });
+  await node.stop();
+  assert.deepEqual(seen, [[undefined, true], [undefined, false], [2, false]]);
+});

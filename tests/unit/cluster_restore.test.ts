@@ -1,0 +1,88 @@
+/** A running cluster goes back: what other nodes write in the same moment. The process test has the rest. */
+import assert from "node:assert/strict";
+import { copyFileSync } from "node:fs";
+import { test } from "node:test";
+import { BringingBack } from "../../src/backup/restore/cluster_restore.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { settle } from "../harness/core_node.ts";
+import { corePair } from "../harness/core_pair.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+test("what other nodes had written before they had the restored rows goes under them, and what they write then stays", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
+  await using folder = await tempFolder();
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two'), (3, 'three'), (4, 'four'), (5, 'five')");
+  await pair.converged("t");
+  copyFileSync(a.node.db.path, folder.file("past.db"));
+  a.run("UPDATE t SET v = 'wrong' WHERE id = 1");
+  await pair.converged("t");
+  // two messages on their way; one is stored in front of the restored rows, the other one behind them
+  for (const id of [2, 3]) {
+    b.run(`UPDATE t SET v = 'late ${id}' WHERE id = ${id}`);
+    b.node.publish(0);
+  }
+  assert.equal(stream.network.length, 2);
+  // what has not been sent; one of the rows displaces another
+  b.run("DELETE FROM t WHERE id = 5; INSERT OR REPLACE INTO t VALUES (6, 'four')");
+  const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
+  const send = async () => {
+    if (stream.network.length === 2) stream.deliver();
+    a.node.publish(0);
+    await settle();
+    a.node.publish(0);
+    a.node.engine.publishNotes();
+    while (stream.network.length > 1) stream.deliver(1);
+    a.node.receive(0, Infinity);
+    while (a.node.apply(0) !== undefined);
+  };
+  const signal = new AbortController().signal;
+  const clock = { now: () => 0, sleep: (ms: number) => ms === 0 ? Promise.resolve() : send() };
+  try {
+    const back = new BringingBack({ id: "1", db, past, streams: [stream], only: [], clock, signal });
+    assert.deepEqual([...await back.run()], [["t", 1]]);
+    assert.equal(await back.settle(() => pair.converged("t")), 4);
+    assert.deepEqual(b.rows("SELECT v FROM t ORDER BY id"), [["one"], ["two"], ["three"], ["four"], ["five"]]);
+    const lost = readConflicts(b.node.db, {}).map(({ kind, loserNode }) => [kind, loserNode === b.node.id]);
+    const kinds = ["update/delete", "update/delete", "update/update", "update/update"];
+    assert.deepEqual(lost.sort(), kinds.map((kind) => [kind, true]));
+    b.run("UPDATE t SET v = 'new' WHERE id = 4");
+    await pair.converged("t");
+    assert.deepEqual(a.rows("SELECT v FROM t WHERE id = 4"), [["new"]]);
+  } finally {
+    past.close();
+    db.close();
+  }
+});
+
+test("a transaction of which a node has sent only a part is not waited for long, and goes under the restored rows", async () => {
+  const rows = 2_000;
+  const fill =
+    `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t SELECT i, i FROM n`;
+  const schema = `CREATE TABLE t(id INTEGER PRIMARY KEY, v); ${fill}`;
+  await using pair = await corePair(schema, { frameBytes: 1_000 });
+  await using folder = await tempFolder();
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  copyFileSync(a.node.db.path, folder.file("past.db"));
+  b.run("DELETE FROM t");
+  b.node.publish(0);
+  stream.deliver();
+  a.node.receive(0, Infinity);
+  while (a.node.apply(0) !== undefined);
+  assert.ok(!a.node.applier.cursors.isBetweenBatches);
+  const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
+  let time = 0;
+  const clock = { now: () => time, sleep: (ms: number) => Promise.resolve(void (time += ms)) };
+  try {
+    const { signal } = new AbortController();
+    await new BringingBack({ id: "1", db, past, streams: [stream], only: [], clock, signal }).run();
+    assert.ok(time < 60_000, `${time} ms`);
+  } finally {
+    past.close();
+    db.close();
+  }
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[rows]]);
+});

@@ -1,0 +1,326 @@
+/** Of two nodes that change a row, neither having seen the other's change, the later one wins; the other's values are kept. */
+import assert from "node:assert/strict";
+import { backup, DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { ConflictNotes } from "../../src/replication/apply/conflict_recorder.ts";
+import { listConflicts, restoreConflicts } from "../../src/node/admin/conflicts.ts";
+import { CONFLICT_SHAPE, readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { decodeFrame } from "../../src/wire/message_codec.ts";
+import { settle } from "../harness/core_node.ts";
+import { type CorePair, corePair, indexedOnOne } from "../harness/core_pair.ts";
+
+/** Both write; a's change is in the stream first. */
+async function both(pair: CorePair, ofA: string, ofB: string): Promise<void> {
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  a.run(ofA);
+  b.run(ofB);
+  a.node.publish(0);
+  stream.flush();
+  await pair.converged("t");
+}
+
+function conflictsOf({ a, b }: CorePair): string[] {
+  const [here, there] = [a, b].map(({ node }) =>
+    readConflicts(node.db, {}).map(({ kind, winner, loser }) => {
+      const values = [winner, loser].map((row) =>
+        row?.changes[0]?.values.slice(1).map((value) =>
+          typeof value === "object" && value !== null && "bytes" in value
+            ? new TextDecoder().decode(value.bytes)
+            : value
+        )
+      );
+      return `${kind}: ${values[0] ?? "deleted"} over ${values[1] ?? "deleted"}`;
+    })
+  );
+  assert.deepEqual(here, there);
+  return here!;
+}
+
+const CASES = {
+  "insert/insert: b over a": ["INSERT INTO t VALUES (2, 'a')", "INSERT INTO t VALUES (2, 'b')"],
+  "update/update: b over a": ["UPDATE t SET v = 'a'", "UPDATE t SET v = 'b'"],
+  "update/delete: b over deleted": ["DELETE FROM t", "UPDATE t SET v = 'b'"],
+  "update/delete: deleted over a": ["UPDATE t SET v = 'a'", "DELETE FROM t"],
+  "insert/insert: b over a, each changed at once": [
+    "INSERT INTO t VALUES (2, 'new'); UPDATE t SET v = 'a, each changed at once' WHERE id = 2",
+    "INSERT INTO t VALUES (2, 'other'); UPDATE t SET v = 'b' WHERE id = 2",
+  ],
+  "displaced: same over same": ["INSERT INTO t VALUES (2, 'same')", "INSERT INTO t VALUES (3, 'same')"],
+};
+
+for (const [conflict, [ofA, ofB]] of Object.entries(CASES)) {
+  test(`both nodes have the conflict ${conflict}`, async () => {
+    await using pair = await corePair(
+      "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE); INSERT INTO t VALUES (1, 'old')",
+    );
+    await both(pair, ofA!, ofB!);
+    assert.deepEqual(conflictsOf(pair), [conflict]);
+  });
+}
+
+test("what both write alike, or one after the other, is no conflict", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  await both(pair, "INSERT INTO t VALUES (1, 'same')", "INSERT INTO t VALUES (1, 'same')");
+  pair.a.run("UPDATE t SET v = 'a'");
+  await pair.converged("t");
+  pair.b.run("UPDATE t SET v = 'b'");
+  await pair.converged("t");
+  assert.deepEqual(conflictsOf(pair), []);
+});
+
+test("a row that waits for a UNIQUE value is kept as a conflict when the application writes the row that has it", async () => {
+  await using pair = await indexedOnOne("(1, 'same', 1)", ", w");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (2, 'same', 2)");
+  await pair.converged();
+  assert.equal(b.node.applier.waiting.all.length, 1);
+  b.run("UPDATE t SET w = 3");
+  await pair.converged();
+  a.run("UPDATE t SET v = 'other' WHERE id = 1; CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT id FROM t"), [[1]]);
+  // neither node had seen what the other one said of the first row
+  assert.deepEqual(conflictsOf(pair), ["displaced: same,3 over same,2", "update/update: other,1 over same,3"]);
+});
+
+test("what both write of a row whose table waits for another row is no displaced row", async () => {
+  await using pair = await indexedOnOne("(1, 'same', 1), (5, 'five', 1)", ", w");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (2, 'same', 2); UPDATE t SET w = 2 WHERE id = 5");
+  await pair.converged();
+  b.run("UPDATE t SET w = 3 WHERE id = 5");
+  await pair.converged();
+  a.run("UPDATE t SET v = 'other' WHERE id = 2; CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "same", 1], [2, "other", 2], [5, "five", 3]]);
+  assert.deepEqual(conflictsOf(pair), ["update/update: five,3 over five,2"]);
+});
+
+const WAITING = {
+  "insert/insert: b over a,0": ["INSERT INTO t(id, v) VALUES (2, 'a')", "INSERT INTO t VALUES (2, 'b')"],
+  "update/update: b over a,0": ["UPDATE t SET v = 'a'", "UPDATE t SET v = 'b'"],
+  "update/delete: b over deleted": ["DELETE FROM t", "UPDATE t SET v = 'b'"],
+  "update/delete: deleted over a,0": ["UPDATE t SET v = 'a'", "DELETE FROM t"],
+  "insert/insert: b over changed,0": [
+    "INSERT INTO t(id, v) VALUES (2, 'a'); UPDATE t SET v = 'changed' WHERE id = 2",
+    "INSERT INTO t VALUES (2, 'other'); UPDATE t SET v = 'b' WHERE id = 2",
+  ],
+  "update/delete: b over deleted, and written anew": ["DELETE FROM t", "DELETE FROM t; INSERT INTO t VALUES (1, 'b')"],
+};
+
+for (const unique of ["", " UNIQUE"]) {
+  for (const [conflict, [ofA, ofB]] of Object.entries(WAITING)) {
+    for (const isBack of [true, false]) {
+      const when = isBack ? "when both wait" : "before it comes back";
+      test(`a change that waits for a migration and lost is a conflict, ${when}: ${conflict}${unique}`, async () => {
+        const schema = `CREATE TABLE t(id INTEGER PRIMARY KEY, v${unique}); INSERT INTO t VALUES (1, 'old')`;
+        await using pair = await corePair(schema);
+        const { a, b } = pair;
+        await pair.converged("t");
+        a.run("ALTER TABLE t ADD COLUMN c DEFAULT 0");
+        await pair.converged();
+        a.run(ofA!);
+        await pair.converged();
+        assert.equal(b.node.applier.waiting.all.length, 1);
+        b.run(ofB!);
+        if (isBack) await pair.converged();
+        b.run("ALTER TABLE t ADD COLUMN c DEFAULT 0");
+        await pair.converged("t");
+        // notes follow
+        await pair.converged("t");
+        const found = conflictsOf(pair).map((one) => one.replace("b,0 over", "b over"));
+        assert.deepEqual(found, [conflict.replace(", and written anew", "")]);
+      });
+    }
+  }
+}
+
+test("rows that lose their UNIQUE value to one of this node while their table waits for a migration are conflicts", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
+  const { a, b } = pair;
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged();
+  a.run("INSERT INTO t VALUES (1, 'same', 1), (2, 'mended', 1)");
+  await pair.converged();
+  b.run("INSERT INTO t VALUES (3, 'same'), (4, 'mended')");
+  await pair.converged();
+  a.run("INSERT OR REPLACE INTO t VALUES (2, 'other', 2)");
+  b.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged("t");
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT id, v FROM t ORDER BY id"), [[2, "other"], [3, "same"], [4, "mended"]]);
+  assert.deepEqual(conflictsOf(pair), ["displaced: same, over same,1"]);
+});
+
+test("a change that lost is a conflict also when the node migrates in steps", async () => {
+  await using pair = await corePair(
+    "CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old'), (2, 'old')",
+  );
+  const { a, b } = pair;
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c; UPDATE t SET v = 'a' WHERE id = 1");
+  await pair.converged();
+  a.run("ALTER TABLE t ADD COLUMN d; UPDATE t SET v = 'a' WHERE id = 2");
+  await pair.converged();
+  b.run("UPDATE t SET v = 'b' WHERE id = 1");
+  await pair.converged();
+  b.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged();
+  b.run("ALTER TABLE t ADD COLUMN d");
+  await pair.converged("t");
+  assert.deepEqual(conflictsOf(pair).map((found) => found.slice(0, 14)), ["update/update:"]);
+});
+
+test("a change that lost is a conflict also under a schema that its origin had for a while only", async () => {
+  const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER) STRICT";
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)", { other });
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (1, 1), (2, 2)");
+  await pair.converged("t");
+  a.run("UPDATE t SET v = 'refused' WHERE id = 1");
+  await pair.converged();
+  a.run("CREATE UNIQUE INDEX i ON t(v); UPDATE t SET v = 20 WHERE id = 2");
+  await pair.converged();
+  b.run("UPDATE t SET v = 30 WHERE id = 2");
+  await pair.converged();
+  a.run("DROP INDEX i; UPDATE t SET v = 10 WHERE id = 1");
+  await pair.converged("t");
+  await pair.converged("t");
+  assert.deepEqual(conflictsOf(pair), ["update/update: 30 over 20"]);
+});
+
+test("a row that loses its UNIQUE value is a conflict, also when another one had that value for a while", async () => {
+  await using pair = await indexedOnOne("(1, 'same', 1)", ", w");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (2, 'same', 2), (4, 'same', 4); UPDATE t SET v = 'mended' WHERE id = 4");
+  await pair.converged();
+  b.run("UPDATE t SET w = 3");
+  await pair.converged();
+  a.run("UPDATE t SET v = 'other' WHERE id = 1; CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT id FROM t ORDER BY id"), [[1], [4]]);
+  assert.ok(conflictsOf(pair).includes("displaced: same,3 over same,2"));
+});
+
+test("what is read again after an older copy was put back is no conflict", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
+  const { a, b } = pair;
+  await pair.converged("t");
+  const { path } = b.node.db;
+  const copy = `${path}.copy`;
+  await backup(b.app, copy);
+  for (const { app } of [a, b]) app.exec("ALTER TABLE t ADD COLUMN c");
+  await pair.converged("t");
+  for (const { app } of [a, b]) {
+    app.exec(`UPDATE t SET v = v || ' and new'`);
+    await pair.converged("t");
+  }
+  b.crash();
+  const older = new DatabaseSync(copy);
+  await backup(older, path);
+  older.close();
+  b.start();
+  await pair.converged();
+  assert.equal(b.node.applier.waiting.all[0]?.changes, 2);
+  const app = new DatabaseSync(path);
+  app.exec("ALTER TABLE t ADD COLUMN c");
+  await pair.converged();
+  assert.equal(app.prepare("SELECT v FROM t").get()?.v, "old and new and new");
+  app.close();
+  assert.deepEqual(conflictsOf(pair), []);
+});
+
+test("what this node writes after it has the changes that waited is no conflict", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
+  const { a, b } = pair;
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c; UPDATE t SET v = 'a'");
+  await pair.converged();
+  b.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged("t");
+  b.run("UPDATE t SET v = 'b'");
+  await pair.converged("t");
+  assert.deepEqual(conflictsOf(pair), []);
+});
+
+test("two rows that are displaced at once are two conflicts", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
+  await both(pair, "INSERT INTO t VALUES (2, 'x'), (3, 'y')", "INSERT INTO t VALUES (4, 'x'), (5, 'y')");
+  assert.deepEqual(conflictsOf(pair), ["displaced: x over x", "displaced: y over y"]);
+});
+
+test("of two changes that lose against the same one, the later is kept, also when the first was told already", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  const deliver = async () => {
+    stream.flush();
+    await settle();
+  };
+  for (const value of ["first", "second"]) {
+    b.run(`UPDATE t SET v = '${value}'`);
+    b.node.publish(0);
+    await deliver();
+  }
+  a.run("UPDATE t SET v = 'of a'");
+  a.node.publish(0);
+  await deliver();
+  a.node.receive(0, 1);
+  a.node.apply(0);
+  a.node.engine.publishNotes();
+  await deliver();
+  await pair.converged("t");
+  // the second note follows once the first one is back
+  await pair.converged("t");
+  assert.deepEqual(conflictsOf(pair), ["update/update: of a over second"]);
+});
+
+test("a node that reads its old notes again, since its file went back, sends what it has once", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
+  const { db, installed: { nodeId: origin } } = pair.a.node;
+  const notes = new ConflictNotes(db, origin, { now: () => 0, sleep: () => Promise.resolve() });
+  const note = {
+    table: "t",
+    kind: "displaced",
+    winnerNode: origin,
+    loserNode: "b",
+    winner: undefined,
+    loser: undefined,
+  } as const;
+  notes.conflicts.note({ ...note, id: "first", time: 1 });
+  const frame = notes.due(2, 10)!;
+  notes.take({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 1, base: 3 });
+  notes.take({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 2, base: 9 });
+  assert.equal(notes.due(2, 11), undefined);
+  for (const changes of decodeFrame(frame)) notes.take(changes, { origin, epoch: 2, base: 10 });
+  assert.equal(notes.due(2, 12), undefined);
+  assert.deepEqual(notes.conflicts.unsent(1), []);
+});
+
+test("several changes that lost are written back in their order, or none of them", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
+  await both(pair, "UPDATE t SET v = 'first'", "UPDATE t SET v = 'stays'");
+  await both(pair, "UPDATE t SET v = 'second'", "UPDATE t SET v = 'stays, too'");
+  const path = String(pair.a.rows("SELECT file FROM pragma_database_list")[0]![0]);
+  const ids = (await listConflicts(path, { table: "T" })).map(({ id }) => id);
+  assert.equal(ids.length, 2);
+  const value = () => pair.a.rows("SELECT v FROM t")[0]![0];
+  await assert.rejects(async () => await restoreConflicts(path, [...ids, "12-34"]), /12-34: there is no such conflict/);
+  assert.equal(value(), "stays, too");
+  assert.equal((await restoreConflicts(path, ids)).length, 2);
+  assert.equal(value(), "second");
+  await restoreConflicts(path, ids.toReversed());
+  assert.equal(value(), "first");
+});
+
+test("a table without conflicts has none, and one that is not replicated is refused", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const path = String(pair.a.rows("SELECT file FROM pragma_database_list")[0]![0]);
+  assert.deepEqual(await listConflicts(path, { table: "T" }), []);
+  await assert.rejects(
+    async () => await listConflicts(path, { table: "nosuch" }),
+    /nosuch is not a table that is replicated/,
+  );
+});

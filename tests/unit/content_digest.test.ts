@@ -1,0 +1,42 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { type Contents, ContentsReader } from "../../src/sqlite/copy/content_digest.ts";
+
+const ALL = { include: [], exclude: [] };
+
+async function contentsOf(sql: string): Promise<Contents> {
+  const db = openDatabase(":memory:");
+  try {
+    db.exec(sql);
+    const run = <T>(action: () => T) => Promise.resolve(action());
+    return await new ContentsReader(db, ALL, false).read(run, () => Promise.resolve());
+  } finally {
+    db.close();
+  }
+}
+
+const MANY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000)";
+
+test("the same rows are the same, in whatever order, encoding and order of columns they are stored", async () => {
+  const one = await contentsOf(
+    `CREATE TABLE t(k TEXT PRIMARY KEY, v); ${MANY} INSERT INTO t SELECT 'ü' || i, i * 0.1 FROM n`,
+  );
+  const other = await contentsOf(
+    `PRAGMA encoding = 'UTF-16le'; CREATE TABLE T(v, k TEXT PRIMARY KEY) WITHOUT ROWID;
+     ${MANY} INSERT INTO t SELECT i * 0.1, 'ü' || i FROM n ORDER BY i DESC`,
+  );
+  assert.equal(one.t![0], 5000);
+  assert.deepEqual(other, one);
+});
+
+test("a value of another type or place is another row; tables without rows or a key don't count", async () => {
+  const table = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b); INSERT INTO t VALUES";
+  const rows = ["(1, 1, 2)", "(1, 2, 1)", "(1, '1', 2)", "(1, x'31', 2)", "(1, 1.5, 2)", "(1, NULL, 2)", "(2, 1, 2)"];
+  const digests = await Promise.all(rows.map(async (row) => JSON.stringify(await contentsOf(`${table} ${row}`))));
+  assert.equal(new Set(digests).size, rows.length);
+  assert.deepEqual(
+    await contentsOf("CREATE TABLE t(id INTEGER PRIMARY KEY); CREATE TABLE u(a); INSERT INTO u VALUES (1)"),
+    {},
+  );
+});

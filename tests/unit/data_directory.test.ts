@@ -1,0 +1,41 @@
+import assert from "node:assert/strict";
+import { closeSync, existsSync, fstatSync, openSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { removeBesideWriters } from "../../src/state/data_directory.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const MEGABYTE = 1024 * 1024;
+const LARGE_BYTES = 200 * MEGABYTE;
+
+test("a large database goes piece by piece, and at once when somebody ends Marmot", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("copy.db");
+  const sizes: number[] = [];
+  const stop = new AbortController();
+  let file = -1;
+  const sleep = () => {
+    sizes.push(fstatSync(file).size);
+    return Promise.resolve();
+  };
+  const clock = { now: () => 0, sleep };
+  const remove = async () => {
+    writeFileSync(path, "");
+    truncateSync(path, LARGE_BYTES);
+    writeFileSync(`${path}-wal`, "");
+    file = openSync(path, "r");
+    const removed = removeBesideWriters(path, clock, stop.signal);
+    assert.ok(!existsSync(path) && !existsSync(`${path}-wal`));
+    // another command begins with a file of that name
+    writeFileSync(path, "another one");
+    await removed;
+    closeSync(file);
+    assert.equal(readFileSync(path, "utf8"), "another one");
+  };
+  await remove();
+  const pieces = [LARGE_BYTES, ...sizes].map((size, place) => size - (sizes[place] ?? 0));
+  assert.ok(pieces.length > 4 && pieces.every((bytes) => bytes > 0 && bytes <= 32 * MEGABYTE), pieces.join(" "));
+  sizes.length = 0;
+  stop.abort();
+  await remove();
+  assert.deepEqual(sizes, []);
+});

@@ -1,0 +1,162 @@
+/** ALTER TABLE … DROP COLUMN beside Marmot's triggers, and what is written before Marmot has seen it. */
+import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { missesCapture } from "../../src/sqlite/install/installed_state.ts";
+import { type CoreMember, type CorePair, corePair } from "../harness/core_pair.ts";
+
+const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, c)";
+
+/** Marmot's look at a migration, while it runs or when it is started after it. */
+const LOOKS: readonly (readonly [when: string, before: (a: CoreMember) => void, after: (a: CoreMember) => void])[] = [
+  ["while Marmot runs", () => {}, (a) => a.node.install()],
+  ["while Marmot is down", (a) => a.crash(), (a) => a.start()],
+];
+
+async function withRow(schema = SCHEMA): Promise<CorePair> {
+  const pair = await corePair(schema);
+  pair.a.run("INSERT INTO t(id, a, b, c) VALUES (1, 'a1', 'b1', 'c1')");
+  await pair.converged("t");
+  return pair;
+}
+
+for (const [when, before, after] of LOOKS) {
+  test(`a column is dropped ${when}, and the other node keeps its values until it migrates`, async () => {
+    await using pair = await withRow();
+    const { a, b } = pair;
+    a.run("UPDATE t SET a = 'before'");
+    before(a);
+    a.run("ALTER TABLE t DROP COLUMN b; UPDATE t SET c = 'after'; INSERT INTO t VALUES (2, 'a2', 'c2')");
+    after(a);
+    await pair.converged();
+    assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "before", "b1", "after"], [2, "a2", null, "c2"]]);
+    b.run("ALTER TABLE t DROP COLUMN b; UPDATE t SET a = 'of b' WHERE id = 2");
+    await pair.converged("t");
+    assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "before", "after"], [2, "of b", "c2"]]);
+  });
+
+  test(`a column takes the name of one that was dropped ${when}`, async () => {
+    await using pair = await withRow();
+    const { a, b } = pair;
+    before(a);
+    a.run(
+      "INSERT INTO t VALUES (2, 'a2', 'b2', 'c2'); ALTER TABLE t DROP COLUMN b; INSERT INTO t VALUES (3, 'a3', 'c3')",
+    );
+    a.run("ALTER TABLE t RENAME COLUMN c TO b; INSERT INTO t VALUES (4, 'a4', 'c4')");
+    after(a);
+    b.run("ALTER TABLE t DROP COLUMN b; ALTER TABLE t RENAME COLUMN c TO b");
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT * FROM t"), [1, 2, 3, 4].map((id) => [id, `a${id}`, `c${id}`]));
+  });
+
+  for (const column of ["b", "c"]) {
+    test(`column ${column} of a, b, c is dropped and added again ${when}: entries have what the rows have`, async () => {
+      await using pair = await withRow();
+      const { a, b } = pair;
+      const migration = [`ALTER TABLE t DROP COLUMN ${column}`, `ALTER TABLE t ADD COLUMN ${column} DEFAULT 7`];
+      before(a);
+      a.run(
+        `${migration[0]}; INSERT INTO t(id) VALUES (2); ${migration[1]}; INSERT INTO t(id, ${column}) VALUES (3, 3)`,
+      );
+      after(a);
+      b.run(migration.join(";"));
+      await pair.converged("t");
+      assert.deepEqual(b.rows(`SELECT ${column} FROM t`), [[7], [7], [3]]);
+    });
+  }
+
+  test(`columns are dropped, renamed and added, and the table renamed, ${when}`, async () => {
+    await using pair = await withRow();
+    const { a, b } = pair;
+    const steps = ["DROP COLUMN b", "ADD COLUMN d DEFAULT 'new'", "RENAME COLUMN a TO e", "RENAME TO u"];
+    const migration = steps.map((step) => `ALTER TABLE t ${step}`);
+    before(a);
+    for (const [i, sql] of migration.entries()) a.run(`INSERT INTO t(id, c) VALUES (${i + 2}, 'c'); ${sql}`);
+    after(a);
+    b.run(migration.join(";"));
+    await pair.converged("u");
+    assert.equal(b.rows("SELECT * FROM u").length, 5);
+  });
+}
+
+test("a column that was renamed can be dropped once Marmot has seen its new name", async () => {
+  await using pair = await withRow();
+  const { a, b } = pair;
+  a.run("ALTER TABLE t RENAME COLUMN b TO b2; INSERT INTO t VALUES (2, 'a2', 'b2', 'c2')");
+  assert.throws(() => a.run("ALTER TABLE t DROP COLUMN b2"), /no such column: NEW.b2/);
+  assert.ok(missesCapture(a.node.db, a.node.installed), "it does not wait until the migration is over");
+  b.run("ALTER TABLE t RENAME COLUMN b TO b2");
+  await pair.converged("t");
+  assert.ok(!missesCapture(a.node.db, a.node.installed));
+  a.run("ALTER TABLE t DROP COLUMN b2; INSERT INTO t VALUES (3, 'a3', 'c3')");
+  await pair.converged();
+  assert.deepEqual(b.rows("SELECT id, b2 FROM t"), [[1, "b1"], [2, "b2"], [3, null]]);
+});
+
+const TABLES = [
+  "id INTEGER PRIMARY KEY, a UNIQUE, b, c, d, UNIQUE (b, id), CHECK (c > 0)",
+  "id TEXT PRIMARY KEY, a CHECK (a > b), b, c AS (d || 'x'), d, [e f] CHECK ([e f] <> 'd')",
+  "id TEXT, a REFERENCES t(b), b, c REFERENCES t ON UPDATE CASCADE, d, PRIMARY KEY (id, d), FOREIGN KEY (b) REFERENCES t(a)",
+  "id TEXT PRIMARY KEY, text, a CHECK (CAST(a AS text) <> 'b'), b DEFAULT 'CHECK (a)', c, d, e COLLATE nocase) WITHOUT ROWID --",
+  "id INTEGER PRIMARY KEY, a REFERENCES t ON DELETE CASCADE, b, c AS (upper(b)), d, e); CREATE UNIQUE INDEX u ON t(b); " +
+  "CREATE UNIQUE INDEX v ON t(lower(d), c) WHERE e > 0 --",
+];
+
+test("whatever SQLite drops without Marmot, it drops beside its triggers, which go on logging", async () => {
+  for (const columns of TABLES) {
+    const schema = `CREATE TABLE t(${columns}\n)`.replace(/--\n\)$/, "");
+    await using pair = await corePair(schema);
+    const names = pair.a.rows("SELECT name, hidden FROM pragma_table_xinfo('t')");
+    const bare = new DatabaseSync(":memory:");
+    bare.exec(schema);
+    let dropped = 0;
+    // twice: a column can go once the one whose CHECK or value needs it has gone
+    for (const [column] of [...names, ...names]) {
+      const sql = `DROP INDEX IF EXISTS u; DROP INDEX IF EXISTS v; ALTER TABLE t DROP COLUMN "${column}"`;
+      const drop = (run: () => void) => {
+        try {
+          run();
+          return "dropped";
+        } catch (error) {
+          return String(error);
+        }
+      };
+      const expected = drop(() => bare.exec(sql));
+      assert.equal(drop(() => pair.a.run(sql)), expected, `${column} of ${schema}`);
+      if (expected !== "dropped") continue;
+      pair.b.run(sql);
+      pair.a.run(`INSERT INTO t(id) VALUES (${++dropped}); UPDATE OR REPLACE t SET id = id + 10`);
+    }
+    bare.close();
+    assert.ok(dropped > 0, schema);
+    await pair.converged();
+    assert.deepEqual(pair.b.rows("SELECT id FROM t ORDER BY id"), pair.a.rows("SELECT id FROM t ORDER BY id"), schema);
+    assert.deepEqual(pair.b.node.applier.waiting.all, []);
+  }
+});
+
+test("a table whose columns are fixed has the faster triggers, and SQLite refuses to drop a column of it", async () => {
+  const patterns = { include: [], exclude: [], fixedColumns: ["t*"] };
+  await using pair = await corePair(`${SCHEMA}; CREATE TABLE u(id INTEGER PRIMARY KEY, v, w)`, { patterns });
+  const { a } = pair;
+  assert.throws(() => a.run("ALTER TABLE t DROP COLUMN b"), /__marmot__t_insert/);
+  a.run("ALTER TABLE u DROP COLUMN v; INSERT INTO u VALUES (1, 'w'); INSERT INTO t VALUES (1, 2, 3, 4)");
+  await pair.converged("t");
+});
+
+for (
+  const [what, end, patterns] of [
+    ["dropped", "DROP TABLE t", undefined],
+    ["excluded", "", { include: [], exclude: ["t"] }],
+  ] as const
+) {
+  test(`what was written after a column was dropped leaves it alone elsewhere, also of a table that is ${what} then`, async () => {
+    await using pair = await withRow();
+    const { a, b } = pair;
+    a.crash();
+    a.run(`ALTER TABLE t DROP COLUMN b; UPDATE t SET c = 'last'; ${end}`);
+    a.start({ patterns });
+    await pair.converged();
+    assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "a1", "b1", "last"]]);
+  });
+}

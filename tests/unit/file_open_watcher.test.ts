@@ -1,0 +1,32 @@
+import assert from "node:assert/strict";
+import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { openings } from "../../src/runtime/file_open_watcher.ts";
+import { App } from "../harness/app.ts";
+import { skipTest } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+test("whoever opens a database is noticed, what is done with it afterwards is not, and when it is closed", async (context) => {
+  if (process.platform !== "linux") return skipTest(context, "only Linux tells who opens a file");
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  using own = new DatabaseSync(path);
+  own.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(v)");
+  const opened = openings(path)!;
+  assert.deepEqual([opened.any(), opened.areLeft()], [false, false]);
+  {
+    await using app = await App.start(path);
+    await app.run("SELECT * FROM t");
+    assert.equal(opened.any(), true);
+    await app.run("INSERT INTO t VALUES (1)");
+    own.exec("INSERT INTO t VALUES (2)");
+    assert.deepEqual([opened.any(), opened.areLeft()], [false, true]);
+  }
+  assert.equal(opened.areLeft(), false);
+  await using another = await App.start(path);
+  assert.deepEqual(await another.run("SELECT count(*) FROM t"), [[2]]);
+  assert.deepEqual([opened.areLeft(), opened.any()], [true, true]);
+  opened.close();
+  assert.equal(opened.any(), false);
+});

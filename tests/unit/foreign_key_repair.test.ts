@@ -1,0 +1,208 @@
+/** Rows that refer to one that lost its place to the same row of another node. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type { MessageHeader } from "../../src/wire/change.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
+import { converge, settle } from "../harness/core_node.ts";
+import { type CorePair, corePair } from "../harness/core_pair.ts";
+
+const MODELS = `CREATE TABLE model(id INTEGER PRIMARY KEY, app TEXT, name TEXT, UNIQUE (app, name));
+  CREATE TABLE permission(id INTEGER PRIMARY KEY, model INTEGER NOT NULL REFERENCES model, code TEXT, UNIQUE (model, code));
+  CREATE TABLE granted(id INTEGER PRIMARY KEY, who TEXT, permission REFERENCES permission(id))`;
+const THINGS = `CREATE TABLE model(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
+  CREATE TABLE thing(id INTEGER PRIMARY KEY, model REFERENCES model)`;
+const ORPHANS = 'SELECT "table", rowid, parent FROM pragma_foreign_key_check';
+
+/** Goes on until a node's question is in the network. */
+async function asked({ a, b, stream }: CorePair): Promise<MessageHeader> {
+  for (;;) {
+    stream.flush();
+    for (const { node } of [a, b]) {
+      await settle();
+      node.publish(0);
+      node.receive(0, Infinity);
+      node.apply(0);
+      node.engine.publishNotes();
+      node.engine.settleGaps();
+    }
+    const messages = stream.network.map(({ data }) => decodeMessage(data));
+    const question = messages.find(({ kind }) => kind === "question");
+    if (question !== undefined) return question;
+  }
+}
+
+test("what two nodes have both inserted is one row in the end, and all that refers to either refers to it", async () => {
+  await using pair = await corePair(MODELS);
+  const { a, b } = pair;
+  a.run(`INSERT INTO model VALUES (1, 'shop', 'order'); INSERT INTO permission VALUES (1, 1, 'add'), (2, 1, 'view');
+    INSERT INTO granted VALUES (1, 'ann', 1), (2, 'ann', 2)`);
+  b.run(
+    `INSERT INTO model VALUES (64, 'shop', 'order'); INSERT INTO permission VALUES (64, 64, 'add'), (65, 64, 'drop');
+    INSERT INTO granted VALUES (64, 'bob', 64)`,
+  );
+  await pair.converged("model", "permission", "granted");
+  assert.deepEqual(a.rows(ORPHANS), []);
+  assert.equal(a.rows("SELECT * FROM model").length, 1);
+  assert.deepEqual(a.rows("SELECT code FROM permission ORDER BY code").flat(), ["add", "drop", "view"]);
+  const granted = "SELECT who, code FROM granted JOIN permission AS p ON p.id = permission ORDER BY 1, 2";
+  assert.deepEqual(b.rows(granted), [["ann", "add"], ["ann", "view"], ["bob", "add"]]);
+});
+
+test("two records that refer to the same one are the same, too", async () => {
+  await using pair = await corePair(`CREATE TABLE file(id INTEGER PRIMARY KEY, folder REFERENCES folder, text TEXT);
+    CREATE TABLE folder(id INTEGER PRIMARY KEY, parent REFERENCES folder, path TEXT UNIQUE)`);
+  const { a, b } = pair;
+  a.run(
+    `INSERT INTO folder VALUES (1, NULL, '/a'), (2, 1, '/a/b'), (3, 2, '/a/b/c'); INSERT INTO file VALUES (1, 3, 'a')`,
+  );
+  b.run(`INSERT INTO folder VALUES (63, NULL, '/a'), (62, 63, '/a/b'), (61, 62, '/a/b/c');
+    INSERT INTO file VALUES (64, 61, 'b')`);
+  await pair.converged("file", "folder");
+  assert.deepEqual(a.rows(ORPHANS), []);
+  assert.equal(a.rows("SELECT * FROM folder").length, 3);
+});
+
+test("what differs in anything else, or has no more than a number, is left as it is", async () => {
+  await using pair = await corePair(`CREATE TABLE person(id INTEGER PRIMARY KEY, name TEXT UNIQUE, born INTEGER);
+    CREATE TABLE basket(id INTEGER PRIMARY KEY, number INTEGER UNIQUE);
+    CREATE TABLE thing(id INTEGER PRIMARY KEY, person REFERENCES person, basket REFERENCES basket);
+    CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
+    CREATE TABLE about(id INTEGER PRIMARY KEY, tag INTEGER UNIQUE REFERENCES tag, text TEXT)`);
+  const { a, b } = pair;
+  a.run(
+    `INSERT INTO person VALUES (1, 'ann', 1990); INSERT INTO basket VALUES (1, 7); INSERT INTO thing VALUES (1, 1, 1);
+    INSERT INTO tag VALUES (1, 'x'); INSERT INTO about VALUES (1, 1, 'written by a')`,
+  );
+  b.run(
+    `INSERT INTO person VALUES (64, 'ann', 2001); INSERT INTO basket VALUES (64, 7); INSERT INTO thing VALUES (64, 64, 64);
+    INSERT INTO tag VALUES (64, 'x'); INSERT INTO about VALUES (64, 64, 'written by b')`,
+  );
+  await pair.converged("person", "basket", "thing", "tag", "about");
+  assert.deepEqual(a.rows("SELECT * FROM thing"), [[1, 1, 1], [64, 64, 64]]);
+  assert.deepEqual(a.rows("SELECT text FROM about"), [["written by a"], ["written by b"]]);
+});
+
+test("a reference that is a part of the row's key stays, and one that fits no key stops nothing", async () => {
+  await using pair = await corePair(`CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
+    CREATE TABLE tagged(note INTEGER, tag INTEGER REFERENCES tag, PRIMARY KEY (note, tag));
+    CREATE TABLE place(a INTEGER, b INTEGER, name TEXT UNIQUE, PRIMARY KEY (a, b));
+    CREATE TABLE visit(id INTEGER PRIMARY KEY, place INTEGER REFERENCES place)`);
+  const { a, b } = pair;
+  a.run(`INSERT INTO tag VALUES (1, 'x'); INSERT INTO tagged VALUES (1, 1), (2, 1);
+    INSERT INTO place VALUES (1, 1, 'x'); INSERT INTO visit VALUES (1, 1)`);
+  b.run(`INSERT INTO tag VALUES (64, 'x'); INSERT INTO tagged VALUES (2, 64), (3, 64);
+    INSERT INTO place VALUES (64, 1, 'x'); INSERT INTO visit VALUES (2, 64)`);
+  await pair.converged("tag", "tagged", "place", "visit");
+  assert.deepEqual(a.rows("SELECT * FROM tagged ORDER BY 1, 2"), [[1, 1], [2, 1], [2, 64], [3, 64]]);
+  assert.deepEqual(a.rows("SELECT * FROM visit"), [[1, 1], [2, 64]]);
+});
+
+test("a node that was away for an hour has inserted what others have, too", async () => {
+  await using pair = await corePair(THINGS);
+  const { a, b, stream } = pair;
+  const at = (hours: number) => stream.clock = () => hours * 3_600_000;
+  for (const [hours, id] of [[0, 1], [1, 2]] as const) {
+    at(hours);
+    a.run(`INSERT OR IGNORE INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (${id}, 1)`);
+    await converge([a.node], [stream]);
+  }
+  b.run("INSERT INTO model VALUES (64, 'x'); INSERT INTO thing VALUES (64, 64)");
+  await pair.converged("model", "thing");
+  assert.deepEqual(a.rows(ORPHANS), []);
+});
+
+for (const place of ["in the network", "in the stream"]) {
+  test(`a node that is killed while its question is ${place} leaves none open`, async () => {
+    await using pair = await corePair(THINGS);
+    const { a, b, stream } = pair;
+    a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (1, 1)");
+    b.run("INSERT INTO model VALUES (64, 'x'); INSERT INTO thing VALUES (64, 64)");
+    const question = await asked(pair);
+    if (place === "in the stream") stream.flush();
+    const asking = a.node.id === question.origin ? a : b;
+    asking.restart();
+    asking.node.engine.settleGaps();
+    // nothing is left to do
+    for (const member of [a, b]) member.run("DELETE FROM thing");
+    await pair.converged("model", "thing");
+    for (const { node } of [a, b]) assert.deepEqual(node.applier.comparisons.questions.onShard(0), []);
+  });
+}
+
+test("a record that is inserted while rows are being mended is the same, too", async () => {
+  await using pair = await corePair(MODELS);
+  const { a, b, stream } = pair;
+  a.run(
+    "INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view'); INSERT INTO granted VALUES (1, 'ann', 1)",
+  );
+  b.run("INSERT INTO model VALUES (64, 'shop', 'x')");
+  await asked(pair);
+  stream.flush();
+  a.node.receive(0, Infinity);
+  while (a.node.apply(0) !== undefined);
+  a.run("INSERT INTO permission VALUES (2, 64, 'view')");
+  a.node.publish(0);
+  stream.flush();
+  // b sends its range before it hears of that
+  b.node.receive(0, stream.messages.length - 1 - b.node.shards[0]!.received);
+  while (b.node.apply(0) !== undefined);
+  b.node.engine.settleGaps();
+  await pair.converged("model", "permission", "granted");
+  assert.deepEqual(a.rows("SELECT who, code FROM granted JOIN permission AS p ON p.id = permission"), [[
+    "ann",
+    "view",
+  ]]);
+});
+
+test("a node that is away refers to a row that has become the same record as another one, and went", async () => {
+  await using pair = await corePair(MODELS);
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view')");
+  b.run("INSERT INTO model VALUES (64, 'shop', 'x'); INSERT INTO permission VALUES (64, 64, 'view')");
+  await asked(pair);
+  // a is away from here on, and refers to both of them
+  a.run("INSERT INTO granted VALUES (1, 'ann', 1), (2, 'bob', 64)");
+  for (let round = 0; round < 3; round++) await converge([b.node], [stream]);
+  b.restart();
+  await pair.converged("model", "permission", "granted");
+  assert.deepEqual(a.rows(ORPHANS), []);
+});
+
+test("what was written without triggers while a node was down is not undone by rows that were mended meanwhile", async () => {
+  await using pair = await corePair(MODELS);
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view')");
+  b.run("INSERT INTO model VALUES (64, 'shop', 'x')");
+  await asked(pair);
+  a.run(
+    `CREATE TABLE made(id INTEGER PRIMARY KEY, model INTEGER NOT NULL REFERENCES model, code TEXT, UNIQUE (model, code));
+    INSERT INTO made SELECT * FROM permission; DROP TABLE permission; ALTER TABLE made RENAME TO permission;
+    UPDATE permission SET code = 'edit'`,
+  );
+  for (let round = 0; round < 3; round++) await converge([b.node], [stream]);
+  a.start();
+  await pair.converged("model", "permission");
+  assert.deepEqual(b.rows("SELECT * FROM permission"), [[1, 64, "edit"]]);
+});
+
+const REBUILD =
+  `CREATE TABLE made(id INTEGER PRIMARY KEY, model REFERENCES model); INSERT INTO made SELECT * FROM thing;
+  DROP TABLE thing; ALTER TABLE made RENAME TO thing`;
+for (
+  const [what, change] of [["rebuilt", REBUILD], ["renamed", "ALTER TABLE thing RENAME TO item"], [
+    "dropped",
+    "DROP TABLE thing",
+  ]]
+) {
+  test(`a table may be ${what} while its rows are mended`, async () => {
+    await using pair = await corePair(THINGS);
+    const { a, b } = pair;
+    a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (1, 1)");
+    b.run("INSERT INTO model VALUES (64, 'x'); INSERT INTO thing VALUES (64, 64)");
+    await asked(pair);
+    for (const member of [a, b]) member.run(change!);
+    await pair.converged("model");
+    assert.deepEqual(a.rows(ORPHANS), []);
+    for (const { node } of [a, b]) assert.deepEqual(node.applier.comparisons.questions.onShard(0), []);
+  });
+}

@@ -1,0 +1,106 @@
+/** How long a node waits for others when it compares a table, and how much it does meanwhile. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type { Database } from "../../src/core/database_interface.ts";
+import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
+import { settle } from "../harness/core_node.ts";
+import { corePair } from "../harness/core_pair.ts";
+
+const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
+  "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT; ";
+
+/** @param answerMs how long it takes the other node to answer. @returns how many questions were asked in `seconds` */
+async function questionsIn(seconds: number, answerMs: number): Promise<{ questions: number; isSettled: boolean }> {
+  let time = 0;
+  await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t VALUES (1, 'one')");
+  await pair.converged("t");
+  a.run(`${REBUILD} INSERT INTO t VALUES (2, 'unseen')`);
+  const askedAt = new Map<Uint8Array, number>();
+  for (let second = 0; second < seconds && (second < 5 || readGaps(a.node.db).length > 0); second++) {
+    time += 1_000;
+    for (const { node } of [a, b]) {
+      node.publish(0);
+      for (let step = 0; step < 9; step++) node.engine.settleGaps();
+      for (const { data } of [...stream.network]) {
+        if (!askedAt.has(data)) askedAt.set(data, time);
+        const isLate = decodeMessage(data).kind === "answer" && time - askedAt.get(data)! < answerMs;
+        if (!isLate) stream.deliver(stream.network.findIndex((one) => one.data === data));
+      }
+      await settle();
+      node.receive(0, Infinity);
+      while (node.apply(0) !== undefined);
+    }
+  }
+  const questions = stream.messages.filter(({ data }) => decodeMessage(data).kind === "question").length;
+  return { questions, isSettled: readGaps(a.node.db).length === 0 };
+}
+
+test("an answer that takes half a minute, as with a large table, is waited for", async () => {
+  assert.equal((await questionsIn(200, 30_000)).isSettled, true);
+});
+
+test("nodes that rebuilt a table all at once have each other's rows within seconds", async () => {
+  let time = 0;
+  await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });
+  const both = [pair.a, pair.b];
+  pair.a.run("INSERT INTO t VALUES (1, 'one')");
+  await pair.converged("t");
+  both.forEach((member, place) => member.run(`${REBUILD} INSERT INTO t VALUES (${place + 2}, 'unseen')`));
+  const begun = time;
+  const owes = () => both.some(({ node }) => readGaps(node.db).length > 0);
+  for (let round = 0; round < 5 || owes(); round++) {
+    time += 50;
+    assert.ok(time - begun < 10_000, `${(time - begun) / 1_000} s`);
+    for (const { node } of both) {
+      node.publish(0);
+      node.engine.settleGaps();
+      pair.stream.flush();
+      await settle();
+      node.receive(0, Infinity);
+      while (node.apply(0) !== undefined);
+    }
+  }
+  assert.deepEqual(both.map((member) => member.rows("SELECT id FROM t").flat()), [[1, 2, 3], [1, 2, 3]]);
+});
+
+test("a table is not asked about all the time while nobody answers", async () => {
+  const { questions, isSettled } = await questionsIn(3_600, Infinity);
+  assert.equal(isSettled, false);
+  assert.ok(questions <= 14, `${questions} in an hour`);
+});
+
+test("of many tables that were replaced at once, one is read at a time", async () => {
+  const names = Array.from({ length: 20 }, (_, i) => `t${i}`);
+  const schema = names.map((name) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v);`).join(" ");
+  let reads = 0;
+  const wrap = (db: Database): Database =>
+    new Proxy(db, {
+      get(target, name) {
+        const value = Reflect.get(target, name, target);
+        if (typeof value !== "function") return value;
+        if (name !== "prepare") return value.bind(target);
+        return (sql: string) => {
+          // the first rows of a table
+          if (/^SELECT t\."?rowid.* ORDER BY t\."?rowid"? LIMIT \? \+ 0$/.test(sql) && !sql.includes("WHERE")) reads++;
+          return target.prepare(sql);
+        };
+      },
+    });
+  await using pair = await corePair(schema, { wrap });
+  const { a } = pair;
+  a.run(names.map((name) => `INSERT INTO ${name} VALUES (1, 1);`).join(" "));
+  await pair.converged();
+  a.run(`BEGIN; ${names.map((name) => `DROP TABLE ${name};`).join(" ")} ${schema} COMMIT`);
+  a.node.publish(0);
+  let most = 0;
+  for (let step = 0; step < 100; step++) {
+    reads = 0;
+    a.node.engine.settleGaps();
+    most = Math.max(most, reads);
+  }
+  assert.equal(most, 1);
+});

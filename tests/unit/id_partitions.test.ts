@@ -1,0 +1,179 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type { Registry } from "../../src/core/broker_interface.ts";
+import { LaneKeeper } from "../../src/cluster/id_allocator.ts";
+import type { Clock, Runtime } from "../../src/core/runtime_interface.ts";
+import { withAutoincrement } from "../../src/sqlite/catalog/autoincrement.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { IdLanes, type Lane, nextOfLane } from "../../src/sqlite/metadata/id_partitions.ts";
+import { Names } from "../../src/sqlite/metadata/schema_history.ts";
+import { createOwnTables } from "../../src/sqlite/catalog/internal_tables.ts";
+import { settle } from "../harness/core_node.ts";
+import { corePair } from "../harness/core_pair.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
+import { Random } from "../harness/random.ts";
+
+const HISTORIES = 40;
+const STEPS = 400;
+
+/** Time passes when nobody has anything else to do. */
+class SteppedClock implements Clock {
+  private time = 0;
+  private sleepers: { readonly at: number; readonly wake: () => void }[] = [];
+
+  now = () => this.time;
+
+  sleep(ms: number, signal: AbortSignal): Promise<void> {
+    if (signal.aborted) return Promise.reject(signal.reason);
+    return new Promise((resolve, reject) => {
+      const sleeper = { at: this.time + ms, wake: resolve };
+      this.sleepers.push(sleeper);
+      signal.addEventListener("abort", () => reject(signal.reason), { once: true });
+    });
+  }
+
+  step(): void {
+    const next = this.sleepers.toSorted((a, b) => a.at - b.at)[0];
+    if (next === undefined) return;
+    this.sleepers = this.sleepers.filter((sleeper) => sleeper !== next);
+    this.time = Math.max(this.time, next.at);
+    next.wake();
+  }
+}
+
+/** Loses questions, answers, and word of changes. */
+function weakRegistry(random: Random): Registry {
+  const facts = new Map<string, string>();
+  const listeners = new Set<() => void>();
+  const change = async (key: string, change: (text: string | undefined) => string | undefined) => {
+    if (random.below(8) === 0) throw new Error("the question was lost");
+    await settle();
+    const next = change(facts.get(key));
+    if (next !== undefined) facts.set(key, next);
+    for (const tell of next === undefined ? [] : listeners) if (random.below(8) !== 0) tell();
+    if (random.below(8) === 0) throw new Error("the answer was lost");
+    return facts.get(key);
+  };
+  const onChange = (_: string, listener: () => void) => {
+    listeners.add(listener);
+    return () => listeners.delete(listener);
+  };
+  return { ...memoryBroker(new MemoryStream("s")).registry, change, onChange };
+}
+
+class Holder {
+  private readonly db = openDatabase(":memory:");
+  readonly ids = new IdLanes(this.db);
+  private readonly ended = new AbortController();
+
+  constructor(readonly nodeId: string, runtime: Runtime, registry: Registry) {
+    createOwnTables(this.db, new Map());
+    const run = <T>(action: () => T) => Promise.resolve().then(action);
+    const keeper = new LaneKeeper(undefined, runtime, this.ended.signal, run);
+    const begin = async () => {
+      while (!this.ended.signal.aborted) {
+        try {
+          return await keeper.take(registry, this);
+        } catch {
+          await runtime.clock.sleep(100, this.ended.signal).catch(() => {});
+        }
+      }
+    };
+    void begin();
+  }
+
+  between<T>(action: () => T): T {
+    return action();
+  }
+
+  useLane(...lane: Parameters<IdLanes["adopt"]>): void {
+    this.ids.adopt(...lane);
+    this.ids.install([], Names.read(this.db));
+  }
+
+  end(): void {
+    this.ended.abort(new Error("ended"));
+  }
+}
+
+function overlap(a: Lane, b: Lane): boolean {
+  return (a.place - b.place) % Math.min(a.of, b.of) === 0;
+}
+
+async function history(seed: number): Promise<void> {
+  const random = new Random(seed);
+  const clock = new SteppedClock();
+  const registry = weakRegistry(random);
+  const runtime = {
+    clock,
+    log: keptLog(),
+    random: { bytes: (length: number) => new Uint8Array(length) },
+    watch: () => assert.fail("nothing is watched"),
+  };
+  const holders: Holder[] = [];
+  for (let step = 0; step < STEPS; step++) {
+    if (random.below(40) === 0 && holders.length < 8) holders.push(new Holder(`n${holders.length}`, runtime, registry));
+    // its lane stays taken
+    if (random.below(150) === 0) holders[random.below(holders.length)]?.end();
+    clock.step();
+    for (let i = 0; i < 4; i++) await settle();
+    const lanes = holders.flatMap(({ ids }) => ids.lane ?? []);
+    for (const [place, lane] of lanes.entries()) {
+      for (const other of lanes.slice(place + 1)) {
+        assert.ok(!overlap(lane, other), `${JSON.stringify(lane)} and ${JSON.stringify(other)}`);
+      }
+    }
+  }
+  assert.ok(holders.filter(({ ids }) => ids.lane !== undefined).length >= Math.min(2, holders.length));
+  for (const holder of holders) holder.end();
+}
+
+test("no two nodes ever hold the same lane, whatever the registry loses", async () => {
+  for (let seed = 1; seed <= HISTORIES; seed++) {
+    await history(seed).catch((error) => assert.fail(`seed ${seed}: ${error}`));
+  }
+});
+
+test("the next id of a lane is in one of its blocks, and leaves half a block", () => {
+  const lane = { place: 1, of: 4, block: 64, holder: "" };
+  const cases = [[0n, 64n], [63n, 64n], [64n, 64n], [96n, 96n], [97n, 320n], [128n, 320n], [319n, 320n], [360n, 576n]];
+  for (const [from, next] of cases) assert.equal(nextOfLane(from!, lane), next);
+});
+
+test("AUTOINCREMENT goes to where SQLite wants it", () => {
+  const cases = [
+    ["CREATE TABLE t(id INTEGER PRIMARY KEY)", "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)"],
+    [
+      `create table "primary key"(a DEFAULT 'PRIMARY KEY', -- PRIMARY KEY\n id integer not null primary /**/ key asc on conflict ignore, b)`,
+      `create table "primary key"(a DEFAULT 'PRIMARY KEY', -- PRIMARY KEY\n id integer not null primary /**/ key asc on conflict ignore AUTOINCREMENT, b)`,
+    ],
+    [
+      'CREATE TABLE t([id] INTEGER, a, CONSTRAINT pk PRIMARY KEY ("id"), UNIQUE (a))',
+      'CREATE TABLE t([id] INTEGER, a, CONSTRAINT pk PRIMARY KEY ("id" AUTOINCREMENT), UNIQUE (a))',
+    ],
+  ];
+  const db = openDatabase(":memory:");
+  for (const [sql, edited] of cases) {
+    assert.equal(withAutoincrement(sql!), edited);
+    db.exec(`${edited}; DROP TABLE ${/"/.test(sql!.slice(0, 15)) ? '"primary key"' : "t"}`);
+  }
+  db.close();
+  assert.equal(withAutoincrement("CREATE TABLE t(a, b, PRIMARY KEY (a, b))"), undefined);
+  assert.equal(withAutoincrement("CREATE TABLE t(a)"), undefined);
+});
+
+test("ids are a node's own also right after a table came, and the rows that had waited for it", async () => {
+  await using pair = await corePair("CREATE TABLE other(id INTEGER PRIMARY KEY)");
+  const { a, b } = pair;
+  for (const [place, { node }] of [a, b].entries()) node.engine.useLane({ place, of: 2, block: 1_000, holder: "" }, {});
+  a.run("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v); INSERT INTO t VALUES (2100, 'a')");
+  await pair.converged();
+  assert.equal(b.node.applier.waiting.all.length, 1);
+  b.run("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
+  b.node.install();
+  b.node.layParked();
+  for (const { app } of [a, b]) app.exec("INSERT INTO t(v) VALUES ('next')");
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT id FROM t"), [[2100], [2101], [3000]]);
+});

@@ -1,0 +1,88 @@
+/** The database of the cluster comes to a place where an application has made one meanwhile. */
+import assert from "node:assert/strict";
+import { readdirSync, symlinkSync } from "node:fs";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { placeOf } from "../../src/app/join_by_invitation.ts";
+import type { Database } from "../../src/core/database_interface.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { putDatabase } from "../../src/backup/transfer/install_database.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const CLUSTER = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body || '!'));
+  INSERT INTO page VALUES (1, 'one'); CREATE TABLE large(a); INSERT INTO large(rowid, a) VALUES (5, zeroblob(100000));
+  CREATE TABLE temporary_key(id TEXT PRIMARY KEY) STRICT, WITHOUT ROWID; CREATE VIRTUAL TABLE found USING fts5(body);
+  CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name, applied); INSERT INTO django_migrations VALUES (1, '0001', 'May')`;
+
+/** @param meanwhile what an application does, which has the file open. @returns why it was refused */
+async function put(meanwhile: (app: Database) => unknown, check: (app: Database) => void): Promise<string | undefined> {
+  await using folder = await tempFolder();
+  const [fetched, to] = [folder.file("fetched.db"), folder.file("my.db")];
+  const [cluster, app] = [fetched, to].map((path) => openDatabase(path, { busyTimeoutMs: 10_000 })) as [
+    Database,
+    Database,
+  ];
+  cluster.exec(`PRAGMA journal_mode = WAL; ${CLUSTER}`);
+  cluster.close();
+  try {
+    await meanwhile(app);
+    const { signal } = new AbortController();
+    const reason = await putDatabase(fetched, to, systemRuntime(keptLog()), signal).then(() => undefined, String);
+    check(app);
+    assert.deepEqual(app.prepare("PRAGMA integrity_check").get(), ["ok"]);
+    return reason;
+  } finally {
+    app.close();
+  }
+}
+
+const hasPage = (app: Database) => {
+  assert.deepEqual(app.prepare("SELECT body, tag FROM page").all(), [["one", "one!"]]);
+  assert.deepEqual(app.prepare("SELECT rowid FROM large").all(), [[5n]]);
+};
+
+test("what an application commits at the last moment is not lost", async () => {
+  for (const mode of ["DELETE", "WAL"]) {
+    const reason = await put((app) => {
+      app.exec(`PRAGMA journal_mode = ${mode}; BEGIN IMMEDIATE; CREATE TABLE own(id); INSERT INTO own VALUES (7)`);
+      sleep(1_500).then(() => app.exec("COMMIT"));
+    }, (app) => assert.deepEqual(app.prepare("SELECT id FROM own").all(), [[7n]]));
+    assert.match(reason ?? "", /what the cluster does not have \(own\)/);
+  }
+});
+
+test("an application goes on with the cluster's database, whatever its file was like", async () => {
+  const begun = [
+    "",
+    "PRAGMA page_size = 8192; PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY)",
+    "PRAGMA page_size = 512; CREATE TABLE page(id INTEGER PRIMARY KEY, body); CREATE VIRTUAL TABLE found USING fts5(body)",
+    "CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body || '!')); INSERT INTO page VALUES (1, 'one')",
+    "CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name, applied); INSERT INTO django_migrations VALUES (1, '0001', 'June')",
+    "CREATE TABLE _litestream_seq(id INTEGER PRIMARY KEY, seq); INSERT INTO _litestream_seq VALUES (1, 1)",
+  ];
+  for (const sql of begun) assert.equal(await put((app) => app.exec(sql), hasPage), undefined, sql);
+});
+
+test("nothing that only the application has is lost", async () => {
+  const begun = {
+    own: "CREATE TABLE own(id TEXT PRIMARY KEY) WITHOUT ROWID",
+    page: "CREATE TABLE page(id INTEGER PRIMARY KEY, newer)",
+    temporary_key: "CREATE TABLE temporary_key(id TEXT PRIMARY KEY); INSERT INTO temporary_key VALUES ('a')",
+    found: "CREATE VIRTUAL TABLE found USING fts5(body); INSERT INTO found VALUES ('a')",
+    django_migrations:
+      "CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name); INSERT INTO django_migrations VALUES (1, '0002')",
+  };
+  for (const [table, sql] of Object.entries(begun)) {
+    const isThere = (app: Database) => void app.prepare(`SELECT * FROM ${table}`).all();
+    assert.match(await put((app) => app.exec(sql), isThere) ?? "", new RegExp(`does not have \\(${table}\\)`), sql);
+  }
+});
+
+test("a link to a file that is not there yet stays one", async () => {
+  await using folder = await tempFolder();
+  symlinkSync("disk.db", folder.file("my.db"));
+  assert.equal(placeOf(folder.file("my.db")).dbPath, folder.file("disk.db"));
+  assert.deepEqual(readdirSync(folder.path), ["my.db"]);
+});

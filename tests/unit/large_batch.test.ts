@@ -1,0 +1,96 @@
+/** Transactions of another node that would hold the write lock for longer than they may: they are applied in several. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
+import { settle } from "../harness/core_node.ts";
+import { type CorePair, corePair, type CorePairOptions } from "../harness/core_pair.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const ROWS = 2_000;
+/** of a frame: the batch has many */
+const FRAME_BYTES = 1_000;
+const FILL =
+  `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS}) INSERT INTO t SELECT i, i FROM n`;
+const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY, v); ${FILL}`;
+/** With each look at the clock of a test 50 ms pass */
+const MAX_LOCK_MS = 100;
+
+/** Two nodes with all rows; a has deleted them, and b has received that, and applied nothing of it. */
+async function emptied(options: CorePairOptions = {}): Promise<CorePair> {
+  const pair = await corePair(SCHEMA, { maxLockMs: MAX_LOCK_MS, frameBytes: FRAME_BYTES, ...options });
+  const { a, b, stream } = pair;
+  await pair.converged();
+  a.run("DELETE FROM t");
+  do {
+    a.node.publish(0);
+    await settle();
+    stream.flush();
+    await settle();
+  } while (!a.node.capture.isBetweenBatches(0));
+  b.node.receive(0, Infinity);
+  return pair;
+}
+
+/** Applies until some rows are gone, and not all. */
+function applyHalf({ b }: CorePair): void {
+  while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
+  const [[left]] = b.rows("SELECT count(*) FROM t") as [[number]];
+  assert.ok(left > 0 && left < ROWS, `${left} rows are left`);
+  assert.ok(b.node.applier.isHalfApplied);
+}
+
+test("a batch that is applied by half goes on where it stood after a crash", async () => {
+  await using pair = await emptied();
+  const { b } = pair;
+  applyHalf(pair);
+  const left = b.rows("SELECT min(id), count(*) FROM t");
+  b.restart();
+  assert.ok(b.node.applier.isHalfApplied);
+  assert.deepEqual(b.rows("SELECT min(id), count(*) FROM t"), left);
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[0]]);
+  assert.ok(!b.node.applier.isHalfApplied);
+  assert.deepEqual(b.rows("SELECT count(*) FROM __marmot__parts"), [[0]]);
+});
+
+test("what the application writes between two parts of a batch stays", async () => {
+  await using pair = await emptied();
+  const { b } = pair;
+  applyHalf(pair);
+  b.run(`INSERT INTO t VALUES (1, 'anew'); UPDATE t SET v = 'kept' WHERE id = ${ROWS}`);
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, "anew"], [ROWS, "kept"]]);
+});
+
+test("a batch that comes back to its own node is acknowledged in several transactions, and nothing is published twice", async () => {
+  await using pair = await emptied();
+  const { a, stream } = pair;
+  a.node.receive(0, Infinity);
+  const pending = () => a.rows("SELECT count(*) FROM __marmot__t_change_log WHERE op > 0")[0]![0] as number;
+  while (pending() === ROWS) assert.equal(a.node.apply(0)?.kind, "applied");
+  assert.ok(pending() > 0);
+  a.restart();
+  const before = stream.messages.length;
+  await pair.converged("t");
+  assert.equal(pending(), 0);
+  // markers of the new process
+  assert.ok(stream.messages.length - before < 3);
+});
+
+test("without a limit a batch takes effect in one transaction", async () => {
+  await using pair = await emptied({ maxLockMs: undefined });
+  const { b } = pair;
+  while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
+  assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[0]]);
+});
+
+test("a clone of a node whose Marmot has stopped in the middle of a batch is refused", async () => {
+  await using pair = await emptied();
+  await using folder = await tempFolder();
+  applyHalf(pair);
+  const log = { debug() {}, info() {}, warn() {}, error() {} };
+  const clock = { now: () => performance.now(), sleep: () => Promise.resolve() };
+  const { signal } = new AbortController();
+  const cloning = cloneDatabase({ from: pair.b.node.db.path, to: folder.file("clone.db"), log, clock, signal });
+  await assert.rejects(cloning, /a large transaction of another node has not arrived as a whole, and no Marmot runs/);
+});

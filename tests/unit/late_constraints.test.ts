@@ -1,0 +1,41 @@
+/** Nodes whose migrations bring constraints at different times: no table waits for ever once all have migrated. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { corePair } from "../harness/core_pair.ts";
+
+/** As Django, Prisma and Drizzle change a column. */
+const rebuild = (table: string, select: string) =>
+  `BEGIN IMMEDIATE; CREATE TABLE new__t${table}; INSERT INTO new__t ${select};
+  DROP TABLE t; ALTER TABLE new__t RENAME TO t; COMMIT`;
+
+const MIGRATIONS = [
+  [
+    "a column becomes NOT NULL",
+    rebuild("(id INTEGER PRIMARY KEY, v TEXT NOT NULL, n INTEGER)", "SELECT id, coalesce(v, ''), n FROM t"),
+    "(2, NULL, 2)",
+  ],
+  [
+    "a table becomes STRICT",
+    rebuild("(id INTEGER PRIMARY KEY, v TEXT, n INTEGER) STRICT", "SELECT id, v, CAST(n AS INTEGER) FROM t"),
+    "(2, 'two', '')",
+  ],
+] as const;
+
+for (const [what, migration, row] of MIGRATIONS) {
+  test(`no table waits for ever once both nodes have migrated: ${what}`, async () => {
+    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT, n INTEGER)");
+    const { a, b } = pair;
+    a.run("INSERT INTO t VALUES (1, 'one', 1)");
+    await pair.converged("t");
+    b.run(migration);
+    await pair.converged("t");
+    a.run(`INSERT INTO t VALUES ${row}, (3, 'three', 3)`);
+    await pair.converged();
+    assert.equal(b.node.applier.waiting.all.length, 1, "it waits for the migration of the other node");
+    a.run(migration);
+    await pair.converged();
+    assert.deepEqual(b.node.applier.waiting.all, []);
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT n FROM t WHERE id = 3"), [[3]]);
+  });
+}

@@ -1,0 +1,170 @@
+/** The copy of Marmot's own tables that a node keeps beside its database. */
+import assert from "node:assert/strict";
+import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import type { Database } from "../../src/core/database_interface.ts";
+import { KeptTables } from "../../src/state/metadata_backup.ts";
+import { findDatabase } from "../../src/state/data_directory.ts";
+import { Conflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { openDatabase, transaction } from "../../src/sqlite/driver/connection.ts";
+import { ARRIVED, createOwnTables, OWN_TABLES, writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
+import { Parked, renameParked } from "../../src/sqlite/metadata/parked_changes.ts";
+import { copyOwnTables } from "../../src/sqlite/install/copy_internal_tables.ts";
+import { NO_AFFINITY, type TableChanges } from "../../src/wire/change.ts";
+import { counting } from "../harness/counting.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { Random } from "../harness/random.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const SEEDS = [1, 2, 3, 4];
+const STEPS = 40;
+const OF_OTHERS = { fits: false, wasPending: false };
+
+function ownDatabase(path: string, prepare = ""): Database {
+  writeFileSync(path, "");
+  const db = openDatabase(path);
+  db.exec(`PRAGMA synchronous = OFF; ${prepare}`);
+  createOwnTables(db, new Map());
+  writeFact(db, "id", "a".repeat(16));
+  return db;
+}
+
+function changeOf(table: string, stamp: number, value: Uint8Array | null = null): TableChanges {
+  return {
+    table,
+    columns: ["id", "v"],
+    key: [0],
+    fingerprint: "0".repeat(16),
+    affinities: [NO_AFFINITY, NO_AFFINITY],
+    changes: [{ op: 1, seq: stamp, stamp: BigInt(stamp), values: [BigInt(stamp), value] }],
+  };
+}
+
+function contentsOf(db: Database): unknown {
+  const tables = OWN_TABLES.filter((name) => `"${name}"` !== ARRIVED);
+  return tables.map((name) => [name, db.prepare(`SELECT * FROM main."${name}"`).all()]);
+}
+
+function contentsIn(path: string): unknown {
+  const copy = openDatabase(path);
+  try {
+    return contentsOf(copy);
+  } finally {
+    copy.close();
+  }
+}
+
+test("of a thousand changes that wait, the copy of Marmot's tables is given those that are new", async () => {
+  await using folder = await tempFolder();
+  const db = ownDatabase(folder.file("a.db"));
+  const place = findDatabase(folder.file("a.db"), false);
+  mkdirSync(place.folder);
+  const counted = counting(db);
+  const runtime = { clock: { now: () => 0 }, log: keptLog() } as unknown as ConstructorParameters<typeof KeptTables>[2];
+  const kept = new KeptTables(counted, place, runtime);
+  const parked = new Parked(db);
+  const written = (version: number, changes: number) => {
+    transaction(db, "IMMEDIATE", () => {
+      for (let i = 0; i < changes; i++) {
+        parked.add("t", "no column c", changeOf("t", 1_000 * version + i), "b", OF_OTHERS);
+      }
+    });
+    counted.rows = 0;
+    kept.write(version, version);
+    return counted.rows;
+  };
+  written(1, 1);
+  const one = written(2, 1);
+  assert.ok(written(3, 1_000) > 1_000);
+  assert.equal(written(4, 1), one);
+  db.close();
+});
+
+/** What waits comes and goes as WaitingTables has it; tables take each other's names, and conflicts are noted. */
+function step(db: Database, parked: Parked, conflicts: Conflicts, random: Random, stamp: number): void {
+  const [table, origin] = [random.pick(["t", "u", "v"]), random.pick(["a", "b"])];
+  const kind = random.below(10);
+  if (kind < 6) {
+    const fits = random.below(2) === 0;
+    parked.add(table, "no column c", changeOf(table, stamp), origin, { fits, wasPending: false });
+  } else if (kind < 8) {
+    const pieces = parked.oldest(table, random.below(6));
+    if (pieces.length > 0) parked.removeFirst(table, pieces);
+  } else if (kind < 9) {
+    const [winnerNode, loserNode] = ["a", "b"];
+    const change = changeOf(table, stamp);
+    const sides = { winnerNode, loserNode, winner: change, loser: change };
+    conflicts.note({ id: `${random.below(5)}`, time: stamp, table, kind: "update/update", ...sides });
+  } else {
+    renameParked(db, [["t", "u"], ["u", "t"]]);
+    parked.load();
+  }
+}
+
+/** As Deno has it for a program that may not do everything. */
+function refusingAttach(db: Database): Database {
+  const prepare = (sql: string) => {
+    if (sql.startsWith("ATTACH")) throw new Error("too many attached databases - max 0");
+    return db.prepare(sql);
+  };
+  return Object.assign(Object.create(db), { prepare });
+}
+
+test("the copy has what the tables have, whatever came, went or was renamed since the last one", async () => {
+  await using folder = await tempFolder();
+  for (const seed of SEEDS) {
+    const random = new Random(seed);
+    const db = ownDatabase(folder.file(`${seed}.db`), random.below(2) === 0 ? "PRAGMA encoding = 'UTF-16le'" : "");
+    const [parked, conflicts, copy] = [new Parked(db), new Conflicts(db), folder.file(`${seed}-copy.db`)];
+    for (let stamp = 1, isFollowed = false; stamp <= STEPS; stamp++) {
+      step(db, parked, conflicts, random, stamp);
+      if (random.below(3) > 0) continue;
+      copyOwnTables(random.below(5) > 0 ? db : refusingAttach(db), copy, isFollowed);
+      assert.deepEqual(contentsIn(copy), contentsOf(db), `seed ${seed}, step ${stamp}`);
+      // now and then another process goes on
+      isFollowed = random.below(5) > 0;
+    }
+    db.close();
+  }
+});
+
+test("who dies while the copy is written leaves the one from before", async () => {
+  await using folder = await tempFolder();
+  const db = ownDatabase(folder.file("a.db"));
+  const [copy, left] = [folder.file("copy.db"), folder.file("left.db")];
+  const parked = new Parked(db);
+  const add = (stamp: number) => parked.add("t", "", changeOf("t", stamp, new Uint8Array(1024 * 1024)), "b", OF_OTHERS);
+  add(1);
+  copyOwnTables(db, copy, false);
+  const before = contentsOf(db);
+  // more than SQLite keeps in memory until the end
+  transaction(db, "IMMEDIATE", () => [2, 3, 4, 5].forEach(add));
+  const dying: Database = Object.assign(Object.create(db), {
+    exec(sql: string) {
+      if (sql === "COMMIT") { for (const suffix of ["", "-journal"]) copyFileSync(copy + suffix, left + suffix); }
+      db.exec(sql);
+    },
+  });
+  copyOwnTables(dying, copy, true);
+  assert.deepEqual(contentsIn(copy), contentsOf(db));
+  assert.deepEqual(contentsIn(left), before);
+  db.close();
+});
+
+test("a copy that an older Marmot has made, or that is damaged, is replaced by a whole one", async () => {
+  await using folder = await tempFolder();
+  const db = ownDatabase(folder.file("a.db"));
+  const [older, damaged] = [folder.file("older.db"), folder.file("damaged.db")];
+  const made = openDatabase(older);
+  made.exec("CREATE TABLE __marmot__parked(id INTEGER PRIMARY KEY, frame BLOB)");
+  made.close();
+  writeFileSync(damaged, "no database".repeat(1_000));
+  for (const copy of [older, damaged]) {
+    copyOwnTables(db, copy, false);
+    assert.deepEqual(contentsIn(copy), contentsOf(db));
+  }
+  writeFileSync(older, "");
+  copyOwnTables(db, older, true);
+  assert.deepEqual(contentsIn(older), contentsOf(db));
+  db.close();
+});

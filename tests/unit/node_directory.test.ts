@@ -1,0 +1,131 @@
+/** What it costs a cluster that its nodes are looked at all the time. */
+import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import type { ChangeStream } from "../../src/core/change_stream_interface.ts";
+import type { Database } from "../../src/core/database_interface.ts";
+import { Observer } from "../../src/http/cluster_cache.ts";
+import { type Node, startNode } from "../../src/node/node.ts";
+import { removeDatabase } from "../../src/state/data_directory.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { digestOfSchema, SchemaDigest } from "../../src/sqlite/copy/content_digest.ts";
+import { Facts } from "../harness/memory_registry.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const LIMIT_MS = 20_000;
+const NAMES = ["a", "b", "c"];
+
+interface Watched {
+  readonly nodes: readonly Node[];
+  /** Starts a node on a new database of this name. */
+  readonly start: (name: string) => Promise<Node>;
+  /** how often the roll was called, and a stream asked for its state */
+  readonly asked: { calls: number; states: number };
+}
+
+async function withCluster(body: (watched: Watched) => Promise<void>): Promise<void> {
+  await using folder = await tempFolder();
+  const [stream, facts, asked] = [new MemoryStream("changes-1"), new Facts(), { calls: 0, states: 0 }];
+  facts.listen("roll-call", () => asked.calls++);
+  const state: ChangeStream["state"] = () => {
+    asked.states++;
+    return MemoryStream.prototype.state.call(stream);
+  };
+  stream.state = state;
+  const plain = memoryBroker(stream);
+  const registry = {
+    ...plain.registry,
+    change: (...change: Parameters<Facts["change"]>) => Promise.resolve(facts.change(...change)),
+    onChange: (...listener: Parameters<Facts["listen"]>) => facts.listen(...listener),
+  };
+  const start = (name: string) => {
+    const dbPath = folder.file(`${name}.db`);
+    new DatabaseSync(dbPath).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+    const connect = () => Promise.resolve({ ...plain, registry });
+    return startNode({ dbPath, connect, runtime: systemRuntime(keptLog()) });
+  };
+  const nodes = await Promise.all(NAMES.map(start));
+  try {
+    await Promise.all(nodes.map((node) => node.settled(AbortSignal.timeout(LIMIT_MS))));
+    await body({ nodes, start, asked });
+  } finally {
+    await Promise.all(nodes.map((node) => node.stop()));
+  }
+}
+
+test("when all nodes are scraped, they are asked once, and `marmot nodes` asks them anew", async () => {
+  await withCluster(async ({ nodes, asked }) => {
+    for (const node of nodes) {
+      const observer = new Observer(node, undefined);
+      // it does not wait for long
+      let found = await observer.nodes();
+      while (found.length === 0) found = await observer.nodes();
+      observer.close();
+      assert.deepEqual(found.map(({ state }) => state), NAMES.map(() => "runs"));
+    }
+    assert.equal(asked.calls, 1);
+    await nodes[0]!.nodes();
+    assert.equal(asked.calls, 2);
+  });
+});
+
+test("a node whose database was lost takes the place of what it was before", async () => {
+  await withCluster(async ({ nodes: [a, b], start }) => {
+    const { id, dbPath } = b!;
+    await b!.stop();
+    removeDatabase(dbPath);
+    const again = await start("b");
+    try {
+      await again.settled(AbortSignal.timeout(LIMIT_MS));
+      assert.notEqual(again.id, id);
+      const listed = await a!.nodes();
+      assert.deepEqual(
+        listed.map(({ id, state }) => `${id} ${state}`).sort(),
+        listed.map(({ id }) => `${id} runs`).sort(),
+      );
+      assert.equal(listed.length, NAMES.length);
+    } finally {
+      await again.stop();
+    }
+  });
+});
+
+test("a stream is asked once how long it is, however many nodes are listed", async () => {
+  await withCluster(async ({ nodes: [node], asked }) => {
+    const before = asked.states;
+    assert.equal((await node!.nodes()).length, NAMES.length);
+    assert.equal(asked.states, before + 1);
+  });
+});
+
+test("the digest of a schema is computed when that has changed, and only then", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("my.db");
+  using app = new DatabaseSync(path);
+  app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(keptLog()) });
+  await node.stop();
+  const db = openDatabase(path);
+  let statements = 0;
+  const counted: Database = Object.assign(Object.create(db), {
+    prepare(sql: string) {
+      statements++;
+      return db.prepare(sql);
+    },
+  });
+  const digest = new SchemaDigest();
+  const read = () => {
+    statements = 0;
+    assert.equal(digest.read(counted), digestOfSchema(db));
+    return statements;
+  };
+  const anew = read();
+  assert.ok(read() < anew);
+  db.exec("ALTER TABLE t ADD COLUMN more");
+  assert.equal(read(), anew);
+  db.close();
+});

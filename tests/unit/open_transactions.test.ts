@@ -1,0 +1,120 @@
+import assert from "node:assert/strict";
+import { rmSync } from "node:fs";
+import process from "node:process";
+import { DatabaseSync } from "node:sqlite";
+import { test, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { listedLocks } from "../../src/runtime/proc_locks.ts";
+import { openTransactions, transactionsBy } from "../../src/runtime/open_transactions.ts";
+import type { OpenTransactions } from "../../src/core/runtime_interface.ts";
+import { App } from "../harness/app.ts";
+import { until } from "../harness/cluster.ts";
+import { skipTest } from "../harness/skip.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+/** Longer than a path is remembered */
+const LOOK_UP_MS = 300;
+
+/** A connection of this process, as Marmot has one, and what it is told of others. */
+function opened(path: string, tell = openTransactions) {
+  const own = new DatabaseSync(path);
+  own.exec("PRAGMA journal_mode = WAL; CREATE TABLE IF NOT EXISTS t(v); INSERT INTO t VALUES (1)");
+  return { own, others: tell(path)! };
+}
+
+function canTell(context: TestContext): boolean {
+  if (process.platform !== "linux") skipTest(context, "only Linux tells who holds a lock");
+  return process.platform === "linux";
+}
+
+test("whoever has read and may still write is seen, and nobody else", async (context) => {
+  if (canTell(context)) await seesReaders(openTransactions);
+});
+
+test("the lists of locks, which Node has to do with, show the same once the process is known", async (context) => {
+  if (!canTell(context)) return;
+  await seesReaders(transactionsBy(listedLocks()), async (app, others) => {
+    await app.run("BEGIN");
+    await app.run("SELECT * FROM t");
+    await until("the process is known", () => Promise.resolve(others.reading() !== undefined));
+    await app.run("COMMIT");
+  });
+});
+
+async function seesReaders(
+  tell: typeof openTransactions,
+  meet: (app: App, others: OpenTransactions) => Promise<void> = () => Promise.resolve(),
+): Promise<void> {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  const { own, others } = opened(path, tell);
+  await using app = await App.start(path);
+  assert.equal(others.reading(), undefined);
+  await meet(app, others);
+  await app.run("BEGIN");
+  assert.equal(others.reading(), undefined);
+  await app.run("SELECT * FROM t");
+  const first = others.reading();
+  assert.notEqual(first, undefined);
+  own.exec("INSERT INTO t VALUES (2)");
+  assert.equal(others.reading(), undefined, "SQLite refuses it from now on");
+  await assert.rejects(app.run("INSERT INTO t VALUES (3)"), /locked/);
+  await app.run("ROLLBACK");
+  await app.run("BEGIN");
+  await app.run("SELECT * FROM t");
+  assert.notEqual(others.reading(), undefined);
+  assert.notEqual(others.reading(), first);
+  assert.ok(!others.writing());
+  await app.run("INSERT INTO t VALUES (3)");
+  assert.ok(others.writing());
+  assert.equal(others.reading(), undefined, "its own commit comes first");
+  await app.run("COMMIT");
+  assert.ok(!others.writing());
+  own.close();
+}
+
+test("transactions of this process are not those of others", async (context) => {
+  if (!canTell(context)) return;
+  await using folder = await tempFolder();
+  const { own, others } = opened(folder.file("app.db"));
+  own.exec("BEGIN; SELECT * FROM t; INSERT INTO t VALUES (2)");
+  assert.equal(others.reading(), undefined);
+  assert.ok(!others.writing());
+  own.close();
+});
+
+test("asking never costs this process a lock, also when the database is made anew under the same name", async (context) => {
+  if (!canTell(context)) return;
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  for (let time = 0; time < 3; time++) {
+    const { own, others } = opened(path);
+    const again = openTransactions(path)!;
+    await using app = await App.start(path);
+    own.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (2)");
+    for (const asked of [others, again]) assert.equal(asked.reading(), undefined);
+    await sleep(LOOK_UP_MS);
+    for (const asked of [others, again]) assert.equal(asked.reading(), undefined);
+    await app.run("PRAGMA busy_timeout = 0");
+    await assert.rejects(app.run("INSERT INTO t VALUES (3)"), /locked/);
+    own.exec("COMMIT");
+    await app.run("BEGIN");
+    await app.run("SELECT * FROM t");
+    for (const asked of [others, again]) assert.notEqual(asked.reading(), undefined);
+    await app.run("COMMIT");
+    own.close();
+    for (const end of ["", "-wal", "-shm"]) rmSync(`${path}${end}`, { force: true });
+  }
+});
+
+test("a rollback journal tells nothing", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("app.db");
+  const own = new DatabaseSync(path);
+  own.exec("CREATE TABLE t(v)");
+  await using app = await App.start(path);
+  await app.run("BEGIN");
+  await app.run("SELECT * FROM t");
+  assert.equal(openTransactions(path)?.reading(), undefined);
+  own.close();
+});

@@ -1,0 +1,197 @@
+/** Changes that wait for a schema: what is known of them in memory, whatever keeps a transaction from its end. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type { Database, DriverValue } from "../../src/core/database_interface.ts";
+import { settle } from "../harness/core_node.ts";
+import { corePair } from "../harness/core_pair.ts";
+
+const WAITING = 400;
+
+/** The database is locked when a statement that holds the first of these is run, and then for the next of them. */
+function locking(db: Database, due: string[]): Database {
+  const free = <T>(sql: string, run: () => T): T => {
+    if (due.length === 0 || !sql.includes(due[0]!)) return run();
+    due.shift();
+    throw new Error("database is locked");
+  };
+  return {
+    path: db.path,
+    inode: db.inode,
+    prepare(sql) {
+      const statement = db.prepare(sql);
+      return {
+        run: (...params) => free(sql, () => statement.run(...params)),
+        get: (...params) => free(sql, () => statement.get(...params)),
+        all: (...params) => free(sql, () => statement.all(...params)),
+        iterate: (...params) => free(sql, () => statement.iterate(...params)),
+      };
+    },
+    exec: (sql) => free(sql, () => db.exec(sql)),
+    setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
+    function: (name, options, implementation) => db.function(name, options, implementation),
+    close: () => db.close(),
+  };
+}
+
+test("later changes wait behind those that are parked, also after a lock undid a transaction and what would be read then", async () => {
+  const due: string[] = [];
+  const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
+  await using pair = await corePair(schema, { wrap: (db) => locking(db, due) });
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 'first', 1)");
+  await pair.converged();
+  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
+  const parked = { ...b.node.applier.waiting.all[0] };
+  a.run("UPDATE t SET v = 'second'");
+  a.node.publish(0);
+  stream.flush();
+  await settle();
+  b.node.receive(0, Infinity);
+  due.push("COMMIT", "__marmot__parked");
+  assert.throws(() => b.node.apply(0), /locked/);
+  due.length = 0;
+  assert.deepEqual(b.node.applier.waiting.all, [parked]);
+  b.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "second", 1]]);
+});
+
+test("a parked table that has its schema, and refuses a row, says why", async () => {
+  const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v ANY) STRICT";
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, c INTEGER)", { other });
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (1, 'x', 'text')");
+  await pair.converged();
+  assert.deepEqual(b.node.applier.waiting.all.map(({ reason }) => reason), ["this node has no column c"]);
+  b.run("ALTER TABLE t ADD COLUMN c INTEGER");
+  await pair.converged();
+  assert.match(b.node.applier.waiting.all[0]!.reason, /cannot store TEXT value in INTEGER column/);
+});
+
+test("what a node has written itself stays in its table between two migrations, and the second one finds it", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (1, 'x'), (2, 'y'), (3, 'z')");
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c; DELETE FROM t WHERE id = 1; UPDATE t SET v = 'older', c = 'of a' WHERE id = 2");
+  await pair.converged();
+  a.run("ALTER TABLE t ADD COLUMN d; UPDATE t SET d = 'later' WHERE id = 3");
+  await pair.converged();
+  b.run("UPDATE t SET v = v || ' of b' WHERE id < 3");
+  await pair.converged();
+  b.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged();
+  assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "x of b", null], [2, "y of b", "of a"], [3, "z", null]]);
+  b.run("ALTER TABLE t ADD COLUMN d; UPDATE t SET d = 'migrated'");
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT id, d FROM t"), [[1, "migrated"], [2, "migrated"], [3, "migrated"]]);
+});
+
+test("a change that comes when all that waited was just laid is laid over this node's own ones among it", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t VALUES (1, 'first')");
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (2, 'x', 1)");
+  await pair.converged();
+  b.run("UPDATE t SET v = 'of b' WHERE id = 1");
+  await pair.converged();
+  b.run("ALTER TABLE t ADD COLUMN c");
+  b.node.install();
+  assert.equal(b.node.applier.layParked(), true);
+  a.run("UPDATE t SET v = 'newest' WHERE id = 1");
+  a.node.publish(0);
+  stream.flush();
+  await settle();
+  b.node.receive(0, Infinity);
+  b.node.apply(0);
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT v FROM t WHERE id = 1"), [["newest"]]);
+});
+
+test("what waits is read once, also while more comes", async () => {
+  let read = 0;
+  const counting = (db: Database): Database => {
+    const plain = locking(db, []);
+    const prepare = (sql: string) => {
+      const statement = plain.prepare(sql);
+      return {
+        ...statement,
+        *iterate(...params: DriverValue[]) {
+          for (const row of statement.iterate(...params)) {
+            if (sql.includes("parked")) read++;
+            yield row;
+          }
+        },
+      };
+    };
+    return { ...plain, prepare };
+  };
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { wrap: counting, now: () => 0 });
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 0, 0)");
+  await pair.converged();
+  b.run("INSERT INTO t VALUES (2, 'of b')");
+  await pair.converged();
+  const columns = "table_name, origin, outlived, changes, reason, frame";
+  b.run(
+    `INSERT INTO __marmot__parked(${columns}) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${WAITING})
+    SELECT ${columns} FROM n, (SELECT * FROM __marmot__parked ORDER BY id LIMIT 1)`,
+  );
+  b.run("ALTER TABLE t ADD COLUMN c");
+  b.restart();
+  for (let arrived = 1; b.node.applier.waiting.all.length > 0; arrived++) {
+    a.run(`UPDATE t SET v = ${arrived}`);
+    a.node.publish(0);
+    stream.flush();
+    await settle();
+    b.node.receive(0, Infinity);
+    b.node.apply(0);
+    b.node.applier.layParked();
+    assert.ok(arrived < WAITING, "it comes to an end");
+  }
+  await pair.converged("t");
+  assert.ok(read < 3 * WAITING, `${read} were read`);
+});
+
+test("what has waited is laid in transactions of some milliseconds, and the application writes in between", async () => {
+  // time goes on by more than that with each look at the clock
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b } = pair;
+  a.run("ALTER TABLE t ADD COLUMN c");
+  for (const id of [1, 2, 3]) {
+    a.run(`INSERT INTO t VALUES (${id}, 'x', 'y')`);
+    await pair.converged();
+  }
+  b.run("ALTER TABLE t ADD COLUMN c");
+  b.node.install();
+  for (const id of [1, 2, 3]) {
+    assert.equal(b.node.applier.layParked(), true);
+    assert.equal(b.rows("SELECT * FROM t").length, id);
+  }
+  await pair.converged("t");
+});
+
+/** It refuses the deletion of rows that it does not know: "database disk image is malformed". */
+test("a search table that was made without its rows stops its own table, by name, and no other, until it is filled", async () => {
+  await using pair = await corePair(
+    "CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT); CREATE TABLE other(id INTEGER PRIMARY KEY, v)",
+  );
+  const { a, b } = pair;
+  a.run("INSERT INTO notes VALUES (1, 'hello'), (2, 'bye')");
+  await pair.converged("notes");
+  const remove = "INSERT INTO found(found, rowid, body) VALUES ('delete', OLD.id, OLD.body)";
+  const add = "INSERT INTO found(rowid, body) VALUES (NEW.id, NEW.body)";
+  b.run(`CREATE VIRTUAL TABLE found USING fts5(body, content = 'notes', content_rowid = 'id');
+    CREATE TRIGGER added AFTER INSERT ON notes BEGIN ${add}; END;
+    CREATE TRIGGER changed AFTER UPDATE ON notes BEGIN ${remove}; ${add}; END`);
+  await pair.converged("notes");
+  a.run("UPDATE notes SET body = 'good day' WHERE id = 1; INSERT INTO other VALUES (1, 'arrives')");
+  await pair.converged("other");
+  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["notes"]);
+  assert.match(b.node.applier.waiting.all[0]!.reason, /lacks rows: fill it anew, .*'rebuild'/);
+  b.run("INSERT INTO found(found) VALUES ('rebuild')");
+  await pair.converged("notes");
+});

@@ -1,0 +1,95 @@
+/** What waits for the broker is counted at each scrape, and may be millions of entries. */
+import assert from "node:assert/strict";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import type { Database, DriverValue } from "../../src/core/database_interface.ts";
+import { readiness } from "../../src/http/position.ts";
+import { type Node, startNode } from "../../src/node/node.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { countPending } from "../../src/sqlite/changelog/change_log.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { PendingCounts } from "../../src/sqlite/changelog/pending_counts.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const MANY = 5_000;
+const LIMIT_MS = 20_000;
+const LOG = `"__marmot__t_change_log"`;
+
+async function withNode(body: (node: Node, path: string) => Promise<void> | void): Promise<void> {
+  await using folder = await tempFolder();
+  const path = folder.file("my.db");
+  new DatabaseSync(path).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(keptLog()) });
+  try {
+    await node.settled(AbortSignal.timeout(LIMIT_MS));
+    await body(node, path);
+  } finally {
+    await node.stop();
+  }
+}
+
+/** The database, and from where on its change log was counted last. */
+function counting(db: Database) {
+  const last: { from: DriverValue | undefined } = { from: undefined };
+  const counted: Database = Object.assign(Object.create(db), {
+    prepare(sql: string) {
+      const statement = db.prepare(sql);
+      const get = (...values: DriverValue[]) => {
+        if (sql.includes("count(*)")) [last.from] = values;
+        return statement.get(...values);
+      };
+      return Object.assign(Object.create(statement), { get });
+    },
+  });
+  return { counted, last };
+}
+
+test("entries that were counted before are not read again, and the number is right whatever happened to them", async () => {
+  await withNode(async (node, path) => {
+    await node.stop();
+    const db = openDatabase(path);
+    const { counted, last } = counting(db);
+    const [counts, sent] = [new PendingCounts(), new Map([["t", 0]])];
+    const entriesFrom = () => {
+      assert.deepEqual(counts.read(counted, sent), countPending(db));
+      return Number(last.from);
+    };
+    const write = (rows: number) =>
+      db.exec(
+        `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t(v) SELECT i FROM n`,
+      );
+    write(MANY);
+    assert.equal(entriesFrom(), 0);
+    write(10);
+    assert.equal(entriesFrom(), MANY);
+    assert.equal(entriesFrom(), MANY + 10);
+    // the cluster has got some from the middle
+    db.exec(`DELETE FROM ${LOG} WHERE seq BETWEEN 100 AND 199`);
+    sent.set("t", 100);
+    assert.equal(entriesFrom(), 0);
+    assert.equal(entriesFrom(), MANY + 10);
+    // the file is another one
+    db.exec(`UPDATE ${LOG} SET stamp = 1 WHERE seq = ${MANY + 10}; DELETE FROM ${LOG} WHERE seq = 500`);
+    assert.equal(entriesFrom(), 0);
+    db.exec(`DELETE FROM ${LOG}`);
+    assert.equal(entriesFrom(), 0);
+    db.close();
+  });
+});
+
+test("a node that is ready says so without a look at its database", async () => {
+  await withNode(async (node, path) => {
+    let looks = 0;
+    Object.defineProperty(node, "dbPath", {
+      get: () => {
+        looks++;
+        return path;
+      },
+    });
+    assert.equal(await readiness(node, false, AbortSignal.timeout(LIMIT_MS)), undefined);
+    assert.equal(looks, 0);
+  });
+});

@@ -1,0 +1,129 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type { Database } from "../../src/core/database_interface.ts";
+import { type Change, OP_DELETE, type SqlValue } from "../../src/wire/change.ts";
+import { type CoreMember, corePair } from "../harness/core_pair.ts";
+import { type Counting, counting } from "../harness/counting.ts";
+import { Random } from "../harness/random.ts";
+
+const UPDATES = 20_000;
+/** Of 20,000 updates of one row few have to be read */
+const FEW = 3;
+const HISTORIES = 100;
+const WRITES = 40;
+const ALL = Number.MAX_SAFE_INTEGER;
+
+/** The index of table t as apply has it, and the change log that it is about. */
+function indexOf({ node: { mapping } }: CoreMember) {
+  const [{ table, columns, key, fingerprint, affinities }, log] = [
+    mapping.logs.get("t")!.shape,
+    mapping.logs.get("t")!,
+  ];
+  const target = mapping.of({ table, columns, key, fingerprint, affinities });
+  assert.ok(target.kind === "write");
+  return { log, index: target.local.pending };
+}
+
+/** Of all connections together. */
+class Reads {
+  private readonly databases: Counting[] = [];
+  readonly wrap = (db: Database): Database => {
+    const counted = counting(db);
+    this.databases.push(counted);
+    return counted;
+  };
+
+  /** @returns how many rows `action` read, or wrote */
+  since(action: () => void): number {
+    const sum = () => this.databases.reduce((rows, db) => rows + db.rows, 0);
+    const before = sum();
+    action();
+    return sum() - before;
+  }
+}
+
+test("of a row that is updated for hours few entries are read", async () => {
+  const reads = new Reads();
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v)", reads);
+  const { a } = pair;
+  const { index } = indexOf(a);
+  a.run("INSERT INTO t VALUES (1, 'one', 0), (2, 'two', 0)");
+  a.run(
+    `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${UPDATES})
+    INSERT INTO t SELECT 1, 'one', i FROM n WHERE true ON CONFLICT(id) DO UPDATE SET v = excluded.v`,
+  );
+  while (!index.step());
+  const read = reads.since(() => assert.equal(index.newestAbout([1n]), UPDATES + 2));
+  assert.ok(read < FEW, `${read} were read`);
+});
+
+test("entries about a row that have come back are not looked up for each change of it", async () => {
+  const reads = new Reads();
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 0)", reads);
+  const { a } = pair;
+  const { log, index } = indexOf(a);
+  a.run("DELETE FROM __marmot__t_change_log");
+  for (let i = 0; i < WRITES; i++) a.run("UPDATE t SET v = v + 1");
+  a.run("INSERT INTO t VALUES (2, 0)");
+  while (!index.step());
+  log.delete([...log.read(0, ALL, WRITES + 1)].map(({ seq }) => seq));
+  const read = reads.since(() => assert.equal(index.newestAbout([1n], () => Infinity), undefined));
+  assert.equal(read, 0);
+});
+
+/** The newest entry about a row, and whether an upsert holds a value of u, one entry after the other. */
+function byHand(entries: readonly Change[], id: SqlValue, u: SqlValue): [newest: number | undefined, holds: boolean] {
+  const newest = entries.findLast(({ values }) => values[0] === id);
+  return [newest?.seq, u !== null && entries.some(({ op, values }) => op !== OP_DELETE && values[1] === u)];
+}
+
+const SCHEMAS = {
+  "a UNIQUE column": "CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v)",
+  "a UNIQUE expression": "CREATE TABLE t(id INTEGER PRIMARY KEY, u, v); CREATE UNIQUE INDEX i ON t(u + 1)",
+  "a partial UNIQUE index": "CREATE TABLE t(id INTEGER PRIMARY KEY, u, v); CREATE UNIQUE INDEX i ON t(u) WHERE u > 0",
+};
+
+for (const [what, schema] of Object.entries(SCHEMAS)) {
+  test(`what is pending is found by its key and by ${what}, however it came into the index`, async () => {
+    const first = Date.now() % 1_000_000;
+    for (let seed = first; seed < first + HISTORIES; seed++) {
+      const random = new Random(seed);
+      await using pair = await corePair(schema, { prepare: (app) => app.exec("PRAGMA synchronous = OFF") });
+      const { a } = pair;
+      const { log, index } = indexOf(a);
+      let [id, u] = [1, "10"];
+      for (let i = 0; i < WRITES; i++) {
+        if (random.below(2) === 0) [id, u] = [1 + random.below(4), random.pick(["10", "20", "30", "NULL"])];
+        a.run(random.below(5) === 0 ? `DELETE FROM t WHERE id = ${id}` : `REPLACE INTO t VALUES (${id}, ${u}, ${i})`);
+        if (random.below(8) === 0) {
+          const entries = [...log.read(0, ALL, WRITES)].map(({ seq }) => seq);
+          log.delete(entries.slice(0, random.below(entries.length + 1)));
+          index.acknowledged(log.lowest());
+        }
+        if (random.below(2) > 0) continue;
+        while (!index.step());
+        const entries = [...log.read(0, ALL, WRITES)];
+        const row = [BigInt(1 + random.below(4)), random.pick([10n, 20n, 30n, null]), null];
+        const found = [index.newestAbout([row[0]!]), index.holdsUniqueOf(row)];
+        assert.deepEqual(found, byHand(entries, row[0]!, row[1]!), `seed ${seed}`);
+      }
+    }
+  });
+}
+
+test("entries that a transaction deleted are found again when it was undone", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a } = pair;
+  const { log, index } = indexOf(a);
+  a.run("INSERT INTO t VALUES (1, 1), (2, 2)");
+  const oldest = () => {
+    while (!index.step());
+    return index.newestAbout([1n]);
+  };
+  assert.equal(oldest(), 1);
+  a.node.db.exec("BEGIN");
+  log.delete([1]);
+  assert.equal(oldest(), undefined);
+  a.node.db.exec("ROLLBACK");
+  assert.equal(oldest(), 1);
+});

@@ -1,0 +1,198 @@
+/** What the log says of problems and events, how often, and what `status` is told. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { ConflictLog, InstallNotes } from "../../src/replication/event_logging.ts";
+import { Problems } from "../../src/core/problems.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import type { ConflictKind } from "../../src/sqlite/metadata/conflicts.ts";
+import { formatStatus, type StatusReport } from "../../src/state/status.ts";
+import { watchSizes } from "../../src/replication/stream/size_monitor.ts";
+import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { MemoryStream } from "../harness/memory_stream.ts";
+
+const MINUTE_MS = 60_000;
+
+test("a problem is logged when it begins and when it comes back, and is in the status for as long as it lasts", () => {
+  const log = keptLog();
+  const problems = problemsIn(log);
+  const cause = problems.cause({ subject: "shard", name: "changes-1", says: "shard stopped" });
+  assert.equal(problems.lasting.length, 0);
+  for (let looks = 0; looks < 3; looks++) cause.met("a gap");
+  const { since, ...problem } = problems.lasting[0]!;
+  assert.deepEqual(problem, { subject: "shard", name: "changes-1", reason: "a gap", times: 1, stands: true });
+  assert.ok(Math.abs(Date.now() - Date.parse(since)) < MINUTE_MS, since);
+  assert.deepEqual(log.entries, [
+    { level: "error", message: "shard stopped", fields: { stream: "changes-1", reason: "a gap" } },
+  ]);
+  cause.over();
+  assert.equal(problems.lasting.length, 0);
+  cause.met("a gap");
+  assert.equal(log.entries.length, 2);
+  assert.equal(problems.lasting[0]?.times, 2);
+});
+
+test("another reason is logged, too, but one that never stays the same does not fill the log", () => {
+  const log = keptLog();
+  let time = 0;
+  const cause = new Problems({ log, clock: { now: () => time } }).cause({ subject: "node", says: "cannot go on" });
+  for (const reason of ["full", "locked", "full", "locked"]) cause.met(reason);
+  assert.deepEqual(log.entries.map(({ fields }) => fields.reason), ["full", "locked"]);
+  for (let i = 0; i < 1_000; i++) cause.met(`no answer after ${i} ms`);
+  assert.equal(log.entries.length, 10);
+  assert.equal(cause.reason, "no answer after 999 ms");
+  time = 60 * MINUTE_MS;
+  cause.met("full again");
+  assert.equal(log.entries.length, 11);
+});
+
+test("what is said only once each time is logged each time, however often it comes", () => {
+  const log = keptLog();
+  const away = problemsIn(log).cause({ subject: "broker", says: "broker is away", saidOnce: true });
+  for (let times = 0; times < 50; times++) {
+    away.met("the connection was lost");
+    away.over();
+  }
+  assert.equal(log.entries.length, 50);
+});
+
+test("a table is named when its changes wait, and again when they do so after they had been laid on", () => {
+  const log = keptLog();
+  const problems = problemsIn(log);
+  const parked = (...tables: string[]) =>
+    problems.tablesAre({ says: "parked" }, tables.map((table) => ({ table, reason: "no such column" })));
+  parked("Users");
+  parked("users", "t");
+  assert.deepEqual(problems.lasting.map(({ name }) => name), ["Users", "t"]);
+  parked("t");
+  assert.deepEqual(problems.lasting.map(({ name }) => name), ["t"]);
+  parked("t", "Users");
+  assert.deepEqual(log.entries.map(({ fields }) => fields.table), ["Users", "t", "Users"]);
+});
+
+test("each time a table is rebuilt is logged and counted; what is so at every look is logged once, until it is no more", () => {
+  const log = keptLog();
+  const problems = problemsIn(log);
+  const notes = new InstallNotes(problems, log);
+  const excluded = { level: "info", message: "table is not replicated", table: "cache", reason: "--exclude" } as const;
+  const rebuilt = { level: "info", message: "table is captured again", table: "t" } as const;
+  const install = (...found: Parameters<typeof notes.take>[0][]) => {
+    for (const note of found) notes.take(note);
+    notes.end();
+  };
+  install(excluded, rebuilt);
+  install(excluded, rebuilt);
+  install();
+  install(excluded);
+  assert.deepEqual(log.entries.map(({ message }) => message), [
+    excluded.message,
+    rebuilt.message,
+    rebuilt.message,
+    excluded.message,
+  ]);
+  assert.deepEqual(problems.events.map(({ event, times }) => [event, times]), [[rebuilt.message, 2]]);
+});
+
+test("a table that SQLite refuses to capture is a problem, for as long as it does", () => {
+  const log = keptLog();
+  const problems = problemsIn(log);
+  const notes = new InstallNotes(problems, log);
+  const reason = "SQLite refuses to capture it: malformed JSON";
+  for (const installs of [1, 2, 3]) {
+    if (installs < 3) notes.take({ level: "info", message: "table is not replicated", table: "t", reason });
+    notes.end();
+    assert.deepEqual(problems.lasting.map(({ name, reason }) => [name, reason]), installs < 3 ? [["t", reason]] : []);
+  }
+  assert.deepEqual(log.entries.map(({ message }) => message), ["table is not replicated"]);
+});
+
+test("the log has one line a minute about conflicts, which names rows with one id that two nodes inserted", () => {
+  const log = keptLog();
+  const conflicts = new ConflictLog(log);
+  const met = new Map<ConflictKind, number>();
+  const take = () => {
+    const taken = new Map(met);
+    met.clear();
+    return taken;
+  };
+  conflicts.look(0, take);
+  for (let second = 0; second < 120; second++) {
+    met.set("update/update", (met.get("update/update") ?? 0) + 1);
+    if (second === 70) met.set("insert/insert", 1);
+    conflicts.look(second * 1_000, take);
+  }
+  conflicts.look(2 * MINUTE_MS, take);
+  assert.deepEqual(log.entries.map(({ fields }) => fields), [
+    { "update/update": 1 },
+    { "update/update": 60 },
+    { "update/update": 59, "insert/insert": 1 },
+  ]);
+  assert.deepEqual(log.entries.map(({ message }) => message.includes("same id")), [false, false, true]);
+});
+
+test("status says of each problem since when it lasts, once", () => {
+  const since = "2026-12-18T02:00:00.000Z";
+  const problem = (subject: "node" | "shard" | "table", name: string | null, reason: string) =>
+    ({ subject, name, reason, since, times: 1, stands: true }) as const;
+  const report: StatusReport = {
+    db: "my.db",
+    running: true,
+    node: "a",
+    connected: true,
+    broker: "b",
+    shards: [{ stream: "changes-1", cursor: 1, end: 2, publisher: "ready", stopped: "a gap" }],
+    pending: [],
+    parked: [{ table: "users", changes: 3, reason: "no column x" }],
+    stops: ["the disk is full"],
+    excluded: [],
+  };
+  const problems = [
+    problem("node", null, "the disk is full"),
+    problem("shard", "changes-1", "a gap"),
+    problem("shard", "changes-1", "nearly full"),
+    problem("table", "Users", "no column y"),
+  ];
+  const said = (given: StatusReport) => formatStatus(given).split("\n").slice(4);
+  assert.deepEqual(said({ ...report, problems }), [
+    `shard      changes-1 cursor 1 of 2, publisher ready; stopped since ${since}: a gap`,
+    "pending    0",
+    `parked     users: 3 changes since ${since}: no column x`,
+    `stopped    the disk is full since ${since}`,
+    `problem    shard changes-1 since ${since}: nearly full`,
+  ]);
+  assert.deepEqual(said(report).filter((line) => line.includes("since")), []);
+});
+
+test("a reason that holds up two things of a node is listed once, for as long as it is in the way of either", () => {
+  const problems = problemsIn(keptLog());
+  const causes = ["no snapshot can be stored", "the changes can't be stored"].map((says) =>
+    problems.cause({ subject: "node", says, warnsOnly: true })
+  );
+  const reasons = () => problems.lasting.map(({ reason }) => reason);
+  for (const cause of causes) cause.met("the passphrase does not fit");
+  assert.deepEqual(reasons(), ["the passphrase does not fit"]);
+  causes[0]!.over();
+  assert.deepEqual(reasons(), ["the passphrase does not fit"]);
+  causes[0]!.met("the disk is full");
+  assert.deepEqual(reasons(), ["the disk is full", "the passphrase does not fit"]);
+});
+
+test("a stream that is nearly full is a warning, each time it gets there, and stops nothing", async () => {
+  const log = keptLog();
+  const problems = problemsIn(log);
+  const stream = new MemoryStream("changes-1");
+  const sizes = [10, 90, 95, 50, 90];
+  const found: (boolean | undefined)[] = [];
+  const enough = new AbortController();
+  stream.state = () => Promise.resolve({ firstSequence: 1, lastSequence: 7, bytes: sizes.shift()!, maxBytes: 100 });
+  const sleep = () => {
+    found.push(problems.lasting[0]?.stands);
+    if (sizes.length === 0) enough.abort(new Error("enough"));
+    return Promise.resolve();
+  };
+  const runtime = { ...systemRuntime(log), clock: { now: () => 0, sleep } };
+  const states = new Map();
+  await watchSizes([stream], states, runtime, problems, enough.signal);
+  assert.equal(states.get(stream).lastSequence, 7);
+  assert.deepEqual(found, [undefined, false, false, undefined, false]);
+  assert.deepEqual(log.entries.map(({ level, fields }) => [level, fields.bytes]), [["warn", 90], ["warn", 90]]);
+});

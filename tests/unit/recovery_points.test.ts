@@ -1,0 +1,233 @@
+/** Which moments a store can bring back. */
+import assert from "node:assert/strict";
+import { readdirSync, readFileSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { Archive } from "../../src/backup/archive/archive.ts";
+import { removeSnapshot } from "../../src/backup/snapshot/manifest.ts";
+import { findMoment, listMoments } from "../../src/backup/restore/recovery_points.ts";
+import { encodeSegment, type Position, positionOf } from "../../src/backup/archive/segment.ts";
+import type { Store } from "../../src/core/store_interface.ts";
+import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+/** Segments between two looks at what is not needed any more, and some */
+const LONG = 200;
+/** Segments of a store that was kept for long: what looks at all of them for each one takes a quarter of an hour */
+const MANY = 100_000;
+const GAP = 40_000;
+
+test("any moment is found, whatever was merged, until the snapshots that it needs are removed", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  const first = await world.snapshot();
+  const said = new Map<number, number[]>();
+  await world.run(21 * LONG, (look) => {
+    if (look % 21 === 0) said.set(world.say(look % 2), world.positions);
+  });
+  assert.ok(world.segments.length < LONG / 4, `${world.segments.length} segments`);
+  const times = [...said.keys()].filter((_, place) => place % 17 === 0);
+  for (const time of times) assert.deepEqual(await world.at(time), said.get(time));
+  assert.deepEqual(await world.at(times[3]! + 1), said.get(times[3]!));
+  const before = world.segments.length;
+  const second = await world.snapshot();
+  await removeSnapshot(world.store, first, SIGNAL);
+  const time = world.say(0);
+  await world.run(100 * LONG);
+  assert.ok(world.segments.length < before);
+  assert.deepEqual(await world.at(time), world.positions);
+  await assert.rejects(world.at(times[1]), /there is no snapshot from before that time/);
+  const [span] = await listMoments(world.store, SIGNAL);
+  assert.equal(span?.from, new Date(Number(second.slice(1))).toISOString());
+});
+
+test("a store says up to when it has all that was written, also while nobody writes", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  await world.snapshot();
+  const time = world.say(0);
+  const until = async (at: number) => (await findMoment(world.store, { at }, SIGNAL)).until ?? "";
+  const before = new Date().toISOString();
+  await world.run(30);
+  assert.ok(await until(Date.now()) >= before);
+  // a node that is behind knows nothing of that
+  rmSync(folder.file("seen"), { recursive: true });
+  assert.equal(await until(Date.now()), new Date(time).toISOString());
+});
+
+test("a moment in a gap is refused by name, and those around it are there", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  await world.snapshot();
+  const times = [0, 1, 0].map(() => 0);
+  for (const place of times.keys()) {
+    times[place] = world.say(place % 2);
+    await world.run(30);
+  }
+  assert.equal(world.segments.length, 3);
+  rmSync(folder.file("messages", CLUSTER, world.segments[1]!));
+  await assert.rejects(world.at(times[1]), /what was written between \S+ and \S+ is not in it/);
+  assert.deepEqual(await world.at(times[0]), [1, 0]);
+  // the newest state that is whole, and how much later there are changes that can't be reached
+  assert.deepEqual(await world.at(), [1, 0]);
+  assert.equal((await findMoment(world.store, {}, SIGNAL)).cutOff, new Date(times[2]!).toISOString());
+  await world.snapshot();
+  const { cutOff, isLast } = await findMoment(world.store, {}, SIGNAL);
+  assert.deepEqual([cutOff, isLast, await world.at()], [undefined, true, [2, 1]]);
+});
+
+test("of a store that two clusters use, one by one, each can be named", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  await world.snapshot();
+  await world.segmentsOf([0]);
+  const own = world.now;
+  world.now += 1_000;
+  await world.snapshot(0, [9, 9], "d2");
+  await assert.rejects(
+    findMoment(world.store, {}, SIGNAL),
+    /2 clusters\. Name one with --cluster-id: c1 \(a\.db, the newest of 1970-\S+\) and d2 \(a\.db, /,
+  );
+  const { time } = await findMoment(world.store, { cluster: "c" }, SIGNAL);
+  assert.equal(time, new Date(own).toISOString());
+  assert.equal((await findMoment(world.store, { cluster: "d2" }, SIGNAL)).snapshot.cluster, "d2");
+  await assert.rejects(findMoment(world.store, { cluster: "e" }, SIGNAL), /no snapshot of the cluster e, but of c1 \(/);
+});
+
+test("what no snapshot needs is removed while somebody writes all the time", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  const first = await world.snapshot();
+  let time = 0;
+  await world.run(30 * LONG, async (look) => {
+    // every 4 seconds, and for 25 minutes
+    if (look % 16 === 0) world.say(0);
+    if (look !== 10 * LONG) return;
+    time = world.now;
+    await world.snapshot();
+    await removeSnapshot(world.store, first, SIGNAL);
+  });
+  const [since, until] = world.segments[0]!.split("-").map(Number);
+  assert.ok(since! > 1_000 && since! <= time && time <= until!, world.segments.join("\n"));
+  assert.deepEqual(world.log.entries, []);
+});
+
+test("where there is much to remove, changes are stored meanwhile, and can be restored", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  const first = await world.snapshot();
+  const archive = new Archive(world.store, CLUSTER, SIGNAL);
+  const none = { sequence: 0, digest: null };
+  for (let [count, from, since] = [0, none as Position, world.now]; count < 60; count++) {
+    const time = world.say(0);
+    const message = world.streams[0]!.messages.at(-1)!;
+    const to = positionOf(message);
+    await archive.write({ from: [from, none], to: [to, none], entries: [{ shard: 0, time, message }] }, since);
+    [from, since] = [to, time];
+  }
+  await world.snapshot();
+  await removeSnapshot(world.store, first, SIGNAL);
+  world.say(1);
+  const left: number[] = [];
+  await world.run(4, async () => {
+    left.push(world.segments.length);
+    assert.deepEqual(await world.at(), [60, 1]);
+  });
+  assert.deepEqual(left, [41, 21, 2, 2]);
+});
+
+test("changes are stored also where nothing can be removed", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  const first = await world.snapshot();
+  await world.segmentsOf([0, 1, 0]);
+  await world.snapshot();
+  await removeSnapshot(world.store, first, SIGNAL);
+  world.store.remove = () => Promise.reject(new Error("not allowed"));
+  world.say(1);
+  await world.run(2);
+  assert.match(world.log.entries[0]?.fields.reason as string, /not allowed/);
+  assert.deepEqual(await world.at(), [2, 2]);
+});
+
+test("a damaged file at the end of what is stored is stored again, and nothing waits for it", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  await world.snapshot();
+  await world.segmentsOf([0, 1, 0]);
+  const last = world.segments.at(-1)!;
+  const path = folder.file("messages", CLUSTER, last);
+  writeFileSync(path, readFileSync(path).subarray(0, -1));
+  await assert.rejects(world.at(), /damaged/);
+  world.say(1);
+  await world.run(1);
+  assert.deepEqual(await world.at(), world.positions);
+  assert.equal(world.segments.includes(last), false);
+  assert.equal((await listMoments(world.store, SIGNAL)).length, 1);
+});
+
+test("a folder's names are not read for each file that is removed, and the last one takes the folder along", async () => {
+  await using folder = await tempFolder();
+  const store = new FolderStore(folder.path);
+  const names = ["a", "b", "c"].map((name) => `messages/${CLUSTER}/${name}`);
+  for (const name of names) await store.put(name, new Uint8Array(1), SIGNAL);
+  await store.list(`messages/${CLUSTER}`, SIGNAL);
+  const path = folder.file("messages", CLUSTER);
+  // left by a process that was killed
+  writeFileSync(`${path}/d.new`, "");
+  utimesSync(path, 0, 0);
+  for (const name of names.slice(1)) await store.remove(name, SIGNAL);
+  assert.equal(statSync(path).atimeMs, 0);
+  await store.remove(names[0]!, SIGNAL);
+  assert.deepEqual(readdirSync(folder.file("messages")), []);
+});
+
+test("a restore reads the names of all segments twice, however many there are, and again only where some were merged", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  await world.snapshot();
+  await world.segmentsOf(Array(15).fill(0));
+  let listed = 0;
+  const { store } = world;
+  const list = store.list.bind(store);
+  store.list = (name, signal) => {
+    if (name.startsWith("messages")) listed++;
+    return list(name, signal);
+  };
+  assert.deepEqual(await world.at(), [15, 0]);
+  assert.equal(listed, 2);
+  const time = world.now;
+  let isMerged = false;
+  const merge = async () => {
+    if (isMerged) return;
+    isMerged = true;
+    await world.segmentsOf([1, 1]);
+    assert.equal(world.segments.length, 2);
+    listed = 0;
+  };
+  assert.deepEqual(await world.at(time, merge), [15, 0]);
+  assert.equal(listed, 1);
+});
+
+test("changes are laid on a snapshot that is ahead of the others in one shard", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  await world.snapshot();
+  await world.segmentsOf([0, 1, 0, 0, 1]);
+  await world.snapshot(0, [3, 0]);
+  assert.deepEqual(await world.at(), [3, 2]);
+});
+
+test("a store that was kept for long is put in order and read without much ado, with a gap in it", async () => {
+  const names = Array.from({ length: MANY }, (_, at) => {
+    const [from, to] = [at, at + 1].map((place) => place.toString(16));
+    return [at, at + 1, at, at + 1, from, to, 0, 1].join("-");
+  });
+  names.splice(GAP, 1);
+  const data = encodeSegment({ from: [], to: [], entries: [] });
+  const store = { list: () => Promise.resolve(names.toSorted()), get: () => Promise.resolve(data) };
+  const archive = new Archive(store as unknown as Store, CLUSTER, SIGNAL);
+  const lines = await archive.lines();
+  assert.deepEqual(lines.map((line) => line.map(({ name }) => name)), [names.slice(0, GAP), names.slice(GAP)]);
+  for (const name of lines[0]!) await archive.read(name);
+});

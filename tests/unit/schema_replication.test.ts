@@ -1,0 +1,331 @@
+/** Changes of the schema that travel from one node to the other, one step at a time. */
+import assert from "node:assert/strict";
+import type { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { SCHEMA } from "../../src/schema/cluster_schema.ts";
+import { confirmDrop, decideSchema } from "../../src/schema/admin.ts";
+import type { CoreMember } from "../harness/core_pair.ts";
+import { schemaPair } from "../harness/schema_pair.ts";
+
+const NOTES = "CREATE TABLE notes(id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT NOT NULL)";
+
+test("what is made on one node is there on the other, with its rows: tables, columns, indexes, views, triggers, search", async () => {
+  await using pair = await schemaPair("");
+  const { a, b } = pair;
+  a.run(`${NOTES}; INSERT INTO notes(body) VALUES ('one')`);
+  await pair.travelled("notes");
+  b.run(`ALTER TABLE notes ADD COLUMN tag TEXT DEFAULT 'none'; CREATE INDEX by_tag ON notes(tag);
+    CREATE VIEW tagged AS SELECT body, tag FROM notes;
+    CREATE VIRTUAL TABLE search USING fts5(body, content='notes', content_rowid='id');
+    INSERT INTO search(search) VALUES ('rebuild');
+    CREATE VIRTUAL TABLE own USING fts5(body); INSERT INTO own(rowid, body) SELECT id, body FROM notes;
+    CREATE TRIGGER found AFTER INSERT ON notes BEGIN INSERT INTO search(rowid, body) VALUES (NEW.id, NEW.body);
+      INSERT INTO own(rowid, body) VALUES (NEW.id, NEW.body); END;
+    INSERT INTO notes(body, tag) VALUES ('two', 'x')`);
+  await pair.travelled("notes", "tagged");
+  assert.deepEqual(a.rows("SELECT body, tag FROM tagged ORDER BY 1"), [["one", "none"], ["two", "x"]]);
+  assert.deepEqual(a.rows("SELECT body FROM search WHERE search MATCH 'one OR two' ORDER BY 1"), [["one"], ["two"]]);
+  // what a search table with a content of its own had before does not travel
+  assert.deepEqual(a.rows("SELECT body FROM own WHERE own MATCH 'one OR two'"), [["two"]]);
+  assert.equal(a.rows("SELECT 1 FROM sqlite_schema WHERE name = 'by_tag'").length, 1);
+});
+
+test("renamed, rebuilt and dropped columns keep their values, and what the other node writes meanwhile", async () => {
+  await using pair = await schemaPair(`${NOTES}; CREATE TABLE tags(name TEXT PRIMARY KEY, hits INTEGER)`);
+  const { a, b } = pair;
+  a.run("INSERT INTO notes(body) VALUES ('one'), ('two'); INSERT INTO tags VALUES ('x', 7), ('y', 8), ('z', 9)");
+  await pair.travelled();
+  a.node.engine.takeSamples();
+  a.run("ALTER TABLE notes RENAME TO entries; ALTER TABLE entries RENAME COLUMN body TO text");
+  a.run(
+    `BEGIN; CREATE TABLE new__tags(name TEXT PRIMARY KEY, count INTEGER NOT NULL CHECK (count > 0), kind TEXT NOT NULL);
+    INSERT INTO new__tags SELECT name, hits, 'plain' FROM tags; DROP TABLE tags; ALTER TABLE new__tags RENAME TO tags; COMMIT`,
+  );
+  b.run("INSERT INTO notes(body) VALUES ('of b'); INSERT INTO tags VALUES ('of b', 1)");
+  await pair.travelled("entries", "tags");
+  assert.deepEqual(a.rows("SELECT text FROM entries ORDER BY text"), [["of b"], ["one"], ["two"]]);
+  const tags = [["of b", 1, "plain"], ["x", 7, "plain"], ["y", 8, "plain"], ["z", 9, "plain"]];
+  assert.deepEqual(b.rows("SELECT * FROM tags ORDER BY name"), tags);
+  b.run("ALTER TABLE entries DROP COLUMN text");
+  await pair.travelled();
+  assert.deepEqual(a.rows("SELECT name FROM pragma_table_info('entries')"), [["id"]]);
+});
+
+test("a migration's ledger comes with its schema, and a migration of rows alone is known, too", async () => {
+  const ledger =
+    "CREATE TABLE knex_migrations(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, batch INTEGER, migration_time)";
+  await using pair = await schemaPair(ledger);
+  const { a, b } = pair;
+  const seen: unknown[] = [];
+  a.run(`${NOTES}; INSERT INTO knex_migrations(name, batch, migration_time) VALUES ('1_notes', 1, 10)`);
+  const state =
+    "SELECT (SELECT count(*) FROM sqlite_schema WHERE name = 'notes'), (SELECT count(*) FROM knex_migrations)";
+  for (let look = 0; look < 10; look++) {
+    await pair.alone(a, 500);
+    await pair.alone(b, 500);
+    seen.push(b.rows(state)[0]!.join());
+  }
+  assert.deepEqual([...new Set(seen)], ["0,0", "1,1"]);
+  a.run("INSERT INTO knex_migrations(name, batch, migration_time) VALUES ('2_rows', 2, 20)");
+  await pair.travelled("knex_migrations");
+  a.run("DELETE FROM knex_migrations WHERE name = '2_rows'");
+  await pair.travelled("knex_migrations");
+  assert.deepEqual(b.rows("SELECT name FROM knex_migrations"), [["1_notes"]]);
+});
+
+/** As Rails 8 sends it to change a column's type: by a temporary table, in which the rows wait. */
+const RAILS = `PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE TRANSACTION; PRAGMA defer_foreign_keys = ON;
+  CREATE TEMPORARY TABLE "anotes" ("id" integer NOT NULL PRIMARY KEY, "title" varchar NOT NULL, "n" integer DEFAULT 0);
+  CREATE INDEX "tindex_anotes_on_n" ON "anotes" ("n"); INSERT INTO "anotes" ("id","title","n") SELECT "id","title","n" FROM "notes";
+  DROP TABLE "notes"; CREATE TABLE "notes" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL, "n" text DEFAULT 0);
+  CREATE INDEX "index_notes_on_n" ON "notes" ("n"); INSERT INTO "notes" ("id","title","n") SELECT "id","title","n" FROM "anotes";
+  DROP TABLE "anotes"; INSERT INTO "schema_migrations" ("version") VALUES ('20261222'); COMMIT TRANSACTION`;
+
+test("Rails changes a column on one node while the other writes, and its ledger comes along", async () => {
+  await using pair = await schemaPair(`CREATE TABLE "schema_migrations" ("version" varchar NOT NULL PRIMARY KEY);
+    CREATE TABLE "notes" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL, "n" integer DEFAULT 0);
+    CREATE INDEX "index_notes_on_n" ON "notes" ("n")`);
+  const { a, b } = pair;
+  a.run("INSERT INTO notes(title, n) VALUES ('one', 1)");
+  await pair.travelled("notes");
+  a.run(RAILS);
+  b.run("INSERT INTO notes(id, title, n) VALUES (1000, 'of b', 2)");
+  await pair.travelled("notes");
+  assert.deepEqual(b.rows("SELECT title, n FROM notes ORDER BY id"), [["one", "1"], ["of b", "2"]]);
+  assert.deepEqual(b.rows("SELECT version FROM schema_migrations"), [["20261222"]]);
+});
+
+test("a node that was away takes rows of tables and columns that came and went meanwhile", async () => {
+  await using pair = await schemaPair(`${NOTES}; CREATE TABLE tags(name TEXT PRIMARY KEY, hits INTEGER)`);
+  const { a, b } = pair;
+  await pair.travelled();
+  const alone = async (sql: string) => {
+    a.run(sql);
+    await pair.alone(a, 3_000);
+    a.node.publish(0);
+    pair.stream.flush();
+  };
+  await alone("ALTER TABLE notes ADD COLUMN tag; INSERT INTO notes(body, tag) VALUES ('one', 'x')");
+  await alone("ALTER TABLE notes RENAME TO entries; INSERT INTO entries(body, tag) VALUES ('two', 'y')");
+  await alone("ALTER TABLE entries RENAME TO lines; ALTER TABLE lines DROP COLUMN tag");
+  await alone("CREATE TABLE gone(id INTEGER PRIMARY KEY); INSERT INTO gone VALUES (1)");
+  await alone("DROP TABLE gone; INSERT INTO lines(body) VALUES ('three')");
+  await pair.travelled("lines");
+  assert.deepEqual(b.rows("SELECT body FROM lines ORDER BY id"), [["one"], ["two"], ["three"]]);
+  assert.deepEqual(pair.problems(b), []);
+});
+
+test("rows that got one value each after the column's DEFAULT don't get that on a node that missed it", async () => {
+  await using pair = await schemaPair("CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)");
+  const { a, b } = pair;
+  a.run("INSERT INTO notes(body) VALUES ('one'), ('two')");
+  await pair.travelled("notes");
+  for (
+    const sql of [
+      "ALTER TABLE notes ADD COLUMN slug TEXT DEFAULT ''",
+      `UPDATE notes SET slug = body; BEGIN; CREATE TABLE new__notes(id INTEGER PRIMARY KEY, body TEXT, slug TEXT);
+       INSERT INTO new__notes SELECT * FROM notes; DROP TABLE notes; ALTER TABLE new__notes RENAME TO notes;
+       CREATE UNIQUE INDEX by_slug ON notes(slug); COMMIT`,
+    ]
+  ) {
+    a.run(sql);
+    await pair.alone(a, 3_000);
+    a.node.publish(0);
+    pair.stream.flush();
+  }
+  await pair.travelled("notes");
+  assert.deepEqual(pair.problems(b), []);
+  assert.deepEqual(b.rows("SELECT slug FROM notes"), [["one"], ["two"]]);
+});
+
+test("a column that is renamed while others are told of it is one column", async () => {
+  await using pair = await schemaPair(NOTES);
+  const { a, b, registry } = pair;
+  await pair.travelled();
+  const { change } = registry;
+  registry.change = async (key, next) => {
+    const before = registry.facts.get(SCHEMA);
+    const stands = await change!(key, next);
+    if (registry.facts.get(SCHEMA) !== before) {
+      registry.change = change!;
+      a.run("ALTER TABLE notes RENAME COLUMN tag TO label");
+    }
+    return stands;
+  };
+  a.run("ALTER TABLE notes ADD COLUMN tag; INSERT INTO notes(body, tag) VALUES ('one', 'x')");
+  await pair.travelled("notes");
+  for (const { node } of [a, b]) {
+    assert.deepEqual(node.installed.captured.get("notes")!.columns, ["id", "body", "label"]);
+  }
+});
+
+test("a registry that has lost the schema, or answers late, takes nothing away", async () => {
+  await using pair = await schemaPair(NOTES);
+  const { a, b, registry } = pair;
+  await pair.travelled();
+  const old = registry.facts.get(SCHEMA)!;
+  a.run("ALTER TABLE notes ADD COLUMN tag; INSERT INTO notes(body, tag) VALUES ('one', 'x')");
+  await pair.travelled("notes");
+  const columns = [["id"], ["body"], ["tag"]];
+  for (const known of [old, undefined]) {
+    if (known === undefined) registry.facts.delete(SCHEMA);
+    else registry.facts.set(SCHEMA, known);
+    for (let times = 0; times < 4; times++) await pair.travelled("notes");
+    for (const node of [a, b]) assert.deepEqual(node.rows("SELECT name FROM pragma_table_info('notes')"), columns);
+  }
+  b.run("CREATE TABLE after(id INTEGER PRIMARY KEY, v)");
+  await pair.travelled("after");
+});
+
+for (const first of ["a", "b"] as const) {
+  test(`what was renamed or dropped before schemas travelled does not come back, whoever tells its own first: ${first}`, async () => {
+    await using pair = await schemaPair(`${NOTES}; CREATE TABLE tags(name TEXT PRIMARY KEY, old, hits)`);
+    const { a, b } = pair;
+    const migrate = (sql: string) => {
+      a.run(sql);
+      a.node.install();
+    };
+    migrate("ALTER TABLE notes RENAME COLUMN body TO text; ALTER TABLE tags RENAME TO labels");
+    migrate("ALTER TABLE labels DROP COLUMN old; ALTER TABLE labels ADD COLUMN fresh");
+    b.run(
+      "INSERT INTO notes VALUES (1, 'one'); INSERT INTO tags VALUES ('x', 1, 2); CREATE TABLE own(id PRIMARY KEY, v)",
+    );
+    await pair.alone(pair[first], 3_000);
+    await pair.travelled("notes", "labels", "own");
+    assert.deepEqual(a.rows("SELECT id, text FROM notes"), [[1, "one"]]);
+    assert.deepEqual(a.rows("SELECT name, hits, fresh FROM labels"), [["x", 2, null]]);
+    for (const { node } of [a, b]) {
+      const columns = [...node.installed.captured.values()].map((table) => [table.name, ...table.columns].join());
+      assert.deepEqual(columns.sort(), ["labels,name,hits,fresh", "notes,id,text", "own,id,v"]);
+    }
+    assert.deepEqual([...pair.problems(a), ...pair.problems(b)], []);
+  });
+}
+
+test("a framework that has read which migrations ran makes the rest before those of the other node come", async () => {
+  await using pair = await schemaPair("CREATE TABLE schema_migrations(version TEXT PRIMARY KEY)");
+  const { a, b } = pair;
+  await pair.travelled();
+  const migration = `${NOTES}; INSERT INTO schema_migrations VALUES ('1')`;
+  a.run(migration);
+  await pair.alone(a, 2_000);
+  // b's has read the ledger, and begins
+  await pair.alone(b, 2_000);
+  b.run(migration);
+  await pair.travelled("notes");
+  a.run("ALTER TABLE notes ADD COLUMN tag");
+  await pair.travelled("notes");
+  assert.equal(b.rows("SELECT name FROM pragma_table_info('notes')").length, 3);
+});
+
+for (const ledger of ["schema_migrations", "no_ledger"]) {
+  test(`a framework that opens the database while a change from elsewhere is made there finds it as it was: ${ledger}`, async () => {
+    let isComing = false;
+    // when Marmot has the lock
+    const hasOpened = (member: CoreMember) => {
+      try {
+        member.run("BEGIN IMMEDIATE; ROLLBACK");
+        return false;
+      } catch {
+        return isComing;
+      }
+    };
+    await using pair = await schemaPair(`CREATE TABLE ${ledger}(version TEXT PRIMARY KEY)`, { hasOpened });
+    const { a, b } = pair;
+    await pair.travelled();
+    a.run(`${NOTES}; INSERT INTO ${ledger} VALUES ('1')`);
+    await pair.alone(a, 3_000);
+    isComing = true;
+    await assert.rejects(() => pair.alone(b, 12_000), /the application may be about to migrate/);
+    assert.deepEqual(b.rows("SELECT count(*) FROM sqlite_schema WHERE name = 'notes'"), [[0]]);
+    isComing = false;
+    await pair.travelled("notes");
+    assert.deepEqual(b.rows(`SELECT * FROM ${ledger}`), [["1"]]);
+  });
+}
+
+test("rows of other nodes wait while a framework migrates, and not for what comes from elsewhere", async () => {
+  await using pair = await schemaPair(NOTES);
+  const { a, b } = pair;
+  await pair.travelled();
+  a.run("CREATE TABLE tags(id INTEGER PRIMARY KEY, v)");
+  await pair.alone(a, 500);
+  assert.equal(pair.holds(a), 0);
+  await pair.travelled("tags");
+  a.run("CREATE TABLE schema_migrations(version TEXT PRIMARY KEY); INSERT INTO schema_migrations VALUES ('1')");
+  await pair.alone(a, 500);
+  assert.ok(pair.holds(a) > 0);
+  await pair.alone(a, 5_000);
+  assert.equal(pair.holds(a), 0);
+  await pair.alone(b, 12_000);
+  assert.deepEqual(b.rows("SELECT * FROM schema_migrations"), [["1"]]);
+  assert.equal(pair.holds(b), 0);
+  // a schema that changes all the time keeps nobody waiting for ever
+  let longest = 0;
+  for (let since = 0, round = 0; round < 40; round++) {
+    a.run(`CREATE TABLE t${round}(id INTEGER PRIMARY KEY, v)`);
+    await pair.alone(a, 2_000);
+    since = pair.holds(a) > 0 ? since + 2_000 : 0;
+    longest = Math.max(longest, since);
+  }
+  assert.ok(longest > 0 && longest <= 60_000, String(longest));
+});
+
+test("two nodes that make the same migration at once, or different ones, end with one schema that has all of it", async () => {
+  await using pair = await schemaPair(`${NOTES}; CREATE TABLE schema_migrations(version TEXT PRIMARY KEY)`);
+  const { a, b } = pair;
+  await pair.travelled();
+  const same = "CREATE TABLE users(id INTEGER PRIMARY KEY, name); INSERT INTO schema_migrations VALUES ('1')";
+  a.run(`${same}; ALTER TABLE notes ADD COLUMN mine TEXT; INSERT INTO notes(id, body, mine) VALUES (1, 'a', 'of a')`);
+  b.run(`${same}; ALTER TABLE notes ADD COLUMN other TEXT; ALTER TABLE notes RENAME COLUMN body TO text;
+    INSERT INTO notes(id, text, other) VALUES (2, 'b', 'of b')`);
+  await pair.travelled("notes", "users");
+  for (const member of [a, b]) assert.deepEqual(member.rows("SELECT * FROM schema_migrations"), [["1"]]);
+  assert.deepEqual(a.rows("SELECT id, text, mine, other FROM notes ORDER BY id"), [[1, "a", "of a", null], [
+    2,
+    "b",
+    null,
+    "of b",
+  ]]);
+  assert.deepEqual([...pair.problems(a), ...pair.problems(b)], []);
+});
+
+test("a dropped table goes on the other nodes when somebody confirms it", async () => {
+  await using pair = await schemaPair(NOTES);
+  const { a, b, registry } = pair;
+  b.run("INSERT INTO notes(body) VALUES ('newer')");
+  await pair.travelled();
+  a.run("DROP TABLE notes");
+  await pair.travelled();
+  assert.deepEqual(b.rows("SELECT body FROM notes"), [["newer"]]);
+  assert.match(pair.problems(b).join(), /notes: .*marmot schema --drop/);
+  await assert.rejects(() => confirmDrop(registry, "users"), /first drop it on one.*These wait: notes/);
+  await confirmDrop(registry, "Notes");
+  await pair.travelled();
+  assert.deepEqual(b.rows("SELECT name FROM sqlite_schema WHERE name = 'notes'"), []);
+  assert.deepEqual(pair.problems(b), []);
+});
+
+test("a change that can't be made here waits by name, and one that contradicts another waits for a decision", async () => {
+  const prepare = (app: DatabaseSync) => app.function("half", { deterministic: true }, (value) => Number(value) / 2);
+  await using pair = await schemaPair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)", { prepare });
+  const { a, b, registry } = pair;
+  await pair.travelled();
+  // a function that only the application has
+  a.run("CREATE INDEX halves ON t(half(v))");
+  await pair.travelled();
+  assert.match(pair.problems(b).join(), /no such function: half\. .*marmot schema --decide/);
+  b.run("CREATE INDEX halves ON t(half(v))");
+  await pair.travelled();
+  assert.deepEqual(pair.problems(b), []);
+  for (const { app } of [a, b]) app.exec("DROP INDEX halves");
+  await pair.travelled();
+  a.run("ALTER TABLE t RENAME COLUMN v TO x");
+  b.run("ALTER TABLE t RENAME COLUMN w TO x");
+  await pair.alone(a, 3_000);
+  await pair.alone(b, 3_000);
+  assert.match(pair.problems(b).join(), /duplicate column name/);
+  await decideSchema(registry, a.node.db, (length) => new Uint8Array(length).fill(9));
+  await pair.travelled("t");
+  assert.deepEqual(b.rows("SELECT name FROM pragma_table_info('t')"), [["id"], ["x"], ["w"]]);
+});

@@ -1,0 +1,96 @@
+/** When a node makes a snapshot, if its store is not the one that the last one is in. */
+import assert from "node:assert/strict";
+import { mkdirSync, readdirSync, rmSync } from "node:fs";
+import { test } from "node:test";
+import type { Registry } from "../../src/core/broker_interface.ts";
+import { keepSnapshots, type Known, wantSnapshot } from "../../src/backup/snapshot/scheduler.ts";
+import { openDatabase } from "../../src/sqlite/driver/connection.ts";
+import { createOwnTables, writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
+import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+const HOUR_MS = 3_600_000;
+
+/** A cluster whose nodes have their stores, and made a snapshot a moment ago. */
+class World {
+  readonly log = keptLog();
+  private text: string | undefined;
+  private readonly registry = {
+    change: (_: string, change: (text: string | undefined) => string | undefined) => {
+      this.text = change(this.text) ?? this.text;
+      return Promise.resolve(this.text);
+    },
+  } as unknown as Registry;
+
+  constructor(private readonly folder: TempFolder) {
+    for (const name of ["a", "b"]) {
+      for (const path of [name, `${name}.db-marmot`]) mkdirSync(folder.file(path));
+      const db = openDatabase(folder.file(`${name}.db`));
+      createOwnTables(db, new Map());
+      writeFact(db, "cluster", "c");
+      db.close();
+    }
+    this.text = JSON.stringify({ id: "elsewhere", time: Date.now(), positions: [1] } satisfies Known);
+  }
+
+  want(): Promise<boolean> {
+    return wantSnapshot(this.registry);
+  }
+
+  /** The node of that name looks so often whether it is its turn. */
+  async run(name: string, looks: number, each: (look: number) => unknown = () => {}): Promise<void> {
+    const end = new AbortController();
+    let [clock, look] = [0, 0];
+    const sleep = async (ms: number, signal?: AbortSignal) => {
+      // while one is made, others are told so from time to time
+      if (signal !== end.signal) return await new Promise<void>((resolve) => setTimeout(resolve, 1));
+      clock += ms;
+      await each(++look);
+      if (look >= looks) end.abort();
+    };
+    const random = { bytes: (count: number) => crypto.getRandomValues(new Uint8Array(count)) };
+    const plan = { store: new FolderStore(this.folder.file(name)), everyMs: HOUR_MS, keep: 9 };
+    await keepSnapshots(plan, this.registry, {
+      dbPath: this.folder.file(`${name}.db`),
+      runtime: { clock: { now: () => clock, sleep }, log: this.log, random } as unknown as Parameters<
+        typeof keepSnapshots
+      >[2]["runtime"],
+      problems: problemsIn(this.log),
+      signal: end.signal,
+      status: () => ({
+        id: name,
+        connected: true,
+        shards: [{ cursor: 1, stopped: null, stream: "", end: 1, publisher: "" }],
+        parked: [],
+      }),
+    });
+  }
+
+  made(name: string): number {
+    return readdirSync(this.folder.file(name, "snapshots")).length;
+  }
+}
+
+test("a new store gets its first snapshot at once, and where each node has one of its own, each gets one in its time", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  for (let round = 0; round < 3; round++) {
+    for (const name of ["a", "b"]) await world.run(name, 2);
+  }
+  assert.deepEqual([world.made("a"), world.made("b")], [1, 1]);
+});
+
+test("a store that is emptied gets a snapshot soon once one is asked for", async () => {
+  await using folder = await tempFolder();
+  const world = new World(folder);
+  const made: number[] = [];
+  await world.run("a", 4, async (look) => {
+    made.push(world.made("a"));
+    if (look !== 2) return;
+    rmSync(folder.file("a", "snapshots"), { recursive: true });
+    mkdirSync(folder.file("a", "snapshots"));
+    assert.equal(await world.want(), true);
+  });
+  assert.deepEqual(made, [1, 1, 1, 1]);
+});

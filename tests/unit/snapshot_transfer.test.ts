@@ -1,0 +1,118 @@
+/** A new node asks for the database. The process test has the rest. */
+import assert from "node:assert/strict";
+import { truncateSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import type { Broker, Registry } from "../../src/core/broker_interface.ts";
+import { BrokerUnreachableError } from "../../src/core/errors.ts";
+import type { Runtime } from "../../src/core/runtime_interface.ts";
+import { askForDatabase, giveDatabase } from "../../src/backup/transfer/snapshot_transfer.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+test("a new node waits on while a broker that stores its snapshot does not answer, and not for ever", async () => {
+  const silence = new BrokerUnreachableError("no answer in time");
+  const asking = (answers: (looks: number) => boolean) => {
+    let [now, looks] = [0, 0];
+    let text: string | undefined;
+    const change = (_key: string, next: (text: string | undefined) => string | undefined) => {
+      if (looks++ > 0 && !answers(looks)) return Promise.reject(silence);
+      text = next(text) ?? text;
+      return Promise.resolve(looks === 1 ? text : JSON.stringify({ ...JSON.parse(text!), snapshot: "made" }));
+    };
+    const clock = { now: () => now, sleep: (ms: number) => Promise.resolve(void (now += ms)) };
+    const random = { bytes: (length: number) => new Uint8Array(length) };
+    const registry = { change } as unknown as Registry;
+    const asking = { from: undefined, alone: () => Promise.resolve(undefined) };
+    return askForDatabase(registry, asking, { clock, random, log: keptLog() }, new AbortController().signal);
+  };
+  assert.deepEqual(await asking((looks) => looks > 100), { id: "made", isKept: false });
+  await assert.rejects(asking(() => false), silence);
+});
+
+test("a node whose applications would have to wait for the copy leaves a new node to others first", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("large.db");
+  writeFileSync(path, "");
+  truncateSync(path, 5 * 1024 * 1024);
+  const answeredBy = async () => {
+    let text = JSON.stringify({ id: "new" });
+    const end = new AbortController();
+    const change = (_key: string, next: (text: string | undefined) => string | undefined) => {
+      text = next(text) ?? text;
+      if (JSON.parse(text).giver !== undefined) end.abort();
+      return Promise.resolve(text);
+    };
+    const other = () => Promise.resolve(void (text = JSON.stringify({ id: "new", giver: "other" })));
+    const runtime = { clock: { now: () => 0, sleep: other }, log: keptLog() } as unknown as Runtime;
+    const broker = { registry: { change, onChange: () => () => {} }, handover: {} } as unknown as Broker;
+    const status = () => ({ id: "this", connected: true, shards: [], parked: [] });
+    await giveDatabase(broker, { dbPath: path, runtime, signal: end.signal, status });
+    return JSON.parse(text).giver;
+  };
+  assert.equal(await answeredBy(), "other");
+  writeFileSync(`${path}-wal`, "");
+  assert.equal(await answeredBy(), "this");
+});
+
+test("a node that catches up gives nothing before it has, and another one may be ready sooner", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("small.db");
+  writeFileSync(path, "");
+  const answeredBy = async (isOtherReady: boolean) => {
+    let [text, looks] = [JSON.stringify({ id: "new" }), 0];
+    const end = new AbortController();
+    const change = (_key: string, next: (text: string | undefined) => string | undefined) => {
+      text = next(text) ?? text;
+      if (JSON.parse(text).giver !== undefined) end.abort();
+      return Promise.resolve(text);
+    };
+    const sleep = () => {
+      if (++looks === 5 && isOtherReady) text = JSON.stringify({ id: "new", giver: "other" });
+      return Promise.resolve();
+    };
+    const runtime = { clock: { now: () => 0, sleep }, log: keptLog() } as unknown as Runtime;
+    const broker = { registry: { change, onChange: () => () => {} }, handover: {} } as unknown as Broker;
+    const shard = { publisher: "", stopped: null };
+    const status = () => ({
+      id: "this",
+      connected: true,
+      shards: [{ ...shard, publisher: looks < 10 ? "recovering" : "ready" }],
+      parked: [],
+    });
+    await giveDatabase(broker, { dbPath: path, runtime, signal: end.signal, status: status as never });
+    return { giver: JSON.parse(text).giver, looks };
+  };
+  assert.deepEqual(await answeredBy(true), { giver: "other", looks: 5 });
+  assert.deepEqual(await answeredBy(false), { giver: "this", looks: 10 });
+});
+
+test("a node that falls behind while it makes a snapshot leaves that to others", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("small.db");
+  writeFileSync(path, "");
+  let [text, isBehind] = [JSON.stringify({ id: "new" }), false];
+  const end = new AbortController();
+  const registry = {
+    change(_key: string, next: (text: string | undefined) => string | undefined) {
+      text = next(text) ?? text;
+      if (isBehind && JSON.parse(text).giver === undefined) end.abort();
+      return Promise.resolve(text);
+    },
+    onChange: () => () => {},
+  };
+  const make = ({ signal }: { signal: AbortSignal }) => {
+    isBehind = true;
+    return new Promise<never>((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+  };
+  const clock = { now: () => 0, sleep: () => new Promise<void>((resolve) => setTimeout(resolve)) };
+  const runtime = { clock, log: keptLog() } as unknown as Runtime;
+  const status = () => ({
+    id: "this",
+    connected: true,
+    shards: [{ publisher: isBehind ? "recovering" : "ready", stopped: null }],
+    parked: [],
+  });
+  const giver = { dbPath: path, runtime, signal: end.signal, status: status as never };
+  await giveDatabase({ registry, handover: {} } as unknown as Broker, giver, make as never);
+  assert.deepEqual(JSON.parse(text), { id: "new", beats: 4 });
+});

@@ -1,0 +1,156 @@
+/** A UNIQUE index that one node has first deletes no row there that the others hold side by side. */
+import assert from "node:assert/strict";
+import { mock, test } from "node:test";
+import { Parked } from "../../src/sqlite/metadata/parked_changes.ts";
+import { corePair, indexedOnOne } from "../harness/core_pair.ts";
+
+const INDEX = "CREATE UNIQUE INDEX account_email ON account(email)";
+
+test("rows that clash under an index which their origin lacks wait by name, until somebody mends them", async () => {
+  await using pair = await corePair("CREATE TABLE account(id TEXT PRIMARY KEY, email)");
+  const { a, b } = pair;
+  a.run("INSERT INTO account VALUES ('ann', 'ann@example.com')");
+  await pair.converged("account");
+  a.run(INDEX);
+  a.node.install();
+  b.run("INSERT INTO account VALUES ('anna', 'ann@example.com'), ('bob', 'bob@example.com')");
+  await pair.converged();
+  assert.deepEqual(a.rows("SELECT id FROM account"), [["ann"]]);
+  assert.match(a.node.applier.waiting.all[0]!.reason, /same value under account_email/);
+
+  assert.throws(() => b.run(INDEX), /UNIQUE/);
+  b.run(`UPDATE account SET email = 'anna@example.com' WHERE id = 'anna'; ${INDEX}`);
+  await pair.converged("account");
+  assert.deepEqual(a.rows("SELECT id FROM account ORDER BY id"), [["ann"], ["anna"], ["bob"]]);
+});
+
+test("a row displaces others by the constraints that both nodes have, also beside a new one", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v)");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (1, 'x', 1)");
+  await pair.converged("t");
+  a.run("CREATE UNIQUE INDEX t_v ON t(v)");
+  a.node.install();
+  b.run("INSERT OR REPLACE INTO t VALUES (2, 'x', 2)");
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT * FROM t"), [[2, "x", 2]]);
+});
+
+test("two rows of one statement that clash under an index which their origin lacks both wait, and lose nothing", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b } = pair;
+  await pair.converged("t");
+  b.run("INSERT INTO t VALUES (1, 'same'), (2, 'same')");
+  a.run("CREATE UNIQUE INDEX t_v ON t(v)");
+  a.node.install();
+  await pair.converged();
+  assert.deepEqual(a.rows("SELECT * FROM t"), []);
+  assert.match(a.node.applier.waiting.all[0]!.reason, /same value under t_v/);
+
+  b.run("DELETE FROM t WHERE id = 2; CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "same"]]);
+});
+
+test("rows that clashed and were mended before a UNIQUE index came stay, though all of that is published after it", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, a, v)");
+  const { a, b } = pair;
+  b.run("INSERT INTO t VALUES (5, 'old', 'stays')");
+  await pair.converged("t");
+  b.run("INSERT INTO t VALUES (1, 'old', 'same'), (2, 'old', 'same'), (3, 'old', 'stays')");
+  b.node.engine.scan();
+  b.run("DELETE FROM t WHERE id IN (2, 3); CREATE UNIQUE INDEX t_v ON t(a, v)");
+  a.run("CREATE UNIQUE INDEX t_v ON t(a, v)");
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT * FROM t ORDER BY id"), [[1, "old", "same"], [5, "old", "stays"]]);
+});
+
+for (const mend of ["UPDATE t SET v = 'other' WHERE id = 1", "DELETE FROM t WHERE id = 1"]) {
+  test(`a clash is mended by changing the row that was there before, too: ${mend}`, async () => {
+    await using pair = await indexedOnOne("(1, 'same')");
+    const { a, b } = pair;
+    a.run("INSERT INTO t VALUES (2, 'same')");
+    await pair.converged();
+    assert.match(b.node.applier.waiting.all[0]!.reason, /same value under t_v/);
+    a.run(mend);
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT * FROM t WHERE id = 2"), [[2, "same"]]);
+  });
+}
+
+test("a row that clashes with one which this node wrote before its UNIQUE index came waits, and is not lost", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u, v)");
+  const { a, b } = pair;
+  await pair.converged("t");
+  a.run("CREATE UNIQUE INDEX t_u ON t(u); INSERT INTO t VALUES (1, 1, 'same')");
+  await pair.converged();
+  b.run("INSERT INTO t VALUES (2, 2, 'same')");
+  await pair.converged();
+  b.run("CREATE UNIQUE INDEX t_u ON t(u); CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged();
+  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
+  a.run("UPDATE t SET v = 'other' WHERE id = 2; CREATE UNIQUE INDEX t_v ON t(v)");
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, 1, "same"], [2, 2, "other"]]);
+});
+
+for (const [what, mend] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["hand on", "v + 1"]]) {
+  test(`rows that ${what} their values under an index which their origin lacks do not wait`, async () => {
+    await using pair = await indexedOnOne("(1, 1), (2, 2)");
+    const { a, b } = pair;
+    a.run(`UPDATE t SET v = ${mend}`);
+    await pair.converged("t");
+    assert.deepEqual(b.node.applier.waiting.all, []);
+  });
+}
+
+test("a clash is mended also when its table had thousands of changes since", async () => {
+  await using pair = await indexedOnOne("(1, 'same')");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (2, 'same')");
+  for (let id = 3; id < 2_000; id++) a.run(`INSERT INTO t VALUES (${id}, ${id})`);
+  await pair.converged();
+  assert.equal(b.node.applier.waiting.all[0]!.changes, 1_998);
+  a.run("UPDATE t SET v = 'other' WHERE id = 1");
+  await pair.converged("t");
+  assert.equal(b.rows("SELECT count(*) FROM t")[0]![0], 1_999);
+});
+
+const STRICTER = [
+  ["u UNIQUE, v NOT NULL)", "", "NULL"],
+  ["u ANY UNIQUE, v INTEGER) STRICT", "", "'text'"],
+  ["u UNIQUE, v INTEGER)", "CREATE UNIQUE INDEX name ON t(json_extract(v, '$.name'))", "'no JSON'"],
+] as const;
+for (const [rules, index, value] of STRICTER) {
+  test(`a row that this table refuses is laid once it is mended, also beside UNIQUE values: ${rules} ${index}`, async () => {
+    const other = `CREATE TABLE t(id INTEGER PRIMARY KEY, ${rules}`;
+    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v INTEGER)", { other });
+    const { a, b } = pair;
+    a.run("INSERT INTO t VALUES (1, 'taken', 1)");
+    await pair.converged("t");
+    b.run(index);
+    a.run(`INSERT OR REPLACE INTO t VALUES (2, 'taken', ${value})`);
+    await pair.converged();
+    assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
+    a.run("UPDATE t SET v = 2");
+    await pair.converged("t");
+    assert.deepEqual(b.rows("SELECT * FROM t"), [[2, "taken", 2]]);
+  });
+}
+
+test("rows that hand on their values under a new UNIQUE index are not read again for each of them", async () => {
+  const rows = 300;
+  await using pair = await indexedOnOne(Array.from({ length: rows }, (_, i) => `(${i + 1}, ${i + 1})`).join());
+  const { a, b } = pair;
+  a.run("UPDATE t SET v = v + 1");
+  let reads = 0;
+  const { read } = Parked.prototype;
+  const counted = mock.method(Parked.prototype, "read", function (this: Parked, ...of: Parameters<typeof read>) {
+    reads++;
+    return read.apply(this, of);
+  });
+  await pair.converged("t");
+  counted.mock.restore();
+  assert.ok(reads > 0 && reads < rows / 10, `what came at once was read ${reads} times`);
+  assert.deepEqual(b.rows("SELECT max(v) FROM t"), [[rows + 1]]);
+});

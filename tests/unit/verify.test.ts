@@ -1,0 +1,190 @@
+/** Nodes compare all their tables, and find rows that no trigger saw. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type { Verified } from "../../src/replication/repair/verification.ts";
+import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
+import { decodePieceNote, PIECES_SHAPE } from "../../src/wire/verify_codec.ts";
+import { whyExcluded } from "../../src/core/table_filter.ts";
+import { converge, type CoreNode, settle } from "../harness/core_node.ts";
+import { CoreMember, type CorePair, corePair } from "../harness/core_pair.ts";
+import { MemoryStream } from "../harness/memory_stream.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const SCHEMA =
+  "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE named(name TEXT, part, v, PRIMARY KEY (name, part))";
+
+/** Writes as a tool does that has turned triggers off: Marmot's are taken away and put back in one transaction. */
+function unseen({ node }: CorePair["a"], sql: string): void {
+  node.db.exec(sql);
+}
+
+/** Pieces are read at once, and not in parts. */
+function pairInTime(schema = SCHEMA): Promise<CorePair> {
+  let time = 0;
+  return corePair(schema, { now: () => time += 1 });
+}
+
+async function verified(pair: CorePair, more: { from?: string } = {}): Promise<Verified> {
+  const { a, b } = pair;
+  const verification = a.node.engine.verification({ members: [a.node.id, b.node.id], rest: 0, ...more });
+  let isOver = false;
+  const running = verification.run(new AbortController().signal).finally(() => isOver = true);
+  for (let round = 0; !isOver && round < 500; round++) await pair.converged();
+  return await running;
+}
+
+test("equal tables are equal, whatever is in their keys, and also where a piece is read in parts", async () => {
+  await using pair = await corePair(SCHEMA);
+  pair.a.run(
+    "INSERT INTO named VALUES (NULL, 1, 'a'), ('x', NULL, 'b'), ('x', 2, 'c'), (x'00', 1.5, 'd'), ('', '', -0.0)",
+  );
+  pair.a.run(
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1500) INSERT INTO t SELECT i, i FROM n",
+  );
+  pair.a.run(
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 900) INSERT INTO named SELECT i % 7, i, i FROM n",
+  );
+  await pair.converged("t", "named");
+  const { differing, silent, skipped, rows } = await verified(pair);
+  assert.deepEqual([differing, [...silent], [...skipped]], [[], [], []]);
+  assert.equal(rows, 2405);
+});
+
+test("a row that no trigger saw is found and named, and one node decides what becomes of it", async () => {
+  await using pair = await pairInTime();
+  const { a, b } = pair;
+  a.run(
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) INSERT INTO t SELECT i, 'old' FROM n",
+  );
+  await pair.converged("t");
+  unseen(
+    b,
+    "UPDATE t SET v = 'unseen' WHERE id = 1500; DELETE FROM t WHERE id = 7; INSERT INTO t VALUES (9999, 'more')",
+  );
+  const { differences, differing } = await verified(pair);
+  assert.equal(differences, 3);
+  assert.deepEqual(differing.map(({ table, key }) => [table, ...key.flat()]), [
+    ["t", "id", 7n],
+    ["t", "id", 1500n],
+    ["t", "id", 9999n],
+  ]);
+  assert.equal(differing[0]!.rows[b.node.id], "missing");
+  assert.equal((await verified(pair, { from: b.node.id })).published, 3);
+  await pair.converged("t");
+  assert.deepEqual(a.rows("SELECT v FROM t WHERE id IN (7, 1500, 9999)"), [["unseen"], ["more"]]);
+  assert.equal((await verified(pair)).differences, 0);
+});
+
+test("rows go to all also if the message is lost that tells a node to send its own", async () => {
+  await using pair = await pairInTime();
+  const { a, b, stream } = pair;
+  a.run("INSERT INTO t VALUES (1, 'old')");
+  await pair.converged("t");
+  unseen(b, "UPDATE t SET v = 'unseen'");
+  const publish = stream.publish.bind(stream);
+  let lost = 0;
+  stream.publish = (data) => {
+    if (lost > 0 || !kindsIn(data).includes("publish")) return publish(data);
+    lost++;
+    return Promise.reject(new Error("no answer"));
+  };
+  assert.equal((await verified(pair, { from: b.node.id })).published, 1);
+  const ofA = () => a.rows("SELECT v FROM t").flat()[0];
+  for (let round = 0; ofA() !== "unseen" && round < 50; round++) await pair.converged();
+  assert.deepEqual([ofA(), lost], ["unseen", 1]);
+});
+
+for (const who of ["a", "b"] as const) {
+  test(`rows go to all, and once, also if all lose the broker while ${who} is told to send its own`, async () => {
+    await using pair = await pairInTime();
+    const { a, b, stream } = pair;
+    a.run("INSERT INTO t VALUES (1, 'old')");
+    await pair.converged("t");
+    unseen(pair[who], "UPDATE t SET v = 'unseen'");
+    const publish = stream.publish.bind(stream);
+    let orders = 0;
+    stream.publish = (data) => {
+      if (!kindsIn(data).includes("publish") || orders++ > 0) return publish(data);
+      // the broker has it, but its answer gets lost
+      void publish(data);
+      b.node.engine.publishers[0]!.restart("the broker was away");
+      void settle().then(() => a.node.engine.settleGaps());
+      return Promise.reject(new Error("no answer"));
+    };
+    assert.equal((await verified(pair, { from: pair[who].node.id })).published, 1);
+    for (let round = 0; round < 50; round++) await pair.converged();
+    assert.deepEqual([a.rows("SELECT v FROM t"), b.rows("SELECT v FROM t"), orders], [[["unseen"]], [["unseen"]], 1]);
+  });
+}
+
+/** Of what nodes say of pieces in a message. */
+function kindsIn(data: Uint8Array): (string | undefined)[] {
+  const { frame } = decodeMessage(data);
+  const tables = frame.length === 0 ? [] : decodeFrame(frame);
+  const notes = tables.filter(({ table }) => table === PIECES_SHAPE.table).flatMap(({ changes }) => changes);
+  return notes.map((note) => decodePieceNote(note)?.kind);
+}
+
+/** How often nodes were asked about rows one by one. */
+function looksIn({ messages }: MemoryStream): number {
+  return messages.flatMap(({ data }) => kindsIn(data)).filter((kind) => kind === "rows").length;
+}
+
+const ABSENCES: readonly [when: string, isAway: (looks: number) => boolean][] = [
+  ["goes away", (looks) => looks > 0],
+  ["comes back", (looks) => looks === 0],
+];
+
+for (const [when, isAway] of ABSENCES) {
+  test(`a row that differs is found, also if a third node ${when} while it is looked at`, async () => {
+    await using folder = await tempFolder();
+    const stream = new MemoryStream("changes-1");
+    let [count, time] = [0, 0];
+    const hex = (digits: number) => (++count).toString(16).padStart(digits, "0");
+    const options = { hex, now: () => time += 50, streams: [stream] };
+    const members = ["third", "a", "b"].map((name) =>
+      new CoreMember({ ...options, path: folder.file(`${name}.db`) }, SCHEMA, () => {})
+    );
+    const [third, a, b] = members.map(({ node }) => node) as [CoreNode, CoreNode, CoreNode];
+    members[1]!.run("INSERT INTO t VALUES (1, 'old'), (2, 'old')");
+    await converge([third, a, b], [stream]);
+    b.db.exec("DELETE FROM t WHERE id = 1");
+
+    const verification = a.engine.verification({ members: [third.id, a.id, b.id], rest: 0 });
+    let isOver = false;
+    const running = verification.run(new AbortController().signal).finally(() => isOver = true);
+    for (let round = 0; !isOver && round < 2_000; round++) {
+      const present = isAway(looksIn(stream)) ? [a, b] : [third, a, b];
+      for (const node of present) node.publish(0);
+      stream.flush();
+      await settle();
+      for (const node of present) {
+        node.receive(0, Infinity);
+        while (node.apply(0) !== undefined);
+        node.engine.settleGaps();
+      }
+      await settle();
+    }
+    const { differing, silent } = await running;
+    for (const member of members) member.close();
+    assert.deepEqual([...silent], [third.id]);
+    assert.deepEqual(differing.map(({ key, rows }) => [key, rows[b.id]]), [[[["id", 1n]], "missing"]]);
+  });
+}
+
+test("nodes of the first version skip what nodes say when they compare", () => {
+  assert.match(whyExcluded(PIECES_SHAPE.table, { include: [], exclude: [] }) ?? "", /temporary copy/);
+});
+
+test("a row that others have replaced is named where it stayed, since that node had dropped the constraint already", async () => {
+  await using pair = await pairInTime("CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE UNIQUE INDEX t_v ON t(v)");
+  const { a, b } = pair;
+  a.run("INSERT INTO t VALUES (1, 'x')");
+  await pair.converged("t");
+  b.run("DROP INDEX t_v");
+  await pair.converged("t");
+  a.run("INSERT OR REPLACE INTO t VALUES (2, 'x'); DROP INDEX t_v");
+  await pair.converged();
+  const { differing } = await verified(pair);
+  assert.deepEqual(differing.map(({ key, rows }) => [key, rows[a.node.id]]), [[[["id", 1n]], "missing"]]);
+});
