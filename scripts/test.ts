@@ -1,15 +1,17 @@
 /**
- * Runs the tests on Deno and on Bun, each file in a process of its own.
+ * Runs test files on Deno and Bun, each in its own process.
  *
- *     deno task test [--deno | --bun | --program FILE] [--jobs N] [WORD…]
+ *     deno task test [--suite fast|integration|soak] [--deno] [--bun] [--program FILE] [--jobs N] [WORD…]
  *
- * With --program, Deno runs the tests that start a Marmot, and that program is the Marmot they start. A WORD picks the
- * files whose path contains it. Without any, what both runtimes do alike is tried on one of them: `tests/` as the WORD
- * runs all on both. JUnit reports and totals go to .test-results/. The last line is `N passed, N failed`, with
- * `, N skipped` if any; the exit code is 0 only if tests ran and none failed.
+ * A WORD selects the files of any suite whose path contains it. --deno and --bun override the runtimes that
+ * test_suites.ts assigns. --program runs the tests against a compiled executable. --jobs sets the number of concurrent
+ * files, which otherwise depends on the number of cores. Reports are written to .test-results/. The last line is
+ * `N passed, N failed`, and the exit code is 0 only if tests ran and none failed.
  */
 import { spawn } from "node:child_process";
+import { randomInt } from "node:crypto";
 import { mkdir, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { availableParallelism } from "node:os";
 import { join, resolve } from "node:path";
 import process, { env } from "node:process";
 import { fileURLToPath } from "node:url";
@@ -17,36 +19,30 @@ import { parseArgs } from "node:util";
 import { ensureNatsServer } from "./nats_server.ts";
 import { describeTotals, joinJUnit, type TestCase, testCases, total } from "./test_results.ts";
 import { bunRuntime, denoRuntime, programRuntime, type TestRuntime } from "./test_runtimes.ts";
+import {
+  canTestExecutable,
+  coresFor,
+  isInSuite,
+  type RuntimeName,
+  runtimesOf,
+  type Suite,
+  SUITES,
+} from "./test_suites.ts";
 
-/** Measured on two cores, since most tests wait more than they work: 92 s with 1, 59 with 2, 48 with 3, 41 with 4. */
-const JOBS = 4;
-/** They take longest, so they come first, and compute all the time, so they leave the processor to those that wait for something. */
-const LONG = /^tests\/property\//;
-const NICE = 15;
-/** Up to five machines in one test, all at work: several of these at once would each take four times as long. */
-const ONE_AT_A_TIME = /^tests\/cluster\//;
 const FILE_TIMEOUT_MS = 600_000;
+const SOAK_SCALE = 10;
+const MAX_SEED = 2 ** 30;
 const SLOWEST_SHOWN = 5;
 const RESULTS = ".test-results";
 const RECORDED_SKIPS = "MARMOT_TEST_SKIPS";
-/** Of a compiled program alone. */
-const PROGRAM_ONLY = /^tests\/e2e\/smoke\.test\.ts$/;
-/** Files whose tests start a Marmot of their own, so that it may be a compiled program. */
-const START_MARMOT = /^tests\/(e2e|cluster|applications)\//;
-/** They look at the project, or at applications that meet Marmot in the database, whatever runs it. */
-const DENO_ONLY = /^tests\/(project|applications)\//;
-/** Histories are the same on both, to the byte, and Bun takes a fifth less for them. */
-const BUN_ONLY = /^tests\/property\/(simulation|regression_seeds)/;
-/** They take most of the time: each file of them runs on one runtime, by turns. */
-const BY_TURNS = /^tests\/(e2e|cluster|applications|broker)\/|^tests\/property\/(\w+_histories|torture)/;
-/** It takes minutes, and is about something that hardly ever happens: only where it is named, or all are */
-const SELDOM = /^tests\/cluster\/seed_rollback_early/;
-/** What the tests may be told from outside; any other MARMOT_ variable would configure the nodes that they start. */
+/** Other MARMOT_ variables are removed because they would configure the nodes that tests start. */
 const VARIABLES_KEPT = ["MARMOT_REQUIRE_ALL", "MARMOT_PROGRAM", "MARMOT_NATS_SERVER"];
 
 interface Job {
   readonly runtime: TestRuntime;
   readonly file: string;
+  /** The directory for this job's reports, shared by all jobs of one suite and runtime. */
+  readonly reports: string;
 }
 
 interface FileResult extends Job {
@@ -65,6 +61,7 @@ async function main(): Promise<number> {
   const { values, positionals } = parseArgs({
     allowPositionals: true,
     options: {
+      suite: { type: "string", default: "fast" },
       deno: { type: "boolean" },
       bun: { type: "boolean" },
       program: { type: "string" },
@@ -73,70 +70,105 @@ async function main(): Promise<number> {
   });
   const program = values.program === undefined ? undefined : resolve(values.program);
   process.chdir(fileURLToPath(new URL("..", import.meta.url)));
-  const files = (await testFiles(positionals)).filter((file) =>
-    program === undefined ? !PROGRAM_ONLY.test(file) : START_MARMOT.test(file)
-  );
-  if (files.length === 0) {
-    const words = positionals.map((word) => `"${word}"`).join(" or ");
-    const which = program === undefined ? " without --program" : " with --program";
-    print(`No test that runs${which} has ${words} in the path of its file.`);
+  const suite = SUITES.find((name) => name === values.suite);
+  const concurrency = values.jobs === undefined ? undefined : Number(values.jobs);
+  if (suite === undefined || concurrency !== undefined && !(concurrency >= 1)) {
+    print(`--suite must be one of ${SUITES.join(", ")}, and --jobs must be at least 1.`);
+    return 1;
+  }
+  const forced = (["deno", "bun"] as const).filter((name) => values[name]);
+  const jobs = program === undefined
+    ? await sourceJobs(suite, positionals, forced)
+    : await executableJobs(program, positionals);
+  if (jobs.length === 0) {
+    print(
+      `No test file that runs ${program === undefined ? "without" : "with"} --program matches: ${
+        positionals.join(" ")
+      }`,
+    );
     return 1;
   }
   const binary = await ensureNatsServer(env.MARMOT_NATS_SERVER, print);
   env.MARMOT_NATS_SERVER = binary.path;
-  const runtimes: TestRuntime[] = [];
-  if (program !== undefined) {
-    env.MARMOT_PROGRAM = program;
-    runtimes.push(await programRuntime(program));
-  } else {
-    if (!values.bun || values.deno) runtimes.push(denoRuntime());
-    if (!values.deno || values.bun) runtimes.push(await bunRuntime());
+  if (program !== undefined) env.MARMOT_PROGRAM = program;
+  if (suite === "soak") {
+    env.TEST_SEED ??= String(randomInt(1, MAX_SEED));
+    env.TEST_SCALE ??= String(SOAK_SCALE);
+    print(`TEST_SEED=${env.TEST_SEED} TEST_SCALE=${env.TEST_SCALE}`);
   }
-  for (const { name } of runtimes) await rm(join(RESULTS, name), { recursive: true, force: true });
-  print(`nats-server ${binary.version}, ${runtimes.map((runtime) => `${runtime.name} ${runtime.version}`).join(", ")}`);
-  const isShared = runtimes.length > 1 && positionals.length === 0;
-  const jobs = runtimes.flatMap((runtime) =>
-    files.filter((file, place) => !isShared || isFor(runtime, file, place)).map((file) => ({ runtime, file }))
+  const runtimes = new Map(jobs.map(({ reports, runtime }) => [reports, runtime]));
+  for (const reports of runtimes.keys()) await rm(reports, { recursive: true, force: true });
+  print(
+    [`nats-server ${binary.version}`, ...runtimes.values().map(({ name, version }) => `${name} ${version}`)].join(", "),
   );
-  const inOrder = jobs.toSorted((a, b) => Number(LONG.test(b.file)) - Number(LONG.test(a.file)));
-  const results = await runAll(inOrder, Number(values.jobs ?? JOBS));
-  for (const runtime of runtimes) await report(runtime, results.filter((result) => result.runtime === runtime));
+  const results = concurrency === undefined
+    ? await runAll(jobs, availableParallelism(), coresFor)
+    : await runAll(jobs, concurrency, () => 1);
+  for (const [reports, runtime] of runtimes) {
+    await report(
+      runtime,
+      reports,
+      results.filter((result) => result.reports === reports),
+    );
+  }
   const totals = total(results.flatMap((result) => result.cases));
   print();
   print(describeTotals(totals));
   return totals.failed === 0 && totals.passed > 0 ? 0 : 1;
 }
 
-function isFor({ name }: TestRuntime, file: string, place: number): boolean {
-  if (DENO_ONLY.test(file)) return name === "deno";
-  if (BUN_ONLY.test(file)) return name === "bun";
-  return !BY_TURNS.test(file) || name === (place % 2 === 0 ? "deno" : "bun");
+async function sourceJobs(suite: Suite, words: readonly string[], forced: readonly RuntimeName[]): Promise<Job[]> {
+  const files = (await testFiles(words)).filter((file) =>
+    runtimesOf(file).length > 0 && (words.length > 0 || isInSuite(file, suite))
+  );
+  const runtimes: Partial<Record<RuntimeName, TestRuntime>> = {};
+  const jobs: Job[] = [];
+  for (const file of files) {
+    for (const name of forced.length > 0 ? forced : runtimesOf(file)) {
+      const runtime = runtimes[name] ??= name === "deno" ? denoRuntime() : await bunRuntime();
+      jobs.push({ file, runtime, reports: join(RESULTS, `${words.length > 0 ? "selected" : suite}-${name}`) });
+    }
+  }
+  return jobs;
+}
+
+async function executableJobs(program: string, words: readonly string[]): Promise<Job[]> {
+  const runtime = await programRuntime(program);
+  const files = (await testFiles(words)).filter(canTestExecutable);
+  return files.map((file) => ({ file, runtime, reports: join(RESULTS, runtime.name) }));
 }
 
 async function testFiles(words: readonly string[]): Promise<string[]> {
   const names = (await readdir("tests", { recursive: true })).map((name) => join("tests", name).replaceAll("\\", "/"));
   const files = names.filter((name) => name.endsWith(".test.ts")).sort();
-  if (words.length === 0) return files.filter((name) => !SELDOM.test(name));
-  return files.filter((name) => words.some((word) => name.includes(word)));
+  return files.filter((name) => words.length === 0 || words.some((word) => name.includes(word)));
 }
 
-async function runAll(jobs: readonly Job[], atOnce: number): Promise<FileResult[]> {
-  const heavy = jobs.filter(({ file }) => ONE_AT_A_TIME.test(file));
-  const others = jobs.filter((job) => !heavy.includes(job));
+/** Runs the jobs, most expensive first, keeping the total cost of the running jobs within `capacity`. */
+async function runAll(jobs: readonly Job[], capacity: number, cost: (file: string) => number): Promise<FileResult[]> {
   const results: FileResult[] = [];
-  async function run(waiting: Job[]): Promise<void> {
-    for (let job = waiting.shift(); job !== undefined; job = waiting.shift()) results.push(await runFile(job));
+  const running = new Set<Promise<void>>();
+  let reserved = 0;
+  for (const job of jobs.toSorted((a, b) => cost(b.file) - cost(a.file))) {
+    while (running.size > 0 && reserved + cost(job.file) > capacity) await Promise.race(running);
+    reserved += cost(job.file);
+    const run: Promise<void> = runFile(job).then((result) => {
+      results.push(result);
+      reserved -= cost(job.file);
+      running.delete(run);
+    });
+    running.add(run);
   }
-  await Promise.all([run(heavy).then(() => run(others)), ...Array.from({ length: atOnce - 1 }, () => run(others))]);
+  await Promise.all(running);
   return results;
 }
 
 async function runFile(job: Job): Promise<FileResult> {
-  const stem = join(RESULTS, job.runtime.name, job.file.replaceAll("/", "__"));
-  await mkdir(join(RESULTS, job.runtime.name), { recursive: true });
+  const stem = join(job.reports, job.file.replaceAll("/", "__"));
+  await mkdir(job.reports, { recursive: true });
   const started = performance.now();
   const command = job.runtime.command(job.file, `${stem}.xml`);
-  const { exitCode, output } = await runCommand(command, `${stem}.skips`, LONG.test(job.file));
+  const { exitCode, output } = await runCommand(command, `${stem}.skips`);
   const seconds = (performance.now() - started) / 1000;
   const junit = await readFile(`${stem}.xml`, "utf8").catch(() => undefined);
   const recorded = (await readFile(`${stem}.skips`, "utf8").catch(() => "")).split("\n").filter((line) => line !== "");
@@ -151,23 +183,21 @@ async function runFile(job: Job): Promise<FileResult> {
 function runCommand(
   command: readonly string[],
   skips: string,
-  isNice: boolean,
 ): Promise<{ exitCode: number | null; output: string }> {
   const kept = Object.entries(env).filter(([name]) => !name.startsWith("MARMOT_") || VARIABLES_KEPT.includes(name));
   const environment = { ...Object.fromEntries(kept), [RECORDED_SKIPS]: skips, NO_COLOR: "1" };
-  const [program = "", ...args] = isNice ? ["nice", "-n", String(NICE), ...command] : command;
+  const [program = "", ...args] = command;
+  const timeoutMs = FILE_TIMEOUT_MS * Number(env.TEST_SCALE ?? 1);
   return new Promise((resolve, reject) => {
     // A group of its own, so that whatever a test left running can be ended with it.
     const child = spawn(program, args, { env: environment, stdio: ["ignore", "pipe", "pipe"], detached: true });
     const group = child.pid ?? 0;
     groups.add(group);
-    // where Linux shares the processor between sessions, not processes
-    if (isNice) writeFile(`/proc/${group}/autogroup`, String(NICE)).catch(() => {/* it does not */});
     let output = "";
     const timer = setTimeout(() => {
-      output += `\nstopped: it still ran after ${FILE_TIMEOUT_MS / 1000} s\n`;
+      output += `\ntimed out after ${timeoutMs / 1000} s\n`;
       endGroup(group);
-    }, FILE_TIMEOUT_MS);
+    }, timeoutMs);
     child.stdout.setEncoding("utf8").on("data", (text: string) => output += text);
     child.stderr.setEncoding("utf8").on("data", (text: string) => output += text);
     child.once("error", reject);
@@ -188,11 +218,11 @@ function endGroup(group: number): void {
   }
 }
 
-async function report(runtime: TestRuntime, results: readonly FileResult[]): Promise<void> {
+async function report(runtime: TestRuntime, reports: string, results: readonly FileResult[]): Promise<void> {
   const cases = results.flatMap((result) => result.cases);
   const seconds = results.reduce((sum, result) => sum + result.seconds, 0);
-  await writeFile(join(RESULTS, `${runtime.name}.json`), JSON.stringify(total(cases)));
-  await writeFile(join(RESULTS, `${runtime.name}.xml`), joinJUnit(runtime.name, results.map((result) => result.junit)));
+  await writeFile(`${reports}.json`, JSON.stringify(total(cases)));
+  await writeFile(`${reports}.xml`, joinJUnit(runtime.name, results.map((result) => result.junit)));
   print();
   print(
     `${runtime.name} ${runtime.version}: ${describeTotals(total(cases))} in ${seconds.toFixed(0)} s of runner time`,

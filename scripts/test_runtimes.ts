@@ -60,7 +60,13 @@ export async function bunRuntime(): Promise<TestRuntime> {
     command: (file, junit) => [
       path,
       // Without --isolate what one file leaves behind reaches the next; the default timeout is 5 s.
-      ...["test", "--isolate", `--timeout=${TEST_TIMEOUT_MS}`, "--reporter=junit", `--reporter-outfile=${junit}`],
+      ...[
+        "test",
+        "--isolate",
+        `--timeout=${TEST_TIMEOUT_MS * Number(process.env.TEST_SCALE ?? 1)}`,
+        "--reporter=junit",
+        `--reporter-outfile=${junit}`,
+      ],
       `./${file}`,
     ],
   };

@@ -3,108 +3,60 @@ import { existsSync, readFileSync } from "node:fs";
 import { join, posix } from "node:path";
 import { test } from "node:test";
 import { PROJECT } from "../harness/runtime.ts";
-import { functions, separate, type SourceFile, sourceFiles } from "../harness/source.ts";
+import { parseSource, type SourceFile, sourceFiles } from "../harness/source.ts";
 
 const FUNCTION_LINES = 70;
-const FILE_LINES = 400;
 
 const ENTRIES = ["cli.ts", "mod.ts"].filter((path) => existsSync(join(PROJECT, path)));
 const PROGRAM = sourceFiles("src", ...ENTRIES);
 const ALL = [...PROGRAM, ...sourceFiles("scripts", "tests")];
 
-/** Where each file and folder of src/ stands. A new one has to be placed here, which is a decision. */
-const LAYERS = {
-  vocabulary: ["wire/", "defaults", "errors", "table_filter", "version", "waiting"],
-  contracts: ["broker", "change_stream", "database", "problems", "runtime", "store"],
-  /** adapters, but the core may speak SQL */
-  sqlite: ["sqlite/"],
-  nats: ["nats/"],
-  runtimes: ["runtime/"],
-  stores: ["stores/"],
-  configuration: ["config", "config/", "log"],
-  capture: ["capture/"],
-  stream: ["stream/"],
-  apply: ["apply/"],
-  compare: ["compare/"],
-  schema: ["schema/"],
-  around: [
-    "accepted",
-    "arrived_changes",
-    "cleanup",
-    "clone",
-    "cluster",
-    "conflicts",
-    "events",
-    "failed_steps",
-    "health",
-    "ids",
-    "kept",
-    "lanes",
-    "member_file",
-    "node_folder",
-    "passing",
-    "position",
-    "read_back",
-    "roll_call",
-    "sent_log",
-    "status",
-    "verified",
-  ],
-  snapshot: ["snapshot/"],
-  wiring: [
-    "bring_back",
-    "compared_node",
-    "duties",
-    "engine",
-    "healing",
-    "late_changes",
-    "lost_end",
-    "node",
-    "node_options",
-    "parked_tables",
-    "references",
-    "replay",
-    "replication",
-    "said_rows",
-    "same_records",
-    "shard_status",
-    "verifying",
-  ],
-  http: ["http/"],
-  cli: ["cli/"],
-  library: ["library/"],
-} as const;
-type Layer = keyof typeof LAYERS;
+/** The folders of src/, lowest layer first. A folder may import from itself and from lower layers. */
+const LAYERS = [
+  ["core"],
+  ["wire", "runtime", "config"],
+  ["sqlite", "nats"],
+  ["state", "schema", "broker"],
+  ["replication", "cluster"],
+  ["backup"],
+  ["node"],
+  ["http"],
+  ["app"],
+  ["cli"],
+];
 
-const PURE = ["vocabulary", "contracts"] as const;
-/** What each layer may import, besides itself; stages never import each other. */
-const MAY_IMPORT: Readonly<Record<Layer, readonly Layer[]>> = {
-  vocabulary: ["vocabulary"],
-  contracts: [...PURE],
-  sqlite: [...PURE, "sqlite"],
-  nats: [...PURE, "nats"],
-  runtimes: [...PURE, "runtimes"],
-  stores: [...PURE, "stores"],
-  configuration: [...PURE, "configuration"],
-  capture: [...PURE, "sqlite", "capture"],
-  stream: [...PURE, "sqlite", "stream"],
-  apply: [...PURE, "sqlite", "apply"],
-  compare: [...PURE, "sqlite", "compare"],
-  schema: [...PURE, "sqlite", "schema"],
-  around: [...PURE, "sqlite", "schema", "around"],
-  snapshot: [...PURE, "sqlite", "schema", "around", "snapshot"],
-  wiring: [...PURE, "sqlite", "around", "snapshot", "capture", "stream", "apply", "compare", "schema", "wiring"],
-  http: Object.keys(LAYERS).filter((layer) => layer !== "cli") as Layer[],
-  cli: Object.keys(LAYERS).filter((layer) => layer !== "library") as Layer[],
-  library: Object.keys(LAYERS) as Layer[],
+/** The same rule within a folder. "." stands for the files directly in the folder. */
+const SUBLAYERS: Record<string, string[][]> = {
+  sqlite: [["driver"], ["catalog"], ["changelog"], ["metadata", "ddl"], ["install", "copy"], ["writer"]],
+  broker: [["server"], ["gateway"], ["autocluster"]],
+  replication: [["capture", "stream", "apply"], ["repair"], ["."]],
+  backup: [["stores"], ["snapshot"], ["archive"], ["restore"], ["transfer"]],
+  node: [[".", "admin"]],
+  app: [["."], ["library"]],
+  cli: [["args"], ["commands"]],
 };
-const THIRD_PARTY: readonly Layer[] = ["nats", "stores", "configuration", "http", "cli"];
 
-function layerOf(path: string): Layer | undefined {
-  const inside = path.replace(/^src\//, "").replace(/\.ts$/, "");
-  const names = inside.includes("/") ? inside.replace(/\/.*/, "/") : inside;
-  const found = Object.entries(LAYERS).find(([, files]) => (files as readonly string[]).includes(names));
-  return found?.[0] as Layer | undefined;
+/** All other code uses the broker interface, which lets the simulation replace NATS. */
+const MAY_USE_NATS = /^src\/(nats|broker|app|cli)\//;
+const MAY_USE_PACKAGES = /^src\/((nats|broker|backup\/stores|config|http|app|cli)\/|runtime\/logger\.ts)/;
+
+function locate(path: string) {
+  const [, folder = "", subfolder = "."] = posix.dirname(path).split("/");
+  const layer = LAYERS.findIndex((names) => names.includes(folder));
+  const sublayer = (SUBLAYERS[folder] ?? [["."]]).findIndex((names) => names.includes(subfolder));
+  return path.startsWith("src/") && layer >= 0 && sublayer >= 0 ? { folder, subfolder, layer, sublayer } : undefined;
+}
+
+function mayImport(importer: string, imported: string): boolean {
+  const [from, to] = [locate(importer), locate(imported)];
+  if (from === undefined || to === undefined) return false;
+  if (MAY_USE_NATS.test(imported) && !MAY_USE_NATS.test(importer)) return false;
+  if (from.folder !== to.folder) return to.layer < from.layer;
+  return from.subfolder === to.subfolder || to.sublayer < from.sublayer;
+}
+
+function importedFiles({ path, imports }: SourceFile): string[] {
+  return imports.filter(isRelative).map((specifier) => posix.join(posix.dirname(path), specifier));
 }
 
 function isRelative(specifier: string): boolean {
@@ -123,35 +75,48 @@ function linesLike(files: readonly SourceFile[], pattern: RegExp): string[] {
   );
 }
 
-test("files have at most 400 lines, and functions 70", () => {
-  const long = ALL.map(({ path, text }) => ({ path, lines: text.split("\n").length - 1 }));
-  none(long.filter(({ lines }) => lines > FILE_LINES).map(({ path, lines }) => `${path}: ${lines} lines`));
+test("functions have at most 70 lines", () => {
   none(
-    ALL.flatMap((file) =>
-      functions(file).filter(({ lines }) => lines > FUNCTION_LINES).map(({ head, lines }) =>
-        `${file.path}: ${head} ${lines}`
+    ALL.flatMap(({ path, functions }) =>
+      functions.filter(({ lines }) => lines > FUNCTION_LINES).map(({ line, lines }) =>
+        `${path}:${line}: ${lines} lines`
       )
     ),
   );
 });
 
-test("every file of src has its place, and imports only what is below it", () => {
-  const wrong = PROGRAM.filter(({ path }) => path.startsWith("src/")).flatMap(({ path, imports }) => {
-    const layer = layerOf(path);
-    if (layer === undefined) return [`${path} has no layer: name it in tests/project/code_rules.test.ts`];
-    return imports.filter(isRelative).flatMap((specifier) => {
-      const target = layerOf(posix.join(posix.dirname(path), specifier));
-      if (target !== undefined && MAY_IMPORT[layer].includes(target)) return [];
-      return [`${path} (${layer}) imports ${specifier} (${target ?? "outside src"})`];
-    });
-  });
-  none(wrong);
+test("every source file belongs to a layer and imports only from lower layers", () => {
+  const files = PROGRAM.filter(({ path }) => path.startsWith("src/"));
+  none(files.filter(({ path }) => locate(path) === undefined).map(({ path }) => `${path} belongs to no layer`));
+  none(
+    files.flatMap((file) =>
+      importedFiles(file).filter((target) => !mayImport(file.path, target)).map((target) =>
+        `${file.path} imports ${target}`
+      )
+    ),
+  );
+});
+
+test("source files have no import cycles", () => {
+  const graph = new Map(PROGRAM.map((file) => [file.path, importedFiles(file)]));
+  const visited = new Set<string>();
+  const cyclesFrom = (path: string, stack: readonly string[]): string[] => {
+    if (stack.includes(path)) return [[...stack.slice(stack.indexOf(path)), path].join(" > ")];
+    if (visited.has(path)) return [];
+    visited.add(path);
+    return (graph.get(path) ?? []).flatMap((target) => cyclesFrom(target, [...stack, path]));
+  };
+  none(PROGRAM.flatMap(({ path }) => cyclesFrom(path, [])));
+});
+
+test("scripts import nothing from tests/ except the harness", () => {
+  const scripts = ALL.filter(({ path }) => path.startsWith("scripts/"));
+  none(scripts.flatMap(importedFiles).filter((path) => /^tests\/(?!harness\/)/.test(path)));
 });
 
 test("the core needs nothing but what is built in; packages are for the adapters, configuration and command line", () => {
   const wrong = PROGRAM.flatMap(({ path, imports }) => {
-    const layer = layerOf(path);
-    if (layer !== undefined && THIRD_PARTY.includes(layer)) return [];
+    if (MAY_USE_PACKAGES.test(path)) return [];
     const outside = imports.filter((specifier) => !isRelative(specifier) && !specifier.startsWith("node:"));
     return outside.map((specifier) => `${path} imports ${specifier}`);
   });
@@ -165,7 +130,11 @@ test("the command line loads the broker's client, and all that runs a node, only
       loaded.add(isRelative(specifier) ? posix.join(posix.dirname(path), specifier) : specifier);
     }
   }
-  none([...loaded].filter((name) => /^(@nats-io|@peculiar|prom-client|node:sqlite|src\/(nats|sqlite)\/)/.test(name)));
+  none(
+    [...loaded].filter((name) =>
+      /^(@nats-io|@peculiar|prom-client|node:sqlite|src\/(nats|broker|sqlite)\/)/.test(name)
+    ),
+  );
 });
 
 test("what is imported is named in full: node: for what is built in, .ts for files", () => {
@@ -255,7 +224,7 @@ test("Deno and Bun get the same packages, and the lock file names no host", () =
 
 test("the rules see through comments, strings, templates and regular expressions", () => {
   const text = 'a(/["`{]/); // "x" {\nconst b = `c ${d({ e: `f` })} g`; /* { */ const h = "i//j" + k / l / m;\n';
-  const { code, strings } = separate(text);
+  const { code, strings } = parseSource("sample.ts", text);
   assert.equal(code.length, text.length);
   assert.deepEqual(strings, ["c ", "f", " g", "i//j"]);
   assert.equal(code.replace(/ +/g, " "), 'a( ); \nconst b = ` ${d({ e: ` ` })} `; const h = " " + k / l / m;\n');

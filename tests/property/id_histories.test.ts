@@ -4,7 +4,6 @@
  */
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
-import { env } from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
@@ -15,6 +14,7 @@ import { CoreNode, settle } from "../harness/core_node.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 import { Random } from "../harness/random.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+import { forEachSeed } from "../harness/seeds.ts";
 
 const HISTORIES = 60;
 const BLOCK = 64;
@@ -238,14 +238,8 @@ class History {
 }
 
 test("no id that SQLite assigns is given twice", async () => {
-  const first = Number(env.MARMOT_SEED ?? 1);
-  const last = env.MARMOT_SEED === undefined ? Number(env.MARMOT_HISTORIES ?? HISTORIES) : first;
-  for (let seed = first; seed <= last; seed++) {
+  await forEachSeed(HISTORIES, async (seed) => {
     await using folder = await tempFolder();
-    try {
-      await new History(new Random(seed), folder).run();
-    } catch (error) {
-      throw new Error(`history of seed ${seed} (MARMOT_SEED=${seed}): ${error}`, { cause: error });
-    }
-  }
+    await new History(new Random(seed), folder).run();
+  });
 });

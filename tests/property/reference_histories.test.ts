@@ -4,13 +4,13 @@
  * row is there. SEED and SEEDS say which histories.
  */
 import assert from "node:assert/strict";
-import { env } from "node:process";
 import { test } from "node:test";
 import { converge, settle } from "../harness/core_node.ts";
 import { CoreMember } from "../harness/core_pair.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { forEachSeed } from "../harness/seeds.ts";
 
 /** Of each shape */
 const HISTORIES = 4;
@@ -185,11 +185,6 @@ async function history(seed: number, shape: Shape): Promise<void> {
 
 for (const [name, shape] of Object.entries(SHAPES)) {
   test(`rows that refer to what several nodes have inserted refer to the one that stays, in random histories: ${name}`, async () => {
-    const [first, count] = env.SEED === undefined ? [1, HISTORIES] : [Number(env.SEED), Number(env.SEEDS ?? 1)];
-    for (let seed = first; seed < first + count; seed++) {
-      await history(seed, shape).catch((error) => {
-        throw new Error(`SEED=${seed}: ${error instanceof Error ? error.stack : error}`);
-      });
-    }
+    await forEachSeed(HISTORIES, (seed) => history(seed, shape));
   });
 }

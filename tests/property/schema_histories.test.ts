@@ -4,11 +4,11 @@
  * the other does not know yet waits there, and comes late.
  */
 import assert from "node:assert/strict";
-import { env } from "node:process";
 import { test } from "node:test";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
 import { settle } from "../harness/core_node.ts";
 import { Random } from "../harness/random.ts";
+import { forEachSeed } from "../harness/seeds.ts";
 
 const HISTORIES = 40;
 const STEPS = 60;
@@ -219,13 +219,5 @@ async function history(seed: number): Promise<void> {
 }
 
 test("whatever migrations there are, nodes that migrate at different times are equal in the end", async () => {
-  const first = Number(env.MARMOT_SEED ?? 1);
-  const last = env.MARMOT_SEED === undefined ? Number(env.MARMOT_HISTORIES ?? HISTORIES) : first;
-  for (let seed = first; seed <= last; seed++) {
-    try {
-      await history(seed);
-    } catch (error) {
-      throw new Error(`history of seed ${seed} (MARMOT_SEED=${seed}): ${error}`, { cause: error });
-    }
-  }
+  await forEachSeed(HISTORIES, history);
 });

@@ -3,12 +3,12 @@
  * would not be refused alone, no row is lost, and in the end both are equal.
  */
 import assert from "node:assert/strict";
-import { env } from "node:process";
 import { test } from "node:test";
 import { differences, meaningsOf, readObjects } from "../../src/sqlite/ddl/schema_objects.ts";
 import type { CoreMember } from "../harness/core_pair.ts";
 import { Random } from "../harness/random.ts";
 import { schemaPair } from "../harness/schema_pair.ts";
+import { forEachSeed } from "../harness/seeds.ts";
 
 const HISTORIES = 4;
 const STEPS = 30;
@@ -98,10 +98,5 @@ async function history(seed: number): Promise<void> {
 }
 
 test("two nodes that change one schema at random end with all of it, and with all rows", async () => {
-  const [first, count] = env.SEED === undefined ? [1, HISTORIES] : [Number(env.SEED), 1];
-  for (let seed = first; seed < first + count; seed++) {
-    await history(seed).catch((error) => {
-      throw new Error(`SEED=${seed}: ${error instanceof Error ? error.stack : error}`);
-    });
-  }
+  await forEachSeed(HISTORIES, history);
 });

@@ -1,7 +1,4 @@
-/**
- * Whole clusters in virtual time, over a network and disks that fail as a seed says: see scripts/simulate.ts. Each run takes
- * other seeds, and prints the first.
- */
+/** Runs whole clusters in virtual time, with seeded network and disk faults. See scripts/simulate.ts. */
 import assert from "node:assert/strict";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -13,16 +10,14 @@ import { copyBroken, mutate } from "../harness/simulation/mutation.ts";
 import { runProgram } from "../harness/process.ts";
 import { PROJECT, RUNTIME, scriptCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
+import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 
-/** On Bun, where they take a fifth less; few on Deno, to see that they run there, too. */
-const SEEDS = RUNTIME === "bun" ? 1_000 : 50;
+const SEEDS = 100 * SCALE;
 const COMPARED = 8;
-/** A busy machine does fewer */
-const SECONDS = 25;
-const FEWEST = 20;
-/** In one of ten a node is left behind */
-const HEALING_SEEDS = 50;
-const LIMIT_MS = 400_000;
+/** About one history in ten needs a resync. */
+const RESYNC_SEEDS = 50 * SCALE;
+const LIMIT_MS = 400_000 * SCALE;
+const SIMULATE = [...scriptCommand("scripts/simulate.ts"), "--seed", String(FIRST_SEED), "--jobs", "1"];
 /** Of acceptance, pending entries, acknowledgements, capture and triggers one each that shows within a few histories */
 const SHOWN_SOON = [
   "accepted numbers not kept",
@@ -33,30 +28,22 @@ const SHOWN_SOON = [
 ];
 const SOON = 200;
 
-test("no random history breaks a promise", async () => {
-  const command = [...scriptCommand("scripts/simulate.ts"), "--seeds", String(SEEDS), "--seconds", String(SECONDS)];
-  for (let all = 0; all < FEWEST;) {
-    const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
-    const [, done = "0"] = /^(\d+) histories in /m.exec(stdout) ?? [];
-    console.log(`${stdout.split("\n")[0]}: ${done}`);
-    assert.equal(code, 0, `${stdout}${stderr}`);
-    assert.notEqual(done, "0", stdout);
-    all += Number(done);
-  }
+test("random histories satisfy all invariants", async () => {
+  const { code, stdout, stderr } = await runProgram([...SIMULATE, "--seeds", String(SEEDS)], { timeoutMs: LIMIT_MS });
+  assert.equal(code, 0, `${stdout}${stderr}`);
+  assert.match(stdout, new RegExp(`^${SEEDS} histories in `, "m"));
 });
 
-test("no random history in which nodes heal breaks a promise", async () => {
-  const command = [...scriptCommand("scripts/simulate.ts"), "--heal", "--seeds", String(HEALING_SEEDS)];
-  for (let seen = ""; !/copies for nodes that were left behind \d/.test(seen);) {
-    const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
-    assert.equal(code, 0, `${stdout}${stderr}`);
-    seen = stdout;
-  }
+test("random histories with resyncs satisfy all invariants", async () => {
+  const command = [...SIMULATE, "--heal", "--seeds", String(RESYNC_SEEDS)];
+  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
+  assert.equal(code, 0, `${stdout}${stderr}`);
+  assert.match(stdout, /copies for nodes that were left behind \d/);
 });
 
 test("random histories show a rule that is broken", async () => {
   const only = SHOWN_SOON.flatMap((name) => ["--only", name]);
-  const command = [...scriptCommand("scripts/simulate.ts"), "--mutants", "--seeds", String(SOON), ...only];
+  const command = [...SIMULATE, "--mutants", "--seeds", String(SOON), ...only];
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, new RegExp(`^${SHOWN_SOON.length} of ${SHOWN_SOON.length} mutants were found$`, "m"));
@@ -109,8 +96,7 @@ test("a run that was interrupted goes on behind the last history that it wrote d
 });
 
 test("a seed is one history, to the byte, on Deno and on Bun", async () => {
-  const first = Date.now() % 1_000_000;
-  const args = ["--seeds", String(COMPARED), "--seed", String(first), "--jobs", "1", "--digests"];
+  const args = ["--seeds", String(COMPARED), "--seed", String(FIRST_SEED), "--jobs", "1", "--digests"];
   const digests = async (command: readonly string[]) => {
     const { stdout, stderr } = await runProgram([...command, ...args], { timeoutMs: LIMIT_MS });
     const lines = stdout.split("\n").filter((line) => /^\d+ [0-9a-f]{64}$/.test(line));

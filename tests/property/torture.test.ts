@@ -4,16 +4,16 @@ import { haveProgram } from "../harness/skip.ts";
 import { RUNTIME } from "../harness/runtime.ts";
 import { describeTorture } from "../harness/torture/report.ts";
 import { torture } from "../harness/torture/run.ts";
+import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 
 /** On Deno the nodes are mixed, so that Bun's are tried as well. */
-const SECONDS = RUNTIME === "deno" ? 60 : 20;
+const SECONDS = (RUNTIME === "deno" ? 60 : 20) * SCALE;
 const NODES = 3;
-const SEEDS = 2 ** 31;
 
 test("whatever is killed, frozen, cut off or put back to an older copy, nothing is lost and all nodes end equal", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
-  const seed = Math.floor(Math.random() * SEEDS);
+  const seed = FIRST_SEED;
   const lines = [`Again: deno task torture --seconds ${SECONDS} --nodes ${NODES} --seed ${seed}`];
   console.log(lines[0]);
   const result = await torture({ seconds: SECONDS, seed, nodes: NODES, say: (line) => lines.push(line) });

@@ -3,11 +3,11 @@
  * triggers included, is what every node must have: nothing twice, nothing echoed (I5).
  */
 import assert from "node:assert/strict";
-import { env } from "node:process";
 import { test } from "node:test";
 import { countPending } from "../../src/sqlite/changelog/change_log.ts";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
 import { Random } from "../harness/random.ts";
+import { forEachSeed } from "../harness/seeds.ts";
 
 const HISTORIES = 60;
 const WRITES = 12;
@@ -118,13 +118,5 @@ async function history(seed: number): Promise<void> {
 }
 
 test("whatever triggers there are, their effects arrive exactly once", async () => {
-  const first = Number(env.MARMOT_SEED ?? 1);
-  const last = env.MARMOT_SEED === undefined ? Number(env.MARMOT_HISTORIES ?? HISTORIES) : first;
-  for (let seed = first; seed <= last; seed++) {
-    try {
-      await history(seed);
-    } catch (error) {
-      throw new Error(`history of seed ${seed} (MARMOT_SEED=${seed}): ${error}`, { cause: error });
-    }
-  }
+  await forEachSeed(HISTORIES, history);
 });

@@ -25,6 +25,9 @@ import {
 } from "../../src/wire/message_codec.ts";
 import { MessageFormatError } from "../../src/core/errors.ts";
 import { COMPRESS_MAX_BYTES } from "../../src/wire/frame_codec.ts";
+import { FIRST_SEED } from "../harness/seeds.ts";
+
+fc.configureGlobal({ seed: FIRST_SEED });
 
 const INT64 = { min: -(2n ** 63n), max: 2n ** 63n - 1n };
 const FINGERPRINT = "00000000000000ff";

@@ -4,6 +4,9 @@ import { test } from "node:test";
 import fc from "fast-check";
 import { SqlText, type SqlValue } from "../../src/wire/change.ts";
 import { canonicalKey, hashKey, shardOf } from "../../src/wire/row_key.ts";
+import { FIRST_SEED } from "../harness/seeds.ts";
+
+fc.configureGlobal({ seed: FIRST_SEED });
 
 const COLLATIONS = ["BINARY", "NOCASE", "RTRIM"] as const;
 const BINARY = ["BINARY"];

@@ -1,0 +1,127 @@
+/** Assigns every test file to its suites and runtimes, and estimates how much CPU it uses. */
+
+export const SUITES = ["fast", "integration", "soak"] as const;
+export type Suite = typeof SUITES[number];
+export type RuntimeName = "deno" | "bun";
+
+/** A name is a path below tests/ without ".test.ts". A name that ends with a slash stands for the whole folder. */
+type Names = readonly string[];
+
+/** The fast suite uses no programs except the runtimes and nats-server, which the test runner fetches. */
+const FAST: Names = ["unit/", "e2e/essentials", "project/code_rules", "project/test_results", "project/test_suites"];
+
+/** Unit tests that need Python or the sqlite3 shell as a second process. */
+const NEEDS_TOOLS: Names = ["unit/copy", "unit/file_open_watcher", "unit/file_watcher", "unit/open_transactions"];
+
+/** Takes several minutes and covers a rare situation. */
+const SOAK_ONLY: Names = ["cluster/seed_rollback_early"];
+
+/** Tests that the soak suite repeats with fresh seeds and larger sizes. */
+const RANDOMIZED: Names = ["property/", "unit/message_codec", "unit/row_key"];
+
+const BOTH_RUNTIMES: Names = ["unit/", "e2e/essentials"];
+
+/**
+ * Tests that start processes are too slow to run twice. These run on Bun and all others on Deno, so that each runtime
+ * covers a part of every subsystem.
+ */
+const BUN: Names = [
+  "broker/change_stream",
+  "broker/cluster_topology",
+  "broker/leader_balancing",
+  "broker/migrate_streams",
+  "broker/permissions",
+  "broker/replaced_while_joining",
+  "broker/server_disk",
+  "broker/server_recovery",
+  "broker/shrink",
+  "broker/store_integrity",
+  "broker/streams",
+  "broker/verify_scheduler",
+  "cluster/autocluster",
+  "cluster/gateways",
+  "cluster/route_proxy",
+  "cluster/take_over",
+  "e2e/backup_docs",
+  "e2e/change_feed",
+  "e2e/cli_run",
+  "e2e/cluster_clone",
+  "e2e/conflicts",
+  "e2e/crash",
+  "e2e/deferred",
+  "e2e/dropped_tables",
+  "e2e/foreign_keys",
+  "e2e/full_disk",
+  "e2e/ids",
+  "e2e/keys",
+  "e2e/library",
+  "e2e/machines",
+  "e2e/monitoring",
+  "e2e/rebuild",
+  "e2e/remote_stores",
+  "e2e/restore_cluster",
+  "e2e/resync",
+  "e2e/schema_change",
+  "e2e/service",
+  "e2e/slow_link",
+  "e2e/snapshot",
+  "e2e/static_cluster",
+  "e2e/stream_recovery",
+  "e2e/tables",
+  "e2e/transactions",
+  "e2e/unique",
+  "e2e/values",
+  "e2e/wal",
+  "property/id_histories",
+  "property/regression_seeds",
+  "property/schema_histories",
+  "property/simulation",
+  "property/torture_invariants",
+];
+
+/** These tests start Marmot as a process, so they can also test a compiled executable. */
+const STARTS_MARMOT: Names = ["e2e/", "cluster/", "applications/"];
+const EXECUTABLE_ONLY: Names = ["e2e/smoke"];
+
+/** These tests compute continuously or run many processes. The others spend about half of their time waiting. */
+const CPU_BOUND: Names = ["property/", "cluster/"];
+
+/** Every name above, so that a test can detect names that no longer exist. */
+export const LISTED_NAMES: Names = [
+  FAST,
+  NEEDS_TOOLS,
+  SOAK_ONLY,
+  RANDOMIZED,
+  BOTH_RUNTIMES,
+  BUN,
+  STARTS_MARMOT,
+  EXECUTABLE_ONLY,
+  CPU_BOUND,
+].flat();
+
+export function isListed(file: string, names: Names): boolean {
+  return names.some((name) => name.endsWith("/") ? file.startsWith(`tests/${name}`) : file === `tests/${name}.test.ts`);
+}
+
+/** Returns the runtimes on which a file tests the source code. */
+export function runtimesOf(file: string): RuntimeName[] {
+  if (isListed(file, EXECUTABLE_ONLY)) return [];
+  if (isListed(file, BOTH_RUNTIMES)) return ["deno", "bun"];
+  return isListed(file, BUN) ? ["bun"] : ["deno"];
+}
+
+export function isInSuite(file: string, suite: Suite): boolean {
+  if (isListed(file, SOAK_ONLY)) return suite === "soak";
+  if (suite === "soak") return isListed(file, RANDOMIZED);
+  const isFast = isListed(file, FAST) && !isListed(file, NEEDS_TOOLS);
+  return isFast === (suite === "fast");
+}
+
+export function canTestExecutable(file: string): boolean {
+  return isListed(file, STARTS_MARMOT);
+}
+
+/** Returns the number of cores that the runner reserves while the file runs. */
+export function coresFor(file: string): number {
+  return isListed(file, CPU_BOUND) ? 1 : 0.5;
+}

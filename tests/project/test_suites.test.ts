@@ -1,0 +1,24 @@
+import assert from "node:assert/strict";
+import { readdirSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { canTestExecutable, isInSuite, isListed, LISTED_NAMES, runtimesOf } from "../../scripts/test_suites.ts";
+import { PROJECT } from "../harness/runtime.ts";
+
+const FILES = readdirSync(join(PROJECT, "tests"), { recursive: true })
+  .map((name) => `tests/${name}`.replaceAll("\\", "/"))
+  .filter((name) => name.endsWith(".test.ts"));
+
+test("every name in the suite lists matches a test file", () => {
+  assert.deepEqual(LISTED_NAMES.filter((name) => !FILES.some((file) => isListed(file, [name]))), []);
+});
+
+test("the fast and integration suites together run every file once, except for soak tests", () => {
+  const others = FILES.filter((file) => isInSuite(file, "fast") === isInSuite(file, "integration"));
+  assert.deepEqual(others, ["tests/cluster/seed_rollback_early.test.ts"]);
+  assert.ok(others.every((file) => isInSuite(file, "soak")));
+});
+
+test("every test file has a runtime or tests the executable", () => {
+  assert.deepEqual(FILES.filter((file) => runtimesOf(file).length === 0 && !canTestExecutable(file)), []);
+});
