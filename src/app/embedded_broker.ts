@@ -111,7 +111,7 @@ export class OwnServer {
       const files = brokerFiles(folder);
       const key = await publicKeyOf(files.credentials);
       const state = await readState(files);
-      if (state !== undefined && state.mode !== "moved") await writeState(files, { ...state, mode: "moved" });
+      if (state !== undefined && state.mode !== "moved") writeState(files, { ...state, mode: "moved" });
       const before = { ...DEFAULT_LISTEN, port: state?.port ?? DEFAULT_LISTEN.port };
       const admitted = () => new DoorFolder(folder).members().map((member) => member.key);
       const users = () => [...new Set([...new PlanFolder(folder).read()?.users ?? [], ...admitted()])];

@@ -11,13 +11,14 @@ import { formerInvitation, type MemberFile, readMember, retireMember } from "../
 import { enter } from "../broker/gateway/client.ts";
 import { type Invitation, parseInvitation } from "../broker/gateway/invitation.ts";
 import { PlanFolder } from "../broker/server/cluster_topology.ts";
-import { isRunning, readIfThere, removeDatabase, writeWhole } from "../state/data_directory.ts";
+import { isRunning, readIfThere, removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { cloneFromCluster, isEmpty } from "../backup/transfer/clone_from_cluster.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasOwnTables } from "../sqlite/catalog/internal_tables.ts";
 import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, rememberInvitation } from "./known_gateways.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** in the folder beside the database */
 export const KEY_FILE = "member.nkey";
@@ -181,7 +182,7 @@ function textOf(given: string): string {
 function publicKeyOf(file: string): string {
   const known = readIfThere(file)?.trim();
   const pair = known === undefined ? nkeys.createUser() : nkeys.fromSeed(new TextEncoder().encode(known));
-  if (known === undefined) writeWhole(file, `${new TextDecoder().decode(pair.getSeed())}\n`);
+  if (known === undefined) writeFileAtomic(file, `${new TextDecoder().decode(pair.getSeed())}\n`);
   return pair.getPublicKey();
 }
 

@@ -6,7 +6,8 @@ import { type Config, type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
 import { writtenValue } from "../config/print.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { findDatabase, readIfThere, writeWhole } from "../state/data_directory.ts";
+import { findDatabase, readIfThere } from "../state/data_directory.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** in the folder beside the database */
 const JOIN_FILE = "join.json";
@@ -56,7 +57,7 @@ function flagsOf(option: ConfigOption, value: unknown): string[] {
 }
 
 export function rememberJoin(folder: string, info: JoinInfo): void {
-  writeWhole(join(folder, JOIN_FILE), `${JSON.stringify(info)}\n`);
+  writeFileAtomic(join(folder, JOIN_FILE), `${JSON.stringify(info)}\n`);
 }
 
 /** Whether a node beside whose database this folder is has been connected to its broker. */

@@ -3,7 +3,8 @@ import { join } from "node:path";
 import { type MemberFile, readMember, writeMember } from "../state/membership_file.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";
 import type { KnownDoors } from "../broker/autocluster/peer.ts";
-import { readIfThere, writeWhole } from "../state/data_directory.ts";
+import { readIfThere } from "../state/data_directory.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** in the folder beside the database */
 export const AUTHORITY_FILE = "member-ca.pem";
@@ -31,7 +32,7 @@ export function rememberDoors(folder: string, { running = [], offered = [] }: Kn
   const addresses = [...surely, ...[...possibly].slice(0, POSSIBLE_ADDRESSES)];
   // a node that was forgotten has a certificate, too: only those of now count
   const authorities = running.length > 0 ? doors.map((door) => door.authority) : [authority];
-  writeWhole(file, [...authorities, ...others.map((door) => door.authority)].join(""));
+  writeFileAtomic(file, [...authorities, ...others.map((door) => door.authority)].join(""));
   writeMember(folder, { ...before, joined, authority, addresses });
   return addresses;
 }
@@ -47,10 +48,10 @@ export function rememberInvitation(folder: string, { authority }: Invitation, me
   const { addresses } = member;
   const joined = isSame ? [...new Set([...addresses, ...before.joined ?? before.addresses])] : addresses;
   const all = isSame ? [...new Set([...joined, ...before.addresses])] : addresses;
-  if (!isSame) writeWhole(file, authority);
+  if (!isSame) writeFileAtomic(file, authority);
   writeMember(folder, { ...member, joined, authority, addresses: all });
   return () => {
-    if (authorities !== "") writeWhole(file, authorities);
+    if (authorities !== "") writeFileAtomic(file, authorities);
     writeMember(folder, before);
   };
 }

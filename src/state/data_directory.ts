@@ -9,7 +9,6 @@ import {
   openSync,
   readFileSync,
   realpathSync,
-  renameSync,
   rmSync,
   statSync,
   writeFileSync,
@@ -249,12 +248,6 @@ export function useJournal(db: Database, wal: boolean, log: Log): void {
   syncAtCheckpoints(db);
   checkpointByHand(db);
   shareWithGroup(db, log);
-}
-
-/** Writes a small file so that readers see the old or the new one, never a half. */
-export function writeWhole(path: string, text: string): void {
-  writeFileSync(`${path}.new`, text, { mode: FILE_MODE });
-  renameSync(`${path}.new`, path);
 }
 
 export function readIfThere(path: string): string | undefined {

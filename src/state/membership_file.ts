@@ -1,7 +1,8 @@
 /** What a node keeps beside its database of how it joined by an invitation. */
 import { existsSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { readIfThere, writeWhole } from "./data_directory.ts";
+import { readIfThere } from "./data_directory.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 export interface MemberFile {
   /** public key that the door knows this node by */
@@ -27,7 +28,7 @@ export function readMember(folder: string): MemberFile | undefined {
 /** @param member undefined for one that is none */
 export function writeMember(folder: string, member: MemberFile | undefined): void {
   if (member === undefined) rmSync(pathOf(folder), { force: true });
-  else writeWhole(pathOf(folder), `${JSON.stringify(member)}\n`);
+  else writeFileAtomic(pathOf(folder), `${JSON.stringify(member)}\n`);
 }
 
 /** This node runs the broker itself from now on. */

@@ -1,7 +1,7 @@
 /** What a node says of itself: while it runs, and from outside. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
-import { commandProblem, findDatabase, isRunning, type NodePlace, readIfThere, writeWhole } from "./data_directory.ts";
+import { commandProblem, findDatabase, isRunning, type NodePlace, readIfThere } from "./data_directory.ts";
 import { type Cause, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
@@ -15,6 +15,7 @@ import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { formatPosition, readPosition } from "./position.ts";
 import { type LastVerified, readVerified } from "./verify_report.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 export interface ShardStatus {
   readonly stream: string;
@@ -138,7 +139,7 @@ export class StatusFile {
     if (text === this.text && now < this.wroteAt + ALIVE_MS) return;
     this.after = now + WRITE_MS;
     try {
-      writeWhole(statusFile(this.place), text);
+      writeFileAtomic(statusFile(this.place), text, { sync: false });
       [this.text, this.wroteAt] = [text, now];
       this.failing.over();
     } catch (error) {

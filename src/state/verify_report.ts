@@ -1,6 +1,7 @@
 /** What the last comparison of all nodes' tables found, as a node keeps it beside its database. */
 import { join } from "node:path";
-import { type NodePlace, readIfThere, writeWhole } from "./data_directory.ts";
+import { type NodePlace, readIfThere } from "./data_directory.ts";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** Of the last one that came to its end, on whichever node it began. */
 export interface LastVerified {
@@ -68,5 +69,5 @@ export function readVerified(place: Pick<NodePlace, "folder">): KeptVerified {
 }
 
 export function keepVerified(place: Pick<NodePlace, "folder">, kept: KeptVerified): void {
-  writeWhole(fileOf(place), JSON.stringify(kept));
+  writeFileAtomic(fileOf(place), JSON.stringify(kept));
 }

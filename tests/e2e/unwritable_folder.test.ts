@@ -10,8 +10,8 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const PROMPT_MS = 20_000;
 const POLL_MS = 50;
-/** what files are called until they are whole: a folder in that place is a file that can't be written */
-const IN_THE_WAY = ["status.json.new", "join.json.new"];
+/** A directory with one of these names makes every write of that file fail. */
+const IN_THE_WAY = ["status.json", "join.json"];
 
 async function until(what: string, check: () => Promise<boolean>): Promise<void> {
   const poll = async () => {
@@ -25,12 +25,17 @@ test("a node goes on when nothing can be written beside its database, and catche
   await using server = await startNatsServer();
   const path = folder.file("my.db");
   const place = (name: string) => folder.file("my.db-marmot", name);
-  for (const name of IN_THE_WAY) await mkdir(place(name), { recursive: true });
+  await mkdir(place("join.json"), { recursive: true });
   const db = new DatabaseSync(path, { timeout: PROMPT_MS });
   db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
 
   await using marmot = await startProgram([...marmotCommand(), "--db-path", path, "--nats-url", server.url]);
   await marmot.waitFor("connected");
+  // The node reads status.json at startup, and may rewrite it between these two calls.
+  await until("a directory replaces status.json", async () => {
+    await rm(place("status.json"), { force: true });
+    return await mkdir(place("status.json")).then(() => true, () => false);
+  });
   db.exec("INSERT INTO t VALUES (1, 'x')");
   const pending = db.prepare("SELECT count(*) AS entries FROM __marmot__t_change_log WHERE op > 0");
   await until("the row is published", () => Promise.resolve(pending.get()?.entries === 0));

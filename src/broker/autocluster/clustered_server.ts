@@ -12,8 +12,9 @@ import { hasMajority, Overview } from "../server/cluster_view.ts";
 import { probePort } from "../server/ports.ts";
 import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
 import { openOutlets, type Outlets } from "./route_proxy.ts";
-import { type BrokerPorts, type ClusterPlan, PlanFolder, syncFolder } from "../server/cluster_topology.ts";
+import { type BrokerPorts, type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
 import { requireRoom } from "./disk_space_check.ts";
+import { syncDirectory } from "../../runtime/atomic_file.ts";
 
 const NAME = "marmot";
 const LOOK_MS = 200;
@@ -117,11 +118,11 @@ export async function bringStoreHome(nodeFolder: string, log: Log): Promise<void
     await makeFolders(nodeFolder, home);
     await rm(home.store, { recursive: true, force: true });
     await rename(away.store, home.store);
-    for (const { folder } of [home, away]) syncFolder(folder);
+    for (const { folder } of [home, away]) syncDirectory(folder);
   }
   const damaged = keepOnce(home.store);
   if (damaged.length > 0) log.warn("The embedded broker has lost streams", { streams: damaged.join(", ") });
   const state = await readState(home);
-  if (state !== undefined) await writeState(home, { ...state, mode: "single" });
+  if (state !== undefined) writeState(home, { ...state, mode: "single" });
   plans.retire();
 }

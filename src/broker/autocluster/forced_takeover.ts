@@ -44,10 +44,11 @@ export async function othersOf(folder: string, memberKey: string | undefined): P
       const silent = await silentPeers({ peers });
       return peers.filter((peer) => !silent.some((text) => text.startsWith(peer)));
     },
-    leave: async () => {
-      keepOnce(files.store);
-      await writeState(files, { ...state, mode: "single" });
-    },
+    leave: () =>
+      Promise.try(() => {
+        keepOnce(files.store);
+        writeState(files, { ...state, mode: "single" });
+      }),
   };
 }
 

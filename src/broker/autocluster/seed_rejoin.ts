@@ -108,7 +108,7 @@ export async function comeBack(folder: string, { plan, secret, admitted, server 
   plans.clear();
   const files = brokerFiles(plans.path);
   await makeFolders(plans.path, files);
-  if (server !== undefined) await writeState(files, { serverName: server, mode: "cluster" });
+  if (server !== undefined) writeState(files, { serverName: server, mode: "cluster" });
   // whom it has let in since then it does not know
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
   new DoorFolder(folder).keep(admitted.map((key) => [key, names.get(key)]), new Date());

@@ -3,14 +3,14 @@
  * or removed in one step: so `marmot invite` and the Marmot that runs need no lock between them.
  */
 import { createHash, randomBytes } from "node:crypto";
-import { mkdirSync, readdirSync, readFileSync, renameSync, rmSync, statSync, writeFileSync } from "node:fs";
+import { mkdirSync, readdirSync, readFileSync, rmSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import { type HostPort, hostPort } from "../server/server_config.ts";
 import type { Certificates } from "./certificate_authority.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 const FOLDER_MODE = 0o700;
-const FILE_MODE = 0o600;
 const SECRET_BYTES = 16;
 const SUFFIX = ".json";
 const FAILURE = "failure";
@@ -146,9 +146,7 @@ export class DoorFolder {
     for (const folder of ["", "invitations", "members"]) {
       mkdirSync(join(this.folder, folder), { recursive: true, mode: FOLDER_MODE });
     }
-    const path = join(this.folder, name + SUFFIX);
-    writeFileSync(`${path}.new`, `${JSON.stringify(value)}\n`, { mode: FILE_MODE, flush: true });
-    renameSync(`${path}.new`, path);
+    writeFileAtomic(join(this.folder, name + SUFFIX), `${JSON.stringify(value)}\n`);
   }
 }
 

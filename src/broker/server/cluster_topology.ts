@@ -1,21 +1,11 @@
 /** Which brokers form a cluster by themselves: a fact of the registry, and what each of them keeps of it beside its database. */
 import { createHash } from "node:crypto";
-import {
-  closeSync,
-  existsSync,
-  fsyncSync,
-  mkdirSync,
-  openSync,
-  readFileSync,
-  renameSync,
-  rmSync,
-  writeFileSync,
-} from "node:fs";
+import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import process from "node:process";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { lastingPort } from "./ports.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 /** in the registry */
 export const BROKERS = "brokers";
@@ -26,7 +16,6 @@ export const CLUSTER_MAJORITY = 2;
 export type ClusterSize = (typeof CLUSTER_SIZES)[number];
 
 const FOLDER_MODE = 0o700;
-const FILE_MODE = 0o600;
 const LOOPBACK = "127.0.0.1";
 
 const addressSchema = v.object({ host: v.string(), port: v.number() });
@@ -300,21 +289,6 @@ export class PlanFolder {
   /** In one step, and to stay after a power cut. */
   #replace(name: string, text: string): void {
     mkdirSync(this.path, { recursive: true, mode: FOLDER_MODE });
-    const path = join(this.path, name);
-    writeFileSync(`${path}.new`, text, { mode: FILE_MODE, flush: true });
-    renameSync(`${path}.new`, path);
-    syncFolder(this.path);
-  }
-}
-
-/** What was renamed in a folder stays so after a power cut. */
-export function syncFolder(path: string): void {
-  // Windows has no such thing, and keeps names in its journal
-  if (process.platform === "win32") return;
-  const folder = openSync(path, "r");
-  try {
-    fsyncSync(folder);
-  } finally {
-    closeSync(folder);
+    writeFileAtomic(join(this.path, name), text);
   }
 }

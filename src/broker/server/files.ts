@@ -1,10 +1,11 @@
 /** The embedded broker's files beside the database: its folder, its state, the credentials, and its configuration. */
 import { randomBytes } from "node:crypto";
-import { chmod, mkdir, readdir, readFile, rename, rm, writeFile } from "node:fs/promises";
+import { chmod, mkdir, readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import * as v from "valibot";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 const FOLDER_MODE = 0o700;
 const FILE_MODE = 0o600;
@@ -90,8 +91,8 @@ export async function readState(files: BrokerFiles): Promise<BrokerState | undef
   }
 }
 
-export async function writeState(files: BrokerFiles, state: BrokerState): Promise<void> {
-  await replaceFile(files.state, `${JSON.stringify(state)}\n`);
+export function writeState(files: BrokerFiles, state: BrokerState): void {
+  writeFileAtomic(files.state, `${JSON.stringify(state)}\n`);
 }
 
 /** A name that no other broker has. */
@@ -113,7 +114,7 @@ export async function publicKeyOf(file: string): Promise<string> {
   const text = await readIfThere(file);
   if (text === undefined) {
     const user = nkeys.createUser();
-    await replaceFile(file, `${new TextDecoder().decode(user.getSeed())}\n`);
+    writeFileAtomic(file, `${new TextDecoder().decode(user.getSeed())}\n`);
     return user.getPublicKey();
   }
   await chmod(file, FILE_MODE);
@@ -138,7 +139,7 @@ export async function clusterSecret(files: BrokerFiles): Promise<{ secret: strin
   const text = await readIfThere(files.clusterSecret);
   if (text === undefined) {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
-    await replaceFile(files.clusterSecret, `${secret}\n`);
+    writeFileAtomic(files.clusterSecret, `${secret}\n`);
     return { secret, made: true };
   }
   await chmod(files.clusterSecret, FILE_MODE);
@@ -151,16 +152,8 @@ export async function clusterSecret(files: BrokerFiles): Promise<{ secret: strin
   );
 }
 
-export async function writeConfiguration(files: BrokerFiles, text: string): Promise<void> {
-  await replaceFile(files.configuration, text);
-}
-
-/** In one step, readable by its owner only, from its first byte on. */
-async function replaceFile(path: string, text: string): Promise<void> {
-  const temporary = `${path}.new`;
-  await rm(temporary, { force: true });
-  await writeFile(temporary, text, { mode: FILE_MODE, flag: "wx", flush: true });
-  await rename(temporary, path);
+export function writeConfiguration(files: BrokerFiles, text: string): void {
+  writeFileAtomic(files.configuration, text);
 }
 
 async function readIfThere(path: string): Promise<string | undefined> {

@@ -3,12 +3,11 @@
  * kept several times, and nobody can ask a cluster that has lost its majority.
  */
 import { createHash } from "node:crypto";
-import { existsSync, readdirSync, readFileSync, renameSync, writeFileSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync, renameSync } from "node:fs";
 import { join } from "node:path";
 import { released } from "../../nats/stream_pause.ts";
 import { highwayHash } from "./highway_hash.ts";
-
-const FILE_MODE = 0o600;
+import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 /**
  * Makes each stream one that is kept once. A second time does no harm.
@@ -31,8 +30,8 @@ function keepStreamOnce(folder: string, name: string): boolean {
   // a move to one broker may have been interrupted
   const after = Buffer.from(JSON.stringify({ ...config, ...released(config), num_replicas: 1 }));
   // the sum first: whoever finds it beside the former text goes on from there
-  write(`${about}.once`, after);
-  write(sum, sumOf(after, name));
+  writeFileAtomic(`${about}.once`, after);
+  writeFileAtomic(sum, sumOf(after, name));
   renameSync(`${about}.once`, about);
   return true;
 }
@@ -48,9 +47,4 @@ function endsChange(about: string, sum: string, name: string): boolean {
 function sumOf(text: Uint8Array, name: string): string {
   const key = createHash("sha256").update(name).digest();
   return Buffer.from(highwayHash(text, key)).toString("hex");
-}
-
-function write(path: string, data: string | Uint8Array): void {
-  writeFileSync(`${path}.new`, data, { mode: FILE_MODE, flush: true });
-  renameSync(`${path}.new`, path);
 }

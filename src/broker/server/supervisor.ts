@@ -224,7 +224,7 @@ class SupervisedServer implements EmbeddedServer {
     }
     const { options, configuration, mode } = this.prepared;
     const port = options.listen === undefined ? this.#listen.port : this.prepared.state?.port;
-    await writeState(this.files, {
+    writeState(this.files, {
       serverName: configuration.serverName,
       mode,
       port,
@@ -263,7 +263,7 @@ class SupervisedServer implements EmbeddedServer {
   /** One start. @throws MarmotError */
   async #launch(): Promise<void> {
     await removeRunFiles(this.files);
-    await this.#configure();
+    this.#configure();
     const tail = await ServerLogTail.atEnd(this.files.log);
     const started = ServerProcess.start(this.binary.path, this.files);
     const lines: ServerLine[] = [];
@@ -281,18 +281,20 @@ class SupervisedServer implements EmbeddedServer {
     }
   }
 
-  async #configure(): Promise<void> {
+  #configure(): void {
     const { configuration, options } = this.prepared;
     const members = options.users?.() ?? new DoorFolder(options.folder).members().map(({ key }) => key);
     const users = [...new Set([...configuration.users, ...members])];
     const wanted = { ...configuration, users, listen: this.#listen };
-    await writeConfiguration(this.files, configurationText(this.files, wanted));
+    writeConfiguration(this.files, configurationText(this.files, wanted));
   }
 
-  async reload(): Promise<void> {
-    await this.#configure();
-    // one that is down reads it when it starts
-    if (this.pid !== undefined) process.kill(this.pid, "SIGHUP");
+  reload(): Promise<void> {
+    return Promise.try(() => {
+      this.#configure();
+      // one that is down reads it when it starts
+      if (this.pid !== undefined) process.kill(this.pid, "SIGHUP");
+    });
   }
 
   /** @param lines gets what the server wrote meanwhile */

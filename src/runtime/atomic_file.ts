@@ -1,0 +1,50 @@
+/** Replaces small files atomically and durably. */
+import { randomUUID } from "node:crypto";
+import { closeSync, fsyncSync, openSync, renameSync, rmSync, writeFileSync } from "node:fs";
+import { dirname } from "node:path";
+import process from "node:process";
+
+const FILE_MODE = 0o600;
+
+/**
+ * Writes a file that only its owner can read. Readers see either the old or the new content, even if several processes
+ * write concurrently. The new content survives a power failure unless `sync` is false.
+ */
+export function writeFileAtomic(
+  path: string,
+  data: string | Uint8Array,
+  { sync = true }: { readonly sync?: boolean } = {},
+): void {
+  const temporary = `${path}.${randomUUID()}.new`;
+  try {
+    const file = openSync(temporary, "wx", FILE_MODE);
+    try {
+      writeFileSync(file, data);
+      if (sync) fsyncSync(file);
+    } finally {
+      closeSync(file);
+    }
+    renameSync(temporary, path);
+  } catch (error) {
+    rmSync(temporary, { force: true });
+    // Callers suppress repeated errors by their text, which the random name would defeat.
+    if (error instanceof Error) error.message = error.message.replaceAll(temporary, `${path}.*.new`);
+    throw error;
+  }
+  if (sync) syncDirectory(dirname(path));
+}
+
+/** Makes the creation, renaming and removal of a directory's entries durable. */
+export function syncDirectory(path: string): void {
+  // Windows cannot sync a directory; NTFS journals its entries.
+  if (process.platform === "win32") return;
+  const directory = openSync(path, "r");
+  try {
+    fsyncSync(directory);
+  } catch (error) {
+    const isUnsupported = error instanceof Error && "code" in error && error.code === "EINVAL";
+    if (!isUnsupported) throw error;
+  } finally {
+    closeSync(directory);
+  }
+}
