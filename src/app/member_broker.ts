@@ -9,11 +9,12 @@ import type { NatsBroker } from "../nats/jetstream_broker.ts";
 import { findDoors } from "../broker/gateway/client.ts";
 import { findOthers } from "../broker/autocluster/seed_rejoin.ts";
 import { Companion } from "../broker/autocluster/peer.ts";
-import { BROKERS, PlanFolder } from "../broker/server/cluster_topology.ts";
+import { PlanFolder } from "../broker/server/cluster_topology.ts";
 import { freeBytes } from "../broker/server/disk_space.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { addressesOf, doorAddress, nameOfHere } from "./local_addresses.ts";
 import { rememberDoors } from "./known_gateways.ts";
+import { BROKERS } from "../nats/replica_count.ts";
 
 const ASK_MS = 10_000;
 /** in front of the address of a door */

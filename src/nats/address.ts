@@ -4,6 +4,10 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 const DEFAULT_PORT = 4222;
 const EXAMPLE = "Give it as nats://host:4222 or, to insist on TLS, tls://host:4222.";
 
+/** The door's certificate is for this name, whatever address the door has: nobody else's authority signs for it. */
+export const DOOR_NAME = "door.marmot.internal";
+export const DOOR_ADVICE = "Start the node that invited this one there, or join again with a new invitation (--join).";
+
 export interface NatsAddress {
   /** `host:port`, without user and password: fit for logs */
   readonly hostPort: string;

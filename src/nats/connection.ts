@@ -9,9 +9,7 @@ import {
 } from "@nats-io/transport-node";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { DOOR_NAME } from "../broker/gateway/certificate_authority.ts";
-import { DOOR_ADVICE } from "../broker/gateway/client.ts";
-import { type NatsAddress, parseNatsAddress } from "./address.ts";
+import { DOOR_ADVICE, DOOR_NAME, type NatsAddress, parseNatsAddress } from "./address.ts";
 import { authenticatorOf, checkTls } from "./credentials.ts";
 import {
   connectFailure,
@@ -23,10 +21,10 @@ import {
 } from "./errors.ts";
 import { firstThatWorks } from "./staggered_connect.ts";
 import type { NatsOptions } from "./options.ts";
-import { Repetitions } from "../broker/server/log_tail.ts";
 import { MIN_MESSAGE_BYTES } from "./stream_setup.ts";
 import { connectTransport } from "./transport.ts";
 import { Turns } from "./catch_up_scheduler.ts";
+import { Repetitions } from "../core/log_throttle.ts";
 
 /** per-key TTL, which the lease needs, came with it; older servers ignore it without a word */
 export const MIN_SERVER_VERSION = "2.11.0";

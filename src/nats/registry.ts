@@ -8,10 +8,10 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode, jetStreamFailure } from "./errors.ts";
-import { BROKERS, copiesIn } from "../broker/server/cluster_topology.ts";
 import { KeyStore } from "./kv_store.ts";
 import { acquireLease, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
 import { findStream } from "./stream_setup.ts";
+import { BROKERS, copiesIn } from "./replica_count.ts";
 
 /** how long the trace of an expired key stays */
 const MARKER_TTL_MS = 60_000;

@@ -23,10 +23,10 @@ import {
 import { Duties } from "./background_tasks.ts";
 import { Healing, type HealingOptions } from "./resync.ts";
 import { restoreTables } from "../state/metadata_backup.ts";
-import { DEFAULTS, type Node, type NodeOptions, type ReplicationOptions, type Settings } from "./options.ts";
+import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
 import { oncePossible, onceReached } from "../sqlite/driver/retry.ts";
 import { Problems } from "../core/problems.ts";
-import { Replication } from "../replication/loop.ts";
+import { Replication, type ReplicationOptions } from "../replication/loop.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
 import { ReplacedError } from "../sqlite/driver/connection.ts";

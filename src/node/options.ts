@@ -1,11 +1,9 @@
 /** What a program, or the command line, says of the node that it starts, and what it gets. */
 import type { ArrivedTransaction, ChangesOptions } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import type { Database } from "../core/database_interface.ts";
 import { DEFAULT_SHARDS } from "../core/defaults.ts";
 import type { MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
-import type { Problems } from "../core/problems.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { SchemaMode } from "../schema/cluster_schema.ts";
@@ -91,22 +89,3 @@ export type Settings =
   & Required<
     Omit<NodeOptions, "signal" | "idBlock" | "schema" | "maxLockMs" | "snapshots" | "snapshotEveryMs" | "verifyEveryMs">
   >;
-
-/** What one process of a node goes on with, once its database is found. */
-export interface ReplicationOptions {
-  readonly db: Database;
-  readonly place: NodePlace;
-  readonly nonce: string;
-  readonly runtime: Runtime;
-  readonly problems: Problems;
-  readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
-  readonly shards: number;
-  /** see Capture */
-  readonly frameBytes: number | undefined;
-  readonly maxLockMs: number | undefined;
-  readonly conflict: (reason: string) => void;
-  /** the file is not the one this process left: it must start anew on it */
-  readonly replaced: (reason: string) => void;
-  /** the streams no longer have what this node needs, or (`hasLostEnd`) what it has applied. @returns why nobody helps yet */
-  readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
-}

@@ -13,9 +13,8 @@ import { Engine } from "./engine.ts";
 import { ConflictLog, InstallNotes } from "./event_logging.ts";
 import { FailedSteps } from "./step_errors.ts";
 import { KeptTables } from "../state/metadata_backup.ts";
-import type { ReplicationOptions } from "../node/options.ts";
 import { ParkedTables } from "./apply/parked_retry.ts";
-import type { Cause } from "../core/problems.ts";
+import type { Cause, Problems } from "../core/problems.ts";
 import { ReadBack } from "./ack_waiters.ts";
 import { TravellingSchema } from "../schema/replicator.ts";
 import { WalUpkeep } from "../sqlite/driver/checkpoint.ts";
@@ -26,6 +25,10 @@ import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { watchSizes } from "./stream/size_monitor.ts";
 import { Subscriber } from "./stream/subscriber.ts";
 import { Alarm, sleepUnless, untilAborted } from "../core/async.ts";
+import type { Database } from "../core/database_interface.ts";
+import type { NodePlace } from "../state/data_directory.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { TablePatterns } from "../core/table_filter.ts";
 
 /** A publisher that is not ready is looked after this often, ms */
 const POLL_MS = 250;
@@ -43,6 +46,25 @@ const WENT_BACK = "the database went back to an older copy";
 const AWAY = "broker is away: changes are captured and wait";
 const REFUSED = "the broker refuses this node: changes are captured and wait";
 const TABLES_LOST = "a tool has dropped Marmot's tables";
+
+/** What one process of a node goes on with, once its database is found. */
+export interface ReplicationOptions {
+  readonly db: Database;
+  readonly place: NodePlace;
+  readonly nonce: string;
+  readonly runtime: Runtime;
+  readonly problems: Problems;
+  readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
+  readonly shards: number;
+  /** see Capture */
+  readonly frameBytes: number | undefined;
+  readonly maxLockMs: number | undefined;
+  readonly conflict: (reason: string) => void;
+  /** the file is not the one this process left: it must start anew on it */
+  readonly replaced: (reason: string) => void;
+  /** the streams no longer have what this node needs, or (`hasLostEnd`) what it has applied. @returns why nobody helps yet */
+  readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
+}
 
 export class Replication {
   readonly engine: Engine;

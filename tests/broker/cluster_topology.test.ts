@@ -2,15 +2,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import {
-  BROKERS,
-  type BrokersFact,
-  contribute,
-  parseFact,
-  withdraw,
-} from "../../src/broker/server/cluster_topology.ts";
+import { type BrokersFact, contribute, parseFact, withdraw } from "../../src/broker/server/cluster_topology.ts";
 import { keptLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
+import { BROKERS } from "../../src/nats/replica_count.ts";
 
 test("each of the three says where its door is by now, and one that offers no broker any more withdraws", async () => {
   await using server = await startNatsServer();

@@ -4,13 +4,13 @@ import { mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync
 import { connect as connectPlain } from "node:net";
 import process from "node:process";
 import { connect } from "@nats-io/transport-node";
-import { DOOR_NAME } from "../../src/broker/gateway/certificate_authority.ts";
 import { lineOf, parseInvitation } from "../../src/broker/gateway/invitation.ts";
 import { App } from "../harness/app.ts";
 import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { type Finished, type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
+import { DOOR_NAME } from "../../src/nats/address.ts";
 
 const FAILURE = 1;
 const USAGE = 2;

@@ -16,7 +16,6 @@ import { lastingPort, probePort } from "../server/ports.ts";
 import { ClusterBroker } from "./clustered_server.ts";
 import { isForgotten, otherDoors, recall } from "./seed_rejoin.ts";
 import {
-  BROKERS,
   type BrokersFact,
   changeFact,
   type ClusterPlan,
@@ -29,6 +28,7 @@ import {
 } from "../server/cluster_topology.ts";
 import { findTaker } from "./candidates.ts";
 import { Succession } from "./replace_server.ts";
+import { BROKERS } from "../../nats/replica_count.ts";
 
 /** It is told of changes; one may get lost */
 const LOOK_MS = 5_000;

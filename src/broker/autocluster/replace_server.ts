@@ -13,11 +13,11 @@ import {
   type BrokersFact,
   changeFact,
   type ClusterPlan,
-  copiesOf,
   type Offer,
   type PlanFolder,
 } from "../server/cluster_topology.ts";
 import { bytesIn } from "./disk_space_check.ts";
+import { copiesOf } from "../../nats/replica_count.ts";
 
 const LOOK_MS = 3_000;
 /** how long a node may take to get the secret of the cluster; it is tried again */

@@ -3,9 +3,9 @@
  * runs in a thread, since brokers hold an election when one of them is silent for long.
  */
 import { Worker } from "node:worker_threads";
-import { DOOR_NAME } from "../gateway/certificate_authority.ts";
 import { ROUTE_PROTOCOL } from "../gateway/tls_proxy.ts";
 import type { Offer } from "../server/cluster_topology.ts";
+import { DOOR_NAME } from "../../nats/address.ts";
 
 interface Opening {
   readonly doors: readonly Pick<Offer, "addresses" | "authority">[];

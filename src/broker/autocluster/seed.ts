@@ -22,14 +22,11 @@ import { give, isReachable } from "./candidates.ts";
 import { copyStreams, type Place, placeAt, TooSlowError } from "./migrate_streams.ts";
 import { gatherStreams } from "./shrink.ts";
 import {
-  BROKERS,
   type BrokersFact,
   changeFact,
   CLUSTER_MAJORITY,
-  CLUSTER_SIZE,
   type ClusterPlan,
   contribute,
-  copiesOf,
   digestOf,
   type Offer,
   PlanFolder,
@@ -38,6 +35,7 @@ import {
 import { bytesIn } from "./disk_space_check.ts";
 import { Succession } from "./replace_server.ts";
 import { goAlone } from "./forced_takeover.ts";
+import { BROKERS, CLUSTER_SIZE, copiesOf } from "../../nats/replica_count.ts";
 
 const LOOK_MS = 2_000;
 /** How long three brokers may take to find each other; nobody waits for it */

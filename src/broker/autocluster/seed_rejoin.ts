@@ -13,15 +13,14 @@ import { DoorFolder } from "../gateway/store.ts";
 import { brokerFiles, makeFolders, publicKeyOf, writeState } from "../server/files.ts";
 import { findSuccessor } from "./candidates.ts";
 import {
-  BROKERS,
   type BrokersFact,
-  CLUSTER_SIZE,
   type ClusterPlan,
   clusterSchema,
   parseFact,
   PlanFolder,
   readFact,
 } from "../server/cluster_topology.ts";
+import { BROKERS, CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
 const partSchema = v.object({
   plan: clusterSchema,

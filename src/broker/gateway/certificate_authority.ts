@@ -1,9 +1,7 @@
 /** The certificates of a door: an authority of its own, whose certificate every invitation carries, and one for the door. */
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
-
-/** The door's certificate is for this name, whatever address the door has: nobody else's authority signs for it. */
-export const DOOR_NAME = "door.marmot.internal";
+import { DOOR_NAME } from "../../nats/address.ts";
 
 const YEARS = 30;
 const YEAR_MS = 365 * 24 * 60 * 60 * 1_000;

@@ -5,17 +5,15 @@ import { connect } from "node:tls";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { connectFailure } from "../../nats/errors.ts";
 import { firstThatWorks } from "../../nats/staggered_connect.ts";
-import { DOOR_NAME } from "./certificate_authority.ts";
 import type { JoinAnswer, JoinRequest } from "./server.ts";
 import type { Invitation } from "./invitation.ts";
 import { JOIN_PROTOCOL } from "./tls_proxy.ts";
+import { DOOR_ADVICE, DOOR_NAME } from "../../nats/address.ts";
 
 const TIMEOUT_MS = 10_000;
 /** How long other doors may take once one has answered */
 const OTHERS_MS = 2_000;
 const NOBODY: JoinRequest = { secret: "", key: "", name: "" };
-
-export const DOOR_ADVICE = "Start the node that invited this one there, or join again with a new invitation (--join).";
 
 export interface Membership {
   /** of the door's addresses, the one that was reached in front */

@@ -3,18 +3,17 @@
  * or removed in one step: so `marmot invite` and the Marmot that runs need no lock between them.
  */
 import { createHash, randomBytes } from "node:crypto";
-import { mkdirSync, readdirSync, readFileSync, rmSync, statSync } from "node:fs";
+import { mkdirSync, readFileSync, rmSync, statSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import { type HostPort, hostPort } from "../server/server_config.ts";
 import type { Certificates } from "./certificate_authority.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { gatewayDirectory, memberKeys, PUBLIC_KEY, RECORD_SUFFIX } from "../server/authorized_keys.ts";
 
 const FOLDER_MODE = 0o700;
 const SECRET_BYTES = 16;
-const SUFFIX = ".json";
 const FAILURE = "failure";
-const PUBLIC_KEY = /^U[A-Z2-7]{55}$/;
 
 const doorSchema = v.object({
   listen: v.object({ host: v.string(), port: v.number() }),
@@ -39,8 +38,8 @@ export class DoorFolder {
   private readonly folder: string;
 
   /** @param nodeFolder `<database>-marmot` */
-  constructor(nodeFolder: string) {
-    this.folder = join(nodeFolder, "door");
+  constructor(private readonly nodeFolder: string) {
+    this.folder = gatewayDirectory(nodeFolder);
   }
 
   /** @returns undefined as long as nobody was invited */
@@ -65,7 +64,7 @@ export class DoorFolder {
   }
 
   forgetFailure(): void {
-    rmSync(join(this.folder, FAILURE + SUFFIX), { force: true });
+    rmSync(join(this.folder, FAILURE + RECORD_SUFFIX), { force: true });
   }
 
   /** Another number after each change of settings or members. */
@@ -103,10 +102,9 @@ export class DoorFolder {
   }
 
   members(): Member[] {
-    const names = this.list("members");
-    return names.flatMap((key) => {
+    return memberKeys(this.nodeFolder).flatMap((key) => {
       const member = this.read(memberSchema, `members/${key}`);
-      return member === undefined || !PUBLIC_KEY.test(key) ? [] : [{ key, ...member }];
+      return member === undefined ? [] : [{ key, ...member }];
     });
   }
 
@@ -120,22 +118,12 @@ export class DoorFolder {
   }
 
   remove({ key }: Member): void {
-    rmSync(join(this.folder, "members", key + SUFFIX), { force: true });
-  }
-
-  private list(folder: string): string[] {
-    try {
-      const names = readdirSync(join(this.folder, folder)).filter((name) => name.endsWith(SUFFIX)).sort();
-      return names.map((name) => name.slice(0, -SUFFIX.length));
-    } catch (error) {
-      if (isMissing(error)) return [];
-      throw error;
-    }
+    rmSync(join(this.folder, "members", key + RECORD_SUFFIX), { force: true });
   }
 
   private read<S extends v.GenericSchema>(schema: S, name: string): v.InferOutput<S> | undefined {
     try {
-      return v.parse(schema, JSON.parse(readFileSync(join(this.folder, name + SUFFIX), "utf8")));
+      return v.parse(schema, JSON.parse(readFileSync(join(this.folder, name + RECORD_SUFFIX), "utf8")));
     } catch (error) {
       if (isMissing(error)) return undefined;
       throw error;
@@ -146,7 +134,7 @@ export class DoorFolder {
     for (const folder of ["", "invitations", "members"]) {
       mkdirSync(join(this.folder, folder), { recursive: true, mode: FOLDER_MODE });
     }
-    writeFileAtomic(join(this.folder, name + SUFFIX), `${JSON.stringify(value)}\n`);
+    writeFileAtomic(join(this.folder, name + RECORD_SUFFIX), `${JSON.stringify(value)}\n`);
   }
 }
 

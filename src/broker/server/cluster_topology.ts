@@ -6,12 +6,10 @@ import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { lastingPort } from "./ports.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { BROKERS, CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
-/** in the registry */
-export const BROKERS = "brokers";
 /** As many as it takes to lose one; and two, if an operator wants that. */
 export const CLUSTER_SIZES = [3, 5] as const;
-export const CLUSTER_SIZE = 3;
 export const CLUSTER_MAJORITY = 2;
 export type ClusterSize = (typeof CLUSTER_SIZES)[number];
 
@@ -79,26 +77,6 @@ export function digestOf(secret: string): string {
 
 export function parseFact(text: string | undefined): BrokersFact {
   return v.parse(factSchema, text === undefined ? { offers: [] } : JSON.parse(text));
-}
-
-/**
- * @param text the fact, of any version
- * @returns how often a cluster that has made itself out of one broker stores everything; undefined for any other
- */
-export function copiesIn(text: string | undefined): number | undefined {
-  const members = v.pipe(v.array(v.unknown()), v.minLength(CLUSTER_SIZE));
-  const schema = v.object({
-    cluster: v.object({ ready: v.literal(true), members }),
-    size: v.optional(v.number(), CLUSTER_SIZE),
-  });
-  const known = v.safeParse(schema, text === undefined ? undefined : JSON.parse(text));
-  if (!known.success) return undefined;
-  return copiesOf(known.output.cluster.members.length, known.output.size);
-}
-
-/** As long as there are four of five brokers, three copies must do. */
-export function copiesOf(members: number, size: number): number {
-  return members < size ? CLUSTER_SIZE : size;
 }
 
 /** What is known of the brokers. */

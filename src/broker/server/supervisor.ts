@@ -5,7 +5,6 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
-import { DoorFolder } from "../gateway/store.ts";
 import { type NatsServerBinary, requireNatsServer } from "./find_binary.ts";
 import { type CertificateFiles, OwnCertificate } from "./certificate.ts";
 import { embeddedNatsServer, unpackNatsServer } from "./bundled_binary.ts";
@@ -37,9 +36,11 @@ import {
 } from "./files.ts";
 import { findHub } from "./leaf_node.ts";
 import { endLeftovers } from "./orphan_processes.ts";
-import { isStorageFailure, lastError, Repetitions, type ServerLine, ServerLogTail } from "./log_tail.ts";
+import { isStorageFailure, lastError, type ServerLine, ServerLogTail } from "./log_tail.ts";
 import { addressRefused, freePort, portHolder, probePort } from "./ports.ts";
 import { removeRunFiles, ServerProcess } from "./process.ts";
+import { Repetitions } from "../../core/log_throttle.ts";
+import { memberKeys } from "./authorized_keys.ts";
 
 export const DEFAULT_LISTEN: HostPort = { host: "127.0.0.1", port: 4222 };
 /** a port that was free a moment ago may be taken by the time the server listens */
@@ -283,7 +284,7 @@ class SupervisedServer implements EmbeddedServer {
 
   #configure(): void {
     const { configuration, options } = this.prepared;
-    const members = options.users?.() ?? new DoorFolder(options.folder).members().map(({ key }) => key);
+    const members = options.users?.() ?? memberKeys(options.folder);
     const users = [...new Set([...configuration.users, ...members])];
     const wanted = { ...configuration, users, listen: this.#listen };
     writeConfiguration(this.files, configurationText(this.files, wanted));

@@ -3,15 +3,11 @@ import { Command, CommanderError, Option } from "commander";
 import { type ConfigOption, OPTIONS } from "../../config/options.ts";
 import type { ConfigSources } from "../../config/load.ts";
 import type { MarmotError } from "../../core/errors.ts";
-import type { ClusterRequest } from "../commands/cluster.ts";
-import type { ConflictsRequest } from "../commands/conflicts.ts";
-import type { InviteRequest } from "../commands/invite.ts";
 import { another, refuseSecondValues } from "./repeated_options.ts";
 import { type RestoreRequest, restoreRequest } from "./restore.ts";
 import { type SchemaRequest, schemaRequest } from "./schema.ts";
 import { excess, missingValue, usage, usageError } from "./usage_errors.ts";
 import { type VerifyRequested, verifyRequested } from "./verify.ts";
-import type { WaitRequest } from "../commands/wait.ts";
 import {
   CLONE_HELP,
   CLUSTER_HELP,
@@ -29,6 +25,7 @@ import {
   VERIFY_HELP,
   WAIT_HELP,
 } from "./help.ts";
+import type { ClusterRequest, ConflictsRequest, InviteRequest, WaitRequest } from "./requests.ts";
 
 export type Flags = ConfigSources["flags"];
 

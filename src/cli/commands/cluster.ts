@@ -7,19 +7,12 @@ import { findDatabase } from "../../state/data_directory.ts";
 import { onceReached } from "../../sqlite/driver/retry.ts";
 import { type Asking, withBroker } from "./nodes.ts";
 import { takeOver } from "./cluster_take_over.ts";
+import type { ClusterRequest } from "../args/requests.ts";
 
 const LOOK_MS = 500;
 const PATIENCE_MS = 60_000;
 /** Brokers that elect a leader answer after this, ms */
 const ELECTION_MS = 20_000;
-
-export interface ClusterRequest {
-  readonly action: "shrink" | "grow" | "take-over";
-  /** what is lost by it is known */
-  readonly force: boolean;
-  /** with grow: how many brokers there are to be, as it was given */
-  readonly brokers?: string | undefined;
-}
 
 /** @throws MarmotError */
 export async function cluster(

@@ -1,14 +1,7 @@
 /** `marmot conflicts`: what its options mean, and what it prints. */
 import { formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
 import { timeOf } from "../args/timestamps.ts";
-
-export interface ConflictsRequest {
-  readonly json: boolean;
-  readonly table: string | undefined;
-  readonly since: string | undefined;
-  /** ids of those that are written back */
-  readonly restore: readonly string[];
-}
+import type { ConflictsRequest } from "../args/requests.ts";
 
 /** @returns what to print. @throws MarmotError */
 export async function conflicts(

@@ -12,6 +12,7 @@ import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { addressesOf, doorAddress } from "../../app/local_addresses.ts";
 import { recallJoin } from "../../app/join_info.ts";
+import type { InviteRequest } from "../args/requests.ts";
 
 const DEFAULT_EXPIRES = "1h";
 /** A Marmot that runs opens its door within this time, ms */
@@ -22,15 +23,6 @@ const TRIED_AGAIN_MS = 3_000;
 const IN_USE = /EADDR|address/i;
 /** A date has four digits for its year */
 const LATEST = Date.UTC(9999, 0);
-
-export interface InviteRequest {
-  /** how many nodes may use it; one when left out */
-  readonly uses: string | undefined;
-  /** such as 2h */
-  readonly expires: string | undefined;
-  /** HOST:PORT where the new node reaches this machine */
-  readonly address: string | undefined;
-}
 
 /** @returns the line, and what to know about it. @throws MarmotError */
 export async function invite(

@@ -4,17 +4,11 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { arrived, formatPosition, inVain, parsePosition, published, type Waiting } from "../../state/position.ts";
 import { nodesBehind } from "../../cluster/node_directory.ts";
 import { type Asking, withBroker } from "./nodes.ts";
+import type { WaitRequest } from "../args/requests.ts";
 
 const TIMEOUT_MS = 30_000;
 /** Each look asks every node, ms */
 const LOOK_MS = 100;
-
-export interface WaitRequest {
-  /** none: of what was written on this node */
-  readonly position: string | undefined;
-  readonly nodes: string | undefined;
-  readonly timeout: string | undefined;
-}
 
 /** @returns the position that was reached. @throws MarmotError */
 export async function wait(asking: Asking, { position, nodes, timeout }: WaitRequest): Promise<string> {

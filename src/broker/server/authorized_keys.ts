@@ -1,0 +1,29 @@
+/** Reads the keys that the embedded broker accepts from the gateway's directory. */
+import { readdirSync } from "node:fs";
+import { join } from "node:path";
+
+export const PUBLIC_KEY = /^U[A-Z2-7]{55}$/;
+export const RECORD_SUFFIX = ".json";
+
+/** @param nodeFolder `<database>-marmot` */
+export function gatewayDirectory(nodeFolder: string): string {
+  return join(nodeFolder, "door");
+}
+
+/** Returns the public nkeys of the nodes that joined through this node's gateway. */
+export function memberKeys(nodeFolder: string): string[] {
+  return listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY.test(key));
+}
+
+/** Returns the sorted names, without suffix, of the records in a subdirectory of the gateway's directory. */
+export function listRecords(nodeFolder: string, subdirectory: string): string[] {
+  try {
+    const names = readdirSync(join(gatewayDirectory(nodeFolder), subdirectory));
+    return names.filter((name) => name.endsWith(RECORD_SUFFIX)).sort().map((name) =>
+      name.slice(0, -RECORD_SUFFIX.length)
+    );
+  } catch (error) {
+    if (error instanceof Error && "code" in error && error.code === "ENOENT") return [];
+    throw error;
+  }
+}
