@@ -26,7 +26,7 @@ const write = (path: string, sql: string) => withDatabase(path, (db) => db.exec(
 const notes = (path: string) =>
   withDatabase(path, (db) => db.prepare("SELECT * FROM note ORDER BY id").all().map(({ id, body }) => `${id}=${body}`));
 const waitForNotes = (path: string, expected: string[]) =>
-  until(`${path} contains ${expected}`, () => isDeepStrictEqual(notes(path), expected));
+  until(`${path} contains ${expected}`, () => Promise.resolve(isDeepStrictEqual(notes(path), expected)));
 const start = (path: string, ...args: string[]) => startProgram([...marmotCommand(), "--db-path", path, ...args]);
 
 async function marmot(...args: string[]): Promise<string> {
