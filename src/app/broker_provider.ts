@@ -139,7 +139,7 @@ function brokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions
     // a cluster that has grown has more than it began with: nobody who doesn't ask for fewer wants them
     ...(origins.has("replicas") ? { replicas } : {}),
     retentionAgeMs: retentionAge,
-    retentionBytes,
+    ...(origins.has("retentionBytes") ? { retentionBytes } : {}),
     updateStreams,
   };
 }

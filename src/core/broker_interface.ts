@@ -53,6 +53,12 @@ export interface Registry {
   isLeased?(nodeId: string): Promise<boolean>;
 }
 
+/** The disk of an embedded broker, identified by its server name. */
+export interface BrokerDisk {
+  readonly server: string;
+  readonly freeBytes: number;
+}
+
 export interface Broker {
   /** one for each shard, in order */
   readonly streams: readonly ChangeStream[];
@@ -63,6 +69,8 @@ export interface Broker {
   readonly newest?: Store;
   /** what is free on the disk of the server that this node runs itself, bytes; undefined for one that stores nothing */
   freeBytes?(): Promise<number | undefined>;
+  /** Adjusts the default size limit of the streams to a disk. Absent if a limit was configured. */
+  fitRetention?(disk: BrokerDisk): Promise<void>;
   /** for the log and status: server version and address, without credentials */
   readonly description: string;
   /** name of the server that this node runs itself */

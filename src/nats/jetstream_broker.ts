@@ -1,10 +1,11 @@
 /** A NATS server with JetStream as the cluster's broker. */
 import { jetstreamManager } from "@nats-io/jetstream";
-import { type Broker, KEPT_BYTES } from "../core/broker_interface.ts";
+import { type Broker, type BrokerDisk, KEPT_BYTES } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { JetStreamChangeStream } from "./change_stream.ts";
 import { connectNats, type NatsLink } from "./connection.ts";
+import { fitRetention } from "./disk_retention.ts";
 import { NatsStore } from "./object_store.ts";
 import type { BrokerOptions, StreamsOptions } from "./options.ts";
 import { openRegistry } from "./registry.ts";
@@ -37,6 +38,7 @@ export interface NatsBroker extends Broker {
  */
 export async function connectBroker(given: BrokerOptions, log: Log): Promise<NatsBroker> {
   const wanted = { ...STREAM_DEFAULTS, ...given };
+  const hasDefaultSize = given.retentionBytes === undefined;
   requireNames(wanted);
   requireRoom(wanted);
   const link = await connectNats(wanted, log);
@@ -46,15 +48,21 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
       const registry = await openRegistry(link, setup, { ...wanted, replicas: given.replicas }, log);
       const options = { ...wanted, replicas: registry.replicas };
       await registry.agreeShards(options.shards);
-      const plans = planStreams(options);
+      const plans = planStreams(options).map((plan) => ({ ...plan, hasDefaultSize }));
       await ensureStreams(setup, plans, options.updateStreams, log);
       return { registry, options, plans };
     };
     const { registry, options, plans } = await prepare();
     const manager = await jetstreamManager(link.connection, { checkAPI: false, timeout: API_TIMEOUT_MS });
     const streams = plans.map(({ name, subject }) => new JetStreamChangeStream(link, manager, name, subject, prepare));
+    const fit = async (disk: BrokerDisk) => {
+      const hasChanged = await link.request(() => fitRetention(manager, plans, disk, log));
+      // Reading the state applies the new limit to publishing backpressure.
+      if (hasChanged) await Promise.all(streams.map((stream) => stream.state()));
+    };
     return {
       streams,
+      ...(hasDefaultSize ? { fitRetention: fit } : {}),
       registry,
       handover: new NatsStore(link, { name: `${options.streamPrefix}-handover`, replicas: options.replicas }),
       newest: new NatsStore(link, {

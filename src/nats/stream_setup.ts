@@ -20,6 +20,7 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, LogFields } from "../core/runtime_interface.ts";
 import type { StreamsOptions } from "./options.ts";
 import { JETSTREAM, jetStreamCode, jetStreamFailure } from "./errors.ts";
+import { isLimitedByDisk } from "./disk_retention.ts";
 import { released } from "./stream_pause.ts";
 
 const NANOS_PER_SECOND = 1e9;
@@ -50,6 +51,8 @@ export interface StreamPlan {
   readonly replicas: number;
   readonly retentionAgeMs: number;
   readonly retentionBytes: number;
+  /** No size was configured, so a limit that a broker derived from its disk is accepted. */
+  readonly hasDefaultSize?: boolean;
 }
 
 /** A setting of an existing stream that is not as asked. */
@@ -232,7 +235,9 @@ function retentionDifferences(config: StreamConfig, plan: StreamPlan): Differenc
     // JetStream refuses a window for duplicates that is longer; Marmot does without it
     duplicate_window: maxAge > 0 ? Math.min(config.duplicate_window, maxAge) : config.duplicate_window,
   });
-  compare("max_bytes", bytes(config.max_bytes), bytes(plan.retentionBytes), { max_bytes: plan.retentionBytes });
+  if (!plan.hasDefaultSize || !isLimitedByDisk(config)) {
+    compare("max_bytes", bytes(config.max_bytes), bytes(plan.retentionBytes), { max_bytes: plan.retentionBytes });
+  }
   compare("max_msgs", messages(config.max_msgs), messages(UNLIMITED), { max_msgs: UNLIMITED });
   compare("max_msgs_per_subject", messages(config.max_msgs_per_subject), messages(UNLIMITED), {
     max_msgs_per_subject: UNLIMITED,

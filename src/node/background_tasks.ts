@@ -11,6 +11,7 @@ import { giveDatabase } from "../backup/transfer/snapshot_transfer.ts";
 import { keepSnapshots, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import { keepNewest } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { lastStatus } from "../state/status.ts";
+import { monitorRetention } from "./retention_monitor.ts";
 import { keepVerifying } from "./verify_scheduler.ts";
 import { sleepUnless } from "../core/async.ts";
 
@@ -96,6 +97,7 @@ export class Duties {
     const { signal: stopping } = this.stopping;
     if (snapshots !== undefined) this.storing = storeMessages(snapshots.store, broker, { ...node, stopping });
     await Promise.all([
+      monitorRetention(broker, around),
       giveDatabase(broker, node),
       answerRollCalls(broker.registry, { ...node, server: broker.server, before: this.before }),
       snapshots === undefined

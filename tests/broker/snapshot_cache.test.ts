@@ -212,3 +212,30 @@ test("an account without room for snapshots, or without the permission, is no tr
     }
   }
 });
+
+test("creates no snapshot that would leave too little disk space, and removes snapshots when space runs low", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const log = keptLog();
+  let [free, polls] = [2 ** 30 + 1, 0];
+  const freeBytes = () => {
+    polls++;
+    return Promise.resolve(free);
+  };
+  const connect = async () => ({
+    ...await connectBroker({ urls: [server.url], retentionBytes: RETENTION_BYTES }, log),
+    freeBytes,
+  });
+  const options = { dbPath: folder.file("a.db"), create: true, snapshotEveryMs: EVERY_MS };
+  const node = await startNode({ ...options, connect, runtime: systemRuntime(log) });
+  try {
+    await until("a snapshot was due several times", () => Promise.resolve(polls > 40));
+    assert.deepEqual(await kept(server), []);
+    free = 2 ** 31;
+    await until("a snapshot is cached", async () => (await kept(server)).length > 0);
+    free = 2 ** 29;
+    await until("the cache is empty", async () => (await kept(server)).length === 0);
+  } finally {
+    await node.stop();
+  }
+});

@@ -34,6 +34,8 @@ class NewestKeeper extends SnapshotKeeper {
   /** how far this node was when it was looked last whether one is due, and when that was */
   private looked: { readonly cursors: string; readonly at: number } | undefined;
   private isTooLarge = false;
+  /** While disk space is low, the time of the next cleanup. */
+  private cleanupAfter = -Infinity;
 
   constructor(
     private readonly broker: Broker,
@@ -59,7 +61,7 @@ class NewestKeeper extends SnapshotKeeper {
   protected override async isMine(): Promise<boolean> {
     const { runtime: { clock }, status } = this.around;
     const { connected, shards } = status();
-    if (!connected || clock.now() < this.notBefore || !await this.hasRoom()) return false;
+    if (!connected || !await this.hasRoom() || clock.now() < this.notBefore) return false;
     const cursors = shards.map(({ cursor }) => cursor).join();
     const { looked, plan: { everyMs } } = this;
     if (looked?.cursors === cursors && clock.now() - looked.at < everyMs) return false;
@@ -74,7 +76,8 @@ class NewestKeeper extends SnapshotKeeper {
       this.looked = undefined;
       return false;
     }
-    return (await this.lacksLast() || await this.isWorthIt(known)) && this.isSmall() && await super.isMine();
+    return (await this.lacksLast() || await this.isWorthIt(known)) && this.isSmall() && await this.fitsOnDisk() &&
+      await super.isMine();
   }
 
   protected override async make(): Promise<Manifest> {
@@ -117,16 +120,24 @@ class NewestKeeper extends SnapshotKeeper {
     return false;
   }
 
+  /** Creating a snapshot needs space for a temporary copy of the database and for the stored chunks. */
+  private async fitsOnDisk(): Promise<boolean> {
+    const free = await this.broker.freeBytes?.() ?? Infinity;
+    return free - 2 * statSync(this.around.dbPath).size >= LEAST_FREE_BYTES;
+  }
+
   private async hasRoom(): Promise<boolean> {
     const { runtime: { clock, log }, signal } = this.around;
     const free = await this.broker.freeBytes?.() ?? Infinity;
     if (free >= LEAST_FREE_BYTES) return true;
-    this.notBefore = clock.now() + this.plan.everyMs;
+    if (clock.now() < this.cleanupAfter) return false;
+    this.cleanupAfter = clock.now() + this.plan.everyMs;
     const { manifests } = await readManifests(this.store, signal);
     if (manifests.length > 0) log.warn("the broker's disk is nearly full: its snapshots are removed", { free });
     // nobody makes another one for a day
     await this.registry.change!(this.key, () => JSON.stringify({ ...NEVER, time: Date.now() + DAY_MS }));
     for (const { id } of manifests) await removeSnapshot(this.store, id, signal);
+    await this.removeHandedOver();
     return false;
   }
 

@@ -7,7 +7,7 @@ import type { Runtime } from "../../core/runtime_interface.ts";
 const CHECK_MS = 60_000;
 const WARNING_SHARE = 0.8;
 const NEARLY_FULL =
-  "its oldest messages will be dropped, and a node that has not read them must be cloned anew: see --retention-size";
+  "its oldest messages will be dropped, and a node that has not read them must be cloned anew: see --retention-bytes and the free disk space";
 
 /**
  * Warns of a stream that is nearly full: its oldest messages will go. Runs until aborted.
