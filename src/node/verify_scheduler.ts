@@ -8,6 +8,7 @@ import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { keepVerified, type LastVerified, readVerified, type VerifyReport } from "../state/verify_report.ts";
 import { Alarm, sleepUnless } from "../core/async.ts";
+import { uncomparedTables } from "./uncompared_tables.ts";
 import { plainValue } from "../wire/change.ts";
 
 /** in the registry */
@@ -321,6 +322,7 @@ class Run {
       unfinished,
       published: this.published,
       skipped: [...found?.skipped.values() ?? []],
+      notCompared: found === undefined ? [] : uncomparedTables(this.node.engine(), found, this.request?.table),
       settled: found?.settled ?? [],
     };
   }

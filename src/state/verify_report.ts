@@ -21,6 +21,11 @@ export interface DifferingRow {
   readonly nodes: Readonly<Record<string, string>>;
 }
 
+export interface UncomparedTable {
+  readonly table: string;
+  readonly reason: string;
+}
+
 /** What `marmot verify --json` prints. */
 export interface VerifyReport {
   /** whether all was compared, with all nodes, and is equal */
@@ -46,6 +51,8 @@ export interface VerifyReport {
   readonly published: number;
   /** where a table could not be compared, which is no difference */
   readonly skipped: readonly { readonly table: string; readonly node: string; readonly reason: string }[];
+  /** Every table that was not compared completely with another node. Absent in reports of older nodes. */
+  readonly notCompared?: readonly UncomparedTable[];
   /** tables in which one node alone has other rows, which no trigger saw, or which are damaged */
   readonly settled: readonly { readonly table: string; readonly node: string }[];
 }

@@ -95,3 +95,28 @@ three(
     assert.equal(await c.app.value("SELECT visits FROM page WHERE name = 'p0100'"), -1);
   },
 );
+
+const partlyReplicated = ownClusterTests({
+  prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY); CREATE TABLE keyless(v);
+    CREATE TABLE cache(name TEXT PRIMARY KEY); CREATE VIRTUAL TABLE search USING fts5(body)`,
+  args: ["--exclude", "cache"],
+});
+
+partlyReplicated("lists every table that was not compared, with the reason", async (cluster) => {
+  const { a, b } = cluster;
+  await a.app.run("CREATE TABLE Draft(name TEXT PRIMARY KEY)");
+  await a.app.run("INSERT INTO page VALUES ('home')");
+  await until("the row has arrived", async () => await b.app.value("SELECT count(*) FROM page") === 1);
+  const { code, stdout } = await verify(a);
+  assert.equal(code, 0, stdout);
+  assert.match(stdout, /^cache was not compared: excluded by --exclude$/m);
+  assert.match(stdout, /^keyless was not compared: it has no primary key/m);
+  assert.match(stdout, /^search was not compared: it is a virtual table/m);
+  assert.match(stdout, /^Draft was not compared on \S*b\.db: /m);
+  assert.match(stdout, /of 1 table on 2 nodes: no difference\.\nNot compared: 4 tables/);
+  const { notCompared } = JSON.parse((await verify(a, "--json")).stdout);
+  assert.deepEqual(notCompared.map(({ table }: { table: string }) => table), ["cache", "Draft", "keyless", "search"]);
+  assert.equal(notCompared[0].reason, "excluded by --exclude");
+  assert.deepEqual(JSON.parse((await verify(a, "--json", "--table", "page")).stdout).notCompared, []);
+  await b.app.run("CREATE TABLE Draft(name TEXT PRIMARY KEY)");
+});

@@ -6,6 +6,7 @@ import { listNodes } from "../../cluster/node_directory.ts";
 import { readStatus } from "../../state/status.ts";
 import { type DifferingRow, readVerified, type VerifyReport } from "../../state/verify_report.ts";
 import { requestVerify, type VerifyRequest } from "../../node/verify_scheduler.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
 import { hex } from "../../wire/bytes.ts";
 import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
 import type { VerifyOptions } from "../args/verify.ts";
@@ -93,6 +94,11 @@ export function formatReport(report: VerifyReport, dbPath: string): string {
   if (differences > SHOWN) lines.push(`… and ${differences - SHOWN} more; --json names 1,000`);
   for (const table of unfinished) lines.push(`${table}: too many rows differ; the rest of it was not compared`);
   for (const { table, node, reason } of skipped) lines.push(`${table} was not compared on ${nameOf(node)}: ${reason}`);
+  const { notCompared = [] } = report;
+  const listed = new Set([...unfinished, ...skipped.map(({ table }) => table)].map(fold));
+  for (const { table, reason } of notCompared) {
+    if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${reason}`);
+  }
   for (const node of silent) lines.push(`${nameOf(node)} did not answer${adviceOn(node, nameOf(node), dbPath)}`);
   if (published > 0) lines.push(`${count(published, "row")} of the node that decides went to all`);
   for (const { table, node } of settled) {
@@ -103,6 +109,9 @@ export function formatReport(report: VerifyReport, dbPath: string): string {
   const compared = `${count(rows, "row")} of ${count(tables, "table")} on ${count(answered, "node")}`;
   const found = differences === 0 ? "no difference" : `${count(differences, "row")} differ`;
   lines.push(answered < 2 ? "Nothing was compared: no other node answered." : `Compared ${compared}: ${found}.`);
+  if (answered >= 2 && notCompared.length > 0) {
+    lines.push(`Not compared: ${count(notCompared.length, "table")}, listed above.`);
+  }
   if (differences > 0) {
     lines.push(
       "Marmot can't know which node is right. To give all nodes the rows of one: " +

@@ -61,6 +61,8 @@ export interface Verified {
   readonly differing: Difference[];
   /** tables that were not compared to their end: too many rows differ */
   readonly unfinished: string[];
+  /** Folded names of tables whose comparison stopped because fewer than two nodes could take part. */
+  readonly abandoned: Set<string>;
   /** rows that were published by the node that decides */
   published: number;
   /** nodes that have not answered */
@@ -99,6 +101,7 @@ export class Verification {
     differences: 0,
     differing: [],
     unfinished: [],
+    abandoned: new Set(),
     published: 0,
     silent: new Set(),
     skipped: new Map(),
@@ -122,7 +125,7 @@ export class Verification {
       this.odd = new Set();
       for (const shard of node.shardsOf(table)) await this.compareTable(table, shard, signal);
       await this.settle(table, signal);
-      found.tablesDone++;
+      if (!found.abandoned.has(table)) found.tablesDone++;
     }
     found.table = undefined;
     return found;
@@ -144,11 +147,13 @@ export class Verification {
       }, signal);
       if (known === undefined) {
         this.skip(name, node.nodeId, "changes of the table wait here, or it is gone");
+        this.found.abandoned.add(name);
         return;
       }
       const { shape, table, upTo } = known;
       const place = { shard, name, shape, collations: table.collations };
       const piece = await this.comparePiece(place, after, upTo, signal);
+      if (piece === undefined) this.found.abandoned.add(name);
       if (piece === undefined || piece.end === undefined) return;
       if (this.found.differences >= most && this.plan.from === undefined) {
         this.found.unfinished.push(shape.table);

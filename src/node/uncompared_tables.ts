@@ -1,0 +1,23 @@
+/** Lists the tables that a verification did not compare completely. */
+import type { Engine } from "../replication/engine.ts";
+import type { Verified } from "../replication/repair/verification.ts";
+import { fold } from "../sqlite/driver/quote.ts";
+import type { UncomparedTable } from "../state/verify_report.ts";
+
+/** @param only the table that was requested, if the verification was limited to one */
+export function uncomparedTables({ installed, applier }: Engine, found: Verified, only?: string): UncomparedTable[] {
+  const tables = new Map<string, UncomparedTable>();
+  const add = (table: string, reason: string) => {
+    if (only === undefined || fold(only) === fold(table)) tables.set(fold(table), { table, reason });
+  };
+  for (const { table, reason } of applier.waiting.all) {
+    if (!installed.captured.has(fold(table))) add(table, reason);
+  }
+  for (const { name, reason } of installed.excluded) add(name, reason);
+  for (const name of found.abandoned) {
+    const skipped = found.skipped.values().find(({ table }) => fold(table) === name);
+    add(installed.captured.get(name)?.name ?? name, skipped?.reason ?? "no other node responded");
+  }
+  for (const table of found.unfinished) add(table, "too many rows differ; the remaining rows were not compared");
+  return [...tables.keys()].sort().map((name) => tables.get(name)!);
+}
