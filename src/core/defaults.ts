@@ -10,3 +10,9 @@ export const DEFAULT_RETENTION_AGE_MS = 7 * 24 * 60 * 60 * 1000;
 export const DEFAULT_VERIFY_EVERY_MS = 24 * 60 * 60 * 1000;
 /** 4 GiB */
 export const DEFAULT_RETENTION_BYTES = 4 * 2 ** 30;
+/** Entries in the conflict log. */
+export const DEFAULT_CONFLICT_LIMIT = 10_000;
+/** Trimming a larger conflict log would hold the write lock for too long. */
+export const MAX_CONFLICT_LIMIT = 100_000;
+/** 64 MiB */
+export const DEFAULT_CONFLICT_BYTES = 64 * 2 ** 20;

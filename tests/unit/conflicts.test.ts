@@ -4,7 +4,13 @@ import { backup, DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { ConflictNotes } from "../../src/replication/apply/conflict_recorder.ts";
 import { listConflicts, restoreConflicts } from "../../src/node/admin/conflicts.ts";
-import { CONFLICT_SHAPE, readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { writeConflictLimits } from "../../src/sqlite/metadata/conflict_limits.ts";
+import {
+  CONFLICT_SHAPE,
+  countConflicts,
+  countDroppedConflicts,
+  readConflicts,
+} from "../../src/sqlite/metadata/conflicts.ts";
 import { decodeFrame } from "../../src/wire/message_codec.ts";
 import { settle } from "../harness/core_node.ts";
 import { type CorePair, corePair, indexedOnOne } from "../harness/core_pair.ts";
@@ -323,4 +329,61 @@ test("a table without conflicts has none, and one that is not replicated is refu
     async () => await listConflicts(path, { table: "nosuch" }),
     /nosuch is not a table that is replicated/,
   );
+});
+
+/** Both nodes insert rows with the same IDs. Returns the counts of the conflict log, which both nodes must agree on. */
+async function collide(pair: CorePair, rows: number, rowBytes = 16): Promise<{ kept: number; dropped: number }> {
+  const insert = (letter: string) =>
+    `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows})
+    INSERT INTO t(v) SELECT '${letter}' || hex(zeroblob(${rowBytes / 2})) FROM n`;
+  await both(pair, insert("a"), insert("b"));
+  while (pair.b.node.applier.notes.conflicts.unsent(1).length > 0) await pair.converged();
+  const [first, second] = [pair.a, pair.b].map(({ node: { db } }) => ({
+    kept: countConflicts(db),
+    dropped: countDroppedConflicts(db),
+  }));
+  assert.deepEqual(first, second);
+  return first!;
+}
+
+test("keeps every losing row of a burst", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { now: () => 0 });
+  assert.deepEqual(await collide(pair, 2_500), { kept: 2_500, dropped: 0 });
+});
+
+test("counts conflicts beyond the entry limit on every node, across restarts", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  for (const { node } of [pair.a, pair.b]) writeConflictLimits(node.db, { entries: 150, bytes: 2 ** 20 });
+  assert.deepEqual(await collide(pair, 400), { kept: 150, dropped: 250 });
+  assert.deepEqual(await collide(pair, 20), { kept: 150, dropped: 270 });
+  pair.b.restart();
+  assert.deepEqual(await collide(pair, 200), { kept: 150, dropped: 470 });
+});
+
+test("counts conflicts beyond the size limit", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  for (const { node } of [pair.a, pair.b]) writeConflictLimits(node.db, { entries: 10_000, bytes: 2_000 });
+  const { kept, dropped } = await collide(pair, 40, 100);
+  assert.ok(kept > 0 && kept < 40);
+  assert.equal(kept + dropped, 40);
+  assert.deepEqual(await collide(pair, 5, 100), { kept, dropped: dropped + 5 });
+});
+
+test("counts dropped conflicts of parked changes", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b } = pair;
+  for (const { node } of [a, b]) writeConflictLimits(node.db, { entries: 1, bytes: 2 ** 20 });
+  for (
+    const [member, sql] of [
+      [a, "ALTER TABLE t ADD COLUMN c"],
+      [a, "INSERT INTO t(v) VALUES ('a'), ('a'), ('a')"],
+      [b, "INSERT INTO t(v) VALUES ('b'), ('b'), ('b')"],
+      [b, "ALTER TABLE t ADD COLUMN c"],
+    ] as const
+  ) {
+    member.run(sql);
+    await pair.converged();
+  }
+  await pair.converged("t");
+  assert.deepEqual([countConflicts(a.node.db), countDroppedConflicts(a.node.db)], [1, 2]);
 });

@@ -17,9 +17,6 @@ import { hashKey } from "../../wire/row_key.ts";
 import type { LocalTable, Mapping } from "./table_mapping.ts";
 import type { Winner } from "./parked_conflicts.ts";
 
-/** As many are noted at once, and a second after that: nodes that write the same rows all the time have thousands */
-const BURST = 1_000;
-const A_SECOND = 50;
 /** How often it is looked whether a command has left a row to be sent, ms */
 const LOOK_MS = 1_000;
 const DIGITS = 8;
@@ -42,19 +39,27 @@ export interface Source {
 
 /** A row by the table's columns, and the one that stayed. */
 interface Lost {
-  readonly key: readonly SqlValue[];
-  readonly seq: number | undefined;
+  readonly id: string;
   readonly source: Source;
   readonly winner: readonly SqlValue[] | undefined;
   readonly loser: readonly SqlValue[] | undefined;
+}
+
+/** The room left in the conflict log during one transaction. It bounds the cost of a very large conflicting batch. */
+interface Budget {
+  readonly entries: number;
+  bytes: number;
+  /** Size in bytes by ID. A later change to the same row replaces the entry. */
+  readonly recorded: Map<string, number>;
 }
 
 export class ConflictNotes {
   readonly conflicts: Conflicts;
   /** since this was asked for last, by kind; also those that were not noted */
   private met = new Map<ConflictKind, number>();
-  private left = BURST;
-  private filledAt = 0;
+  private budget: Budget | undefined;
+  /** Conflicts of the current transaction that did not fit, and the time of the last one. */
+  private dropped = { count: 0, time: 0 };
   /** there may be some that the other nodes don't have yet */
   private isUnsent = true;
   private lookAfter = 0;
@@ -69,6 +74,22 @@ export class ConflictNotes {
 
   constructor(db: Database, private readonly nodeId: string, private readonly clock: Clock) {
     this.conflicts = new Conflicts(db);
+  }
+
+  /** Starts an apply transaction. The previous one may have been rolled back. */
+  begin(): void {
+    this.budget = undefined;
+    this.dropped = { count: 0, time: 0 };
+  }
+
+  /** Stores the number of dropped conflicts. Must be called before the apply transaction commits. */
+  finish(): void {
+    const { count, time } = this.dropped;
+    if (count > 0) {
+      this.conflicts.addDropped(this.nodeId, count, time);
+      this.isUnsent = true;
+    }
+    this.begin();
   }
 
   /** Another process has committed something: it may be a command, which has left a row to be sent. */
@@ -137,21 +158,27 @@ export class ConflictNotes {
   noteLost(
     change: Change,
     key: readonly SqlValue[],
-    { theirs, ours, seq, row: winner }: Winner,
+    { theirs, ours, seq, row: winner, isRowOmitted }: Winner,
     source: Source,
     local: LocalTable,
     mapping: Mapping,
   ): void {
     let kind = kindOf(theirs, ours);
     if (kind === undefined || winner !== undefined && isSaid(change, winner, mapping)) return;
-    const isNoted = this.mayNote();
-    // looked up only for few: it may take as long as a hundred rows
+    const budget = this.budget ??= { ...this.conflicts.capacity(), recorded: new Map<string, number>() };
+    const id = this.idOf(key, ours === undefined ? undefined : seq, local);
+    const isNoted = !isRowOmitted && (budget.recorded.size < budget.entries || budget.recorded.has(id));
+    // looked up only for recorded conflicts: it may take as long as a hundred rows
     if (isNoted && theirs === OP_INSERT && ours === OP_UPDATE && local.log.hasInserted(seq!)) kind = "insert/insert";
     this.met.set(kind, (this.met.get(kind) ?? 0) + 1);
-    if (!isNoted) return;
+    if (!isNoted) return this.drop(source);
     const lost = change.op === OP_DELETE ? undefined : local.writer.laidOn(undefined, mapping.carried, change.values);
     const loser = lost?.map((value) => value ?? null);
-    this.put(kind, { key, seq: ours === undefined ? undefined : seq, source, winner, loser }, local);
+    const maxBytes = budget.bytes + (budget.recorded.get(id) ?? 0);
+    const bytes = this.put(kind, { id, source, winner, loser }, local, maxBytes);
+    if (bytes === undefined) return this.drop(source);
+    budget.recorded.set(id, bytes);
+    budget.bytes = maxBytes - bytes;
   }
 
   /** Two rows have become the same record, and this node has one of them deleted. */
@@ -163,22 +190,25 @@ export class ConflictNotes {
     const source = { origin: this.nodeId, time };
     this.put(
       "displaced",
-      { key: local.writer.keyOf(gone), seq: undefined, source, winner: stayed, loser: gone },
+      { id: this.idOf(local.writer.keyOf(gone), undefined, local), source, winner: stayed, loser: gone },
       local,
     );
   }
 
-  private put(kind: ConflictKind, { key, seq, source, winner, loser }: Lost, { table, log }: LocalTable): void {
+  private put(
+    kind: ConflictKind,
+    { id, source, winner, loser }: Lost,
+    { table, log }: LocalTable,
+    maxBytes?: number,
+  ): number | undefined {
     const { columns, key: places, fingerprint, affinities } = log.shape;
     const shape = { table: table.name, columns, key: places, fingerprint, affinities };
     const row = (values: readonly SqlValue[] | undefined): TableChanges | undefined =>
       values && { ...shape, changes: [{ op: OP_UPDATE, seq: 0, stamp: 0n, values }] };
-    // several rows may be displaced at once
-    const rowHash = hashKey(table.name, key, table.collations).toString(16);
     this.isUnsent = true;
     if (kind === "displaced") this.displaced++;
-    this.conflicts.note({
-      id: `${this.nodeId.slice(0, DIGITS)}-${table.name}-${seq ?? `${log.highest()}u${rowHash}`}`,
+    return this.conflicts.note({
+      id,
       time: source.time,
       table: table.name,
       kind,
@@ -186,20 +216,21 @@ export class ConflictNotes {
       loserNode: source.origin,
       winner: row(winner),
       loser: row(loser),
-    });
+    }, maxBytes);
   }
 
   private holder(change: Change, { writer }: LocalTable, { carried }: Mapping): SqlValue[] | undefined {
     return writer.firstHolderOf(writer.laidOn(undefined, carried, change.values));
   }
 
-  private mayNote(): boolean {
-    const now = this.clock.now();
-    this.left = Math.min(BURST, this.left + A_SECOND * (now - this.filledAt) / 1_000);
-    this.filledAt = now;
-    if (this.left < 1) return false;
-    this.left--;
-    return true;
+  private idOf(key: readonly SqlValue[], seq: number | undefined, { table, log }: LocalTable): string {
+    // several rows may be displaced at once
+    const suffix = seq ?? `${log.highest()}u${hashKey(table.name, key, table.collations).toString(16)}`;
+    return `${this.nodeId.slice(0, DIGITS)}-${table.name}-${suffix}`;
+  }
+
+  private drop({ time }: Source): void {
+    this.dropped = { count: this.dropped.count + 1, time };
   }
 }
 

@@ -2,15 +2,13 @@
  * Changes of other nodes that wait for a table, and that this node's application has written over since: it had not seen them.
  * The change behind them stays, as always, and they are conflicts.
  */
+import { MAX_CONFLICT_LIMIT } from "../../core/defaults.ts";
 import type { Parked, ParkedPiece } from "../../sqlite/metadata/parked_changes.ts";
 import { type Change, copyOf, type Op, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { rowName } from "../../wire/row_key.ts";
 import type { Source } from "./conflict_recorder.ts";
 import { placeOf, STEP_CHANGES } from "./parked_lookahead.ts";
 import { keyOf, type LocalTable, type Mapping, type TableMapping } from "./table_mapping.ts";
-
-/** As many conflicts are kept, and no more are looked for */
-const MOST_WINNERS = 10_000;
 
 /** What a change of another node lost against. An insert stays one when its node has changed the row since. */
 export interface Winner {
@@ -21,6 +19,8 @@ export interface Winner {
   readonly seq: number | undefined;
   /** by the table's columns; undefined: deleted */
   readonly row: readonly SqlValue[] | undefined;
+  /** The row was not kept in memory because no conflict log can hold that many. The conflict counts as dropped. */
+  readonly isRowOmitted?: boolean;
 }
 
 /** Of changes that are laid. */
@@ -147,7 +147,9 @@ export class UnseenChanges {
   }
 
   private win(place: number, winner: Winner): void {
-    if (this.winners.size < MOST_WINNERS || this.winners.has(place)) this.winners.set(place, winner);
+    const known = this.winners.get(place);
+    const isRowOmitted = known === undefined ? this.winners.size >= MAX_CONFLICT_LIMIT : known.isRowOmitted;
+    this.winners.set(place, isRowOmitted ? { ...winner, row: undefined, isRowOmitted } : winner);
   }
 
   private forget(row: string): void {

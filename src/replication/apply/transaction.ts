@@ -57,6 +57,7 @@ export class ApplyTransaction {
   /** @param shards of the node */
   constructor(shards: number, readonly notes: ConflictNotes) {
     this.deleteAtOnce = shards > 1 ? DELETED_AT_ONCE_SHARDED : DELETED_AT_ONCE;
+    notes.begin();
   }
 
   passed(shard: number, progress: Progress, delivery: Delivery): void {
@@ -126,6 +127,7 @@ export class ApplyTransaction {
   /** Once all that have waited are laid: a row that the table refuses would have them all counted again. */
   noteLost(): void {
     for (const note of this.lost.splice(0)) note();
+    this.notes.finish();
   }
 
   private layUnder(changes: readonly Change[], local: LocalTable, mapping: Mapping, lost: Lost, waiting?: Newer): void {
@@ -137,6 +139,7 @@ export class ApplyTransaction {
 
   /** What the change logs still hold, before the commit. */
   finish(): void {
+    this.notes.finish();
     this.flush();
     for (const log of this.acknowledged.keys()) this.acknowledged.set(log, log.lowest());
   }

@@ -4,6 +4,7 @@
  */
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import {
+  bytesOf,
   type Change,
   NO_AFFINITY,
   SqlText,
@@ -13,16 +14,24 @@ import {
 } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { CONFLICTS } from "../catalog/internal_tables.ts";
+import { type ConflictLogSize, readConflictLimits } from "./conflict_limits.ts";
+import { CONFLICTS, readFact, writeFact } from "../catalog/internal_tables.ts";
 import { LIMIT } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 
-/** The newest are kept, so many of them, and so many bytes, and none that is so much older than the newest, ms */
-const MOST_CONFLICTS = 10_000;
-const MOST_BYTES = 64 * 1024 * 1024;
+/** Entries expire when they are this much older than the newest entry. */
 const OLDEST_MS = 30 * 24 * 3_600_000;
-/** Notes between two looks at these limits */
-const LOOK_NOTES = 200;
+/** The log is trimmed each time it has received this share of a limit. */
+const TRIM_SHARE = 1 / 50;
+const ENTRY_BYTES = "coalesce(length(winner), 0) + coalesce(length(loser), 0)";
+/** Metadata key: the number of entries that were trimmed from this database's log. */
+const TRIMMED_KEY = "conflicts trimmed";
+/**
+ * Each node counts the conflicts that it could not record in the `winner` column of a row with this ID prefix. The row is
+ * replicated like an entry. It has the kind CHECK, which older versions store without listing it.
+ */
+const COUNTER = "dropped";
+const IS_COUNTER = `(id >= '${COUNTER}-' AND id < '${COUNTER}.')`;
 
 /** Kind of a row that is no conflict, and begins its id: see writeCheck */
 const CHECK = "check";
@@ -64,7 +73,8 @@ export class Conflicts {
   private readonly putSent: Statement;
   private readonly waiting: Statement;
   private readonly checks: Statement;
-  private notes = 0;
+  /** Received since the log was last trimmed. */
+  private received = { entries: 0, bytes: 0 };
 
   constructor(private readonly db: Database) {
     const places = COLUMNS.map(() => "?").join(", ");
@@ -98,11 +108,28 @@ export class Conflicts {
     return this.checks.get() !== undefined;
   }
 
-  /** Notes a conflict that this node has seen. */
-  note(conflict: Conflict): void {
-    const { id, time, table, kind, winnerNode, loserNode, winner, loser } = conflict;
-    this.put.run(id, BigInt(time), table, kind, winnerNode, loserNode, packed(winner), packed(loser), 0n);
-    this.limit(1);
+  /** Records a conflict that this node has seen. @returns its size in bytes, or undefined if that exceeds `maxBytes` */
+  note(conflict: Conflict, maxBytes: number = Infinity): number | undefined {
+    const { id, time, table, kind, winnerNode, loserNode } = conflict;
+    const [winner, loser] = [packed(conflict.winner), packed(conflict.loser)];
+    const bytes = (winner?.length ?? 0) + (loser?.length ?? 0);
+    if (bytes > maxBytes) return undefined;
+    this.put.run(id, BigInt(time), table, kind, winnerNode, loserNode, winner, loser, 0n);
+    return bytes;
+  }
+
+  /** Returns how much this node can record before its unpublished entries alone fill the log. */
+  capacity(): ConflictLogSize {
+    const [limits, unsent] = [readConflictLimits(this.db), this.sizeOf(`kind <> '${CHECK}' AND NOT sent`)];
+    return { entries: limits.entries - unsent.entries, bytes: limits.bytes - unsent.bytes };
+  }
+
+  /** Adds to a node's count of conflicts that it could not record. */
+  addDropped(nodeId: string, count: number, time: number): void {
+    this.db.prepare(
+      `INSERT INTO ${CONFLICTS} VALUES (?1, ?2, '', '${CHECK}', '', '', ?3, NULL, 0)
+      ON CONFLICT (id) DO UPDATE SET time = max(time + 1, ?2), winner = winner + ?3, sent = 0`,
+    ).run(`${COUNTER}-${nodeId}`, BigInt(time), BigInt(count));
   }
 
   /** Notes that were not read back from the stream, the oldest first. */
@@ -118,21 +145,49 @@ export class Conflicts {
     for (const { values } of changes) {
       const bound = values.map((value) => value instanceof SqlText ? textOf(value) : value);
       this.putSent.run(...bound);
+      this.received.entries++;
+      this.received.bytes += bytesOf(values);
     }
-    this.limit(changes.length);
+    const [limits, { entries, bytes }] = [readConflictLimits(this.db), this.received];
+    if (entries < limits.entries * TRIM_SHARE && bytes < limits.bytes * TRIM_SHARE) return;
+    this.received = { entries: 0, bytes: 0 };
+    this.trim(limits);
   }
 
-  private limit(notes: number): void {
-    this.notes += notes;
-    if (this.notes < LOOK_NOTES) return;
-    this.notes = 0;
-    this.db.exec(`DELETE FROM ${CONFLICTS} WHERE time < (SELECT max(time) FROM ${CONFLICTS}) - ${OLDEST_MS}`);
-    const bytes = "sum(coalesce(length(winner), 0) + coalesce(length(loser), 0)) OVER newest";
-    const ranked = `SELECT id, row_number() OVER newest AS place, ${bytes} AS bytes FROM ${CONFLICTS}
-      WINDOW newest AS (ORDER BY time DESC, id)`;
-    const many = `SELECT id FROM (${ranked}) WHERE place > ${MOST_CONFLICTS} OR bytes > ${MOST_BYTES}`;
-    this.db.exec(`DELETE FROM ${CONFLICTS} WHERE id IN (${many})`);
+  /** Deletes and counts the oldest entries. Unpublished entries stay, so that every node receives and counts them. */
+  private trim(limits: ConflictLogSize): void {
+    const { db } = this;
+    const isPublished = `kind <> '${CHECK}' AND sent`;
+    const remove = (where: string) =>
+      db.prepare(`DELETE FROM ${CONFLICTS} WHERE ${where} RETURNING kind`).all().filter(([kind]) => kind !== CHECK)
+        .length;
+    let trimmed = remove(`time < (SELECT max(time) FROM ${CONFLICTS}) - ${OLDEST_MS} AND sent AND NOT ${IS_COUNTER}`);
+    const size = this.sizeOf(isPublished);
+    if (size.entries > limits.entries) {
+      const oldest = `SELECT rowid FROM ${CONFLICTS} WHERE ${isPublished} ORDER BY time, id DESC`;
+      trimmed += remove(`rowid IN (${oldest} LIMIT ${size.entries - limits.entries})`);
+    }
+    if (size.bytes > limits.bytes) {
+      const totals = `SELECT id, sum(${ENTRY_BYTES}) OVER (ORDER BY time DESC, id) AS bytes FROM ${CONFLICTS}`;
+      trimmed += remove(
+        `id IN (SELECT id FROM (${totals} WHERE ${isPublished}) WHERE bytes > ${Number(limits.bytes)})`,
+      );
+    }
+    if (trimmed > 0) writeFact(db, TRIMMED_KEY, String(Number(readFact(db, TRIMMED_KEY) ?? 0) + trimmed));
   }
+
+  private sizeOf(where: string): ConflictLogSize {
+    const [entries, bytes] = this.db.prepare(`SELECT count(*), total(${ENTRY_BYTES}) FROM ${CONFLICTS} WHERE ${where}`)
+      .get()!;
+    return { entries: Number(entries), bytes: Number(bytes) };
+  }
+}
+
+/** Returns how many conflicts are missing from the log because of its limits. */
+export function countDroppedConflicts(db: Database): number {
+  if (!isThere(db)) return 0;
+  const [unrecorded] = db.prepare(`SELECT total(winner) FROM ${CONFLICTS} WHERE ${IS_COUNTER}`).get()!;
+  return Number(unrecorded) + Number(readFact(db, TRIMMED_KEY) ?? 0);
 }
 
 /**

@@ -1,0 +1,21 @@
+/** The size limits of the conflict log. They are stored in the database so that a restore applies the same limits. */
+import type { Database } from "../../core/database_interface.ts";
+import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../../core/defaults.ts";
+import { readFact, writeFact } from "../catalog/internal_tables.ts";
+
+const LIMITS_KEY = "conflict limits";
+
+export interface ConflictLogSize {
+  readonly entries: number;
+  /** Total size of the winning and losing rows. */
+  readonly bytes: number;
+}
+
+export function readConflictLimits(db: Database): ConflictLogSize {
+  const stored = readFact(db, LIMITS_KEY);
+  return stored === undefined ? { entries: DEFAULT_CONFLICT_LIMIT, bytes: DEFAULT_CONFLICT_BYTES } : JSON.parse(stored);
+}
+
+export function writeConflictLimits(db: Database, { entries, bytes }: ConflictLogSize): void {
+  writeFact(db, LIMITS_KEY, JSON.stringify({ entries, bytes }));
+}
