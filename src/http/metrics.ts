@@ -132,6 +132,11 @@ function addTroubles(
     metrics.gauge("last_verified_restore_timestamp_seconds", help, Date.parse(restored) / 1_000);
   }
   metrics.gauge("conflicts", "Conflicts that are kept: `marmot conflicts` lists them.", conflicts?.all ?? 0);
+  metrics.counter(
+    "conflicts_dropped",
+    "Conflicts dropped from the conflict log by its limits.",
+    conflicts?.dropped ?? 0,
+  );
   const subjects = new Map(SUBJECTS.map((subject) => [subject, 0]));
   for (const { subject } of problems) subjects.set(subject, subjects.get(subject)! + 1);
   metrics.gauge("problems", "What is in the way now, or may soon be.", [...subjects], "subject");

@@ -39,6 +39,8 @@ export async function checkHealth(dbPath: string, { now, sleep }: Clock, signal:
 }
 
 function faultsOf(report: StatusReport): Fault[] {
+  // Reported alone: the status file is stale, and other faults are likely to be consequences.
+  if (report.diskFull !== undefined) return [{ reason: `node: ${report.diskFull}`, age: 0 }];
   if (!report.running) return [{ reason: `Marmot does not run on ${report.db}`, age: 0 }];
   const { problems = [], silentMs = 0 } = report;
   if (silentMs > SILENT_MS) {

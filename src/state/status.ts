@@ -4,15 +4,17 @@ import { join } from "node:path";
 import { commandProblem, findDatabase, isRunning, type NodePlace, readIfThere } from "./data_directory.ts";
 import { type Cause, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
-import { openDatabase } from "../sqlite/driver/connection.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { nextIds } from "../sqlite/metadata/id_partitions.ts";
 import { hasOwnTables, readFact, RESTORED } from "../sqlite/catalog/internal_tables.ts";
 import { type ParkedTable, readParked } from "../sqlite/metadata/parked_changes.ts";
-import { countConflicts } from "../sqlite/metadata/conflicts.ts";
+import { countConflicts, countDroppedConflicts } from "../sqlite/metadata/conflicts.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { countPending } from "../sqlite/changelog/change_log.ts";
 import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
 import { fold } from "../sqlite/driver/quote.ts";
+import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
 import { type LastVerified, readVerified } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
@@ -93,6 +95,8 @@ export interface StatusReport {
   readonly position?: string | null;
   /** for how long a running Marmot has not written its status; it does so every 20 seconds */
   readonly silentMs?: number;
+  /** Describes the problem while the disk is full. The node cannot update the rest of its status in that state. */
+  readonly diskFull?: string | undefined;
 }
 
 /** Changes that lost against others, as far back as they are kept. */
@@ -100,6 +104,8 @@ export interface ConflictCounts {
   readonly all: number;
   /** of these, rows that two nodes inserted with the same id */
   readonly sameId: number;
+  /** Conflicts that are missing from the log because of its limits. Not included in `all`. */
+  readonly dropped?: number;
 }
 
 /** Of 32-bit integers, one half */
@@ -190,7 +196,7 @@ function readWhole<T>(
   const place = findDatabase(dbPath, false);
   const running = isRunning(place);
   const last = lastStatus(place);
-  const [held, besides] = readHeld(place.dbPath, busyTimeoutMs, count, (db) => more(db, last?.shards ?? []));
+  const [held, besides] = readHeld(place, busyTimeoutMs, count, (db) => more(db, last?.shards ?? []));
   const isOfRunning = running && last !== undefined && last.ended !== true;
   return [{
     db: place.dbPath,
@@ -209,6 +215,7 @@ function readWhole<T>(
     largeIds: held.largeIds,
     conflicts: held.conflicts,
     restored: held.restored,
+    diskFull: findFullDisk(place),
     verified: readVerified(place).last,
     problems: isOfRunning ? last.problems ?? [] : [],
     events: last?.events ?? [],
@@ -248,16 +255,17 @@ const NEVER_REPLICATED: Held = {
   position: null,
   parked: [],
   largeIds: [],
-  conflicts: { all: 0, sameId: 0 },
+  conflicts: { all: 0, sameId: 0, dropped: 0 },
 };
 
 /** What the database itself says. */
 function readHeld<T>(
-  path: string,
+  place: NodePlace,
   busyTimeoutMs: number,
   count: typeof countRows,
   more: (db: Database) => T,
 ): [Held, T | undefined] {
+  const path = place.dbPath;
   try {
     const db = openDatabase(path, { readOnly: true, busyTimeoutMs });
     try {
@@ -265,7 +273,11 @@ function readHeld<T>(
       const largeIds = [...nextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
         .filter(({ next }) => next >= LARGE_ID && Number.isSafeInteger(next));
       const { pending, parked } = count(db);
-      const conflicts = { all: countConflicts(db), sameId: countConflicts(db, "insert/insert") };
+      const conflicts = {
+        all: countConflicts(db),
+        sameId: countConflicts(db, "insert/insert"),
+        dropped: countDroppedConflicts(db),
+      };
       // read behind what is pending: what was before is in it
       const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
       const [node, restored] = [readFact(db, "id"), readFact(db, RESTORED)];
@@ -275,6 +287,11 @@ function readHeld<T>(
       db.close();
     }
   } catch (error) {
+    // Opening a WAL database creates its shared-memory file, and SQLite reports a failure to do so without the cause.
+    const diskFull = ["input/output", "cannot open"].includes(sqliteProblem(error)) ? findFullDisk(place) : undefined;
+    if (diskFull !== undefined) {
+      throw new MarmotError(`Cannot use ${path}: ${diskFull}.`, EXIT.database, { cause: error });
+    }
     throw commandProblem(path, error);
   }
 }
@@ -286,6 +303,10 @@ function unknownShard(cursor: number): ShardStatus {
 function withCursor(shard: ShardStatus, cursor: number | undefined): ShardStatus {
   const at = cursor ?? shard.cursor;
   return { ...shard, cursor: at, end: Math.max(at, shard.end) };
+}
+
+export function describeDroppedConflicts(count: number): string {
+  return `${count} dropped from the conflict log, which is limited by --conflict-limit, --conflict-bytes and an age of 30 days`;
 }
 
 export function formatStatus(report: StatusReport): string {
@@ -327,6 +348,7 @@ export function formatStatus(report: StatusReport): string {
   for (const { table, next } of report.largeIds ?? []) {
     lines.push(`ids        ${table}: the next is ${next}; clients with 32-bit integers know none above ${2 ** 31 - 1}`);
   }
+  if (report.diskFull !== undefined) lines.push(`problem    ${report.diskFull}`);
   for (const reason of report.stops) lines.push(`stopped    ${reason}${since("node", "", reason)}`);
   for (const { subject, name, reason, since } of left) {
     lines.push(`problem    ${subject}${name === null ? "" : ` ${name}`} since ${since}: ${reason}`);
@@ -340,6 +362,7 @@ export function formatStatus(report: StatusReport): string {
       }`,
     );
   }
+  if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
   if (report.restored !== undefined) lines.push(`restore    tried at ${report.restored}: it had all that was written`);
   if (report.verified !== undefined) {
     const { finished, rows, differences, silent = 0 } = report.verified;

@@ -9,6 +9,8 @@ import { checkHealth } from "../../src/state/health_check.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { readStatus } from "../../src/state/status.ts";
+import { LimitedDisk } from "../harness/disk.ts";
+import { skipTest } from "../harness/skip.ts";
 import { keptLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -26,9 +28,9 @@ interface Setting {
   connected(is: boolean): void;
 }
 
-async function withNode(body: (setting: Setting) => Promise<void>): Promise<void> {
+async function withNode(body: (setting: Setting) => Promise<void>, dbPath?: string): Promise<void> {
   await using folder = await tempFolder();
-  const path = folder.file("my.db");
+  const path = dbPath ?? folder.file("my.db");
   new DatabaseSync(path).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   let tell: Parameters<Broker["onConnection"]>[0] = () => {};
   const stream = new MemoryStream("changes-1");
@@ -101,3 +103,16 @@ test("a Marmot that has not written its status for a minute hangs", () =>
     utimesSync(folder.file("my.db-marmot", "status.json"), old, old);
     assert.match((await check())[0] ?? "", /^Marmot has said nothing for 9\d s: it hangs$/);
   }));
+
+test("fails on a full disk although the status file shows no problem", async (context) => {
+  await using folder = await tempFolder();
+  await using disk = await LimitedDisk.mount(folder.file("disk"), 4 * 2 ** 20) ?? null;
+  if (disk === null) return skipTest(context, "no file system of limited size can be mounted here");
+  await withNode(async ({ check }) => {
+    await until(async () => (await check())[1] === 0);
+    await disk.fill();
+    assert.match((await check(() => disk.fill()))[0] ?? "", /^node: the disk is full \(\d+ bytes free at .*my\.db\)/);
+    await disk.free();
+    await until(async () => (await check())[0] === undefined);
+  }, `${disk.path}/my.db`);
+});

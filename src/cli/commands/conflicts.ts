@@ -1,5 +1,7 @@
 /** `marmot conflicts`: what its options mean, and what it prints. */
-import { formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
+import { droppedConflicts, formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
+import { STDERR, writeNow } from "../../runtime/stdio.ts";
+import { describeDroppedConflicts } from "../../state/status.ts";
 import { timeOf } from "../args/timestamps.ts";
 import type { ConflictsRequest } from "../args/requests.ts";
 
@@ -14,5 +16,11 @@ export async function conflicts(
     table,
     since: since === undefined ? undefined : timeOf("--since", since),
   });
-  return json ? toJson(found) : formatConflicts(found);
+  const dropped = droppedConflicts(dbPath);
+  if (dropped === 0) return json ? toJson(found) : formatConflicts(found);
+  const warning = `Not listed: ${describeDroppedConflicts(dropped)}.`;
+  if (!json) return `${formatConflicts(found)}\n${warning}`;
+  // The JSON output is an array, which has no place for the count.
+  writeNow(STDERR, `# ${warning}\n`);
+  return toJson(found);
 }

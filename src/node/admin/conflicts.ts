@@ -3,7 +3,12 @@ import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem, findDatabase } from "../../state/data_directory.ts";
 import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
-import { type Conflict, type ConflictFilter, readConflicts } from "../../sqlite/metadata/conflicts.ts";
+import {
+  type Conflict,
+  type ConflictFilter,
+  countDroppedConflicts,
+  readConflicts,
+} from "../../sqlite/metadata/conflicts.ts";
 import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
 import { hasOwnTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -40,6 +45,11 @@ export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<r
     if (found.length === 0 && filter.table !== undefined) requireReplicated(db, filter.table);
     return found.map(reportOf);
   }));
+}
+
+/** Returns how many conflicts, of all tables, are missing from the log because of its limits. */
+export function droppedConflicts(dbPath: string): number {
+  return withDatabase(dbPath, true, countDroppedConflicts);
 }
 
 function requireReplicated(db: Database, table: string): void {
