@@ -3,14 +3,13 @@ import { readFile, stat } from "node:fs/promises";
 import { resolve } from "node:path";
 import { platform } from "node:process";
 import { type EffectiveConfig, nameAsGiven, type Origin, secretOrigins } from "../config/effective.ts";
-import { loadConfig } from "../config/load.ts";
+import { type Flags, loadConfig } from "../config/load.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { isLoopback } from "../http/auth.ts";
 import type { HttpOptions } from "../http/server.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
 import type { Store } from "../core/store_interface.ts";
-import type { Flags } from "../cli/args/parse.ts";
 
 /** of a file that its group or others may read */
 const READABLE_BY_OTHERS = 0o044;

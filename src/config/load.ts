@@ -19,9 +19,11 @@ const ADDRESS = /^\w+:\/\//;
 /** What a flag was given: `--create`, `--shards 2`, `--include a --include b`. */
 export type FlagValue = string | boolean | readonly string[];
 
+export type Flags = Readonly<Partial<Record<OptionKey, FlagValue>>>;
+
 export interface ConfigSources {
   /** by the option's key */
-  readonly flags: Readonly<Partial<Record<OptionKey, FlagValue>>>;
+  readonly flags: Flags;
   /** the environment: only MARMOT_* is looked at, and an empty value counts as none */
   readonly variables: Readonly<Record<string, string | undefined>>;
   readonly file?: { readonly path: string; readonly text: string };

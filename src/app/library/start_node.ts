@@ -1,7 +1,7 @@
 /** `startNode` of the library: what the command line does, for a program that has the node inside itself. */
 import process from "node:process";
 import type { Broker } from "../../core/broker_interface.ts";
-import { parseArguments } from "../../cli/args/parse.ts";
+import { parseStoredFlags } from "../../config/stored_flags.ts";
 import { brokerSource } from "../broker_provider.ts";
 import { bringDatabaseOfMember, joinedBy } from "../join_by_invitation.ts";
 import { STDERR, writeNow } from "../../runtime/stdio.ts";
@@ -85,8 +85,7 @@ async function startWithBroker(
   const signal = options.signal ?? new AbortController().signal;
   const given = configured(options);
   const joined = await joinedBy(given, log, signal);
-  const asMember = joined === undefined ? undefined : parseArguments(joined.flags);
-  const effective = asMember !== undefined && "flags" in asMember ? configured(options, asMember.flags) : given;
+  const effective = joined === undefined ? given : configured(options, parseStoredFlags(joined.flags));
   if (joined !== undefined) await bringDatabaseOfMember(effective, runtime, signal);
   const { store, snapshotEvery: everyMs, snapshotKeep: keep, snapshotMaxAge: maxAgeMs } = effective.config;
   const snapshots = store === undefined ? options.snapshots : {

@@ -1,7 +1,7 @@
 /** The command line: flags of every option of the configuration, and the commands. */
 import { Command, CommanderError, Option } from "commander";
 import { type ConfigOption, OPTIONS } from "../../config/options.ts";
-import type { ConfigSources } from "../../config/load.ts";
+import type { Flags } from "../../config/load.ts";
 import type { MarmotError } from "../../core/errors.ts";
 import { another, refuseSecondValues } from "./repeated_options.ts";
 import { type RestoreRequest, restoreRequest } from "./restore.ts";
@@ -26,8 +26,6 @@ import {
   WAIT_HELP,
 } from "./help.ts";
 import type { ClusterRequest, ConflictsRequest, InviteRequest, WaitRequest } from "./requests.ts";
-
-export type Flags = ConfigSources["flags"];
 
 /** What to do, and the flags that configure it. */
 export type Invocation =

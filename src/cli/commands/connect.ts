@@ -6,7 +6,7 @@ import { BrokerUnreachableError } from "../../core/errors.ts";
 import { readMember } from "../../state/membership_file.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { parseArguments } from "../args/parse.ts";
+import { parseStoredFlags } from "../../config/stored_flags.ts";
 import { connectServer } from "../../app/broker_provider.ts";
 import { recallJoin } from "../../app/join_info.ts";
 import { flagsOf } from "../../app/join_by_invitation.ts";
@@ -46,7 +46,5 @@ async function remembered(dbPath: string): Promise<EffectiveConfig | undefined> 
   const member = readMember(folder);
   const flags = member === undefined ? recallJoin(dbPath)?.flags : flagsOf(folder, member);
   if (flags === undefined || !flags.includes("--nats-url")) return undefined;
-  const invocation = parseArguments(["--db-path", dbPath, ...flags]);
-  if (invocation.command !== "run") return undefined;
-  return await readConfig(invocation.flags, { variables: process.env, directory: process.cwd() });
+  return await readConfig({ ...parseStoredFlags(flags), dbPath }, { variables: process.env, directory: process.cwd() });
 }
