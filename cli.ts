@@ -7,10 +7,7 @@ import { existsSync } from "node:fs";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Application } from "./src/cli/commands/run_child.ts";
-import type { Flags } from "./src/config/load.ts";
 import { type Invocation, parseArguments } from "./src/cli/args/parse.ts";
-import type { BrokerSource } from "./src/app/broker_provider.ts";
-import type { Joined } from "./src/app/join_by_invitation.ts";
 import { STDERR, STDOUT, writeNow } from "./src/runtime/stdio.ts";
 import {
   httpOf,
@@ -265,46 +262,36 @@ async function run(
   const dbPath = requireDatabase(given);
   const application = program.length === 0 ? undefined : await applicationOf(program, log);
   const stop = application?.stop ?? stopSignal(log);
-  let source: BrokerSource | undefined;
   let http: HttpServer | undefined;
-  let joined: Joined | undefined;
   try {
     const address = await httpOf(given);
     if (address !== undefined) http = await (await import("./src/http/server.ts")).startHttp(address);
     const isNew = !given.config.create && !existsSync(dbPath);
-    const { bringDatabaseOfMember, joinedBy } = await import("./src/app/join_by_invitation.ts");
-    joined = await joinedBy(given, log, stop);
-    const read = joined === undefined ? given : await asMember(flags, joined);
-    if (joined !== undefined) await bringDatabaseOfMember(read, systemRuntime(log), stop);
-    // what runs once is gone before a cluster could count on it
-    const lasting = once ? { ...read, config: { ...read.config, broker: "never" as const } } : read;
-    source = (await import("./src/app/broker_provider.ts")).brokerSource(lasting, log);
-    const { bringLostDatabase } = await import("./src/app/recover_missing_database.ts");
-    await bringLostDatabase(read.config, source, systemRuntime(log), stop);
-    const store = read.config.store === undefined ? undefined : await storeOf(read, SURROUNDINGS);
     const { runNode } = await import("./src/cli/commands/run.ts");
-    return await runNode({ read, dbPath, store, source, log, stop, application, once, isNew, http });
+    return await runNode({
+      given,
+      reconfigure: (memberFlags) => readConfig({ ...memberFlags, ...flags }, SURROUNDINGS),
+      dbPath,
+      log,
+      stop,
+      application,
+      once,
+      isNew,
+      http,
+    });
   } catch (error) {
     if (!(error instanceof MarmotError)) throw error;
-    if (error.exitCode === EXIT.refused) joined?.undo();
     if (stop.aborted) return EXIT.ok;
     log.error(error.message);
     return error.exitCode;
   } finally {
     await http?.close();
-    await source?.close();
   }
 }
 
 async function applicationOf(program: readonly string[], log: Log): Promise<Application> {
   const { Application } = await import("./src/cli/commands/run_child.ts");
   return new Application(program, log);
-}
-
-/** @returns the configuration of a node that joined by an invitation */
-async function asMember(flags: Flags, { flags: own }: Joined): Promise<ReadConfig> {
-  const member = parseArguments(own);
-  return await readConfig({ ...("flags" in member ? member.flags : {}), ...flags }, SURROUNDINGS);
 }
 
 /** Aborted by SIGTERM or SIGINT. A second signal, or too long a stop, ends the process; an embedded broker ends with it. */

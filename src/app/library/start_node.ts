@@ -1,16 +1,12 @@
 /** `startNode` of the library: what the command line does, for a program that has the node inside itself. */
-import process from "node:process";
 import type { Broker } from "../../core/broker_interface.ts";
-import { parseStoredFlags } from "../../config/stored_flags.ts";
-import { brokerSource } from "../broker_provider.ts";
-import { bringDatabaseOfMember, joinedBy } from "../join_by_invitation.ts";
 import { STDERR, writeNow } from "../../runtime/stdio.ts";
-import { httpOf, storeOf } from "../resolve_config.ts";
+import { httpOf } from "../resolve_config.ts";
+import { type StartedNode, startFromConfig, startFromOptions } from "../start.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HttpServer, startHttp } from "../../http/server.ts";
 import { createLog } from "../../runtime/logger.ts";
-import { startNode as startPlainNode } from "../../node/node.ts";
-import type { Node as PlainNode, NodeOptions } from "../../node/options.ts";
+import type { Node as PlainNode } from "../../node/options.ts";
 import { nodesBehind } from "../../cluster/node_directory.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
@@ -47,13 +43,9 @@ export async function startNode(options: StartOptions): Promise<Node> {
     checkNames(options);
     const runtime = options.runtime ?? systemRuntime(logInOptions(options.log ?? toStderr()));
     http = await listening(options);
-    const { connect } = options;
-    const isWhole = connect !== undefined;
-    const starting = isWhole
-      ? start({ ...options, connect, runtime }, runtime, http)
-      : startWithBroker(options, runtime, http);
-    const node = await starting;
-    return http === undefined ? node : closing(node, http.close);
+    const started = await start(options, runtime);
+    http?.show(started.node, started.store);
+    return publicNode(started, runtime, http);
   } catch (error) {
     await http?.close();
     throw errorInOptions(error);
@@ -67,67 +59,42 @@ async function listening({ dbPath, http, httpTokenFile }: StartOptions): Promise
   return address && await startHttp(address);
 }
 
-function closing(node: Node, close: () => Promise<void>): Node {
-  const stop = node.stop.bind(node);
-  return Object.assign(node, { stop: () => stop().finally(close) });
-}
-
 function toStderr(): Log {
   return createLog({ format: "text", level: "warn", colors: false, write: (line) => writeNow(STDERR, line) });
 }
 
-async function startWithBroker(
-  options: StartOptions,
-  runtime: Runtime,
-  http: HttpServer | undefined,
-): Promise<Node> {
-  const { log } = runtime;
-  const signal = options.signal ?? new AbortController().signal;
-  const given = configured(options);
-  const joined = await joinedBy(given, log, signal);
-  const effective = joined === undefined ? given : configured(options, parseStoredFlags(joined.flags));
-  if (joined !== undefined) await bringDatabaseOfMember(effective, runtime, signal);
-  const { store, snapshotEvery: everyMs, snapshotKeep: keep, snapshotMaxAge: maxAgeMs } = effective.config;
-  const snapshots = store === undefined ? options.snapshots : {
-    store: await storeOf(effective, { variables: process.env, directory: process.cwd() }),
-    everyMs,
-    keep,
-    maxAgeMs,
-  };
-  const { connect, close } = brokerSource(effective, log);
-  const { include, exclude, rowidTables, fixedColumns, shards, idBlock, schema } = effective.config;
-  const shared = { include, exclude, rowidTables, fixedColumns, shards, idBlock, schema };
-  try {
-    const all = {
-      ...options,
-      ...shared,
-      create: options.create ?? true,
-      snapshots,
-      snapshotEveryMs: everyMs,
-      connect,
-      runtime,
-    };
-    return closing(await start(all, runtime, http), close);
-  } catch (error) {
-    if (error instanceof MarmotError && error.exitCode === EXIT.refused) joined?.undo();
-    await close();
-    throw error;
-  }
+function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
+  const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots } = options;
+  if (connect !== undefined) return startFromOptions({ ...options, connect, runtime });
+  return startFromConfig({
+    given: configured(options),
+    reconfigure: (memberFlags) => configured(options, memberFlags),
+    overrides: { dbPath, create, maxLockMs, verifyEveryMs, snapshots },
+    runtime,
+    signal: options.signal ?? new AbortController().signal,
+  });
 }
 
-async function start(options: NodeOptions, runtime: Runtime, http: HttpServer | undefined): Promise<Node> {
-  let broker: Broker | undefined;
-  const connect: NodeOptions["connect"] = async (...place) => broker = await options.connect(...place);
-  const node = await startPlainNode({ ...options, connect });
-  http?.show(node, options.snapshots?.store);
-  const settled = node.settled.bind(node);
-  const settledAs = async (until: AbortSignal | Settling = {}) => {
-    const { on, signal } = until instanceof AbortSignal ? { on: undefined, signal: until } : until;
-    await settled(signal);
-    const sequences = node.status().shards.map(({ cursor }) => cursor);
-    if (on === "all nodes") await onAllNodes(() => broker!, sequences, runtime, signal);
+function publicNode({ node, broker, close }: StartedNode, runtime: Runtime, http: HttpServer | undefined): Node {
+  return {
+    // The ID changes if the database file is replaced.
+    get id() {
+      return node.id;
+    },
+    dbPath: node.dbPath,
+    failed: node.failed,
+    status: () => node.status(),
+    cursors: () => node.cursors(),
+    nodes: (options) => node.nodes(options),
+    changes: (options) => node.changes(options),
+    stop: () => node.stop().finally(close).finally(() => http?.close()),
+    settled: async (until = {}) => {
+      const { on, signal } = until instanceof AbortSignal ? { on: undefined, signal: until } : until;
+      await node.settled(signal);
+      const sequences = node.status().shards.map(({ cursor }) => cursor);
+      if (on === "all nodes") await onAllNodes(() => broker()!, sequences, runtime, signal);
+    },
   };
-  return Object.assign(node, { settled: settledAs });
 }
 
 async function onAllNodes(

@@ -1,16 +1,14 @@
 /** `marmot --db-path FILE`: runs a node until it is told to stop, or until the application beside it has ended. */
-import type { EffectiveConfig } from "../../config/effective.ts";
 import { EXIT } from "../../core/errors.ts";
-import { type Node, startNode } from "../../node/node.ts";
+import type { Node } from "../../node/node.ts";
 import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { serviceManager } from "../../runtime/systemd.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readStatus } from "../../state/status.ts";
-import type { Store } from "../../core/store_interface.ts";
 import type { Application } from "./run_child.ts";
-import type { BrokerSource } from "../../app/broker_provider.ts";
+import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
 import { caughtUp, Turns } from "./run_once.ts";
 
 /** How long the last changes may take, ms: after a signal, as with `docker stop`, all is killed after ten seconds */
@@ -20,11 +18,8 @@ const UP_TO_DATE_MS = 60_000;
 const ENDED_MS = 60_000;
 const LOOK_MS = 100;
 
-interface Run {
-  readonly read: EffectiveConfig;
+interface Run extends Pick<StartRequest, "given" | "reconfigure"> {
   readonly dbPath: string;
-  readonly store: Store | undefined;
-  readonly source: BrokerSource;
   readonly log: Log;
   readonly stop: AbortSignal;
   /** run beside the node, which ends with it */
@@ -40,52 +35,23 @@ interface Run {
  * Resolves once the node has stopped: because `stop` was aborted, or because it had to.
  * @throws MarmotError when it can't start
  */
-export async function runNode(
-  { read: { config }, dbPath, store, source, log, stop, application, once, isNew, http }: Run,
-): Promise<number> {
-  const {
-    create,
-    wal,
-    heal,
-    backfill,
-    rowidTables,
-    include,
-    exclude,
-    fixedColumns,
-    shards,
-    idBlock,
-    schema,
-    maxLock: maxLockMs,
-  } = config;
-  const { snapshotEvery: everyMs, snapshotKeep: keep, snapshotMaxAge: maxAgeMs } = config;
+export async function runNode(run: Run): Promise<number> {
+  const { given, reconfigure, log, stop, once } = run;
+  if (stop.aborted) return EXIT.ok;
   const runtime = systemRuntime(log);
   // Only a start is cut short; a running node is asked to stop, since it has something to publish before.
   const starting = new AbortController();
   const cutShort = () => starting.abort(stop.reason);
   stop.addEventListener("abort", cutShort, { once: true });
-  let broker: Broker | undefined;
-  const connect: BrokerSource["connect"] = async (...to) => broker = await source.connect(...to);
-  const { signal } = starting;
-  const tables = { rowidTables, include, exclude, fixedColumns };
-  let node: Node;
+  let started: StartedNode;
   try {
-    node = await startNode({
-      dbPath,
-      create,
-      wal,
-      heal,
-      backfill,
-      ...tables,
-      shards,
-      idBlock,
-      schema,
-      maxLockMs,
-      snapshots: store && { store, everyMs, keep, maxAgeMs },
-      snapshotEveryMs: everyMs,
-      verifyEveryMs: config.verifyEvery,
-      connect,
+    started = await startFromConfig({
+      given,
+      reconfigure,
+      isTransient: once,
+      recoverMissingDatabase: true,
       runtime,
-      signal,
+      signal: starting.signal,
     });
   } catch (error) {
     if (stop.aborted) return EXIT.ok;
@@ -93,12 +59,24 @@ export async function runNode(
   } finally {
     stop.removeEventListener("abort", cutShort);
   }
+  try {
+    return await runUntilStopped(started, run, runtime);
+  } finally {
+    await started.close();
+  }
+}
+
+async function runUntilStopped(
+  { node, broker, store }: StartedNode,
+  { dbPath, log, stop, application, once, isNew, http }: Run,
+  runtime: Runtime,
+): Promise<number> {
   http?.show(node, store);
   const service = serviceManager(log);
   service.ready(`Capturing ${node.dbPath}`);
-  if (once) return await runOnce({ application: application!, node, broker: () => broker, runtime });
+  if (once) return await runOnce({ application: application!, node, broker, runtime });
   if (application !== undefined) {
-    if (isNew) await upToDate(node, () => broker, runtime, stop);
+    if (isNew) await upToDate(node, broker, runtime, stop);
     if (!stop.aborted) return await runBeside(application, node, log);
   }
   const failure = await Promise.race([aborted(stop), node.failed]);

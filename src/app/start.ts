@@ -1,0 +1,106 @@
+/** The startup sequence of the CLI and the library: join, obtain the database, select a broker and start the node. */
+import process from "node:process";
+import type { SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import type { EffectiveConfig } from "../config/effective.ts";
+import type { Flags } from "../config/load.ts";
+import type { Config } from "../config/options.ts";
+import { parseStoredFlags } from "../config/stored_flags.ts";
+import type { Broker } from "../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../core/errors.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { Store } from "../core/store_interface.ts";
+import { type Node, type NodeOptions, startNode } from "../node/node.ts";
+import { type BrokerSource, brokerSource } from "./broker_provider.ts";
+import { bringDatabaseOfMember, joinedBy } from "./join_by_invitation.ts";
+import { bringLostDatabase } from "./recover_missing_database.ts";
+import { requireDatabase, storeOf } from "./resolve_config.ts";
+
+export interface StartRequest {
+  readonly given: EffectiveConfig;
+  /** Loads the configuration again, adding the flags that a member received from its cluster. */
+  readonly reconfigure: (memberFlags: Flags) => EffectiveConfig | Promise<EffectiveConfig>;
+  /** Node options that take precedence over the configuration. A configured store still replaces `snapshots`. */
+  readonly overrides?: Partial<NodeOptions>;
+  /** The node exits too soon to run one of the cluster's brokers. */
+  readonly isTransient?: boolean;
+  /** Fetch the database from the cluster if the file is missing but its data directory exists. */
+  readonly recoverMissingDatabase?: boolean;
+  readonly runtime: Runtime;
+  readonly signal: AbortSignal;
+}
+
+export interface StartedNode {
+  readonly node: Node;
+  /** Returns undefined until the node has connected for the first time. */
+  readonly broker: () => Broker | undefined;
+  readonly store: Store | undefined;
+  /** Stops the embedded broker, if any. Call it after stopping the node. */
+  readonly close: () => Promise<void>;
+}
+
+/** Starts a node on the broker that its configuration selects. @throws MarmotError */
+export async function startFromConfig(request: StartRequest): Promise<StartedNode> {
+  const { given, overrides, runtime, signal } = request;
+  const joined = await joinedBy(given, runtime.log, signal);
+  let source: BrokerSource | undefined;
+  try {
+    const effective = joined === undefined ? given : await request.reconfigure(parseStoredFlags(joined.flags));
+    const { config } = effective;
+    if (joined !== undefined) await bringDatabaseOfMember(effective, runtime, signal);
+    const broker = request.isTransient ? "never" : config.broker;
+    source = brokerSource({ ...effective, config: { ...config, broker } }, runtime.log);
+    if (request.recoverMissingDatabase) await bringLostDatabase(config, source, runtime, signal);
+    const started = await startFromOptions({
+      dbPath: requireDatabase(effective),
+      ...nodeSettings(config),
+      ...overrides,
+      snapshots: await snapshotPlan(effective) ?? overrides?.snapshots,
+      connect: source.connect,
+      runtime,
+      signal,
+    });
+    return { ...started, close: source.close };
+  } catch (error) {
+    if (error instanceof MarmotError && error.exitCode === EXIT.refused) joined?.undo();
+    await source?.close();
+    throw error;
+  }
+}
+
+/** Starts a node on a broker that the caller provides. @throws MarmotError */
+export async function startFromOptions(options: NodeOptions): Promise<StartedNode> {
+  let broker: Broker | undefined;
+  const connect: NodeOptions["connect"] = async (place, signal) => broker = await options.connect(place, signal);
+  const node = await startNode({ ...options, connect });
+  return { node, broker: () => broker, store: options.snapshots?.store, close: () => Promise.resolve() };
+}
+
+function nodeSettings(config: Config): Partial<NodeOptions> {
+  return {
+    create: config.create,
+    wal: config.wal,
+    heal: config.heal,
+    backfill: config.backfill,
+    rowidTables: config.rowidTables,
+    include: config.include,
+    exclude: config.exclude,
+    fixedColumns: config.fixedColumns,
+    shards: config.shards,
+    idBlock: config.idBlock,
+    schema: config.schema,
+    maxLockMs: config.maxLock,
+    snapshotEveryMs: config.snapshotEvery,
+    verifyEveryMs: config.verifyEvery,
+  };
+}
+
+async function snapshotPlan(effective: EffectiveConfig): Promise<SnapshotPlan | undefined> {
+  const { config } = effective;
+  if (config.store === undefined) return undefined;
+  return {
+    store: await storeOf(effective, { variables: process.env, directory: process.cwd() }),
+    everyMs: config.snapshotEvery,
+    keep: config.snapshotKeep,
+    maxAgeMs: config.snapshotMaxAge,
+  };
+}
