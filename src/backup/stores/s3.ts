@@ -4,11 +4,12 @@ import { AwsClient } from "aws4fetch";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { type Outcome, persistently, reasonOf, type Refusal, TIMEOUT_MS } from "./retry.ts";
-import { elements } from "./xml.ts";
+import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
 const TOO_MANY_REQUESTS = 429;
 const SERVER_ERROR = 500;
 const NOT_FOUND = 404;
+const NOT_S3: Refusal = { reason: "the endpoint did not return a valid S3 response", mayPass: false };
 
 export interface S3Options {
   readonly bucket: string;
@@ -44,7 +45,9 @@ export class S3Store implements Store {
   }
 
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
-    await this.request("PUT", this.path(name), signal, data);
+    const body = await this.request("PUT", this.path(name), signal, data);
+    // S3 acknowledges an upload with an empty body.
+    if (new TextDecoder().decode(body).trim() !== "") throw this.failure(NOT_S3);
   }
 
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
@@ -58,14 +61,17 @@ export class S3Store implements Store {
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
     const prefix = `${this.options.prefix}${folder}/`;
     const names: string[] = [];
-    for (let next: string | undefined = "";;) {
+    for (let next = "";;) {
       const query = new URLSearchParams({ "list-type": "2", delimiter: "/", prefix });
       if (next !== "") query.set("continuation-token", next);
-      const answer = new TextDecoder().decode(await this.request("GET", `?${query}`, signal));
-      const found = [...elements(answer, "Key"), ...elements(answer, "Prefix")];
+      const listing = parseResponse(await this.request("GET", `?${query}`, signal), "ListBucketResult");
+      if (listing === undefined) throw this.failure(NOT_S3);
+      const found = [...textsAt(listing, "Contents", "Key"), ...textsAt(listing, "CommonPrefixes", "Prefix")];
       names.push(...found.filter((name) => name.startsWith(prefix)).map((name) => name.slice(prefix.length)));
-      [next] = elements(answer, "NextContinuationToken");
-      if (next === undefined) break;
+      [next = ""] = textsAt(listing, "NextContinuationToken");
+      if (next !== "") continue;
+      if (textsAt(listing, "IsTruncated")[0] !== "true") break;
+      throw this.failure({ reason: "the endpoint truncated a listing without a continuation token", mayPass: false });
     }
     return names.map((name) => name.replace(/\/$/, "")).filter((name) => name !== "").sort();
   }
@@ -104,12 +110,10 @@ export class S3Store implements Store {
       });
       const response = await fetch(request, { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) });
       const answer = new Uint8Array(await response.arrayBuffer());
-      if (response.ok) return { answer };
-      const text = new TextDecoder().decode(answer);
-      const [[code = `status ${response.status}`], [message = ""]] = [
-        elements(text, "Code"),
-        elements(text, "Message"),
-      ];
+      if (response.ok) return isWebPage(answer) ? NOT_S3 : { answer };
+      const details = parseResponse(answer, "Error");
+      const [code = `status ${response.status}`] = textsAt(details, "Code");
+      const [message = ""] = textsAt(details, "Message");
       // any other path that is not found is a wrong address
       const isObject = method !== "PUT" && !path.startsWith("?");
       if (response.status === NOT_FOUND && isObject && code !== "NoSuchBucket") return { answer: undefined };

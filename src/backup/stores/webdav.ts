@@ -3,9 +3,10 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { type Outcome, persistently, reasonOf, type Refusal, TIMEOUT_MS } from "./retry.ts";
 import { DRAFT, FolderContents, folderOf, isDraft } from "./directory_tracking.ts";
-import { elements } from "./xml.ts";
+import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
 const STATUS = {
+  ok: 200,
   multiStatus: 207,
   forbidden: 403,
   notFound: 404,
@@ -65,11 +66,15 @@ export class WebDavStore implements Store {
     const { status } = await this.request("PUT", name + DRAFT, signal, { body: data as Uint8Array<ArrayBuffer> });
     if (!isOk(status)) return status;
     const headers = { destination: this.urlOf(name), overwrite: "T" };
-    return (await this.request("MOVE", name + DRAFT, signal, { headers })).status;
+    const moved = await this.request("MOVE", name + DRAFT, signal, { headers });
+    // WebDAV acknowledges a move with 201 or 204.
+    if (moved.status === STATUS.ok && moved.data.length > 0) throw this.notWebDav(moved.status);
+    return moved.status;
   }
 
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
     const { status, data } = await this.request("GET", name, signal);
+    if (isOk(status) && isWebPage(data)) throw this.notWebDav(status);
     if (isOk(status)) return data;
     if (status === STATUS.notFound) return undefined;
     throw this.failure({ reason: `${name} can't be read (status ${status})`, mayPass: false });
@@ -105,12 +110,12 @@ export class WebDavStore implements Store {
     const headers = { depth: "1", "content-type": "application/xml" };
     const { status, data } = await this.request("PROPFIND", path, signal, { headers, body: NAMES });
     if (status === STATUS.notFound) return undefined;
-    const found = elements(new TextDecoder().decode(data), "href")
+    const found = textsAt(parseResponse(data, "multistatus"), "response", "href")
       .map((href) => decodeURIComponent(new URL(href.trim(), this.options.url).pathname).replace(/\/+$/, ""));
     // the folder is in the answer, too
     const own = found.reduce((one, other) => other.length < one.length ? other : one, found[0] ?? "");
     if (status !== STATUS.multiStatus || found.length === 0 || !own.endsWith(folder)) {
-      throw this.failure({ reason: `no WebDAV server answers there (status ${status})`, mayPass: false });
+      throw this.notWebDav(status);
     }
     return found.filter((path) => path !== own).map((path) => path.slice(own.length + 1));
   }
@@ -166,6 +171,10 @@ export class WebDavStore implements Store {
       signal.throwIfAborted();
       return { reason: reasonOf(error), mayPass: true };
     }
+  }
+
+  private notWebDav(status: number): MarmotError {
+    return this.failure({ reason: `no WebDAV server answers there (status ${status})`, mayPass: false });
   }
 
   private missing(): MarmotError {

@@ -1,16 +1,34 @@
-/** The little that is read of servers' XML. */
+/** Parses the XML responses of S3 and WebDAV servers. Namespace prefixes are ignored. */
+import { parseXml, XmlElement, XmlError } from "@rgrove/parse-xml";
 
-const ENTITIES: Readonly<Record<string, string>> = { lt: "<", gt: ">", quot: '"', apos: "'", amp: "&" };
+const SNIFF_BYTES = 256;
 
-/** The texts of all elements of a name, whatever its namespace is called. */
-export function elements(xml: string, name: string): string[] {
-  const element = new RegExp(`<((?:[\\w.-]+:)?${name})(?:\\s[^>]*)?>([^<]*)</\\1\\s*>`, "g");
-  return [...xml.matchAll(element)].map(([, , text]) => unescaped(text!));
+/** Returns the root element, or undefined if the body is not well-formed XML with a root of that name. */
+export function parseResponse(body: Uint8Array | undefined, rootName: string): XmlElement | undefined {
+  try {
+    const { root } = parseXml(new TextDecoder().decode(body).trimStart());
+    return root !== null && localName(root) === rootName ? root : undefined;
+  } catch (error) {
+    if (error instanceof XmlError) return undefined;
+    throw error;
+  }
 }
 
-function unescaped(text: string): string {
-  return text.replace(/&(?:#(\d+)|#x([0-9a-f]+)|(\w+));/gi, (whole, decimal, hexadecimal, name) => {
-    if (name !== undefined) return ENTITIES[name] ?? whole;
-    return String.fromCodePoint(decimal === undefined ? parseInt(hexadecimal, 16) : Number(decimal));
-  });
+/** Returns the text of every element at a path of names below `parent`. */
+export function textsAt(parent: XmlElement | undefined, ...path: readonly string[]): string[] {
+  if (parent === undefined) return [];
+  const [name, ...rest] = path;
+  if (name === undefined) return [parent.text];
+  return parent.children.flatMap((child) =>
+    child instanceof XmlElement && localName(child) === name ? textsAt(child, ...rest) : []
+  );
+}
+
+/** Checks the body, because some storage servers label ordinary responses as text/html. */
+export function isWebPage(body: Uint8Array): boolean {
+  return /^\s*<(!doctype html|html)\b/i.test(new TextDecoder().decode(body.subarray(0, SNIFF_BYTES)));
+}
+
+function localName({ name }: XmlElement): string {
+  return name.slice(name.indexOf(":") + 1);
 }
