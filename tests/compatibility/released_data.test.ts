@@ -1,0 +1,116 @@
+/** The current source reads the backups, data directories, registry and messages that a release wrote. */
+import assert from "node:assert/strict";
+import { Buffer } from "node:buffer";
+import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import { test } from "node:test";
+import { parseFact, PlanFolder } from "../../src/broker/server/cluster_topology.ts";
+import { decodeFrame } from "../../src/wire/frame_codec.ts";
+import { isAnswer, isQuestion, isRange, unpack } from "../../src/wire/gap_repair_codec.ts";
+import { decodeMessage } from "../../src/wire/message_codec.ts";
+import { decodePieceNote } from "../../src/wire/verify_codec.ts";
+import {
+  type ExpectedBackup,
+  extractFixture,
+  readFixture,
+  RELEASES,
+  SELECT_NOTES,
+  storeFlags,
+} from "../harness/compatibility/fixtures.ts";
+import { redirectInvitation } from "../harness/compatibility/join_protocol.ts";
+import { queryDatabase, VersionedNode } from "../harness/compatibility/node.ts";
+import type { SamplesByFormat } from "../harness/compatibility/samples.ts";
+import { RETENTION_FLAGS } from "../harness/compatibility/scenarios.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+/** Like `deepEqual`, but objects in `actual` may have additional fields. */
+function assertContains(actual: unknown, expected: unknown, path = "$"): void {
+  if (typeof expected !== "object" || expected === null) return assert.equal(actual, expected, path);
+  assert.ok(typeof actual === "object" && actual !== null, path);
+  for (const key of Object.getOwnPropertyNames(expected)) {
+    assertContains(Reflect.get(actual, key), Reflect.get(expected, key), `${path}.${key}`);
+  }
+}
+
+/** The port in the fixture may be in use, so the seed node's gateway gets a free one. */
+function moveGateway(seed: VersionedNode, member: VersionedNode): void {
+  const { port } = seed.readJson<{ listen: { port: number } }>("door/door.json")!.listen;
+  for (const path of [`${seed.directory}/door/door.json`, `${member.directory}/member.json`]) {
+    writeFileSync(path, readFileSync(path, "utf8").replaceAll(`:${port}`, `:${seed.gatewayPort}`));
+  }
+}
+
+for (const release of RELEASES) {
+  for (const kind of ["plain", "encrypted"]) {
+    test(`restores the snapshot and the change archive from the ${kind} store of ${release}`, async () => {
+      await using folder = await tempFolder();
+      await extractFixture(release, `backup_${kind}`, folder.path);
+      const { snapshots, snapshotRows, latestRows } = readFixture<ExpectedBackup>(release, `backup_${kind}`);
+      const marmot = async (...args: string[]) => {
+        const result = await runProgram([...marmotCommand(), ...args, ...storeFlags(folder.path, kind)]);
+        assert.equal(result.code, 0, result.stderr);
+        return result.stdout;
+      };
+      assertContains(JSON.parse(await marmot("snapshots", "--json")), { snapshots, unreadable: [] });
+      await marmot("restore", "--to", folder.file("snapshot.db"), "--snapshot", snapshots[0]!.id);
+      assert.deepEqual(queryDatabase(folder.file("snapshot.db"), SELECT_NOTES), snapshotRows);
+      await marmot("restore", "--to", folder.file("latest.db"));
+      assert.deepEqual(queryDatabase(folder.file("latest.db"), SELECT_NOTES), latestRows);
+    });
+  }
+
+  test(`resumes a cluster of ${release} and accepts its invitation`, async () => {
+    await using folder = await tempFolder();
+    await extractFixture(release, "nodes", folder.path);
+    await using a = await VersionedNode.createSeed(marmotCommand(), folder.file("a.db"), ...RETENTION_FLAGS);
+    await using b = await VersionedNode.create(marmotCommand(), folder.file("b.db"), "--broker", "never");
+    await using c = await VersionedNode.create(marmotCommand(), folder.file("c.db"), "--broker", "never");
+    moveGateway(a, b);
+    // Node b has one change that it has not published yet.
+    const notes = b.query(SELECT_NOTES);
+    const samples = readFixture<SamplesByFormat>(release, "replication");
+    assertContains(await b.json(["conflicts"]), samples["cli/conflicts"]![0]);
+    assertContains(await b.json(["status"]), { verified: b.readJson<{ last: object }>("verify.json")!.last });
+
+    await a.start();
+    await b.start();
+    await c.start("--join", redirectInvitation(readFileSync(folder.file("invitation"), "utf8"), a.gatewayPort));
+    // These rows survive only if the nodes still have separate ID partitions.
+    for (const node of [a, b]) node.exec(`INSERT INTO account(address) VALUES ('${node.gatewayPort}@example.org')`);
+    b.exec("CREATE TABLE added(id TEXT PRIMARY KEY)");
+    for (const node of [a, b, c]) {
+      await node.untilRow("SELECT 1 FROM sqlite_schema WHERE name = 'added' AND (SELECT count(*) FROM account) = 3");
+      assert.deepEqual(node.query(SELECT_NOTES), notes);
+    }
+  });
+
+  test(`reads the broker cluster configuration of ${release}`, async () => {
+    const samples = readFixture<SamplesByFormat>(release, "cluster");
+    for (const entry of samples["registry/brokers"]!) assertContains(parseFact(JSON.stringify(entry)), entry);
+    await using folder = await tempFolder();
+    mkdirSync(folder.file("cluster"));
+    const expected = ["plan.json", "offers.json", "ports.json"].map((name) => {
+      const sample = samples[`file/cluster/${name}`]!.at(-1);
+      writeFileSync(folder.file("cluster", name), JSON.stringify(sample));
+      return sample;
+    });
+    const files = new PlanFolder(folder.path);
+    assertContains([files.read(), files.offers, await files.ports()], expected);
+  });
+
+  test(`decodes the verify and gap repair messages of ${release}`, () => {
+    const samples = readFixture<Record<string, { header: object; base64: string }[]>>(release, "replication");
+    const check = (format: string, decode: (frame: Uint8Array) => unknown) => {
+      for (const { header, base64 } of samples[`message/${format}`]!) {
+        assertContains(decode(decodeMessage(new Uint8Array(Buffer.from(base64, "base64"))).frame), header, format);
+      }
+    };
+    for (const kind of ["sums", "keys", "rows", "answer", "publish", "restored"]) {
+      check(`verify-${kind}`, (frame) => decodePieceNote(decodeFrame(frame)[0]!.changes[0]!));
+    }
+    check("gap-question", (frame) => unpack(frame, isQuestion).head);
+    check("gap-answer", (frame) => unpack(frame, isAnswer).head);
+    check("gap-range", (frame) => unpack(frame, isRange).head);
+  });
+}

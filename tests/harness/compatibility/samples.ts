@@ -1,0 +1,55 @@
+/** Collects samples of serialized values by format, and compares the fields of two collections. */
+
+export type SamplesByFormat = Record<string, unknown[]>;
+
+/** Node IDs, digests and public keys differ between runs. */
+const GENERATED_ID = /U[A-Z2-7]{55}|[0-9a-f]{8,}/g;
+/** Fields whose values are codes that programs compare. Other strings are data or message text. */
+const CODE_FIELD = /\.(kind|state|mode|placement|event|subject|type|journal|level)$/;
+/** Whether a run observes these values depends on timing or on the environment. Their parent fields are compared. */
+const UNSTABLE = [
+  /\.accepted\./,
+  /\.(informed|stops)\[\]/,
+  /\.problems\[\]\.subject = (node|broker|shard)$/,
+  /^file\/status\.json .*\.event = /,
+  /^cli\/diagnose .*\.mode = /,
+];
+
+export class Samples {
+  readonly byFormat: SamplesByFormat = {};
+
+  /** Keeps the value only if it has a field that the earlier samples of its format lack. */
+  add(format: string, value: unknown): void {
+    const samples = this.byFormat[format.replace(GENERATED_ID, "*")] ??= [];
+    const known = new Set(samples.flatMap((sample) => listFields(sample, "")));
+    if (listFields(value, "").some((field) => !known.has(field))) samples.push(value);
+  }
+
+  /** Whether a sample has a field, given as in `registry/lanes $.offer.place`. */
+  has(field: string): boolean {
+    return allFields(this.byFormat).has(field);
+  }
+}
+
+/** Lists the formats, fields, field types and codes that occur in `released` but not in `current`. */
+export function missingFields(released: SamplesByFormat, current: SamplesByFormat): string[] {
+  return [...allFields(released).difference(allFields(current))]
+    .filter((field) => !UNSTABLE.some((pattern) => pattern.test(field))).sort();
+}
+
+function allFields(samples: SamplesByFormat): Set<string> {
+  return new Set(
+    Object.entries(samples).flatMap(([format, values]) => values.flatMap((value) => listFields(value, `${format} $`))),
+  );
+}
+
+function listFields(value: unknown, path: string): string[] {
+  if (value === null) return [path];
+  if (Array.isArray(value)) return [path, `${path}: array`, ...value.flatMap((item) => listFields(item, `${path}[]`))];
+  const fields = [path, `${path}: ${typeof value}`];
+  if (typeof value === "string" && CODE_FIELD.test(path)) fields.push(`${path} = ${value}`);
+  if (typeof value !== "object") return fields;
+  return fields.concat(
+    Object.entries(value).flatMap(([key, item]) => listFields(item, `${path}.${key.replace(GENERATED_ID, "*")}`)),
+  );
+}
