@@ -1,7 +1,7 @@
 /**
  * Gets the applications that tests use, into this user's cache: Django, Alembic and linters of container files from PyPI;
  * Knex, Drizzle, Sequelize and better-sqlite3 from npm, with a Node that can run them where the one in PATH can't;
- * PocketBase from its Go module.
+ * PocketBase from its Go module; old sqlite3 shells from conda-forge, with micromamba.
  * Versions and digests are pinned beside the tests.
  *
  *     deno run --allow-all scripts/applications.ts
@@ -23,6 +23,9 @@ const INSTALL_TIMEOUT_MS = 900_000;
 const NODE_MINIMUM = 22;
 /** What a package needs on some systems only is optional to npm, like the Node that comes with these */
 const NEEDS_OPTIONAL = ["schema_tools"];
+
+/** The oldest SQLite that applications may use, and the release series of RHEL 9 and Debian 11. */
+export const OLD_SQLITE_VERSIONS = ["3.9.2", "3.34.0"] as const;
 
 /** How to start a program that uses an application. */
 export interface Installed {
@@ -103,6 +106,16 @@ export async function ensurePocketBase(say: (line: string) => void): Promise<Ins
   return { program: join(folder, "pocketbase"), env: {} };
 }
 
+/** Installs the sqlite3 shell of one of OLD_SQLITE_VERSIONS. @throws Error if micromamba or the package is unavailable */
+export async function ensureSqlite(version: string, say: (line: string) => void): Promise<Installed> {
+  const pins = fileURLToPath(new URL(`../tests/applications/old_sqlite/${version}.txt`, import.meta.url));
+  const folder = await installed(`sqlite-${version}`, [pins], say, async (target) => {
+    const options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"];
+    await command(["micromamba", "create", ...options, "--prefix", join(target, "env"), "--file", pins]);
+  });
+  return { program: join(folder, "env", "bin", "sqlite3"), env: {} };
+}
+
 async function nodeVersion(): Promise<number> {
   const { stdout: version } = await run("node", ["--version"]);
   return Number(/^v(\d+)/.exec(version)?.[1]);
@@ -164,6 +177,7 @@ if (import.meta.main) {
       await ensureNpm("knex", say),
       await ensureNpm("schema_tools", say),
       await ensurePocketBase(say),
+      ...await Array.fromAsync(OLD_SQLITE_VERSIONS, (version) => ensureSqlite(version, say)),
     ]
   ) {
     stdout.write(`${program} ${JSON.stringify(variables)}\n`);

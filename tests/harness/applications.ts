@@ -1,6 +1,6 @@
 /** The applications that tests run on their nodes: installed once for this user, by scripts/applications.ts. */
 import { execPath } from "node:process";
-import { ensureNpm, ensurePocketBase, ensurePython, type Installed } from "../../scripts/applications.ts";
+import { ensureNpm, ensurePocketBase, ensurePython, ensureSqlite, type Installed } from "../../scripts/applications.ts";
 import { bunProgram } from "../../scripts/test_runtimes.ts";
 import { App } from "./app.ts";
 import { Cluster, TestNode } from "./cluster.ts";
@@ -43,6 +43,11 @@ export function haveSchemaTools(context: SkippableTest): Promise<Installed | und
 /** PocketBase; undefined when the test was skipped. */
 export function havePocketBase(context: SkippableTest): Promise<Installed | undefined> {
   return have(context, "PocketBase", () => ensurePocketBase(() => {}));
+}
+
+/** An old sqlite3 shell; undefined when the test was skipped. */
+export function haveSqlite(context: SkippableTest, version: string): Promise<Installed | undefined> {
+  return have(context, `SQLite ${version}`, () => ensureSqlite(version, () => {}));
 }
 
 /** Bun, whatever runtime this test has; undefined when the test was skipped. */

@@ -5,6 +5,8 @@
  * SQLite drops no column that a trigger needs. So a column that may be dropped is read as `(SELECT NEW.b)` in a statement
  * that also selects from a row called `new`. While the table has the column, the inner SELECT finds that of the trigger;
  * once it is gone, SQLite looks one scope further out, and finds what stands in its place there.
+ *
+ * The application's SQLite library compiles these triggers, so they must work in SQLite 3.9.2.
  */
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import { scan } from "../catalog/sql_scanner.ts";
@@ -86,7 +88,8 @@ export function triggerTexts(table: Table, droppable: ReadonlySet<string>): Trig
   const upsert = (op: number) => {
     const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
     const into = `INSERT INTO ${id(logName(table.name))}(op${names})`;
-    const value = (column: string) => droppable.has(column) ? `, (SELECT NEW.${id(column)})` : `, NEW.${id(column)}`;
+    // Before SQLite 3.35, the row aliased as `new` hides all columns of NEW, so each column needs its own subquery.
+    const value = (column: string) => outlive.length > 0 ? `, (SELECT NEW.${id(column)})` : `, NEW.${id(column)}`;
     const values = `${op}${table.columns.map(value).join("")}`;
     return outlive.length === 0
       ? `${into} VALUES (${values});`
