@@ -81,3 +81,30 @@ test("a trigger that can't be compiled stops its own table, by name, and no othe
   assert.equal(policy.of(tables.get("other")!).problem, undefined);
   db.close();
 });
+
+test("an application function parks only the tables whose changes would call it", () => {
+  const parked = ["place", "via_local", "via_view"];
+  const names = [...parked, "plain", "via_captured", "other_event"];
+  for (const order of [names, names.toReversed()]) {
+    const db = openDatabase(":memory:");
+    for (const name of names) db.exec(`CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v)`);
+    db.exec(`CREATE TABLE widths(v); CREATE TABLE queue(v); CREATE VIEW entry AS SELECT v FROM queue;
+      CREATE TRIGGER a AFTER INSERT ON place BEGIN INSERT INTO widths VALUES (width(NEW.v)); END;
+      CREATE TRIGGER b AFTER INSERT ON queue BEGIN INSERT INTO widths VALUES (width(NEW.v)); END;
+      CREATE TRIGGER c INSTEAD OF INSERT ON entry BEGIN INSERT INTO queue VALUES (NEW.v); END;
+      CREATE TRIGGER d AFTER UPDATE ON via_local BEGIN INSERT INTO Queue VALUES (NEW.v); END;
+      CREATE TRIGGER e AFTER DELETE ON via_view BEGIN INSERT INTO entry VALUES (OLD.v); END;
+      CREATE TRIGGER f AFTER INSERT ON via_captured BEGIN
+        INSERT INTO place(v) VALUES (NEW.v); INSERT INTO widths VALUES (7); END;
+      CREATE TRIGGER g AFTER INSERT ON other_event BEGIN DELETE FROM queue; END`);
+    const schema = readSchema(db, false);
+    const policy = new TriggerPolicy(db, schema, schema.tables);
+    for (const name of order) {
+      const expected = parked.includes(name) ? "the function width() is known to the application only" : undefined;
+      assert.equal(policy.of(schema.tables.get(name)!).problem, expected, name);
+    }
+    db.exec("INSERT INTO via_captured VALUES (1, 'square')");
+    assert.deepEqual(db.prepare("SELECT v FROM widths").all(), [[7n]]);
+    db.close();
+  }
+});

@@ -47,6 +47,8 @@ export class TriggerPolicy {
   private readonly learned = new Map<string, Learned>();
   /** functions used outside triggers, while one table is learned */
   private outside = new Set<string>();
+  /** Triggers compiled for the table that is being analyzed. */
+  private compiled = new Set<string>();
   private readonly silenced = new Set<string>();
   /** silenced triggers whose SELECT statements can be left out as well: all of them, or as planned */
   private readonly mute = new Map<string, "all" | SelectPlan>();
@@ -147,6 +149,7 @@ export class TriggerPolicy {
       return;
     }
     if (trigger.startsWith(GUARD) || trigger.startsWith(PREFIX)) return;
+    this.compiled.add(trigger);
     let learned = this.learned.get(trigger);
     if (learned === undefined) {
       this.learned.set(trigger, learned = { inserts: new Set(), changes: new Set(), functions: new Set() });
@@ -159,7 +162,7 @@ export class TriggerPolicy {
   private learn(table: Table): TablePolicy {
     const problem = this.compileAll(table);
     for (const [name, learned] of this.learned) this.judge(name, learned);
-    const missing = [...this.outside].find((name) => this.stubs.has(name)) ?? this.missingInTriggers() ??
+    const missing = [...this.outside].find((name) => this.stubs.has(name)) ?? this.missingInTriggers(table) ??
       this.missingInStored(table);
     return {
       hasTriggers: [...this.triggers.values()].some((t) =>
@@ -173,6 +176,7 @@ export class TriggerPolicy {
   /** Compiles a statement of each kind; functions that are missing get a stub, so that the rest can be compiled. */
   private compileAll(table: Table): string | undefined {
     this.outside = new Set();
+    this.compiled = new Set();
     this.learning = true;
     try {
       for (const sql of statementsOf(table)) this.withStubs(() => this.db.prepare(sql));
@@ -297,11 +301,21 @@ export class TriggerPolicy {
     return [...this.stubs].find((name) => stored.some((sql) => calls(sql, name)));
   }
 
-  private missingInTriggers(): string | undefined {
-    for (const [name, learned] of this.learned) {
-      if (this.silenced.has(name)) continue;
-      const missing = [...learned.functions].find((used) => this.stubs.has(used));
-      if (missing !== undefined) return missing;
+  /**
+   * Returns an application function needed by a trigger that runs when changes are applied to the table. A trigger's
+   * writes to captured tables are suppressed, so they do not fire further triggers.
+   */
+  private missingInTriggers(table: Table): string | undefined {
+    const active = [...this.compiled].filter((name) => !this.silenced.has(name))
+      .flatMap((name) => this.triggers.get(name) ?? []);
+    const written = new Set([fold(table.name)]);
+    for (const target of written) {
+      for (const { name } of active.filter((trigger) => fold(trigger.table) === target)) {
+        const { functions, inserts, changes } = this.learned.get(name)!;
+        const missing = [...functions].find((used) => this.stubs.has(used));
+        if (missing !== undefined) return missing;
+        for (const next of [...inserts, ...changes]) if (!this.arrives(next)) written.add(next);
+      }
     }
     return undefined;
   }
