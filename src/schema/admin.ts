@@ -7,6 +7,7 @@ import { hasOwnTables } from "../sqlite/catalog/internal_tables.ts";
 import { readLedgers } from "../sqlite/ddl/migration_tables.ts";
 import { joinNames, namesOf, readNames } from "../sqlite/ddl/stable_ids.ts";
 import { readObjects } from "../sqlite/ddl/schema_objects.ts";
+import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { hex } from "../wire/bytes.ts";
 import {
@@ -36,7 +37,8 @@ function readLocal(db: Database, bytes: (length: number) => Uint8Array): LocalSc
   const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
   const names = namesOf(objects, readNames(db), () => hex(bytes(ID_BYTES)));
   const captured = new Set(readCaptured(db).tables.map(({ name }) => fold(name)));
-  return { objects, names, ledgers: readLedgers(db, tables, (table) => captured.has(fold(table))) };
+  const ledgers = readLedgers(db, tables, (table) => captured.has(fold(table)));
+  return { objects, names, ledgers, userVersion: readUserVersion(db) };
 }
 
 export function reportSchema(db: Database): SchemaReport {

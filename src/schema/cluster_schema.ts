@@ -29,6 +29,10 @@ export interface AgreedSchema extends SchemaState {
   readonly fills: Readonly<Record<string, string>>;
   readonly dropped: readonly DroppedTable[];
   readonly ledgers: Ledgers;
+  /** `PRAGMA user_version`. Absent if the schema was proposed by a release that does not replicate it. */
+  readonly userVersion?: number | undefined;
+  /** The last schema version in which an application lowered `user_version`, as when it reverts a migration. */
+  readonly userVersionLowered?: number | undefined;
   /** what rows in the streams may speak of, and a node that makes several changes at once never had */
   readonly formerly?: Formerly | undefined;
   /**
@@ -54,10 +58,17 @@ export function modeOf(text: string | undefined): SchemaMode {
   return text === "replicated" ? text : "local";
 }
 
+/** Older releases store `userVersion` without applying it, so the stored value is only valid with this marker. */
+interface StoredSchema extends AgreedSchema {
+  readonly userVersionApplied?: true;
+}
+
 export function readTaken(db: Database): AgreedSchema {
-  return unpack(readFact(db, TAKEN));
+  const { userVersionApplied, userVersion, ...schema }: StoredSchema = unpack(readFact(db, TAKEN));
+  return userVersionApplied ? { ...schema, userVersion } : schema;
 }
 
 export function writeTaken(db: Database, agreed: AgreedSchema): void {
-  writeFact(db, TAKEN, pack(agreed));
+  const stored: StoredSchema = agreed.userVersion === undefined ? agreed : { ...agreed, userVersionApplied: true };
+  writeFact(db, TAKEN, pack(stored));
 }

@@ -13,11 +13,13 @@ export const LEDGERS = "migration ledgers";
 /** The schema of a node. */
 export interface LocalSchema extends SchemaState {
   readonly ledgers: Ledgers;
+  readonly userVersion: number;
 }
 
 export interface NextSchema extends SchemaPlan {
   readonly names: Names;
   readonly ledgers: readonly LedgerChange[];
+  readonly userVersion: number;
 }
 
 /** The tables that another node has dropped, and this one keeps. */
@@ -42,6 +44,7 @@ function without({ objects, names }: SchemaState, dropped: readonly DroppedTable
 export function unagreed(here: LocalSchema, agreed: AgreedSchema): string[] {
   const own = without(here, keptTables(here, agreed));
   const found = differences(meaningsOf(own.objects), meaningsOf(agreed.objects));
+  if (here.userVersion !== (agreed.userVersion ?? 0)) found.push("user_version");
   return sameLedgers(here.ledgers, agreed.ledgers) ? found : [...found, LEDGERS];
 }
 
@@ -72,7 +75,21 @@ export function follow(given: LocalSchema, base: AgreedSchema, agreed: AgreedSch
     objects,
     originsOf(here.names, names, agreed.fills),
   );
-  return { ...plan, names, ledgers: ledgerChanges(base.ledgers, agreed.ledgers, here.ledgers) };
+  const userVersion = mergeUserVersion(here.userVersion, base, agreed);
+  return { ...plan, names, ledgers: ledgerChanges(base.ledgers, agreed.ledgers, here.ledgers), userVersion };
+}
+
+/**
+ * Merges `user_version`. The higher value wins, because a value that is too low makes the application repeat migrations.
+ * It decreases only if an application lowered it or an operator chose another node's schema.
+ */
+function mergeUserVersion(local: number, base: AgreedSchema, agreed: AgreedSchema): number {
+  const [before, remote] = [base.userVersion ?? 0, agreed.userVersion];
+  if (remote === undefined) return local;
+  if ((agreed.decided ?? 0) > base.version) return remote;
+  if (remote === before) return local;
+  const isLowered = (agreed.userVersionLowered ?? 0) > base.version;
+  return isLowered && local === before ? remote : Math.max(local, remote);
 }
 
 /** Where a person has decided, only tables that the others don't have are this node's own change. */
@@ -102,6 +119,8 @@ export function proposal(
     fills: { ...agreed.fills, ...fills },
     dropped: [...agreed.dropped, ...gone],
     ledgers: here.ledgers,
+    userVersion: here.userVersion,
+    userVersionLowered: here.userVersion < (agreed.userVersion ?? 0) ? agreed.version + 1 : agreed.userVersionLowered,
     formerly,
   };
 }

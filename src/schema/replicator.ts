@@ -15,6 +15,7 @@ import { changeLedger, readLedgers } from "../sqlite/ddl/migration_tables.ts";
 import { fillsByName, fillsOf, namesOf, readNames, writeNames } from "../sqlite/ddl/stable_ids.ts";
 import { meaningsOf, readObjects } from "../sqlite/ddl/schema_objects.ts";
 import { changeSchema } from "../sqlite/ddl/migration_planner.ts";
+import { readUserVersion, writeUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { hex } from "../wire/bytes.ts";
@@ -187,11 +188,17 @@ export class TravellingSchema {
   }
 
   private get hasLedger(): boolean {
-    return Object.keys({ ...this.agreed?.ledgers, ...this.here?.ledgers }).length > 0;
+    return this.hasNewUserVersion || Object.keys({ ...this.agreed?.ledgers, ...this.here?.ledgers }).length > 0;
+  }
+
+  /** True if the cluster has a `user_version` that this node has not merged. Applications use it as a migration history. */
+  private get hasNewUserVersion(): boolean {
+    const remote = this.agreed?.userVersion;
+    return remote !== undefined && remote !== (this.base.userVersion ?? 0);
   }
 
   private get isBehind(): boolean {
-    return this.agreed !== undefined && this.agreed.version !== this.base.version;
+    return this.agreed !== undefined && (this.agreed.version !== this.base.version || this.hasNewUserVersion);
   }
 
   /** When migrations of others may come: whoever begins to migrate here now would not know of them. */
@@ -247,7 +254,10 @@ export class TravellingSchema {
     const { version, captured } = installed();
     const isOther = this.version !== version;
     if (schemaVersion(db) !== version) return false;
-    if (!isOther && !(this.isWritten && now >= this.ledgersAfter)) return true;
+    // Checked after every write, so that the rows of a data migration are not published before its version.
+    const userVersion = isOther || this.isWritten ? readUserVersion(db) : this.here!.userVersion;
+    const isSame = !isOther && userVersion === this.here!.userVersion;
+    if (isSame && !(this.isWritten && now >= this.ledgersAfter)) return true;
     if (isOther) [this.base, this.hasLearned] = [readTaken(db), false];
     this.highest = Math.max(this.highest, this.base.version);
     [this.ledgersAfter, this.isWritten] = [now + LEDGERS_MS, false];
@@ -257,15 +267,15 @@ export class TravellingSchema {
     const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
     const ledgers = readLedgers(db, tables, (table) => captured.has(fold(table)));
     if (schemaVersion(db) !== version) return false;
-    if (!isOther && JSON.stringify(ledgers) === JSON.stringify(this.here!.ledgers)) return true;
-    this.here = { objects, names, ledgers };
+    if (isSame && JSON.stringify(ledgers) === JSON.stringify(this.here!.ledgers)) return true;
+    this.here = { objects, names, ledgers, userVersion };
     this.isMade = undefined;
     this.version = version;
     problems.tablesAre(DROPPED, keptTables(this.here, this.base).map(({ name }) => ({ table: name, reason: KEPT })));
     const own = unagreed(this.here, this.base);
     if (this.own.length === 0) this.ownSince = now;
     this.own = own;
-    const meaning = JSON.stringify([[...meaningsOf(objects)], ledgers]);
+    const meaning = JSON.stringify([[...meaningsOf(objects)], ledgers, userVersion]);
     if (this.meaning !== "" && this.meaning !== meaning) {
       if (now >= this.changedAt + MIGRATING_MS) this.migratingSince = now;
       this.changedAt = now;
@@ -288,7 +298,7 @@ export class TravellingSchema {
         : { here: this.here!, base: known };
       const next = follow(here, base, agreed!);
       this.make(next, agreed!);
-      if (next.statements.length > 0) {
+      if (next.statements.length > 0 || next.userVersion !== here.userVersion) {
         // it was no migration of the application
         this.meaning = "";
         const hint = this.hasLedger && clock.now() < this.openedAt + MIGRATING_MS ? { hint: ONCE } : {};
@@ -303,11 +313,13 @@ export class TravellingSchema {
     return 0;
   }
 
-  private make({ statements, rebuilt, names, ledgers }: NextSchema, agreed: AgreedSchema): void {
+  private make({ statements, rebuilt, names, ledgers, userVersion }: NextSchema, agreed: AgreedSchema): void {
     const { db, install, installed } = this.options;
     const { version } = installed();
     this.version = -1;
     const write = () => {
+      if (readUserVersion(db) !== this.here!.userVersion) throw new BusyError("the schema is changing");
+      if (userVersion !== this.here!.userVersion) writeUserVersion(db, userVersion);
       for (const change of ledgers) changeLedger(db, change);
       writeTaken(db, agreed);
       writeNames(db, names);
