@@ -7,6 +7,7 @@ import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import type { Installed } from "../../sqlite/install/installed_state.ts";
 import { PendingIndex } from "../../sqlite/changelog/pending_index.ts";
+import { StreamedBlobs } from "../../sqlite/changelog/streamed_blobs.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Arrivals } from "../../sqlite/writer/change_feed_table.ts";
 import { NotingWriter } from "../../sqlite/writer/change_feed_writer.ts";
@@ -79,7 +80,12 @@ export class TableMapping {
       };
       this.logs.set(
         name,
-        new ChangeLog(db, { ...shape, collations: table.collations, filled, nullableKey: table.nullableKey }, encoding),
+        new ChangeLog(
+          db,
+          { ...shape, collations: table.collations, filled, nullableKey: table.nullableKey },
+          encoding,
+          new StreamedBlobs(db, table, encoding, () => installed.version),
+        ),
       );
     }
     for (const [name, known] of names.tables) {

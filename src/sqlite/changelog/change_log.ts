@@ -7,6 +7,7 @@ import { LazyStatement } from "../driver/lazy_statement.ts";
 import { COLUMNS } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
+import type { StreamedBlobs } from "./streamed_blobs.ts";
 import { logName, tableOfLog, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 
@@ -59,7 +60,7 @@ export class ChangeLog {
   /** the newest entry that was deleted here */
   private bookmark = 0;
 
-  constructor(db: Database, readonly shape: LogShape, encoding: TextEncoding) {
+  constructor(db: Database, readonly shape: LogShape, encoding: TextEncoding, private readonly blobs?: StreamedBlobs) {
     this.filledTo = Math.max(0, ...shape.filled.values());
     const log = id(logName(shape.table));
     const prepare = (sql: string) => new LazyStatement(db, () => sql);
@@ -109,7 +110,10 @@ export class ChangeLog {
       const fitting = Math.max(1, Math.floor(CHUNK_BYTES * entries.length / (bytes + 1)));
       // of large rows a reader takes one, which fills its frame, and comes again
       this.firstChunk = Math.min(FIRST_CHUNK_ROWS, fitting);
-      for (const entry of entries) yield this.change(entry);
+      for (const entry of entries) {
+        this.blobs?.fill(entry, this, around);
+        yield this.change(entry);
+      }
       if (entries.length < wanted) return;
       at = entries.at(-1)!.seq;
       left -= entries.length;

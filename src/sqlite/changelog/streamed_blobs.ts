@@ -1,0 +1,93 @@
+/**
+ * Completes change log entries whose blobs were reserved with `zeroblob()` and then filled by `sqlite3_blob_write`.
+ * Incremental I/O fires no trigger, so the entry has the zeros and only the table has the contents.
+ */
+import type { Database, Statement } from "../../core/database_interface.ts";
+import type { SqlValue } from "../../wire/change.ts";
+import { schemaVersion, type Table } from "../catalog/introspect.ts";
+import { BusyError } from "../driver/connection.ts";
+import { LazyStatement } from "../driver/lazy_statement.ts";
+import { id, knownCollate } from "../driver/quote.ts";
+import type { TextEncoding } from "../driver/values.ts";
+import type { AroundSnapshot, StoredEntry } from "./entry_reader.ts";
+import { PendingIndex } from "./pending_index.ts";
+import { logName, valueColumn } from "./triggers.ts";
+
+/** Only the end of a blob is examined. That takes constant time, and also finds a blob that was logged half written. */
+const ZERO_TAIL_BYTES = 16;
+
+/** The methods of ChangeLog that are needed here. */
+interface Log {
+  lowest(): number | undefined;
+  madeWithout(seq: number): readonly number[];
+}
+
+export class StreamedBlobs {
+  private readonly lookups: Statement[] = [];
+  private pending: PendingIndex | undefined;
+
+  /** @param installedVersion returns the `PRAGMA schema_version` for which `table` is valid */
+  constructor(
+    private readonly db: Database,
+    private readonly table: Table,
+    private readonly encoding: TextEncoding,
+    private readonly installedVersion: () => number,
+  ) {}
+
+  /**
+   * Replaces unfilled blobs in `entry` with their contents. Only a row's newest entry is changed: for an older entry the
+   * table may hold the value of a later transaction, which must not be published early.
+   * @throws BusyError if the table must be read and a schema change has not been loaded yet
+   */
+  fill({ seq, values }: StoredEntry, log: Log, around: AroundSnapshot): void {
+    const { rowid, keyIndexes } = this.table;
+    // SQLite allows incremental writes neither to WITHOUT ROWID tables nor to key columns.
+    if (rowid === undefined) return;
+    for (let column = 0; column < values.length; column++) {
+      if (!endsInZeros(values[column]!) || keyIndexes.includes(column)) continue;
+      // Another node may have set a column that was added after the entry was logged.
+      if (log.madeWithout(seq).includes(column)) continue;
+      const contents = around(() => this.readContents(seq, column));
+      if (contents === undefined) continue;
+      // This check follows the read, so that it detects a concurrent update of the row.
+      const key = keyIndexes.map((index) => values[index]!);
+      if (this.newestEntry(key, log, around) === seq) values[column] = contents;
+    }
+  }
+
+  /** Returns the blob in the entry's row if it has the logged length but different contents. */
+  private readContents(seq: number, column: number): Uint8Array | undefined {
+    const lookup = this.lookups[column] ??= new LazyStatement(this.db, () => lookupSql(this.table, column));
+    try {
+      return lookup.get(BigInt(seq))?.[0] as Uint8Array | undefined;
+    } finally {
+      // After a rename, the lookup may have failed or read a different table.
+      this.checkSchema();
+    }
+  }
+
+  private checkSchema(): void {
+    if (schemaVersion(this.db) !== this.installedVersion()) throw new BusyError("the schema is changing");
+  }
+
+  private newestEntry(key: readonly SqlValue[], log: Log, around: AroundSnapshot): number | undefined {
+    const pending = this.pending ??= new PendingIndex(this.db, { ...this.table, uniques: [] }, this.encoding, () => []);
+    pending.acknowledged(log.lowest());
+    while (!around(() => pending.step()));
+    return pending.newestAbout(key);
+  }
+}
+
+function endsInZeros(value: SqlValue): boolean {
+  if (!(value instanceof Uint8Array) || value.at(-1) !== 0) return false;
+  return value.subarray(-ZERO_TAIL_BYTES).every((byte) => byte === 0);
+}
+
+function lookupSql({ name, columns, key, collations }: Table, column: number): string {
+  const [stored, logged] = [`t.${id(columns[column]!)}`, `l.${id(valueColumn(columns[column]!))}`];
+  const sameRow = key.map((part, i) => `t.${id(part)}${knownCollate(collations[i]!)} = +l.${id(valueColumn(part))}`)
+    .join(" AND ");
+  return `SELECT ${stored} FROM main.${id(logName(name))} AS l CROSS JOIN main.${id(name)} AS t
+    WHERE l.seq = ? AND ${sameRow} AND typeof(${stored}) = 'blob' AND length(${stored}) = length(${logged})
+    AND ${stored} COLLATE BINARY <> ${logged}`;
+}
