@@ -117,6 +117,12 @@ async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Pr
       return EXIT.ok;
     }
     case "invite": {
+      if (invocation.list || invocation.revoke !== undefined) {
+        const { listInvitations, revokeInvitation } = await import("./src/cli/commands/invitations.ts");
+        const id = invocation.revoke;
+        print(await (id === undefined ? listInvitations(asking()) : revokeInvitation(asking(), id)));
+        return EXIT.ok;
+      }
       const { invite } = await import("./src/cli/commands/invite.ts");
       const { line, note } = await invite(read, requireDatabase(read), invocation, systemRuntime(log).clock);
       print(line);
@@ -141,7 +147,7 @@ async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Pr
     }
     case "forget": {
       requireDatabaseBesides(read, invocation.node, "a database and a node, as in `marmot forget my.db NODE`");
-      const { forget } = await import("./src/cli/commands/nodes.ts");
+      const { forget } = await import("./src/cli/commands/forget.ts");
       print(await forget(asking(), invocation.node, invocation.force));
       return EXIT.ok;
     }

@@ -112,6 +112,7 @@ class EmbeddedSource {
     const caFile = server.tls?.caFile;
     this.announce(place, joinInfo(this.effective, { url: urlForOthers(server, config), credentialsFile, caFile }));
     this.#own.found(place, broker.registry);
+    await this.#own.followRevocations(place, broker.registry);
     return {
       ...broker,
       description: `embedded ${broker.description}`,

@@ -55,8 +55,11 @@ export class OwnServer {
     }
     try {
       const running = this.#running = await this.#starting;
+      // A static cluster or a hub may have recorded revocations while this node was down.
+      const { cluster, leaf } = this.options.server;
+      const isStale = () => (cluster ?? leaf) !== undefined && this.#door?.revocations.hasSynced !== true;
       const address = async () => ({
-        clients: addressOf(running.server),
+        clients: isStale() ? undefined : addressOf(running.server),
         tls: running.server.tls,
         routes: (await new PlanFolder(folder).ports()).routes,
       });
@@ -66,6 +69,12 @@ export class OwnServer {
     } finally {
       this.#starting = undefined;
     }
+  }
+
+  /** Makes the gateway apply the cluster's revocations. Call this whenever the node has a new connection. */
+  async followRevocations({ folder, dbPath }: NodePlace, registry: Registry): Promise<void> {
+    const key = await publicKeyOf(brokerFiles(folder).credentials);
+    this.#door?.revocations.follow({ registry, key, name: nameOfHere(dbPath), isSeed: true });
   }
 
   /** Once the node is connected: from now on it looks for two others to make a cluster with. */

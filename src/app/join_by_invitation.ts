@@ -1,6 +1,6 @@
 /** A node that joined by an invitation: how it does, and what it remembers, so that its later starts need no flags. */
 import { createHash } from "node:crypto";
-import { existsSync, lstatSync, mkdirSync, readFileSync, readlinkSync, realpathSync, statSync } from "node:fs";
+import { existsSync, lstatSync, mkdirSync, readFileSync, readlinkSync, realpathSync, rmSync, statSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import type { Broker } from "../core/broker_interface.ts";
@@ -8,7 +8,7 @@ import { embeddedOnly } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
 import { formerInvitation, type MemberFile, readMember, retireMember } from "../state/membership_file.ts";
-import { enter } from "../broker/gateway/client.ts";
+import { enter, GatewayUnavailableError, type Membership, RevokedKeyError } from "../broker/gateway/client.ts";
 import { type Invitation, parseInvitation } from "../broker/gateway/invitation.ts";
 import { PlanFolder } from "../broker/server/cluster_topology.ts";
 import { isRunning, readIfThere, removeDatabase } from "../state/data_directory.ts";
@@ -93,9 +93,8 @@ export async function joinedBy(
   requireNoBroker({ dbPath, folder });
   requireNoOtherCluster({ dbPath, folder }, invitation);
   mkdirSync(folder, { recursive: true, mode: FOLDER_MODE });
-  const key = publicKeyOf(join(folder, KEY_FILE));
   try {
-    const { addresses, flags } = await enter(invitation, key, dbPath, signal);
+    const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
     const undo = rememberInvitation(folder, invitation, { key, invitation: mark, addresses, flags });
     log.info("This node is a member of the cluster now", { broker: addresses[0] });
     return { flags: flagsOf(folder, readMember(folder)!), undo };
@@ -105,6 +104,33 @@ export async function joinedBy(
       reason: error.message,
     });
     return remembered;
+  }
+}
+
+/** Joins with this node's key, or with a new key if the cluster has revoked it. */
+async function redeemInvitation(
+  invitation: Invitation,
+  { dbPath, folder }: Place,
+  log: Log,
+  signal: AbortSignal,
+): Promise<Membership & { readonly key: string }> {
+  const keyFile = join(folder, KEY_FILE);
+  for (let isKeyReplaced = false;;) {
+    const key = publicKeyOf(keyFile);
+    try {
+      return { key, ...await enter(invitation, key, dbPath, signal) };
+    } catch (error) {
+      if (error instanceof RevokedKeyError && !isKeyReplaced) {
+        log.info("This node's key was revoked; joining with a new key");
+        // A broker role that the node had belongs to the old key.
+        new PlanFolder(folder).retire();
+        rmSync(keyFile);
+        isKeyReplaced = true;
+      } else if (error instanceof GatewayUnavailableError && readMember(folder) === undefined) {
+        // The gateway waits several seconds before it sends this response, which paces the retries.
+        log.warn("Cannot join yet; retrying", { reason: error.message });
+      } else throw error;
+    }
   }
 }
 

@@ -15,6 +15,8 @@ import { openOutlets, type Outlets } from "./route_proxy.ts";
 import { type BrokerPorts, type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
 import { requireRoom } from "./disk_space_check.ts";
 import { syncDirectory } from "../../runtime/atomic_file.ts";
+import { copyPeerRevocations } from "../gateway/revocation_sync.ts";
+import { withoutRevoked } from "../server/authorized_keys.ts";
 
 const NAME = "marmot";
 const LOOK_MS = 200;
@@ -46,6 +48,7 @@ export class ClusterBroker {
     const folder = new PlanFolder(options.folder);
     // one that was here before has them already
     if (!existsSync(brokerFiles(folder.path).store)) await requireRoom(options.folder, plan.bytes ?? 0);
+    await copyPeerRevocations(options.folder, plan, key);
     const ports = await freePorts(folder, log);
     const others = plan.members.filter((member) => member.key !== key);
     const outlets = await openOutlets(others);
@@ -56,7 +59,7 @@ export class ClusterBroker {
     const known = () => {
       const members = folder.read()?.members ?? [];
       outlets.lead(others.map((other) => (members.find((member) => member.key === other.key) ?? other).addresses));
-      return users();
+      return withoutRevoked(options.folder, users());
     };
     try {
       const listen = options.listen ?? ports.clients;

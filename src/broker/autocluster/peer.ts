@@ -132,7 +132,14 @@ export class Companion {
     followed.registry.onChange?.(BROKERS, () => this.#changed.ring());
     // at once, too: it may be another broker
     followed.onConnection(() => this.#changed.ring());
+    this.#followRevocations();
     this.#running ??= this.#run();
+  }
+
+  #followRevocations(): void {
+    if (this.#followed === undefined) return;
+    const { key, name } = this.options;
+    this.#door?.revocations.follow({ registry: this.#followed.registry, key, name, isSeed: false });
   }
 
   /** @returns with the names of those that are missing, while its broker is in a cluster without a majority */
@@ -389,6 +396,7 @@ export class Companion {
       recall: async (key: string) => this.#followed && await recall(this.#plans, this.#followed.registry, key),
     };
     this.#door = new Door(folder, host, flags, this.log);
+    this.#followRevocations();
     return settings;
   }
 }

@@ -380,7 +380,10 @@ export class Founder {
   }
 
   async #tell(cluster: ClusterPlan): Promise<void> {
-    await changeFact(this.founding.registry, (fact) => ({ ...fact, cluster, informed: [] }));
+    await changeFact(this.founding.registry, (fact) => {
+      // A new cluster has a new secret, and `servers` must list only the nodes that know it.
+      return { ...fact, cluster, informed: [], servers: cluster.ready ? fact.servers : {} };
+    });
   }
 
   #within(ms: number): AbortSignal {

@@ -2,6 +2,7 @@
 import { hostname } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "node:tls";
+import * as v from "valibot";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { connectFailure } from "../../nats/errors.ts";
 import { firstThatWorks } from "../../nats/staggered_connect.ts";
@@ -9,11 +10,18 @@ import type { JoinAnswer, JoinRequest } from "./server.ts";
 import type { Invitation } from "./invitation.ts";
 import { JOIN_PROTOCOL } from "./tls_proxy.ts";
 import { DOOR_ADVICE, DOOR_NAME } from "../../nats/address.ts";
+import { revocationsSchema } from "./access_registry.ts";
 
 const TIMEOUT_MS = 10_000;
 /** How long other doors may take once one has answered */
 const OTHERS_MS = 2_000;
 const NOBODY: JoinRequest = { secret: "", key: "", name: "" };
+
+/** The invitation is valid, but the node must join with a new key. */
+export class RevokedKeyError extends MarmotError {}
+
+/** The gateway cannot validate invitations until it reaches its cluster. */
+export class GatewayUnavailableError extends BrokerUnreachableError {}
 
 export interface Membership {
   /** of the door's addresses, the one that was reached in front */
@@ -52,7 +60,10 @@ export async function enter(
     throw unreachable([`${reached}: ${error.message}`]);
   });
   if ("refusal" in answer) {
-    throw new MarmotError(`Cannot join the cluster: ${answer.refusal}. Ask for another one.`, EXIT.refused);
+    const message = `Cannot join the cluster: ${answer.refusal}.`;
+    if (answer.code === "key-revoked") throw new RevokedKeyError(message, EXIT.refused);
+    if (answer.code === "unavailable") throw new GatewayUnavailableError(message);
+    throw new MarmotError(`${message} Ask for another one.`, EXIT.refused);
   }
   return { addresses: [reached, ...addresses.filter((other) => other !== reached)], flags: answer.flags };
 }
@@ -115,6 +126,12 @@ export async function clustersAt(
   const isThere = answer !== undefined;
   if (!isThere || !("refusal" in answer)) return { isThere, shared: undefined, over: [], part: undefined };
   return { isThere, shared: answer.cluster, over: answer.over ?? [], part: answer.part };
+}
+
+/** Returns a gateway's revocations; older versions report none. Rejects if the gateway is unreachable. */
+export async function fetchRevocations(address: string, authority: string, signal: AbortSignal): Promise<string[]> {
+  const response = await ask(address, authority, { ...NOBODY, revocations: true }, signal);
+  return "revoked" in response ? v.parse(revocationsSchema, response.revoked) : [];
 }
 
 /** Gives a node the secret of a cluster that it has a part in. Resolves once it has it. */

@@ -3,9 +3,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../core/runtime_interface.ts";
 import { PlanFolder } from "../server/cluster_topology.ts";
 import { hostPort } from "../server/server_config.ts";
-import { DoorFolder } from "./store.ts";
+import { DoorFolder, type Rejection } from "./store.ts";
 import { isProven } from "./key_proof.ts";
 import { type Inside, openTunnel, type Tunnel } from "./tls_proxy.ts";
+import { RevocationSync } from "./revocation_sync.ts";
 
 /** How often it is looked whether somebody was invited, or is to be let in no more, ms */
 const LOOK_MS = 1_000;
@@ -33,20 +34,26 @@ export interface JoinRequest {
   readonly name: string;
   /** that the key is its own: see proof.ts */
   readonly proof?: string | undefined;
+  /** Requests the gateway's revocations instead of membership. */
+  readonly revocations?: true;
 }
 
 /** What it is told. */
-export type JoinAnswer = { readonly flags: readonly string[] } | {
-  readonly refusal: string;
-  /** of the three brokers that this node's is one of, if that of the node that asks is, too */
-  readonly cluster?: string | undefined;
-  /** ids of the clusters that this node has taken over */
-  readonly over?: readonly string[];
-  /** what the node that asks may have forgotten of that cluster, if it has proven who it is; null when nobody knows it for now */
-  readonly part?: unknown;
-};
+export type JoinAnswer =
+  | { readonly flags: readonly string[] }
+  | Rejection & {
+    /** This gateway's revoked public nkeys and invitation IDs, if requested. Neither is a secret. */
+    readonly revoked?: readonly string[];
+    /** of the three brokers that this node's is one of, if that of the node that asks is, too */
+    readonly cluster?: string | undefined;
+    /** ids of the clusters that this node has taken over */
+    readonly over?: readonly string[];
+    /** what the node that asks may have forgotten of that cluster, if it has proven who it is; null when nobody knows it for now */
+    readonly part?: unknown;
+  };
 
 export class Door {
+  readonly revocations: RevocationSync;
   private readonly ended = new AbortController();
   private readonly folder: DoorFolder;
   private readonly plans: PlanFolder;
@@ -70,6 +77,7 @@ export class Door {
     this.plans = new PlanFolder(nodeFolder);
     this.folder = new DoorFolder(nodeFolder);
     this.seen = this.folder.version;
+    this.revocations = new RevocationSync(nodeFolder, () => this.reloadIfChanged(), log, this.ended.signal);
     this.watching = this.watch();
   }
 
@@ -89,11 +97,15 @@ export class Door {
     for (; !signal.aborted; await sleep(LOOK_MS, undefined, { signal }).catch(() => {})) {
       try {
         await this.open();
-        if (this.folder.version !== this.seen) await this.tellBroker();
+        await this.reloadIfChanged();
       } catch (error) {
         this.fail(error);
       }
     }
+  }
+
+  private async reloadIfChanged(): Promise<void> {
+    if (this.folder.version !== this.seen) await this.tellBroker();
   }
 
   /** A second time would end connections that are being made. */
@@ -150,7 +162,8 @@ export class Door {
   }
 
   private async admit(text: string): Promise<JoinAnswer> {
-    const { secret, key, name, proof } = requestOf(text);
+    const { secret, key, name, proof, revocations } = requestOf(text);
+    if (revocations) return { refusal: "there is no invitation", revoked: this.folder.revocations() };
     // `marmot invite` asks whether this is the door; a broker, whether the others went on without it
     if (secret === "") {
       const [cluster, over] = [this.plans.clusterOf(key), this.plans.takenOver];
@@ -162,10 +175,14 @@ export class Door {
     if (this.host.receive?.(secret) === true) return { flags: [] };
     // the node that makes a cluster is early, and tries again
     if (key === "") return { refusal: "there is no plan for a cluster" };
-    const refusal = this.folder.admit(secret, key, name, new Date());
-    if (refusal !== undefined) {
-      this.log.warn("A node that wants to join is refused", { name, reason: refusal });
-      return { refusal };
+    // The invitation may have been revoked on another node while this gateway was offline.
+    if (this.folder.hasInvitation(secret) && !await this.revocations.refresh()) {
+      return { refusal: "the inviting node cannot reach its cluster to validate the invitation", code: "unavailable" };
+    }
+    const rejection = this.folder.admit(secret, key, name, new Date());
+    if (rejection !== undefined) {
+      this.log.warn("A node that wants to join is refused", { name, reason: rejection.refusal });
+      return rejection;
     }
     await this.tellBroker();
     this.log.info("A node has joined", { name });
@@ -185,11 +202,12 @@ export function requestOf(text: string): JoinRequest {
   } catch {
     // refused, since it has no secret
   }
-  const { secret = "", key, name, proof } = found;
+  const { secret = "", key, name, proof, revocations } = found;
   return {
     secret: String(secret),
     key: String(key),
     name: String(name).slice(0, 200),
     proof: proof === undefined ? undefined : String(proof),
+    ...(revocations === true ? { revocations } : {}),
   };
 }

@@ -3,13 +3,15 @@
  * or removed in one step: so `marmot invite` and the Marmot that runs need no lock between them.
  */
 import { createHash, randomBytes } from "node:crypto";
-import { mkdirSync, readFileSync, rmSync, statSync } from "node:fs";
-import { join } from "node:path";
+import { existsSync, lchownSync, mkdirSync, readFileSync, rmSync, statSync } from "node:fs";
+import { dirname, join } from "node:path";
+import process from "node:process";
 import * as v from "valibot";
 import { type HostPort, hostPort } from "../server/server_config.ts";
 import type { Certificates } from "./certificate_authority.ts";
-import { writeFileAtomic } from "../../runtime/atomic_file.ts";
-import { gatewayDirectory, memberKeys, PUBLIC_KEY, RECORD_SUFFIX } from "../server/authorized_keys.ts";
+import { syncDirectory, writeFileAtomic } from "../../runtime/atomic_file.ts";
+import { gatewayDirectory, listRecords, memberKeys, PUBLIC_KEY, RECORD_SUFFIX } from "../server/authorized_keys.ts";
+import type { IssuedInvitation } from "./access_registry.ts";
 
 const FOLDER_MODE = 0o700;
 const SECRET_BYTES = 16;
@@ -32,6 +34,13 @@ export type DoorSettings = v.InferOutput<typeof doorSchema>;
 export interface Member extends v.InferOutput<typeof memberSchema> {
   /** public nkey, which the broker knows it by */
   readonly key: string;
+}
+
+/** Why a node cannot join. */
+export interface Rejection {
+  readonly refusal: string;
+  /** Set if the invitation may still work: with a new key, or once the gateway reaches its cluster. */
+  readonly code?: "key-revoked" | "unavailable";
 }
 
 export class DoorFolder {
@@ -67,12 +76,13 @@ export class DoorFolder {
     rmSync(join(this.folder, FAILURE + RECORD_SUFFIX), { force: true });
   }
 
-  /** Another number after each change of settings or members. */
+  /** Another number after each change of settings, members or revoked keys. */
   get version(): string {
     const changed = ["door.json", "members"].map((name) =>
       statSync(join(this.folder, name), { throwIfNoEntry: false })
     );
-    return changed.map((found) => found?.mtimeMs ?? 0).join();
+    const revokedKeys = this.revocations().filter((id) => PUBLIC_KEY.test(id));
+    return [...changed.map((found) => found?.mtimeMs ?? 0), revokedKeys.length].join();
   }
 
   /** @param expires ms since 1970. @returns the secret that whoever has it may come in by */
@@ -86,16 +96,25 @@ export class DoorFolder {
    * Lets a node in, and the same node again: its first answer may have been lost.
    * @returns why not
    */
-  admit(secret: string, key: string, name: string, now: Date): string | undefined {
-    if (!PUBLIC_KEY.test(key)) return "it gave no key";
+  admit(secret: string, key: string, name: string, now: Date): Rejection | undefined {
+    if (!PUBLIC_KEY.test(key)) return { refusal: "it gave no key" };
     const invitation = this.read(invitationSchema, invitationName(secret));
-    if (invitation === undefined) return "there is no such invitation";
+    if (invitation === undefined) return { refusal: "there is no such invitation" };
     const { uses, expires, used } = invitation;
     if (used.includes(key)) {
-      return this.members().some((member) => member.key === key) ? undefined : "this node was forgotten since";
+      return this.members().some((member) => member.key === key)
+        ? undefined
+        : { refusal: "this node was forgotten since" };
     }
-    if (now.getTime() > expires) return "the invitation has expired";
-    if (used.length >= uses) return "the invitation was used already";
+    const revoked = this.revocations();
+    if ([invitationId(secret), ...used].some((id) => revoked.includes(id))) {
+      return { refusal: "the invitation was revoked" };
+    }
+    if (now.getTime() > expires) return { refusal: "the invitation has expired" };
+    if (used.length >= uses) return { refusal: "the invitation was used already" };
+    if (revoked.includes(key)) {
+      return { refusal: "this node's key was revoked; delete its member.nkey file", code: "key-revoked" };
+    }
     this.write(`members/${key}`, { name, since: now.toISOString() });
     this.write(invitationName(secret), { ...invitation, used: [...used, key] });
     return undefined;
@@ -110,15 +129,57 @@ export class DoorFolder {
 
   /** Lets these in as well, which others have let in before. @param nodes public nkeys, and names where they are known */
   keep(nodes: readonly (readonly [key: string, name: string | undefined])[], now: Date): void {
-    const known = new Set(this.members().map(({ key }) => key));
+    const known = new Set([...memberKeys(this.nodeFolder), ...this.revocations()]);
     const since = now.toISOString();
     for (const [key, name = "let in by another node"] of nodes) {
       if (!known.has(key)) this.write(`members/${key}`, { name, since });
     }
   }
 
-  remove({ key }: Member): void {
-    rmSync(join(this.folder, "members", key + RECORD_SUFFIX), { force: true });
+  /** Returns the keys of the current members and of all nodes that ever used one of this gateway's invitations. */
+  admittedKeys(): string[] {
+    return [...new Set([...memberKeys(this.nodeFolder), ...this.invitations().flatMap(({ used }) => used)])];
+  }
+
+  hasInvitation(secret: string): boolean {
+    return this.read(invitationSchema, invitationName(secret)) !== undefined;
+  }
+
+  invitations(): IssuedInvitation[] {
+    return listRecords(this.nodeFolder, "invitations").flatMap((id) => {
+      try {
+        const invitation = this.read(invitationSchema, `invitations/${id}`);
+        return invitation === undefined ? [] : [{ id, ...invitation }];
+      } catch (error) {
+        // Older versions left unreadable files when run as root. Such an invitation admits no node.
+        if (error instanceof Error && "code" in error && error.code === "EACCES") return [];
+        throw error;
+      }
+    });
+  }
+
+  activeInvitations(nowMs: number): IssuedInvitation[] {
+    return this.invitations().filter(({ uses, used, expires }) => used.length < uses && nowMs <= expires);
+  }
+
+  /** Returns the revoked public nkeys and invitation IDs. */
+  revocations(): string[] {
+    return listRecords(this.nodeFolder, "revoked");
+  }
+
+  /** Permanently revokes keys and invitations. Revoking a key also voids the invitations that it used. Idempotent. */
+  revoke(ids: readonly string[]): void {
+    const revoked = new Set(ids);
+    if (revoked.size === 0) return;
+    for (const id of revoked.difference(new Set(this.revocations()))) this.write(`revoked/${id}`, {});
+    // Older versions ignore revoked/, so the member and invitation records must also deny access.
+    for (const key of listRecords(this.nodeFolder, "members")) {
+      if (revoked.has(key)) rmSync(join(this.folder, "members", key + RECORD_SUFFIX), { force: true });
+    }
+    for (const { id, ...invitation } of this.invitations()) {
+      const isVoid = [id, ...invitation.used].some((entry) => revoked.has(entry));
+      if (isVoid && invitation.uses > 0) this.write(`invitations/${id}`, { ...invitation, uses: 0 });
+    }
   }
 
   private read<S extends v.GenericSchema>(schema: S, name: string): v.InferOutput<S> | undefined {
@@ -131,16 +192,32 @@ export class DoorFolder {
   }
 
   private write(name: string, value: unknown): void {
-    for (const folder of ["", "invitations", "members"]) {
-      mkdirSync(join(this.folder, folder), { recursive: true, mode: FOLDER_MODE });
+    for (const folder of ["", "invitations", "members", "revoked"]) {
+      const path = join(this.folder, folder);
+      if (existsSync(path)) continue;
+      mkdirSync(path, { recursive: true, mode: FOLDER_MODE });
+      this.inheritOwner(path);
+      syncDirectory(dirname(path));
     }
-    writeFileAtomic(join(this.folder, name + RECORD_SUFFIX), `${JSON.stringify(value)}\n`);
+    const file = join(this.folder, name + RECORD_SUFFIX);
+    writeFileAtomic(file, `${JSON.stringify(value)}\n`);
+    this.inheritOwner(file);
+  }
+
+  /** Keeps a path that a command created as root readable by the user that runs the node. */
+  private inheritOwner(path: string): void {
+    const { uid, gid } = statSync(this.nodeFolder);
+    if (process.getuid?.() === 0 && statSync(path).uid !== uid) lchownSync(path, uid, gid);
   }
 }
 
 /** The secret itself is not kept. */
 function invitationName(secret: string): string {
-  return `invitations/${createHash("sha256").update(secret).digest("hex")}`;
+  return `invitations/${invitationId(secret)}`;
+}
+
+export function invitationId(secret: string): string {
+  return createHash("sha256").update(secret).digest("hex");
 }
 
 function isMissing(error: unknown): boolean {

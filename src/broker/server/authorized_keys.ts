@@ -12,7 +12,12 @@ export function gatewayDirectory(nodeFolder: string): string {
 
 /** Returns the public nkeys of the nodes that joined through this node's gateway. */
 export function memberKeys(nodeFolder: string): string[] {
-  return listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY.test(key));
+  return withoutRevoked(nodeFolder, listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY.test(key)));
+}
+
+export function withoutRevoked(nodeFolder: string, keys: readonly string[]): string[] {
+  const revoked = new Set(listRecords(nodeFolder, "revoked"));
+  return keys.filter((key) => !revoked.has(key));
 }
 
 /** Returns the sorted names, without suffix, of the records in a subdirectory of the gateway's directory. */

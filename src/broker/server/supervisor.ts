@@ -264,6 +264,7 @@ class SupervisedServer implements EmbeddedServer {
   /** One start. @throws MarmotError */
   async #launch(): Promise<void> {
     await removeRunFiles(this.files);
+    const users = this.#users().join();
     this.#configure();
     const tail = await ServerLogTail.atEnd(this.files.log);
     const started = ServerProcess.start(this.binary.path, this.files);
@@ -273,6 +274,8 @@ class SupervisedServer implements EmbeddedServer {
     try {
       const waiting = (ms: number) => void this.#sayStarting(tail, lines, ms);
       this.#pid = await started.ready(this.files, this.#stopping.signal, waiting);
+      // A starting server cannot be reloaded, so it may have missed a revocation.
+      if (this.#users().join() !== users) await this.reload();
     } catch (error) {
       await started.stop();
       this.#stopping.signal.throwIfAborted();
@@ -282,11 +285,14 @@ class SupervisedServer implements EmbeddedServer {
     }
   }
 
-  #configure(): void {
+  #users(): string[] {
     const { configuration, options } = this.prepared;
     const members = options.users?.() ?? memberKeys(options.folder);
-    const users = [...new Set([...configuration.users, ...members])];
-    const wanted = { ...configuration, users, listen: this.#listen };
+    return [...new Set([...configuration.users, ...members])];
+  }
+
+  #configure(): void {
+    const wanted = { ...this.prepared.configuration, users: this.#users(), listen: this.#listen };
     writeConfiguration(this.files, configurationText(this.files, wanted));
   }
 

@@ -97,6 +97,12 @@ Run it where the embedded broker runs. What the other machine sends and gets is 
 Examples:
   marmot invite --db-path my.db > invitation     on this machine; take the file to the other one
   marmot --db-path my.db --join invitation       there: gets the database, and replicates from then on
+  marmot invite --db-path my.db --list           on any node: show the IDs for --revoke
+`;
+
+export const FORGET_HELP = `${COMMAND_HELP}
+Run it on any other node. It revokes the node's key and the invitation that the node used, and waits for the running
+gateways to confirm. To forget a node that has run one of the cluster's brokers, run \`marmot cluster shrink\` first.
 `;
 
 export const RUN_HELP = `${COMMAND_HELP}

@@ -13,6 +13,7 @@ import {
   CLUSTER_HELP,
   COMMAND_HELP,
   DESCRIPTION,
+  FORGET_HELP,
   INVITE_HELP,
   PROGRAM_HELP,
   RESTORE_HELP,
@@ -26,6 +27,7 @@ import {
   WAIT_HELP,
 } from "./help.ts";
 import type { ClusterRequest, ConflictsRequest, InviteRequest, WaitRequest } from "./requests.ts";
+import { inviteRequest } from "./invite.ts";
 
 /** What to do, and the flags that configure it. */
 export type Invocation =
@@ -150,7 +152,7 @@ class Parser {
       .addHelpText("after", COMMAND_HELP);
     this.#command("nodes", "list the nodes of the cluster, and how each is doing").option("--json", "as JSON")
       .addHelpText("after", COMMAND_HELP);
-    this.#command("forget", "shut a node out for good: marmot forget NODE").addHelpText("after", COMMAND_HELP);
+    this.#command("forget", "shut a node out for good: marmot forget NODE").addHelpText("after", FORGET_HELP);
     this.#command("schema", "show how the schemas of all nodes differ, and decide: marmot schema replicated")
       .option("--json", "as JSON").option("--drop <TABLE>", "drop a table on all nodes that one has dropped")
       .option("--decide", "where nodes differ, this one's schema counts").addHelpText("after", SCHEMA_HELP);
@@ -164,7 +166,9 @@ class Parser {
     this.#command("invite", "print the line by which a node of another machine joins")
       .option("--uses <N>", "for so many nodes, instead of one")
       .option("--expires <DURATION>", "good for so long, instead of 1h")
-      .option("--address <HOST:PORT>", "where the other machine reaches this one").addHelpText("after", INVITE_HELP);
+      .option("--address <HOST:PORT>", "where the other machine reaches this one")
+      .option("--list", "list the active invitations of the cluster")
+      .option("--revoke <ID>", "revoke an invitation").addHelpText("after", INVITE_HELP);
     this.#addBackupCommands();
   }
 
@@ -250,7 +254,7 @@ class Parser {
       case "nodes":
         return { command, flags, json: own.json === true };
       case "invite":
-        return { command, flags, ...textsOf(own, ["uses", "expires", "address"]) };
+        return { command, flags, ...inviteRequest(own) };
       case "verify":
         return { flags, ...verifyRequested(own) };
       case "restore":

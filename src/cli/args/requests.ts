@@ -23,6 +23,10 @@ export interface InviteRequest {
   readonly expires: string | undefined;
   /** HOST:PORT where the new node reaches this machine */
   readonly address: string | undefined;
+  /** List the active invitations instead of creating one. */
+  readonly list?: boolean | undefined;
+  /** ID of an invitation to revoke instead of creating one */
+  readonly revoke?: string | undefined;
 }
 
 export interface WaitRequest {

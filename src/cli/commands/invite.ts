@@ -3,7 +3,7 @@ import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { makeCertificates } from "../../broker/gateway/certificate_authority.ts";
-import { DoorFolder, type DoorSettings } from "../../broker/gateway/store.ts";
+import { DoorFolder, type DoorSettings, invitationId } from "../../broker/gateway/store.ts";
 import { lineOf } from "../../broker/gateway/invitation.ts";
 import { answers } from "../../broker/gateway/client.ts";
 import { PlanFolder } from "../../broker/server/cluster_topology.ts";
@@ -13,6 +13,7 @@ import type { Clock } from "../../core/runtime_interface.ts";
 import { addressesOf, doorAddress } from "../../app/local_addresses.ts";
 import { recallJoin } from "../../app/join_info.ts";
 import type { InviteRequest } from "../args/requests.ts";
+import { SHOWN_ID } from "./nodes.ts";
 
 const DEFAULT_EXPIRES = "1h";
 /** A Marmot that runs opens its door within this time, ms */
@@ -58,13 +59,17 @@ export async function invite(
   const until = Date.now() + expires;
   if (until > LATEST) throw usage(`--expires ${request.expires}`, "it is too long");
   const addresses = address === undefined ? addressesOf(settings.listen) : [hostPort(address)];
-  const line = lineOf({ addresses, authority: settings.authority, secret: folder.invite(uses, until), expires: until });
+  const secret = folder.invite(uses, until);
+  const line = lineOf({ addresses, authority: settings.authority, secret, expires: until });
   const forwarded = address !== undefined && address.port !== settings.listen.port;
   const nodes = uses === 1 ? "one node" : `${uses} nodes`;
   const note = `Good for ${nodes} until ${new Date(until).toISOString()}. Keep it secret. On the other machine:\n` +
     `marmot --db-path my.db --join INVITATION\nIt comes in on port ${settings.listen.port} of this machine, which a ` +
     "firewall must let through" + (forwarded ? `, and to which ${request.address} must lead.` : ".");
-  return { line, note };
+  return {
+    line,
+    note: `${note}\nIts ID for \`marmot invite --revoke\` is ${invitationId(secret).slice(0, SHOWN_ID)}.`,
+  };
 }
 
 /** Once it is open, it keeps its port: nodes that have joined know it. */

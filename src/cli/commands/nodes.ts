@@ -1,13 +1,10 @@
-/** `marmot nodes` and `marmot forget`: who belongs to a cluster, how each node is doing, and who does not belong to it any more. */
+/** `marmot nodes`: lists the nodes of a cluster and their state. */
 import { errors } from "@nats-io/transport-node";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
-import { DoorFolder } from "../../broker/gateway/store.ts";
-import { PlanFolder, withdraw } from "../../broker/server/cluster_topology.ts";
-import { findDatabase } from "../../state/data_directory.ts";
 import { onceReached } from "../../sqlite/driver/retry.ts";
-import { type ListedNode, listNodes, removeFromRoll } from "../../cluster/node_directory.ts";
+import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { lastMade, type Made } from "../../backup/snapshot/scheduler.ts";
 import { readManifests } from "../../backup/snapshot/manifest.ts";
@@ -51,45 +48,6 @@ function newestIn(made: readonly Made[]): string {
   const newest = made.at(-1);
   if (newest === undefined) return "There is no snapshot yet.";
   return `The newest snapshot is of ${newest.time}, in ${newest.store}.`;
-}
-
-/**
- * @param name the beginning of a node's id, or its machine and file
- * @throws MarmotError (refused) for one that runs, and can't be shut out from here, or that had something to publish
- */
-export async function forget(asking: Asking, name: string, force: boolean): Promise<string> {
-  return await withBroker(asking, async (broker) => {
-    const node = nodeCalled(name, await listNodes(broker, asking.runtime, asking.signal), `forget ${name}`);
-    const place = findDatabase(asking.dbPath, false);
-    const plan = new PlanFolder(place.folder).read();
-    // one that is only tried, or was given up, has none of the streams
-    if (plan?.ready === true && plan.members.some(({ key }) => key === node.key)) {
-      throw new MarmotError(
-        `Cannot forget ${name}: its broker is one of the three that store the changes of all nodes.`,
-        EXIT.refused,
-      );
-    }
-    const folder = new DoorFolder(place.folder);
-    const member = folder.members().find(({ key }) => key === node.key);
-    if (node.state === "runs" && member === undefined) {
-      throw new MarmotError(
-        `Cannot forget ${name}: it runs, and did not come by an invitation from here. Stop it first.`,
-        EXIT.refused,
-      );
-    }
-    if (node.pending > 0 && !force) {
-      throw new MarmotError(
-        `Cannot forget ${name}: ${node.pending} changes were on no other node at ${node.time}, and are lost without it. ` +
-          "Start it until it has published them, or give --force.",
-        EXIT.refused,
-      );
-    }
-    if (member !== undefined) folder.remove(member);
-    if (node.key !== undefined) await withdraw(broker.registry, node.key);
-    await removeFromRoll(broker.registry, [node.id]);
-    const lost = `${node.pending} changes that were on no other node at ${node.time} are lost with it.`;
-    return node.pending > 0 ? `Forgot ${node.name}. ${lost}` : `Forgot ${node.name}.`;
-  });
 }
 
 /**
@@ -176,7 +134,7 @@ function brokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNod
   return aligned([["broker", "node", "state", "leads", "streams", "copies"], ...rows]).join("\n");
 }
 
-function aligned(rows: readonly (readonly string[])[]): string[] {
+export function aligned(rows: readonly (readonly string[])[]): string[] {
   const widths = rows[0]!.map((_, column) => Math.max(...rows.map((row) => row[column]!.length)));
   return rows.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
 }

@@ -1,0 +1,125 @@
+/** Keeps a gateway's stored revocations in step with the rest of the cluster. */
+import { setTimeout as sleep } from "node:timers/promises";
+import { Alarm, sleepUnless, untilAborted } from "../../core/async.ts";
+import { BrokerUnreachableError } from "../../core/errors.ts";
+import { Repetitions } from "../../core/log_throttle.ts";
+import type { Log } from "../../core/runtime_interface.ts";
+import { type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
+import { ACCESS_KEY, type AccessRegistry, publishReport, readAccess } from "./access_registry.ts";
+import { fetchRevocations } from "./client.ts";
+import { DoorFolder } from "./store.ts";
+
+/** Polling covers lost notifications and invitations that `marmot invite` has written. */
+const POLL_INTERVAL_MS = 2_000;
+const PEER_TIMEOUT_MS = 2_000;
+/** Shorter than the timeout of a join request. */
+const REFRESH_TIMEOUT_MS = 7_000;
+const WARNING_INTERVAL_MS = 600_000;
+
+/** A node's connection to the registry, and its identity there. */
+export interface GatewaySession {
+  readonly registry: AccessRegistry;
+  /** Public nkey of the node */
+  readonly key: string;
+  readonly name: string;
+  readonly isSeed: boolean;
+}
+
+export class RevocationSync {
+  readonly #store: DoorFolder;
+  readonly #plans: PlanFolder;
+  readonly #wake = new Alarm();
+  readonly #warnings = new Repetitions(WARNING_INTERVAL_MS);
+  /** Callers of `refresh` that wait for the next successful round */
+  readonly #waiters = new Set<() => void>();
+  #session: GatewaySession | undefined;
+  #unsubscribe: (() => void) | undefined;
+  #hasSynced = false;
+
+  /** @param reloadBroker makes the broker enforce the stored revocations */
+  constructor(
+    nodeFolder: string,
+    private readonly reloadBroker: () => Promise<void>,
+    private readonly log: Log,
+    private readonly signal: AbortSignal,
+  ) {
+    this.#store = new DoorFolder(nodeFolder);
+    this.#plans = new PlanFolder(nodeFolder);
+  }
+
+  /** True once this process has applied the registry's revocations. */
+  get hasSynced(): boolean {
+    return this.#hasSynced;
+  }
+
+  /** Syncs through this session until it is replaced or the signal is aborted. */
+  follow(session: GatewaySession): void {
+    const isFirst = this.#session === undefined;
+    this.#session = session;
+    this.#unsubscribe?.();
+    this.#unsubscribe = session.registry.onChange?.(ACCESS_KEY, () => this.#wake.ring());
+    if (isFirst) void this.#run();
+    else this.#wake.ring();
+  }
+
+  /** Applies every revocation published before this call. Returns false if the registry cannot be read in time. */
+  async refresh(): Promise<boolean> {
+    const { promise, resolve } = Promise.withResolvers<void>();
+    this.#waiters.add(resolve);
+    this.#wake.ring();
+    const limit = AbortSignal.timeout(REFRESH_TIMEOUT_MS);
+    const isCurrent = await untilAborted(promise, limit).then(() => true, () => false);
+    this.#waiters.delete(resolve);
+    return isCurrent;
+  }
+
+  async #run(): Promise<void> {
+    while (!this.signal.aborted) {
+      const woken = this.#wake.next();
+      await this.#sync(this.#session!).catch((error) => this.#logFailure(error));
+      await sleepUnless(woken, (signal) => sleep(POLL_INTERVAL_MS, undefined, { signal, ref: false }));
+    }
+    this.#unsubscribe?.();
+  }
+
+  async #sync({ registry, key, name, isSeed }: GatewaySession): Promise<void> {
+    const store = this.#store;
+    const admitted = store.admittedKeys();
+    // A gateway that has no broker and has invited nobody grants no access.
+    if (this.#plans.read() === undefined && admitted.length === 0 && store.invitations().length === 0) return;
+    const waiters = [...this.#waiters];
+    const { revoked } = await readAccess(registry);
+    if (this.signal.aborted) return;
+    store.revoke(revoked);
+    const applied = store.revocations();
+    await this.reloadBroker();
+    this.#hasSynced = true;
+    for (const resolve of waiters) resolve();
+    const invitations = store.activeInvitations(Date.now());
+    await publishReport(registry, key, { name, isSeed, admitted, applied, invitations });
+  }
+
+  #logFailure(error: unknown): void {
+    const reason = String(error);
+    if (this.signal.aborted || !this.#warnings.isNew(reason, performance.now())) return;
+    // The node reports broker outages separately.
+    const level = error instanceof BrokerUnreachableError ? "debug" : "warn";
+    this.log[level]("Cannot sync revocations with the cluster; retrying", { reason });
+  }
+}
+
+/**
+ * Copies the revocations of the other reachable gateways. This runs before a clustered broker starts, when the registry
+ * is not yet readable, so that the broker does not accept a node that was forgotten while the broker was down.
+ */
+export async function copyPeerRevocations(nodeFolder: string, { members }: ClusterPlan, key: string): Promise<void> {
+  const signal = AbortSignal.timeout(PEER_TIMEOUT_MS);
+  const responses = await Promise.allSettled(
+    members.filter((member) => member.key !== key).map(({ addresses, authority }) =>
+      Promise.any(addresses.map((address) => fetchRevocations(address, authority, signal)))
+    ),
+  );
+  new DoorFolder(nodeFolder).revoke(
+    responses.flatMap((response) => response.status === "fulfilled" ? response.value : []),
+  );
+}

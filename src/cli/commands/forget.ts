@@ -1,0 +1,137 @@
+/** `marmot forget`: revokes a node's access and removes the node from the node directory. */
+import { publishRevocation, readAccess } from "../../broker/gateway/access_registry.ts";
+import { revocationProgress } from "../../broker/gateway/revocation_progress.ts";
+import { DoorFolder } from "../../broker/gateway/store.ts";
+import { type BrokersFact, readFact, withdraw } from "../../broker/server/cluster_topology.ts";
+import { type ListedNode, listNodes, removeFromRoll } from "../../cluster/node_directory.ts";
+import type { Registry } from "../../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { readMember } from "../../state/membership_file.ts";
+import { awaitConfirmation } from "./invitations.ts";
+import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
+
+const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
+const SEE_MANUAL = 'See "Revoking access" in docs/SECURITY.md';
+
+/**
+ * @param name a prefix of the node's ID, or its machine and file
+ * @throws MarmotError if the node cannot be locked out, or if a gateway does not confirm the revocation
+ */
+export async function forget(asking: Asking, name: string, force: boolean): Promise<string> {
+  return await withBroker(asking, async (broker) => {
+    const { registry } = broker;
+    const nodes = await listNodes(broker, asking.runtime, asking.signal);
+    const node = nodeCalled(name, nodes, `forget ${name}`);
+    const { folder } = findDatabase(asking.dbPath, false);
+    const reject = (reason: string | undefined) => {
+      if (reason !== undefined) throw new MarmotError(`Cannot forget ${name}: ${reason}.`, EXIT.refused);
+    };
+    reject(brokerObstacle(node, await readFact(registry), force));
+    reject(nodeObstacle(node, nodes, readMember(folder)?.key, force));
+    const lines = node.key === undefined
+      ? [
+        `Forgot ${node.name} in the node list only. No access was revoked: the node did not join by invitation, and can ` +
+        "reconnect until you replace the credentials that it uses.",
+      ]
+      : [`Forgot ${node.name}.`, ...await revokeKey(asking, registry, node.key, nodes)];
+    // The cluster may have selected the node as a broker since the first check.
+    const brokers = await readFact(registry);
+    reject(brokerObstacle(node, brokers, force));
+    if (knowsClusterSecret(node, brokers)) {
+      lines.push(
+        `Warning: the machine is NOT locked out, because it still has the brokers' shared secret. ${SEE_MANUAL}.`,
+      );
+    }
+    await removeFromRoll(registry, [node.id]);
+    if (node.pending > 0) {
+      lines.push(`${node.pending} changes that were on no other node at ${node.time} are lost with it.`);
+    }
+    return lines.join("\n");
+  });
+}
+
+type NodeIdentity = Pick<ListedNode, "key" | "name" | "server">;
+
+/** Returns why a current or former broker node cannot be forgotten. Revoking its key would not block its routes. */
+export function brokerObstacle(node: NodeIdentity, brokers: BrokersFact, force: boolean): string | undefined {
+  if (brokers.cluster?.members.some(({ key }) => key === node.key)) {
+    return `it runs one of the cluster's brokers and has their shared secret. ${REPLACE_SECRET}`;
+  }
+  if (force || !knowsClusterSecret(node, brokers)) return undefined;
+  return "it has run one of the cluster's brokers, and their shared secret still gives it access. " +
+    `${node.key === undefined ? SEE_MANUAL : REPLACE_SECRET}. If its disk was destroyed or erased, use --force instead`;
+}
+
+function knowsClusterSecret({ key, name, server }: NodeIdentity, { cluster, servers }: BrokersFact): boolean {
+  if (cluster?.ready !== true) return false;
+  if (key !== undefined) return key in servers;
+  // The seed node reports no key.
+  const seed = cluster.members[0]!;
+  return seed.name === name || (server !== undefined && servers[seed.key] === server);
+}
+
+function nodeObstacle(
+  node: ListedNode,
+  nodes: readonly ListedNode[],
+  ownKey: string | undefined,
+  force: boolean,
+): string | undefined {
+  if (node.key === undefined) {
+    if (node.state === "runs") {
+      return "it is running, and has no key to revoke because it did not join by invitation. Stop it first";
+    }
+  } else if (node.key === ownKey) {
+    return "this command connects with that node's key and could not confirm the revocation. Run it on another node";
+  } else if (!force) {
+    const other = nodes.find(({ id, key, state }) => key === node.key && id !== node.id && state === "runs");
+    if (other !== undefined) return `${other.name} is running with the same key. Use --force to lock out both nodes`;
+  }
+  if (node.pending === 0 || force) return undefined;
+  return `${node.pending} changes were on no other node at ${node.time}, and are lost without it. ` +
+    "Start it until it has published them, or give --force";
+}
+
+/** Returns the lines to print, once every running gateway has confirmed the revocation. */
+async function revokeKey(
+  asking: Asking,
+  registry: Registry,
+  key: string,
+  nodes: readonly ListedNode[],
+): Promise<string[]> {
+  const { folder } = findDatabase(asking.dbPath, false);
+  const store = new DoorFolder(folder);
+  const isInviter = store.admittedKeys().includes(key);
+  const reported = Object.values((await readAccess(registry)).gateways).flatMap(({ invitations }) => invitations);
+  const voided = [...reported, ...store.activeInvitations(Date.now())].filter(({ used }) => used.includes(key));
+  await publishRevocation(registry, key);
+  // The local Marmot process may be an older version, which only watches its files.
+  if (isInviter) store.revoke([key]);
+  await withdraw(registry, key);
+  const running = nodes.filter(({ state }) => state === "runs");
+  const isRemovedAtSeed = isInviter && readMember(folder) === undefined;
+  const { unconfirmed, offline } = await awaitConfirmation(asking, async () => {
+    const [access, brokers] = await Promise.all([readAccess(registry), readFact(registry)]);
+    return revocationProgress(key, { access, brokers, running, isRemovedAtSeed });
+  }, ({ unconfirmed }) => unconfirmed.length === 0);
+  if (unconfirmed.length > 0) {
+    throw new MarmotError(
+      `The node may still have access: the revocation is recorded, but ${
+        unconfirmed.join(" and ")
+      } did not confirm it. ` +
+        "Start or upgrade Marmot there and check its log, then run `marmot forget` again.",
+      EXIT.failure,
+    );
+  }
+  // The node may have volunteered as a broker again before it was disconnected.
+  await withdraw(registry, key);
+  return [
+    "Its key and the invitation that it used are revoked.",
+    ...new Set(
+      voided.map(({ id }) =>
+        `Invitation ${id.slice(0, SHOWN_ID)} had uses left. New nodes need a new one from \`marmot invite\`.`
+      ),
+    ),
+    ...offline.map((name) => `${name} is offline and will apply the revocation when it returns.`),
+  ];
+}

@@ -1,0 +1,110 @@
+/** `marmot invite --list` and `--revoke`: manages the invitations of all gateways. */
+import {
+  type Access,
+  type IssuedInvitation,
+  publishRevocation,
+  readAccess,
+} from "../../broker/gateway/access_registry.ts";
+import { DoorFolder } from "../../broker/gateway/store.ts";
+import { readFact } from "../../broker/server/cluster_topology.ts";
+import { nameOfHere } from "../../app/local_addresses.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import { onceReached } from "../../sqlite/driver/retry.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { readMember } from "../../state/membership_file.ts";
+import { aligned, type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
+
+const CONFIRMATION_TIMEOUT_MS = 15_000;
+const POLL_INTERVAL_MS = 100;
+const ID_PREFIX = new RegExp(`^[0-9a-f]{${SHOWN_ID},64}$`);
+
+/** Returns a table of the invitations that can still be used. */
+export async function listInvitations(asking: Asking): Promise<string> {
+  const { folder, dbPath } = findDatabase(asking.dbPath, false);
+  const [access, { cluster }] = await withBroker(
+    asking,
+    ({ registry }) => Promise.all([readAccess(registry), readFact(registry)]),
+  );
+  const store = new DoorFolder(folder);
+  const now = Date.now();
+  // The local files are more recent than this gateway's report.
+  const localIds = new Set(store.invitations().map(({ id }) => id));
+  const rows = [
+    ...store.activeInvitations(now).map((invitation) => ({ ...invitation, issuer: nameOfHere(dbPath) })),
+    ...reportedInvitations(access).filter(({ id, expires }) => !localIds.has(id) && expires >= now),
+  ].filter(({ id, used }) => ![id, ...used].some((entry) => access.revoked.includes(entry)))
+    .sort((a, b) => a.expires - b.expires)
+    .map((
+      { id, issuer, used, uses, expires },
+    ) => [id.slice(0, SHOWN_ID), issuer, `${used.length} of ${uses}`, new Date(expires).toISOString()]);
+  const isSeedListed = readMember(folder) === undefined || Object.values(access.gateways).some(({ isSeed }) => isSeed);
+  const unlisted = cluster?.ready
+    ? cluster.members.filter(({ key }) => !(key in access.gateways)).map(({ name }) => name)
+    : isSeedListed
+    ? []
+    : ["the first node"];
+  return [
+    ...rows.length === 0
+      ? ["No active invitations found."]
+      : aligned([["invitation", "issued by", "used", "expires"], ...rows]),
+    ...unlisted.map((name) => `Invitations issued by ${name} may be missing. Upgrade Marmot there.`),
+  ].join("\n");
+}
+
+/** @throws MarmotError (usage) unless the prefix identifies exactly one invitation */
+export async function revokeInvitation(asking: Asking, prefix: string): Promise<string> {
+  // The argument is not echoed, because it may be the secret invitation itself.
+  if (!ID_PREFIX.test(prefix)) throw usage(`--revoke takes an ID of ${SHOWN_ID} hexadecimal digits`);
+  const done =
+    `Revoked invitation ${prefix}. Nodes that already joined with it remain members; \`marmot forget\` removes them.`;
+  const store = new DoorFolder(findDatabase(asking.dbPath, false).folder);
+  const local = findByPrefix(store.invitations(), prefix);
+  // Only the issuing gateway accepts an invitation, so this needs no broker.
+  if (local !== undefined) {
+    store.revoke([local.id]);
+    return done;
+  }
+  return await withBroker(asking, async ({ registry }) => {
+    const access = await readAccess(registry);
+    const invitation = findByPrefix(reportedInvitations(access), prefix);
+    if (invitation === undefined) {
+      if (access.revoked.some((id) => id.startsWith(prefix))) return done;
+      throw usage(`no active invitation has the ID ${prefix}`);
+    }
+    await publishRevocation(registry, invitation.id);
+    const isApplied = (access: Access) => !reportedInvitations(access).some(({ id }) => id === invitation.id);
+    if (isApplied(await awaitConfirmation(asking, () => readAccess(registry), isApplied))) return done;
+    return `${done}\n${invitation.issuer} did not respond, and will apply the revocation before it admits another node.`;
+  });
+}
+
+/** Polls until the state is confirmed or the timeout expires, and returns the last state. */
+export async function awaitConfirmation<T>(
+  { runtime: { clock }, signal }: Asking,
+  read: () => Promise<T>,
+  isConfirmed: (state: T) => boolean,
+): Promise<T> {
+  for (const deadline = clock.now() + CONFIRMATION_TIMEOUT_MS;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
+    const state = await onceReached(read, clock, signal, deadline - clock.now());
+    if (isConfirmed(state) || clock.now() >= deadline) return state;
+  }
+}
+
+function reportedInvitations({ gateways }: Access): (IssuedInvitation & { readonly issuer: string })[] {
+  return Object.values(gateways).flatMap(({ name, invitations }) =>
+    invitations.map((invitation) => ({ ...invitation, issuer: name }))
+  );
+}
+
+function findByPrefix<T extends IssuedInvitation>(invitations: readonly T[], prefix: string): T | undefined {
+  const matches = invitations.filter(({ id }) => id.startsWith(prefix));
+  if (matches.length > 1) throw usage(`${prefix} matches ${matches.map(({ id }) => id).join(" and ")}`);
+  return matches[0];
+}
+
+function usage(reason: string): MarmotError {
+  return new MarmotError(
+    `Cannot revoke the invitation: ${reason}. \`marmot invite --list\` shows the IDs.`,
+    EXIT.usage,
+  );
+}

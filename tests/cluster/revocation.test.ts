@@ -1,0 +1,80 @@
+/** Revocations reach every gateway, whichever node runs the command. */
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { brokerFolder } from "../../src/broker/server/cluster_topology.ts";
+import { brokerFiles } from "../../src/broker/server/files.ts";
+import { EXIT } from "../../src/core/errors.ts";
+import { readMember } from "../../src/state/membership_file.ts";
+import { FIRST_NODE, joined } from "../harness/autocluster.ts";
+import { logged, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+
+const GROW_TIMEOUT_MS = 90_000;
+
+const test = ownClusterTests(FIRST_NODE);
+
+async function marmot(path: string, args: string[], exitCode: number = EXIT.ok) {
+  const result = await runProgram([...marmotCommand(), ...args, "--db-path", path]);
+  assert.equal(result.code, exitCode, result.stdout + result.stderr);
+  return result;
+}
+
+async function nodeIds(on: TestNode): Promise<(node: TestNode) => string> {
+  const nodes: { id: string; name: string }[] = JSON.parse((await marmot(on.path, ["nodes", "--json"])).stdout);
+  return ({ path }) => nodes.find(({ name }) => name.endsWith(path))!.id;
+}
+
+function accepts(host: TestNode, node: TestNode): boolean {
+  return readFileSync(brokerFiles(brokerFolder(host.folder)).configuration, "utf8").includes(
+    readMember(node.folder)!.key,
+  );
+}
+
+test("lists and revokes an invitation that another node issued", async (cluster) => {
+  const b = await joined(cluster, "b");
+  await logged(b, / connected broker=/);
+  const invitation = await marmot(cluster.a.path, ["invite", "--uses", "5"]);
+  const id = /is ([0-9a-f]{8})\./.exec(invitation.stderr)![1]!;
+  const list = async () => (await marmot(b.path, ["invite", "--list"])).stdout;
+  await until("the invitation is listed", async () => new RegExp(`${id} .*a\\.db +0 of 5`).test(await list()));
+  await marmot(b.path, ["invite", "--revoke", "0".repeat(64)], EXIT.usage);
+  await marmot(b.path, ["invite", "--revoke", id]);
+  assert.equal(await list(), "No active invitations found.\n");
+  const join = await marmot(cluster.folder.file("new.db"), ["--join", invitation.stdout.trim()], EXIT.refused);
+  assert.match(join.stderr, /invitation was revoked/);
+});
+
+test("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {
+  const { a } = cluster;
+  const b = await joined(cluster, "b");
+  const c = await joined(cluster, "c");
+  await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROW_TIMEOUT_MS });
+  const d = await joined(cluster, "d", c);
+  await logged(d, /offers to run a broker/);
+  await until("all brokers accept d", () => Promise.resolve([a, b, c].every((host) => accepts(host, d))));
+  const idOf = await nodeIds(b);
+  assert.match((await marmot(d.path, ["forget", idOf(c)], EXIT.refused)).stderr, /cluster shrink/);
+  assert.match((await marmot(d.path, ["forget", idOf(d)], EXIT.refused)).stderr, /on another node/);
+
+  await c.stop();
+  await b.app.run("INSERT INTO note VALUES ('before', '')");
+  await cluster.converged({ nodes: [a, b, d] });
+  assert.match((await marmot(b.path, ["forget", idOf(d)])).stdout, /c\/my\.db is offline/);
+  assert.deepEqual([a, b, c].map((host) => accepts(host, d)), [false, false, true]);
+  await a.app.run("INSERT INTO note VALUES ('private', '')");
+  await d.app.run("INSERT INTO note VALUES ('unwanted', '')");
+  await c.start();
+  await c.marmot!.waitFor("The embedded broker runs");
+  assert.equal(accepts(c, d), false);
+  await cluster.converged({ nodes: [a, b, c] });
+  await logged(d, /refuses the credentials/);
+  assert.equal(await d.app.value("SELECT count(*) FROM note WHERE id = 'private'"), 0);
+  assert.equal(await a.app.value("SELECT count(*) FROM note WHERE id = 'unwanted'"), 0);
+  await d.stop();
+
+  await c.stop();
+  await marmot(a.path, ["cluster", "shrink"]);
+  await marmot(a.path, ["forget", idOf(c)]);
+  assert.deepEqual([b, c, d].map((node) => accepts(a, node)), [true, false, false]);
+});
