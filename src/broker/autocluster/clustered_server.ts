@@ -17,6 +17,7 @@ import { requireRoom } from "./disk_space_check.ts";
 import { syncDirectory } from "../../runtime/atomic_file.ts";
 import { copyPeerRevocations } from "../gateway/revocation_sync.ts";
 import { withoutRevoked } from "../server/authorized_keys.ts";
+import { isStorageFormatSupported } from "../server/storage_format.ts";
 
 const NAME = "marmot";
 const LOOK_MS = 200;
@@ -123,7 +124,8 @@ export async function bringStoreHome(nodeFolder: string, log: Log): Promise<void
     await rename(away.store, home.store);
     for (const { folder } of [home, away]) syncDirectory(folder);
   }
-  const damaged = keepOnce(home.store);
+  // Only a shrink gets here with an untested format, and it has already set the replica counts through the API.
+  const damaged = isStorageFormatSupported((await readState(away))?.serverVersion) ? keepOnce(home.store) : [];
   if (damaged.length > 0) log.warn("The embedded broker has lost streams", { streams: damaged.join(", ") });
   const state = await readState(home);
   if (state !== undefined) writeState(home, { ...state, mode: "single" });

@@ -10,6 +10,7 @@ import { brokerFiles, publicKeyOf, readState, writeState } from "../server/files
 import { silentPeers } from "../server/cluster_view.ts";
 import { isReachable } from "./candidates.ts";
 import { type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
+import { requireRewritableStore } from "../server/storage_format.ts";
 
 const ROUTES = /routes: \[ (.*) \]/;
 
@@ -46,6 +47,7 @@ export async function othersOf(folder: string, memberKey: string | undefined): P
     },
     leave: () =>
       Promise.try(() => {
+        requireRewritableStore(state.serverVersion);
         keepOnce(files.store);
         writeState(files, { ...state, mode: "single" });
       }),
@@ -63,6 +65,7 @@ async function othersInPlan(folder: string, plan: ClusterPlan, memberKey: string
       return others.filter((_, place) => found[place]).map(({ name }) => name);
     },
     leave: async () => {
+      requireRewritableStore((await readState(brokerFiles(new PlanFolder(folder).path)))?.serverVersion);
       if (memberKey !== undefined) await copyFile(memberKey, credentials);
       goAlone(folder, plan, key);
     },

@@ -22,6 +22,8 @@ export type BrokerMode = "single" | "cluster" | "leaf" | "moved";
 
 const stateSchema = v.object({
   serverName: v.string(),
+  /** Version of the nats-server that last ran on the store */
+  serverVersion: v.optional(v.string()),
   mode: v.picklist(["single", "cluster", "leaf", "moved"]),
   /** where clients were served last; undefined when the address was asked for */
   port: v.optional(v.number()),

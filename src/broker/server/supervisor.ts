@@ -41,6 +41,7 @@ import { addressRefused, freePort, portHolder, probePort } from "./ports.ts";
 import { removeRunFiles, ServerProcess } from "./process.ts";
 import { Repetitions } from "../../core/log_throttle.ts";
 import { memberKeys } from "./authorized_keys.ts";
+import { isStorageFormatSupported } from "./storage_format.ts";
 
 export const DEFAULT_LISTEN: HostPort = { host: "127.0.0.1", port: 4222 };
 /** a port that was free a moment ago may be taken by the time the server listens */
@@ -115,7 +116,13 @@ export async function startServer(options: ServerOptions, log: Log): Promise<Emb
     );
   });
   const server = new SupervisedServer(binary, files, prepared, log);
-  if (options.cluster !== undefined) await mendStore(files.store, options.cluster, server.certificate, log);
+  if (options.cluster !== undefined) {
+    const untested = [binary.version, prepared.state?.serverVersion].find((version) =>
+      !isStorageFormatSupported(version)
+    );
+    if (untested === undefined) await mendStore(files.store, options.cluster, server.certificate, log);
+    else log.warn("Skipping the store integrity check for an untested nats-server version", { version: untested });
+  }
   const { signal } = options;
   const end = () => void server.stop();
   signal?.throwIfAborted();
@@ -227,6 +234,7 @@ class SupervisedServer implements EmbeddedServer {
     const port = options.listen === undefined ? this.#listen.port : this.prepared.state?.port;
     writeState(this.files, {
       serverName: configuration.serverName,
+      serverVersion: this.version,
       mode,
       port,
       hubDomain: configuration.hub?.domain,
