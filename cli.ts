@@ -118,9 +118,7 @@ async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Pr
     }
     case "invite": {
       if (invocation.list || invocation.revoke !== undefined) {
-        const { listInvitations, revokeInvitation } = await import("./src/cli/commands/invitations.ts");
-        const id = invocation.revoke;
-        print(await (id === undefined ? listInvitations(asking()) : revokeInvitation(asking(), id)));
+        print(await (await import("./src/cli/commands/invitations.ts")).manageInvitations(asking(), invocation.revoke));
         return EXIT.ok;
       }
       const { invite } = await import("./src/cli/commands/invite.ts");

@@ -6,7 +6,7 @@ import * as v from "valibot";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { connectFailure } from "../../nats/errors.ts";
 import { firstThatWorks } from "../../nats/staggered_connect.ts";
-import type { JoinAnswer, JoinRequest } from "./server.ts";
+import type { JoinAnswer, JoinRequest } from "./protocol.ts";
 import type { Invitation } from "./invitation.ts";
 import { JOIN_PROTOCOL } from "./tls_proxy.ts";
 import { DOOR_ADVICE, DOOR_NAME } from "../../nats/address.ts";

@@ -3,10 +3,11 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Log } from "../../core/runtime_interface.ts";
 import { PlanFolder } from "../server/cluster_topology.ts";
 import { hostPort } from "../server/server_config.ts";
-import { DoorFolder, type Rejection } from "./store.ts";
+import { DoorFolder } from "./store.ts";
 import { isProven } from "./key_proof.ts";
 import { type Inside, openTunnel, type Tunnel } from "./tls_proxy.ts";
 import { RevocationSync } from "./revocation_sync.ts";
+import type { JoinAnswer, JoinRequest } from "./protocol.ts";
 
 /** How often it is looked whether somebody was invited, or is to be let in no more, ms */
 const LOOK_MS = 1_000;
@@ -24,33 +25,6 @@ export interface Host {
   /** What the node with this key has to know of the cluster that it has a part in; undefined while that is not known. */
   recall?(key: string): Promise<unknown>;
 }
-
-/** What a node says that wants to become a member, as JSON. */
-export interface JoinRequest {
-  readonly secret: string;
-  /** its public nkey */
-  readonly key: string;
-  /** machine and database, for people */
-  readonly name: string;
-  /** that the key is its own: see proof.ts */
-  readonly proof?: string | undefined;
-  /** Requests the gateway's revocations instead of membership. */
-  readonly revocations?: true;
-}
-
-/** What it is told. */
-export type JoinAnswer =
-  | { readonly flags: readonly string[] }
-  | Rejection & {
-    /** This gateway's revoked public nkeys and invitation IDs, if requested. Neither is a secret. */
-    readonly revoked?: readonly string[];
-    /** of the three brokers that this node's is one of, if that of the node that asks is, too */
-    readonly cluster?: string | undefined;
-    /** ids of the clusters that this node has taken over */
-    readonly over?: readonly string[];
-    /** what the node that asks may have forgotten of that cluster, if it has proven who it is; null when nobody knows it for now */
-    readonly part?: unknown;
-  };
 
 export class Door {
   readonly revocations: RevocationSync;

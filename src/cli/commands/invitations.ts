@@ -18,8 +18,13 @@ const CONFIRMATION_TIMEOUT_MS = 15_000;
 const POLL_INTERVAL_MS = 100;
 const ID_PREFIX = new RegExp(`^[0-9a-f]{${SHOWN_ID},64}$`);
 
+/** Revokes the invitation with this ID or, without an ID, lists the invitations. */
+export function manageInvitations(asking: Asking, revokeId: string | undefined): Promise<string> {
+  return revokeId === undefined ? listInvitations(asking) : revokeInvitation(asking, revokeId);
+}
+
 /** Returns a table of the invitations that can still be used. */
-export async function listInvitations(asking: Asking): Promise<string> {
+async function listInvitations(asking: Asking): Promise<string> {
   const { folder, dbPath } = findDatabase(asking.dbPath, false);
   const [access, { cluster }] = await withBroker(
     asking,
@@ -52,7 +57,7 @@ export async function listInvitations(asking: Asking): Promise<string> {
 }
 
 /** @throws MarmotError (usage) unless the prefix identifies exactly one invitation */
-export async function revokeInvitation(asking: Asking, prefix: string): Promise<string> {
+async function revokeInvitation(asking: Asking, prefix: string): Promise<string> {
   // The argument is not echoed, because it may be the secret invitation itself.
   if (!ID_PREFIX.test(prefix)) throw usage(`--revoke takes an ID of ${SHOWN_ID} hexadecimal digits`);
   const done =
