@@ -83,8 +83,12 @@ async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Prom
     case "restore": {
       if (invocation.cluster && !invocation.list) return undefined;
       const { moments, restore } = await import("./src/cli/commands/snapshots.ts");
-      print(await (invocation.list ? moments : restore)(await storeAndSignal(read, log), invocation));
-      return EXIT.ok;
+      const context = await storeAndSignal(read, log);
+      const { text, exitCode } = invocation.list
+        ? { text: await moments(context), exitCode: EXIT.ok }
+        : await restore(context, invocation);
+      print(text);
+      return exitCode;
     }
     case "clone": {
       // without a database here, the cluster is asked for its own
@@ -166,8 +170,9 @@ async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Pr
     }
     case "restore": {
       const { restoreCluster } = await import("./src/cli/commands/restore_cluster.ts");
-      print(await restoreCluster(asking(), await storeOf(read, SURROUNDINGS), invocation));
-      return EXIT.ok;
+      const { text, exitCode } = await restoreCluster(asking(), await storeOf(read, SURROUNDINGS), invocation);
+      print(text);
+      return exitCode;
     }
   }
 }

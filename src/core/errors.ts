@@ -15,6 +15,8 @@ export const EXIT = {
   conflict: 5,
   /** refused to protect data: pending changes would be lost, rows or shard counts differ */
   refused: 6,
+  /** a restore produced a database, but some tables are incomplete or stale */
+  incomplete: 7,
 } as const;
 export type ExitCode = (typeof EXIT)[keyof typeof EXIT];
 

@@ -91,6 +91,12 @@ export function whyExcluded(table: string, patterns: TablePatterns): string | un
   return undefined;
 }
 
+/** Whether --exclude or --include leaves the table out of backups. Migration history always stays with the schema. */
+export function isExcludedByUser(table: string, { include, exclude }: TablePatterns): boolean {
+  const isListed = (patterns: readonly string[]) => patterns.some((pattern) => matches(table, pattern));
+  return !isLedger(table) && (isListed(exclude) || (include.length > 0 && !isListed(include)));
+}
+
 export function hasFixedColumns(table: string, { fixedColumns = [] }: TablePatterns): boolean {
   return fixedColumns.some((pattern) => matches(table, pattern));
 }

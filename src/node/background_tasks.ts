@@ -9,6 +9,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import { storeMessages } from "../backup/archive/archiver.ts";
 import { giveDatabase } from "../backup/transfer/snapshot_transfer.ts";
 import { keepSnapshots, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { keepNewest } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { lastStatus } from "../state/status.ts";
 import { monitorRetention } from "./retention_monitor.ts";
@@ -41,6 +42,7 @@ export class Duties {
   private running: Promise<unknown> | undefined;
   private broker: Broker | undefined;
   private storing: Promise<void> | undefined;
+  private monitor: TableMonitor | undefined;
   private readonly stopping = new AbortController();
   private readonly before: string | undefined;
 
@@ -71,7 +73,8 @@ export class Duties {
   async storeRest(): Promise<void> {
     this.stopping.abort();
     if (this.storing !== undefined) {
-      await sleepUnless(this.storing, (signal) => this.around.runtime.clock.sleep(STORE_MS, signal));
+      const stored = Promise.all([this.storing, this.monitor?.check(), this.monitor?.scan()]).then(() => {});
+      await sleepUnless(stored, (signal) => this.around.runtime.clock.sleep(STORE_MS, signal));
     }
   }
 
@@ -88,22 +91,30 @@ export class Duties {
     return { ...around, dbPath: around.place.dbPath, status: () => around.replication().status() };
   }
 
+  private async runBackups(plan: SnapshotPlan, broker: Broker): Promise<void> {
+    const node = this.itself;
+    const monitor = this.monitor = new TableMonitor(plan.store, node);
+    const beforeWrite = () => monitor.check();
+    const settled = () => node.replication().settled(node.signal);
+    this.storing = storeMessages(plan.store, broker, { ...node, stopping: this.stopping.signal, beforeWrite });
+    await Promise.all([
+      this.storing,
+      monitor.run(),
+      keepSnapshots(plan, broker.registry, { ...node, monitor, settled }),
+    ]);
+  }
+
   private async run(broker: Broker): Promise<void> {
     const { plan: { snapshots, snapshotEveryMs, verifyEveryMs = DEFAULT_VERIFY_EVERY_MS }, around } = this;
     this.broker = broker;
     const trouble = around.problems.cause({ subject: "broker", says: NO_MAJORITY, level: "warn" });
     broker.onTrouble?.((reason) => reason === undefined ? trouble.over() : trouble.met(reason));
     const node = this.itself;
-    const { signal: stopping } = this.stopping;
-    if (snapshots !== undefined) this.storing = storeMessages(snapshots.store, broker, { ...node, stopping });
     await Promise.all([
       monitorRetention(broker, around),
       giveDatabase(broker, node),
       answerRollCalls(broker.registry, { ...node, server: broker.server, before: this.before }),
-      snapshots === undefined
-        ? keepNewest(broker, node, snapshotEveryMs)
-        : keepSnapshots(snapshots, broker.registry, node),
-      this.storing,
+      snapshots === undefined ? keepNewest(broker, node, snapshotEveryMs) : this.runBackups(snapshots, broker),
       keepVerifying(broker, { ...around, engine: () => around.replication().engine }, verifyEveryMs),
     ]);
   }

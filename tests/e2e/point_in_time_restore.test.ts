@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
+import { EXIT } from "../../src/core/errors.ts";
 import { App } from "../harness/app.ts";
 import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
@@ -94,6 +95,6 @@ test("any moment between two snapshots comes back, also one of while the store w
   // what is behind a gap can't be reached, which is said
   rmSync(segments(store).at(-2)!);
   const { code, stderr: warned } = await marmot("restore", "--store", store, "--to", folder.file("gap.db"));
-  assert.equal(code, 0);
+  assert.equal(code, EXIT.incomplete);
   assert.match(warned, /the store lacks changes: what was written between 20\S+ and 20\S+ is NOT in the restored/);
 });

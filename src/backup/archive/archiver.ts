@@ -39,6 +39,8 @@ const EMPTIED =
   "has no snapshot that changes can be added to: it may have been emptied, or be another one. A new one follows soon";
 /** How often the store is told that nothing was written, ms */
 const SEEN_MS = 60_000;
+/** A larger difference between the clocks of a node and the broker is treated as a clock error. */
+const MAX_SKEW_MS = 60_000;
 
 interface Surroundings {
   readonly dbPath: string;
@@ -48,6 +50,8 @@ interface Surroundings {
   /** the node is about to stop: what is left is stored at once, and nothing later */
   readonly stopping?: AbortSignal | undefined;
   status(): Pick<NodeStatus, "id" | "connected" | "shards">;
+  /** reports schema changes and capture gaps, which must reach the store before the changes that follow them */
+  beforeWrite?(): Promise<void>;
 }
 
 /** Until one of the signals is aborted. A broker of a program written for an older Marmot can't: then nothing is stored. */
@@ -104,6 +108,8 @@ function lacking(problems: Problems): Cause {
 /** Whose turn it is. */
 class Turn {
   private until = 0;
+  /** The last claim that was read, and when it first was. Its expiry time may come from a fast clock. */
+  private seen: { readonly text: string | undefined; readonly at: number } | undefined;
 
   constructor(
     private readonly change: (change: (text: string | undefined) => string | undefined) => Promise<string | undefined>,
@@ -114,11 +120,12 @@ class Turn {
     const { id: node, connected, shards } = this.node.status();
     if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
     const now = Date.now();
-    if (now < this.until - CLAIM_MS / 2) return true;
+    if (now >= this.until - CLAIM_MS && now < this.until - CLAIM_MS / 2) return true;
     const claim = JSON.stringify({ node, until: now + CLAIM_MS });
     const text = await this.change((text) => {
       const known: { node?: string; until: number } = text === undefined ? { until: 0 } : JSON.parse(text);
-      return known.node !== node && known.until > now ? undefined : claim;
+      if (this.seen === undefined || this.seen.text !== text) this.seen = { text, at: now };
+      return known.node !== node && Math.min(known.until, this.seen.at + CLAIM_MS) > now ? undefined : claim;
     });
     this.until = text === claim ? now + CLAIM_MS : 0;
     return text === claim;
@@ -179,6 +186,7 @@ class Archiver {
     }
     if (isNew) {
       if (!await this.isSame(positions, news)) throw new Error("the streams have lost messages, or were made anew");
+      await this.node.beforeWrite?.();
       const isAll = await this.write(wanted);
       this.line = await this.archive.merge(this.line);
       if (!isAll) return 0;
@@ -262,10 +270,15 @@ class Archiver {
   private async write(wanted: readonly number[]): Promise<boolean> {
     const from = this.end!.positions;
     let { time } = this.end!;
+    let since = time;
     const to = [...from];
     const entries: Entry[] = [];
     let bytes = 0;
     for await (const { shard, message } of saidNext(this.streams, from, wanted)) {
+      // A snapshot stamped by a fast clock must not postdate the changes that follow it.
+      if (this.line.length === 0 && entries.length === 0 && time > message.time + MAX_SKEW_MS) {
+        since = time = message.time;
+      }
       // a broker's clock that is ahead would make all that follows later than it is
       time = Math.max(time, Math.min(message.time, Date.now()));
       entries.push({ shard, time, message });
@@ -273,7 +286,7 @@ class Archiver {
       bytes += message.data.length;
       if (bytes >= SEGMENT_BYTES) break;
     }
-    const written = await this.archive.write({ from, to, entries }, this.end!.time);
+    const written = await this.archive.write({ from, to, entries }, since);
     this.line = [...this.line, written];
     this.end = { positions: to, time };
     for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);

@@ -138,7 +138,11 @@ class Search {
     if (this.lines.length === 0) return alone(newest);
     const line = this.lines.findLast(([first]) => first!.since <= at);
     const cut = line && await this.cut(line, at);
-    const base = cut && await this.baseOf(line, cut);
+    if (cut === undefined || !reach(cut.positions, newest.positions)) {
+      const corrected = await this.afterClockCorrection(newest, at);
+      if (corrected !== undefined) return corrected;
+    }
+    const base = cut && await this.baseOf(line, cut, at);
     const following = base && this.following(base, cut!, at);
     if (cut !== undefined && at <= line!.at(-1)!.until) {
       return following ?? { after: newest.time, before: iso(await this.first(line!) ?? line!.at(-1)!.until) };
@@ -152,12 +156,37 @@ class Search {
     return { ...found, isLast: true, ...isCutOff ? { cutOff: iso(line!.at(-1)!.until) } : {} };
   }
 
+  /**
+   * Archive times never decrease, so they stay in the future after a fast clock is corrected. Starting from a snapshot
+   * taken after the correction, this selects changes by the broker's original timestamps instead.
+   */
+  private async afterClockCorrection(snapshot: Manifest, at: number): Promise<Moment | undefined> {
+    const line = this.lines.at(-1)!;
+    const { until } = line.at(-1)!;
+    const start = until > at ? await this.archive.placeOf(line, snapshot.positions) : -1;
+    if (start < 0 || snapshot.whole === undefined) return undefined;
+    const positions = snapshot.positions.map((sequence) => ({ sequence, digest: null }));
+    let time = 0;
+    const result = () =>
+      reach(positions, snapshot.whole!) ? this.following(snapshot, { positions, time }, until) : undefined;
+    for (const name of line.slice(start)) {
+      for (const { shard, message } of (await this.archive.read(name)).entries) {
+        if (message.sequence <= positions[shard]!.sequence) continue;
+        if (message.time > at) return result();
+        positions[shard]!.sequence = message.sequence;
+        time = Math.max(time, message.time);
+      }
+    }
+    const last = result();
+    return last && { ...last, isLast: true };
+  }
+
   /** The newest state of before a time. No snapshot leads to a line that is behind a gap: then an earlier one may go further. */
   private async last(at: number, newest: Manifest): Promise<Moment> {
     for (const line of this.lines.filter(([first]) => first!.since <= at).toReversed()) {
       const until = Math.min(at, line.at(-1)!.until);
       const cut = await this.cut(line, until);
-      const base = await this.baseOf(line, cut);
+      const base = await this.baseOf(line, cut, at);
       if (base === undefined) continue;
       if (reach(cut.positions, newest.positions)) return this.following(base, cut, until);
       break;
@@ -209,11 +238,11 @@ class Search {
     return { positions, time };
   }
 
-  /** The newest snapshot that the line leads on from, to there. */
-  private async baseOf(line: Line, { positions: cut }: Cut): Promise<Manifest | undefined> {
+  /** The newest snapshot that the line leads on from, to there. A snapshot after `at` may have a later schema. */
+  private async baseOf(line: Line, { positions: cut }: Cut, at: number): Promise<Manifest | undefined> {
     const { from } = await this.archive.read(line[0]!);
-    return this.manifests.findLast(({ positions, whole }) =>
-      whole !== undefined && isFrom(from, positions) && reach(cut, whole)
+    return this.manifests.findLast(({ positions, whole, time }) =>
+      Date.parse(time) <= at && whole !== undefined && isFrom(from, positions) && reach(cut, whole)
     );
   }
 

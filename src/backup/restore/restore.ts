@@ -21,6 +21,8 @@ import { checkIntegrity, eraseOwnTables, leaveWal } from "../../sqlite/copy/fina
 import type { Store } from "../../core/store_interface.ts";
 import { damaged, type Manifest, readPieces } from "../snapshot/manifest.ts";
 import { findMoment, type Moment, type Wanted } from "./recovery_points.ts";
+import type { IncompleteTable } from "../snapshot/table_reports.ts";
+import { findStaleTables, mergeIncomplete } from "./completeness.ts";
 import { fetchPieces, type Work } from "../snapshot/chunks.ts";
 
 const DRAFT = ".marmot-restore";
@@ -57,6 +59,8 @@ export interface RestoreOptions {
 export interface Restored extends Moment {
   /** tables without changes of other nodes, which waited for a migration */
   readonly behind: readonly string[];
+  /** every table that may differ from the database at that time, including those in `behind` */
+  readonly incomplete: readonly IncompleteTable[];
 }
 
 /**
@@ -70,6 +74,7 @@ export async function restoreMoment(options: RestoreOptions): Promise<Restored> 
   const moment = await findMoment(store, options.wanted, signal);
   const { snapshot, messages } = moment;
   requireFree(to, force);
+  const stale = await findStaleTables(store, snapshot, options.wanted, signal);
   let { behind } = snapshot;
   await bringDatabase(to, snapshot, { store, ...runtime, signal }, async (draft) => {
     if (messages !== undefined) behind = await options.replay(draft, messages);
@@ -80,7 +85,15 @@ export async function restoreMoment(options: RestoreOptions): Promise<Restored> 
     if (old !== undefined) shareAs(old, draft, runtime.log);
     putAside(to, snapshot.id, runtime.log);
   });
-  return { ...moment, behind };
+  return { ...moment, behind, incomplete: mergeIncomplete(stale, behind) };
+}
+
+/** Predicts the result of a restore without downloading the snapshot, so without the changes that replay would park. */
+export async function previewRestore(store: Store, wanted: Wanted, signal: AbortSignal): Promise<Restored> {
+  const moment = await findMoment(store, wanted, signal);
+  const { behind } = moment.snapshot;
+  const stale = await findStaleTables(store, moment.snapshot, wanted, signal);
+  return { ...moment, behind, incomplete: mergeIncomplete(stale, behind) };
 }
 
 /** Where a database is until it is whole. */

@@ -19,7 +19,16 @@ import type { Store } from "../../core/store_interface.ts";
 import { whyUnsettled } from "../../sqlite/metadata/resync_state.ts";
 import { VERSION } from "../../core/version.ts";
 import { hex } from "../../wire/bytes.ts";
-import { type Manifest, removeSnapshot, removeUnfinished, writeManifest } from "./manifest.ts";
+import {
+  type Manifest,
+  readManifests,
+  removeSnapshot,
+  removeUnfinished,
+  snapshotNames,
+  writeManifest,
+} from "./manifest.ts";
+import { scanTableStates } from "../../sqlite/copy/table_states.ts";
+import { cooperativeReads } from "./table_watcher.ts";
 import { storePieces } from "./chunks.ts";
 
 const DRAFT = /^snapshot-.*\.db/;
@@ -35,20 +44,23 @@ export interface SnapshotOptions {
   readonly signal: AbortSignal;
   /** nobody waits for it: it may take several times as long, and disturbs less */
   readonly isGentle?: boolean;
+  /** see Manifest */
+  readonly unscheduled?: boolean;
 }
 
 /** @throws MarmotError; the store has no part of it then that anybody takes for a snapshot */
 export async function makeSnapshot(
-  { dbPath, store, runtime, signal, isGentle = false }: SnapshotOptions,
+  { dbPath, store, runtime, signal, isGentle = false, unscheduled = false }: SnapshotOptions,
 ): Promise<Manifest> {
   const { clock, log, random } = runtime;
   const place = findDatabase(dbPath, false);
   // with a rollback journal, an application's lock is in the way of readers as well
   const { node, journal } = await oncePossible(() => sourceOf(place), dbPath, runtime, signal);
   removeAbandoned(place);
+  await removeUnfinished(store, snapshotId(new Date(Date.now() - ABANDONED_MS), ""), signal);
+  const earliest = await earliestIdTime(store, signal);
   const time = new Date();
-  const id = snapshotId(time, hex(random.bytes(3)));
-  await removeUnfinished(store, snapshotId(new Date(time.getTime() - ABANDONED_MS), ""), signal);
+  const id = snapshotId(new Date(Math.max(time.getTime(), earliest)), hex(random.bytes(3)));
   const [copy, compacted] = ["copy", "whole"].map((kind) => join(place.folder, `snapshot-${id}.${kind}.db`)) as [
     string,
     string,
@@ -68,7 +80,12 @@ export async function makeSnapshot(
     const bytes = statSync(path).size;
     const { pieces, stored } = await storePieces(path, bytes, id, { store, clock, log, signal }, isGentle);
     const made = { id, time: time.toISOString(), database: basename(place.dbPath), node, marmot: VERSION, journal };
-    return await writeManifest(store, { ...made, ...about, bytes, stored }, pieces, signal);
+    return await writeManifest(
+      store,
+      { ...made, ...about, bytes, stored, ...unscheduled ? { unscheduled } : {} },
+      pieces,
+      signal,
+    );
   } catch (error) {
     // what a full store holds of it would keep the next one out; removeUnfinished does it where this fails, too
     await removeSnapshot(store, id, signal).catch((cause) => log.debug("parts of it stay", { reason: String(cause) }));
@@ -78,6 +95,15 @@ export async function makeSnapshot(
       if (name.startsWith(`snapshot-${id}`)) await removeBesideWriters(join(place.folder, name), clock, signal);
     }
   }
+}
+
+/** Returns the earliest time for an ID that sorts after every snapshot, including those stamped by a fast clock. */
+async function earliestIdTime(store: Store, signal: AbortSignal): Promise<number> {
+  const last = (await snapshotNames(store, signal)).at(-1);
+  if (last === undefined || last < snapshotId(new Date(), "")) return 0;
+  const id = (await readManifests(store, signal)).manifests.at(-1)?.id ?? "";
+  const time = Date.parse(id.replace(/^(\d{4})(\d\d)(\d\d)t(\d\d)(\d\d)(\d\d)(\d{3})z.*/, "$1-$2-$3T$4:$5:$6.$7Z"));
+  return Number.isNaN(time) ? 0 : time + 1;
 }
 
 /** Sorts by time. */
@@ -91,11 +117,12 @@ async function prepare(
   to: string,
   isRebuilt: boolean,
   excluded: NodeStatus["excluded"],
-  { log, signal }: SnapshotOptions["runtime"] & Pick<SnapshotOptions, "signal">,
+  { clock, log, signal }: SnapshotOptions["runtime"] & Pick<SnapshotOptions, "signal">,
 ) {
   const clone = openDatabase(copy);
   try {
-    const about = describe(clone, excluded);
+    const tables = await scanTableStates(clone, cooperativeReads(copy, { clock, log }, signal));
+    const about = { ...describe(clone, excluded), tables };
     const { path, reason } = await compact(clone, to, about.emptied, isRebuilt, signal);
     if (reason !== undefined) log.warn(UNCOMPACTED, { reason });
     return { about, path };

@@ -2,6 +2,7 @@
 import { createHash } from "node:crypto";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
+import type { TableState } from "../../sqlite/copy/table_states.ts";
 
 /** Raised when an older Marmot could not restore what this one stores */
 const FORMAT = 1;
@@ -14,7 +15,7 @@ const READ_AT_ONCE = 8;
 /** One snapshot. It is written last: a snapshot without it is one that was not finished, or is being removed. */
 export interface Manifest {
   readonly format: number;
-  /** begins with its time, so that names sort by it */
+  /** IDs sort in creation order. An ID begins with the time, unless the clock was set back */
   readonly id: string;
   /** ISO 8601: its database is that of a moment right after it */
   readonly time: string;
@@ -43,10 +44,14 @@ export interface Manifest {
   readonly migrations?: string;
   /** it is the state of the streams at its positions: a node that heals can take it; older ones don't say it */
   readonly settled?: boolean;
-  /** tables that are not replicated: they are there, and empty */
+  /** tables stored without rows: those the user excluded and, in older snapshots, all unreplicated tables */
   readonly emptied: readonly string[];
   /** tables that lacked changes of other nodes, which waited for a migration */
   readonly behind: readonly string[];
+  /** the baseline for table reports; absent in older snapshots */
+  readonly tables?: readonly TableState[];
+  /** taken ahead of schedule because of a schema change or capture gap */
+  readonly unscheduled?: true;
 }
 
 /** A part of the database file, in order. */

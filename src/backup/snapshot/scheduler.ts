@@ -7,6 +7,8 @@ import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { makeSnapshot } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
+import type { TableMonitor } from "./table_monitor.ts";
+import { TableReports } from "./table_reports.ts";
 
 /** in the registry */
 const KEY = "snapshots";
@@ -17,6 +19,12 @@ const LOOKS = 10;
 const CLAIM_MS = 180_000;
 /** A node that lacks changes of others leaves it to them for so many times as long */
 const PATIENCE = 3;
+const DEMAND_POLL_MS = 500;
+/** After this many unscheduled snapshots within the window, the delay before each further one doubles. */
+const UNSCHEDULED_BURST = 5;
+const UNSCHEDULED_WINDOW_MS = 3_600_000;
+const MIN_BACKOFF_MS = 1_000;
+const MAX_BACKOFF_MS = 600_000;
 const MADE = "a snapshot was stored";
 
 export interface SnapshotPlan {
@@ -37,6 +45,8 @@ export interface Known {
   readonly store?: string;
   /** when the last one was begun */
   readonly time: number;
+  /** if the last snapshot was unscheduled, when the last scheduled one was begun */
+  readonly scheduledAt?: number | undefined;
   /** what the node that made it had applied then */
   readonly positions: readonly number[];
   /** bytes that it takes in the store, and that the streams had then */
@@ -56,6 +66,10 @@ export interface Surroundings {
   readonly problems: Problems;
   readonly signal: AbortSignal;
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
+  /** set for a backup store, but not for the broker's snapshot cache */
+  readonly monitor?: Pick<TableMonitor, "demand" | "refresh">;
+  /** resolves once the changes committed so far have been read back from the stream */
+  settled?(): Promise<void>;
 }
 
 /** Until the signal is aborted. A registry that knows no facts gives no turns: then nobody makes any. */
@@ -91,6 +105,12 @@ export class SnapshotKeeper {
   private lookedAt = -Infinity;
   /** when the newest one of this cluster in the store was made, as it was looked last; 0 where there is none */
   private newestThere = 0;
+  /** if the claimed snapshot is unscheduled, when the last scheduled one was begun */
+  private scheduledAt: number | undefined;
+  /** monotonic times of recent attempts at unscheduled snapshots */
+  private attempts: number[] = [];
+  /** when this node first read each of the registry's current timestamps */
+  private readonly firstSeen = new Map<string, { readonly stamp: number; readonly at: number }>();
 
   constructor(
     protected readonly plan: SnapshotPlan,
@@ -99,9 +119,8 @@ export class SnapshotKeeper {
   ) {}
 
   async keep(): Promise<void> {
-    const { runtime: { clock }, signal } = this.around;
+    const { signal } = this.around;
     const { over, failed } = this.outcome();
-    const pause = Math.min(LOOK_MS, this.plan.everyMs / LOOKS);
     while (!signal.aborted) {
       try {
         if (await this.isMine()) await this.make();
@@ -109,8 +128,42 @@ export class SnapshotKeeper {
       } catch (error) {
         if (!signal.aborted) failed(error instanceof Error ? error : new Error(String(error)));
       }
-      await clock.sleep(pause, signal).catch(() => {/* it ends */});
+      await this.waitForNextCheck();
     }
+  }
+
+  private get checkIntervalMs(): number {
+    return Math.min(LOOK_MS, this.plan.everyMs / LOOKS);
+  }
+
+  private async waitForNextCheck(): Promise<void> {
+    const { runtime: { clock }, signal, monitor } = this.around;
+    const step = Math.min(this.checkIntervalMs, monitor === undefined ? Infinity : DEMAND_POLL_MS);
+    for (let left = this.checkIntervalMs; left > 0 && !signal.aborted; left -= step) {
+      await clock.sleep(Math.min(step, left), signal).catch(() => {/* it ends */});
+      if (this.isPromptDue()) return;
+    }
+  }
+
+  /** Backs off so that an application that runs DDL all the time does not cause continuous snapshots. */
+  private isPromptDue(): boolean {
+    const now = this.around.runtime.clock.now();
+    this.attempts = this.attempts.filter((time) => now - time < UNSCHEDULED_WINDOW_MS);
+    const backoffMs = Math.min(MAX_BACKOFF_MS, MIN_BACKOFF_MS * 2 ** (this.attempts.length - UNSCHEDULED_BURST));
+    return this.around.monitor?.demand === "prompt" && now - (this.attempts.at(-1) ?? -Infinity) >= backoffMs;
+  }
+
+  /** Corrects a timestamp from a fast clock: the event cannot have happened after this node first read about it. */
+  private clamp(event: "snapshot" | "claim", stamp: number): number {
+    if (this.firstSeen.get(event)?.stamp !== stamp) this.firstSeen.set(event, { stamp, at: Date.now() });
+    return Math.min(stamp, this.firstSeen.get(event)!.at);
+  }
+
+  /** Favors a node with rows that the last snapshot lacks, and then the node that took that snapshot. */
+  private scheduleOffsetMs(tookLast: boolean): number {
+    const { monitor } = this.around;
+    if (monitor === undefined || tookLast) return 0;
+    return monitor.demand === "none" ? this.checkIntervalMs : -this.checkIntervalMs;
   }
 
   /** Whom it is told when none can be made. */
@@ -125,16 +178,26 @@ export class SnapshotKeeper {
     const { id: node, connected, shards, parked } = this.around.status();
     if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
     const isLost = await this.lacksLast();
+    const { monitor } = this.around;
+    // Another node's snapshot may already include the change.
+    if (this.isPromptDue()) await monitor?.refresh();
+    const isPrompt = this.isPromptDue();
+    const hasUnarchived = monitor !== undefined && monitor.demand !== "none";
     const due = this.plan.everyMs * (parked.length > 0 ? PATIENCE : 1);
     const now = Date.now();
     const text = await this.registry.change!(this.key, (text) => {
       const known = parse(text);
-      const isClaimed = known.claim !== undefined && known.claim.until > now && known.claim.node !== node;
-      const isSame = shards.every(({ cursor }, shard) => cursor === known.positions[shard]);
+      const isClaimed = known.claim !== undefined && known.claim.node !== node &&
+        this.clamp("claim", known.claim.until - CLAIM_MS) + CLAIM_MS > now;
+      const isSame = !hasUnarchived && shards.every(({ cursor }, shard) => cursor === known.positions[shard]);
+      const last = this.clamp("snapshot", isLost ? this.newestThere : known.scheduledAt ?? known.time);
       // a new store gets its first one at once; nodes may have different stores by mistake, and then each has its own time
-      const isDue = now - (isLost ? this.newestThere : known.time) >= due;
-      const isWanted = known.isWanted === true && now - known.time >= this.plan.everyMs / LOOKS;
-      if (isClaimed || !isWanted && (isSame && !isLost || !isDue)) return undefined;
+      const isDue = now - last >= due + this.scheduleOffsetMs(known.node === node);
+      const isWanted = known.isWanted === true && Math.abs(now - known.time) >= this.plan.everyMs / LOOKS;
+      const wasClockSetBack = known.node === node && known.time > now;
+      const isScheduled = isWanted || wasClockSetBack || (isDue && (!isSame || isLost));
+      if (isClaimed || !(isScheduled || isPrompt)) return undefined;
+      this.scheduledAt = isScheduled ? undefined : last;
       return JSON.stringify({ ...known, claim: { node, until: now + CLAIM_MS } } satisfies Known);
     });
     const { claim } = parse(text);
@@ -162,20 +225,33 @@ export class SnapshotKeeper {
 
   protected async make(): Promise<Manifest> {
     const { dbPath, runtime, problems, signal } = this.around;
+    const isPrompt = this.isPromptDue();
     const made = new AbortController();
     const claiming = this.claimOn(AbortSignal.any([signal, made.signal]));
     try {
       const { store } = this.plan;
-      const manifest = await makeSnapshot({ dbPath, store, runtime, signal, isGentle: this.isGentle });
+      const { scheduledAt, isGentle } = this;
+      // Changes captured before a table was replaced must not be replayed over its new rows.
+      await this.around.settled?.();
+      const manifest = await makeSnapshot({
+        dbPath,
+        store,
+        runtime,
+        signal,
+        isGentle,
+        unscheduled: scheduledAt !== undefined,
+      });
       const { id, bytes, stored } = manifest;
-      const known = await this.factOf(manifest);
+      const known: Known = { ...await this.factOf(manifest), scheduledAt };
       made.abort();
       await claiming;
       await this.registry.change!(this.key, () => JSON.stringify(known));
       problems.happened("info", MADE, { id, store: store.description, bytes, stored });
+      await this.around.monitor?.refresh();
       await this.removeOld(manifest);
       return manifest;
     } finally {
+      if (isPrompt) this.attempts.push(runtime.clock.now());
       made.abort();
       await claiming;
     }
@@ -202,10 +278,13 @@ export class SnapshotKeeper {
     // another cluster may use the store, too
     const own = (await readManifests(store, signal)).manifests.filter(({ cluster }) => cluster === newest.cluster);
     const late = Date.parse(newest.time) - maxAgeMs;
-    const old = own.filter(({ id, time }, place) =>
-      id !== newest.id && (place < own.length - keep || Date.parse(time) < late)
-    );
-    for (const { id } of old) await removeSnapshot(store, id, signal);
+    // Unscheduled snapshots are counted separately, so that migrations do not shorten the history.
+    const scheduled = own.filter(({ unscheduled }) => !unscheduled).slice(-keep);
+    const unscheduled = own.filter(({ id, unscheduled }) => unscheduled && id > (scheduled[0]?.id ?? "")).slice(-keep);
+    const kept = [newest, ...scheduled, ...unscheduled].filter(({ time }) => Date.parse(time) >= late);
+    for (const { id } of own) if (!kept.some((one) => one.id === id)) await removeSnapshot(store, id, signal);
+    if (this.around.monitor === undefined || newest.cluster === null) return;
+    await new TableReports(store, newest.cluster, signal).prune(Math.min(...kept.map(({ time }) => Date.parse(time))));
   }
 }
 

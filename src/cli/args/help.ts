@@ -39,6 +39,7 @@ const EXIT_MEANINGS: Readonly<Record<keyof typeof EXIT, string>> = {
   broker: "the broker refuses (credentials, certificate, version, no JetStream), or can't start",
   conflict: "another Marmot runs on this file, or another process has this node's identity",
   refused: "refused to protect data: pending changes would be lost, rows or shard counts differ",
+  incomplete: "a restore finished, but the tables that it lists are incomplete or stale",
 };
 
 const exitCodes = Object.entries(EXIT)
@@ -148,7 +149,7 @@ export const VERIFY_HELP = `${COMMAND_HELP}
 Applications go on. The exit code is 0 if all nodes have answered and have the same rows; changes that are on their way, or wait
 for a migration, are no difference. A node is called by the beginning of its id, or as \`marmot nodes\` names its place.
 
-With --restore it tries the backup instead: the exit code is ${EXIT.failure} when the restored database lacks the row that was written.
+With --restore it tries the backup instead: the exit code is ${EXIT.failure} when a restore lacks the row that was written, or has stale tables.
 \`marmot status\` says when both were done last.
 
 Examples:

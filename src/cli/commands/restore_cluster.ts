@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { BringingBack } from "../../backup/restore/cluster_restore.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { clusterOf } from "../../cluster/membership.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import {
   commandProblem,
   findDatabase,
@@ -11,15 +11,20 @@ import {
   removeBesideWriters,
   removeDatabase,
 } from "../../state/data_directory.ts";
+import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
+import { diffTables, type IncompleteTable } from "../../backup/snapshot/table_reports.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
 import { replay } from "../../backup/restore/replay.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Manifest } from "../../backup/snapshot/manifest.ts";
 import { makeSnapshot } from "../../backup/snapshot/create.ts";
 import { findMoment, type Moment } from "../../backup/restore/recovery_points.ts";
 import { bringDatabase } from "../../backup/restore/restore.ts";
 import { untilStored } from "../../backup/restore/wait_for_archive.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { isLedger } from "../../core/table_filter.ts";
 import { hex } from "../../wire/bytes.ts";
 import { type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
 import type { RestoreRequest } from "../args/restore.ts";
@@ -34,8 +39,13 @@ const ID_BYTES = 8;
 const NOT_STORED =
   "the store does not get the latest changes. Start a node with --store, or name a snapshot with --snapshot";
 
+interface Outcome {
+  readonly text: string;
+  readonly exitCode: ExitCode;
+}
+
 /** @throws MarmotError; nothing has changed then, unless it says so */
-export async function restoreCluster(asking: Asking, store: Store, request: RestoreRequest): Promise<string> {
+export async function restoreCluster(asking: Asking, store: Store, request: RestoreRequest): Promise<Outcome> {
   const { dbPath, runtime, signal } = asking;
   const place = findDatabase(dbPath, false);
   if (!isRunning(place)) throw refused(`no Marmot runs on ${place.dbPath}. Start it first`);
@@ -48,6 +58,8 @@ export async function restoreCluster(asking: Asking, store: Store, request: Rest
     moment = await findMoment(store, wanted, signal);
   }
   requireSameCluster(place.dbPath, moment, store);
+  const stale = await findStaleTables(store, moment.snapshot, wanted, signal);
+  requireComplete(mergeIncomplete(stale, moment.snapshot.behind), moment.snapshot, request.tables);
   return await withBroker(asking, async (broker) => {
     const away = (await listNodes(broker, runtime, signal)).filter(({ state }) => state !== "runs");
     if (away.length > 0) {
@@ -56,14 +68,24 @@ export async function restoreCluster(asking: Asking, store: Store, request: Rest
         names,
       });
     }
-    if (dryRun) return `Would bring the cluster back to ${moment.time} (${moment.snapshot.id}).`;
+    if (dryRun) {
+      return { text: `Would bring the cluster back to ${moment.time} (${moment.snapshot.id}).`, exitCode: EXIT.ok };
+    }
     const path = join(place.folder, `restored-${moment.snapshot.id}.db`);
     removeDatabase(path);
     try {
       await bringDatabase(path, moment.snapshot, { store, ...runtime, signal }, async (draft) => {
-        if (moment.messages !== undefined) await replay(draft, moment.messages, runtime);
+        const parked = moment.messages === undefined ? [] : await replay(draft, moment.messages, runtime);
+        requireComplete(mergeIncomplete([], parked), moment.snapshot, request.tables);
       });
-      return await lay({ ...asking, dbPath: place.dbPath }, { broker, store, moment, path, only: request.tables });
+      return await lay({ ...asking, dbPath: place.dbPath }, {
+        broker,
+        store,
+        moment,
+        path,
+        stale,
+        only: request.tables,
+      });
     } catch (error) {
       throw commandProblem(place.dbPath, error);
     } finally {
@@ -78,13 +100,14 @@ interface Laying {
   readonly moment: Moment;
   /** the database as it was then */
   readonly path: string;
+  readonly stale: readonly IncompleteTable[];
   readonly only: readonly string[];
 }
 
 async function lay(
   { dbPath, runtime, signal }: Asking,
-  { broker, store, moment, path, only }: Laying,
-): Promise<string> {
+  { broker, store, moment, path, stale, only }: Laying,
+): Promise<Outcome> {
   const { clock } = runtime;
   const [db, past] = [openDatabase(dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS }), openDatabase(path)];
   try {
@@ -110,7 +133,12 @@ async function lay(
     if (late > 0) {
       lines.push(`Other nodes had written ${late} changes before they had it: \`marmot conflicts\` lists them.`);
     }
-    return [...lines, `The state before is kept: --snapshot ${before.id}`].join("\n");
+    const skipped = only.length > 0 ? [] : findSkipped(moment.snapshot, before, stale);
+    if (skipped.length > 0) {
+      lines.push(`NOT restored, because they are not replicated: ${skipped.join(", ")}. Use --to and copy their rows.`);
+    }
+    lines.push(`The state before is kept: --snapshot ${before.id}`);
+    return { text: lines.join("\n"), exitCode: skipped.length === 0 ? EXIT.ok : EXIT.incomplete };
   } finally {
     past.close();
     db.close();
@@ -132,6 +160,29 @@ async function reached(broker: Broker, runtime: Runtime, signal: AbortSignal): P
     }
     return log.warn("some nodes have not applied it yet", { nodes: behind.map(({ name }) => name).join(", ") });
   }
+}
+
+/** Refuses to overwrite live rows with an incomplete copy. Unreplicated tables are never written, so they are ignored. */
+function requireComplete(incomplete: readonly IncompleteTable[], snapshot: Manifest, only: readonly string[]): void {
+  const ignored = new Set(snapshot.tables?.filter(({ kind }) => kind !== "captured").map(({ name }) => name));
+  const affected = incomplete.filter(({ table, cause }) =>
+    only.length > 0 ? only.map(fold).includes(fold(table)) : cause === "gap" || !ignored.has(table)
+  );
+  if (affected.length === 0) return;
+  throw refused(
+    `the backup of these tables is incomplete at that time:\n${formatIncomplete(affected)}\n` +
+      "Choose another time with --at, a snapshot with --snapshot, or other tables with --table",
+  );
+}
+
+/** Lists the unreplicated tables that may have changed since the recovery point. */
+function findSkipped(past: Manifest, { tables = [] }: Manifest, stale: readonly IncompleteTable[]): string[] {
+  const changed = new Set([...diffTables(past.tables ?? [], tables), ...stale].map(({ table }) => table));
+  const rowsThen = (name: string) => past.tables?.find((table) => table.name === name)?.contents?.[0];
+  return tables.filter(({ name, kind, contents }) =>
+    // Migration history tables contain each node's own timestamps, so only their length is compared.
+    kind === "uncaptured" && changed.has(name) && !(isLedger(name) && rowsThen(name) === contents?.[0])
+  ).map(({ name }) => name);
 }
 
 function requireSameCluster(dbPath: string, { snapshot }: Moment, { description }: Store): void {

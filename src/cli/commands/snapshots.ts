@@ -5,8 +5,10 @@ import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { lastMade } from "../../backup/snapshot/scheduler.ts";
 import { makeSnapshot } from "../../backup/snapshot/create.ts";
 import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts";
-import { findMoment, listMoments, SHOWN_ID } from "../../backup/restore/recovery_points.ts";
-import { requireFree, restoreMoment } from "../../backup/restore/restore.ts";
+import { listMoments, SHOWN_ID } from "../../backup/restore/recovery_points.ts";
+import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
+import { EXIT, type ExitCode } from "../../core/errors.ts";
+import { previewRestore, requireFree, restoreMoment } from "../../backup/restore/restore.ts";
 import { replay } from "../../backup/restore/replay.ts";
 import { cloneFromCluster, isEmpty } from "../../backup/transfer/clone_from_cluster.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -73,11 +75,14 @@ export async function snapshots(
   return [...lines.length === 0 ? [NONE] : lines, ...unreadable].join("\n");
 }
 
-export async function restore({ store, log, signal }: Surroundings, request: RestoreRequest): Promise<string> {
+export async function restore(
+  { store, log, signal }: Surroundings,
+  request: RestoreRequest,
+): Promise<{ text: string; exitCode: ExitCode }> {
   const { to, at, snapshot: id, clusterId: cluster, force, dryRun } = request;
   const wanted = { id, at: at === undefined ? undefined : timeOf("--at", at), cluster };
   const runtime = systemRuntime(log);
-  const restored = dryRun ? { behind: [], ...await findMoment(store, wanted, signal) } : await restoreMoment({
+  const restored = dryRun ? await previewRestore(store, wanted, signal) : await restoreMoment({
     store,
     to,
     wanted,
@@ -86,16 +91,25 @@ export async function restore({ store, log, signal }: Surroundings, request: Res
     runtime,
     signal,
   });
-  const { snapshot, time, behind } = restored;
+  const { snapshot, time, incomplete } = restored;
   const missing = wanted.at === undefined ? undefined : missingUntil(wanted.at, restored.until);
   if (missing !== undefined) log.warn(missing);
   if (restored.cutOff !== undefined) log.warn(cutOff(restored.time, restored.cutOff));
   const done = dryRun ? "Would restore" : "Restored";
-  return [
-    `${done} ${to} as it was at ${time} (${snapshot.id}): ${sizesOf(snapshot)}.`,
-    ...notesOf({ ...snapshot, behind }),
-  ]
-    .join("\n");
+  const isComplete = incomplete.length === 0 && restored.cutOff === undefined;
+  const lines = [
+    `${done} ${to} ${isComplete ? "as it was at" : "INCOMPLETELY, up to"} ${time} (${snapshot.id}): ${
+      sizesOf(snapshot)
+    }.`,
+    ...notesOf({ ...snapshot, behind: [] }),
+    ...describeUnarchived(snapshot),
+  ];
+  if (incomplete.length > 0) {
+    const advice =
+      "For a consistent state, choose another time with --at, or use --snapshot with an ID from `marmot snapshots`.";
+    lines.push("These tables are incomplete or stale:", formatIncomplete(incomplete), advice);
+  }
+  return { text: lines.join("\n"), exitCode: isComplete ? EXIT.ok : EXIT.incomplete };
 }
 
 function cutOff(time: string, until: string): string {

@@ -1,15 +1,20 @@
 /** `marmot verify --restore`: writes a row, restores the newest state into a temporary file, and looks for the row there. */
 import { join } from "node:path";
 import { clusterOf } from "../../cluster/membership.ts";
+import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem, findDatabase, isRunning, removeBesideWriters } from "../../state/data_directory.ts";
+import { describeUnarchived, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
+import { compareWithSnapshot } from "../../backup/snapshot/table_reports.ts";
+import { cooperativeReads } from "../../backup/snapshot/table_watcher.ts";
+import { scanTableStates } from "../../sqlite/copy/table_states.ts";
 import { replay } from "../../backup/restore/replay.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { draftOf, restoreMoment } from "../../backup/restore/restore.ts";
+import { draftOf, type Restored, restoreMoment } from "../../backup/restore/restore.ts";
 import { untilStored } from "../../backup/restore/wait_for_archive.ts";
 import { readCheck, writeCheck } from "../../sqlite/metadata/conflicts.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { RESTORED, writeFact } from "../../sqlite/catalog/internal_tables.ts";
+import { readFact, RESTORED, writeFact } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { hex } from "../../wire/bytes.ts";
 
@@ -33,9 +38,11 @@ export interface VerifiedRestore {
   readonly taken: number;
   readonly stored: number;
   readonly restored: number;
+  /** lines that name the tables that are backed up only by snapshots */
+  readonly notes: readonly string[];
 }
 
-/** @throws MarmotError (failure) when the restored database lacks the row, or there is none */
+/** @throws MarmotError (failure) when the restored database lacks the row, has incomplete tables, or there is none */
 export async function verifyRestore({ dbPath, store, runtime, signal }: Verifying): Promise<VerifiedRestore> {
   const place = findDatabase(dbPath, false);
   const { clock } = runtime;
@@ -58,7 +65,7 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
     }
     const stored = clock.now();
     let isThere = false;
-    await restoreMoment({
+    const result = await restoreMoment({
       store,
       to,
       wanted: { cluster: clusterOf(place.dbPath) },
@@ -71,6 +78,7 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
     if (!isThere) {
       throw failed("the restored database lacks what was written just before. Keep the other nodes, and report this");
     }
+    await requireComplete(result, db, runtime, signal);
     const seconds = (from: number, to: number) => Math.round((to - from) / 100) / 10;
     const time = now.toISOString();
     writeFact(db, RESTORED, time);
@@ -79,6 +87,7 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
       taken: seconds(started, taken),
       stored: seconds(taken, stored),
       restored: seconds(stored, clock.now()),
+      notes: describeUnarchived(result.snapshot),
     };
   } catch (error) {
     throw commandProblem(place.dbPath, error);
@@ -89,9 +98,26 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
   }
 }
 
-export function formatVerified({ taken, stored, restored }: VerifiedRestore, { description }: Store): string {
+export function formatVerified({ taken, stored, restored, notes }: VerifiedRestore, { description }: Store): string {
   return `A row came into ${description} and out again: taken by the cluster after ${taken} s, stored after another ` +
-    `${stored} s, and restored in ${restored} s.`;
+    `${stored} s, and restored in ${restored} s.` + notes.map((note) => `\n${note}`).join("");
+}
+
+/** Also checks the live database, because the node's reports may lag behind it. */
+async function requireComplete(
+  { snapshot, incomplete }: Restored,
+  db: Database,
+  runtime: Runtime,
+  signal: AbortSignal,
+): Promise<void> {
+  const tables = await scanTableStates(db, cooperativeReads(db.path, runtime, signal));
+  const live = compareWithSnapshot(snapshot, { node: readFact(db, "id") ?? "", tables, changed: [] });
+  const all = mergeIncomplete([...incomplete, ...live], []);
+  if (all.length === 0) return;
+  throw failed(
+    `these tables would be incomplete or stale:\n${formatIncomplete(all)}\nRun \`marmot snapshot\` and verify again. ` +
+      "Give an unreplicated table that changes often a primary key, or leave it out with --exclude",
+  );
 }
 
 function hasRow(path: string, id: string): boolean {

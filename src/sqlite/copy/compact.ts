@@ -1,9 +1,10 @@
 /**
- * Makes the database of a snapshot: rebuilt without free pages, and without the rows of tables that are not replicated. A plain
+ * Makes the database of a snapshot: rebuilt without free pages, and without the rows of tables that the user excluded. A plain
  * copy of the file would carry both into the store.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { isLedger } from "../../core/table_filter.ts";
+import { isExcludedByUser, isLedger } from "../../core/table_filter.ts";
+import { readTableFilter } from "../metadata/backup_metadata.ts";
 import { readCaptured } from "../metadata/id_partitions.ts";
 import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema } from "../catalog/introspect.ts";
@@ -33,15 +34,17 @@ const SEARCH =
   /^CREATE\s+VIRTUAL\s+TABLE\b.*\bUSING\s+["'`[]?fts[345]\b.*\bcontent\s*=\s*(?:'([^']+)'|"([^"]+)"|(\w+))/is;
 
 /**
- * The tables of a clone whose rows belong to the node that it was made from. Migration ledgers are not replicated either, but
- * without their rows a framework would migrate a restored database anew.
- * @param excluded what the node last said: a table that is in neither list is a new one, or has a new name, and keeps its rows
+ * Lists the tables that the user excluded, which a snapshot stores without rows.
+ * @param excluded the unreplicated tables from the node's status. Used while the node runs an older version, which does not
+ * record its table filter
  */
 export function localTables(clone: Database, excluded: readonly { readonly name: string }[]): string[] {
   const captured = new Set(readCaptured(clone).tables.map(({ name }) => fold(name)));
+  const filter = readTableFilter(clone);
   const left = new Set(excluded.map(({ name }) => fold(name)));
   return [...readSchema(clone, true).tables.values()].map(({ name }) => name)
-    .filter((name) => left.has(fold(name)) && !captured.has(fold(name)) && !isLedger(name));
+    .filter((name) => filter === undefined ? left.has(fold(name)) && !isLedger(name) : isExcludedByUser(name, filter))
+    .filter((name) => !captured.has(fold(name)));
 }
 
 /**

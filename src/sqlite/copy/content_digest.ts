@@ -167,7 +167,7 @@ export function digestOfMigrations(db: Database): string {
 }
 
 /** A row's number. Sums of plain CRCs stay equal when two rows exchange a value, so it is stirred. */
-function mixed(row: Row, count: number, encoding: TextEncoding): number {
+export function mixed(row: Row, count: number, encoding: TextEncoding): number {
   let hash = 0;
   for (const value of readExact(row, 1, count, encoding)) hash = withValue(hash, value);
   hash = Math.imul(hash ^ (hash >>> 16), 0x85ebca6b);

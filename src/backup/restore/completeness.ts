@@ -1,0 +1,51 @@
+/** Determines and describes the tables that a restore cannot reproduce. */
+import type { Store } from "../../core/store_interface.ts";
+import { isLedger } from "../../core/table_filter.ts";
+import { fold } from "../../sqlite/driver/quote.ts";
+import type { Manifest } from "../snapshot/manifest.ts";
+import { type IncompleteTable, TableReports } from "../snapshot/table_reports.ts";
+import { SHOWN_ID, type Wanted } from "./recovery_points.ts";
+
+const EXPLANATIONS: Record<IncompleteTable["cause"], string> = {
+  "schema": "created, altered or dropped after the snapshot",
+  "gap": "rebuilt or written without capture after the snapshot",
+  "uncaptured": "not replicated, and modified after the snapshot",
+  "other-node": "another node had rows that were not replicated",
+  "parked": "some changes could not be applied to the snapshot's schema",
+};
+
+/** Lists the tables that the nodes reported as changed in ways that the archive does not contain. */
+export async function findStaleTables(
+  store: Store,
+  snapshot: Manifest,
+  { id, at = Infinity }: Wanted,
+  signal: AbortSignal,
+): Promise<IncompleteTable[]> {
+  // A snapshot requested by ID is its own recovery point.
+  if (id !== undefined || snapshot.cluster === null) return [];
+  return await new TableReports(store, snapshot.cluster, signal).findIncomplete(snapshot, at);
+}
+
+/** Combines stale tables and tables with parked changes into a sorted list with one entry per table. */
+export function mergeIncomplete(stale: readonly IncompleteTable[], parked: readonly string[]): IncompleteTable[] {
+  const all = [...stale, ...parked.map((table): IncompleteTable => ({ table, cause: "parked" }))];
+  const groups = Map.groupBy(all, ({ table }) => fold(table));
+  return [...groups.keys()].sort().map((table) => groups.get(table)![0]!);
+}
+
+/** Returns one indented line per table. */
+export function formatIncomplete(tables: readonly IncompleteTable[]): string {
+  return tables.map(({ table, cause }) => `  ${table}: ${EXPLANATIONS[cause]}`).join("\n");
+}
+
+/** Returns lines that name the tables whose rows the archive does not contain. */
+export function describeUnarchived({ tables = [], node, time }: Manifest): string[] {
+  const labels = {
+    uncaptured: `Not replicated, so only as new as the snapshot (node ${node.slice(0, SHOWN_ID)}, ${time})`,
+    derived: "Updated only by triggers after the snapshot",
+  };
+  return Object.entries(labels).flatMap(([kind, label]) => {
+    const names = tables.filter((table) => table.kind === kind && !isLedger(table.name)).map(({ name }) => name);
+    return names.length === 0 ? [] : [`${label}: ${names.join(", ")}`];
+  });
+}

@@ -1,0 +1,183 @@
+/** Reports changes that the archive does not contain to the store, and tells the scheduler when they need a snapshot. */
+import { clusterOf } from "../../cluster/membership.ts";
+import type { Cause, Problems } from "../../core/problems.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { isLedger } from "../../core/table_filter.ts";
+import { type Manifest, readManifests, snapshotNames } from "./manifest.ts";
+import { compareWithSnapshot, diffTables, type TableReport, TableReports } from "./table_reports.ts";
+import { cooperativeReads, TableWatcher } from "./table_watcher.ts";
+
+const POLL_INTERVAL_MS = 1_000;
+const MIN_SCAN_INTERVAL_MS = 2_000;
+/** Limits row scans to about 2% of elapsed time. */
+const IDLE_FACTOR = 50;
+const LIST_INTERVAL_MS = 60_000;
+/** A migration is considered finished after this long without a schema change. */
+const QUIET_MS = 2_000;
+const MAX_DEBOUNCE_MS = 30_000;
+const FAILED = "cannot record schema changes in the backup store";
+
+export interface MonitorContext {
+  readonly dbPath: string;
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly problems: Problems;
+  readonly signal: AbortSignal;
+  status(): { readonly id: string };
+}
+
+export class TableMonitor {
+  private readonly watcher: TableWatcher;
+  private queue: Promise<unknown> = Promise.resolve();
+  private cluster: string | undefined;
+  private serial = 0;
+  /** The latest observation, which may not be in the store yet. */
+  private current: TableReport | undefined;
+  /** Observations to store, oldest first. They accumulate while the store is unreachable. */
+  private readonly unsent: TableReport[] = [];
+  /** Further row changes in tables that are already reported as stale. Only the next snapshot makes them relevant. */
+  private deferred: TableReport | undefined;
+  private newest: Manifest | undefined;
+  private listing = { names: "", at: -Infinity };
+  private migration = { startedAt: -Infinity, changedAt: -Infinity };
+  private checkedAt = Date.now();
+
+  constructor(private readonly store: Store, private readonly context: MonitorContext) {
+    const { dbPath, runtime, signal } = context;
+    this.watcher = new TableWatcher(dbPath, cooperativeReads(dbPath, runtime, signal));
+  }
+
+  /** Whether this node has changes that the newest snapshot lacks, and how soon they need a snapshot. */
+  get demand(): "none" | "scheduled" | "prompt" {
+    const { newest, current, migration } = this;
+    if (newest === undefined || current === undefined) return "none";
+    // Older versions left uncaptured tables out of their snapshots.
+    if (newest.tables === undefined) return "prompt";
+    const stale = compareWithSnapshot(newest, current);
+    if (stale.length === 0) return "none";
+    const now = this.context.runtime.clock.now();
+    const isQuiet = now - migration.changedAt >= QUIET_MS || now - migration.startedAt >= MAX_DEBOUNCE_MS;
+    const isMigrated = stale.some(({ table, cause }) =>
+      cause === "schema" || cause === "gap" || (cause === "uncaptured" && isLedger(table))
+    );
+    return isMigrated && isQuiet ? "prompt" : "scheduled";
+  }
+
+  /** Runs until the signal is aborted. */
+  async run(): Promise<void> {
+    const { runtime: { clock }, signal } = this.context;
+    const repeat = async (step: () => Promise<number>) => {
+      while (!signal.aborted) await clock.sleep(await step(), signal).catch(() => {/* aborted */});
+    };
+    await Promise.all([
+      repeat(() => this.check().then(() => POLL_INTERVAL_MS)),
+      repeat(async () => Math.max(MIN_SCAN_INTERVAL_MS, IDLE_FACTOR * await this.scan())),
+    ]);
+  }
+
+  /** Reports any schema change or capture gap up to now. A failure is raised as a problem and retried later. */
+  async check(): Promise<void> {
+    await (this.queue = this.queue.then(() => this.attempt(FAILED, () => this.update())));
+  }
+
+  /** Like check, but also reads uncaptured tables. Returns how long reading took, in milliseconds. */
+  async scan(): Promise<number> {
+    const { clock } = this.context.runtime;
+    const started = clock.now();
+    await this.attempt("cannot check unreplicated tables for changes", () => this.watcher.scanRows());
+    const elapsed = clock.now() - started;
+    await this.check();
+    return elapsed;
+  }
+
+  /** Looks for a new snapshot in the store, so that `demand` is up to date. */
+  async refresh(): Promise<void> {
+    await this.queue;
+    this.listing.at = -Infinity;
+    await this.check();
+  }
+
+  private async attempt(says: string, action: () => Promise<void>): Promise<void> {
+    const problem: Cause = this.context.problems.cause({ subject: "node", says, warnsOnly: true });
+    try {
+      await action();
+      problem.over();
+    } catch (error) {
+      if (!this.context.signal.aborted) problem.met(error instanceof Error ? error.message : String(error));
+    }
+  }
+
+  private async update(): Promise<void> {
+    const { dbPath, runtime, signal, status } = this.context;
+    this.cluster ??= await cooperativeReads(dbPath, runtime, signal)(() => clusterOf(dbPath));
+    if (this.cluster === undefined) return;
+    const reports = new TableReports(this.store, this.cluster, signal);
+    if (this.current?.node !== status().id) {
+      ({ serial: this.serial, report: this.current } = await reports.readLast(status().id));
+    }
+    if (await this.observe()) this.listing.at = -Infinity;
+    if (await this.findNewSnapshot() && this.unsent.at(-1) !== this.current) this.enqueue(this.current!);
+    // Without a snapshot there is no recovery point to describe.
+    if (this.newest === undefined) this.unsent.length = 0;
+    for (; this.unsent.length > 0; this.unsent.shift()) {
+      await reports.write({ ...this.unsent[0]!, serial: ++this.serial });
+    }
+  }
+
+  /** Reads the table states and queues a report if necessary. Returns whether they changed. */
+  private async observe(): Promise<boolean> {
+    const { current: previous, newest } = this;
+    const started = Date.now();
+    const tables = await this.watcher.readStates();
+    const time = Date.now();
+    const changes = diffTables(previous?.tables ?? tables, tables);
+    // These changes follow the newest snapshot even if the clock of the node that took it is ahead.
+    const changedAt = Math.max(time, newest === undefined ? 0 : Date.parse(newest.time) + 1);
+    const names = new Set([...tables, ...newest?.tables ?? []].map(({ name }) => name));
+    const changed = new Map(previous?.changed.filter(([table]) => newest === undefined || names.has(table)));
+    for (const { table } of changes) changed.set(table, changedAt);
+    const since = Math.min(this.checkedAt, time);
+    const report = this.current = {
+      node: this.context.status().id,
+      serial: 0,
+      since,
+      time,
+      tables,
+      changed: [...changed],
+    };
+    this.checkedAt = started;
+    if (JSON.stringify(tables) === JSON.stringify(previous?.tables)) return false;
+    const isMigration = changes.some(({ table, cause }) => cause !== "uncaptured" || isLedger(table));
+    if (isMigration) this.debounce();
+    const verdict = (one: TableReport) => JSON.stringify(newest && compareWithSnapshot(newest, one));
+    if (changes.length > 0 && !isMigration && verdict(report) === verdict(previous!)) {
+      this.deferred = { ...report, since: this.deferred?.since ?? since };
+    } else this.enqueue(report);
+    return true;
+  }
+
+  private enqueue(report: TableReport): void {
+    if (this.deferred !== undefined) this.unsent.push(this.deferred);
+    this.deferred = undefined;
+    this.unsent.push(report);
+  }
+
+  private debounce(): void {
+    const now = this.context.runtime.clock.now();
+    if (now - this.migration.changedAt >= QUIET_MS) this.migration.startedAt = now;
+    this.migration.changedAt = now;
+  }
+
+  private async findNewSnapshot(): Promise<boolean> {
+    const { runtime: { clock }, signal } = this.context;
+    if (clock.now() - this.listing.at < LIST_INTERVAL_MS) return false;
+    const before = this.newest?.id;
+    const names = (await snapshotNames(this.store, signal)).join();
+    if (names !== this.listing.names) {
+      const { manifests } = await readManifests(this.store, signal);
+      this.newest = manifests.findLast(({ cluster }) => cluster === this.cluster);
+    }
+    this.listing = { names, at: this.newest === undefined ? -Infinity : clock.now() };
+    return this.newest?.id !== before;
+  }
+}

@@ -1,0 +1,138 @@
+/** Summarizes the parts of a database that the change archive does not contain: the schema and uncaptured rows. */
+import { createHash } from "node:crypto";
+import type { Database, DriverValue, Row } from "../../core/database_interface.ts";
+import { isExcludedByUser, isOfBackup } from "../../core/table_filter.ts";
+import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
+import { tableOfTrigger } from "../changelog/triggers.ts";
+import { transaction } from "../driver/connection.ts";
+import { fold, id } from "../driver/quote.ts";
+import { exactColumns, type TextEncoding } from "../driver/values.ts";
+import { readCaptureGeneration, readTableFilter } from "../metadata/backup_metadata.ts";
+import { readGaps } from "../metadata/capture_gaps.ts";
+import { mixed, type TableContents } from "./content_digest.ts";
+
+const BATCH_ROWS = 250;
+/** Keeps the select list within SQLite's limit on result columns. */
+const BATCH_COLUMNS = 500;
+const MIN_ROWID = -(2n ** 63n);
+const MAX_ROWID = 2n ** 63n - 1n;
+const INSERT_TARGET = /\bINTO\s+(?:"([^"]+)"|'([^']+)'|`([^`]+)`|\[([^\]]+)\]|([^\s(]+))/gi;
+
+/** Stored in snapshot manifests and table reports; the property names are part of those formats. */
+export interface TableState {
+  readonly name: string;
+  /**
+   * A "derived" table is a virtual table that triggers on captured tables fill, so replaying changes updates it.
+   * "schema" entries have no rows: views and `PRAGMA user_version`.
+   */
+  readonly kind: "captured" | "uncaptured" | "derived" | "schema";
+  /** Digest of the SQL of the table, its indexes and the application's triggers. */
+  readonly definition: string;
+  readonly generation?: number;
+  /** The table has a capture gap whose rows have not been published. */
+  readonly hasGap?: true;
+  /** Set for uncaptured tables once they have been scanned. */
+  readonly contents?: TableContents | undefined;
+}
+
+/** Runs one short read, retrying while the database is locked. */
+export type RunRead = <T>(read: () => T) => Promise<T>;
+
+/** Returns a value that changes with the schema. SQLite does not have to parse the schema for it. */
+export function readSchemaStamp(db: Database): string {
+  return `${schemaVersion(db)} ${readUserVersion(db)}`;
+}
+
+function readUserVersion(db: Database): string {
+  return String(db.prepare("PRAGMA main.user_version").get()![0]);
+}
+
+/** Describes every table and view that the user did not exclude, without reading their rows. */
+export function readTableStates(db: Database): TableState[] {
+  return transaction(db, "DEFERRED", () => {
+    const filter = readTableFilter(db) ?? { include: [], exclude: [] };
+    const gaps = new Set(readGaps(db).map(({ table }) => table));
+    const { definitions, captured, filledByTriggers } = readObjects(db);
+    const tables = listTables(db).filter(({ name, type }) =>
+      type !== "shadow" && !isOfBackup(name) && !isExcludedByUser(name, filter)
+    );
+    const states = tables.map(({ name, type }): TableState => {
+      const key = fold(name);
+      const sql = JSON.stringify(definitions.get(key)?.map(({ sql }) => sql) ?? []);
+      const definition = createHash("sha256").update(sql).digest("hex").slice(0, 16);
+      if (type === "view") return { name, kind: "schema", definition };
+      if (type === "virtual" && filledByTriggers.has(key)) return { name, kind: "derived", definition };
+      if (!captured.has(key)) return { name, kind: "uncaptured", definition };
+      const generation = readCaptureGeneration(db, name);
+      return { name, kind: "captured", definition, generation, ...gaps.has(key) ? { hasGap: true } : {} };
+    });
+    return [...states, { name: "PRAGMA user_version", kind: "schema", definition: readUserVersion(db) }];
+  });
+}
+
+function readObjects(db: Database) {
+  const objects = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE sql NOTNULL ORDER BY name")
+    .all().map(([type, name, table, sql]) => ({
+      type,
+      name: String(name),
+      table: fold(String(table)),
+      sql: String(sql),
+    }));
+  const captured = new Set(
+    objects.filter(({ name }) => tableOfTrigger(name)?.suffix === "insert").map(({ table }) => table),
+  );
+  const application = objects.filter(({ name }) => !name.startsWith(PREFIX));
+  const targets = application.filter(({ type, table }) => type === "trigger" && captured.has(table))
+    .flatMap(({ sql }) => [...sql.matchAll(INSERT_TARGET)].map((match) => fold(match.slice(1).join(""))));
+  return { definitions: Map.groupBy(application, ({ table }) => table), captured, filledByTriggers: new Set(targets) };
+}
+
+function listTables(db: Database) {
+  const sql = `SELECT name, type, wr FROM pragma_table_list
+    WHERE schema = 'main' AND name NOT GLOB 'sqlite_*' AND name NOT GLOB '${PREFIX}*' ORDER BY name`;
+  return db.prepare(sql).all().map(([name, type, wr]) => ({ name: String(name), type, hasRowid: Number(wr) === 0 }));
+}
+
+/** Like readTableStates, but also digests the rows of uncaptured tables. No lock is held between batches. */
+export async function scanTableStates(db: Database, run: RunRead): Promise<TableState[]> {
+  const states = await run(() => readTableStates(db));
+  const tables = await run(() => listTables(db));
+  for (const [index, state] of states.entries()) {
+    if (state.kind !== "uncaptured") continue;
+    // A virtual table is read through its shadow tables, which also works for contentless indexes.
+    const sources = tables.filter(({ name, type }) =>
+      type === "shadow" ? name.slice(0, name.lastIndexOf("_")) === state.name : type === "table" && name === state.name
+    );
+    let [rows, digest] = [0, 0];
+    for (const { name, hasRowid } of sources) {
+      for await (const hashes of hashRows(db, name, hasRowid, run)) {
+        rows += hashes.length;
+        for (const hash of hashes) digest = (digest + hash) % Number.MAX_SAFE_INTEGER;
+      }
+    }
+    states[index] = { ...state, contents: [rows, digest] };
+  }
+  return states;
+}
+
+/** Yields batches of row hashes. A table without an accessible rowid is read in one batch. */
+async function* hashRows(db: Database, table: string, hasRowid: boolean, run: RunRead): AsyncGenerator<number[]> {
+  const { columns, encoding } = await run(() => ({
+    columns: db.prepare("SELECT name FROM pragma_table_info(?, 'main')").all(table).map(String),
+    encoding: String(db.prepare("PRAGMA main.encoding").get()![0]) as TextEncoding,
+  }));
+  const rowid = ["rowid", "_rowid_", "oid"].find((name) => hasRowid && !columns.map(fold).includes(name));
+  for (let first = 0; first < columns.length; first += BATCH_COLUMNS) {
+    const group = columns.slice(first, first + BATCH_COLUMNS).map(id);
+    const range = rowid === undefined ? "? NOTNULL" : `${rowid} >= ? ORDER BY ${rowid} LIMIT ${BATCH_ROWS}`;
+    const sql = `SELECT ${rowid ?? "NULL"}, ${exactColumns(group)} FROM main.${id(table)} WHERE ${range}`;
+    const statement = await run(() => db.prepare(sql));
+    for (let next = MIN_ROWID; next <= MAX_ROWID;) {
+      const rows: Row[] = await run(() => statement.all(next));
+      yield rows.map((row) => mixed(row, group.length, encoding));
+      const last: DriverValue | undefined = rows.at(-1)?.[0];
+      if (typeof last !== "bigint" || rows.length < BATCH_ROWS) break;
+      next = last + 1n;
+    }
+  }
+}

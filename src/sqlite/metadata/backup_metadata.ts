@@ -1,0 +1,28 @@
+/** Metadata that trigger installation records for backups: the table filter and each table's capture generation. */
+import type { Database } from "../../core/database_interface.ts";
+import type { TablePatterns } from "../../core/table_filter.ts";
+import { readFact, writeFact } from "../catalog/internal_tables.ts";
+import { fold } from "../driver/quote.ts";
+
+const FILTER_KEY = "table filter";
+
+/** Saves --include and --exclude, which `marmot snapshot` needs in another process. */
+export function writeTableFilter(db: Database, { include, exclude }: TablePatterns): void {
+  const text = JSON.stringify({ include, exclude });
+  if (readFact(db, FILTER_KEY) !== text) writeFact(db, FILTER_KEY, text);
+}
+
+/** Returns undefined if only older versions of Marmot have run on the database. */
+export function readTableFilter(db: Database): TablePatterns | undefined {
+  const text = readFact(db, FILTER_KEY);
+  return text === undefined ? undefined : JSON.parse(text);
+}
+
+/** Counts how often the table's triggers were created. Within one generation, every write was captured. */
+export function readCaptureGeneration(db: Database, table: string): number {
+  return Number(readFact(db, `generation of ${fold(table)}`) ?? 0);
+}
+
+export function advanceCaptureGeneration(db: Database, table: string): void {
+  writeFact(db, `generation of ${fold(table)}`, String(readCaptureGeneration(db, table) + 1));
+}
