@@ -7,6 +7,7 @@ import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { openDatabase, transaction } from "../sqlite/driver/connection.ts";
+import { BATCH_PAUSE_MS } from "../sqlite/driver/retry.ts";
 import {
   type Highest,
   IdLanes,
@@ -51,9 +52,10 @@ export interface LaneHolder {
   between<T>(action: () => T): T;
   /**
    * Puts triggers and counters right for a lane.
+   * @returns false if only a batch of the triggers was replaced, so that another call is needed
    * @throws BusyError while the application is inside a transaction, or changes the schema: nothing has changed then
    */
-  useLane(lane: Lane, floor: Highest): void;
+  useLane(lane: Lane, floor: Highest): boolean;
 }
 
 export interface Taken {
@@ -101,10 +103,11 @@ export class LaneKeeper {
 
   private async adopt(holder: LaneHolder, { lane, floor }: Taken): Promise<void> {
     if (holder.ids.lane !== undefined && sameLane(holder.ids.lane, lane)) return;
-    await this.possible(() => {
+    const installBatch = () => {
       this.signal.throwIfAborted();
-      holder.useLane(lane, floor);
-    });
+      return holder.useLane(lane, floor);
+    };
+    while (!await this.possible(installBatch)) await this.runtime.clock.sleep(BATCH_PAUSE_MS, this.signal);
     this.runtime.log.debug("ids have a lane", { place: lane.place, of: lane.of, block: lane.block });
   }
 

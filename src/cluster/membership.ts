@@ -14,6 +14,7 @@ import { modeOf, SCHEMA_MODE, type SchemaMode } from "../schema/cluster_schema.t
 import { type Contents, ContentsReader } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasOwnTables, readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
+import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { type TablePatterns, whyExcluded } from "../core/table_filter.ts";
 import { hex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
@@ -150,6 +151,16 @@ export class Membership {
   /** Called right before the triggers are there: until then, what the application writes is in no stream. */
   beforeCapture(db: Database): void {
     if (this.isFirst && this.reader?.db === db) this.isOutdated = this.reader.isOutdated;
+    // The seed node was interrupted during its first installation, and the application may have written since.
+    else if (isPartlyInstalled(db)) this.isOutdated = true;
+  }
+
+  /**
+   * Returns true if triggers may be installed in batches. During a first installation, writes between two batches are not
+   * captured. Only the seed node can allow that, because its rows define the initial state of the cluster.
+   */
+  allowsBatches(db: Database): boolean {
+    return hasOwnTables(db) || (this.isFirst && this.reader?.db === db);
   }
 
   /**

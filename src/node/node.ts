@@ -24,7 +24,7 @@ import { Duties } from "./background_tasks.ts";
 import { Healing, type HealingOptions } from "./resync.ts";
 import { restoreTables } from "../state/metadata_backup.ts";
 import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
-import { oncePossible, onceReached } from "../sqlite/driver/retry.ts";
+import { BATCH_PAUSE_MS, oncePossible, onceReached } from "../sqlite/driver/retry.ts";
 import { Problems } from "../core/problems.ts";
 import { Replication, type ReplicationOptions } from "../replication/loop.ts";
 import type { Log } from "../core/runtime_interface.ts";
@@ -167,10 +167,13 @@ export class RunningNode implements Node {
     const replication = await this.possible(() => new Replication(options));
     const install = () => {
       this.membership.beforeCapture(db);
-      replication.install();
+      const isComplete = this.membership.allowsBatches(db) ? replication.installBatch() : replication.install();
       this.membership.captured(db);
+      return isComplete;
     };
-    await this.possible(() => replication.between(install));
+    while (!await this.possible(() => replication.between(install))) {
+      await runtime.clock.sleep(BATCH_PAUSE_MS, this.ended.signal);
+    }
     const isUnknown = await this.possible(() => readFact(db, "shards")) === undefined;
     if (isUnknown) await this.possible(() => replication.between(() => writeFact(db, "shards", String(shards))));
     const last = this.replication?.status() ?? lastStatus(this.place);

@@ -75,6 +75,8 @@ const CUT = "a large batch would hold the write lock for longer than --max-lock:
 const EMPTIED = { says: "table came back empty: its rows are left on other nodes", level: "warn" } as const;
 /** Tables of which rows are kept in one transaction */
 const SAMPLED_AT_ONCE = 20;
+/** DDL statements per transaction. Each scans sqlite_schema, which takes 1 to 2 ms with 1,000 captured tables. */
+export const DDL_BATCH_STATEMENTS = 200;
 
 export class Engine {
   readonly capture: Capture;
@@ -142,8 +144,11 @@ export class Engine {
     return { shards: this.positions, sent };
   }
 
-  /** Puts change logs and triggers right, after the change if there is one, and takes up the schema. Throws what SQLite throws. */
-  install(change?: SchemaChange): void {
+  /**
+   * Puts change logs and triggers right, after the change if there is one, and takes up the schema. Throws what SQLite throws.
+   * @returns false if it stopped at `maxStatements`. Nothing may be published until another call has returned true
+   */
+  install(change?: SchemaChange, maxStatements: number = Infinity): boolean {
     const { db, tables, random, shards, noted } = this.options;
     const found = install(db, {
       patterns: tables,
@@ -154,7 +159,11 @@ export class Engine {
       scanned: (table) => this.capture.scanned(fold(table)),
       ids: this.ids,
       change,
-    });
+    }, maxStatements);
+    if ("isPartial" in found) {
+      for (const note of found.notes) noted(note);
+      return false;
+    }
     this.capture.follow(found);
     const moved = new Set([...this.untaken?.moved ?? [], ...found.moved]);
     const installed = this.untaken = { ...found, moved, ids: this.ids };
@@ -175,25 +184,34 @@ export class Engine {
     this.compare ??= this.makeCompare();
     this.compare.restart();
     this.references?.restart();
+    return true;
   }
 
   /**
    * Ids of this lane from now on. The application may be at work: the lock is held for much less time than install needs.
+   * @returns false if only a batch of the triggers was replaced, so that another call is needed
    * @throws BusyError, and nothing has changed, while the schema is not taken up
    */
-  useLane(lane: Lane, floor: Highest): void {
+  useLane(lane: Lane, floor: Highest): boolean {
     const { options: { db }, ids, installed } = this;
     const before = ids.lane;
+    let isComplete = false;
+    ids.nextLane = lane;
     try {
       const version = transaction(db, "IMMEDIATE", () => {
         if (this.isBehind || schemaVersion(db) !== installed.version) throw new BusyError("the schema is changing");
-        ids.adopt(lane, floor);
-        ids.install(installed.captured.values(), installed.names);
+        isComplete = ids.installTriggers(installed.captured.values(), DDL_BATCH_STATEMENTS);
+        if (isComplete) {
+          ids.adopt(lane, floor);
+          ids.install(installed.captured.values(), installed.names);
+        }
         const version = schemaVersion(db);
         if (version !== installed.version) writeFact(db, "schema", String(version));
         return version;
       });
       this.capture.useVersion(installed.version = version);
+      if (isComplete) ids.nextLane = undefined;
+      return isComplete;
     } catch (error) {
       ids.lane = before;
       throw error;

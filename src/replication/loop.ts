@@ -7,9 +7,10 @@ import { AcknowledgingPace, Backlog, DUE_PACE, nextTransaction, paceFor } from "
 import { fromTurn } from "./apply/shard_queues.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { CommitWatch, ReplacedError } from "./capture/commit_watcher.ts";
+import { MigrationHold } from "./capture/migration_hold.ts";
 import { ShardAgreement } from "./capture/table_placement.ts";
 import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
-import { Engine } from "./engine.ts";
+import { DDL_BATCH_STATEMENTS, Engine } from "./engine.ts";
 import { ConflictLog, InstallNotes } from "./event_logging.ts";
 import { FailedSteps } from "./step_errors.ts";
 import { KeptTables } from "../state/metadata_backup.ts";
@@ -19,7 +20,7 @@ import { ReadBack } from "./ack_waiters.ts";
 import { TravellingSchema } from "../schema/replicator.ts";
 import { WalUpkeep } from "../sqlite/driver/checkpoint.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
-import { missesCapture } from "../sqlite/install/installed_state.ts";
+import { BusyError } from "../sqlite/driver/connection.ts";
 import { statusOfShards } from "./shard_status.ts";
 import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { watchSizes } from "./stream/size_monitor.ts";
@@ -79,6 +80,9 @@ export class Replication {
   private running: Promise<void> | undefined;
   private readonly alarm = new Alarm();
   private scanWanted = true;
+  /** Set from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
+  private hold: MigrationHold | undefined;
+  private isStopping = false;
   /** is the file still the one this process left, since the last commit of another connection? */
   private isChecked = true;
   private readonly acknowledging = new AcknowledgingPace();
@@ -159,14 +163,22 @@ export class Replication {
   }
 
   /** Puts change logs and triggers right, and takes up the schema. Throws what SQLite throws. */
-  install(change?: SchemaChange): void {
-    this.engine.install(change);
+  install(change?: SchemaChange, maxStatements?: number): boolean {
+    if (!this.engine.install(change, maxStatements)) return false;
+    this.hold = undefined;
     this.notes.end();
     this.parked.tryAll();
+    return true;
   }
 
-  useLane(...lane: Parameters<Engine["useLane"]>): void {
-    this.between(() => this.engine.useLane(...lane));
+  /** Runs one short transaction of `install`. Returns false if more batches are needed. */
+  installBatch(): boolean {
+    return this.install(undefined, DDL_BATCH_STATEMENTS);
+  }
+
+  useLane(...lane: Parameters<Engine["useLane"]>): boolean {
+    if (this.hold !== undefined) throw new BusyError("the schema is changing");
+    return this.between(() => this.engine.useLane(...lane));
   }
 
   /** The broker is there: streams are read and written from now on. */
@@ -227,6 +239,7 @@ export class Replication {
 
   /** Waits until what is captured was sent and answered, if it can be. */
   async drain(signal: AbortSignal): Promise<void> {
+    this.isStopping = true;
     if (this.running !== undefined && this.connected && !this.ended.signal.aborted) await this.settled(signal);
   }
 
@@ -291,6 +304,11 @@ export class Replication {
       // before the scan: what is read after it belongs to it
       const rest = this.engine.capture.reading.rest(this.commits.isWriting(now));
       const looked = Math.min(this.look(now), this.schema.step(now, this.commits.isWriting(now)));
+      if (this.hold !== undefined) {
+        this.failedSteps.over();
+        this.statusFile.write(now, () => this.status());
+        return looked;
+      }
       const pause = Math.min(looked, this.publish(rest), this.apply());
       // what was sent leaves this process after the step
       this.upkeepAfter = pause > 0 ? now : Math.min(this.upkeepAfter, now + UPKEEP_MS);
@@ -335,12 +353,9 @@ export class Replication {
     const scan = engine.scan();
     if (scan.kind === "schema changed") {
       if (!engine.capture.holdsWhatWasSeen()) throw new ReplacedError(WENT_BACK);
-      const isUrgent = missesCapture(this.options.db, engine.installed);
-      const pause = isUrgent ? 0 : commits.schemaChanged(now);
-      if (isUrgent) this.install();
-      else if (pause === 0) this.between(() => this.install());
-      return pause;
+      return this.installAfterMigration(now);
     }
+    this.hold = undefined;
     this.scanWanted = !engine.ids.look(this.between);
     commits.scanned(start, scan.changes, this.spent);
     this.spent = 0;
@@ -348,6 +363,20 @@ export class Replication {
     const cut = engine.capture.takeCutBacklog();
     if (cut > 0) this.options.problems.happened("warn", CUT_BACKLOG, { changes: cut });
     return Infinity;
+  }
+
+  /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */
+  private installAfterMigration(now: number): number {
+    const { db, runtime: { clock } } = this.options;
+    const hold = this.hold ??= new MigrationHold(db, this.engine.installed, now);
+    const pause = hold.remainingMs(clock.now(), this.isStopping);
+    if (pause > 0) return pause;
+    const install = () => {
+      if (hold.confirmQuiet() && !this.installBatch()) hold.pauseAfterBatch(clock.now());
+    };
+    if (hold.isUrgent) install();
+    else this.between(install);
+    return 0;
   }
 
   /** @param rest how long no entries are to be read, ms */

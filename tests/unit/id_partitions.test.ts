@@ -87,9 +87,10 @@ class Holder {
     return action();
   }
 
-  useLane(...lane: Parameters<IdLanes["adopt"]>): void {
+  useLane(...lane: Parameters<IdLanes["adopt"]>): boolean {
     this.ids.adopt(...lane);
     this.ids.install([], Names.read(this.db));
+    return true;
   }
 
   end(): void {

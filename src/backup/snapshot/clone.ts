@@ -23,6 +23,7 @@ import { dropEntries, type PendingMarks, pendingMarks, stillPending } from "../.
 import { rebuildDatabase } from "../../sqlite/copy/compact.ts";
 import { type Cursor, readHalfApplied, readPositions, writeAhead } from "../../sqlite/metadata/cursors.ts";
 import { addOwnColumns, forgetIdentity, hasOwnTables, textOfSchema } from "../../sqlite/catalog/internal_tables.ts";
+import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
 import { journalMode, overwriteDeleted } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
@@ -189,7 +190,7 @@ function readBack(
 
 /** Marmot says how another node joins as soon as it has its broker, perhaps before it has made its tables. */
 function untilTakenUp(source: Database, running: () => boolean, options: CloneOptions): Promise<true> {
-  return waitFor(() => hasOwnTables(source) || undefined, running, options, {
+  return waitFor(() => (hasOwnTables(source) && !isPartlyInstalled(source)) || undefined, running, options, {
     problem: "Marmot has not made its tables there",
     waiting: "waiting until Marmot has made its tables at the source",
   });

@@ -54,7 +54,7 @@ const DOUBT_MS = 50;
 const WRITING_MS = 200;
 /** and is at rest after this */
 const REST_MS = 3;
-/** The schema is taken up when it did not change for this long, or after the limit all the same, ms */
+/** Dropped internal tables are restored when the schema did not change for this long, or after the limit all the same, ms */
 const SCHEMA_QUIET_MS = 100;
 const SCHEMA_LIMIT_MS = 1_000;
 

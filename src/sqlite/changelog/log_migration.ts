@@ -178,6 +178,15 @@ export class LogUpkeep {
   }
 
   /**
+   * Logs rows again that have a pending entry and were written while the table had no triggers. Otherwise the stale entry
+   * would overwrite the row when it is read back. An emptied table is skipped, because it must not delete rows elsewhere.
+   */
+  refreshAfterGap(table: Table): void {
+    if (this.isEmpty(table.name)) return;
+    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) this.refresh(table, 0);
+  }
+
+  /**
    * Entries that are older than a UNIQUE constraint are published with it, and displace by it: the rows that they would take
    * away elsewhere, though they have stood beside them here, are logged again. Expressions, and a condition of a partial
    * index, may call what only the application knows: those are left out.

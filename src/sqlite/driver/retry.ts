@@ -9,6 +9,9 @@ const BUSY_RETRY_MS = 100;
 /** How often a wait is said, ms */
 const SAY_WAITING_MS = 10_000;
 
+/** The pause between two batches of DDL. SQLite's busy handler sleeps for up to 100 ms between attempts to get the lock. */
+export const BATCH_PAUSE_MS = 120;
+
 const PASSING: Partial<Record<SqliteProblem, string>> = {
   busy: "another process holds the database's lock",
   full: "the disk is full",

@@ -1,6 +1,6 @@
 /**
- * Puts change logs and triggers right, in one transaction: at the start, and whenever the schema changed. Run again
- * without a change of the schema it writes nothing.
+ * Puts change logs and triggers right, in one transaction or in batches: at the start, and whenever the schema changed.
+ * Run again without a change of the schema it writes nothing.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -9,10 +9,10 @@ import { refusal, transaction } from "../driver/connection.ts";
 import { droppableColumns } from "../catalog/droppable_columns.ts";
 import { forgetGapsOf, rememberGap, renameCompared } from "../metadata/capture_gaps.ts";
 import { collidingIds, type IdLanes } from "../metadata/id_partitions.ts";
-import type { Installed, Note } from "./installed_state.ts";
+import { FIRST_INSTALL, type Installed, isPartlyInstalled, type Note } from "./installed_state.ts";
 import { type ColumnRename, LogUpkeep, renewedColumns } from "../changelog/log_migration.ts";
 import { type KnownTable, Names } from "../metadata/schema_history.ts";
-import { createOwnTables, FORMAT, hasOwnTables, readFact, writeFact } from "../catalog/internal_tables.ts";
+import { createOwnTables, FORMAT, hasOwnTables, NODE_TABLE, readFact, writeFact } from "../catalog/internal_tables.ts";
 import { renameParked } from "../metadata/parked_changes.ts";
 import { fold, id } from "../driver/quote.ts";
 import { keepNames } from "../ddl/stable_ids.ts";
@@ -63,15 +63,24 @@ export interface SchemaChange extends Pick<SchemaPlan, "rebuilt"> {
   readonly make: () => void;
 }
 
+/** The result of a batch that has left work for the next one. */
+export interface PartialInstall {
+  readonly isPartial: true;
+  readonly notes: readonly Note[];
+}
+
 /** Rejects, by throwing what SQLite throws, when the lock can't be had: nothing has changed then. */
-export function install(db: Database, request: InstallRequest): Installed {
+export function install(db: Database, request: InstallRequest): Installed;
+/** Commits after about `maxStatements` DDL statements. The next call continues from there, even in another process. */
+export function install(db: Database, request: InstallRequest, maxStatements: number): Installed | PartialInstall;
+export function install(db: Database, request: InstallRequest, maxStatements = Infinity): Installed | PartialInstall {
   // half of the work is reading, for which nobody has to wait
   const read = () => ({ schema: readSchema(db, request.rowidTables), version: schemaVersion(db) });
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
     request.change?.make();
     const { schema } = schemaVersion(db) === before.version ? before : read();
-    return new Installation(db, request, schema).run();
+    return new Installation(db, request, schema).run(maxStatements);
   });
 }
 
@@ -92,14 +101,16 @@ class Installation {
   private readonly overtaken = new Set<string>();
   /** the schema is another than the last install left */
   private isChanged = true;
+  /** Approximate number of DDL statements executed for change logs and capture triggers. */
+  private statements = 0;
 
   constructor(private readonly db: Database, private readonly request: InstallRequest, private schema: Schema) {
     this.logs = new LogUpkeep(db);
     this.triggers = triggersByTable(this.schema);
   }
 
-  run(): Installed {
-    const first = !hasOwnTables(this.db);
+  run(maxStatements: number): Installed | PartialInstall {
+    const first = !hasOwnTables(this.db) || isPartlyInstalled(this.db);
     createOwnTables(this.db, this.schema.own);
     const nodeId = this.identity();
     this.isChanged = readFact(this.db, "schema") !== String(schemaVersion(this.db));
@@ -115,10 +126,14 @@ class Installation {
         this.release(table.name);
         continue;
       }
+      if (this.canSplit && this.statements >= maxStatements) return this.endBatch(first);
       const problem = this.tryCapture(table, first);
       if (problem === undefined) captured.set(folded, table);
       else refused.push({ name: table.name, reason: problem });
     }
+    const budget = this.canSplit ? maxStatements - this.statements : Infinity;
+    if (this.request.ids?.installTriggers(captured.values(), budget) === false) return this.endBatch(first);
+    if (first) this.db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(FIRST_INSTALL);
     excluded.push(...refused);
     this.skip(refused);
     for (const { name } of this.schema.skipped) this.dropTriggers(name);
@@ -134,6 +149,17 @@ class Installation {
     const logs = new Set(this.ownTables().map((name) => tableOfLog(fold(name))).filter((table) => table !== undefined));
     const { moved, renames } = this;
     return { nodeId, schema, version, captured, excluded, names, logs, moved, renames, notes };
+  }
+
+  /** False if this transaction has moved logs or changed tables itself, which a later batch could not detect. */
+  private get canSplit(): boolean {
+    return this.moved.size === 0 && this.request.change === undefined;
+  }
+
+  private endBatch(first: boolean): PartialInstall {
+    if (first) writeFact(this.db, FIRST_INSTALL, "incomplete");
+    keepNames(this.db, this.renames, this.renamedColumns);
+    return { isPartial: true, notes: this.notes };
   }
 
   /** Tables that this transaction itself has made anew: nobody wrote to them without triggers. */
@@ -254,9 +280,11 @@ class Installation {
   /** @returns why SQLite refuses a change log or triggers for the table, if so: it is as it was then */
   private tryCapture(table: Table, first: boolean): string | undefined {
     const said = this.notes.length;
+    const { statements } = this;
     const refused = refusal(this.db, () => this.capture(table, first));
     if (refused === undefined) return undefined;
     this.notes.length = said;
+    this.statements = statements;
     // it remembered what is in the file no more
     this.names = Names.read(this.db);
     return `SQLite refuses to capture it: ${refused.message}`;
@@ -295,6 +323,7 @@ class Installation {
       else added = this.fitColumns(table, known);
       for (const sql of marksSql(table)) this.db.exec(sql);
       for (const { sql } of expected) this.db.exec(sql);
+      this.statements += ours.length + 1 + expected.length;
     }
     const copy = this.copies.get(fold(table.name));
     if (copy !== undefined) this.logs.takeOver(table, copy.log, this.request.scanned(copy.then));
@@ -309,7 +338,8 @@ class Installation {
     const untriggered = ours.length === 0 && !this.renamed.has(fold(table.name)) && rebuilt === undefined;
     // one that has the name of a table that is gone is another one
     const isNew = known === undefined || known.state === "renamed" || known.state === "dropped";
-    if (first ? this.request.backfill : isNew && untriggered) this.logAllRows(table, first);
+    if (first ? this.request.backfill && isNew : isNew && untriggered) this.logAllRows(table, first);
+    if (isRebuilt && untriggered) this.logs.refreshAfterGap(table);
     if (!isNew && (untriggered || !hasLog)) this.endGap(table.name, known.state === "excluded");
     this.names.rememberCaptured(table);
     takeSample(this.db, table, this.schema.encoding);

@@ -2,7 +2,7 @@
 import type { Database } from "../../core/database_interface.ts";
 import { type IdLanes, readCaptured } from "../metadata/id_partitions.ts";
 import type { Names } from "../metadata/schema_history.ts";
-import { readFact } from "../catalog/internal_tables.ts";
+import { hasOwnTables, readFact } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/introspect.ts";
 import { columnsOfTrigger, tableOfTrigger } from "../changelog/triggers.ts";
@@ -52,21 +52,37 @@ export function readInstalled(db: Database): Installed {
   };
 }
 
+/** Returns true if a column was renamed after its table's capture triggers were created. */
+export function hasRenamedColumn(db: Database): boolean {
+  const sql = "SELECT name, sql FROM main.sqlite_schema WHERE type = 'trigger' AND name LIKE '%insert'";
+  return db.prepare(sql).all().some(([name, text]) =>
+    tableOfTrigger(String(name))?.suffix === "insert" &&
+    columnsOfTrigger(String(text)).some(([then, now]) => fold(then) !== fold(now))
+  );
+}
+
+/** Metadata key that exists from the first to the last batch of a database's first installation. */
+export const FIRST_INSTALL = "first install";
+
+/** Returns true if the first installation has committed some of its batches, but not all. */
+export function isPartlyInstalled(db: Database): boolean {
+  return hasOwnTables(db) && readFact(db, FIRST_INSTALL) !== undefined;
+}
+
 /**
  * Has a table that was captured no triggers, because it was rebuilt or they were dropped? What is written to it meanwhile
  * is lost to the other nodes, so it can't wait. Nor can triggers that know a column by the name it had when they were made:
  * SQLite refuses to drop it until they are made anew, and the next migration may do that.
  */
 export function missesCapture(db: Database, { names, schema }: Installed): boolean {
+  if (hasRenamedColumn(db)) return true;
   const skipped = new Set(schema.skipped.map(({ name }) => fold(name)));
-  const objects = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema").all();
+  const objects = db.prepare("SELECT type, name, tbl_name FROM main.sqlite_schema").all();
   const captured = new Set<string>();
-  for (const [type, name, table, sql] of objects) {
+  for (const [type, name, table] of objects) {
     const ours = type === "trigger" ? tableOfTrigger(String(name)) : undefined;
     if (ours === undefined) continue;
     captured.add(fold(String(table)));
-    const columns = ours.suffix === "insert" ? columnsOfTrigger(String(sql)) : [];
-    if (columns.some(([then, now]) => fold(then) !== fold(now))) return true;
   }
   return objects.some(([type, name]) => {
     const state = type === "table" ? names.tables.get(fold(String(name)))?.state : undefined;

@@ -131,6 +131,8 @@ interface Steered {
 
 export class IdLanes {
   lane: Lane | undefined;
+  /** The partition whose triggers are being installed in batches. It is adopted with the last batch. */
+  nextLane: Lane | undefined;
   private names: Names | undefined;
   /** by folded name */
   private tables = new Map<string, Steered>();
@@ -151,8 +153,7 @@ export class IdLanes {
   /** Takes up lane and tables, and puts triggers and counters right. Called inside of a transaction. */
   install(captured: Iterable<Table>, names: Names): void {
     this.names = names;
-    const known = readFact(this.db, FACT);
-    this.lane = known === undefined ? undefined : JSON.parse(known) as Lane;
+    this.lane = this.readLane();
     const before = this.tables;
     this.tables = new Map(
       [...captured].filter(isAutoincrement).map((table) => {
@@ -163,20 +164,39 @@ export class IdLanes {
         return [fold(table.name), { table, largest, seen: before.get(fold(table.name))?.seen ?? 0n }];
       }),
     );
-    const { lane } = this;
+    this.installTriggers([...this.tables.values()].map(({ table }) => table), Infinity);
+    this.steerAll(true);
+  }
+
+  /**
+   * Creates, replaces and drops ID triggers, using about `maxStatements` DDL statements at most. Must be called inside a
+   * transaction. Returns false if triggers are left for another call.
+   */
+  installTriggers(captured: Iterable<Table>, maxStatements: number): boolean {
+    const lane = this.nextLane ?? this.readLane();
     const wanted = lane === undefined
       ? []
-      : [...this.tables.values()].flatMap(({ table }) => laneTriggers(table, lane));
-    const left = new Map(wanted.map(({ name, sql }) => [name, sql]));
-    for (
-      const [name, sql] of this.db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE type = 'trigger'").all()
-    ) {
-      if (!isLaneTrigger(String(name))) continue;
-      if (left.get(String(name)) === sql) left.delete(String(name));
-      else this.db.exec(`DROP TRIGGER main.${id(String(name))}`);
+      : [...captured].filter(isAutoincrement).flatMap((table) => laneTriggers(table, lane));
+    const rows = this.db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE type = 'trigger'").all();
+    const existing = new Map(
+      rows.filter(([name]) => isLaneTrigger(String(name))).map(([name, sql]) => [fold(String(name)), sql]),
+    );
+    const texts = new Map(wanted.map(({ name, sql }) => [fold(name), sql]));
+    let statements = 0;
+    for (const name of new Set([...existing.keys(), ...texts.keys()])) {
+      const sql = texts.get(name);
+      if (existing.get(name) === sql) continue;
+      if (statements >= maxStatements) return false;
+      if (existing.has(name)) this.db.exec(`DROP TRIGGER main.${id(name)}`);
+      if (sql !== undefined) this.db.exec(sql);
+      statements += Number(existing.has(name)) + Number(sql !== undefined);
     }
-    for (const sql of left.values()) this.db.exec(sql);
-    this.steerAll(true);
+    return true;
+  }
+
+  private readLane(): Lane | undefined {
+    const known = readFact(this.db, FACT);
+    return known === undefined ? undefined : JSON.parse(known) as Lane;
   }
 
   /** Notes the ids of changes that arrive, also of rows that are deleted, or wait for their table. */

@@ -1,0 +1,65 @@
+/** Reads the progress of an application's migration, relative to the schema that was installed last. */
+import type { Database } from "../../core/database_interface.ts";
+import { isOfOneNode } from "../../core/table_filter.ts";
+import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
+import { tableOfTrigger } from "../changelog/triggers.ts";
+import { readLedgers } from "../ddl/migration_tables.ts";
+import { fold, id } from "../driver/quote.ts";
+import { hasRenamedColumn, type Installed, missesCapture } from "./installed_state.ts";
+
+/** Matches the prefix or suffix that marks a table name as the name of a copy. */
+const COPY_AFFIX = /^[_\d]*(backup|bak|copy|new|old|temp|tmp)[_\d]*$/;
+
+/** A captured table that is being rebuilt through a staging table, in several transactions. */
+export interface TableCopy {
+  readonly table: string;
+  readonly phase: "started" | "copied out" | "dropped" | "recreated" | "copied back";
+}
+
+export interface MigrationState {
+  /** Changes with each migration step: DDL, a write to a migration history table, or a new phase of a copy. */
+  readonly step: string;
+  readonly missesCapture: boolean;
+  readonly hasRenamedColumn: boolean;
+  readonly copies: readonly TableCopy[];
+}
+
+/** Must be called inside a transaction, so that all fields describe the same snapshot. */
+export function readMigrationState(db: Database, installed: Installed): MigrationState {
+  // Virtual tables have no root page. Reading one may need a module that only the application has.
+  const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table' AND rootpage > 0").all()
+    .map(([name]) => fold(String(name))).filter((name) => !name.startsWith(PREFIX) && !name.startsWith("sqlite_"));
+  const copies = findCopies(db, installed, new Set(tables));
+  const history = readLedgers(db, tables, (table) => installed.captured.has(table));
+  return {
+    step: JSON.stringify([schemaVersion(db), history, copies]),
+    missesCapture: missesCapture(db, installed),
+    hasRenamedColumn: hasRenamedColumn(db),
+    copies,
+  };
+}
+
+function findCopies(db: Database, { schema, captured }: Installed, tables: ReadonlySet<string>): TableCopy[] {
+  const skipped = new Set(schema.skipped.map(({ name }) => fold(name)));
+  const created = [...tables].filter((name) => !schema.tables.has(name) && !skipped.has(name));
+  if (created.length === 0) return [];
+  const triggered = new Set(
+    db.prepare("SELECT name, tbl_name FROM main.sqlite_schema WHERE type = 'trigger'").all()
+      .filter(([name]) => tableOfTrigger(String(name)) !== undefined).map(([, table]) => fold(String(table))),
+  );
+  const hasRows = (table: string) => db.prepare(`SELECT 1 FROM main.${id(table)} LIMIT 1`).get() !== undefined;
+  return [...captured.keys()].flatMap((table): TableCopy[] => {
+    // After the original has been dropped, any new table with rows may be its copy.
+    const staging = created.find((name) => isNamedAsCopy(name, table)) ??
+      (triggered.has(table) ? undefined : created.find((name) => !triggered.has(name) && hasRows(name)));
+    if (staging === undefined) return [];
+    if (triggered.has(table)) return [{ table, phase: hasRows(staging) ? "copied out" : "started" }];
+    if (!tables.has(table)) return [{ table, phase: "dropped" }];
+    return [{ table, phase: hasRows(table) || !hasRows(staging) ? "copied back" : "recreated" }];
+  });
+}
+
+function isNamedAsCopy(name: string, table: string): boolean {
+  if (name.startsWith(table) && COPY_AFFIX.test(name.slice(table.length))) return true;
+  return name.endsWith(table) && (isOfOneNode(name) || COPY_AFFIX.test(name.slice(0, -table.length)));
+}
