@@ -65,11 +65,15 @@ for (const [place, [way, steps]] of WAYS.entries()) {
         for (const statement of sql) {
           await node.app.script(statement);
           const [, made] = /^CREATE TABLE (\w+)/.exec(statement) ?? [];
-          if (kind === ONE_BY_ONE && made !== undefined) await captured([made], [node]);
+          if (kind !== ONE_BY_ONE || made === undefined) continue;
+          await captured([made], [node]);
+          // This copy has outlasted the migration hold, so its rows are captured. They must not reach b's empty table.
+          if (node === a) await a.freezeAtRest();
         }
         if (kind === AT_ONCE) node.thaw();
         if (down) await node.start();
       }
+      if (kind === ONE_BY_ONE) a.thaw();
       await captured([table]);
       // The copies of the rows were writes too, where the new table was already captured: what is published last wins.
       await settled();
