@@ -75,12 +75,30 @@ groups:
           summary: "Nodes overwrite each other's rows ({{ $value }} in an hour)"
           description: "`marmot conflicts` lists them, and writes back what lost."
 
-      # None is made while no row changes.
+      - alert: MarmotStoreUnreachable
+        expr: marmot_store_up == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot read its backup store"
+          description: "Check the store's credentials, address and disk."
+
+      # Includes a store that is full, read-only or used by another copy of the cluster.
+      - alert: MarmotNodeProblem
+        expr: marmot_problems{subject="node"} > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a persistent problem, such as a failing backup"
+          description: "`marmot status` shows the cause."
+
+      # No snapshot is taken while no row changes. The timestamp is 0 if no snapshot is known.
       - alert: MarmotNoSnapshot
         expr: >-
           time() - max(marmot_last_snapshot_timestamp_seconds) > 4 * 3600
           and sum(increase(marmot_rows_out_total[3h])) > 0
+        for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The newest snapshot is {{ $value | humanizeDuration }} old"
+          summary: "No snapshot from the last 4 hours is known"
           description: "`marmot status` says why no snapshot can be stored."

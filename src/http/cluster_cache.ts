@@ -32,6 +32,9 @@ class Answers<T> {
 }
 
 export class Observer {
+  /** Whether the last attempt to list the store succeeded; undefined if the node has no store. */
+  storeUp: boolean | undefined;
+  private lastListing: readonly Manifest[] = [];
   private readonly answers: Answers<readonly ListedNode[]>;
   private readonly manifests: Answers<readonly Manifest[]>;
   private readonly ended = new AbortController();
@@ -41,9 +44,21 @@ export class Observer {
   constructor(private readonly node: Node, store: Store | undefined) {
     // the others can't be asked while the broker is away
     this.answers = new Answers([], () => node.nodes({ recent: true }).catch(() => []), NODES_MS);
-    const list = async () => store === undefined ? [] : (await readManifests(store, this.ended.signal)).manifests;
-    // a store that can't be read is a problem, which the status names
-    this.manifests = new Answers([], () => list().catch(() => []), SNAPSHOTS_MS);
+    this.storeUp = store === undefined ? undefined : false;
+    this.manifests = new Answers([], () => this.listSnapshots(store), SNAPSHOTS_MS);
+  }
+
+  /** Returns the previous listing while the store is unreachable, so that the backup's age can still be monitored. */
+  private async listSnapshots(store: Store | undefined): Promise<readonly Manifest[]> {
+    if (store === undefined) return [];
+    try {
+      this.lastListing = (await readManifests(store, this.ended.signal)).manifests;
+      this.storeUp = true;
+    } catch {
+      // The backup tasks report the cause in the status.
+      this.storeUp = false;
+    }
+    return this.lastListing;
   }
 
   nodes(): Promise<readonly ListedNode[]> {

@@ -13,6 +13,8 @@ const SUBJECTS: readonly Problem["subject"][] = ["node", "broker", "shard", "tab
 export interface Around {
   readonly nodes: readonly ListedNode[];
   readonly snapshots: readonly Manifest[];
+  /** undefined if the node has no store */
+  readonly storeUp: boolean | undefined;
   readonly pendingSeconds: number;
 }
 
@@ -146,17 +148,18 @@ function addTroubles(
   metrics.counter("lock_wait_seconds", "For how long it was.", (locks?.ms ?? 0) / 1_000);
 }
 
-function addCluster(metrics: Metrics, { nodes, snapshots }: Around): void {
+function addCluster(metrics: Metrics, { nodes, snapshots, storeUp }: Around): void {
   const byNode = (name: string, help: string, value: (node: ListedNode) => number) => {
     metrics.gauge(name, help, nodes.map((node) => [node.name, value(node)]), "node");
   };
   byNode("node_up", "1 for a node of the cluster that runs.", ({ state }) => Number(state === "runs"));
   byNode("node_behind_messages", "Messages that a node has not applied.", ({ behind }) => behind.messages);
   byNode("node_behind_seconds", "How old the first of them is.", ({ behind }) => behind.seconds);
+  if (storeUp === undefined) return;
+  metrics.gauge("store_up", "1 if the last attempt to list the store succeeded, 0 otherwise.", Number(storeUp));
   const last = snapshots.at(-1);
-  if (last === undefined) return;
-  const help = "When the newest snapshot in the store was made.";
-  metrics.gauge("last_snapshot_timestamp_seconds", help, Date.parse(last.time) / 1_000);
+  const help = "When the newest snapshot in the store was made; 0 if none is known.";
+  metrics.gauge("last_snapshot_timestamp_seconds", help, last === undefined ? 0 : Date.parse(last.time) / 1_000);
 }
 
 function isSame(name: string | null, table: string): boolean {

@@ -136,7 +136,7 @@ async function ofNode(
 
 async function around(observer: Observer) {
   const [nodes, snapshots] = await Promise.all([observer.nodes(), observer.snapshots()]);
-  return { nodes, snapshots, pendingSeconds: observer.pendingSeconds };
+  return { nodes, snapshots, storeUp: observer.storeUp, pendingSeconds: observer.pendingSeconds };
 }
 
 function plain(status: number, text: string): Answer {
