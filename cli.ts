@@ -6,6 +6,7 @@
 import { existsSync } from "node:fs";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
+import type { Asking } from "./src/cli/commands/nodes.ts";
 import type { Application } from "./src/cli/commands/run_child.ts";
 import { type Invocation, parseArguments } from "./src/cli/args/parse.ts";
 import { STDERR, STDOUT, writeNow } from "./src/runtime/stdio.ts";
@@ -168,13 +169,22 @@ async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Pr
       print(await wait(asking(), invocation));
       return EXIT.ok;
     }
-    case "restore": {
-      const { restoreCluster } = await import("./src/cli/commands/restore_cluster.ts");
-      const { text, exitCode } = await restoreCluster(asking(), await storeOf(read, SURROUNDINGS), invocation);
-      print(text);
-      return exitCode;
-    }
+    case "restore":
+      return await restoreRunningCluster(asking(), invocation);
   }
+}
+
+async function restoreRunningCluster(
+  context: Asking,
+  invocation: Invocation & { command: "restore" },
+): Promise<ExitCode> {
+  const { restoreCluster } = await import("./src/cli/commands/restore_cluster.ts");
+  const { requireStoreWriter } = await import("./src/cli/commands/store_writer.ts");
+  const store = await storeOf(context.effective, SURROUNDINGS);
+  await requireStoreWriter(context, store, false);
+  const { text, exitCode } = await restoreCluster(context, store, invocation);
+  print(text);
+  return exitCode;
 }
 
 async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): Promise<ExitCode> {
@@ -182,7 +192,11 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
   switch (invocation.command) {
     case "snapshot": {
       const { snapshot } = await import("./src/cli/commands/snapshots.ts");
-      print(await snapshot(dbPath, await storeAndSignal(read, log), textOf(invocation)));
+      const { requireStoreWriter } = await import("./src/cli/commands/store_writer.ts");
+      const { store, signal } = await storeAndSignal(read, log);
+      const context = { effective: read, dbPath, runtime: systemRuntime(log), signal };
+      await requireStoreWriter(context, store, invocation.force === true);
+      print(await snapshot(dbPath, { store, log, signal }, textOf(invocation)));
       break;
     }
     case "verify-restore": {

@@ -1,14 +1,16 @@
 /** What a node does for others while it is connected: it makes snapshots, gives new nodes its database, and answers the roll call. */
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
-import type { NodePlace } from "../state/data_directory.ts";
+import { clusterOf } from "../cluster/membership.ts";
+import { FencedStore } from "../backup/stores/fenced.ts";
+import { holderOf, type NodePlace } from "../state/data_directory.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
 import { answerRollCalls, type ListedNode, listNodes, recentNodes, sayGoodbye } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { storeMessages } from "../backup/archive/archiver.ts";
 import { giveDatabase } from "../backup/transfer/snapshot_transfer.ts";
-import { keepSnapshots, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
+import { keepSnapshots, type SnapshotPlan, wantSnapshot } from "../backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { keepNewest } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { lastStatus } from "../state/status.ts";
@@ -93,14 +95,23 @@ export class Duties {
 
   private async runBackups(plan: SnapshotPlan, broker: Broker): Promise<void> {
     const node = this.itself;
-    const monitor = this.monitor = new TableMonitor(plan.store, node);
+    const store = new FencedStore(plan.store, {
+      registry: broker.registry,
+      runtime: node.runtime,
+      location: holderOf(node.place),
+      clusterId: () => clusterOf(node.dbPath) ?? "unknown",
+      nodeId: () => node.replication().nodeId,
+      onTakeover: () => wantSnapshot(broker.registry),
+    });
+    const monitor = this.monitor = new TableMonitor(store, node);
     const beforeWrite = () => monitor.check();
     const settled = () => node.replication().settled(node.signal);
-    this.storing = storeMessages(plan.store, broker, { ...node, stopping: this.stopping.signal, beforeWrite });
+    this.storing = storeMessages(store, broker, { ...node, stopping: this.stopping.signal, beforeWrite });
     await Promise.all([
       this.storing,
       monitor.run(),
-      keepSnapshots(plan, broker.registry, { ...node, monitor, settled }),
+      store.keepRenewed(node.signal),
+      keepSnapshots({ ...plan, store }, broker.registry, { ...node, monitor, settled }),
     ]);
   }
 

@@ -199,6 +199,7 @@ const TIME_OF_DAY = [
   "src/core/problems.ts",
   "src/sqlite/writer/change_feed_table.ts",
   "src/backup/archive/archiver.ts",
+  "src/backup/stores/writer_record.ts",
   "src/backup/snapshot/create.ts",
   "src/backup/restore/recovery_points.ts",
   "src/backup/snapshot/scheduler.ts",

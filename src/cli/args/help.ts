@@ -127,6 +127,8 @@ export const SNAPSHOT_HELP = `${COMMAND_HELP}
 A snapshot holds the schema and the rows of all replicated tables. A node that is started with --store makes one every hour,
 and stores all changes in between.
 
+A cloned server cannot write to the original's store. If this server replaces the original, take over with snapshot --force.
+
 Examples:
   marmot snapshot --db-path my.db --store /mnt/backup/my
   marmot snapshots --store /mnt/backup/my

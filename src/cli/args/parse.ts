@@ -46,7 +46,8 @@ export type Invocation =
   | { readonly command: "ids"; readonly flags: Flags; readonly autoincrement: string | undefined }
   | ({ readonly command: "conflicts"; readonly flags: Flags } & ConflictsRequest)
   | { readonly command: "forget"; readonly flags: Flags; readonly node: string; readonly force: boolean }
-  | { readonly command: "snapshot" | "snapshots" | "nodes"; readonly flags: Flags; readonly json: boolean }
+  | { readonly command: "snapshot"; readonly flags: Flags; readonly json: boolean; readonly force?: true }
+  | { readonly command: "snapshots" | "nodes"; readonly flags: Flags; readonly json: boolean }
   | ({ readonly flags: Flags } & VerifyRequested)
   | ({ readonly command: "invite"; readonly flags: Flags } & InviteRequest)
   | { readonly command: "diagnose"; readonly flags: Flags; readonly to: string | undefined }
@@ -105,7 +106,7 @@ interface Chosen {
   readonly operands: readonly string[];
 }
 
-const FORCED: readonly Chosen["command"][] = ["restore", "forget", "cleanup", "cluster"];
+const FORCED: readonly Chosen["command"][] = ["restore", "forget", "cleanup", "cluster", "snapshot"];
 
 class Parser {
   readonly program = new Command("marmot");
@@ -250,6 +251,7 @@ class Parser {
       case "cluster":
         return { command, flags, ...clusterRequest(operand, all.force === true, textsOf(own, ["brokers"])) };
       case "snapshot":
+        return { command, flags, json: own.json === true, ...all.force === true ? { force: true } : {} };
       case "snapshots":
       case "nodes":
         return { command, flags, json: own.json === true };
@@ -288,7 +290,7 @@ class Parser {
 /** Options that belong to some commands alone. */
 function requireCommandOf(all: Record<string, unknown>, command: Chosen["command"]): void {
   if (all.force === true && all.cleanup !== true && !FORCED.includes(command)) {
-    throw usage("Cannot use --force alone: it goes with --cleanup, restore or forget.");
+    throw usage("Cannot use --force alone: it goes with --cleanup, restore, snapshot or forget.");
   }
   if (all.cleanup === true && command !== "run") {
     throw usage(`Cannot use --cleanup with ${command}: give one of them.`);

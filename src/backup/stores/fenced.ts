@@ -1,0 +1,133 @@
+/** A store that rejects every operation while another copy of the cluster, such as a cloned server, is its writer. */
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
+import type { Store } from "../../core/store_interface.ts";
+import { hex } from "../../wire/bytes.ts";
+import {
+  isFenced,
+  isKnownWriter,
+  markFenced,
+  otherWriterError,
+  readWriter,
+  recordWriter,
+  type WriterRecord,
+  type WriterRegistry,
+} from "./writer_record.ts";
+
+export const RENEW_INTERVAL_MS = 20_000;
+/** A writer whose record has not changed for this long is considered stopped. */
+export const WRITER_TIMEOUT_MS = 3 * RENEW_INTERVAL_MS;
+/** Operations reuse a successful check for this long. */
+const CHECK_TTL_MS = 2_000;
+
+export interface FenceContext {
+  readonly registry: WriterRegistry;
+  readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
+  /** Host name and database path. */
+  readonly location: string;
+  clusterId(): string;
+  nodeId(): string;
+  /** Called before this node takes over a backup that may contain changes which its streams lack. */
+  onTakeover(): Promise<unknown>;
+}
+
+interface Observation {
+  readonly record: WriterRecord;
+  /** Whether this copy of the cluster wrote the record. */
+  readonly isOwn: boolean;
+  readonly firstSeenAt: number;
+}
+
+export class FencedStore implements Store {
+  readonly description: string;
+  private readonly session: string;
+  private counter = 0;
+  private clusterId: string | undefined;
+  private observed: Observation | undefined;
+  private checkedAt = -Infinity;
+
+  constructor(private readonly inner: Store, private readonly context: FenceContext) {
+    this.description = inner.description;
+    this.session = hex(context.runtime.random.bytes(8));
+  }
+
+  put: Store["put"] = (name, data, signal) => this.guard(signal, () => this.inner.put(name, data, signal));
+  get: Store["get"] = (name, signal) => this.guard(signal, () => this.inner.get(name, signal));
+  has: Store["has"] = (name, signal) => this.guard(signal, () => this.inner.has(name, signal));
+  list: Store["list"] = (folder, signal) => this.guard(signal, () => this.inner.list(folder, signal));
+  remove: Store["remove"] = (name, signal) => this.guard(signal, () => this.inner.remove(name, signal));
+
+  /** Keeps the writer record changing, even in an idle cluster, so that a disk image is soon out of date. */
+  async keepRenewed(signal: AbortSignal): Promise<void> {
+    const { registry, runtime: { clock, log } } = this.context;
+    if (registry.change === undefined) return;
+    while (!signal.aborted) {
+      // The archiver and the snapshot scheduler get the same errors and report them as problems.
+      await this.renew(signal).catch((error) => log.debug("writer record not renewed", { error: String(error) }));
+      await clock.sleep(RENEW_INTERVAL_MS, signal).catch(() => {/* the node is stopping */});
+    }
+  }
+
+  /** Renews the writer record, unless another node of this cluster is doing so. */
+  async renew(signal: AbortSignal): Promise<void> {
+    const { registry, location, runtime: { clock, log } } = this.context;
+    const node = this.context.nodeId();
+    const observed = await this.requireWriter(signal);
+    if (observed?.isOwn === false) {
+      log.warn("taking over the backup; its previous writer has stopped", { store: this.description });
+      await this.context.onTakeover();
+    } else if (observed !== undefined && observed.record.node !== node) {
+      if (clock.now() - observed.firstSeenAt < 1.5 * RENEW_INTERVAL_MS) return;
+    }
+    const writer = { session: this.session, counter: ++this.counter, node, location };
+    await recordWriter({ store: this.inner, cluster: this.cluster, registry }, writer, observed?.record, signal);
+  }
+
+  private get cluster(): string {
+    return this.clusterId ??= this.context.clusterId();
+  }
+
+  private async guard<T>(signal: AbortSignal, operation: () => Promise<T>): Promise<T> {
+    const now = this.context.runtime.clock.now();
+    if (now - this.checkedAt >= CHECK_TTL_MS) {
+      await this.requireWriter(signal);
+      this.checkedAt = now;
+    }
+    return await operation();
+  }
+
+  /** @throws MarmotError (conflict) unless this copy of the cluster may write to the store */
+  private async requireWriter(signal: AbortSignal): Promise<Observation | undefined> {
+    const { registry, location, runtime: { clock } } = this.context;
+    const observed = await this.observe(signal);
+    if (observed === undefined) return undefined;
+    const { record, isOwn, firstSeenAt } = observed;
+    const isSameLocation = record.location === location;
+    if (isOwn && (isSameLocation || record.node !== this.context.nodeId())) return observed;
+    if (!isOwn && (!isSameLocation || await isFenced(registry))) throw otherWriterError(this.inner, record);
+    // The node was moved, or rolled back in place. If it is a clone instead, the original will renew its record.
+    if (clock.now() - firstSeenAt >= WRITER_TIMEOUT_MS) return observed;
+    throw new MarmotError(
+      `Cannot back up to ${this.description} yet: this node was moved, restored or cloned. Backups resume in about a ` +
+        `minute unless the previous writer (${record.location}) is still running.`,
+      EXIT.conflict,
+    );
+  }
+
+  private async observe(signal: AbortSignal): Promise<Observation | undefined> {
+    const { registry, runtime: { clock } } = this.context;
+    const previous = this.observed;
+    const record = await readWriter(this.inner, this.cluster, signal).catch((error) => {
+      // A store outage also blocks the other writer, so it must not count toward the timeout.
+      this.observed &&= { ...this.observed, firstSeenAt: Infinity };
+      throw error;
+    });
+    if (record === undefined) return this.observed = undefined;
+    const isUnchanged = previous?.record.session === record.session && previous.record.counter === record.counter;
+    const isOwn = record.session === this.session || (isUnchanged && previous.isOwn) ||
+      await isKnownWriter(registry, record);
+    if (!isOwn && previous !== undefined && !isUnchanged) await markFenced(registry);
+    const firstSeenAt = Math.min(isUnchanged ? previous.firstSeenAt : Infinity, clock.now());
+    return this.observed = { record, isOwn, firstSeenAt };
+  }
+}

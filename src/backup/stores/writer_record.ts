@@ -1,0 +1,99 @@
+/**
+ * Records which copy of a cluster writes its backup. A cloned server has the same cluster and node IDs as the original,
+ * but its own broker. Each record is therefore entered in the registry before it is written to the store: a record
+ * that the registry does not know was written by another copy.
+ */
+import * as v from "valibot";
+import type { Registry } from "../../core/broker_interface.ts";
+import { EXIT, MarmotError } from "../../core/errors.ts";
+import type { Store } from "../../core/store_interface.ts";
+
+const STORE_FOLDER = "writers";
+const REGISTRY_KEY = "store-writers";
+/** Past sessions are kept so that an older copy of the store is still recognized. */
+const MAX_SESSIONS = 100;
+
+const recordSchema = v.object({
+  /** Random ID of the writing process, and the number of records it has written. */
+  session: v.string(),
+  counter: v.number(),
+  node: v.string(),
+  /** Host name and database path. */
+  location: v.string(),
+  /** Times of the cluster's first record and of this record, in milliseconds since 1970. */
+  since: v.number(),
+  time: v.number(),
+});
+
+export type WriterRecord = v.InferOutput<typeof recordSchema>;
+export type WriterRegistry = Pick<Registry, "change">;
+
+interface RegistryEntry {
+  readonly sessions: readonly Pick<WriterRecord, "session" | "counter">[];
+  /** Another copy was seen running. This copy must not take over when that one stops. */
+  readonly fenced?: true;
+}
+
+/** Returns undefined if the record is missing or damaged; the next renewal replaces it. */
+export async function readWriter(
+  store: Store,
+  cluster: string,
+  signal: AbortSignal,
+): Promise<WriterRecord | undefined> {
+  const data = await store.get(`${STORE_FOLDER}/${cluster}`, signal);
+  const parsed = v.safeParse(v.pipe(v.string(), v.parseJson(), recordSchema), new TextDecoder().decode(data));
+  return parsed.success ? parsed.output : undefined;
+}
+
+/** Replaces the record in the store, which makes the registry's copy of the cluster the writer. */
+export async function recordWriter(
+  { store, cluster, registry }: { readonly store: Store; readonly cluster: string; readonly registry: WriterRegistry },
+  writer: Omit<WriterRecord, "since" | "time">,
+  previous: WriterRecord | undefined,
+  signal: AbortSignal,
+): Promise<void> {
+  const { session, counter } = writer;
+  await registry.change?.(REGISTRY_KEY, (text) => {
+    // The previous session must stay known in case the write to the store fails.
+    const others = parseEntry(text).sessions.filter((other, index) =>
+      other.session !== session && (index < MAX_SESSIONS || other.session === previous?.session)
+    );
+    return JSON.stringify({ sessions: [{ session, counter }, ...others] } satisfies RegistryEntry);
+  });
+  const time = Date.now();
+  const record: WriterRecord = { ...writer, since: previous?.since ?? time, time };
+  await store.put(`${STORE_FOLDER}/${cluster}`, new TextEncoder().encode(JSON.stringify(record)), signal);
+}
+
+/** Lets the next node that starts become the writer. */
+export function removeWriter(store: Store, cluster: string, signal: AbortSignal): Promise<void> {
+  return store.remove(`${STORE_FOLDER}/${cluster}`, signal);
+}
+
+export async function isKnownWriter(registry: WriterRegistry, record: WriterRecord): Promise<boolean> {
+  const { sessions } = parseEntry(await registry.change?.(REGISTRY_KEY, () => undefined));
+  return sessions.some(({ session, counter }) => session === record.session && counter >= record.counter);
+}
+
+export async function isFenced(registry: WriterRegistry): Promise<boolean> {
+  return parseEntry(await registry.change?.(REGISTRY_KEY, () => undefined)).fenced === true;
+}
+
+export async function markFenced(registry: WriterRegistry): Promise<void> {
+  await registry.change?.(REGISTRY_KEY, (text) => {
+    const entry = parseEntry(text);
+    return entry.fenced ? undefined : JSON.stringify({ ...entry, fenced: true } satisfies RegistryEntry);
+  });
+}
+
+export function otherWriterError(store: Store, { location }: WriterRecord): MarmotError {
+  return new MarmotError(
+    `Cannot back up to ${store.description}: another copy of this cluster (${location}) has written to it. If this ` +
+      "server is a clone, give it its own --store. If it replaces that copy, run `marmot snapshot --force` here.",
+    EXIT.conflict,
+  );
+}
+
+function parseEntry(text: string | undefined): RegistryEntry {
+  return text === undefined ? { sessions: [] } : JSON.parse(text);
+}
