@@ -14,6 +14,7 @@ import { type BrokerSource, brokerSource } from "./broker_provider.ts";
 import { bringDatabaseOfMember, joinedBy } from "./join_by_invitation.ts";
 import { bringLostDatabase } from "./recover_missing_database.ts";
 import { requireDatabase, storeOf } from "./resolve_config.ts";
+import { restoreOnStart } from "./restore_on_start.ts";
 
 export interface StartRequest {
   readonly given: EffectiveConfig;
@@ -34,6 +35,8 @@ export interface StartedNode {
   /** Returns undefined until the node has connected for the first time. */
   readonly broker: () => Broker | undefined;
   readonly store: Store | undefined;
+  /** The database was missing and has been restored from the store. */
+  readonly wasRestored: boolean;
   /** Stops the embedded broker, if any. Call it after stopping the node. */
   readonly close: () => Promise<void>;
 }
@@ -53,6 +56,7 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
     const started = await startFromOptions({
       dbPath: requireDatabase(effective),
       ...nodeSettings(config),
+      startOver: config.startOver,
       ...overrides,
       snapshots: await snapshotPlan(effective) ?? overrides?.snapshots,
       connect: source.connect,
@@ -68,11 +72,12 @@ export async function startFromConfig(request: StartRequest): Promise<StartedNod
 }
 
 /** Starts a node on a broker that the caller provides. @throws MarmotError */
-export async function startFromOptions(options: NodeOptions): Promise<StartedNode> {
+export async function startFromOptions(options: NodeOptions & { readonly startOver?: boolean }): Promise<StartedNode> {
+  const wasRestored = !options.startOver && await restoreOnStart(options);
   let broker: Broker | undefined;
   const connect: NodeOptions["connect"] = async (place, signal) => broker = await options.connect(place, signal);
   const node = await startNode({ ...options, connect });
-  return { node, broker: () => broker, store: options.snapshots?.store, close: () => Promise.resolve() };
+  return { node, broker: () => broker, store: options.snapshots?.store, wasRestored, close: () => Promise.resolve() };
 }
 
 function nodeSettings(config: Config): Partial<NodeOptions> {

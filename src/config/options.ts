@@ -72,7 +72,11 @@ export const configSchema = v.object({
   }),
   create: option(boolean(), {
     group: DATABASE,
-    help: "start with an empty database where there is no file (otherwise that is an error)",
+    help: "if there is no database file, restore it from the store or create an empty one (otherwise that is an error)",
+  }),
+  startOver: option(boolean(), {
+    group: DATABASE,
+    help: "with --create: create an empty database even if the store has a backup; existing files and backups are kept",
   }),
   wal: option(boolean(), {
     group: DATABASE,

@@ -56,8 +56,10 @@ export interface ClusterOptions {
 
 /** `dbPath` is enough. What is left out is as on the command line, but for `create`. */
 export interface StartOptions extends Omit<NodeOptions, "connect" | "runtime">, ClusterOptions {
-  /** start with an empty database where there is no file; true when left out, unless `connect` is given */
+  /** restore a missing database from the store, or create it; true when left out, unless `connect` is given */
   readonly create?: boolean;
+  /** with `create`: create an empty database even if the store has a backup */
+  readonly startOver?: boolean;
   /** a broker of your own making, in the place of ClusterOptions */
   readonly connect?: NodeOptions["connect"];
   readonly runtime?: Runtime;

@@ -67,7 +67,7 @@ export async function runNode(run: Run): Promise<number> {
 }
 
 async function runUntilStopped(
-  { node, broker, store }: StartedNode,
+  { node, broker, store, wasRestored }: StartedNode,
   { dbPath, log, stop, application, once, isNew, http }: Run,
   runtime: Runtime,
 ): Promise<number> {
@@ -76,7 +76,7 @@ async function runUntilStopped(
   service.ready(`Capturing ${node.dbPath}`);
   if (once) return await runOnce({ application: application!, node, broker, runtime });
   if (application !== undefined) {
-    if (isNew) await upToDate(node, broker, runtime, stop);
+    if (isNew || wasRestored) await upToDate(node, broker, runtime, stop);
     if (!stop.aborted) return await runBeside(application, node, log);
   }
   const failure = await Promise.race([aborted(stop), node.failed]);

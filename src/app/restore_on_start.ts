@@ -1,0 +1,128 @@
+/** Restores the backup when a node would otherwise create an empty database, for example after losing its volume. */
+import { existsSync } from "node:fs";
+import { basename } from "node:path";
+import { describeUnarchived } from "../backup/restore/completeness.ts";
+import { latestBackup } from "../backup/restore/latest_backup.ts";
+import { replay } from "../backup/restore/replay.ts";
+import { bringDatabase, restoreMoment } from "../backup/restore/restore.ts";
+import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
+import { isEmpty } from "../backup/transfer/clone_from_cluster.ts";
+import { putDatabase } from "../backup/transfer/install_database.ts";
+import { clusterIn } from "../cluster/membership.ts";
+import { ClusterAwaitedError, EXIT, MarmotError } from "../core/errors.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { Store } from "../core/store_interface.ts";
+import type { NodeOptions } from "../node/options.ts";
+import { lockPlace, makeFolder, type NodePlace, removeDatabase } from "../state/data_directory.ts";
+import { placeOf } from "./join_by_invitation.ts";
+
+const LOCK_TIMEOUT_MS = 500;
+const RETRY_INTERVAL_MS = 1_000;
+
+interface RestoreContext extends Pick<NodeOptions, "connect"> {
+  readonly place: NodePlace;
+  readonly store: Store;
+  readonly runtime: Runtime;
+  readonly signal: AbortSignal;
+}
+
+/**
+ * @returns whether the database was restored
+ * @throws MarmotError if the store cannot be read, or has a backup that cannot be restored
+ */
+export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
+  const { dbPath, create, snapshots, connect, runtime, signal = new AbortController().signal } = options;
+  if (!create || snapshots === undefined || (existsSync(dbPath) && !isEmpty(dbPath))) return false;
+  const place = { ...placeOf(dbPath), created: false };
+  makeFolder(place);
+  const lock = lockPlace(place, LOCK_TIMEOUT_MS);
+  if (lock === undefined) {
+    throw new MarmotError(`Cannot start on ${dbPath}: another Marmot runs on it. Stop that one first.`, EXIT.conflict);
+  }
+  const fetched = `${place.dbPath}.marmot-fetched`;
+  try {
+    removeDatabase(fetched);
+    if (!await fetchBackup(fetched, { place, store: snapshots.store, connect, runtime, signal })) return false;
+    // SQLite would apply a leftover WAL or journal to the restored file.
+    if (!existsSync(place.dbPath)) removeDatabase(place.dbPath);
+    await putDatabase(fetched, place.dbPath, runtime, signal);
+    return true;
+  } catch (error) {
+    if (error instanceof MarmotError && error.exitCode !== EXIT.broker && !signal.aborted) {
+      error.message += " To start with an empty database instead of restoring a backup, use --start-over.";
+    }
+    throw error;
+  } finally {
+    removeDatabase(fetched);
+    lock.release();
+  }
+}
+
+/** @returns false if the store has no backup for this node */
+async function fetchBackup(to: string, context: RestoreContext): Promise<boolean> {
+  const { store, runtime, signal } = context;
+  const { manifests, unreadable } = await readManifests(store, signal);
+  if (unreadable.length > 0) {
+    throw new MarmotError(
+      `Cannot select a backup in ${store.description}: ${
+        unreadable[0]
+      }. \`marmot restore\` can use the other snapshots.`,
+      EXIT.refused,
+    );
+  }
+  if (manifests.length === 0) return false;
+  const cluster = await existingCluster(context);
+  if (cluster === undefined) {
+    await restoreLatest(to, manifests, context);
+    return true;
+  }
+  // The broker outlived the disk. An unmodified snapshot rejoins that cluster and catches up from its streams.
+  const snapshot = manifests.findLast((manifest) => manifest.cluster === cluster);
+  if (snapshot === undefined) return false;
+  runtime.log.warn("database is missing; rejoining the cluster from its latest snapshot", { snapshot: snapshot.id });
+  await bringDatabase(to, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
+  return true;
+}
+
+async function restoreLatest(to: string, manifests: readonly Manifest[], context: RestoreContext): Promise<void> {
+  const { place, store, runtime, signal } = context;
+  const { log } = runtime;
+  const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal);
+  log.warn("database is missing; restoring it from the store", { db: place.dbPath, store: store.description });
+  const restored = await restoreMoment({
+    store,
+    to,
+    wanted,
+    force: false,
+    replay: (draft, messages) => replay(draft, messages, runtime),
+    runtime,
+    signal,
+  });
+  const { time, snapshot, incomplete, cutOff } = restored;
+  if (incomplete.length > 0 || cutOff !== undefined) {
+    // Only the operator can decide to serve a database that may be inconsistent.
+    const reason = cutOff === undefined
+      ? `these tables are incomplete or stale: ${incomplete.map(({ table }) => table).join(", ")}`
+      : `the changes between ${time} and ${cutOff} are missing`;
+    throw new MarmotError(
+      `Cannot restore ${place.dbPath} automatically, because ${reason}. Run \`marmot restore\`, check the result and start again.`,
+      EXIT.refused,
+    );
+  }
+  log.info("restored the backup", { time, snapshot: snapshot.id });
+  for (const note of describeUnarchived(snapshot)) log.warn(note);
+}
+
+/** Returns the ID of the cluster on the node's broker, if any. Waits for a static broker cluster to form. */
+async function existingCluster({ place, connect, runtime, signal }: RestoreContext): Promise<string | undefined> {
+  for (let attempt = 0;; attempt++) {
+    try {
+      const broker = await connect(place, signal);
+      return await clusterIn(broker.registry).finally(() => broker.close());
+    } catch (error) {
+      if (!(error instanceof ClusterAwaitedError)) throw error;
+      if (attempt === 0) runtime.log.warn("waiting for the other brokers before restoring the backup");
+      await runtime.clock.sleep(RETRY_INTERVAL_MS, signal);
+    }
+  }
+}

@@ -1,0 +1,139 @@
+/** A backup survives an empty disk and a cloned server. */
+import assert from "node:assert/strict";
+import { cpSync, existsSync, mkdirSync } from "node:fs";
+import { DatabaseSync } from "node:sqlite";
+import { test } from "node:test";
+import { EXIT, startNode, type StartOptions } from "../../mod.ts";
+import { until } from "../harness/cluster.ts";
+import { freePort, natsServerFlags, natsServerProgram, startNatsServer } from "../harness/nats.ts";
+import { runProgram, startProgram } from "../harness/process.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { marmotCommand } from "../harness/runtime.ts";
+import { type TempFolder, tempFolder } from "../harness/tmp.ts";
+
+const NOTES = "SELECT id FROM notes ORDER BY id";
+
+function query(path: string, sql: string): unknown[] {
+  const db = new DatabaseSync(path, { timeout: 10_000 });
+  try {
+    return db.prepare(sql).all().flatMap(Object.values);
+  } finally {
+    db.close();
+  }
+}
+
+/** Returns the database path on a new, empty disk. */
+function newDisk(folder: TempFolder, name: string): string {
+  mkdirSync(folder.file(name));
+  return folder.file(name, "app.db");
+}
+
+function prepare(folder: TempFolder): { readonly dbPath: string; readonly store: string } {
+  const [dbPath, store] = [newDisk(folder, "first"), folder.file("store")];
+  mkdirSync(store);
+  query(dbPath, "CREATE TABLE notes(id TEXT PRIMARY KEY)");
+  query(dbPath, "INSERT INTO notes VALUES ('a')");
+  return { dbPath, store };
+}
+
+async function startLibrary(options: StartOptions) {
+  const broker = options.natsUrl === undefined
+    ? { natsServer: await natsServerProgram(), listen: `127.0.0.1:${await freePort()}` }
+    : {};
+  const node = await startNode({ ...options, ...broker, log: keptLog() });
+  return { node, [Symbol.asyncDispose]: () => node.stop() };
+}
+
+async function startCli(dbPath: string, store: string, ...flags: string[]) {
+  const broker = flags.includes("--nats-url")
+    ? []
+    : [...await natsServerFlags(), "--listen", `127.0.0.1:${await freePort()}`];
+  return await startProgram([...marmotCommand(), dbPath, "--create", "--store", store, ...broker, ...flags]);
+}
+
+async function marmot(exitCode: number, ...args: string[]): Promise<void> {
+  const { code, stderr } = await runProgram([...marmotCommand(), ...args]);
+  assert.equal(code, exitCode, stderr);
+}
+
+test("restores the latest backup on each empty disk unless told to start over", async () => {
+  await using folder = await tempFolder();
+  const { dbPath, store } = prepare(folder);
+  await using first = await startCli(dbPath, store);
+  await first.waitFor("a snapshot was stored");
+  await first.stop();
+
+  const secondPath = newDisk(folder, "second");
+  await using second = await startCli(secondPath, store);
+  await second.waitFor("a snapshot was stored");
+  query(secondPath, "INSERT INTO notes VALUES ('b')");
+  await marmot(EXIT.ok, "verify", "--restore", secondPath, "--store", store);
+  await second.stop();
+
+  await using third = await startLibrary({ dbPath: newDisk(folder, "third"), store });
+  assert.deepEqual(query(third.node.dbPath, NOTES), ["a", "b"]);
+  await using fresh = await startLibrary({ dbPath: newDisk(folder, "fresh"), store, startOver: true });
+  assert.throws(() => query(fresh.node.dbPath, NOTES), /no such table/);
+});
+
+test("rejoins its cluster from the backup if the broker outlived the disk", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const { dbPath, store } = prepare(folder);
+  await using first = await startCli(dbPath, store, "--nats-url", server.url);
+  await first.waitFor("a snapshot was stored");
+  query(dbPath, "INSERT INTO notes VALUES ('b')");
+  await marmot(EXIT.ok, "wait", dbPath);
+  await first.kill();
+  await using second = await startLibrary({ dbPath: newDisk(folder, "second"), store, natsUrl: server.url });
+  await until("it has caught up", () => Promise.resolve(query(second.node.dbPath, NOTES).join() === "a,b"));
+});
+
+test("does not create a database while the store is unreachable", async () => {
+  await using folder = await tempFolder();
+  const dbPath = folder.file("app.db");
+  await assert.rejects(
+    startLibrary({ dbPath, store: folder.file("unmounted") }),
+    /Cannot read the store.*startOver: true/,
+  );
+  assert.equal(existsSync(dbPath), false);
+});
+
+test("a cloned server cannot write to the backup until the operator makes it the writer", async () => {
+  await using folder = await tempFolder();
+  const { dbPath, store } = prepare(folder);
+  await using imaged = await startCli(dbPath, store);
+  await imaged.waitFor("a snapshot was stored");
+  await imaged.stop();
+  cpSync(folder.file("first"), folder.file("clone"), { recursive: true });
+  const clonePath = folder.file("clone", "app.db");
+  await marmot(EXIT.conflict, "snapshot", clonePath, "--store", store);
+
+  await using production = await startCli(dbPath, store);
+  await production.waitFor(/ connected broker=/);
+  await marmot(EXIT.ok, "snapshot", dbPath, "--store", store);
+  await using clone = await startCli(clonePath, store);
+  await clone.waitFor("another copy of this cluster");
+  query(clonePath, "UPDATE notes SET id = 'clone'");
+  await marmot(EXIT.conflict, "snapshot", clonePath, "--store", store);
+  query(dbPath, "INSERT INTO notes VALUES ('b')");
+  await marmot(EXIT.ok, "verify", "--restore", dbPath, "--store", store);
+  await marmot(EXIT.ok, "restore", "--store", store, "--to", folder.file("before.db"));
+  assert.deepEqual(query(folder.file("before.db"), NOTES), ["a", "b"]);
+
+  await production.stop();
+  await marmot(EXIT.ok, "snapshot", clonePath, "--store", store, "--force");
+  query(clonePath, "INSERT INTO notes VALUES ('later')");
+  await marmot(EXIT.ok, "verify", "--restore", clonePath, "--store", store);
+  await marmot(EXIT.ok, "restore", "--store", store, "--to", folder.file("after.db"));
+  assert.deepEqual(query(folder.file("after.db"), NOTES), ["clone", "later"]);
+});
+
+test("exports the backup metrics while the store is unreachable", async () => {
+  await using folder = await tempFolder();
+  const http = `127.0.0.1:${await freePort()}`;
+  await using _running = await startLibrary({ ...prepare(folder), store: folder.file("unmounted"), http });
+  const metrics = await (await fetch(`http://${http}/metrics`)).text();
+  assert.match(metrics, /^marmot_last_snapshot_timestamp_seconds 0$/m);
+  assert.match(metrics, /^marmot_store_up 0$/m);
+});
