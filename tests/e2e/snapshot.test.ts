@@ -41,7 +41,7 @@ const ROWS = `INSERT INTO page(title, body) VALUES ('first', 'one'), ('second', 
   DELETE FROM page WHERE title = 'second';
   INSERT INTO cache_page VALUES (1, '${SECRET}');
   INSERT INTO cache_search(cache_search) VALUES ('rebuild');
-  INSERT INTO seen VALUES ('${SECRET}');
+  INSERT INTO seen VALUES ('a row without a key');
   INSERT INTO django_migrations VALUES (1, '0001_initial')`;
 
 const test = clusterTests({ nodes: 1, prepare: `${SCHEMA}; ${ROWS}`, args: ["--exclude", "cache_*"] });
@@ -72,12 +72,13 @@ async function stored({ a, folder }: Cluster, name: string): Promise<string> {
 
 const snapshotOf = (store: string) => readdirSync(join(store, "pieces"))[0]!;
 
-test("a restored snapshot has the schema and all replicated rows, and nothing else", async (cluster) => {
+test("a restored snapshot has the schema and the rows of all tables that are not excluded", async (cluster) => {
   const { a, folder } = cluster;
   const store = await stored(cluster, "whole");
   const to = folder.file("restored.db");
   const said = await done(marmot("restore", "--store", store, "--to", to));
-  assert.match(said, /Empty in it, since they are not replicated: cache_page, seen/);
+  assert.match(said, /Empty in it, since they are not replicated: cache_page\n/);
+  assert.match(said, /only as new as the snapshot .*: seen\n/);
   assert.equal(readFileSync(to).includes(SECRET), false);
   await using app = await App.start(to);
   const schema = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name NOT LIKE '%marmot%' ORDER BY name";
@@ -85,7 +86,7 @@ test("a restored snapshot has the schema and all replicated rows, and nothing el
   assert.deepEqual(await app.run("SELECT count(*) FROM sqlite_schema WHERE sql LIKE '%marmot%'"), [[0]]);
   assert.deepEqual(await app.rows("page"), await a.app.rows("page"));
   assert.deepEqual(await app.run("SELECT name FROM django_migrations"), [["0001_initial"]]);
-  assert.deepEqual(await app.run("SELECT (SELECT count(*) FROM cache_page), (SELECT count(*) FROM seen)"), [[0, 0]]);
+  assert.deepEqual(await app.run("SELECT (SELECT count(*) FROM cache_page), (SELECT count(*) FROM seen)"), [[0, 1]]);
   assert.deepEqual(await app.run("SELECT rowid FROM page_search('third')"), [[3]]);
   assert.deepEqual(await app.run("SELECT rowid FROM cache_search('deleted')"), []);
   assert.equal(await app.value("PRAGMA journal_mode"), "wal");
@@ -265,7 +266,8 @@ test("a table that Marmot has not taken up yet keeps its rows, and rows that bre
   await using app = await App.start(to);
   const count = "SELECT (SELECT count(*) FROM invoice), (SELECT id FROM memo), (SELECT price FROM priced)";
   assert.deepEqual(await app.run(count), [[2, 7, -5]]);
-  assert.equal(await app.value("SELECT count(*) FROM seen"), 0);
+  assert.equal(await app.value("SELECT count(*) FROM seen"), 1);
+  assert.equal(await app.value("SELECT count(*) FROM cache_page"), 0);
   await a.start();
 });
 

@@ -136,7 +136,8 @@ export class TableMonitor {
     const names = new Set([...tables, ...newest?.tables ?? []].map(({ name }) => name));
     const changed = new Map(previous?.changed.filter(([table]) => newest === undefined || names.has(table)));
     for (const { table } of changes) changed.set(table, changedAt);
-    const since = Math.min(this.checkedAt, time);
+    const rowsChanged = changes.some(({ cause }) => cause === "uncaptured");
+    const since = Math.min(this.checkedAt, time, rowsChanged ? this.watcher.rowsChangedSince : time);
     const report = this.current = {
       node: this.context.status().id,
       serial: 0,

@@ -97,12 +97,19 @@ export class TableReports {
     for (const [node, names] of await this.listByNode()) {
       const earliest = Date.parse(snapshot.time) - (node === snapshot.node ? 0 : RETIRED_AFTER_MS);
       const current = names.findLastIndex(({ time }) => time <= at);
-      // The next report counts too if its change may have happened before `at`.
-      for (const name of [names[current], names[current + 1]]) {
-        if (name === undefined || name.since > at || name.time < earliest) continue;
+      // Later reports count too if their changes may have happened before `at`.
+      for (const name of names.slice(Math.max(0, current))) {
+        if (name.since > at || name.time < earliest) continue;
         const report = await this.read(name);
         if (report === undefined) throw this.unreadable(name);
-        found.push(...compareWithSnapshot(snapshot, report));
+        // Rows are scanned less often than the schema, so such a report may repeat schema changes known to be later.
+        const rowsOnly = names.some(({ serial, since }, index) =>
+          index > current && serial < name.serial && since > at
+        );
+        const uncaptured = new Set(
+          snapshot.tables?.filter(({ kind }) => kind === "uncaptured").map(({ name }) => name),
+        );
+        found.push(...compareWithSnapshot(snapshot, report).filter(({ table }) => !rowsOnly || uncaptured.has(table)));
       }
     }
     return found;

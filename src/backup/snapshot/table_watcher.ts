@@ -27,6 +27,9 @@ export function cooperativeReads(path: string, runtime: Pick<Runtime, "clock" | 
 }
 
 export class TableWatcher {
+  /** When the scan before the last one began. Row changes that the last scan found happened after this time. */
+  rowsChangedSince = Date.now();
+  private scannedAt = Date.now();
   private states: readonly TableState[] = [];
   private contents = new Map<string, TableState["contents"]>();
   private schemaStamp = "";
@@ -50,7 +53,13 @@ export class TableWatcher {
 
   /** Updates the row digests of uncaptured tables. */
   async scanRows(): Promise<void> {
-    if (!(await this.readStates()).some(({ kind }) => kind === "uncaptured")) return;
+    const started = Date.now();
+    let isComplete = true;
+    if (!(await this.readStates()).some(({ kind }) => kind === "uncaptured")) {
+      this.scannedAt = started;
+      return;
+    }
+    this.rowsChangedSince = this.scannedAt;
     await this.ifModified("rows", async (db) => {
       const stamp = await this.run(() => readSchemaStamp(db));
       try {
@@ -58,8 +67,10 @@ export class TableWatcher {
       } catch (error) {
         // A migration may drop a table during the scan. It also modifies the file, so the next poll scans again.
         if (stamp === await this.run(() => readSchemaStamp(db))) throw error;
+        isComplete = false;
       }
     });
+    if (isComplete) this.scannedAt = started;
   }
 
   /** Reads twice per modification time, because a commit can become visible after the time was set. */

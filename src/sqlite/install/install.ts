@@ -7,6 +7,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { hasFixedColumns, type TablePatterns, whyExcluded } from "../../core/table_filter.ts";
 import { refusal, transaction } from "../driver/connection.ts";
 import { droppableColumns } from "../catalog/droppable_columns.ts";
+import { advanceCaptureGeneration, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { forgetGapsOf, rememberGap, renameCompared } from "../metadata/capture_gaps.ts";
 import { collidingIds, type IdLanes } from "../metadata/id_partitions.ts";
 import { FIRST_INSTALL, type Installed, isPartlyInstalled, type Note } from "./installed_state.ts";
@@ -113,6 +114,7 @@ class Installation {
     const first = !hasOwnTables(this.db) || isPartlyInstalled(this.db);
     createOwnTables(this.db, this.schema.own);
     const nodeId = this.identity();
+    writeTableFilter(this.db, this.request.patterns);
     this.isChanged = readFact(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = Names.read(this.db);
     this.followRenames();
@@ -323,6 +325,7 @@ class Installation {
       else added = this.fitColumns(table, known);
       for (const sql of marksSql(table)) this.db.exec(sql);
       for (const { sql } of expected) this.db.exec(sql);
+      advanceCaptureGeneration(this.db, table.name);
       this.statements += ours.length + 1 + expected.length;
     }
     const copy = this.copies.get(fold(table.name));

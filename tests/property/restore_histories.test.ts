@@ -1,0 +1,105 @@
+/**
+ * Restores random histories and compares them with copies made by SQLite: every table is equal or reported.
+ * SEEDS sets the number of seeds, and SEED the first one.
+ */
+import assert from "node:assert/strict";
+import { env } from "node:process";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { replay } from "../../src/backup/restore/replay.ts";
+import { restoreMoment } from "../../src/backup/restore/restore.ts";
+import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { SIGNAL, waitForBackup } from "../harness/backup_cluster.ts";
+import { type Cluster, startCluster } from "../harness/cluster.ts";
+import { differingTables, dumpDatabase } from "../harness/database_dump.ts";
+import { Random } from "../harness/random.ts";
+import { keptLog } from "../harness/recording_log.ts";
+import { tempFolder } from "../harness/tmp.ts";
+
+const ROUNDS = 4;
+/** A restore may lag by a few seconds, so each recovery point follows its writes by at least this long. */
+const ALLOWED_LAG_MS = 2_500;
+const COLUMNS = "(id TEXT PRIMARY KEY, body)";
+const UNREPLICATED = ["audit", "temporary_pass", "search"];
+const SCHEMA = `PRAGMA journal_mode = WAL; CREATE TABLE stable${COLUMNS}; CREATE TABLE item${COLUMNS};
+  CREATE TABLE tariff${COLUMNS}; CREATE TABLE audit(id, body); CREATE TABLE temporary_pass${COLUMNS};
+  CREATE VIRTUAL TABLE search USING fts5(id, body)`;
+const MIGRATIONS: readonly ((name: string) => string)[] = [
+  (name) => `ALTER TABLE item ADD COLUMN ${name} DEFAULT 7`,
+  (name) => `CREATE TABLE ${name}${COLUMNS}; INSERT INTO ${name} VALUES ('first', 1)`,
+  (name) => `CREATE INDEX ${name} ON item(body)`,
+  (name) => `DROP TABLE tariff; CREATE TABLE tariff${COLUMNS}; INSERT INTO tariff VALUES ('${name}', 1)`,
+  () =>
+    `CREATE TABLE new__item${COLUMNS}; INSERT INTO new__item SELECT id, body || 'x' FROM item;
+    DROP TABLE item; ALTER TABLE new__item RENAME TO item`,
+];
+
+async function writeRandomly(cluster: Cluster, random: Random): Promise<void> {
+  for (const table of ["stable", "item", "tariff", random.pick(UNREPLICATED)]) {
+    const { app } = random.pick(cluster.nodes);
+    await app.run(`INSERT INTO ${table}(id, body) VALUES (?, 1), (?, 2)`, random.hex(8), random.hex(8));
+    const statement = random.pick([`DELETE FROM ${table}`, `UPDATE ${table} SET body = '${random.hex(4)}'`]);
+    await app.run(`${statement} WHERE id = (SELECT min(id) FROM ${table})`);
+  }
+  await cluster.settled();
+}
+
+async function checkHistory(seed: number, nodes: number): Promise<void> {
+  const random = new Random(2 * seed + nodes);
+  await using backup = await tempFolder();
+  await using cluster = await startCluster({ nodes, prepare: SCHEMA, args: ["--store", backup.path] });
+  const store = new FolderStore(backup.path);
+  await waitForBackup(cluster, store);
+  const points: { at: number; copies: string[] }[] = [];
+  const recordPoint = async () => {
+    const copies = cluster.nodes.map(({ name }) => cluster.folder.file(`copy-${points.length}-${name}.db`));
+    for (const [index, { app }] of cluster.nodes.entries()) await app.run("VACUUM INTO ?", copies[index]!);
+    points.push({ at: Date.now(), copies });
+  };
+  for (let round = 0; round < ROUNDS; round++) {
+    await writeRandomly(cluster, random);
+    const sql = [0, 1].map((step) => random.pick(MIGRATIONS)(`m${round}_${step}`)).join("; ");
+    for (const { app } of cluster.nodes) await app.script(`BEGIN IMMEDIATE; ${sql}; COMMIT`);
+    await cluster.captured(["item", "tariff"]);
+    await writeRandomly(cluster, random);
+    await sleep(ALLOWED_LAG_MS + random.below(1_500));
+    await recordPoint();
+  }
+  await waitForBackup(cluster, store, UNREPLICATED);
+  await recordPoint();
+  for (const node of cluster.nodes) await node.stop();
+  const runtime = systemRuntime(keptLog());
+  for (const [index, { at, copies }] of points.entries()) {
+    const to = cluster.folder.file(`restored-${index}.db`);
+    const options = { store, to, wanted: { at }, force: false, runtime, signal: SIGNAL };
+    const { incomplete } = await restoreMoment({
+      ...options,
+      replay: (draft, messages) => replay(draft, messages, runtime),
+    });
+    const reported = incomplete.map(({ table }) => table);
+    const context = `seed ${seed}, ${nodes} nodes, point ${index}, reported: ${reported}`;
+    const dumps = copies.map(dumpDatabase);
+    for (const dump of dumps) {
+      // An unreplicated table that is empty on this node is compared with the node that has rows in it.
+      const isElsewhere = (table: string) =>
+        UNREPLICATED.includes(table) && dump[table]!.rows.length === 0 &&
+        dumps.some((other) => other[table]!.rows.length > 0);
+      const silent = differingTables(dump, dumpDatabase(to)).filter((table) =>
+        !reported.includes(table) && !isElsewhere(table)
+      );
+      assert.deepEqual(silent, [], `${silent} differs; ${context}`);
+    }
+    assert.ok(!reported.includes("stable"), context);
+    if (index === ROUNDS) assert.ok(reported.every((table) => UNREPLICATED.includes(table)), context);
+  }
+}
+
+const first = Number(env.SEED ?? 1);
+const last = first + Number(env.SEEDS ?? 1) - 1;
+for (let seed = first; seed <= last; seed++) {
+  test(`restores or reports every table, on one and two nodes (seed ${seed})`, async () => {
+    const results = await Promise.allSettled([checkHistory(seed, 1), checkHistory(seed, 2)]);
+    for (const result of results) if (result.status === "rejected") throw result.reason;
+  });
+}
