@@ -38,11 +38,6 @@ function print(text: string): void {
   writeNow(STDOUT, text.endsWith("\n") ? text : `${text}\n`);
 }
 
-function printOutcome({ text, exitCode }: { text: string; exitCode: ExitCode }): ExitCode {
-  print(text);
-  return exitCode;
-}
-
 function complain(text: string): void {
   writeNow(STDERR, `marmot: ${text}\n`);
 }

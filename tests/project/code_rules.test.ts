@@ -203,6 +203,8 @@ const TIME_OF_DAY = [
   "src/backup/snapshot/create.ts",
   "src/backup/restore/recovery_points.ts",
   "src/backup/snapshot/scheduler.ts",
+  "src/backup/snapshot/table_monitor.ts",
+  "src/backup/snapshot/table_watcher.ts",
   "src/backup/snapshot/broker_cache_scheduler.ts",
   "src/node/verify_scheduler.ts",
 ];
