@@ -3,7 +3,17 @@
  * or removed in one step: so `marmot invite` and the Marmot that runs need no lock between them.
  */
 import { createHash, randomBytes } from "node:crypto";
-import { existsSync, lchownSync, mkdirSync, readFileSync, rmSync, statSync } from "node:fs";
+import {
+  closeSync,
+  constants,
+  existsSync,
+  fchownSync,
+  mkdirSync,
+  openSync,
+  readFileSync,
+  rmSync,
+  statSync,
+} from "node:fs";
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
@@ -207,7 +217,14 @@ export class DoorFolder {
   /** Keeps a path that a command created as root readable by the user that runs the node. */
   private inheritOwner(path: string): void {
     const { uid, gid } = statSync(this.nodeFolder);
-    if (process.getuid?.() === 0 && statSync(path).uid !== uid) lchownSync(path, uid, gid);
+    if (process.getuid?.() !== 0 || statSync(path).uid === uid) return;
+    // Root must not follow a symbolic link here, and Deno 2.6 does not export lchownSync.
+    const descriptor = openSync(path, constants.O_RDONLY | constants.O_NOFOLLOW);
+    try {
+      fchownSync(descriptor, uid, gid);
+    } finally {
+      closeSync(descriptor);
+    }
   }
 }
 
