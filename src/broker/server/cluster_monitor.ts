@@ -6,8 +6,8 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { authenticatorOf } from "../../nats/credentials.ts";
 import { connectTransport } from "../../nats/transport.ts";
 import { type ClusterOptions, hostPort } from "./server_config.ts";
-import { type Move, nextMove } from "./leader_balancing.ts";
-import { type ClusterView, hasMajority, Overview, silentPeers } from "./cluster_view.ts";
+import { nextMove } from "./leader_balancing.ts";
+import { type ClusterView, hasMajority, type Move, Overview, silentPeers } from "./cluster_view.ts";
 import type { EmbeddedServer } from "./supervisor.ts";
 
 export interface CareTimes {

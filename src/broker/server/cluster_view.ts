@@ -7,7 +7,6 @@ import { connectTransport } from "../../nats/transport.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import type { ClusterOptions, HostPort } from "./server_config.ts";
 import { readGreeting } from "./server_info.ts";
-import type { Move } from "./leader_balancing.ts";
 
 const CONNECT_TIMEOUT_MS = 5_000;
 /** from the last answer on; all brokers answer at once, unless their machines have much to do */
@@ -93,6 +92,12 @@ export interface ClusterView {
 export interface Progress {
   readonly agreed: number;
   readonly stored: number;
+}
+
+/** A transfer of a stream's leadership to another broker. */
+export interface Move {
+  readonly stream: string;
+  readonly to: string;
 }
 
 /** What others need one broker for. */

@@ -2,13 +2,7 @@
  * Spreads the leaders of streams over the brokers of a cluster. Whoever leads a stream orders its messages, and does most of
  * the work for it; after a restart or a failure one broker may lead them all.
  */
-import type { ClusterView, StreamView } from "./cluster_view.ts";
-
-/** A stream whose leader is to be another broker. */
-export interface Move {
-  readonly stream: string;
-  readonly to: string;
-}
+import type { ClusterView, Move, StreamView } from "./cluster_view.ts";
 
 /**
  * @returns the next step towards brokers that lead equally many; undefined when there is none, or while somebody is elected or

@@ -15,7 +15,7 @@ import {
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import type { LocalTable, Mapping } from "./table_mapping.ts";
-import type { Winner } from "./parked_conflicts.ts";
+import type { Source, Winner } from "./parked_conflicts.ts";
 
 /** How often it is looked whether a command has left a row to be sent, ms */
 const LOOK_MS = 1_000;
@@ -28,13 +28,6 @@ interface MessageIdentity {
   readonly origin: string;
   readonly epoch: number;
   readonly base: number;
-}
-
-/** Where a change came from. */
-export interface Source {
-  readonly origin: string;
-  /** ms since 1970 */
-  readonly time: number;
 }
 
 /** A row by the table's columns, and the one that stayed. */

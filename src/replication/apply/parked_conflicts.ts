@@ -6,9 +6,15 @@ import { MAX_CONFLICT_LIMIT } from "../../core/defaults.ts";
 import type { Parked, ParkedPiece } from "../../sqlite/metadata/parked_changes.ts";
 import { type Change, copyOf, type Op, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { rowName } from "../../wire/row_key.ts";
-import type { Source } from "./conflict_recorder.ts";
 import { placeOf, STEP_CHANGES } from "./parked_lookahead.ts";
 import { keyOf, type LocalTable, type Mapping, type TableMapping } from "./table_mapping.ts";
+
+/** Where a change came from. */
+export interface Source {
+  readonly origin: string;
+  /** ms since 1970 */
+  readonly time: number;
+}
 
 /** What a change of another node lost against. An insert stays one when its node has changed the row since. */
 export interface Winner {

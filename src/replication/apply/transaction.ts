@@ -3,10 +3,10 @@ import type { Delivery, Seen } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
-import type { ConflictNotes, Source } from "./conflict_recorder.ts";
+import type { ConflictNotes } from "./conflict_recorder.ts";
 import { layChanges, type Lost, type Newer } from "./row_applier.ts";
 import { keyOf, type LocalTable, type Mapping } from "./table_mapping.ts";
-import type { Unseen } from "./parked_conflicts.ts";
+import type { Source, Unseen } from "./parked_conflicts.ts";
 import { Traffic } from "./row_counters.ts";
 
 /**
