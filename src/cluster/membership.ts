@@ -6,7 +6,7 @@
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError, ClusterAwaitedError, EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, ClusterAwaitedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { type LaneHolder, LaneKeeper } from "./id_allocator.ts";
 import { onceReached } from "../sqlite/driver/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
@@ -366,7 +366,7 @@ async function asked<T>(question: () => Promise<T>): Promise<T> {
     return await question();
   } catch (error) {
     if (error instanceof MarmotError) throw error;
-    throw new BrokerUnreachableError(`Cannot ask the streams: ${error instanceof Error ? error.message : error}`, {
+    throw new BrokerUnreachableError(`Cannot ask the streams: ${errorMessage(error)}`, {
       cause: error,
     });
   }

@@ -1,6 +1,6 @@
 /** One process for each node id: a key that expires unless its holder renews it. */
 import type { Lease } from "../core/broker_interface.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { KeyStore, Stored } from "./kv_store.ts";
 
@@ -149,7 +149,7 @@ class RenewedLease implements Lease {
       else await this.#retake();
     } catch (error) {
       this.log.debug("Lease not renewed, trying again", {
-        error: error instanceof Error ? error.message : String(error),
+        error: errorMessage(error),
       });
     }
   }

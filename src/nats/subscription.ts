@@ -2,7 +2,7 @@
 import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstream";
 import { createInbox, type Msg, nanos, nuid, type Subscription as NatsSubscription } from "@nats-io/transport-node";
 import type { StreamMessage, Subscription } from "../core/change_stream_interface.ts";
-import { MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
+import { errorMessage, MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
 import { askedAgain } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
 import { refusalOrSame } from "./errors.ts";
@@ -295,7 +295,7 @@ export class PushSubscription implements Subscription {
     this.#checking = true;
     this.gapCheck(this.#next, received).then(
       (gap) => gap === undefined ? this.#lose("a delivery was missed") : this.#end(gap),
-      (error: unknown) => this.#lose(error instanceof Error ? error.message : String(error)),
+      (error: unknown) => this.#lose(errorMessage(error)),
     );
   }
 

@@ -4,7 +4,7 @@ import { arrivedChanges } from "./change_feed.ts";
 import type { Broker, Lease } from "../core/broker_interface.ts";
 import { isFinal, Membership, requireShards, requireStreams } from "../cluster/membership.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
+import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { hex } from "../wire/bytes.ts";
 import {
   databaseProblem,
@@ -319,7 +319,7 @@ export class RunningNode implements Node {
     try {
       await this.replication?.drain(limit.signal);
     } catch (error) {
-      const reason = error instanceof Error ? error.message : String(error);
+      const reason = errorMessage(error);
       this.log.info("what is pending is kept and published at the next start", { reason });
     } finally {
       limit.stop();
@@ -350,7 +350,7 @@ export class RunningNode implements Node {
       } catch (error) {
         if (signal.aborted) return;
         if (error instanceof MarmotError && isFinal(error)) return this.fail(error);
-        const message = error instanceof Error ? error.message : String(error);
+        const message = errorMessage(error);
         const { away, refused } = this.replication!;
         const [cause, other] = error instanceof BrokerUnreachableError ? [away, refused] : [refused, away];
         other.over();

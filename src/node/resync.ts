@@ -4,6 +4,7 @@
  * and is published afterwards. The application goes on meanwhile: the file stays the same, and changes in short transactions.
  */
 import { join } from "node:path";
+import { errorMessage } from "../core/errors.ts";
 import { OwnEntries } from "../replication/apply/acknowledgements.ts";
 import { RowsOfCopy } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
@@ -120,7 +121,7 @@ export class Healing {
       this.obstacle = await attempt.catch((error) => {
         this.options.signal.throwIfAborted();
         if (error instanceof HasMoreError) patience = HAS_MORE_MS;
-        return error instanceof Error ? error.message : String(error);
+        return errorMessage(error);
       });
       if (this.obstacle === undefined) {
         this.waits.over();

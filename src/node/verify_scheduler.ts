@@ -1,4 +1,5 @@
 /** Lets one node after the other compare all tables with those of all nodes: at low priority by itself, and at once when asked. */
+import { errorMessage } from "../core/errors.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { Difference, Verified } from "../replication/repair/verification.ts";
 import type { Engine } from "../replication/engine.ts";
@@ -273,7 +274,7 @@ class Run {
     let found: Verified | undefined;
     let failure: string | null = null;
     const over = this.compare(engine, signal, (now) => found = now).then(() => true, (error) => {
-      failure = error instanceof Error ? error.message : String(error);
+      failure = errorMessage(error);
       return true;
     });
     const pause = () => clock.sleep(this.request === undefined ? FOLLOW_MS : SAY_MS, signal);

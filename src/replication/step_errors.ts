@@ -1,4 +1,5 @@
 /** What to do about a step of the loop that SQLite refused: a lock, a full disk. It is tried again, never an end. */
+import { errorMessage } from "../core/errors.ts";
 import type { Cause, Problems } from "../core/problems.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { namesLostTable } from "../sqlite/install/restore_internal_tables.ts";
@@ -43,7 +44,7 @@ export class FailedSteps {
       return LOST_MS;
     }
     const stack = problem === "other" && error instanceof Error ? error.stack : undefined;
-    this.trouble.met(error instanceof Error ? error.message : String(error), { problem, stack });
+    this.trouble.met(errorMessage(error), { problem, stack });
     return TROUBLE_MS;
   }
 

@@ -4,6 +4,7 @@
  */
 import { execFile } from "node:child_process";
 import { env } from "node:process";
+import { errorMessage } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 
 const NOTIFY_TIMEOUT_MS = 10_000;
@@ -29,7 +30,7 @@ export function serviceManager(log: Log): ServiceManager {
 function notify(socket: string, assignments: readonly string[], log: Log): void {
   const failed = (error: unknown) => {
     log.warn("systemd could not be told; it needs its program systemd-notify in PATH for that", {
-      reason: error instanceof Error ? error.message : String(error),
+      reason: errorMessage(error),
     });
   };
   const environment = { NOTIFY_SOCKET: socket, PATH: env.PATH ?? "/usr/bin:/bin" };

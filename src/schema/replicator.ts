@@ -4,7 +4,7 @@
  */
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError } from "../core/errors.ts";
+import { BrokerUnreachableError, errorMessage } from "../core/errors.ts";
 import type { Cause, Problems } from "../core/problems.ts";
 import type { Openings, Runtime } from "../core/runtime_interface.ts";
 import { BusyError, ReplacedError, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
@@ -394,7 +394,7 @@ export class TravellingSchema {
 
   private refused(error: unknown, now: number): void {
     // some runtimes add the whole statement
-    const reason = (error instanceof Error ? error.message : String(error)).replace(/ in [A-Z].* at offset \d+$/s, "");
+    const reason = (errorMessage(error)).replace(/ in [A-Z].* at offset \d+$/s, "");
     this.failing.met(`${reason}. ${DECIDE}`);
     this.retryAfter = now + this.retryMs;
     this.retryMs = Math.min(RETRY_LIMIT_MS, 2 * this.retryMs);

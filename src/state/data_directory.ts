@@ -17,7 +17,7 @@ import { hostname } from "node:os";
 import { dirname, join } from "node:path";
 import process from "node:process";
 import type { Database } from "../core/database_interface.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import {
@@ -268,7 +268,7 @@ function attempt<T>(what: string, action: () => T): T {
   try {
     return action();
   } catch (error) {
-    const detail = error instanceof Error ? error.message : String(error);
+    const detail = errorMessage(error);
     throw new MarmotError(`${what}: ${detail}. Check the owner and mode of the folder.`, EXIT.database, {
       cause: error,
     });

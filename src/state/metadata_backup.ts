@@ -5,7 +5,7 @@
 import { closeSync, existsSync, openSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import type { Database } from "../core/database_interface.ts";
-import { EXIT, MarmotError } from "../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { type NodePlace, readIfThere } from "./data_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { isReplaced, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
@@ -132,7 +132,7 @@ export function restoreTables(
     }
   } catch (error) {
     if (PASSING.includes(sqliteProblem(error))) throw error;
-    reason = error instanceof Error ? error.message : String(error);
+    reason = errorMessage(error);
   }
   throw new MarmotError(
     `Cannot replicate ${place.dbPath}: a tool has dropped Marmot's tables in it, and their copy ${path} can't be used ` +

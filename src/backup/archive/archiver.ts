@@ -2,6 +2,7 @@
  * One node of the cluster, whichever comes first, puts the streams' messages into the store, so that any moment between two
  * snapshots can come back. It reads them from the streams: while the store is away they wait there.
  */
+import { errorMessage } from "../../core/errors.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import { clusterOf } from "../../cluster/membership.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
@@ -92,7 +93,7 @@ export async function storeMessages(
       // another node may have gone on meanwhile: all is looked up again
       archiver = undefined;
       if (!signal.aborted && node.status().connected) {
-        failing.met(error instanceof Error ? error.message : String(error));
+        failing.met(errorMessage(error));
       }
       pause = EVERY_MS;
     }

@@ -5,7 +5,7 @@
  */
 import { chmodSync, existsSync, renameSync, type Stats, statSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { giveLane, type Taken } from "../../cluster/id_allocator.ts";
 import {
@@ -144,7 +144,7 @@ function makeDraft(path: string, source: Stats): void {
     const ofGroup = statSync(path).gid === source.gid ? source.mode : source.mode << 3;
     chmodSync(path, OWNER_MAY | ofGroup & GROUP_MAY | source.mode & OTHERS_MAY);
   } catch (cause) {
-    const reason = cause instanceof Error ? cause.message : String(cause);
+    const reason = errorMessage(cause);
     throw new MarmotError(`Cannot make ${path}: ${reason}. Check the folder, its owner and mode.`, EXIT.database, {
       cause,
     });

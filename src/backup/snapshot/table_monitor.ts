@@ -1,4 +1,5 @@
 /** Reports changes that the archive does not contain to the store, and tells the scheduler when they need a snapshot. */
+import { errorMessage } from "../../core/errors.ts";
 import { clusterOf } from "../../cluster/membership.ts";
 import type { Cause, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
@@ -103,7 +104,7 @@ export class TableMonitor {
       await action();
       problem.over();
     } catch (error) {
-      if (!this.context.signal.aborted) problem.met(error instanceof Error ? error.message : String(error));
+      if (!this.context.signal.aborted) problem.met(errorMessage(error));
     }
   }
 

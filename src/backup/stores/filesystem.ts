@@ -2,7 +2,7 @@
 import { constants } from "node:fs";
 import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { DRAFT, FolderContents, isDraft } from "./directory_tracking.ts";
 
@@ -81,7 +81,7 @@ export class FolderStore implements Store {
     try {
       return await action();
     } catch (cause) {
-      const reason = cause instanceof Error ? cause.message : String(cause);
+      const reason = errorMessage(cause);
       const advice = isMissing(cause) ? "Make the folder, or mount its disk." : "Check its owner, mode and disk.";
       throw new MarmotError(`Cannot ${verb} the store ${this.folder}: ${reason}. ${advice}`, EXIT.failure, { cause });
     }

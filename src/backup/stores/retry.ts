@@ -1,4 +1,5 @@
 /** Tries again what a server refuses or a network loses for a moment. */
+import { errorMessage } from "../../core/errors.ts";
 
 /** Pauses before the attempts after the first, ms */
 const PAUSES_MS = [500, 2_000, 5_000];
@@ -34,7 +35,7 @@ export async function persistently<T>(
 export function reasonOf(error: unknown): string {
   let deepest = error;
   while (deepest instanceof Error && deepest.cause instanceof Error) deepest = deepest.cause;
-  return deepest instanceof Error ? deepest.message : String(deepest);
+  return errorMessage(deepest);
 }
 
 function paused(ms: number, signal: AbortSignal): Promise<void> {

@@ -1,6 +1,6 @@
 /** A folder of a machine that is reached by SSH as a store. */
 import { clearTimeout, setTimeout } from "node:timers";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { type Outcome, persistently, type Refusal, TIMEOUT_MS } from "./retry.ts";
 import { DRAFT, FolderContents, folderOf, isDraft } from "./directory_tracking.ts";
@@ -195,7 +195,7 @@ function unreachable(error: unknown): Refusal {
   if (error instanceof Error && "code" in error && error.code === "ENOENT") {
     return { reason: "this machine has no ssh program", mayPass: false, advice: "Install OpenSSH's client." };
   }
-  const said = error instanceof Error ? error.message : String(error);
+  const said = errorMessage(error);
   const known = error instanceof SftpClosedError ? REFUSALS.find(([pattern]) => pattern.test(said)) : undefined;
   if (known !== undefined) return { reason: known[1], mayPass: false, advice: known[2] };
   return { reason: said.split("\n").at(-1)!.trim().replace(/\.+$/, ""), mayPass: true };

@@ -3,7 +3,7 @@
  * the broker keeps, or makes one, and hands it over through the broker.
  */
 import type { Broker, Registry } from "../../core/broker_interface.ts";
-import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
+import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { digestOfMigrations } from "../../sqlite/copy/content_digest.ts";
@@ -228,5 +228,5 @@ function parse(text: string | undefined): Request | undefined {
 }
 
 function textOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+  return errorMessage(error);
 }

@@ -4,7 +4,7 @@
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Registry } from "../../core/broker_interface.ts";
-import type { ClusterAwaitedError } from "../../core/errors.ts";
+import { type ClusterAwaitedError, errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { Alarm, sleepUnless } from "../../core/async.ts";
 import { makeCertificates } from "../gateway/certificate_authority.ts";
@@ -347,7 +347,7 @@ export class Companion {
   }
 
   #fail(error: unknown): void {
-    const reason = error instanceof Error ? error.message : String(error);
+    const reason = errorMessage(error);
     if (reason !== this.#failure) {
       this.log.warn("This node's broker can't take part in the cluster for now; another try follows", { reason });
     }

@@ -7,6 +7,7 @@ import { randomBytes } from "node:crypto";
 import { copyFile } from "node:fs/promises";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
+import { errorMessage } from "../../core/errors.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { DoorFolder } from "../gateway/store.ts";
@@ -267,7 +268,7 @@ export class Founder {
       const retryMs = isSlow ? RETRY_SLOW_MS : Math.min(RETRY_MS * 2 ** (failures - 1), RETRY_MAX_MS);
       if (isSlow) this.#plans.noteSlow();
       this.#notBefore = performance.now() + retryMs;
-      const reason = error instanceof Error ? error.message : String(error);
+      const reason = errorMessage(error);
       const fields = { reason, with: names, nextAttemptMinutes: retryMs / 60_000 };
       this.log.warn("The brokers of three nodes can't become a cluster for now: all stays as it is", fields);
     }

@@ -1,5 +1,6 @@
 /** Lets nodes of other machines in: those that were invited, and those that came by an invitation before. */
 import { setTimeout as sleep } from "node:timers/promises";
+import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { PlanFolder } from "../server/cluster_topology.ts";
 import { hostPort } from "../server/server_config.ts";
@@ -165,7 +166,7 @@ export class Door {
 }
 
 function textOf(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+  return errorMessage(error);
 }
 
 /** What comes from outside may be anything. */

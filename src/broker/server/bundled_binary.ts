@@ -8,7 +8,7 @@ import { chmod, mkdir, readFile, rename, rm, stat, writeFile } from "node:fs/pro
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { cacheFolder, type NatsServerBinary, natsServerVersion, PROGRAM } from "./find_binary.ts";
 
 /** scripts/build.ts puts both beside the bundle, which this module is a part of then. */
@@ -112,5 +112,5 @@ function obstacle(error: unknown): string {
     ENOTDIR: "a part of the path is a file",
   };
   const code = error instanceof Error && "code" in error ? String(error.code) : "";
-  return states[code] ?? (error instanceof Error ? error.message : String(error));
+  return states[code] ?? (errorMessage(error));
 }

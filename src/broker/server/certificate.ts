@@ -3,7 +3,7 @@ import { createPrivateKey, createPublicKey } from "node:crypto";
 import { isIP } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { X509Certificate } from "@peculiar/x509";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { readPem } from "../../nats/credentials.ts";
 import type { NatsTls } from "../../nats/options.ts";
@@ -82,7 +82,7 @@ export class OwnCertificate implements CertificateFiles {
         log.info("The embedded broker uses the renewed certificate", { expires: renewed.expires.toISOString() });
       } catch (error) {
         // one file may be written before the other
-        const reason = error instanceof Error ? error.message : String(error);
+        const reason = errorMessage(error);
         if (reason !== said) {
           log.warn("The embedded broker keeps its certificate: the new one can't be used", { reason });
         }
@@ -161,7 +161,7 @@ function publicKeyIn(file: string): Buffer {
   try {
     return createPublicKey(createPrivateKey(pem)).export({ type: "spki", format: "der" });
   } catch (cause) {
-    const state = `its key can't be read (${cause instanceof Error ? cause.message : cause})`;
+    const state = `its key can't be read (${errorMessage(cause)})`;
     throw unusable(file, state, "Give one without a passphrase, with --tls-key");
   }
 }

@@ -2,7 +2,7 @@
 import { resolve } from "node:path";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import { type NatsServerBinary, requireNatsServer } from "./find_binary.ts";
@@ -404,5 +404,5 @@ async function pause(ms: number, signal: AbortSignal): Promise<boolean> {
 }
 
 function text(error: unknown): string {
-  return error instanceof Error ? error.message : String(error);
+  return errorMessage(error);
 }

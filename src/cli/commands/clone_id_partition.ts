@@ -1,4 +1,5 @@
 /** A clone's lane of ids, from the broker that its source uses. */
+import { errorMessage } from "../../core/errors.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { laneForClone, type Taken } from "../../cluster/id_allocator.ts";
 import type { Log } from "../../core/runtime_interface.ts";
@@ -27,7 +28,7 @@ export async function laneOfClone(
   } catch (error) {
     signal.throwIfAborted();
     log.warn("the cluster can't be asked for ids of the clone's own", {
-      reason: error instanceof Error ? error.message : String(error),
+      reason: errorMessage(error),
     });
     return undefined;
   }

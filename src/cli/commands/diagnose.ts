@@ -3,7 +3,7 @@ import { statSync, writeFileSync } from "node:fs";
 import { arch, availableParallelism, freemem, platform, release, totalmem } from "node:os";
 import { dirname, resolve } from "node:path";
 import { printConfig } from "../../config/print.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import { brokerFolder } from "../../broker/server/cluster_topology.ts";
 import { brokerFiles } from "../../broker/server/files.ts";
 import { freeBytes } from "../../broker/server/disk_space.ts";
@@ -61,7 +61,7 @@ export async function diagnose(asking: Asking, to: string | undefined, toJson: (
   try {
     writeFileSync(path, `${toJson(report)}\n`, { mode: FILE_MODE, flag: to === undefined ? "w" : "wx" });
   } catch (cause) {
-    const reason = cause instanceof Error ? cause.message : String(cause);
+    const reason = errorMessage(cause);
     throw new MarmotError(`Cannot write ${path}: ${reason}. Give another path with --to.`, EXIT.failure, { cause });
   }
   return `Wrote ${path}. It has no rows and no secrets, but names of tables, columns and machines: look through it, and add it ` +
@@ -73,6 +73,6 @@ async function found(look: () => unknown): Promise<unknown> {
   try {
     return await look();
   } catch (error) {
-    return { error: error instanceof Error ? error.message : String(error) };
+    return { error: errorMessage(error) };
   }
 }

@@ -1,4 +1,5 @@
 /** Where changes of a table as its origin has it go on this node: to which columns, or nowhere, and why. */
+import { errorMessage } from "../../core/errors.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { type TablePatterns, whyExcluded } from "../../core/table_filter.ts";
@@ -212,7 +213,7 @@ export class TableMapping {
       return { table, writer, log, pending, hasTriggers: policy.hasTriggers };
     } catch (error) {
       if (sqliteProblem(error) !== "other") throw error;
-      return error instanceof Error ? error.message : String(error);
+      return errorMessage(error);
     }
   }
 }

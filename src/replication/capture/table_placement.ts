@@ -1,6 +1,6 @@
 /** Agrees, once for each table and the whole cluster, whether its rows are spread over the shards, and by which name. */
 import type { Agreement, Placement, Registry } from "../../core/broker_interface.ts";
-import { BrokerUnreachableError } from "../../core/errors.ts";
+import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import type { Cause, Problems } from "../../core/problems.ts";
 import type { Installed } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -63,7 +63,7 @@ export class ShardAgreement {
     } catch (error) {
       const passes = error instanceof BrokerUnreachableError && ++this.failures < FAILURES_SAID;
       if (!passes) {
-        this.trouble.met(`${error instanceof Error ? error.message : error} Nothing is published until then.`);
+        this.trouble.met(`${errorMessage(error)} Nothing is published until then.`);
       }
       throw error;
     } finally {

@@ -1,4 +1,5 @@
 /** What this node says of a piece of a table, as it is at one moment. */
+import { errorMessage } from "../../core/errors.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { bytesOf, type SqlValue } from "../../wire/change.ts";
@@ -35,7 +36,7 @@ export function answerPiece(shard: number, question: PieceQuestion, node: Surrou
     return { ...head, ...found, cannot: null };
   } catch (error) {
     if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
-    return { ...head, ...NOTHING, cannot: error instanceof Error ? error.message : String(error) };
+    return { ...head, ...NOTHING, cannot: errorMessage(error) };
   }
 }
 

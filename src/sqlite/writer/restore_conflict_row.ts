@@ -1,6 +1,6 @@
 /** Writes a row as an application would: through its triggers and constraints, and captured by Marmot. */
 import type { Database } from "../../core/database_interface.ts";
-import { EXIT, MarmotError } from "../../core/errors.ts";
+import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { SqlValue, TableChanges } from "../../wire/change.ts";
 import type { ConflictKind } from "../metadata/conflicts.ts";
 import { Names } from "../metadata/schema_history.ts";
@@ -56,7 +56,7 @@ function write(db: Database, { encoding }: Schema, table: Table, given: Row, rep
   try {
     db.prepare(sql).run(...given.map(([, value]) => toDriver(value, encoding)));
   } catch (cause) {
-    const reason = cause instanceof Error ? cause.message : String(cause);
+    const reason = errorMessage(cause);
     throw new MarmotError(`Cannot restore the row: ${reason}. Change or delete what is in its way.`, EXIT.refused, {
       cause,
     });

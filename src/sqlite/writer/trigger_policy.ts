@@ -5,6 +5,7 @@
  * INSERT or a SELECT out of it. It can't stop DELETE and UPDATE: TEMP triggers that fire first skip those rows.
  */
 import { constants } from "node:sqlite";
+import { errorMessage } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { generatedExpressions, readIndexSql } from "../catalog/sql_scanner.ts";
@@ -183,7 +184,7 @@ export class TriggerPolicy {
       return undefined;
     } catch (error) {
       if (sqliteProblem(error) !== "other") throw error;
-      return error instanceof Error ? error.message : String(error);
+      return errorMessage(error);
     } finally {
       this.learning = false;
     }
