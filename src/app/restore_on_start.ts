@@ -12,6 +12,7 @@ import { clusterIn } from "../cluster/membership.ts";
 import { ClusterAwaitedError, EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { NodeOptions } from "../node/options.ts";
 import { lockPlace, makeFolder, type NodePlace, removeDatabase } from "../state/data_directory.ts";
 import { placeOf } from "./join_by_invitation.ts";
@@ -114,15 +115,15 @@ async function restoreLatest(to: string, manifests: readonly Manifest[], context
 }
 
 /** Returns the ID of the cluster on the node's broker, if any. Waits for a static broker cluster to form. */
-async function existingCluster({ place, connect, runtime, signal }: RestoreContext): Promise<string | undefined> {
-  for (let attempt = 0;; attempt++) {
-    try {
-      const broker = await connect(place, signal);
-      return await clusterIn(broker.registry).finally(() => broker.close());
-    } catch (error) {
-      if (!(error instanceof ClusterAwaitedError)) throw error;
-      if (attempt === 0) runtime.log.warn("waiting for the other brokers before restoring the backup");
-      await runtime.clock.sleep(RETRY_INTERVAL_MS, signal);
-    }
-  }
+function existingCluster({ place, connect, runtime, signal }: RestoreContext): Promise<string | undefined> {
+  const read = async () => {
+    const broker = await connect(place, signal);
+    return await clusterIn(broker.registry).finally(() => broker.close());
+  };
+  const policy: RetryPolicy = (error, attempt) => {
+    if (!(error instanceof ClusterAwaitedError)) return undefined;
+    if (attempt === 0) runtime.log.warn("waiting for the other brokers before restoring the backup");
+    return RETRY_INTERVAL_MS;
+  };
+  return retry(read, policy, runtime.clock, signal);
 }

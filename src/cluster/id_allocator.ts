@@ -17,6 +17,7 @@ import {
   sameLane,
 } from "../sqlite/metadata/id_partitions.ts";
 import { Alarm, sleepUnless } from "../core/async.ts";
+import { pollUntil } from "../core/retry.ts";
 
 const KEY = "lanes";
 export const DEFAULT_ID_BLOCK = 64;
@@ -107,7 +108,7 @@ export class LaneKeeper {
       this.signal.throwIfAborted();
       return holder.useLane(lane, floor);
     };
-    while (!await this.possible(installBatch)) await this.runtime.clock.sleep(BATCH_PAUSE_MS, this.signal);
+    await pollUntil(() => this.possible(installBatch), BATCH_PAUSE_MS, this.runtime.clock, this.signal);
     this.runtime.log.debug("ids have a lane", { place: lane.place, of: lane.of, block: lane.block });
   }
 

@@ -8,7 +8,6 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, ClusterAwaitedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { type LaneHolder, LaneKeeper } from "./id_allocator.ts";
-import { onceReached } from "../sqlite/driver/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { modeOf, SCHEMA_MODE, type SchemaMode } from "../schema/cluster_schema.ts";
 import { type Contents, ContentsReader } from "../sqlite/copy/content_digest.ts";
@@ -16,6 +15,7 @@ import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasOwnTables, readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { type TablePatterns, whyExcluded } from "../core/table_filter.ts";
+import { retryBroker } from "../core/retry.ts";
 import { hex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
@@ -106,7 +106,7 @@ export class Membership {
   async enter(db: Database, broker: Broker): Promise<void> {
     const reader = this.reader = await this.newReader(db);
     const judge = () => this.judge(broker, () => this.readInTime(reader), () => this.readAtRest(reader));
-    await onceReached(judge, this.runtime.clock, this.signal, SILENT_MS);
+    await retryBroker(judge, this.runtime.clock, this.signal, SILENT_MS);
   }
 
   /**

@@ -2,6 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { listConflicts } from "../node/admin/conflicts.ts";
 import { MarmotError } from "../core/errors.ts";
+import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { Node } from "../node/node.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readOwnStatus, type StatusReport } from "../state/status.ts";
@@ -20,15 +21,14 @@ export async function reportOf(node: Node | undefined): Promise<StatusReport | u
 }
 
 /** SQLite would block the thread, and with it the node, for as long as an application holds its lock. */
-export async function statusOf(node: Node): Promise<StatusReport> {
-  for (const end = performance.now() + LOCKED_MS;; await sleep(LOOK_MS)) {
-    try {
-      return readOwnStatus(node.dbPath, node.status(), () => {}, 0)[0];
-    } catch (error) {
-      const isLocked = error instanceof MarmotError && sqliteProblem(error.cause) === "busy";
-      if (!isLocked || performance.now() >= end) throw error;
-    }
-  }
+export function statusOf(node: Node): Promise<StatusReport> {
+  const deadline = performance.now() + LOCKED_MS;
+  const policy: RetryPolicy = (error) => {
+    const isLocked = error instanceof MarmotError && sqliteProblem(error.cause) === "busy";
+    return isLocked && performance.now() < deadline ? LOOK_MS : undefined;
+  };
+  const read = () => readOwnStatus(node.dbPath, node.status(), () => {}, 0)[0];
+  return retry(read, policy, { sleep: (ms) => sleep(ms) }, new AbortController().signal);
 }
 
 type Standing = Pick<StatusReport, "running" | "connected" | "shards" | "parked" | "stops">;

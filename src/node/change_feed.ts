@@ -1,7 +1,7 @@
 /** `node.changes()`: what arrived from other nodes, for caches and whoever else wants to know. See src/sqlite/writer/change_feed_table.ts. */
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
-import { oncePossible } from "../sqlite/driver/retry.ts";
+import { retryDatabase } from "../sqlite/driver/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Arrivals, ArrivedRow } from "../sqlite/writer/change_feed_table.ts";
 import { Alarm, sleepUnless } from "../core/async.ts";
@@ -102,7 +102,7 @@ function possible<T>(
   { place, runtime, signal, replication }: ArrivalSource,
   ask: (arrivals: Arrivals) => T,
 ): Promise<T> {
-  return oncePossible(() => ask(replication().engine.arrivals), place.dbPath, runtime, signal);
+  return retryDatabase(() => ask(replication().engine.arrivals), place.dbPath, runtime, signal);
 }
 
 async function* follow(

@@ -24,7 +24,7 @@ import { Duties } from "./background_tasks.ts";
 import { Healing, type HealingOptions } from "./resync.ts";
 import { restoreTables } from "../state/metadata_backup.ts";
 import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
-import { BATCH_PAUSE_MS, oncePossible, onceReached } from "../sqlite/driver/retry.ts";
+import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { Problems } from "../core/problems.ts";
 import { Replication, type ReplicationOptions } from "../replication/loop.ts";
 import type { Log } from "../core/runtime_interface.ts";
@@ -33,6 +33,7 @@ import { ReplacedError } from "../sqlite/driver/connection.ts";
 import { hasOwnTables, readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
 import { lastStatus, type NodeStatus, wentBack } from "../state/status.ts";
 import { deadline } from "../core/async.ts";
+import { retryBroker } from "../core/retry.ts";
 
 export type { NodePlace } from "../state/data_directory.ts";
 export type { Node, NodeOptions } from "./options.ts";
@@ -392,10 +393,10 @@ export class RunningNode implements Node {
   }
 
   private reached<T>(ask: () => Promise<T>): Promise<T> {
-    return onceReached(ask, this.options.runtime.clock, this.ended.signal);
+    return retryBroker(ask, this.options.runtime.clock, this.ended.signal);
   }
 
   private possible<T>(action: () => T): Promise<T> {
-    return oncePossible(action, this.place.dbPath, this.options.runtime, this.ended.signal);
+    return retryDatabase(action, this.place.dbPath, this.options.runtime, this.ended.signal);
   }
 }

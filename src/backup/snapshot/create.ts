@@ -5,7 +5,7 @@ import { CLONED, cloneDatabase } from "./clone.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem, findDatabase, type NodePlace, removeBesideWriters } from "../../state/data_directory.ts";
-import { oncePossible } from "../../sqlite/driver/retry.ts";
+import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { compact, localTables } from "../../sqlite/copy/compact.ts";
@@ -55,7 +55,7 @@ export async function makeSnapshot(
   const { clock, log, random } = runtime;
   const place = findDatabase(dbPath, false);
   // with a rollback journal, an application's lock is in the way of readers as well
-  const { node, journal } = await oncePossible(() => sourceOf(place), dbPath, runtime, signal);
+  const { node, journal } = await retryDatabase(() => sourceOf(place), dbPath, runtime, signal);
   removeAbandoned(place);
   await removeUnfinished(store, snapshotId(new Date(Date.now() - ABANDONED_MS), ""), signal);
   const earliest = await earliestIdTime(store, signal);

@@ -12,7 +12,7 @@ import {
   type TableState,
 } from "../../sqlite/copy/table_states.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { oncePossible } from "../../sqlite/driver/retry.ts";
+import { retryDatabase } from "../../sqlite/driver/retry.ts";
 
 /** Returns a RunRead that lets replication proceed between reads. */
 export function cooperativeReads(path: string, runtime: Pick<Runtime, "clock" | "log">, signal: AbortSignal): RunRead {
@@ -22,7 +22,7 @@ export function cooperativeReads(path: string, runtime: Pick<Runtime, "clock" | 
   return async (read) => {
     await yieldToEventLoop();
     signal.throwIfAborted();
-    return await oncePossible(read, path, quiet, signal);
+    return await retryDatabase(read, path, quiet, signal);
   };
 }
 

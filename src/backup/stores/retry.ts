@@ -1,5 +1,6 @@
 /** Tries again what a server refuses or a network loses for a moment. */
 import { errorMessage } from "../../core/errors.ts";
+import { retry } from "../../core/retry.ts";
 
 /** Pauses before the attempts after the first, ms */
 const PAUSES_MS = [500, 2_000, 5_000];
@@ -17,18 +18,25 @@ export interface Refusal {
 export type Outcome<T> = { readonly answer: T } | Refusal;
 
 /** @throws what `failure` makes of the last refusal */
-export async function persistently<T>(
+export function persistently<T>(
   attempt: () => Promise<Outcome<T>>,
   failure: (refusal: Refusal) => Error,
   signal: AbortSignal,
 ): Promise<T> {
-  for (let tried = 0;; tried++) {
+  const retryable = new Set<unknown>();
+  const action = async () => {
     const outcome = await attempt();
     if ("answer" in outcome) return outcome.answer;
-    const pause = PAUSES_MS[tried];
-    if (!outcome.mayPass || pause === undefined) throw failure(outcome);
-    await paused(pause, signal);
-  }
+    const error = failure(outcome);
+    if (outcome.mayPass) retryable.add(error);
+    throw error;
+  };
+  return retry(
+    action,
+    (error, tried) => retryable.has(error) ? PAUSES_MS[tried] : undefined,
+    { sleep: paused },
+    signal,
+  );
 }
 
 /** fetch says "fetch failed", and the rest in causes. */

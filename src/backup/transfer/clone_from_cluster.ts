@@ -6,8 +6,8 @@ import { clusterIn } from "../../cluster/membership.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { removeDatabase } from "../../state/data_directory.ts";
-import { onceReached } from "../../sqlite/driver/retry.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { askForDatabase, type Asking } from "./snapshot_transfer.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { findMoment } from "../restore/recovery_points.ts";
@@ -72,9 +72,9 @@ export async function cloneFromCluster(
 function patient(store: Store, clock: Clock): Store {
   return {
     description: store.description,
-    get: (name, signal) => onceReached(() => store.get(name, signal), clock, signal),
-    has: (name, signal) => onceReached(() => store.has(name, signal), clock, signal),
-    list: (folder, signal) => onceReached(() => store.list(folder, signal), clock, signal),
+    get: (name, signal) => retryBroker(() => store.get(name, signal), clock, signal),
+    has: (name, signal) => retryBroker(() => store.has(name, signal), clock, signal),
+    list: (folder, signal) => retryBroker(() => store.list(folder, signal), clock, signal),
     put: (name, data, signal) => store.put(name, data, signal),
     remove: (name, signal) => store.remove(name, signal),
   };

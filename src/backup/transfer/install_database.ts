@@ -2,7 +2,7 @@
 import { existsSync, linkSync, renameSync } from "node:fs";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem } from "../../state/data_directory.ts";
-import { oncePossible } from "../../sqlite/driver/retry.ts";
+import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { findLost } from "../../sqlite/copy/content_digest.ts";
@@ -50,7 +50,7 @@ async function requireNothingLost(
   runtime: Pick<Runtime, "clock" | "log">,
   signal: AbortSignal,
 ): Promise<void> {
-  const possible = <T>(read: () => T) => oncePossible(read, to, runtime, signal);
+  const possible = <T>(read: () => T) => retryDatabase(read, to, runtime, signal);
   const there = openDatabase(fetched, { readOnly: true });
   const here = await possible(() => openDatabase(to, { readOnly: true }));
   const lost = await findLost(here, there, possible, () => runtime.clock.sleep(0, signal)).finally(() => {

@@ -9,10 +9,10 @@ import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { digestOfMigrations } from "../../sqlite/copy/content_digest.ts";
 import { isCopyNoticed } from "../../sqlite/copy/online_copy.ts";
 import { readFact } from "../../sqlite/catalog/internal_tables.ts";
-import { onceReached } from "../../sqlite/driver/retry.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { Alarm, quietly } from "../../core/async.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { hex } from "../../wire/bytes.ts";
 import { makeSnapshot } from "../snapshot/create.ts";
 import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
@@ -114,7 +114,7 @@ async function answer(broker: Broker, store: Store, giver: Giver, make: typeof m
   try {
     const options = { ...giver, store, signal: AbortSignal.any([signal, unable.signal]) };
     // brokers may elect a leader just now
-    const { id: snapshot } = await onceReached(() => make(options), clock, options.signal);
+    const { id: snapshot } = await retryBroker(() => make(options), clock, options.signal);
     outcome = { snapshot };
     const old = (await readManifests(store, signal)).manifests.slice(0, -KEEP);
     for (const { id } of old) await removeSnapshot(store, id, signal);
@@ -190,7 +190,7 @@ export async function askForDatabase(
   const id = hex(random.bytes(8));
   const ask = () => registry.change!(KEY, () => JSON.stringify({ id, ...from && { from } } satisfies Request));
   let isGiven = false;
-  let [seen, since, heard] = [await onceReached(ask, clock, signal, SILENT_MS), clock.now(), clock.now()];
+  let [seen, since, heard] = [await retryBroker(ask, clock, signal, SILENT_MS), clock.now(), clock.now()];
   const answered = (text: string | undefined) => {
     heard = clock.now();
     return text;

@@ -1,10 +1,10 @@
 /** `marmot cluster`: how many brokers a cluster has that makes itself. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { readMember } from "../../state/membership_file.ts";
 import { type BrokersFact, changeFact, CLUSTER_SIZES, type ClusterSize } from "../../broker/server/cluster_topology.ts";
 import { brokerFiles, readState } from "../../broker/server/files.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { onceReached } from "../../sqlite/driver/retry.ts";
 import { type Asking, withBroker } from "./nodes.ts";
 import { takeOver } from "./cluster_take_over.ts";
 import type { ClusterRequest } from "../args/requests.ts";
@@ -26,7 +26,7 @@ export async function cluster(
   return await withBroker(asking, async ({ registry }) => {
     // brokers may elect a leader, or start again
     const change = (wanted: Change) => {
-      return onceReached(() => changeFact(registry, wanted), asking.runtime.clock, asking.signal, PATIENCE_MS);
+      return retryBroker(() => changeFact(registry, wanted), asking.runtime.clock, asking.signal, PATIENCE_MS);
     };
     const { cluster } = await change(asIs);
     if (cluster === undefined && (await readState(brokerFiles(folder)))?.mode === "cluster") throw byHand(action);

@@ -9,7 +9,7 @@ import { DoorFolder } from "../../broker/gateway/store.ts";
 import { readFact } from "../../broker/server/cluster_topology.ts";
 import { nameOfHere } from "../../app/local_addresses.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { onceReached } from "../../sqlite/driver/retry.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readMember } from "../../state/membership_file.ts";
 import { aligned, type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
@@ -90,7 +90,7 @@ export async function awaitConfirmation<T>(
   isConfirmed: (state: T) => boolean,
 ): Promise<T> {
   for (const deadline = clock.now() + CONFIRMATION_TIMEOUT_MS;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
-    const state = await onceReached(read, clock, signal, deadline - clock.now());
+    const state = await retryBroker(read, clock, signal, deadline - clock.now());
     if (isConfirmed(state) || clock.now() >= deadline) return state;
   }
 }

@@ -3,9 +3,9 @@ import { errors } from "@nats-io/transport-node";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
-import { onceReached } from "../../sqlite/driver/retry.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
+import { retryBroker } from "../../core/retry.ts";
 import { lastMade, type Made } from "../../backup/snapshot/scheduler.ts";
 import { readManifests } from "../../backup/snapshot/manifest.ts";
 import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
@@ -74,7 +74,7 @@ export async function withBroker<T>(
 ): Promise<T> {
   const connect = () => connectOwnBroker(effective, dbPath, signal);
   // one that reads its configuration anew on a busy machine answers late, and the next time at once
-  const broker = await onceReached(connect, clock, signal, patienceMs).catch((error) =>
+  const broker = await retryBroker(connect, clock, signal, patienceMs).catch((error) =>
     error instanceof BrokerUnreachableError && error.cause instanceof errors.TimeoutError
       ? connect()
       : Promise.reject(error)

@@ -25,6 +25,7 @@ import { untilStored } from "../../backup/restore/wait_for_archive.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isLedger } from "../../core/table_filter.ts";
+import { pollUntil } from "../../core/retry.ts";
 import { hex } from "../../wire/bytes.ts";
 import { type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
 import type { RestoreRequest } from "../args/restore.ts";
@@ -151,15 +152,13 @@ async function reached(broker: Broker, runtime: Runtime, signal: AbortSignal): P
   const ends = await Promise.all(broker.streams.map(async (stream) => (await stream.state()).lastSequence));
   const isBehind = ({ state, cursors }: ListedNode) =>
     state === "runs" && ends.some((end, shard) => (cursors[shard] ?? 0) < end);
-  for (const until = clock.now() + REACHED_MS;;) {
-    const behind = (await listNodes(broker, runtime, signal)).filter(isBehind);
-    if (behind.length === 0) return;
-    if (clock.now() < until) {
-      await clock.sleep(LOOK_MS, signal);
-      continue;
-    }
-    return log.warn("some nodes have not applied it yet", { nodes: behind.map(({ name }) => name).join(", ") });
-  }
+  let behind: readonly ListedNode[] = [];
+  const haveAllApplied = async () => {
+    behind = (await listNodes(broker, runtime, signal)).filter(isBehind);
+    return behind.length === 0;
+  };
+  if (await pollUntil(haveAllApplied, LOOK_MS, clock, signal, REACHED_MS)) return;
+  log.warn("some nodes have not applied it yet", { nodes: behind.map(({ name }) => name).join(", ") });
 }
 
 /** Refuses to overwrite live rows with an incomplete copy. Unreplicated tables are never written, so they are ignored. */

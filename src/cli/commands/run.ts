@@ -4,6 +4,7 @@ import type { Node } from "../../node/node.ts";
 import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
+import { pollUntil } from "../../core/retry.ts";
 import { serviceManager } from "../../runtime/systemd.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readStatus } from "../../state/status.ts";
@@ -91,7 +92,7 @@ async function runUntilStopped(
 async function upToDate(node: Node, broker: () => Broker | undefined, { clock, log }: Runtime, stop: AbortSignal) {
   const signal = AbortSignal.any([stop, AbortSignal.timeout(UP_TO_DATE_MS)]);
   try {
-    while (broker() === undefined) await clock.sleep(LOOK_MS, signal);
+    await pollUntil(() => broker() !== undefined, LOOK_MS, clock, signal);
     await caughtUp(node, broker()!, { clock, signal });
   } catch (error) {
     if (!stop.aborted) {
@@ -123,7 +124,7 @@ async function runOnce({ application, node, broker, runtime }: Once): Promise<nu
   const { stop } = application;
   const { clock, log } = runtime;
   try {
-    while (broker() === undefined) await clock.sleep(LOOK_MS, stop);
+    await pollUntil(() => broker() !== undefined, LOOK_MS, clock, stop);
     const turns = new Turns(broker()!.registry, application.title, runtime);
     if (!await turns.take(stop)) {
       log.info("Another node has run the command", { command: application.title });

@@ -7,6 +7,7 @@ import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Node } from "../../node/node.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
+import { pollUntil } from "../../core/retry.ts";
 import { readClusterSchema, reportSchema } from "../../schema/admin.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { hex } from "../../wire/bytes.ts";
@@ -111,7 +112,7 @@ export async function caughtUp(node: Node, { streams, registry }: Broker, waitin
       const { version, differs } = reportSchema(db);
       return mode === "replicated" && (version < agreed.version || differs.length > 0);
     };
-    while (isBehind()) await clock.sleep(LOOK_MS, signal);
+    await pollUntil(() => !isBehind(), LOOK_MS, clock, signal);
   } finally {
     db.close();
   }

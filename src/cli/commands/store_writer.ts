@@ -10,7 +10,7 @@ import { MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { hasOwnTables, readFact } from "../../sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { oncePossible } from "../../sqlite/driver/retry.ts";
+import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import { commandProblem, findDatabase, holderOf, isRunning } from "../../state/data_directory.ts";
 import { hex } from "../../wire/bytes.ts";
 import { connectOwnBroker } from "./connect.ts";
@@ -23,7 +23,7 @@ import type { Asking } from "./nodes.ts";
 export async function requireStoreWriter(context: Asking, store: Store, takeOver: boolean): Promise<void> {
   const { effective, dbPath, runtime, signal } = context;
   const place = findDatabase(dbPath, false);
-  const { cluster, node = "" } = await oncePossible(() => readIdentity(place.dbPath), dbPath, runtime, signal).catch(
+  const { cluster, node = "" } = await retryDatabase(() => readIdentity(place.dbPath), dbPath, runtime, signal).catch(
     (error) => {
       throw commandProblem(dbPath, error);
     },

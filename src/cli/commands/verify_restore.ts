@@ -16,6 +16,7 @@ import { readCheck, writeCheck } from "../../sqlite/metadata/conflicts.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { readFact, RESTORED, writeFact } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { pollUntil } from "../../core/retry.ts";
 import { hex } from "../../wire/bytes.ts";
 
 const BUSY_TIMEOUT_MS = 10_000;
@@ -53,11 +54,9 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
   try {
     const [now, started] = [new Date(), clock.now()];
     writeCheck(db, id, now.getTime());
-    while (readCheck(db, id) !== "came back") {
-      if (clock.now() > started + TAKEN_MS) {
-        throw failed("the cluster does not take a row. `marmot status` may say why");
-      }
-      await clock.sleep(LOOK_MS, signal);
+    const isReadBack = () => readCheck(db, id) === "came back";
+    if (!await pollUntil(isReadBack, LOOK_MS, clock, signal, started + TAKEN_MS - clock.now())) {
+      throw failed("the cluster does not take a row. `marmot status` may say why");
     }
     const taken = clock.now();
     if (!await untilStored(store, place.dbPath, clock, signal)) {
