@@ -8,7 +8,7 @@
  */
 import assert from "node:assert/strict";
 import { execFileSync, spawnSync } from "node:child_process";
-import { cpSync, mkdirSync, writeFileSync } from "node:fs";
+import { cpSync, existsSync, mkdirSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";
 import process from "node:process";
 import { pathToFileURL } from "node:url";
@@ -80,18 +80,26 @@ async function saveBackup(command: readonly string[], kind: string): Promise<voi
   saveArchive(`backup_${kind}`, folder.path, kind === "encrypted" ? [kind, "passphrase"] : [kind]);
 }
 
-/** Finds the values of the `event` field in the source, since most events are too rare for a scenario. */
+/** Finds the event names in a source file of a release that predates src/core/events.ts. */
 function listEvents(source: string): string[] {
-  const calls = /(?:(?:happened|recordEvent|note)\("(?:info|warn|error)", |\bbegin\()(?:"([^"]+)"|([A-Z_]+))/g;
+  const calls = /(?:(?:happened|note)\("(?:info|warn|error)", |\bbegin\()(?:"([^"]+)"|([A-Z_]+))/g;
   const direct = [...source.matchAll(calls)].flatMap(([, literal, constant]) =>
     literal ?? new RegExp(`const ${constant} =\\s+"([^"]+)"`).exec(source)?.[1] ?? []
   );
   return [...direct, .../const message = first \? "([^"]+)" : "([^"]+)"/.exec(source)?.slice(1) ?? []];
 }
 
+/** Reads the values of the `event` field from the source, since most events are too rare for a scenario. */
+async function readEventNames(checkout: string): Promise<string[]> {
+  const table = resolve(checkout, "src/core/events.ts");
+  if (!existsSync(table)) return readSources(checkout).flatMap(listEvents);
+  const { EVENTS } = await import(pathToFileURL(table).href);
+  return Object.values<{ name: string }>(EVENTS).map(({ name }) => name);
+}
+
 async function saveNames(checkout: string): Promise<void> {
   const library = await import(pathToFileURL(resolve(checkout, "mod.ts")).href);
-  const found = new Set(readSources(checkout).flatMap(listEvents));
+  const found = new Set(await readEventNames(checkout));
   // This message is logged the same way, but is not counted as an event.
   found.delete("table is not replicated");
   const events = [...found].sort();

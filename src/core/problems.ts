@@ -2,6 +2,7 @@
  * The one place that knows what keeps the node, a shard or a table from going on. The log, `status` and what monitoring asks
  * read it here. What just happens, and is over at once, is an event: it is logged each time, and counted.
  */
+import { type EventCode, EVENTS } from "./events.ts";
 import type { Clock, Log, LogFields } from "./runtime_interface.ts";
 
 /** Lines that one cause may write into the log within SAID_MS, whatever its reasons, and however often it comes back */
@@ -98,7 +99,7 @@ export class Cause {
 
 export class Problems {
   private readonly causes = new Map<string, Cause>();
-  private readonly happenings = new Map<string, EventCount>();
+  private readonly eventCounts = new Map<string, EventCount>();
 
   constructor(private readonly around: Surroundings) {}
 
@@ -111,11 +112,12 @@ export class Problems {
     return known;
   }
 
-  /** An event, which is over when it is told. @param event the line of the log, by which it is counted */
-  happened(level: Exclude<keyof Log, "debug">, event: string, fields?: LogFields): void {
-    this.around.log[level](event, fields);
-    const times = (this.happenings.get(event)?.times ?? 0) + 1;
-    this.happenings.set(event, { event, times, last: new Date().toISOString() });
+  /** Logs an event and increments its counter. */
+  recordEvent(code: EventCode, fields?: LogFields): void {
+    const { name: event, level, message } = EVENTS[code];
+    this.around.log[level](message, fields);
+    const times = (this.eventCounts.get(event)?.times ?? 0) + 1;
+    this.eventCounts.set(event, { event, times, last: new Date().toISOString() });
   }
 
   /** What has several consequences, such as a store that can't be written, is there once. */
@@ -130,7 +132,7 @@ export class Problems {
   }
 
   get events(): EventCount[] {
-    return [...this.happenings.values()];
+    return [...this.eventCounts.values()];
   }
 
   /** These tables have this problem now, and no others. */

@@ -5,6 +5,7 @@ import type { Broker, Lease } from "../core/broker_interface.ts";
 import { isFinal, Membership, requireShards, requireStreams } from "../cluster/membership.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import type { EventCode } from "../core/events.ts";
 import { hex } from "../wire/bytes.ts";
 import {
   databaseProblem,
@@ -44,11 +45,6 @@ const RETRY_MS = 1_000;
 const LOCK_WAIT_MS = 500;
 /** After this a stop no longer waits for the broker's answers, ms; two seconds have to do for all of it */
 const DRAIN_MS = 800;
-
-const STARTING_AGAIN = "starting again on the database as it is now";
-const WENT_BACK =
-  "the database is an older copy: what the cluster changed since then comes back over its rows. That is " +
-  "right after a lost disk. It does not undo a mistake: for that, write the old rows again, on any node";
 
 /**
  * Starts a node. On a database's first start the broker must be there, and nothing is written to the database before;
@@ -114,7 +110,7 @@ export class RunningNode implements Node {
     this.duties = new Duties(options, { ...around, replication: () => this.replication! });
     this.changes = (options) => arrivedChanges({ ...around, replication: () => this.replication! }, options);
     const copy: HealingOptions["copy"] = (broker, to, from) => this.copyOther(broker, to, from);
-    const begin = (says: string, reason: string) => this.begin(says, reason);
+    const begin = (event: EventCode, reason: string) => this.begin(event, reason);
     this.healing = new Healing({ ...around, possible: (action) => this.possible(action), copy, begin });
     options.signal?.addEventListener("abort", () => this.ended.abort(options.signal!.reason), { once: true });
   }
@@ -135,7 +131,7 @@ export class RunningNode implements Node {
       await this.replicate(db);
     } catch (error) {
       if (!(error instanceof ReplacedError)) throw error;
-      this.problems.happened("warn", STARTING_AGAIN, { reason: error.message });
+      this.problems.recordEvent("databaseReopened", { reason: error.message });
       await this.reopen();
     }
     await this.firstConnection(broker);
@@ -161,7 +157,7 @@ export class RunningNode implements Node {
       frameBytes: this.frameBytes,
       maxLockMs: this.options.maxLockMs,
       conflict: (reason) => this.conflict(reason),
-      replaced: (reason) => this.begin(STARTING_AGAIN, reason),
+      replaced: (reason) => this.begin("databaseReopened", reason),
       leftBehind: (...loss) => this.mayHeal(this.broker!) ? this.healing.leftBehind(this.broker!, ...loss) : undefined,
     };
     // it prepares statements, for which SQLite reads the schema
@@ -179,7 +175,7 @@ export class RunningNode implements Node {
     if (isUnknown) await this.possible(() => replication.between(() => writeFact(db, "shards", String(shards))));
     const last = this.replication?.status() ?? lastStatus(this.place);
     if (await this.possible(() => wentBack(last, db))) {
-      this.problems.happened("warn", WENT_BACK, { db: this.place.dbPath });
+      this.problems.recordEvent("databaseRolledBack", { db: this.place.dbPath });
     }
     this.replication = replication;
     this.id = replication.nodeId;
@@ -191,13 +187,13 @@ export class RunningNode implements Node {
     void replication.run(this.ended.signal).catch((error) => this.failWith(error));
   }
 
-  private begin(says: string, reason: string): void {
-    this.restarting = this.startAnew(says, reason).catch((error) => this.failWith(error));
+  private begin(event: EventCode, reason: string): void {
+    this.restarting = this.startAnew(event, reason).catch((error) => this.failWith(error));
   }
 
   /** Whatever the file is now, it is this node's: the stream brings it up again (I8). */
-  private async startAnew(says: string, reason: string): Promise<void> {
-    this.problems.happened("warn", says, { reason });
+  private async startAnew(event: EventCode, reason: string): Promise<void> {
+    this.problems.recordEvent(event, { reason });
     await this.replication!.close();
     const { id } = this;
     await this.reopen();
@@ -249,7 +245,7 @@ export class RunningNode implements Node {
     this.healed = this.healing.run(db!, replication!, broker).then((isHealed) => {
       // the file was replaced meanwhile, or the node stops
       if (restarting !== this.restarting || this.ended.signal.aborted) return;
-      if (isHealed) this.begin(STARTING_AGAIN, "it has a place in the streams again");
+      if (isHealed) this.begin("databaseReopened", "it has a place in the streams again");
       else replication!.connect(broker);
     }).catch((error) => db === this.db ? this.failWith(error) : undefined);
   }

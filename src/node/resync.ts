@@ -5,6 +5,7 @@
  */
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
+import type { EventCode } from "../core/events.ts";
 import { OwnEntries } from "../replication/apply/acknowledgements.ts";
 import { RowsOfCopy } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
@@ -28,13 +29,6 @@ const HAS_MORE_MS = 600_000;
 /** Nodes that have lost the connection with the broker are back by then, and say how much they have, ms */
 const GATHER_MS = 5_000;
 
-const HEALS = "the streams have left this node behind: it gets its state from another one";
-const HAS_MORE = "a stream has lost changes that this node has";
-const BEGUN = "a stream had lost changes: it begins anew with the state of this node";
-const STEPPED = "streams began anew with the state that this node has, too: it follows them";
-const REPLACED =
-  "what was written to these tables without triggers, while the node got its state from another one, is gone";
-
 export interface HealingOptions {
   readonly place: NodePlace;
   readonly runtime: Runtime;
@@ -43,7 +37,7 @@ export interface HealingOptions {
   /** makes a copy of another node's database at a path, in which nothing is pending, and which has all up to these sequences */
   readonly copy: (broker: Broker, to: string, from: readonly number[]) => Promise<unknown>;
   /** starts the node again, which asks `isDue` then */
-  readonly begin: (says: string, reason: string) => void;
+  readonly begin: (event: EventCode, reason: string) => void;
   /** runs an action on the database once no lock is in its way */
   readonly possible: <T>(action: () => T) => Promise<T>;
 }
@@ -78,7 +72,7 @@ export class Healing {
     if (this.way !== undefined || runtime.clock.now() < this.notBefore) return this.obstacle;
     if (!hasLostEnd) {
       this.way = "follow";
-      begin(HEALS, reason);
+      begin("resyncStarted", reason);
     } else {
       this.deciding ??= this.decide(broker, reason).catch((error) => {
         if (!signal.aborted) runtime.log.debug("it is not known what became of the streams", { error: String(error) });
@@ -99,7 +93,7 @@ export class Healing {
       db.close();
     }
     this.way = "begin";
-    begin(HAS_MORE, reason);
+    begin("streamTruncated", reason);
   }
 
   async isDue(db: Database): Promise<boolean> {
@@ -146,8 +140,8 @@ export class Healing {
     const { copy: copyOther, place, problems, runtime, signal } = this.options;
     const write = (action: () => void) => this.lay(replication, action);
     const begun = begins ? await beginAnew({ db, broker, runtime, signal, write }) : [];
-    if (begun.length > 0) return void problems.happened("warn", BEGUN, { streams: begun.join(", ") });
-    if (await stepOver({ db, broker, write })) return void problems.happened("info", STEPPED, {});
+    if (begun.length > 0) return void problems.recordEvent("streamReinitialized", { streams: begun.join(", ") });
+    if (await stepOver({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
     if (readGaps(db).length > 0 && !isHealing(db)) {
       return "rows were written without triggers here, and are on no other node yet";
     }
@@ -193,8 +187,8 @@ export class Healing {
     const unlogged = readGaps(db).map(({ table }) => table);
     await lay(() => takeOver(db, copy));
     // the tables are half another node's by then: nobody can tell which rows those are
-    if (unlogged.length > 0) problems.happened("warn", REPLACED, { tables: unlogged.join(", ") });
-    problems.happened("warn", "the streams had left this node behind: it has got its state from another one", {});
+    if (unlogged.length > 0) problems.recordEvent("uncapturedWritesLost", { tables: unlogged.join(", ") });
+    problems.recordEvent("resyncCompleted", {});
   }
 
   /** Deletes the entries that the cluster has accepted: published again, they could land over newer changes. */

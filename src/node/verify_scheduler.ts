@@ -33,8 +33,6 @@ const REPAIRS = 4;
 const REPAIR_MS = 1_000;
 /** Nothing can be compared on a shard that stands still here for so long, ms */
 const STANDS_MS = 30_000;
-const DIFFER = "rows differ between nodes: `marmot verify` names them";
-const SETTLES = "one node alone has other rows in a table: it was written to without triggers, or its disk is damaged";
 
 /** What `marmot verify` asks of the node that runs on its database. */
 export interface VerifyRequest {
@@ -210,8 +208,8 @@ class Verifier {
     );
     await this.registry.change(TURNS, () => JSON.stringify({ time: began, last, ends } satisfies Turns));
     const { problems } = this.node;
-    if (differences > 0 && request === undefined) problems.happened("warn", DIFFER, { rows: differences });
-    for (const { table, node } of report.settled) problems.happened("warn", SETTLES, { table, node });
+    if (differences > 0 && request === undefined) problems.recordEvent("rowsDiffer", { rows: differences });
+    for (const { table, node } of report.settled) problems.recordEvent("nodeDiverged", { table, node });
   }
 
   /** Nodes of the first version don't answer the roll call, but hold a lease while they run. */

@@ -71,7 +71,6 @@ export interface EngineOptions {
   readonly mendsReferences?: () => boolean;
 }
 
-const CUT = "a large batch would hold the write lock for longer than --max-lock: it is applied in several transactions";
 const EMPTIED = { says: "table came back empty: its rows are left on other nodes", level: "warn" } as const;
 /** Tables of which rows are kept in one transaction */
 const SAMPLED_AT_ONCE = 20;
@@ -263,7 +262,7 @@ export class Engine {
   apply(queues: Queues, pace: Pace = FULL_PACE): Applied {
     const applied = this.applier.apply(this.late.next(queues), pace);
     if (applied.kind !== "applied") return applied;
-    if (applied.isCut && !this.isCutting) this.options.problems.happened("info", CUT);
+    if (applied.isCut && !this.isCutting) this.options.problems.recordEvent("batchSplit");
     this.isCutting = applied.isCut;
     for (const [shard, count] of applied.messages) {
       for (const delivery of queues.get(shard)!.slice(0, count)) this.publishers[shard]!.observe(delivery);

@@ -5,10 +5,9 @@ import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
 import type { Note } from "../sqlite/install/installed_state.ts";
 
 const NOT_REPLICATED = "table is not replicated";
-/** Every install says these again, as long as they are so */
-const STATES = [NOT_REPLICATED, "two nodes may give the same id"];
-/** Nobody wants a table left out for this reason: it is a problem */
-const REFUSED = "SQLite refuses to capture it";
+const IDS_MAY_COLLIDE =
+  "two nodes may assign the same ID in these tables, and the row published last would overwrite " +
+  "the other; run `marmot ids --autoincrement TABLE` to prevent this";
 /** The log has one line about conflicts in so long, ms */
 const CONFLICTS_MS = 60_000;
 const CONFLICTS =
@@ -23,11 +22,22 @@ export class InstallNotes {
 
   constructor(private readonly problems: Problems, private readonly log: Log) {}
 
-  take({ level, message, table, reason }: Note): void {
-    if (table !== undefined && reason?.startsWith(REFUSED)) return void this.refused.push({ table, reason });
-    if (!STATES.some((state) => message.startsWith(state))) {
-      return this.problems.happened(level, message, { table, reason });
+  take({ code, table, reason }: Note): void {
+    switch (code) {
+      case "captureRejected":
+        this.refused.push({ table, reason: reason! });
+        return;
+      case "notReplicated":
+        return this.logIfNew("info", NOT_REPLICATED, table, reason);
+      case "idsMayCollide":
+        return this.logIfNew("warn", IDS_MAY_COLLIDE, table, reason);
+      default:
+        return this.problems.recordEvent(code, { table, reason });
     }
+  }
+
+  /** Logs a condition unless the current or the previous installation has already reported it. */
+  private logIfNew(level: "info" | "warn", message: string, table: string, reason: string | undefined): void {
     const state = [message, table, reason].join("\n");
     if (!this.known.has(state) && !this.found.has(state)) this.log[level](message, { table, reason });
     this.found.add(state);

@@ -42,7 +42,6 @@ const UPKEEP_MS = 20;
 /** A transaction above this is said, ms */
 const LONG_APPLY_MS = 1_000;
 
-const CUT_BACKLOG = "a large backlog piled up while Marmot was down: it is published in pieces";
 const WENT_BACK = "the database went back to an older copy";
 const AWAY = "broker is away: changes are captured and wait";
 const REFUSED = "the broker refuses this node: changes are captured and wait";
@@ -143,7 +142,7 @@ export class Replication {
       agreements: () => this.agreement.all,
       noted: (note) => this.notes.take(note),
       notice: (table, reason, parked) => {
-        if (!parked) problems.happened("info", "changes are skipped", { table, reason });
+        if (!parked) problems.recordEvent("changesSkipped", { table, reason });
       },
       acknowledged: (table, lowest) => this.readBack.acknowledged(table, lowest),
       moved: () => this.readBack.startAnew(),
@@ -361,7 +360,7 @@ export class Replication {
     this.spent = 0;
     this.readBack.scanned();
     const cut = engine.capture.takeCutBacklog();
-    if (cut > 0) this.options.problems.happened("warn", CUT_BACKLOG, { changes: cut });
+    if (cut > 0) this.options.problems.recordEvent("backlogSplit", { changes: cut });
     return Infinity;
   }
 

@@ -48,7 +48,7 @@ test("a file that is replaced while its node joins does not end the node", async
     write("INSERT INTO t VALUES (1)");
     await until("it replicates", () => Promise.resolve(node.status().connected));
     await node.settled();
-    assert.ok(log.entries.some(({ message }) => message === "starting again on the database as it is now"));
+    assert.ok(log.entries.some(({ message }) => message === "reopening the database and restarting replication"));
   } finally {
     await node.stop();
   }

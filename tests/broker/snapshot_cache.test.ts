@@ -17,7 +17,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const EVERY_MS = 300;
 const RETENTION_BYTES = 64 * 1024 * 1024;
-const MADE = "a snapshot was stored";
+const MADE = "snapshot stored";
 const GIVEN = "a new node is given a snapshot of this database";
 /** A broker that is killed is back after this, ms */
 const AWAY_MS = 1_500;

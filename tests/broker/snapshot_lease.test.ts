@@ -33,8 +33,7 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
     });
   const nodes: Node[] = [];
   for (const [place, log] of logs.entries()) nodes.push(await start(log, `${place}.db`));
-  const made = () =>
-    logs.flatMap(({ entries }) => entries.filter(({ message }) => message === "a snapshot was stored"));
+  const made = () => logs.flatMap(({ entries }) => entries.filter(({ message }) => message === "snapshot stored"));
   const apps = logs.map((_, place) => new DatabaseSync(folder.file(`${place}.db`), { timeout: 5_000 }));
   const [app] = apps as [DatabaseSync];
   try {

@@ -38,7 +38,7 @@ test("the backup guide's commands make backups, try them, and bring back a file,
   await using node = await startProgram([...marmotCommand(), ...args, ...await natsServerFlags()], {
     cwd: folder.path,
   });
-  await node.waitFor(/a snapshot was stored/, { timeoutMs: 100_000 });
+  await node.waitFor(/snapshot stored/, { timeoutMs: 100_000 });
   assert.match(await run(snapshot), /^Stored the snapshot (\S+) in .*\n(.*\n)*\1 /);
   await sql("INSERT INTO notes VALUES (2, 'b')");
   assert.match(await run(verify), /A row came into .*store and out again/);

@@ -54,7 +54,7 @@ for (const command of ["mv", "cp"]) {
         },
       );
       await converged();
-      assert.match(a.log.slice(from), /older copy: what the cluster changed since then comes back/);
+      assert.match(a.log.slice(from), /older copy; newer changes from the cluster will overwrite its rows/);
     },
   );
 }

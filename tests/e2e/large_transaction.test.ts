@@ -6,7 +6,7 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const ROWS = 300_000;
-const IS_CUT = /it is applied in several transactions/;
+const IS_CUT = /applying it in several transactions/;
 
 const test = clusterTests({
   args: ["--max-lock", "100ms"],

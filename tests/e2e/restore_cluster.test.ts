@@ -97,7 +97,7 @@ test("what a node wrote before goes under it, too, if the streams have left that
   assert.equal(code, 0, stderr);
   await emptyStream(cluster.server!);
   await b.start();
-  await until("b has healed", () => Promise.resolve(/it has got its state from another one/.test(b.log)), {
+  await until("b has healed", () => Promise.resolve(/resync from another node completed/.test(b.log)), {
     nodes: [b],
   });
   await cluster.converged();

@@ -8,7 +8,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const DATABASE = 3;
 const ROWS = 3_000;
-const HEALED = /it has got its state from another one/;
+const HEALED = /resync from another node completed/;
 
 const test = ownClusterTests({
   prepare: `PRAGMA journal_mode = WAL;

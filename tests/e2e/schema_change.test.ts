@@ -109,7 +109,9 @@ test("a renamed table goes on under its new name", async ({ a, b, schema, conver
   await b.app.script("INSERT INTO present VALUES (11, 'b')");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM present"), 5);
-  for (const { log } of [a, b]) assert.doesNotMatch(log, /captured again.*present/);
+  for (const { log } of [a, b]) {
+    assert.doesNotMatch(log, /capture (resumed for|enabled for previously excluded) table.*present/);
+  }
 });
 
 test("a dropped table ends quietly, and its name can be used again", async ({ a, b, nodes, schema, converged, captured }) => {

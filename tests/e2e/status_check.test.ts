@@ -64,7 +64,7 @@ test("status counts tables that were rebuilt each time, and rows that two nodes 
       `it ${times} times`,
       ({ events }) => events?.find(({ event }) => event === again)?.times === times,
     );
-    await logged(a, /table is captured again/, times);
+    await logged(a, /capture resumed for table/, times);
   }
   await server!.kill();
   for (const node of [a, b]) await node.app.script(`INSERT INTO t VALUES (7, 'of ${node.name}')`);

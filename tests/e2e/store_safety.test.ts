@@ -60,12 +60,12 @@ test("restores the latest backup on each empty disk unless told to start over", 
   await using folder = await tempFolder();
   const { dbPath, store } = prepare(folder);
   await using first = await startCli(dbPath, store);
-  await first.waitFor("a snapshot was stored");
+  await first.waitFor("snapshot stored");
   await first.stop();
 
   const secondPath = newDisk(folder, "second");
   await using second = await startCli(secondPath, store);
-  await second.waitFor("a snapshot was stored");
+  await second.waitFor("snapshot stored");
   query(secondPath, "INSERT INTO notes VALUES ('b')");
   await marmot(EXIT.ok, "verify", "--restore", secondPath, "--store", store);
   await second.stop();
@@ -81,7 +81,7 @@ test("rejoins its cluster from the backup if the broker outlived the disk", asyn
   await using server = await startNatsServer();
   const { dbPath, store } = prepare(folder);
   await using first = await startCli(dbPath, store, "--nats-url", server.url);
-  await first.waitFor("a snapshot was stored");
+  await first.waitFor("snapshot stored");
   query(dbPath, "INSERT INTO notes VALUES ('b')");
   await marmot(EXIT.ok, "wait", dbPath);
   await first.kill();
@@ -103,7 +103,7 @@ test("a cloned server cannot write to the backup until the operator makes it the
   await using folder = await tempFolder();
   const { dbPath, store } = prepare(folder);
   await using imaged = await startCli(dbPath, store);
-  await imaged.waitFor("a snapshot was stored");
+  await imaged.waitFor("snapshot stored");
   await imaged.stop();
   cpSync(folder.file("first"), folder.file("clone"), { recursive: true });
   const clonePath = folder.file("clone", "app.db");

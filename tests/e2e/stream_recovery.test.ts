@@ -101,7 +101,7 @@ testThree(
     rmSync(storeOf(a), { recursive: true });
     cpSync(old, storeOf(a), { recursive: true });
     await a.start();
-    const hasBegun = () => [a, b].some(({ log }) => /it begins anew with the state of this node/.test(log));
+    const hasBegun = () => [a, b].some(({ log }) => /reinitialized from this node's state/.test(log));
     await until("the streams begin anew", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
     await c.start();
     await Promise.all(later);
@@ -217,7 +217,7 @@ test("a node that has more than the streams, which began anew twice, stops by na
   for (const time of [1, 2]) {
     rmSync(storeOf(a), { recursive: true });
     await a.start();
-    await logged(a, /it begins anew with the state of this node/, time);
+    await logged(a, /reinitialized from this node's state/, time);
     await write(a, `since ${time}`);
     await converged({ nodes: [a] });
     await a.stop();

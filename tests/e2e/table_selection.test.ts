@@ -136,7 +136,7 @@ ownClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id INTEG
     await b.app.script("INSERT INTO old VALUES (3, 'b')");
     await converged();
     for (const { log } of nodes) {
-      assert.match(log, /captured again table=old .*other nodes wrote meanwhile is not here/);
+      assert.match(log, /previously excluded table table=old .*other nodes wrote meanwhile is not here/);
     }
   },
 );

@@ -65,7 +65,7 @@ test("of one machine a store brings the database back, and of two the second one
 
   await runLines(start.slice(0, -1), first);
   await using one = await startLine(start.at(-1)!, first);
-  await one.waitFor(/a snapshot was stored/, { timeoutMs: 60_000 });
+  await one.waitFor(/snapshot stored/, { timeoutMs: 60_000 });
   await invited(invite, first, second);
   await using two = await startLine(join_, second, ...await door());
   write(first, "INSERT INTO notes VALUES ('b')");

@@ -113,10 +113,10 @@ test("an older copy with the same cursor is noticed by the entries that are not 
     await backup(older, path);
     older.close();
     write(path, "INSERT INTO t VALUES (3, 'c')");
-    await told.until("starting again");
+    await told.until("reopening the database");
     stream.flush();
     stream.direct = true;
-    await told.until("capturing", await told.until("starting again"));
+    await told.until("capturing", await told.until("reopening the database"));
     await node.settled(AbortSignal.timeout(PROMPT_MS));
     const app = new DatabaseSync(path);
     assert.deepEqual(app.prepare("SELECT id FROM t").all().map(({ id }) => id), [1, 2, 3]);
@@ -127,7 +127,7 @@ test("a file that was never replicated makes the node another one, with a lease 
   withNode(async ({ node, told, put, leased }) => {
     const before = node.id;
     put((other) => write(other, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)"));
-    const again = await told.until("starting again");
+    const again = await told.until("reopening the database");
     await told.until("capturing", again);
     assert.notEqual(node.id, before);
     await told.until("connected");
@@ -153,7 +153,7 @@ test("a file that is replaced while a start waits for a lock is the one that the
   busy.close();
   const node = await starting;
   try {
-    await told.until("capturing", await told.until("starting again"));
+    await told.until("capturing", await told.until("reopening the database"));
     write(path, "INSERT INTO t VALUES (1, 'a')");
     await node.settled(AbortSignal.timeout(PROMPT_MS));
     const marmot = openDatabase(path);
@@ -204,7 +204,7 @@ test("a file that is replaced while the lease is waited for is connected once, a
   write(folder.file("other.db"), schema);
   for (const suffix of ["-wal", "-shm", "-journal"]) rmSync(path + suffix, { force: true });
   renameSync(folder.file("other.db"), path);
-  await told.until("capturing", await told.until("starting again"));
+  await told.until("capturing", await told.until("reopening the database"));
   given.resolve();
   const node = await starting;
   try {

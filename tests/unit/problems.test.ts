@@ -73,8 +73,8 @@ test("each time a table is rebuilt is logged and counted; what is so at every lo
   const log = keptLog();
   const problems = problemsIn(log);
   const notes = new InstallNotes(problems, log);
-  const excluded = { level: "info", message: "table is not replicated", table: "cache", reason: "--exclude" } as const;
-  const rebuilt = { level: "info", message: "table is captured again", table: "t" } as const;
+  const excluded = { code: "notReplicated", table: "cache", reason: "--exclude" } as const;
+  const rebuilt = { code: "captureResumed", table: "t" } as const;
   const install = (...found: Parameters<typeof notes.take>[0][]) => {
     for (const note of found) notes.take(note);
     notes.end();
@@ -84,12 +84,12 @@ test("each time a table is rebuilt is logged and counted; what is so at every lo
   install();
   install(excluded);
   assert.deepEqual(log.entries.map(({ message }) => message), [
-    excluded.message,
-    rebuilt.message,
-    rebuilt.message,
-    excluded.message,
+    "table is not replicated",
+    "capture resumed for table",
+    "capture resumed for table",
+    "table is not replicated",
   ]);
-  assert.deepEqual(problems.events.map(({ event, times }) => [event, times]), [[rebuilt.message, 2]]);
+  assert.deepEqual(problems.events.map(({ event, times }) => [event, times]), [["table is captured again", 2]]);
 });
 
 test("a table that SQLite refuses to capture is a problem, for as long as it does", () => {
@@ -98,7 +98,7 @@ test("a table that SQLite refuses to capture is a problem, for as long as it doe
   const notes = new InstallNotes(problems, log);
   const reason = "SQLite refuses to capture it: malformed JSON";
   for (const installs of [1, 2, 3]) {
-    if (installs < 3) notes.take({ level: "info", message: "table is not replicated", table: "t", reason });
+    if (installs < 3) notes.take({ code: "captureRejected", table: "t", reason });
     notes.end();
     assert.deepEqual(problems.lasting.map(({ name, reason }) => [name, reason]), installs < 3 ? [["t", reason]] : []);
   }

@@ -17,7 +17,10 @@ test("while an empty folder stands in the place of the store, changes wait, and 
   });
   for (const [time, positions] of said) assert.deepEqual(await world.at(time), positions);
   assert.equal((await listMoments(world.store, SIGNAL)).length, 1);
-  assert.match(world.log.entries.map(({ message }) => message).join("\n"), /the store has lost changes/);
+  assert.match(
+    world.log.entries.map(({ message }) => message).join("\n"),
+    /archived changes are missing from the store/,
+  );
 });
 
 test("what the store has lost at its end is stored again, also while nobody writes", async () => {

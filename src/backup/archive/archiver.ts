@@ -33,8 +33,6 @@ const PRUNE_MS = 600_000;
 /** Segments that are removed before changes are stored again: a store on another machine may take 30 ms for each */
 const REMOVED_AT_ONCE = 20;
 const STORED_AGAIN = "a file of the store is damaged: the changes that were in it are stored again";
-const LOST = "the store has lost changes: they are stored again";
-const CUT_OFF = "no snapshot in the store leads to the last changes there: those before them are stored again";
 const NO_START = "the changes wait in the streams for the next snapshot";
 const EMPTIED =
   "has no snapshot that changes can be added to: it may have been emptied, or be another one. A new one follows soon";
@@ -204,7 +202,7 @@ class Archiver {
       return snapshot !== undefined && await hasSnapshot(this.store, snapshot, this.node.signal);
     }
     const isThere = await this.archive.has(last);
-    if (!isThere) this.node.problems.happened("warn", LOST, { name: last.name });
+    if (!isThere) this.node.problems.recordEvent("archiveIncomplete", { name: last.name });
     return isThere;
   }
 
@@ -326,7 +324,7 @@ class Archiver {
         if (!isDamaged(error)) throw error;
       });
       if (from === undefined || snapshots.some(({ positions }) => isFrom(from, positions))) return line;
-      if (line === lines.at(-1)) this.node.problems.happened("warn", CUT_OFF, { name: line[0]!.name });
+      if (line === lines.at(-1)) this.node.problems.recordEvent("archiveDisconnected", { name: line[0]!.name });
     }
     return undefined;
   }

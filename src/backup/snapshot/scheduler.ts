@@ -25,7 +25,6 @@ const UNSCHEDULED_BURST = 5;
 const UNSCHEDULED_WINDOW_MS = 3_600_000;
 const MIN_BACKOFF_MS = 1_000;
 const MAX_BACKOFF_MS = 600_000;
-const MADE = "a snapshot was stored";
 
 export interface SnapshotPlan {
   readonly store: Store;
@@ -246,7 +245,7 @@ export class SnapshotKeeper {
       made.abort();
       await claiming;
       await this.registry.change!(this.key, () => JSON.stringify(known));
-      problems.happened("info", MADE, { id, store: store.description, bytes, stored });
+      problems.recordEvent("snapshotStored", { id, store: store.description, bytes, stored });
       await this.around.monitor?.refresh();
       await this.removeOld(manifest);
       return manifest;

@@ -31,10 +31,6 @@ const REST = 10;
 /** How often it is looked whether a message came back, ms */
 const WAIT_MS = 20;
 
-const REFERRED = "rows refer to the same record of another node, which has displaced theirs";
-const LEFT =
-  "a row refers to a displaced one still: with the record that took its place, another row would be there twice";
-
 type State =
   | { readonly kind: "idle" }
   | {
@@ -68,7 +64,7 @@ export class References {
   ) {
     const told = new Set<string>();
     this.records = new SameRecords(db, node, compared, (table) => {
-      if (!told.has(table)) problems.happened("warn", LEFT, { table });
+      if (!told.has(table)) problems.recordEvent("foreignKeyUnrepaired", { table });
       told.add(table);
     });
     // later ones may be about changes of long ago: whoever made them, or this node, was away
@@ -201,7 +197,7 @@ export class References {
     if (mends.length === 0) this.notBefore = compared.now() + BUSY_MS;
     else {
       this.note(mends, between);
-      this.problems.happened("info", REFERRED, { table, rows: mends.length });
+      this.problems.recordEvent("foreignKeysRepaired", { table, rows: mends.length });
     }
     this.send(question, mends.map(({ change }) => change));
     return WAIT_MS;

@@ -69,6 +69,8 @@ export interface Table {
 export interface SkippedTable {
   readonly name: string;
   readonly reason: string;
+  /** True if the table stores the content of a virtual table. */
+  readonly isShadow?: boolean;
 }
 
 export interface Trigger {
@@ -153,7 +155,7 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
       continue;
     }
     const reason = whyNotCaptured(row, rowidTables, strange);
-    if (reason !== undefined) skipped.push({ name: row.name, reason });
+    if (reason !== undefined) skipped.push({ name: row.name, reason, isShadow: row.type === "shadow" });
     else tables.set(fold(row.name), describe(db, row, sqlOf));
   }
   const encoding = String(db.prepare("PRAGMA main.encoding").get()![0]) as TextEncoding;

@@ -118,7 +118,10 @@ class Installation {
     this.isChanged = readFact(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = Names.read(this.db);
     this.followRenames();
-    const excluded = this.schema.skipped.filter(({ name }) => !this.isShadow(name)).map((skipped) => ({ ...skipped }));
+    const excluded = this.schema.skipped.filter(({ isShadow }) => !isShadow).map(({ name, reason }) => ({
+      name,
+      reason,
+    }));
     const captured = new Map<string, Table>();
     const refused: SkippedTable[] = [];
     for (const [folded, table] of this.schema.tables) {
@@ -136,13 +139,15 @@ class Installation {
     const budget = this.canSplit ? maxStatements - this.statements : Infinity;
     if (this.request.ids?.installTriggers(captured.values(), budget) === false) return this.endBatch(first);
     if (first) this.db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name = ?`).run(FIRST_INSTALL);
-    excluded.push(...refused);
     this.skip(refused);
     for (const { name } of this.schema.skipped) this.dropTriggers(name);
     this.forgetDropped(captured);
     this.dropMarks(captured);
-    for (const { name, reason } of excluded) this.note("info", "table is not replicated", name, reason);
-    this.notes.push(...collidingIds(captured.values()));
+    for (const { name, reason } of excluded) this.note("notReplicated", name, reason);
+    for (const { name, reason } of refused) this.note("captureRejected", name, reason);
+    excluded.push(...refused);
+    const colliding = collidingIds(captured.values());
+    if (colliding.length > 0) this.note("idsMayCollide", colliding.join(", "));
     this.request.ids?.install(captured.values(), this.names);
     if (this.request.change === undefined) keepNames(this.db, this.renames, this.renamedColumns);
     const { schema, names, notes } = this;
@@ -173,10 +178,6 @@ class Installation {
     const sql =
       "SELECT name FROM main.sqlite_schema WHERE type = 'table' AND name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
     return this.db.prepare(sql).all().map(([name]) => String(name));
-  }
-
-  private isShadow(name: string): boolean {
-    return this.schema.skipped.some((skipped) => skipped.name === name && skipped.reason.startsWith("it belongs"));
   }
 
   private identity(): string {
@@ -238,7 +239,7 @@ class Installation {
     for (const [place, { then, now, columns }] of renamed.entries()) {
       this.renameColumns(now, columns);
       this.names.rememberLog(now, shapes[place]!, columns);
-      this.note("info", "table was renamed", now, `formerly ${then}`);
+      this.note("tableRenamed", now, `formerly ${then}`);
     }
     this.schema = readSchema(this.db, this.request.rowidTables);
     this.triggers = triggersByTable(this.schema);
@@ -276,7 +277,7 @@ class Installation {
     this.logs.renameColumns(table, renamed);
     this.names.renameColumns(table, renamed);
     this.renamedColumns.push({ table, renamed });
-    for (const [then, now] of renamed) this.note("info", "column was renamed", table, `${then} is now ${now}`);
+    for (const [then, now] of renamed) this.note("columnRenamed", table, `${then} is now ${now}`);
   }
 
   /** @returns why SQLite refuses a change log or triggers for the table, if so: it is as it was then */
@@ -332,7 +333,7 @@ class Installation {
     if (copy !== undefined) this.logs.takeOver(table, copy.log, this.request.scanned(copy.then));
     if (overtaken) {
       this.logs.refresh(table, since);
-      this.note("info", "capture triggers were put last again", table.name, "a trigger was added after them");
+      this.note("triggersReordered", table.name, "a trigger was added after them");
     }
     const before = known?.shape?.fingerprint ?? table.fingerprint;
     if (hasLog && before !== table.fingerprint) {
@@ -355,22 +356,21 @@ class Installation {
   private fitColumns(table: Table, known: KnownTable | undefined): readonly string[] {
     const shape = known?.shape;
     const added = this.logs.fitColumns(table, shape?.key.map((place) => shape.columns[place]!) ?? []);
-    for (const column of added) this.note("info", "column is captured", table.name, column);
+    for (const column of added) this.note("columnAdded", table.name, column);
     const keyless = this.logs.dropKeyless(table, added);
     if (keyless > 0) {
       const name = fold(table.name);
       this.moved.add(name);
       for (const [then, now] of this.renames) if (now === name) this.renames.delete(then);
       const reason = "its primary key is another now, and these changes have only the old one";
-      this.note("warn", "changes can't be published", table.name, `${keyless} changes: ${reason}`);
+      this.note("pendingChangesDiscarded", table.name, `${keyless} changes: ${reason}`);
     }
     return added;
   }
 
   private logAllRows(table: Table, first: boolean): void {
     const rows = this.logs.logRows(table);
-    const message = first ? "existing rows will be published" : "table is new and captured";
-    this.note("info", message, table.name, `${rows} rows`);
+    this.note(first ? "backfillQueued" : "tableAdded", table.name, `${rows} rows`);
   }
 
   /** The table was without triggers: what was written to it meanwhile is found by comparing it with another node's. */
@@ -378,14 +378,14 @@ class Installation {
     if (wasExcluded) {
       const reason =
         "it was excluded before: the rows it has are not published, and what other nodes wrote meanwhile is not here";
-      this.note("warn", "table is captured again", table, reason);
+      this.note("tableIncluded", table, reason);
       return;
     }
     const gap = { table, id: this.request.newId(GAP_DIGITS), logged: this.logs.highest(table) };
     rememberGap(this.db, gap, this.request.shards);
     const reason =
       "it was rebuilt, or its triggers were dropped: it is compared with another node's, and what differs is brought";
-    this.note("info", "table is captured again", table, reason);
+    this.note("captureResumed", table, reason);
   }
 
   private dropTriggers(table: string): void {
@@ -411,7 +411,7 @@ class Installation {
       if (known.state === "captured") {
         this.names.rememberState(known.name, "dropped");
         forgetGapsOf(this.db, known.name);
-        this.note("info", "table was dropped", known.name);
+        this.note("tableDropped", known.name);
       }
     }
     for (const { name, shape } of [...this.names.tables.values()]) {
@@ -434,7 +434,7 @@ class Installation {
     }
   }
 
-  private note(level: Note["level"], message: string, table: string, reason?: string): void {
-    this.notes.push({ level, message, table, ...(reason === undefined ? {} : { reason }) });
+  private note(code: Note["code"], table: string, reason?: string): void {
+    this.notes.push({ code, table, ...(reason === undefined ? {} : { reason }) });
   }
 }

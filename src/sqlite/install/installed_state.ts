@@ -1,5 +1,6 @@
 /** What install left in the database, and whether it is still there. */
 import type { Database } from "../../core/database_interface.ts";
+import type { EventCode } from "../../core/events.ts";
 import { type IdLanes, readCaptured } from "../metadata/id_partitions.ts";
 import type { Names } from "../metadata/schema_history.ts";
 import { hasOwnTables, readFact } from "../catalog/internal_tables.ts";
@@ -7,11 +8,14 @@ import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/introspect.ts";
 import { columnsOfTrigger, tableOfTrigger } from "../changelog/triggers.ts";
 
-/** What the log should say, once. */
+/** Conditions that every installation reports for as long as they hold. */
+export type InstallCondition = "notReplicated" | "captureRejected" | "idsMayCollide";
+
+/** An event or condition that an installation reports to its caller. */
 export interface Note {
-  readonly level: "info" | "warn";
-  readonly message: string;
-  readonly table?: string;
+  readonly code: EventCode | InstallCondition;
+  readonly table: string;
+  /** Free text for the operator. */
   readonly reason?: string;
 }
 

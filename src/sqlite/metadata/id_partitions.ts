@@ -64,13 +64,9 @@ export function nextIds(db: Database): Map<string, bigint> {
   return new Map(rows.map(([name, seq]) => [String(name), typeof seq === "bigint" ? seq + 1n : 1n]));
 }
 
-/** What the log says of tables whose ids may be given by two nodes. */
-export function collidingIds(captured: Iterable<Table>) {
-  const names = [...captured].filter((table) => table.assignedKey && !isAutoincrement(table)).map(({ name }) => name);
-  const message =
-    "two nodes may give the same id in these tables, and then their rows are one: the last published wins. " +
-    "`marmot ids --autoincrement TABLE` ends that";
-  return names.length === 0 ? [] : [{ level: "warn", message, table: names.join(", ") } as const];
+/** Returns the names of the tables in which two nodes may assign the same ID. */
+export function collidingIds(captured: Iterable<Table>): string[] {
+  return [...captured].filter((table) => table.assignedKey && !isAutoincrement(table)).map(({ name }) => name);
 }
 
 function raise(db: Database, table: string, highest: bigint): void {

@@ -1,0 +1,171 @@
+/** Defines the one-off events that a node logs and counts. Ongoing conditions are tracked in problems.ts. */
+
+interface EventDefinition {
+  /**
+   * The `event` value in `status --json` and in the Prometheus label. Alerts match it, so it must never change.
+   * Events with the same name share a counter.
+   */
+  readonly name: string;
+  readonly level: "info" | "warn";
+  /** The log message, which may be reworded. */
+  readonly message: string;
+}
+
+export type EventCode = keyof typeof EVENTS;
+
+export const EVENTS = {
+  // Node lifecycle
+  databaseReopened: {
+    name: "starting again on the database as it is now",
+    level: "warn",
+    message: "reopening the database and restarting replication",
+  },
+  databaseRolledBack: {
+    name:
+      "the database is an older copy: what the cluster changed since then comes back over its rows. That is right after a lost disk. It does not undo a mistake: for that, write the old rows again, on any node",
+    level: "warn",
+    message: "database was restored from an older copy; newer changes from the cluster will overwrite its rows. " +
+      "This is expected after a disk failure. To undo a mistake, write the old rows again on any node",
+  },
+
+  // Resync and stream recovery
+  resyncStarted: {
+    name: "the streams have left this node behind: it gets its state from another one",
+    level: "warn",
+    message: "node is behind the stream's retention window; resyncing from another node",
+  },
+  resyncCompleted: {
+    name: "the streams had left this node behind: it has got its state from another one",
+    level: "warn",
+    message: "resync from another node completed",
+  },
+  uncapturedWritesLost: {
+    name: "what was written to these tables without triggers, while the node got its state from another one, is gone",
+    level: "warn",
+    message: "writes made to these tables without capture triggers during the resync were lost",
+  },
+  streamTruncated: {
+    name: "a stream has lost changes that this node has",
+    level: "warn",
+    message: "stream is missing changes that this node has applied",
+  },
+  streamReinitialized: {
+    name: "a stream had lost changes: it begins anew with the state of this node",
+    level: "warn",
+    message: "truncated stream was reinitialized from this node's state",
+  },
+  streamResumed: {
+    name: "streams began anew with the state that this node has, too: it follows them",
+    level: "info",
+    message: "streams were reinitialized from a state that matches this node's; resuming replication",
+  },
+
+  // Capture and apply
+  backlogSplit: {
+    name: "a large backlog piled up while Marmot was down: it is published in pieces",
+    level: "warn",
+    message: "large backlog accumulated while Marmot was stopped; publishing it in several batches",
+  },
+  batchSplit: {
+    name: "a large batch would hold the write lock for longer than --max-lock: it is applied in several transactions",
+    level: "info",
+    message: "batch would hold the write lock longer than --max-lock; applying it in several transactions",
+  },
+  changesSkipped: {
+    name: "changes are skipped",
+    level: "info",
+    message: "skipping incoming changes",
+  },
+
+  // Repair and verification
+  foreignKeysRepaired: {
+    name: "rows refer to the same record of another node, which has displaced theirs",
+    level: "info",
+    message: "updated foreign keys that referenced a displaced row to reference its replacement",
+  },
+  foreignKeyUnrepaired: {
+    name:
+      "a row refers to a displaced one still: with the record that took its place, another row would be there twice",
+    level: "warn",
+    message: "a row still references a displaced row; updating its foreign key would create a duplicate",
+  },
+  rowsDiffer: {
+    name: "rows differ between nodes: `marmot verify` names them",
+    level: "warn",
+    message: "rows differ between nodes; run `marmot verify` to list them",
+  },
+  nodeDiverged: {
+    name: "one node alone has other rows in a table: it was written to without triggers, or its disk is damaged",
+    level: "warn",
+    message: "table differs on a single node; it was modified without capture triggers, or that node's disk is damaged",
+  },
+
+  // Backup
+  snapshotStored: {
+    name: "a snapshot was stored",
+    level: "info",
+    message: "snapshot stored",
+  },
+  archiveIncomplete: {
+    name: "the store has lost changes: they are stored again",
+    level: "warn",
+    message: "archived changes are missing from the store; archiving them again",
+  },
+  archiveDisconnected: {
+    name: "no snapshot in the store leads to the last changes there: those before them are stored again",
+    level: "warn",
+    message: "archive has a gap between the snapshots and its latest changes; archiving the earlier changes again",
+  },
+
+  // Installation of change logs and capture triggers
+  backfillQueued: {
+    name: "existing rows will be published",
+    level: "info",
+    message: "queued existing rows for publishing",
+  },
+  tableAdded: {
+    name: "table is new and captured",
+    level: "info",
+    message: "capture enabled for new table",
+  },
+  tableRenamed: {
+    name: "table was renamed",
+    level: "info",
+    message: "table renamed",
+  },
+  tableDropped: {
+    name: "table was dropped",
+    level: "info",
+    message: "table dropped",
+  },
+  captureResumed: {
+    name: "table is captured again",
+    level: "info",
+    message: "capture resumed for table",
+  },
+  tableIncluded: {
+    name: "table is captured again",
+    level: "warn",
+    message: "capture enabled for previously excluded table",
+  },
+  columnAdded: {
+    name: "column is captured",
+    level: "info",
+    message: "capture enabled for new column",
+  },
+  columnRenamed: {
+    name: "column was renamed",
+    level: "info",
+    message: "column renamed",
+  },
+  triggersReordered: {
+    name: "capture triggers were put last again",
+    level: "info",
+    message: "recreated capture triggers to restore their firing order",
+  },
+  pendingChangesDiscarded: {
+    name: "changes can't be published",
+    level: "warn",
+    message: "discarded pending changes that cannot be published",
+  },
+} as const satisfies Record<string, EventDefinition>;
