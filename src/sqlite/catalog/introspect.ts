@@ -155,8 +155,9 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
       continue;
     }
     const reason = whyNotCaptured(row, rowidTables, strange);
-    if (reason !== undefined) skipped.push({ name: row.name, reason, isShadow: row.type === "shadow" });
-    else tables.set(fold(row.name), describe(db, row, sqlOf));
+    if (reason !== undefined) {
+      skipped.push({ name: row.name, reason, ...(row.type === "shadow" ? { isShadow: true } : {}) });
+    } else tables.set(fold(row.name), describe(db, row, sqlOf));
   }
   const encoding = String(db.prepare("PRAGMA main.encoding").get()![0]) as TextEncoding;
   return { encoding, tables, skipped, triggers, views, own };
