@@ -14,6 +14,7 @@ import type { HostPort } from "../broker/server/server_config.ts";
 import { brokerFiles, publicKeyOf, readState, writeState } from "../broker/server/files.ts";
 import { DEFAULT_LISTEN, type EmbeddedServer, type ServerOptions, startServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
+import { supportsKeys } from "../core/registry_client.ts";
 import { addressesOf, nameOfHere } from "./local_addresses.ts";
 
 const RETRY_MS = 1_000;
@@ -81,7 +82,7 @@ export class OwnServer {
   found({ folder, dbPath }: NodePlace, registry: Registry): void {
     // one that has grown goes on telling the others whom it lets in
     if (!this.options.grows && new PlanFolder(folder).read()?.ready !== true) return;
-    if (registry.change === undefined) return;
+    if (!supportsKeys(registry)) return;
     this.#founder ??= new Founder({
       folder,
       name: nameOfHere(dbPath),

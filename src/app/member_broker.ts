@@ -9,12 +9,11 @@ import type { NatsBroker } from "../nats/jetstream_broker.ts";
 import { findDoors } from "../broker/gateway/client.ts";
 import { findOthers } from "../broker/autocluster/seed_rejoin.ts";
 import { Companion } from "../broker/autocluster/peer.ts";
-import { PlanFolder } from "../broker/server/cluster_topology.ts";
+import { BROKERS_KEY, PlanFolder } from "../broker/server/cluster_topology.ts";
 import { freeBytes } from "../broker/server/disk_space.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { addressesOf, doorAddress, nameOfHere } from "./local_addresses.ts";
 import { rememberDoors } from "./known_gateways.ts";
-import { BROKERS } from "../nats/replica_count.ts";
 
 const ASK_MS = 10_000;
 /** in front of the address of a door */
@@ -103,7 +102,7 @@ export class MemberSource {
         const others = { ...this.effective, config: { ...config, natsUrl } };
         const broker = await this.connectElsewhere(others, AbortSignal.timeout(ASK_MS));
         try {
-          return await broker.registry.change?.(BROKERS, () => undefined);
+          return await BROKERS_KEY.get(broker.registry);
         } finally {
           await broker.close();
         }

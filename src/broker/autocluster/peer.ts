@@ -16,6 +16,7 @@ import { lastingPort, probePort } from "../server/ports.ts";
 import { ClusterBroker } from "./clustered_server.ts";
 import { isForgotten, otherDoors, recall } from "./seed_rejoin.ts";
 import {
+  BROKERS_KEY,
   type BrokersFact,
   changeFact,
   type ClusterPlan,
@@ -28,7 +29,6 @@ import {
 } from "../server/cluster_topology.ts";
 import { findTaker } from "./candidates.ts";
 import { Succession } from "./replace_server.ts";
-import { BROKERS } from "../../nats/replica_count.ts";
 
 /** It is told of changes; one may get lost */
 const LOOK_MS = 5_000;
@@ -58,7 +58,7 @@ export interface CompanionOptions {
   /** where other machines reach what listens there */
   addressesOf(listen: HostPort): string[];
   /** What the cluster behind these doors says of its brokers. Rejects while none of them answers. */
-  ask(doors: readonly Offer[]): Promise<string | undefined>;
+  ask(doors: readonly Offer[]): Promise<BrokersFact | undefined>;
   /**
    * Remembers how the cluster is reached.
    * @param current HOST:PORT that the node is connected to
@@ -129,7 +129,7 @@ export class Companion {
   /** Does what the first node plans, from now on; by the connection that was given last. */
   follow(followed: Followed): void {
     [this.#followed, this.#known] = [followed, ""];
-    followed.registry.onChange?.(BROKERS, () => this.#changed.ring());
+    BROKERS_KEY.watch(followed.registry, () => this.#changed.ring());
     // at once, too: it may be another broker
     followed.onConnection(() => this.#changed.ring());
     this.#followRevocations();
@@ -182,11 +182,11 @@ export class Companion {
 
   async #look(followed: Followed): Promise<void> {
     const { registry } = followed;
-    const text = await registry.change!(BROKERS, () => undefined);
+    const stored = await BROKERS_KEY.get(registry);
     const known = this.#plans.read();
     // a plan is never forgotten, only changed
-    if (text === undefined && known !== undefined) return;
-    const fact = parseFact(text);
+    if (stored === undefined && known !== undefined) return;
+    const fact = stored ?? parseFact(undefined);
     if (known?.ready === true && isForgotten(known, fact)) return await this.#turnAway(known, followed);
     if (this.options.offers) await this.#offer(fact, registry);
     else if (fact.offers.some(({ key }) => key === this.options.key)) await withdraw(registry, this.options.key);
@@ -230,9 +230,9 @@ export class Companion {
     if (known?.ready !== true || performance.now() < this.#nextQuestion) return false;
     const others = known.members.filter(({ key }) => key !== this.options.key);
     try {
-      const text = await this.options.ask(others);
-      if (text === undefined || !this.#isOut(known, parseFact(text))) return false;
-      await this.#retire(known, parseFact(text), this.#followed);
+      const fact = await this.options.ask(others);
+      if (fact === undefined || !this.#isOut(known, fact)) return false;
+      await this.#retire(known, fact, this.#followed);
       return true;
     } catch {
       // they are away, too

@@ -23,6 +23,7 @@ import { give, isReachable } from "./candidates.ts";
 import { copyStreams, type Place, placeAt, TooSlowError } from "./migrate_streams.ts";
 import { gatherStreams } from "./shrink.ts";
 import {
+  BROKERS_KEY,
   type BrokersFact,
   changeFact,
   CLUSTER_MAJORITY,
@@ -36,7 +37,7 @@ import {
 import { bytesIn } from "./disk_space_check.ts";
 import { Succession } from "./replace_server.ts";
 import { goAlone } from "./forced_takeover.ts";
-import { BROKERS, CLUSTER_SIZE, copiesOf } from "../../nats/replica_count.ts";
+import { CLUSTER_SIZE, copiesOf } from "../../nats/replica_count.ts";
 
 const LOOK_MS = 2_000;
 /** How long three brokers may take to find each other; nobody waits for it */
@@ -107,7 +108,7 @@ export class Founder {
     this.#plans = new PlanFolder(founding.folder);
     this.#door = new DoorFolder(founding.folder);
     if (this.#plans.isSlow) this.#notBefore = performance.now() + RETRY_SLOW_MS;
-    founding.registry.onChange?.(BROKERS, () => this.#areOffersNew = true);
+    BROKERS_KEY.watch(founding.registry, () => this.#areOffersNew = true);
     this.#running = this.#run();
   }
 

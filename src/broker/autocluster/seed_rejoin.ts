@@ -13,14 +13,14 @@ import { DoorFolder } from "../gateway/store.ts";
 import { brokerFiles, makeFolders, publicKeyOf, writeState } from "../server/files.ts";
 import { findSuccessor } from "./candidates.ts";
 import {
+  BROKERS_KEY,
   type BrokersFact,
   type ClusterPlan,
   clusterSchema,
-  parseFact,
   PlanFolder,
   readFact,
 } from "../server/cluster_topology.ts";
-import { BROKERS, CLUSTER_SIZE } from "../../nats/replica_count.ts";
+import { CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
 const partSchema = v.object({
   plan: clusterSchema,
@@ -63,8 +63,8 @@ export async function findOthers(
 ): Promise<string[] | undefined> {
   const known = plans.read();
   if (known?.ready !== true) return undefined;
-  const text = await registry.change?.(BROKERS, () => undefined);
-  return text !== undefined && isForgotten(known, parseFact(text)) ? otherDoors(known, address) : undefined;
+  const fact = await BROKERS_KEY.get(registry);
+  return fact !== undefined && isForgotten(known, fact) ? otherDoors(known, address) : undefined;
 }
 
 /**

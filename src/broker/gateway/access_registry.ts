@@ -1,9 +1,6 @@
 /** The registry entry that distributes revocations to the gateways and collects their acknowledgements. */
 import * as v from "valibot";
-import type { Registry } from "../../core/broker_interface.ts";
-
-/** Separate from `brokers`, because older versions drop unknown fields when they rewrite that entry. */
-export const ACCESS_KEY = "access";
+import { type KeyValueRegistry, RegistryKey } from "../../core/registry_client.ts";
 
 /** Public nkeys and invitation IDs. Revocation is permanent, so copies of this list merge by union. */
 export const revocationsSchema = v.array(v.pipe(v.string(), v.regex(/^(U[A-Z2-7]{55}|[0-9a-f]{64})$/)));
@@ -39,18 +36,24 @@ const accessSchema = v.looseObject({
 export type IssuedInvitation = v.InferOutput<typeof invitationSchema>;
 export type GatewayReport = v.InferOutput<typeof reportSchema>;
 export type Access = v.InferOutput<typeof accessSchema>;
-export type AccessRegistry = Pick<Registry, "change" | "onChange">;
 
-export function readAccess(registry: AccessRegistry): Promise<Access> {
-  return updateAccess(registry, (access) => access);
+/** Separate from `brokers`, because older versions drop unknown fields when they rewrite that entry. */
+export const ACCESS_KEY: RegistryKey<Access> = new RegistryKey(
+  "access",
+  (text = "{}") => v.parse(accessSchema, JSON.parse(text)),
+  (access) => JSON.stringify(access),
+);
+
+export function readAccess(registry: KeyValueRegistry): Promise<Access> {
+  return ACCESS_KEY.get(registry);
 }
 
-export async function publishRevocation(registry: AccessRegistry, id: string): Promise<void> {
+export async function publishRevocation(registry: KeyValueRegistry, id: string): Promise<void> {
   await updateAccess(registry, (access) => ({ ...access, revoked: union(access.revoked, [id]) }));
 }
 
 /** Also publishes the gateway's revocations, which restores them if the registry was lost or rolled back. */
-export async function publishReport(registry: AccessRegistry, key: string, report: GatewayReport): Promise<void> {
+export async function publishReport(registry: KeyValueRegistry, key: string, report: GatewayReport): Promise<void> {
   await updateAccess(registry, (access) => {
     const revoked = union(access.revoked, report.applied);
     const admitted = union(access.gateways[key]?.admitted ?? [], report.admitted);
@@ -59,15 +62,11 @@ export async function publishReport(registry: AccessRegistry, key: string, repor
   });
 }
 
-async function updateAccess(registry: AccessRegistry, update: (access: Access) => Access): Promise<Access> {
-  const parse = (text = "{}") => v.parse(accessSchema, JSON.parse(text));
-  return parse(
-    await registry.change!(ACCESS_KEY, (text) => {
-      const current = parse(text);
-      const next = JSON.stringify(v.parse(accessSchema, update(current)));
-      return next === JSON.stringify(current) ? undefined : next;
-    }),
-  );
+function updateAccess(registry: KeyValueRegistry, update: (access: Access) => Access): Promise<Access> {
+  return ACCESS_KEY.update(registry, (current) => {
+    const next = v.parse(accessSchema, update(current));
+    return JSON.stringify(next) === JSON.stringify(current) ? undefined : next;
+  });
 }
 
 function union(a: readonly string[], b: readonly string[]): string[] {

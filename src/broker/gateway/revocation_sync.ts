@@ -4,8 +4,9 @@ import { Alarm, sleepUnless, untilAborted } from "../../core/async.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import { Repetitions } from "../../core/log_throttle.ts";
 import type { Log } from "../../core/runtime_interface.ts";
+import { type KeyValueRegistry } from "../../core/registry_client.ts";
 import { type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
-import { ACCESS_KEY, type AccessRegistry, publishReport, readAccess } from "./access_registry.ts";
+import { ACCESS_KEY, publishReport, readAccess } from "./access_registry.ts";
 import { fetchRevocations } from "./client.ts";
 import { DoorFolder } from "./store.ts";
 
@@ -18,7 +19,7 @@ const WARNING_INTERVAL_MS = 600_000;
 
 /** A node's connection to the registry, and its identity there. */
 export interface GatewaySession {
-  readonly registry: AccessRegistry;
+  readonly registry: KeyValueRegistry;
   /** Public nkey of the node */
   readonly key: string;
   readonly name: string;
@@ -57,7 +58,7 @@ export class RevocationSync {
     const isFirst = this.#session === undefined;
     this.#session = session;
     this.#unsubscribe?.();
-    this.#unsubscribe = session.registry.onChange?.(ACCESS_KEY, () => this.#wake.ring());
+    this.#unsubscribe = ACCESS_KEY.watch(session.registry, () => this.#wake.ring());
     if (isFirst) void this.#run();
     else this.#wake.ring();
   }

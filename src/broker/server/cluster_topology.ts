@@ -4,6 +4,7 @@ import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
+import { RegistryKey } from "../../core/registry_client.ts";
 import { lastingPort } from "./ports.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS, CLUSTER_SIZE } from "../../nats/replica_count.ts";
@@ -79,9 +80,16 @@ export function parseFact(text: string | undefined): BrokersFact {
   return v.parse(factSchema, text === undefined ? { offers: [] } : JSON.parse(text));
 }
 
+/** Reads as undefined until a node has written the entry. */
+export const BROKERS_KEY: RegistryKey<BrokersFact | undefined> = new RegistryKey(
+  BROKERS,
+  (text) => text === undefined ? undefined : parseFact(text),
+  (fact) => JSON.stringify(fact),
+);
+
 /** What is known of the brokers. */
-export function readFact(registry: Registry): Promise<BrokersFact> {
-  return changeFact(registry, (fact) => fact);
+export async function readFact(registry: Registry): Promise<BrokersFact> {
+  return await BROKERS_KEY.get(registry) ?? parseFact(undefined);
 }
 
 /** By compare-and-set: `change` may be called again. @returns the fact as it is then */
@@ -89,12 +97,11 @@ export async function changeFact(
   registry: Registry,
   change: (fact: BrokersFact) => BrokersFact,
 ): Promise<BrokersFact> {
-  const text = await registry.change?.(BROKERS, (text) => {
-    const before = parseFact(text);
-    const next = JSON.stringify(change(before));
-    return next === JSON.stringify(before) ? undefined : next;
+  const stored = await BROKERS_KEY.update(registry, (before = parseFact(undefined)) => {
+    const next = change(before);
+    return JSON.stringify(next) === JSON.stringify(before) ? undefined : next;
   });
-  return parseFact(text);
+  return stored ?? parseFact(undefined);
 }
 
 /** What one node has to say of a cluster that is ready. */

@@ -1,0 +1,102 @@
+/**
+ * Typed access to the cluster's registry. The public `Registry` interface stores text, has no read method, and may lack
+ * `change` and `onChange`. Without them, every key reads as absent, writes are ignored and watchers are never called.
+ */
+import { Alarm, sleepUnless } from "./async.ts";
+import type { Registry } from "./broker_interface.ts";
+import type { Clock } from "./runtime_interface.ts";
+
+export type KeyValueRegistry = Pick<Registry, "change" | "onChange">;
+
+export function supportsKeys(registry: KeyValueRegistry): boolean {
+  return registry.change !== undefined;
+}
+
+export function supportsWatch(registry: KeyValueRegistry): boolean {
+  return supportsKeys(registry) && registry.onChange !== undefined;
+}
+
+/** A registry key and the encoding of its value. Both are shared with other versions of Marmot and must not change. */
+export class RegistryKey<T> {
+  /** @param decode receives undefined if the key is absent */
+  constructor(
+    readonly name: string,
+    private readonly decode: (text: string | undefined) => T,
+    private readonly encode: (value: NonNullable<T>) => string,
+  ) {}
+
+  async get(registry: KeyValueRegistry): Promise<T> {
+    return this.decode(await registry.change?.(this.name, () => undefined));
+  }
+
+  async set(registry: KeyValueRegistry, value: NonNullable<T>): Promise<void> {
+    await registry.change?.(this.name, () => this.encode(value));
+  }
+
+  /** Returns the stored value, which is another node's if that node wrote first. */
+  async setIfAbsent(registry: KeyValueRegistry, value: NonNullable<T>): Promise<T> {
+    return this.decode(
+      await registry.change?.(this.name, (text) => text === undefined ? this.encode(value) : undefined),
+    );
+  }
+
+  /**
+   * Updates the value by compare-and-set and returns the stored value.
+   * @param change returns the new value, or undefined to write nothing. It is called again after a conflicting write.
+   */
+  async update(registry: KeyValueRegistry, change: (value: T) => NonNullable<T> | undefined): Promise<T> {
+    const stored = await registry.change?.(this.name, (text) => {
+      const next = change(this.decode(text));
+      return next === undefined ? undefined : this.encode(next);
+    });
+    return this.decode(stored);
+  }
+
+  /** Calls `listener` after each write and each reconnection. Returns a function that unsubscribes. */
+  watch(registry: KeyValueRegistry, listener: () => void): () => void {
+    return registry.onChange?.(this.name, listener) ?? (() => {});
+  }
+}
+
+/** Defines a key whose value is JSON. While the key is absent, it reads as `fallback`. */
+export function jsonKey<T>(name: string, fallback: T): RegistryKey<T> {
+  return new RegistryKey<T>(name, (text) => text === undefined ? fallback : JSON.parse(text), JSON.stringify);
+}
+
+/** Defines a key whose value is plain text. */
+export function textKey(name: string): RegistryKey<string | undefined> {
+  return new RegistryKey(name, (text) => text, (text) => text);
+}
+
+export interface WatchLoop {
+  readonly keys: readonly Pick<RegistryKey<unknown>, "watch">[];
+  readonly signal: AbortSignal;
+  /** If set, the handler also runs after this interval without a write. */
+  readonly poll?: { readonly clock: Clock; readonly intervalMs: number };
+  handle(): Promise<void>;
+  /** Receives the handler's errors, except after the signal is aborted. */
+  onError(error: unknown): void;
+}
+
+/**
+ * Runs a handler immediately, and again whenever one of the keys is written, until the signal is aborted. Runs never
+ * overlap: any number of writes during a run cause one more run.
+ */
+export async function runWatchLoop(registry: KeyValueRegistry, loop: WatchLoop): Promise<void> {
+  const { keys, signal, poll } = loop;
+  const alarm = new Alarm();
+  const wake = () => alarm.ring();
+  const subscriptions = keys.map((key) => key.watch(registry, wake));
+  signal.addEventListener("abort", wake, { once: true });
+  while (!signal.aborted) {
+    const woken = alarm.next();
+    try {
+      await loop.handle();
+    } catch (error) {
+      if (!signal.aborted) loop.onError(error);
+    }
+    if (poll === undefined || signal.aborted) await woken;
+    else await sleepUnless(woken, (stop) => poll.clock.sleep(poll.intervalMs, stop).catch(() => {/* woken */}));
+  }
+  for (const unsubscribe of subscriptions) unsubscribe();
+}
