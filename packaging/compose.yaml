@@ -1,9 +1,9 @@
-# Three nodes, each with its own copy of app.db. The first one runs the broker; the others join it by an invitation.
+# Runs three nodes, each with its own copy of app.db. The first runs the broker, and the others join by invitation.
 #
 #     deno task build
 #     docker compose --file packaging/compose.yaml up --build
 #
-# An application reads and writes the database of one node: it mounts that node's volume, and runs as user 65532.
+# To use a node's database, an application must mount that node's volume and run as user 65532.
 name: marmot
 
 x-node: &node
@@ -19,7 +19,7 @@ x-node: &node
     - ALL
   security_opt:
     - no-new-privileges:true
-  # what the application wrote last is published before
+  # Allows time to publish the application's last changes before shutdown.
   stop_grace_period: 15s
 
 services:
@@ -29,7 +29,7 @@ services:
     volumes:
       - first:/data
 
-  # Writes the invitation once, and ends. It asks the first node's door, so it has that one's network.
+  # Creates the invitation once and exits. It shares the first node's network to reach that node's gateway.
   invitation:
     <<: *node
     restart: "no"

@@ -1,7 +1,7 @@
-# An application with a replicated database in each pod. Marmot is a native sidecar (Kubernetes 1.29): it starts before the
-# application, which finds its database there, and ends after it, so that the last changes are published.
+# Runs an application with a replicated database in each pod. Marmot is a native sidecar (Kubernetes 1.29 or newer):
+# it starts first to provide the database, and stops last to publish the application's final changes.
 #
-# Put in your own images where it says example. The first pod runs the broker. When it is there, invite the others:
+# Replace the registry.example images with your own. The first pod runs the broker. Once it is ready, invite the others:
 #
 #     kubectl exec app-0 --container marmot -- \
 #       marmot invite /data/app.db --uses 100 --expires 365d --address app-0.app:4223 > invitation
@@ -14,7 +14,7 @@ metadata:
     app: app
 spec:
   clusterIP: None
-  # a node joins before its application is ready
+  # Nodes must be reachable in order to join, which happens before their applications are ready.
   publishNotReadyAddresses: true
   selector:
     app: app
@@ -71,7 +71,7 @@ spec:
           ports:
             - name: marmot
               containerPort: 4223
-          # the application starts once its database is there
+          # Delays the application's start until the database is ready.
           startupProbe:
             exec:
               command: ["marmot", "status", "/data/app.db", "--check"]

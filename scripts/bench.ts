@@ -1,5 +1,5 @@
 /**
- * Measures Marmot: each scenario with real applications, two nodes and a broker on this machine.
+ * Benchmarks Marmot. Scenarios run real applications, nodes (usually two) and a broker on this machine.
  *
  *     deno task bench [--scenario WORD…] [--quick] [--rounds N] [--runtime deno|bun…] [--program PATH…]
  *                     [--checkout NAME=FOLDER…] [--peer NAME=PATH…] [--litestream PATH] [--large]
@@ -7,10 +7,12 @@
  *     deno task bench --check [--record]
  *     deno task bench --document
  *
- * Options with … may come more than once; all systems take turns within each round. Prints tables, and writes all
- * figures as JSON into dist/bench, or --out. --save also keeps them for docs/BENCHMARKS.md, and writes it;
- * --document writes it again. --check takes two minutes, and fails when a ratio to bare SQLite is less than half of what
- * --record kept.
+ * Options marked with … can be repeated. Each round measures every selected system. Results are printed as tables and
+ * written as JSON to dist/bench, or to the --out directory.
+ *
+ * --save also stores the results in docs/benchmarks/ and regenerates the documentation from them. --document only
+ * regenerates the documentation. --check takes about two minutes, and fails if a throughput ratio to bare SQLite is
+ * less than half of the baseline that --record stored.
  */
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -52,7 +54,7 @@ const SCENARIOS: readonly Scenario[] = [
   SNAPSHOTS,
 ];
 
-/** what --check runs: about two minutes on two cores */
+/** The scenarios that --check runs. They take about two minutes on two cores. */
 const CHECKED: readonly string[] = ["insert", "together", "catch-up"];
 const CHECK_ROUNDS = 3;
 const RECORDED = fileURLToPath(new URL("../docs/benchmarks/recorded.json", import.meta.url));
@@ -106,7 +108,7 @@ async function main(): Promise<void> {
   if (values.save) await writeDocument();
 }
 
-/** A short run, compared with the ratios that were recorded, or recorded now. */
+/** Runs a short benchmark and compares it with the baseline. With `record`, stores it as the new baseline. */
 async function check(record: boolean): Promise<void> {
   const run: Run = { systems: [await onDeno()], rounds: CHECK_ROUNDS, quick: true, large: false, say };
   const results: Measurement[] = [];
@@ -119,8 +121,8 @@ async function check(record: boolean): Promise<void> {
   }
   const recorded: Recorded = JSON.parse(await readFile(RECORDED, "utf8"));
   const found = collapsed(results, recorded);
-  for (const line of found) say(`much slower than recorded: ${line}`);
-  if (found.length === 0) say("no ratio to bare SQLite is less than half of what was recorded");
+  for (const line of found) say(`performance regression: ${line}`);
+  if (found.length === 0) say("no regression: every ratio to bare SQLite is at least half of its baseline");
   const failed = results.some(({ failures }) => failures.length > 0);
   process.exitCode = found.length === 0 && !failed ? 0 : 1;
 }
@@ -132,12 +134,12 @@ interface SystemOptions {
   readonly peer?: readonly string[];
 }
 
-/** Deno, unless something else was asked for. */
+/** Returns the systems to measure. Deno is the default unless --runtime or --program is given. */
 async function chosenSystems(options: SystemOptions): Promise<System[]> {
   const runtimes = options.runtime ?? (options.program === undefined ? ["deno"] : []);
   const systems: System[] = [];
   for (const runtime of runtimes) {
-    if (runtime !== "deno" && runtime !== "bun") throw new Error(`Cannot run on ${runtime}: it is deno or bun`);
+    if (runtime !== "deno" && runtime !== "bun") throw new Error(`Cannot run on ${runtime}: use deno or bun.`);
     systems.push(await (runtime === "deno" ? onDeno() : onBun()));
   }
   systems.push(...(options.program ?? []).map(compiled));
@@ -146,7 +148,7 @@ async function chosenSystems(options: SystemOptions): Promise<System[]> {
   return systems;
 }
 
-/** Those that one of the words names, or else whose name holds it; without words all. */
+/** Selects scenarios by exact name, or by substring if a word is not a name. Without words, selects all of them. */
 function chosenScenarios(words: readonly string[]): readonly Scenario[] {
   if (words.length === 0) return SCENARIOS;
   const named = (word: string) => SCENARIOS.some(({ name }) => name === word);
@@ -155,7 +157,7 @@ function chosenScenarios(words: readonly string[]): readonly Scenario[] {
   });
   if (found.length > 0) return found;
   const names = SCENARIOS.map(({ name }) => name).join(", ");
-  throw new Error(`Cannot measure ${words.join(", ")}: there are the scenarios ${names}`);
+  throw new Error(`Cannot measure ${words.join(", ")}: no scenario matches. Choose from ${names}.`);
 }
 
 await main();

@@ -1,10 +1,11 @@
 /**
- * Makes a self-contained executable of Marmot: runtime, code and nats-server.
+ * Builds a self-contained Marmot executable that includes the runtime and nats-server.
  *
  *     deno task build [--runtime deno|bun] [--target NAME] [--archive]
  *
- * Writes dist/marmot (with Bun dist/marmot-bun, for another machine dist/marmot-NAME), its notices of licences and bill of
- * materials, and what it came to into dist/manifest.json. --archive also packs it as it is released.
+ * The output is dist/marmot. Bun builds add "-bun" to the name, and cross builds add "-NAME". The script also writes
+ * licence notices and a bill of materials, and records the build in dist/manifest.json. --archive additionally creates
+ * the release archive.
  */
 import { execFile } from "node:child_process";
 import { copyFile, mkdir, readFile, rm, writeFile } from "node:fs/promises";
@@ -40,7 +41,7 @@ async function main(): Promise<void> {
   const { size, sha256 } = await fileFacts(natsServer);
   const natsServerBytes = await readFile(natsServer);
   const info = goBuildInfo(natsServerBytes);
-  if (info === undefined) throw new Error(`Cannot build: ${natsServer} is no program of Go`);
+  if (info === undefined) throw new Error(`Cannot build: ${natsServer} is not a Go executable.`);
   const runtime = await compilingRuntime(name);
 
   const words = ["marmot", ...(name === "bun" ? ["bun"] : []), ...(isNative(target) ? [] : [target.name])];
@@ -75,14 +76,17 @@ async function main(): Promise<void> {
 
 function runtimeName(given = "deno"): RuntimeName {
   if (given === "deno" || given === "bun") return given;
-  throw new Error(`Cannot build with ${given}: there is no such runtime. Give --runtime deno or --runtime bun.`);
+  throw new Error(`Cannot build with ${given}: unknown runtime. Use --runtime deno or --runtime bun.`);
 }
 
 function tell({ file, size, sha256 }: FileFacts, runtime: string): void {
   print(`${join(DIST, file)}: ${(size / MEGABYTE).toFixed(1)} MB, ${runtime}, sha256 ${sha256}`);
 }
 
-/** As it is released: the program, what to read, and on Linux the unit; the bill of materials lies beside it. */
+/**
+ * Creates the release archive with the executable, documentation and, on Linux, the systemd unit. The bill of materials
+ * is a separate file next to the archive.
+ */
 async function pack(target: Target, runtime: RuntimeName, stem: string, program: string): Promise<FileFacts> {
   const title = `marmot-${VERSION}-${target.name}`;
   const folder = join(DIST, ".build", title);
@@ -97,7 +101,7 @@ async function pack(target: Target, runtime: RuntimeName, stem: string, program:
     ...(target.platform === "linux" ? [["packaging/marmot@.service", "marmot@.service"]] : []),
   ];
   for (const [from = "", to = ""] of files) await copyFile(from, join(folder, to));
-  // bsdtar, which is the tar of Windows, writes zip archives too.
+  // On Windows, tar is bsdtar, which can also write zip archives.
   const ending = target.platform === "win32" ? ".zip" : runtime === "bun" ? ".tar.xz" : ".tar.gz";
   const archive = join(DIST, `${title}${ending}`);
   await run("tar", ["-a", "-cf", archive, "-C", join(DIST, ".build"), title]);

@@ -1,10 +1,11 @@
 /**
- * Shows in one terminal what Marmot does: three nodes find each other, applications write to all of them, the first one is
- * killed and comes back, and all have the same rows.
+ * Demonstrates Marmot in one terminal. Three nodes form a cluster while applications write to all of them. The first
+ * node is killed and restarted, and all databases converge.
  *
  *     deno task demo
  *
- * Everything is in a temporary folder, and listens on this machine only. It is gone afterwards, also after Ctrl-C.
+ * The nodes listen only on the loopback interface. Their files are in a temporary directory that is removed on exit,
+ * including after Ctrl-C.
  */
 import process, { env } from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -18,7 +19,7 @@ import { ensureNatsServer } from "./nats_server.ts";
 const WRITE_MS = 20;
 const SHOW_MS = 1_000;
 const POLL_MS = 50;
-/** a slow machine has time */
+/** The timeout is generous to allow for slow machines. */
 const WAIT_MS = 300_000;
 const INTERRUPTED = 130;
 const BUSY_TIMEOUT_MS = 10_000;
@@ -27,7 +28,7 @@ const started = performance.now();
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 const say = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(6)} s  ${line}`);
 
-/** One "machine": a database, its application, and Marmot beside it. */
+/** Simulates one machine with a database, an application and a Marmot process. */
 class DemoNode {
   #marmot: Program | undefined;
   #app: DatabaseSync | undefined;
@@ -55,7 +56,7 @@ class DemoNode {
     await this.#marmot?.stop();
   }
 
-  /** As any application does: it knows nothing of Marmot. */
+  /** Inserts a row with plain SQLite, as an application that is unaware of Marmot would. */
   write(): void {
     if (this.#app === undefined) return;
     const body = `row ${++this.#written} of node ${this.number}`;
@@ -70,7 +71,7 @@ class DemoNode {
     return JSON.stringify(this.#app?.prepare("SELECT * FROM note ORDER BY id").all());
   }
 
-  /** How many rows of another node's application are here. */
+  /** Counts the rows in this database that the given node wrote. */
   rowsOf({ number }: DemoNode): number {
     const found = this.#app!.prepare("SELECT count(*) AS rows FROM note WHERE body LIKE ?").get(`% of node ${number}`);
     return Number(found?.rows);
@@ -89,7 +90,7 @@ async function startFirst(folder: TempFolder, flags: readonly string[]): Promise
   const node = new DemoNode(1, path, [...flags, "--listen", `127.0.0.1:${await freePort()}`]);
   nodes.push(node);
   await node.start();
-  say("Node 1 runs, with a table that is empty.");
+  say("Node 1 is running with an empty table.");
   return node;
 }
 
@@ -104,7 +105,7 @@ async function join(folder: TempFolder, flags: readonly string[], door: string):
   ]);
   nodes.push(node);
   await node.start("--join", stdout.trim());
-  say(`Node ${number} has joined by an invitation, and got the database.`);
+  say(`Node ${number} has joined with an invitation and copied the database.`);
   return node;
 }
 
@@ -119,21 +120,21 @@ async function play(folder: TempFolder): Promise<void> {
     () => say(nodes.map(({ number, rows }) => `node ${number}: ${rows} rows`).join("   ")),
     SHOW_MS,
   );
-  say("Applications write to all three files. Now the nodes make a cluster, which does without any one of them …");
+  say("Applications are writing to all three databases. Forming a cluster that tolerates the loss of one node…");
   await first.saying("Three nodes are a cluster now");
-  say("… and it is there.");
+  say("The cluster is ready.");
   await first.kill();
-  say("KILLED: Marmot and the broker of node 1 (kill -9). Its application writes on.");
+  say("KILLED: Marmot and the broker on node 1 (kill -9). Its application keeps writing.");
   const written = second.rowsOf(second);
   await until(() => third.rowsOf(second) > written);
-  say("Nodes 2 and 3 exchange their rows without it.");
+  say("Nodes 2 and 3 continue to replicate without node 1.");
   await sleep(2 * SHOW_MS);
-  say("Node 1 comes back.");
+  say("Restarting node 1.");
   await first.start();
   clearInterval(writing);
   await until(() => new Set(nodes.map(({ contents }) => contents)).size === 1);
   clearInterval(showing);
-  say(`All three databases are the same: ${first.rows} rows.`);
+  say(`All three databases are identical: ${first.rows} rows.`);
 }
 
 const nodes: DemoNode[] = [];
@@ -149,13 +150,13 @@ async function end(code: number): Promise<void> {
 }
 
 for (const signal of ["SIGINT", "SIGTERM"] as const) process.on(signal, () => void end(INTERRUPTED));
-print(`Three nodes, each with a database of its own, in ${folder.path}. Ctrl-C ends them and removes it.\n`);
+print(`Starting three nodes, each with its own database, in ${folder.path}. Press Ctrl-C to stop and clean up.\n`);
 try {
   await play(folder);
-  print("\nAll of it is removed now. README.md shows how to begin with a database of your own.");
+  print("\nThe demo is complete. See README.md to get started with your own database.");
   await end(0);
 } catch (error) {
-  // what is being ended fails in many ways
+  // Errors during shutdown are expected and not worth reporting.
   if (!isOver) print(error instanceof Error ? error.message : String(error));
   await end(1);
 }

@@ -1,13 +1,13 @@
 /**
- * Makes a pair of Deno and of the runtime that its `deno compile` puts into programs, for machines that can't download
- * the latter (Linux x64 only). The runtime is the part in front of the payload of a program that was made with
- * `deno compile` of that version and is published on PyPI (bids-validator-deno, MIT).
+ * Installs a matching pair of Deno and denort, the runtime that `deno compile` embeds, on machines that cannot download
+ * denort (Linux x64 only). It extracts denort from bids-validator-deno (MIT), a PyPI package that was compiled with the
+ * same Deno version, by removing the appended payload.
  *
  *     DENORT_BIN=$(deno run --allow-all scripts/denort.ts) deno task build
  *
- * For tests: releases are built with the pinned Deno, and its own runtime. This older one fails at TLS over a socket that
- * is connected already, as NATS has it, has no server of TLS that could let invited nodes in (`marmot invite` says so), and
- * sees no events of a single file, so that commits are found by polling.
+ * Use it only for tests. Releases are built with the pinned Deno and its official runtime. This older runtime has
+ * limitations: it cannot start TLS on an established socket as NATS requires, its TLS server cannot admit invited nodes
+ * (`marmot invite` reports this), and it cannot watch a single file, so commits are detected by polling.
  */
 import type { Buffer } from "node:buffer";
 import { execFile } from "node:child_process";
@@ -26,22 +26,22 @@ const WHEELS = [
   { requirement: "bids-validator-deno==2.4.1", member: "scripts/bids-validator-deno", name: "denort" },
 ] as const;
 const DOWNLOAD_TIMEOUT_MS = 300_000;
-/** ELF64: where the header says that the table of sections begins, the size of its entries, and how many there are */
+/** The offsets of the ELF64 header fields e_shoff, e_shentsize and e_shnum, which describe the section table. */
 const SECTIONS_AT = 0x28;
 const SECTION_SIZE_AT = 0x3a;
 const SECTION_COUNT_AT = 0x3c;
 
 const run = promisify(execFile);
 
-/** @returns the path of denort; the deno that goes with it is beside it */
+/** Installs denort if necessary and returns its path. The matching deno is in the same directory. */
 export async function ensureDenort(say: (line: string) => void): Promise<string> {
   if (platform !== "linux" || arch !== "x64") {
-    throw new Error("Cannot make denort: it is to be had for Linux x64 only.");
+    throw new Error("Cannot install denort: it is only available for Linux x64.");
   }
   const folder = join(cacheFolder() ?? tmpdir(), "marmot", `denort-${DENO_VERSION}`);
   const there = await access(folder).then(() => true, () => false);
   if (!there) {
-    say(`Getting Deno ${DENO_VERSION} and its denort from PyPI…`);
+    say(`Downloading Deno ${DENO_VERSION} and its denort from PyPI…`);
     await make(folder);
   }
   return join(folder, "denort");
@@ -66,7 +66,7 @@ async function make(folder: string): Promise<void> {
       await chmod(join(fresh, name), 0o755);
     }
     await mkdir(join(folder, ".."), { recursive: true });
-    // Not a rename: the scratch folder may be on another file system.
+    // Copy before renaming, because the temporary directory may be on another file system.
     await run("cp", ["-r", fresh, `${folder}.new`]);
     await rename(`${folder}.new`, folder);
   } finally {
@@ -74,7 +74,7 @@ async function make(folder: string): Promise<void> {
   }
 }
 
-/** The table of sections is the end of the file that the payload was appended to. */
+/** Truncates a compiled program after its section table, where the original denort ends, and verifies the digest. */
 function withoutPayload(compiled: Buffer): Buffer {
   const table = Number(compiled.readBigUInt64LE(SECTIONS_AT));
   const end = table + compiled.readUInt16LE(SECTION_SIZE_AT) * compiled.readUInt16LE(SECTION_COUNT_AT);

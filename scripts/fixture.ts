@@ -1,6 +1,6 @@
 /**
- * Makes tests/fixtures/VERSION: two databases and a stream store as this release leaves them when its processes are killed,
- * with changes that are pending, parked, and not yet applied. Once for each release; what is there is never made again.
+ * Creates tests/fixtures/VERSION: two databases and a stream store, as this release leaves them when its processes are
+ * killed. They contain pending, parked and unapplied changes. Run it once per release; it never overwrites a fixture.
  *
  *     deno run --allow-all scripts/fixture.ts
  */
@@ -35,17 +35,17 @@ const FIRST =
   INSERT INTO "odd ""name" VALUES (1, 'one', x'01'), (2, 'two', NULL);
   INSERT INTO numbered(text) VALUES ('first'), ('second')`;
 const OF_B = `INSERT INTO notes VALUES ('of b', 'written on b'); UPDATE notes SET body = 'of b' WHERE id = 'both'`;
-/** while a does not look: in the stream, and not yet applied at a */
+/** Written while node a is frozen, so these changes are in the stream but not applied on a. */
 const UNSEEN = `BEGIN; INSERT INTO notes VALUES ('unseen', 'not applied at a when it was killed');
   UPDATE accounts SET email = 'carol@example.org' WHERE id = 2; COMMIT`;
-/** after the Marmots were killed */
+/** Written after both Marmot processes are killed, so these changes remain pending. */
 const PENDING_A = `DELETE FROM notes WHERE id = 'gone'; UPDATE accounts SET balance = 2.5 WHERE id = 1;
   INSERT INTO notes VALUES ('pending a', zeroblob(100)); UPDATE "odd ""name" SET a = 3 WHERE a = 2`;
 const PENDING_B =
   `INSERT INTO notes VALUES ('pending b', 'text'); INSERT INTO accounts VALUES (3, 'BOB@example.org', 3);
   INSERT INTO later VALUES ('pending', 'in a table that a lacks')`;
 
-/** @returns how far both nodes were when they were packed */
+/** Runs the scenario, archives the files in `target`, and returns each node's replication state at that point. */
 async function leave(target: string): Promise<Expected["left"]> {
   await using cluster = await startCluster({ broker: "embedded", prepare: TABLES, args: FIXTURE_FLAGS });
   const { a, b } = cluster;
@@ -56,7 +56,7 @@ async function leave(target: string): Promise<Expected["left"]> {
   await b.app.script(LATER);
   await cluster.captured(["later"], [b]);
   await b.app.run("INSERT INTO later VALUES ('parked', 'before a has the table')");
-  await until("a has parked it", async () => (await a.app.facts()).parked > 0, { nodes: [a] });
+  await until("a has parked the change", async () => (await a.app.facts()).parked > 0, { nodes: [a] });
 
   a.freeze();
   await b.app.script(UNSEEN);
@@ -74,13 +74,13 @@ async function leave(target: string): Promise<Expected["left"]> {
   const unneeded = ["--exclude=nats-server.*", "--exclude=lock*"];
   const args = ["-czf", join(target, ARCHIVE), "-C", cluster.folder.path, ...unneeded, ...names];
   const { code, stderr } = await runProgram(["tar", ...args]);
-  if (code !== 0) throw new Error(`Cannot pack the fixture: ${stderr}`);
+  if (code !== 0) throw new Error(`Cannot archive the fixture: ${stderr}`);
   return left;
 }
 
 const target = join(FIXTURES, VERSION);
 if (await access(target).then(() => true, () => false)) {
-  process.stderr.write(`Cannot make ${target}: it is there. A fixture is what a release wrote, and stays as it is.\n`);
+  process.stderr.write(`Cannot create ${target}: it already exists. A release's fixture must not be regenerated.\n`);
   process.exit(1);
 }
 await mkdir(target, { recursive: true });

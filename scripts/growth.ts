@@ -1,10 +1,11 @@
 /**
- * Lets one node become a cluster of three, again and again, while all of them write and one process is killed at a random
- * moment, and checks that every row is everywhere. With --five it goes on to five brokers, back to three, and to one.
+ * Repeatedly grows one node into a three-node cluster under writes, kills one process at a random time, and checks that
+ * every node has every row. With --five, it also scales to five brokers, back to three and then to one.
  *
  *     deno run --allow-all scripts/growth.ts [--five] [--rounds N] [--seed N] [--log FOLDER]
  *
- * The exit code is 0 only if nothing was lost. It prints what it killed, and when; a seed repeats those choices.
+ * The exit code is 0 only if no rows were lost. The script prints which node it killed and when. The same seed
+ * reproduces these choices.
  */
 import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -20,16 +21,15 @@ import { ensureNatsServer } from "./nats_server.ts";
 
 const DEFAULT_ROUNDS = 20;
 const SEEDS = 2 ** 31;
-/** For each step, ms */
 const GROWN_MS = 300_000;
-/** Each look starts a process, which takes a second of a core */
+/** Each poll can start a process, which takes about one second of CPU time. */
 const LOOK_MS = 1_000;
-/** Between two rows of a node: some write more than others */
+/** The possible pauses between a node's writes, so that nodes write at different rates. */
 const PAUSES_MS = [50, 150, 250];
 
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
-/** What a cluster becomes, and how long that takes if nothing disturbs it. */
+/** One change of cluster size. `spanMs` is how long it takes without faults. */
 interface Step {
   readonly becomes: string;
   readonly spanMs: number;
@@ -47,7 +47,7 @@ async function grow(cluster: Cluster, random: Random, five: boolean): Promise<st
   const steps = five ? [toThree(cluster), ...onwards(cluster)] : [toThree(cluster)];
   const disturbed = random.pick(steps);
   for (const step of steps) {
-    // only those that have a door can run a broker
+    // Only nodes that have a gateway can run a broker.
     if (step.becomes === "five") { for (const name of ["d", "e"]) await join(name); }
     const disturbing = step === disturbed ? killOne(cluster, random, step) : undefined;
     await Promise.all([disturbing, step.run()]);
@@ -57,7 +57,7 @@ async function grow(cluster: Cluster, random: Random, five: boolean): Promise<st
   const all = counts.reduce((sum, count) => sum + count, 0);
   for (const { name, app } of cluster.nodes) {
     const found = Number(await app.value("SELECT count(*) FROM note"));
-    if (found !== all) throw new Error(`${all} rows were written, and ${found} are on ${name}`);
+    if (found !== all) throw new Error(`${all} rows were written, but ${name} has ${found}`);
   }
   return `${all} rows`;
 }
@@ -69,14 +69,14 @@ async function killOne({ a, nodes }: Cluster, random: Random, { becomes, spanMs 
   const said = a.log.trimEnd().split("\n").at(-1);
   await victim.kill();
   await victim.start();
-  // its tables are there from before
+  // The node's tables already exist, so wait for the broker connection instead.
   await victim.marmot!.waitFor(/ connected broker=/, { timeoutMs: GROWN_MS });
-  print(`  ${victim.name} killed ${after} ms after the way to ${becomes} began, when the first node had said: ${said}`);
+  print(`  ${victim.name} killed ${after} ms into scaling to ${becomes}; last log line of the first node: ${said}`);
 }
 
 function toThree({ a }: Cluster): Step {
   const isOver = () => a.log.includes("Three nodes are a cluster now");
-  return { becomes: "three", spanMs: 25_000, run: () => reached("three nodes are a cluster", isOver) };
+  return { becomes: "three", spanMs: 25_000, run: () => reached("three nodes form a cluster", isOver) };
 }
 
 function onwards({ a }: Cluster): Step[] {
@@ -90,17 +90,17 @@ function onwards({ a }: Cluster): Step[] {
     spanMs: 15_000,
     run: async () => {
       const isTold = async () => (await marmot("cluster", "grow", "--brokers", String(count))).code === 0;
-      await reached(`the cluster is told to have ${becomes} brokers`, isTold);
-      await reached(`${becomes} brokers have everything`, () => haveAll(count));
+      await reached(`the cluster accepts the request for ${becomes} brokers`, isTold);
+      await reached(`${becomes} brokers are up to date`, () => haveAll(count));
     },
   });
   const toOne: Step = {
     becomes: "one",
     spanMs: 15_000,
     run: async () => {
-      // it ends when that is so; killed at the last moment, the node does not say it again
+      // Use the command's output: a node that is killed just as it finishes does not log the result again.
       const isAlone = async () => (await marmot("cluster", "shrink")).stdout.includes("the only one");
-      await reached("one broker is left", isAlone);
+      await reached("one broker remains", isAlone);
     },
   };
   return [resized("five", 5), resized("three again", 3), toOne];
@@ -109,7 +109,7 @@ function onwards({ a }: Cluster): Step[] {
 async function reached(promise: string, isSo: () => boolean | Promise<boolean>): Promise<void> {
   const started = performance.now();
   while (!await isSo()) {
-    if (performance.now() - started > GROWN_MS) throw new Error(`not in time: ${promise}`);
+    if (performance.now() - started > GROWN_MS) throw new Error(`Timed out waiting until ${promise}`);
     await sleep(LOOK_MS);
   }
 }
@@ -142,11 +142,11 @@ async function main(): Promise<number> {
     for (const node of cluster.nodes) {
       const file = join(values.log, `${round}-${node.name}`);
       await writeFile(`${file}.log`, node.log);
-      // of the broker that is a part of the cluster, if there was one
+      // Save the log of the node's clustered broker, if it ran one.
       await copyFile(join(node.folder, "cluster", "nats", "nats-server.log"), `${file}-broker.log`).catch(() => {});
     }
   }
-  print(`${rounds - failed} of ${rounds} lost nothing`);
+  print(`${rounds - failed} of ${rounds} rounds passed without data loss`);
   return failed === 0 ? 0 : 1;
 }
 

@@ -1,10 +1,10 @@
 /**
- * Two nodes whose schema travels run the same migration, the second one up to 3 s later.
+ * Runs the same migration on two nodes with schema replication, starting the second up to 3 seconds later.
  *
  *     deno run --allow-all scripts/migrate_together.ts [--times 50] [django | knex | alembic | sequelize]…
  *
- * It went well when neither fails, both databases end equal, and the migration has run once. What failed is told in full on
- * stderr.
+ * An attempt passes if neither migration fails, the databases converge, and the migration is recorded exactly once.
+ * Full error messages are written to stderr.
  */
 import { cp } from "node:fs/promises";
 import process from "node:process";
@@ -19,17 +19,17 @@ import { ensureNpm, ensurePython } from "./applications.ts";
 const TIMES = 50;
 const LATEST_MS = 3_000;
 const SHOWN_CHARS = 300;
-/** Which agreement a node has taken up */
+/** Selects the agreed schema version that a node has adopted. */
 const TAKEN = "SELECT (SELECT value FROM __marmot__node WHERE name = 'schema_agreed')";
 
 const DANGLING = "SELECT count(*) FROM pragma_foreign_key_check";
 
 interface Framework {
-  /** tables that say when a migration ran on a node, or that one runs there */
+  /** Tables excluded from comparison because they hold per-node migration timestamps or locks. */
   readonly own: readonly string[];
-  /** the migrations that have run */
+  /** A table or subquery that lists the applied migrations. */
   readonly ledger: string;
-  /** how many migrations each version has */
+  /** The expected number of rows in the migration history after each version. */
   readonly migrations: readonly number[];
   migrate(node: TestNode, version: number): Promise<string>;
 }
@@ -88,7 +88,7 @@ async function alembic(folder: string): Promise<Framework> {
   };
 }
 
-/** It has no ledger: it compares its models with the tables, and changes what differs, without a transaction. */
+/** Sequelize has no migration history. It compares models with tables and alters them outside a transaction. */
 async function sequelize(): Promise<Framework> {
   const installed = await ensureNpm("schema_tools", say);
   return {
@@ -110,7 +110,7 @@ const FRAMEWORKS: Readonly<Record<string, (folder: string) => Promise<Framework>
   sequelize,
 };
 
-/** Each node deploys one version after the other, the second node so much later. Rejects when one of them fails. */
+/** Deploys each version on both nodes, the second `delay` milliseconds later. Rejects if a migration fails. */
 async function migrateBoth(cluster: Cluster, framework: Framework, delay: number, passed: () => void): Promise<void> {
   const { own, ledger, migrations, migrate } = framework;
   let before = new Set<unknown>();
@@ -128,12 +128,12 @@ async function migrateBoth(cluster: Cluster, framework: Framework, delay: number
       return isNew;
     };
     await until("all nodes have agreed on the new schema", agreed, { nodes: cluster.nodes });
-    // rows that refer to a displaced one are mended behind that
+    // Rows that reference a displaced row are repaired asynchronously after the schema change.
     const areWhole = async () => {
       const isEqual = await cluster.converged({ except: own }).then(() => true, () => false);
       return isEqual && !(await Promise.all(cluster.nodes.map(({ app }) => app.value(DANGLING)))).some(Boolean);
     };
-    await until("all nodes are equal, and no row refers to one that is gone", areWhole, { nodes: cluster.nodes });
+    await until("all nodes have converged with no foreign key violations", areWhole, { nodes: cluster.nodes });
     for (const { app, name } of cluster.nodes) {
       const ran = await app.value(`SELECT count(*) FROM ${ledger}`);
       if (ran !== count) throw new Error(`${name} has ${ran} migrations of version ${place + 1}`);
@@ -142,7 +142,7 @@ async function migrateBoth(cluster: Cluster, framework: Framework, delay: number
   }
 }
 
-/** What went wrong, without the stack of the framework. */
+/** Extracts the relevant lines of an error, omitting the framework's stack trace. */
 function reasonOf(error: unknown): string {
   const lines = String(error instanceof Error ? error.message : error).split("\n");
   return lines.filter((line) => /^(version|not within|[a-z]+ has|table| {2}only|[\w.]+(Error|Exception):)/.test(line))
@@ -155,7 +155,9 @@ async function main(): Promise<number> {
   let failures = 0;
   for (const name of positionals.length > 0 ? positionals : Object.keys(FRAMEWORKS)) {
     const make = FRAMEWORKS[name];
-    if (make === undefined) throw new Error(`Unknown framework ${name}: give ${Object.keys(FRAMEWORKS).join(", ")}`);
+    if (make === undefined) {
+      throw new Error(`Unknown framework ${name}. Use one of ${Object.keys(FRAMEWORKS).join(", ")}.`);
+    }
     await using folder = await tempFolder();
     const framework = await make(folder.file(name));
     let [passed, failed] = [0, 0];
@@ -165,11 +167,11 @@ async function main(): Promise<number> {
       const delay = Math.round((passed + failed) * LATEST_MS / times);
       await migrateBoth(cluster, framework, delay, () => passed++).catch((error) => {
         failed++;
-        say(`${name}, the second node ${delay} ms later: ${reasonOf(error)}`);
+        say(`${name}, second node delayed by ${delay} ms: ${reasonOf(error)}`);
         process.stderr.write(`${error instanceof Error ? error.message : error}\n`);
       });
     }
-    say(`${name}: ${passed} of ${passed + failed} migrations went well`);
+    say(`${name}: ${passed} of ${passed + failed} migrations passed`);
     failures += failed;
   }
   return failures === 0 ? 0 : 1;

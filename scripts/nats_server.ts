@@ -1,9 +1,8 @@
 /**
- * Gets the pinned nats-server: one that is here already, else the official release by its digest, else built with Go.
+ * Provides the pinned nats-server and prints its path. It uses an existing installation if possible, then tries the
+ * official release (verified by digest), and finally builds it with Go.
  *
  *     deno run --allow-all scripts/nats_server.ts [PATH]
- *
- * prints where it is.
  */
 import { execFile } from "node:child_process";
 import { createHash } from "node:crypto";
@@ -32,22 +31,25 @@ interface Release {
   readonly sha256: string;
 }
 
-/** What a nats-server is made for: as node:process names it, and as Go does. */
+/** A target platform, as named by node:process and by Go. */
 export interface Machine {
   readonly platform: string;
   readonly arch: string;
   readonly go: { readonly os: string; readonly arch: string };
 }
 
-/** A nats-server to be had, and where to. */
+/** Specifies which nats-server to install and its destination path. */
 interface Order {
   readonly target: string;
-  /** undefined for this machine */
+  /** Undefined for this machine. */
   readonly machine?: Machine;
   readonly say: (line: string) => void;
 }
 
-/** Digests of the official archives of NATS_SERVER_VERSION. Without one nothing is downloaded: never invent one. */
+/**
+ * The official archives of NATS_SERVER_VERSION. Platforms without an entry are never downloaded. Add only digests of
+ * real release files.
+ */
 const OFFICIAL_RELEASES: Readonly<Record<string, Release>> = {
   "linux-x64": {
     file: `nats-server-v${NATS_SERVER_VERSION}-linux-amd64.tar.gz`,
@@ -70,9 +72,9 @@ const OFFICIAL_RELEASES: Readonly<Record<string, Release>> = {
 const run = promisify(execFile);
 
 /**
- * The path of a nats-server that fits, fetched into this user's cache if need be.
- * @param say told what takes time and what was tried
- * @throws Error that names every source tried and what to do
+ * Returns a compatible nats-server, installing one in the user's cache if necessary.
+ * @param log Receives progress messages.
+ * @throws Error that lists each source tried and suggests a remedy.
  */
 export async function ensureNatsServer(
   explicit: string | undefined,
@@ -81,20 +83,20 @@ export async function ensureNatsServer(
   const found = await findNatsServer(explicit);
   if (found !== undefined) return found;
   const target = cachedNatsServer();
-  if (target === undefined) throw new Error("Cannot keep a nats-server: this user has no home. Set XDG_CACHE_HOME.");
+  if (target === undefined) throw new Error("Cannot cache nats-server: no home directory. Set XDG_CACHE_HOME.");
   let version: string | undefined;
   await fetchNatsServer({ target, say }, async () => (version = await natsServerVersion(target)) !== undefined);
   return { path: target, version: version ?? NATS_SERVER_VERSION };
 }
 
 /**
- * The path of exactly the pinned version for a machine, this or another one, which needs no library there.
- * @throws Error that names every source tried and what to do
+ * Returns the path of a statically linked nats-server of exactly the pinned version, for any target platform.
+ * @throws Error that lists each source tried and suggests a remedy.
  */
 export async function pinnedNatsServer(machine: Machine, say: (line: string) => void): Promise<string> {
   const native = machine.platform === platform && machine.arch === arch;
   const cached = cachedNatsServer();
-  if (cached === undefined) throw new Error("Cannot keep a nats-server: this user has no home. Set XDG_CACHE_HOME.");
+  if (cached === undefined) throw new Error("Cannot cache nats-server: no home directory. Set XDG_CACHE_HOME.");
   const other = `${dirname(cached)}-${machine.platform}-${machine.arch}`;
   const target = native ? cached : join(other, machine.platform === "win32" ? "nats-server.exe" : "nats-server");
   const fits = async () => isPinned(await readFile(target).catch(() => new Uint8Array()), machine);
@@ -116,33 +118,33 @@ async function fetchNatsServer(order: Order, fits: () => Promise<boolean>): Prom
     try {
       await source(order);
       if (await fits()) return;
-      failures.push("what it gave is not that version for this machine");
+      failures.push("the resulting executable has the wrong version or platform");
     } catch (error) {
       failures.push(error instanceof Error ? error.message : String(error));
     }
   }
   throw new Error(
     `Cannot get nats-server ${NATS_SERVER_VERSION}: ${failures.join("; ")}. ` +
-      "Install Go 1.25 or newer and try again, or give a nats-server with --nats-server PATH.",
+      "Install Go 1.25 or newer and try again, or pass --nats-server PATH.",
   );
 }
 
-/** Downloads the official archive and checks its digest before anything of it is unpacked. */
+/** Downloads the official archive and verifies its digest before extracting it. */
 async function fromRelease({ target, machine, say }: Order): Promise<void> {
   const kind = `${machine?.platform ?? platform}-${machine?.arch ?? arch}`;
   const release = OFFICIAL_RELEASES[kind];
   if (release === undefined) {
-    throw new Error(`no digest of an official release is known for ${kind}, so none is downloaded`);
+    throw new Error(`no official release digest is known for ${kind}, so the download was skipped`);
   }
   const archive = await download(`${RELEASES}/v${NATS_SERVER_VERSION}/${release.file}`);
   const digest = createHash("sha256").update(archive).digest("hex");
   if (digest !== release.sha256) {
-    throw new Error(`the download of ${release.file} has the wrong digest ${digest}, so it was thrown away`);
+    throw new Error(`the download of ${release.file} was discarded because it has the wrong digest ${digest}`);
   }
   say(`Downloaded nats-server ${NATS_SERVER_VERSION} (${release.file}, digest checked)`);
   await inScratchFolder(async (folder) => {
     await writeFile(join(folder, release.file), archive);
-    // bsdtar, which is the tar of Windows and macOS, reads zip archives too.
+    // On Windows and macOS, tar is bsdtar, which can also read zip archives.
     await run("tar", ["-xf", release.file], { cwd: folder });
     await place(await findProgram(folder, basename(target)), target);
   });
@@ -158,20 +160,20 @@ async function download(url: string): Promise<Uint8Array> {
     timer = setTimeout(() => abort.abort(), DOWNLOAD_TIMEOUT_MS);
     return new Uint8Array(await response.arrayBuffer());
   } catch (error) {
-    const reason = abort.signal.aborted ? "no answer in time" : error instanceof Error ? error.message : String(error);
+    const reason = abort.signal.aborted ? "timed out" : error instanceof Error ? error.message : String(error);
     throw new Error(`the official release could not be downloaded (${reason})`);
   } finally {
     clearTimeout(timer);
   }
 }
 
-/** Builds it from the module of that version, whose checksum Go itself verifies. */
+/** Builds nats-server from the pinned Go module. Go verifies the module's checksum. */
 async function fromGo({ target, machine, say }: Order): Promise<void> {
   const modules = await run("go", ["env", "GOMODCACHE"]).then(({ stdout }) => stdout.trim(), () => undefined);
-  if (modules === undefined) throw new Error("there is no Go to build it with");
-  say(`Building nats-server ${NATS_SERVER_VERSION} with Go, which takes about a minute (once)…`);
+  if (modules === undefined) throw new Error("Go is not installed, so it cannot be built from source");
+  say(`Building nats-server ${NATS_SERVER_VERSION} with Go. This takes about a minute and is only needed once…`);
   await inScratchFolder(async (folder) => {
-    // Go refuses GOBIN for another machine, so what it installs goes where it keeps that by itself.
+    // Go rejects GOBIN when cross-compiling, so let it install to its default location under GOPATH.
     const places = { GOPATH: folder, GOMODCACHE: modules, GOBIN: "" };
     const { os, arch } = machine?.go ?? { os: "", arch: "" };
     const environment = { ...env, ...places, CGO_ENABLED: "0", GOOS: os, GOARCH: arch, GOFLAGS: env.GOFLAGS ?? "" };
@@ -196,11 +198,11 @@ async function inScratchFolder(work: (folder: string) => Promise<void>): Promise
 async function findProgram(folder: string, name: string): Promise<string> {
   const names = await readdir(folder, { recursive: true });
   const program = names.find((path) => basename(path) === name);
-  if (program === undefined) throw new Error(`no ${name} came out`);
+  if (program === undefined) throw new Error(`the archive or build output does not contain ${name}`);
   return join(folder, program);
 }
 
-/** In one step, so that two runs at once never see half a file, and one that runs is not written over. */
+/** Installs the file by atomic rename, so concurrent runs never see a partial file or overwrite a running one. */
 async function place(from: string, target: string): Promise<void> {
   const temporary = `${target}.${Math.random().toString(36).slice(2)}`;
   await copyFile(from, temporary);

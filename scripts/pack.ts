@@ -1,9 +1,9 @@
 /**
- * Makes packages that npm, Bun and Deno install: Marmot, and the nats-server for a machine with its licences.
+ * Creates two packages that npm, Bun and Deno can install: Marmot, and nats-server for one platform with its licences.
  *
  *     deno task pack [--target NAME] [--into FOLDER]
  *
- * Writes them to dist/, or to FOLDER, and prints how they are installed.
+ * The script writes them to dist/, or to FOLDER, and prints the installation command.
  */
 import { execFile } from "node:child_process";
 import { chmod, copyFile, cp, mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
@@ -20,7 +20,7 @@ import { findTarget, type Target } from "./build/targets.ts";
 import { pinnedNatsServer } from "./nats_server.ts";
 
 const EXECUTABLE_MODE = 0o755;
-/** On Windows npm is a script, which only a shell starts. */
+/** On Windows, npm is a script and requires a shell. */
 const NPM = { shell: process.platform === "win32" };
 
 const run = promisify(execFile);
@@ -36,7 +36,7 @@ async function main(): Promise<void> {
   print(`Install them in a project: npm install ${files.join(" ")}`);
 }
 
-/** Without what only its developers need: npm would ask users whether its scripts may run. */
+/** Packs Marmot without scripts and development dependencies, so npm does not prompt users to allow scripts. */
 async function packMarmot(into: string): Promise<string> {
   await run("npm", ["run", "--silent", "prepare"], NPM);
   const { scripts: _, devDependencies: __, ...description } = JSON.parse(await readFile("package.json", "utf8"));
@@ -51,7 +51,7 @@ async function packMarmot(into: string): Promise<string> {
 async function packNatsServer(target: Target, into: string): Promise<string> {
   const program = await pinnedNatsServer(target, print);
   const info = goBuildInfo(await readFile(program));
-  if (info === undefined) throw new Error(`Cannot pack ${program}: it is no program of Go`);
+  if (info === undefined) throw new Error(`Cannot pack ${program}: it is not a Go executable.`);
   return await inFolder(async (folder) => {
     const placed = join("bin", basename(program));
     await mkdir(join(folder, "bin"));
@@ -82,7 +82,7 @@ async function inFolder(work: (folder: string) => Promise<string>): Promise<stri
   }
 }
 
-/** @returns the package's file */
+/** Writes package.json, runs `npm pack` and returns the path of the tarball. */
 async function pack(folder: string, description: object, into: string): Promise<string> {
   await writeFile(join(folder, "package.json"), `${JSON.stringify(description, null, 2)}\n`);
   const { stdout } = await run("npm", ["pack", "--silent", "--pack-destination", into], { ...NPM, cwd: folder });

@@ -1,15 +1,15 @@
 /**
- * Random histories of whole simulated clusters; every promise is checked after every event.
+ * Runs random histories on simulated clusters and checks all invariants after every event.
  *
  *     deno task simulate --seeds N [--seed FIRST] [--seconds S] [--jobs J] [--json FILE]
- *     deno task simulate --seed S [--steps K] [--trace]              one history, or the first K actions of it
- *     … --heal                                                       with purged streams, and nodes that heal
- *     deno task simulate --mutants [--only NAME]… [--json FILE]      breaks each rule in turn: how soon does it show?
+ *     deno task simulate --seed S [--steps K] [--trace]              run one history, or its first K actions
+ *     … --heal                                                       also purge streams and resync nodes
+ *     deno task simulate --mutants [--only NAME]… [--json FILE]      measure how soon each injected bug is detected
  *
- * The file of --json is written every minute. A run of the same first seed that is interrupted, or asked for more seeds,
- * continues behind the last one it holds, after those that failed before. What it has of mutants stays there for those
- * that are not hunted: so they may be hunted in parts. A history that breaks a promise is printed with the fewest actions
- * that still break it, and how to see them.
+ * The --json file is updated every minute. A later run with the same first seed retries the failed seeds and then
+ * resumes after the last recorded seed. Results for mutants that a run does not select are preserved, so mutants can be
+ * tested over several runs. For a failing history, the script prints the shortest failing prefix and the command that
+ * replays it.
  */
 import { spawn } from "node:child_process";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
@@ -26,14 +26,14 @@ import { RunReport, type SeedReport } from "../tests/harness/simulation/report.t
 
 const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;
-/** Failures that are looked at closely */
+/** The maximum number of failing histories to shrink. */
 const SHORTENED = 3;
 const PROGRESS_MS = 10_000;
 const WRITE_MS = 60_000;
-/** Each mutant must be found within these */
+/** Each mutant must be detected within this number of seeds. */
 const MUTANT_SEEDS = 2_000;
 
-/** For every history of this run, and those of its parts */
+/** Applies to every history in this run, and is passed on to worker processes. */
 const HEAL = process.argv.includes("--heal") ? ["--heal"] : [];
 
 const play = (options: HistoryOptions): Promise<HistoryResult> => runHistory({ ...options, heals: HEAL.length > 0 });
@@ -46,7 +46,7 @@ async function main(): Promise<number> {
       seed: { type: "string" },
       steps: { type: "string" },
       jobs: { type: "string" },
-      /** no history begins later than this */
+      /** No new history starts after this time limit. */
       seconds: { type: "string" },
       json: { type: "string" },
       trace: { type: "boolean" },
@@ -54,9 +54,9 @@ async function main(): Promise<number> {
       digests: { type: "boolean" },
       mutants: { type: "boolean" },
       only: { type: "string", multiple: true },
-      /** stops at a history that fails, and prints it as JSON */
+      /** Stops at the first failing history and prints it as JSON. */
       "first-failure": { type: "boolean" },
-      /** a part of a run: every so many seeds, as lines of JSON */
+      /** Runs as a worker: executes every Nth seed and prints the results as JSON lines. */
       part: { type: "string" },
     },
   });
@@ -79,14 +79,14 @@ async function runOne(seed: number, steps: number | undefined, trace: boolean): 
     ...(steps === undefined ? {} : { steps }),
     ...(trace ? { trace: print } : {}),
   });
-  print(result.failure ?? `seed ${seed}: ${result.steps} actions, every promise held, digest ${result.digest}`);
+  print(result.failure ?? `seed ${seed}: ${result.steps} actions, all invariants held, digest ${result.digest}`);
   return result.failure === undefined ? 0 : 1;
 }
 
 async function runPart(first: number, seeds: number, stride: number, seconds: number): Promise<number> {
   const { ppid } = process;
   for (let seed = first; seed < first + seeds && performance.now() < seconds * 1_000; seed += stride) {
-    // whoever it is a part of was killed
+    // Exit if the parent process was killed.
     if (process.ppid !== ppid) return 1;
     const { counters, digest, failure, failedAt } = await play({ seed });
     print(JSON.stringify({ seed, digest, failure, failedAt, counters: [...counters.counts] }));
@@ -110,7 +110,7 @@ async function huntMutants(
   { only, json, jobs }: { readonly only?: readonly string[]; readonly json?: string; readonly jobs?: string },
 ): Promise<number> {
   const waiting = MUTANTS.filter(({ name }) => only === undefined || only.some((part) => name.includes(part)));
-  print(`${waiting.length} mutants, histories from seed ${first} on`);
+  print(`${waiting.length} mutants, starting at seed ${first}`);
   const found: Found[] = [];
   const known = new Map<string, Found>();
   if (json !== undefined && existsSync(json)) {
@@ -142,7 +142,7 @@ async function runMany(
   const report = json === undefined ? undefined : new RunReport(json, first);
   const before = report?.histories ?? 0;
   print(
-    `${seeds} histories from seed ${first} on, ${jobs} at a time${before === 0 ? "" : `: ${before} were run before`}`,
+    `${seeds} histories from seed ${first}, ${jobs} at a time${before === 0 ? "" : `: ${before} already completed`}`,
   );
   if (report !== undefined) await runAgain(report);
   const started = performance.now();
@@ -193,12 +193,12 @@ async function runMany(
   return failed.length === 0 ? 0 : 1;
 }
 
-/** What failed in an earlier part may be mended. */
+/** Retries the seeds that failed in an earlier run, since their bugs may have been fixed. */
 async function runAgain(report: RunReport): Promise<void> {
   for (const seed of [...report.failed]) {
     const { failure } = await play({ seed });
     if (failure === undefined) report.held(seed);
-    print(`seed ${seed} failed before, and ${failure === undefined ? "holds now" : `fails still: ${failure}`}`);
+    print(`seed ${seed} failed previously and ${failure === undefined ? "now passes" : `still fails: ${failure}`}`);
   }
 }
 
@@ -229,12 +229,12 @@ function runChild(
     child.once("error", reject);
     child.once(
       "close",
-      (code) => code === 0 ? resolve() : reject(new Error(`a part of the run ended with code ${code}`)),
+      (code) => code === 0 ? resolve() : reject(new Error(`A simulation worker exited with code ${code}`)),
     );
   });
 }
 
-/** The fewest actions after which the end still shows a broken promise; with a few more it may hold again, so all are tried. */
+/** Finds the shortest failing prefix. A longer prefix can pass again, so it tries every length instead of bisecting. */
 async function shorten({ seed, failedAt }: SeedReport): Promise<void> {
   for (let steps = 0; steps <= failedAt; steps++) {
     const { failure } = await play({ seed, steps });
@@ -242,7 +242,7 @@ async function shorten({ seed, failedAt }: SeedReport): Promise<void> {
     print(`seed ${seed} fails after ${steps} actions: ${failure}`);
     return print(`  deno task simulate --seed ${seed} --steps ${[steps, "--trace", ...HEAL].join(" ")}`);
   }
-  print(`seed ${seed} holds when it is run again: it is not one history`);
+  print(`seed ${seed} passed when replayed, so the simulation is not deterministic`);
 }
 
 process.exitCode = await main();

@@ -1,4 +1,4 @@
-/** `deno task start …`: Marmot from a fresh clone, where the nats-server of the embedded broker may have to be fetched. */
+/** Implements `deno task start`: fetches nats-server if the embedded broker needs it, then runs Marmot from source. */
 import process from "node:process";
 import { parseArguments } from "../src/cli/args/parse.ts";
 import { readConfig } from "../src/app/resolve_config.ts";
@@ -13,7 +13,7 @@ async function runsEmbeddedBroker(): Promise<boolean> {
     const { config } = await readConfig(invocation.flags, surroundings);
     return config.natsUrl.length === 0 && config.natsServer === undefined;
   } catch {
-    // What is wrong with it is for the command line to say.
+    // The CLI reports invalid arguments and configuration itself.
     return false;
   }
 }

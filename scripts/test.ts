@@ -54,7 +54,7 @@ interface FileResult extends Job {
 
 const print = (line = "") => void process.stdout.write(`${line}\n`);
 
-/** Process groups of the runners, ended with this script. */
+/** The process groups of the running test files, which are killed if this script is interrupted. */
 const groups = new Set<number>();
 
 async function main(): Promise<number> {
@@ -189,7 +189,7 @@ function runCommand(
   const [program = "", ...args] = command;
   const timeoutMs = FILE_TIMEOUT_MS * Number(env.TEST_SCALE ?? 1);
   return new Promise((resolve, reject) => {
-    // A group of its own, so that whatever a test left running can be ended with it.
+    // Use a separate process group, so that processes that a test leaves running can be killed with it.
     const child = spawn(program, args, { env: environment, stdio: ["ignore", "pipe", "pipe"], detached: true });
     const group = child.pid ?? 0;
     groups.add(group);
@@ -214,7 +214,7 @@ function endGroup(group: number): void {
   try {
     process.kill(-group, "SIGKILL");
   } catch {
-    // nothing of it is left
+    // The group has already exited.
   }
 }
 

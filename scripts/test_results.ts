@@ -1,4 +1,4 @@
-/** What a run of one test file came to: from its JUnit report, its exit code, and the skips it wrote down. */
+/** Derives the results of a test file from its JUnit report, exit code and recorded skips. */
 
 export type Outcome = "passed" | "failed" | "skipped";
 
@@ -15,17 +15,17 @@ export interface Totals {
 }
 
 export interface FileEnd {
-  /** what the runner wrote; undefined when it wrote nothing */
+  /** The runner's JUnit report, or undefined if it wrote none. */
   readonly junit: string | undefined;
-  /** null when a signal ended the runner */
+  /** Null if the runner was terminated by a signal. */
   readonly exitCode: number | null;
-  /** names of tests that skipped themselves while they ran: Deno reports them as passed */
+  /** The names of tests that skipped themselves at run time. Deno reports these tests as passed. */
   readonly skips: readonly string[];
 }
 
-const NAME_OF_FILE_FAILURE = "(the file itself: a hook, an import, or something left behind)";
+const NAME_OF_FILE_FAILURE = "(file-level failure: a hook, an import or a leaked resource)";
 
-/** The test cases of a file. A runner that failed without naming a test, or ran no test, counts as a failure. */
+/** Returns a file's test cases. Adds a failure if the runner ran no tests, or failed without naming a test. */
 export function testCases(end: FileEnd): TestCase[] {
   const cases = parseJUnit(end.junit ?? "").map((found) => ({
     ...found,
@@ -62,13 +62,13 @@ export function total(cases: readonly TestCase[]): Totals {
   return { passed: count("passed"), failed: count("failed"), skipped: count("skipped") };
 }
 
-/** `3 passed, 1 failed` or `3 passed, 1 failed, 2 skipped` */
+/** Formats totals as `3 passed, 1 failed` or `3 passed, 1 failed, 2 skipped`. */
 export function describeTotals(totals: Totals): string {
   const line = `${totals.passed} passed, ${totals.failed} failed`;
   return totals.skipped === 0 ? line : `${line}, ${totals.skipped} skipped`;
 }
 
-/** One JUnit report out of many: their test suites, one after the other. */
+/** Merges JUnit reports by concatenating their test suites. */
 export function joinJUnit(name: string, reports: readonly string[]): string {
   const suites = reports.map((xml) => /<testsuites\b[^>]*>([\s\S]*)<\/testsuites>/.exec(xml)?.[1] ?? "");
   return `<?xml version="1.0" encoding="UTF-8"?>\n<testsuites name="${name}">${suites.join("")}</testsuites>\n`;

@@ -1,4 +1,4 @@
-/** How the test runners of Deno and Bun are called for one file. */
+/** Builds the commands that run one test file with Deno or Bun. */
 import { execFile } from "node:child_process";
 import { basename } from "node:path";
 import process, { platform } from "node:process";
@@ -10,13 +10,13 @@ const TEST_TIMEOUT_MS = 240_000;
 export interface TestRuntime {
   readonly name: string;
   readonly version: string;
-  /** the command line that runs one test file and writes a JUnit report */
+  /** Returns the command line that runs one test file and writes a JUnit report. */
   command(file: string, junit: string): string[];
 }
 
 const run = promisify(execFile);
 
-/** The Deno that runs this script; types are checked by `deno check`, once for all files. */
+/** Runs tests with the current Deno. It skips type checking, which `deno check` does once for all files. */
 export function denoRuntime(): TestRuntime {
   const version = process.versions.deno;
   if (version === undefined) throw new Error("Cannot run the tests: start this script with Deno (deno task test)");
@@ -30,19 +30,19 @@ export function denoRuntime(): TestRuntime {
   };
 }
 
-/** A compiled Marmot, which tests on Deno start. */
+/** Runs tests with Deno against a compiled Marmot executable. */
 export async function programRuntime(program: string): Promise<TestRuntime> {
   const { stdout } = await run(program, ["--version"]).catch((cause) => {
-    throw new Error(`Cannot test ${program}: ${cause}. Make it with \`deno task build\`.`);
+    throw new Error(`Cannot test ${program}: ${cause}. Build it with \`deno task build\`.`);
   });
   const [marmot = "", ...others] = stdout.trim().split("\n");
   const version = `${marmot.replace("marmot ", "")} (${others.join(", ")})`;
   return { name: basename(program), version, command: denoRuntime().command };
 }
 
-/** The path of Bun in the pinned version, through npx, which keeps it in its own cache. */
+/** Returns the path of the pinned Bun version, which npx downloads and caches. */
 export async function bunProgram(): Promise<string> {
-  // On Windows npx is a script, which only a shell starts.
+  // On Windows, npx is a script and requires a shell.
   const options = { shell: platform === "win32" };
   return await run("npx", ["-y", `bun@${BUN_VERSION}`, "-p", "process.execPath"], options).then(
     (result) => result.stdout.trim(),
@@ -59,7 +59,7 @@ export async function bunRuntime(): Promise<TestRuntime> {
     version: BUN_VERSION,
     command: (file, junit) => [
       path,
-      // Without --isolate what one file leaves behind reaches the next; the default timeout is 5 s.
+      // --isolate prevents state from leaking between files. Bun's default timeout is only 5 seconds.
       ...[
         "test",
         "--isolate",

@@ -1,4 +1,4 @@
-/** The sum of all that is in .test-results: the last runs on Deno, on Bun and of each program. `N passed, N failed` */
+/** Prints the totals of each test run in .test-results, followed by their sum as `N passed, N failed`. */
 import { readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";

@@ -1,12 +1,14 @@
 /**
- * Tortures a cluster of real processes, and checks that it converges and loses nothing.
+ * Injects faults into a cluster of real processes, and checks that it converges without losing data.
  *
  *     deno task torture [--minutes M | --seconds S] [--seed N] [--nodes 3..5] [--embedded] [--json FILE] [--keep]
  *
- * Three to five Marmots, on Deno and Bun mixed, three NATS servers and the applications' processes are killed, frozen,
- * cut off and put back to older copies. With --embedded the nodes run the brokers, as a cluster that made itself, and
- * are thrown away and replaced as well; then nothing is between them that could be cut. The exit code is 0 only if every promise was kept; if not, what differed is
- * printed, and databases, journals and logs are kept, as they are with --keep.
+ * The cluster has three to five Marmot nodes on a mix of Deno and Bun, three NATS servers, and application processes.
+ * Faults include kills, freezes, network partitions and rollbacks to older copies. With --embedded, the nodes run the
+ * brokers in an automatically formed cluster and are also destroyed and replaced, but the network is not partitioned.
+ *
+ * The exit code is 0 only if all invariants hold. Otherwise, the script prints the differences and keeps the databases,
+ * journals and logs. --keep always keeps them.
  */
 import { writeFile } from "node:fs/promises";
 import process, { env } from "node:process";

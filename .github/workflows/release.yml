@@ -1,5 +1,5 @@
-# A tag v1.2.3 builds every target, tests what its runner can run, and publishes archives with checksums, a bill of materials
-# for each, and a signed provenance. Started by hand it does all but publish.
+# Pushing a tag such as v1.2.3 builds and tests every target, then publishes the archives with checksums, bills of
+# materials and signed provenance. A manual run on a branch builds and tests but does not publish.
 name: release
 on:
   push:
@@ -40,20 +40,20 @@ jobs:
           go-version: "1.26"
           cache: false
 
-      - name: The tag is the version
+      - name: Check that the tag matches the version
         if: github.ref_type == 'tag'
         run: grep -qF "VERSION = \"${GITHUB_REF_NAME#v}\"" src/core/version.ts
 
       - name: Build
         run: npx -y "$DENO" task build --runtime ${{ matrix.runtime }} --target ${{ matrix.target }} --archive
 
-      - name: Packages for the tests
+      - name: Install test dependencies
         if: runner.os == 'Linux'
         run: >-
           sudo apt-get update -qq && sudo apt-get install -y -qq strace sqlite3
           swift-proxy swift-account swift-container swift-object openssh-server apache2-bin
 
-      # Also what needs root: other users, mounts.
+      # Run as root to include the tests that switch users or mount file systems.
       - name: Test on Linux
         if: runner.os == 'Linux' && matrix.runtime == 'deno'
         run: >-
@@ -89,7 +89,7 @@ jobs:
           dist/marmot.exe --version
           npx -y "$DENO" task test --program dist/marmot.exe cli_process
 
-      - name: Name the manifest by its target
+      - name: Add the target to the manifest's file name
         run: mv dist/manifest.json "dist/manifest-${{ matrix.target }}.json"
 
       - uses: actions/upload-artifact@v4
@@ -117,7 +117,7 @@ jobs:
           path: dist
           merge-multiple: true
 
-      - name: One manifest, and checksums of all
+      - name: Merge manifests and compute checksums
         working-directory: dist
         run: |
           jq -s '{ marmot: .[0].marmot, builds: map(.builds) | add }' manifest-*.json > manifest.json

@@ -1,4 +1,4 @@
-# Alerts for Prometheus. Times are long enough for a restart or an update; `marmot status` on the node says more.
+# Prometheus alerting rules. The durations allow for a restart or upgrade. Run `marmot status` on a node for details.
 groups:
   - name: marmot
     rules:
@@ -7,24 +7,24 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Marmot does not answer on {{ $labels.instance }}"
-          description: "The application goes on writing, and no other node gets it."
+          summary: "Marmot is not responding on {{ $labels.instance }}"
+          description: "The application can still write, but its changes are not replicated while Marmot is down."
 
       - alert: MarmotNotReady
         expr: marmot_ready == 0
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} does not replicate"
-          description: "Its broker is away, or something waits for you: `marmot status` names it, and so does /readyz."
+          summary: "{{ $labels.instance }} is not replicating"
+          description: "The broker is unreachable or a problem requires operator action. See `marmot status` or /readyz."
 
       - alert: MarmotNodeAway
         expr: max by (node) (marmot_node_up) == 0
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node }} is away from its cluster"
-          description: "If it never comes back, `marmot forget` ends the waiting for it."
+          summary: "{{ $labels.node }} is offline"
+          description: "Restart the node. If it is permanently lost, remove it with `marmot forget`."
 
       - alert: MarmotBehind
         expr: max by (node) (marmot_node_behind_seconds) > 300 and on (node) max by (node) (marmot_node_up) == 1
@@ -32,24 +32,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.node }} is {{ $value | humanizeDuration }} behind"
-          description: "It applies less than the other nodes write, or something holds its database's lock."
+          description: "The node applies changes more slowly than other nodes write them, or its database is locked."
 
       - alert: MarmotUnpublished
         expr: marmot_pending_seconds > 300
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Changes of {{ $labels.instance }} are on no other node for {{ $value | humanizeDuration }}"
-          description: "They are lost if its disk is lost now."
+          summary: "{{ $labels.instance }} has had unpublished changes for {{ $value | humanizeDuration }}"
+          description: "These changes exist only on this node and will be lost if its disk fails."
 
       - alert: MarmotTableWaits
         expr: marmot_parked_seconds > 900
         labels: { severity: warning }
         annotations:
-          summary: "The table {{ $labels.table }} waits for a migration on {{ $labels.instance }}"
-          description: "Other nodes have another schema: run the same migration here."
+          summary: "Table {{ $labels.table }} is waiting for a migration on {{ $labels.instance }}"
+          description: "The table has a different schema on other nodes. Run the same migration on this node."
 
-      # A full stream alone is as it should be: its oldest messages make place for new ones.
+      # A full stream is normal, since it discards its oldest messages. It only matters if a node is also behind.
       - alert: MarmotStreamOverruns
         expr: >-
           max(marmot_stream_bytes / marmot_stream_limit_bytes) > 0.9
@@ -57,23 +57,23 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A node is behind, and the stream drops its oldest messages"
-          description: "Once a message that the node needs is gone, it must copy the whole database from another one."
+          summary: "A node is behind and a stream is near its size limit"
+          description: "If the stream discards a message that the node needs, the node must resync the whole database."
 
       - alert: MarmotLocked
         expr: rate(marmot_lock_wait_seconds_total[5m]) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Another process holds the database's lock most of the time on {{ $labels.instance }}"
-          description: "Look for a transaction that stays open."
+          summary: "Another process holds the database lock most of the time on {{ $labels.instance }}"
+          description: "Check for a long-running transaction."
 
       - alert: MarmotConflicts
         expr: delta(marmot_conflicts[1h]) > 100
         labels: { severity: info }
         annotations:
-          summary: "Nodes overwrite each other's rows ({{ $value }} in an hour)"
-          description: "`marmot conflicts` lists them, and writes back what lost."
+          summary: "Nodes are overwriting each other's rows ({{ $value }} conflicts in the last hour)"
+          description: "Use `marmot conflicts` to list the conflicts and restore overwritten values."
 
       - alert: MarmotStoreUnreachable
         expr: marmot_store_up == 0
@@ -101,4 +101,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "No snapshot from the last 4 hours is known"
-          description: "`marmot status` says why no snapshot can be stored."
+          description: "Run `marmot status` to see why snapshots are failing."

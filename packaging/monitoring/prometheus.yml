@@ -1,4 +1,4 @@
-# Part of a prometheus.yml: the nodes of one cluster, each with --http (see docs/MONITORING.md).
+# Example configuration that scrapes one cluster. Start each node with --http (see docs/guides/monitoring.md).
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -10,5 +10,5 @@ scrape_configs:
   - job_name: marmot
     static_configs:
       - targets: ["127.0.0.1:9180"]
-    # Where a node is reached from other machines, it wants its token:
+    # A node that accepts connections from other machines requires its token:
     # authorization: { credentials_file: /etc/prometheus/marmot-token }

@@ -1,38 +1,40 @@
 #!/usr/bin/env node
-/** The command `marmot` of the npm package. Bun runs the sources, the others what compile.js made of them. */
+/** Implements the npm package's `marmot` command. Bun runs the source; Node and Deno run the output of compile.js. */
 import { existsSync } from "node:fs";
 import process from "node:process";
 
-/** The first one whose SQLite asks what a statement may do (setAuthorizer) */
-const NODE_MINIMUM = [24, 11];
-const USAGE = 2;
+/** The first Node version whose SQLite module has setAuthorizer. */
+const MIN_NODE_VERSION = [24, 11];
+const EXIT_USAGE = 2;
 const COMPILED = new URL("../../dist/npm/cli.js", import.meta.url);
 
 const { bun, deno, node } = process.versions;
 const [major, minor] = node.split(".").map(Number);
-const isOld = major < NODE_MINIMUM[0] || (major === NODE_MINIMUM[0] && minor < NODE_MINIMUM[1]);
+const isOld = major < MIN_NODE_VERSION[0] || (major === MIN_NODE_VERSION[0] && minor < MIN_NODE_VERSION[1]);
 
 if (bun !== undefined) {
   await import("../../cli.ts");
 } else if (deno === undefined && isOld) {
-  refuse(
-    `Node ${node} is too old. Install Node ${NODE_MINIMUM.join(".")} or newer, or run it with Bun: bunx --bun marmot`,
+  fail(
+    `Node ${node} is too old. Install Node ${
+      MIN_NODE_VERSION.join(".")
+    } or newer, or run it with Bun: bunx --bun marmot`,
   );
 } else if (!existsSync(COMPILED)) {
-  refuse("Bun installed it without compiling it. Run it with Bun (bunx --bun marmot), or install it with npm");
+  fail("Bun installed the package without compiling it. Run it with Bun (bunx --bun marmot), or install it with npm");
 } else {
-  hideWarning();
+  suppressSqliteWarning();
   await import(COMPILED.href);
 }
 
 /** @param {string} reason */
-function refuse(reason) {
+function fail(reason) {
   process.stderr.write(`marmot: Cannot start: ${reason}.\n`);
-  process.exitCode = USAGE;
+  process.exitCode = EXIT_USAGE;
 }
 
-/** Node says at each start that its SQLite may change. */
-function hideWarning() {
+/** Suppresses the warning about experimental SQLite support that Node prints on every start. */
+function suppressSqliteWarning() {
   const { emitWarning } = process;
   process.emitWarning = (warning, ...details) => {
     if (!/^SQLite is an experimental feature/.test(String(warning))) emitWarning.call(process, warning, ...details);

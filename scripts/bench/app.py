@@ -1,7 +1,7 @@
-"""An application of the benchmark: a process of its own that uses Python's sqlite3.
+"""The benchmark application: a separate process that uses Python's sqlite3 module.
 
-Reads requests as JSON lines from stdin and answers each with one line, in order. All times are of CLOCK_MONOTONIC, in
-nanoseconds: the same clock in every process of the machine, so times of two applications can be subtracted.
+Reads JSON requests from stdin, one per line, and writes one response line for each, in order. All times are
+CLOCK_MONOTONIC values in nanoseconds. That clock is system-wide, so times from different processes are comparable.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ import sys
 import time
 
 BUSY_TIMEOUT_S = 60
-# What SQLite's own busy handler sleeps between tries (sqliteDefaultBusyCallback); the last one again and again.
+# The delays of SQLite's default busy handler (sqliteDefaultBusyCallback). The last delay repeats.
 BUSY_DELAYS_S = [ms / 1000 for ms in (1, 2, 5, 10, 15, 20, 25, 25, 25, 50, 50, 100)]
 PR_SET_TIMERSLACK = 29
 PR_TIMERSLACK_NS = 1
@@ -25,14 +25,14 @@ FILL_PER_TRANSACTION = 10_000
 WORDS = "the quick brown fox jumps over a lazy dog and runs through green fields under wide blue skies".split()
 TEXT_CHARS = 1_000_000
 NOISE_BYTES = 16_000_000
-# Spreads neighbours far apart, so that two rows of a batch share nothing.
+# Maps consecutive IDs to distant offsets, so that rows in one batch share no content.
 STRIDE = 2_654_435_761
 
 clock = time.monotonic_ns
 
 
 class Source:
-    """Texts that compress like texts, and blobs that don't compress at all; no two rows near each other are alike."""
+    """Generates text that compresses like prose and incompressible blobs. Rows with nearby IDs differ."""
 
     def __init__(self):
         random_source = random.Random(5)
@@ -63,20 +63,20 @@ class App:
         self.db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
         self.db.execute("PRAGMA synchronous = NORMAL")
         self.source = Source()
-        # Sleeps of some microseconds, for processes that watch.
+        # Reduce timer slack so that polling loops can sleep for only microseconds.
         ctypes.CDLL(None).prctl(PR_SET_TIMERSLACK, PR_TIMERSLACK_NS)
 
     @contextlib.contextmanager
-    def waiting_itself(self):
-        """Locks are waited for here, as SQLite would do it, so that the wait can be measured."""
+    def manual_lock_waits(self):
+        """Disables SQLite's busy handler so that execute_with_lock can wait for locks itself and measure the wait."""
         self.db.execute("PRAGMA busy_timeout = 0")
         try:
             yield
         finally:
             self.db.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1000}")
 
-    def locking(self, sql, values=()):
-        """Runs a statement that takes the write lock. Answers how long another connection kept it from that."""
+    def execute_with_lock(self, sql, values=()):
+        """Runs a statement that takes the write lock. Reid_range the time spent waiting for another connection."""
         before = waited = 0
         for tries in itertools.count():
             try:
@@ -96,7 +96,7 @@ class App:
         return clock()
 
     def sync(self, request):
-        """How long this disk takes to make a small append durable, as a broker does for every message."""
+        """Measures fsync latency after small appends, which the broker incurs for every message."""
         times = []
         with open(request["path"], "wb", buffering=0) as file:
             for _ in range(request["count"]):
@@ -112,55 +112,55 @@ class App:
     def rows(self, request):
         return self.db.execute(request["sql"]).fetchall()
 
-    def work(self, request):
-        """The statement and the rows of one kind of write."""
+    def build_workload(self, request):
+        """Reid_range the SQL statement and the parameter rows for a workload."""
         kind, first, count, size = request["kind"], request["first"], request["count"], request["size"]
         table = request["table"]
         values = self.source.values
-        turns = range(first, first + count)
+        id_range = range(first, first + count)
         if kind == "insert":
             return f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", [
-                (i, i * 7919, *values(i, size), i / 8) for i in turns
+                (i, i * 7919, *values(i, size), i / 8) for i in id_range
             ]
-        ids = list(turns)
+        ids = list(id_range)
         if request["among"] is not None:
             ids = random.Random(first).choices(range(first, first + request["among"]), k=count)
         elif request["shuffled"]:
             random.Random(first).shuffle(ids)
         if kind == "delete":
             return f"DELETE FROM {table} WHERE id = ?", [(i,) for i in ids]
-        # In each turn another number, and the text of another row: SQLite writes nothing where nothing differs.
+        # Use different values in each pass, because SQLite skips the write if a row is unchanged.
         turn = request["turn"]
         return f"UPDATE {table} SET number = ?, name = ? WHERE id = ?", [
             (i * 7919 + turn, values(i + turn, size)[0], i) for i in ids
         ]
 
     def fill(self, request):
-        """Inserts rows as fast as it can, unmeasured."""
+        """Inserts rows as fast as possible, without measuring."""
         first, count = request["first"], request["count"]
         for start in range(first, first + count, FILL_PER_TRANSACTION):
             part = min(FILL_PER_TRANSACTION, first + count - start)
-            sql, rows = self.work({**request, "kind": "insert", "first": start, "count": part})
+            sql, rows = self.build_workload({**request, "kind": "insert", "first": start, "count": part})
             self.db.execute("BEGIN IMMEDIATE")
             self.db.executemany(sql, rows)
             self.db.execute("COMMIT")
 
     def write(self, request):
-        """Writes at full speed, in transactions of `per` rows; the last one also writes the mark, if one is given."""
-        sql, rows = self.work(request)
+        """Writes at full speed, `per` rows per transaction. The last transaction also writes the mark, if given."""
+        sql, rows = self.build_workload(request)
         per, mark, db = request["per"], request["mark"], self.db
         times, waits = [], []
         started = ended = clock()
-        whole = len(rows) - per
-        with self.waiting_itself():
+        last_start = len(rows) - per
+        with self.manual_lock_waits():
             for start in range(0, len(rows), per):
                 before = clock()
-                if per == 1 and start < whole:
-                    waits.append(self.locking(sql, rows[start]))
+                if per == 1 and start < last_start:
+                    waits.append(self.execute_with_lock(sql, rows[start]))
                 else:
-                    waits.append(self.locking("BEGIN IMMEDIATE"))
+                    waits.append(self.execute_with_lock("BEGIN IMMEDIATE"))
                     db.executemany(sql, rows[start : start + per])
-                    if start >= whole and mark is not None:
+                    if start >= last_start and mark is not None:
                         db.execute("INSERT INTO mark VALUES (?, ?)", (mark, before))
                     db.execute("COMMIT")
                 ended = clock()
@@ -168,26 +168,26 @@ class App:
         return {"started": started, "ended": ended, "commits": summary(times), "waits": summary(waits)}
 
     def paced(self, request):
-        """Writes one row a transaction, with pauses of random length, for `count` rows or so many seconds."""
-        sql, rows = self.work(request)
+        """Writes one row per transaction with random pauses, until `count` rows are written or `seconds` pass."""
+        sql, rows = self.build_workload(request)
         pauses = random.Random(request["first"])
         times, waits, ends = [], [], []
         limit = clock() + int(request["seconds"] * 1e9)
-        with self.waiting_itself():
+        with self.manual_lock_waits():
             for row in rows:
                 time.sleep(pauses.expovariate(1 / request["pause"]))
                 before = clock()
                 if before > limit:
                     break
-                waits.append(self.locking(sql, row))
+                waits.append(self.execute_with_lock(sql, row))
                 ends.append(clock())
                 times.append(ends[-1] - before)
         return {"commits": summary(times), "waits": summary(waits), "first": request["first"], "ends": ends}
 
     def upgrading(self, request):
-        """Deferred transactions that read and then write, as frameworks make them. How many were refused as busy?"""
+        """Runs deferred transactions that read and then write, as frameworks do, and counts SQLITE_BUSY errors."""
         db, pauses, busy, done = self.db, random.Random(1), 0, 0
-        sql, rows = self.work(request)
+        sql, rows = self.build_workload(request)
         limit = clock() + int(request["seconds"] * 1e9)
         for row in rows:
             time.sleep(pauses.expovariate(1 / request["pause"]))
@@ -206,7 +206,7 @@ class App:
         return {"busy": busy, "done": done}
 
     def watch(self, request):
-        """Polls one value until it is at least `until`. Answers each new value with the time it was first seen at."""
+        """Polls a value until it is at least `until`. Reid_range each new value with the time it was first observed."""
         sql, until, pause = request["sql"], request["until"], request["pause"]
         limit = clock() + int(request["seconds"] * 1e9)
         last, seen = None, []
@@ -223,7 +223,7 @@ class App:
         return {"reached": last is not None and last >= until, "seen": seen}
 
     def equal(self, request):
-        """Polls until a row is this one. Answers when the read that saw it began, or null."""
+        """Polls until the query reid_range `row`. Reid_range the start time of the matching read, or None on timeout."""
         wanted = request["row"]
         limit = clock() + int(request["seconds"] * 1e9)
         while True:
@@ -236,16 +236,16 @@ class App:
 
 
 def main():
-    # Its rows make no cycles, and a collection would look like a slow commit.
+    # The rows contain no reference cycles, and a garbage collection would be measured as a slow commit.
     gc.disable()
     app = App(sys.argv[1])
     for line in sys.stdin:
         request = json.loads(line)
         try:
-            answer = {"ok": getattr(app, request["op"])(request)}
+            response = {"ok": getattr(app, request["op"])(request)}
         except Exception as error:
-            answer = {"error": f"{type(error).__name__}: {error}"}
-        sys.stdout.write(json.dumps(answer) + "\n")
+            response = {"error": f"{type(error).__name__}: {error}"}
+        sys.stdout.write(json.dumps(response) + "\n")
         sys.stdout.flush()
 
 

@@ -1,4 +1,4 @@
-/** The application of a node: Python's sqlite3 in a process of its own (app.py). */
+/** Controls the benchmark application, a separate process (app.py) that uses Python's sqlite3 module. */
 import { fileURLToPath } from "node:url";
 import { PythonProgram } from "../../tests/harness/python_program.ts";
 
@@ -6,24 +6,24 @@ const PROGRAM = fileURLToPath(new URL("./app.py", import.meta.url));
 
 export type Kind = "insert" | "update" | "delete";
 
-/** Which rows are written, and how. */
+/** Describes the rows to write. It is sent to app.py as JSON. */
 export interface Work {
   readonly kind: Kind;
-  /** id of the first row */
+  /** The ID of the first row. */
   readonly first: number;
   readonly count: number;
-  /** bytes of a row's text and blob */
+  /** The combined size of a row's text and blob, in bytes. */
   readonly size: number;
   readonly table: string;
-  /** of an update: pick the rows at random among so many; null updates each row once */
+  /** For updates, the number of rows to choose from at random. If null, each row is updated once. */
   readonly among: number | null;
-  /** of updates and deletes: in random order of the keys, so that each transaction touches as many pages as rows */
+  /** For updates and deletes, visits keys in random order, so a transaction touches about one page per row. */
   readonly shuffled: boolean;
-  /** of an update: what it writes differs from what it wrote in another turn, and from what was inserted */
+  /** For updates, varies the values so that they differ from the inserted values and from those of other passes. */
   readonly turn: number;
 }
 
-/** of commits, in nanoseconds */
+/** A distribution of durations, in nanoseconds. */
 export interface Spread {
   readonly p50: number;
   readonly p90: number;
@@ -32,21 +32,21 @@ export interface Spread {
   readonly count: number;
 }
 
-/** times of CLOCK_MONOTONIC in nanoseconds */
+/** The result of writing at full speed. Timestamps are CLOCK_MONOTONIC values in nanoseconds. */
 export interface Written {
   readonly started: number;
   readonly ended: number;
   readonly commits: Spread;
-  /** of each commit, how long another connection kept the write lock from it */
+  /** The time that each transaction waited for another connection to release the write lock. */
   readonly waits: Spread;
 }
 
 export interface Paced {
   readonly commits: Spread;
   readonly waits: Spread;
-  /** id of the first row */
+  /** The ID of the first row. */
   readonly first: number;
-  /** of each row, when its commit returned */
+  /** The time at which each row's commit returned. */
   readonly ends: readonly number[];
 }
 
@@ -55,7 +55,7 @@ export interface Watched {
   readonly seen: readonly (readonly [value: number, at: number])[];
 }
 
-/** Requests are answered one after the other; each method rejects when Python raises or ends. */
+/** A client for app.py. Requests run sequentially. A method rejects if Python raises an exception or exits. */
 export class Application implements AsyncDisposable {
   private constructor(private readonly program: PythonProgram) {}
 
@@ -67,17 +67,17 @@ export class Application implements AsyncDisposable {
     return this.program.pid;
   }
 
-  /** Versions of what it runs on. */
+  /** Returns the SQLite and Python versions. */
   async facts(): Promise<{ sqlite: string; python: string }> {
     return await this.#ask("facts", {}) as { sqlite: string; python: string };
   }
 
-  /** CLOCK_MONOTONIC in nanoseconds, which the harness's own runtime has no way to read. */
+  /** Returns CLOCK_MONOTONIC in nanoseconds, which the JavaScript runtime cannot read directly. */
   async now(): Promise<number> {
     return await this.#ask("now", {}) as number;
   }
 
-  /** How long the disk takes to make appends to this file durable. */
+  /** Measures the latency of fsync after each of `count` small appends to the file. */
   async sync(path: string, count: number): Promise<Spread> {
     return await this.#ask("sync", { path, count }) as Spread;
   }
@@ -90,32 +90,35 @@ export class Application implements AsyncDisposable {
     return await this.#ask("rows", { sql }) as unknown[][];
   }
 
-  /** Inserts rows, unmeasured. */
+  /** Inserts rows without measuring. */
   async fill(work: Omit<Work, "kind">): Promise<void> {
     await this.#ask("fill", { ...work });
   }
 
-  /** Writes at full speed in transactions of `per` rows. With a mark, the last one also inserts it into `mark`. */
+  /** Writes at full speed, `per` rows per transaction. The last one also inserts `mark`, if given, into `mark`. */
   async write(work: Work, per: number, mark: number | null = null): Promise<Written> {
     return await this.#ask("write", { ...work, per, mark }) as Written;
   }
 
-  /** One row a transaction, with random pauses of `pause` seconds on average, for at most that many seconds. */
+  /** Writes one row per transaction for at most `seconds`, with random pauses that average `pause` seconds. */
   async paced(work: Work, pause: number, seconds: number): Promise<Paced> {
     return await this.#ask("paced", { ...work, pause, seconds }) as Paced;
   }
 
-  /** Deferred transactions that read first; `busy` of them were refused. */
+  /** Runs deferred transactions that read and then write. Of the `done` attempts, `busy` failed with SQLITE_BUSY. */
   async upgrading(work: Work, pause: number, seconds: number): Promise<{ busy: number; done: number }> {
     return await this.#ask("upgrading", { ...work, pause, seconds }) as { busy: number; done: number };
   }
 
-  /** Polls a number until it is at least `until`, with `pause` seconds between two looks. */
+  /** Polls a numeric query every `pause` seconds until its value is at least `until`, or `seconds` have passed. */
   async watch(sql: string, until: number, pause: number, seconds: number): Promise<Watched> {
     return await this.#ask("watch", { sql, until, pause, seconds }) as Watched;
   }
 
-  /** Polls a row until it is this one. @returns when the read that saw it began; null when it never was */
+  /**
+   * Polls a query until it returns `row`.
+   * @returns The time at which the matching read started, or null on timeout.
+   */
   async equal(sql: string, row: readonly unknown[], pause: number, seconds: number): Promise<number | null> {
     return await this.#ask("equal", { sql, row, pause, seconds }) as number | null;
   }

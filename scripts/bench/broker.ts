@@ -1,19 +1,19 @@
-/** nats-server as a benchmark uses it: JetStream that syncs every message to disk, and its monitoring. */
+/** Runs nats-server for benchmarks, with JetStream syncing every message to disk and HTTP monitoring enabled. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
 import { freePort, type NatsServer, startNatsServer } from "../../tests/harness/nats.ts";
 
-/** Streams reserve what they may grow to, and 16 of them more than a disk has. */
+/** Each stream reserves its maximum size, and 16 streams would otherwise reserve more than the disk holds. */
 const STORE_LIMIT = "10TB";
-/** A stream that only the harness writes to, and what one row takes */
+/** The stream that measures the broker without Marmot. Its messages are about the size of one row. */
 const ALONE = "alone";
 const ALONE_BYTES = 200;
 
 export interface Traffic {
-  /** bytes that clients sent to the broker */
+  /** The bytes that clients sent to the broker. */
   readonly received: number;
-  /** bytes that the broker sent to clients */
+  /** The bytes that the broker sent to clients. */
   readonly sent: number;
 }
 
@@ -22,7 +22,7 @@ export interface Broker {
   traffic(): Promise<Traffic>;
 }
 
-/** @param folder where JetStream stores */
+/** Starts a broker that stores its JetStream data in `folder`. */
 export async function startBroker(folder: string): Promise<Broker> {
   const monitoring = await freePort();
   const config = [
@@ -34,8 +34,8 @@ export async function startBroker(folder: string): Promise<Broker> {
 }
 
 /**
- * How long the broker alone takes to answer a publish to a stream of its own, ms.
- * @param pauseMs between two publishes, on average
+ * Measures the time from publish to acknowledgement on a separate stream, in milliseconds.
+ * @param pauseMs The average pause between publishes.
  */
 export async function answerTimes(url: string, count: number, pauseMs: number): Promise<number[]> {
   const connection = await connect({ servers: url });

@@ -1,4 +1,4 @@
-/** Bar charts as SVG, made of the figures of results. */
+/** Renders benchmark results as SVG bar charts. */
 import { type FigureName, FIGURES, median, type Result } from "./results.ts";
 import { format, unitShown } from "./tables.ts";
 
@@ -10,18 +10,18 @@ const BAR_GAP = 4;
 const GROUP_GAP = 14;
 const TITLE_HEIGHT = 34;
 const CHARACTER_WIDTH = 6.6;
-/** told apart without colour vision too; readable on white and on black */
+/** These colours are distinguishable with colour blindness, and readable on white and black backgrounds. */
 const COLOURS = ["#4477aa", "#cc6677", "#228833", "#aa8800"];
 const INK = "#808080";
 
 export interface Chart {
   readonly title: string;
   readonly figures: readonly FigureName[];
-  /** draws the bars by their logarithm, from this value on */
+  /** If set, the chart uses a logarithmic scale that starts at this value. */
   readonly logarithmicFrom?: number;
 }
 
-/** A bar for each figure of each result, with a line from the lowest to the highest round. */
+/** Draws a bar for the median of each figure of each result, with a line from the minimum to the maximum. */
 export function barChart({ title, figures, logarithmicFrom }: Chart, results: readonly Result[]): string {
   const groups = results.map((result) => ({
     label: `${result.variant} · ${result.system.replace(/^Marmot, /, "")}`,

@@ -1,22 +1,22 @@
-/** Has Marmot become much slower? Compares ratios to bare SQLite, which machines share, with those that were recorded. */
+/** Detects large performance regressions by comparing throughput ratios to bare SQLite with a stored baseline. */
 import { type FigureName, median, type Result } from "./results.ts";
 
-/** What is compared: figures that don't depend on the machine's speed. */
+/** The figures to compare. As ratios, they are largely independent of the machine's speed. */
 const RATIOS = ["capturedRatio", "replicatedRatio", "endToEndRatio", "catchUpRatio"] as const satisfies FigureName[];
-/** Below this part of what was recorded, something broke; above it, machines and their other work differ. */
+/** A result below this fraction of the baseline is a regression. Smaller drops can be due to hardware or load. */
 const COLLAPSE = 0.5;
 
-/** by "scenario, variant", then by figure */
+/** The baseline ratios, keyed by "scenario, variant" and then by figure name. */
 export type Recorded = Readonly<Record<string, Readonly<Partial<Record<FigureName, number>>>>>;
 
-/** The medians, to be kept. */
+/** Builds a baseline from the median of each ratio. */
 export function recordOf(results: readonly Result[]): Recorded {
   return Object.fromEntries(results.map((result) => [nameOf(result), ratiosOf(result, median)]));
 }
 
 /**
- * What collapsed, a line for each; empty when nothing did. The best round counts: what disturbs a round only makes it
- * slower.
+ * Returns one message for each regressed or missing ratio. It uses the best round, because interference from other
+ * processes can only make a round slower.
  */
 export function collapsed(results: readonly Result[], recorded: Recorded): string[] {
   const measured = Object.fromEntries(

@@ -1,4 +1,4 @@
-/** Databases with their applications, the system's process beside each, and one broker, for one measurement. */
+/** Sets up the cluster for one measurement: a broker, and nodes that each have a database and an application. */
 import { mkdir, stat } from "node:fs/promises";
 import { type Program, startProgram } from "../../tests/harness/process.ts";
 import { type TempFolder, tempFolder } from "../../tests/harness/tmp.ts";
@@ -12,7 +12,7 @@ const DRAIN_TIMEOUT_S = 600;
 const DRAIN_PAUSE_S = 0.005;
 
 export const TABLE = "rows";
-/** `mark` says how far a writer is, `probe` whether nodes hear each other. */
+/** The `mark` table records a writer's progress. The `probe` table tests that nodes replicate to each other. */
 export const SCHEMA = `
   PRAGMA journal_mode = WAL;
   CREATE TABLE ${TABLE}(id INTEGER PRIMARY KEY, number INTEGER, name TEXT, data BLOB, price REAL);
@@ -20,21 +20,21 @@ export const SCHEMA = `
   CREATE TABLE probe(id INTEGER PRIMARY KEY, node INTEGER);
 `;
 
-/** tables in SCHEMA */
+/** The number of tables in SCHEMA. */
 export const TABLES = 3;
 
-/** A database with its application; nothing replicates it. */
+/** A database and the application that uses it, without replication. */
 export class Database implements AsyncDisposable {
   protected constructor(readonly path: string, readonly app: Application) {}
 
-  /** @param schema SQL; default: SCHEMA */
+  /** Creates the database and runs the SQL in `schema`. */
   static async make(path: string, schema = SCHEMA): Promise<Database> {
     const database = new Database(path, await Application.start(path));
     await database.app.script(schema);
     return database;
   }
 
-  /** bytes of its write-ahead log */
+  /** Returns the size of the write-ahead log in bytes. */
   async walBytes(): Promise<number> {
     return await stat(`${this.path}-wal`).then((file) => file.size, () => 0);
   }
@@ -44,13 +44,13 @@ export class Database implements AsyncDisposable {
   }
 }
 
-/** A database that a system replicates. */
+/** A database and the process that replicates it. */
 export class Node implements AsyncDisposable {
   process: Program | undefined;
 
   constructor(
     readonly database: Database,
-    /** a second process, which only reads */
+    /** A second application process that only reads. */
     readonly reader: Application,
     readonly name: string,
     private readonly command: readonly string[],
@@ -64,27 +64,27 @@ export class Node implements AsyncDisposable {
     return this.process?.pid ?? 0;
   }
 
-  /** Starts the system's process. */
+  /** Starts the replication process without waiting for it to become ready. */
   async spawn(): Promise<Program> {
     return this.process = await startProgram(this.command);
   }
 
-  /** Starts the system and waits until it captures so many tables; the reader has to be free. */
+  /** Starts the replication process and waits until it captures `tables` tables. The reader must be idle. */
   async start(tables = TABLES): Promise<void> {
     const started = await this.spawn();
     const captures = `SELECT count(DISTINCT tbl_name) >= ${tables} FROM sqlite_schema WHERE type = 'trigger'`;
-    const ended = started.exited.then(() => Promise.reject(new Error(`${this.name} ended:\n${started.output}`)));
-    ended.catch(() => {/* told by whoever waits */});
+    const ended = started.exited.then(() => Promise.reject(new Error(`${this.name} exited:\n${started.output}`)));
+    ended.catch(() => {/* The race below reports an early exit. */});
     const ready = this.reader.equal(captures, [1], READY_PAUSE_S, READY_TIMEOUT_S);
     if (await Promise.race([ready, ended]) === null) throw new Error(`${this.name} is not ready:\n${started.output}`);
   }
 
-  /** Waits until the change log of each table is empty. */
+  /** Waits until every table's change log is empty. */
   async drained(): Promise<void> {
     for (const table of [TABLE, "mark", "probe"]) {
       const pending = `SELECT EXISTS (SELECT 1 FROM "__marmot__${table}_change_log" WHERE op > 0)`;
       if (await this.reader.equal(pending, [0], DRAIN_PAUSE_S, DRAIN_TIMEOUT_S) === null) {
-        throw new Error(`${this.name} does not publish what is in its change logs:\n${this.process?.output}`);
+        throw new Error(`Timed out waiting for ${this.name} to publish its pending changes:\n${this.process?.output}`);
       }
     }
   }
@@ -103,13 +103,13 @@ export class Node implements AsyncDisposable {
 
 export interface ClusterOptions {
   readonly system: System;
-  /** default: 2 */
+  /** Defaults to 2. */
   readonly nodes?: number;
-  /** default: 1 */
+  /** Defaults to 1. */
   readonly shards?: number;
-  /** default: SCHEMA */
+  /** Defaults to SCHEMA. */
   readonly schema?: string;
-  /** run on each database before the system starts, so not replicated */
+  /** Runs on each database before replication starts, so its writes are not replicated. */
   readonly prepare?: (app: Application) => Promise<void>;
 }
 
@@ -126,11 +126,11 @@ export class Cluster implements AsyncDisposable {
 
   node(place: number): Node {
     const node = this.nodes[place];
-    if (node === undefined) throw new RangeError(`no node ${place}`);
+    if (node === undefined) throw new RangeError(`The cluster has no node at index ${place}`);
     return node;
   }
 
-  /** Waits until each node's writes arrive at all others. */
+  /** Waits until a write on each node has reached all other nodes. */
   async connected(): Promise<void> {
     for (const from of this.nodes) {
       const id = ++this.#probes;
@@ -138,7 +138,7 @@ export class Cluster implements AsyncDisposable {
       for (const to of this.nodes) {
         const arrived = `SELECT count(*) FROM probe WHERE id = ${id}`;
         if (await to.reader.equal(arrived, [1], READY_PAUSE_S, READY_TIMEOUT_S) !== null) continue;
-        throw new Error(`a row of ${from.name} does not arrive at ${to.name}:\n${from.process?.output}`);
+        throw new Error(`Timed out replicating a row from ${from.name} to ${to.name}:\n${from.process?.output}`);
       }
     }
     await this.drained();
@@ -149,7 +149,7 @@ export class Cluster implements AsyncDisposable {
     for (const node of this.nodes) if (node.process !== undefined) await node.drained();
   }
 
-  /** Ends the system's processes, as asked; the databases and the broker stay. */
+  /** Stops the replication processes gracefully. The databases and the broker remain available. */
   async stopNodes(): Promise<void> {
     await Promise.all(this.nodes.map((node) => node.stop()));
   }
@@ -161,7 +161,7 @@ export class Cluster implements AsyncDisposable {
   }
 }
 
-/** All databases, made but with nothing beside them yet. */
+/** Creates the databases and starts the broker, but does not start replication. */
 export async function makeCluster(options: ClusterOptions): Promise<Cluster> {
   const { system, nodes: count = 2, shards = 1, schema } = options;
   const folder = await tempFolder();
@@ -185,7 +185,10 @@ export async function makeCluster(options: ClusterOptions): Promise<Cluster> {
   return cluster;
 }
 
-/** All running, and hearing each other. @param tables how many the schema has */
+/**
+ * Creates a cluster, starts its nodes and waits until they replicate to each other.
+ * @param tables The number of tables in the schema.
+ */
 export async function startCluster(options: ClusterOptions, tables = TABLES): Promise<Cluster> {
   const cluster = await makeCluster(options);
   try {

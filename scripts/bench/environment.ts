@@ -1,4 +1,4 @@
-/** The machine and the versions that figures were made with. */
+/** Describes the machine and software versions that a benchmark ran on. */
 import { execFile } from "node:child_process";
 import { readFile } from "node:fs/promises";
 import { cpus, totalmem } from "node:os";
@@ -22,7 +22,7 @@ export interface Surroundings {
     readonly kernel: string;
   };
   readonly versions: Readonly<Record<string, string>>;
-  /** of this project; with a + when files were changed since */
+  /** The Git commit of this project, followed by "+" if there are uncommitted changes. */
   readonly commit: string;
 }
 

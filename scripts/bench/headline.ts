@@ -1,10 +1,10 @@
-/** The figures of README.md: the first ones that people ask for. */
+/** Generates the performance summary in README.md. */
 import { type FigureName, median } from "./results.ts";
 import type { Report } from "./report.ts";
 
 const DIGITS = 2;
 
-/** @returns undefined before all of it was measured */
+/** Returns the summary paragraph, or undefined if a scenario that it quotes has not been measured. */
 export function headline(reports: readonly Report[]): string | undefined {
   const figure = (scenario: string, variant: string, name: FigureName): number => {
     const results = reports.find((report) => report.scenario === scenario)?.results ?? [];
@@ -14,16 +14,16 @@ export function headline(reports: readonly Report[]): string | undefined {
   const percent = (share: number) => `${rounded(100 * share)} %`;
   const cores = reports.find(({ scenario }) => scenario === "insert")?.machine.cores;
   const text = [
-    `Measured on ${cores} cores that applications, nodes and broker share ([in full](docs/BENCHMARKS.md)):`,
-    `a row is visible on another node ${
+    `Measured on ${cores} cores shared by the applications, nodes and broker ([full results](docs/BENCHMARKS.md)):`,
+    `the median time from commit to visibility on another node is ${
       rounded(figure("latency", "100 rows a second", "visibleP50"))
-    } ms after its commit.`,
-    `${rounded(figure("insert", alone, "endToEnd"))} rows a second arrive there if they are written one by one,`,
-    `and ${rounded(figure("insert", together, "endToEnd"))} in transactions of 100. The application keeps`,
+    } ms.`,
+    `Marmot replicates ${rounded(figure("insert", alone, "endToEnd"))} rows per second with single-row transactions`,
+    `and ${rounded(figure("insert", together, "endToEnd"))} with 100-row transactions, while the application writes at`,
     `${percent(figure("insert", alone, "replicatedRatio"))} and ${
       percent(figure("insert", together, "replicatedRatio"))
     }`,
-    "of the speed of bare SQLite meanwhile. A node with nothing to do takes",
+    "of bare SQLite's throughput, respectively. An idle node uses",
     `${percent(figure("idle", "3 tables", "idleCpu"))} of a core and`,
     `${rounded(figure("idle", "3 tables", "resident"))} MB of memory.`,
   ].join(" ");

@@ -1,17 +1,17 @@
-/** Litestream, beside which snapshots are measured where it is there. */
+/** Locates Litestream, which the snapshot benchmark compares with Marmot if it is installed. */
 import { runProgram } from "../../tests/harness/process.ts";
 
 const ON_PATH = "litestream";
 
 export interface Litestream {
   readonly program: string;
-  /** with its version */
+  /** The display name, including the version. */
   readonly name: string;
 }
 
 /**
- * @param path of its program; left out: the one on PATH
- * @returns undefined when there is none on PATH
+ * Finds Litestream at `path`, or in PATH if no path is given.
+ * @returns undefined if no path is given and PATH has no Litestream.
  */
 export async function findLitestream(path?: string): Promise<Litestream | undefined> {
   const program = path ?? ON_PATH;

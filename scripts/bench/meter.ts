@@ -1,4 +1,4 @@
-/** Measures what a piece of work costs: CPU of each process, traffic of the broker, peak memory, and others' CPU. */
+/** Measures resource usage: CPU time per process, broker traffic, peak memory and unrelated CPU load. */
 import process from "node:process";
 import type { Cluster } from "./cluster.ts";
 import { cpuSeconds, machineCpuSeconds, memoryOf } from "./processes.ts";
@@ -7,7 +7,7 @@ import type { Cost } from "./results.ts";
 const ROWS_PER_UNIT = 1_000;
 const NS_PER_SECOND = 1e9;
 
-/** Begins to count; the answer stops and gives the cost of so many rows. */
+/** Starts measuring. The returned function takes the number of rows written and returns the cost per 1,000 rows. */
 export async function startMeter(cluster: Cluster): Promise<(rows: number) => Promise<Cost>> {
   const pids = pidsOf(cluster);
   const before = await reading(cluster, pids);

@@ -1,26 +1,26 @@
-/** What Linux tells of processes: CPU time, memory, and how much of the machine others used meanwhile. */
+/** Reads the CPU time and memory usage of processes, and the machine's total CPU time, from /proc. */
 import { readdir, readFile } from "node:fs/promises";
 
-/** of /proc/PID/stat and /proc/stat: USER_HZ, the same on every Linux that Deno and Bun run on */
+/** USER_HZ, the unit of /proc/PID/stat and /proc/stat. It is 100 on every Linux that Deno and Bun support. */
 const TICKS_PER_SECOND = 100;
 const NS_PER_SECOND = 1e9;
 const KB_PER_MB = 1024;
-/** in /proc/PID/stat after the name, which may hold spaces */
+/** Field indexes in /proc/PID/stat, counted after the process name because the name may contain spaces. */
 const UTIME = 11;
 const STIME = 12;
-/** in the first line of /proc/stat */
+/** The indexes of the idle and iowait fields in the first line of /proc/stat. */
 const IDLE_FIELDS = [3, 4];
-/** guests are in user and nice already */
+/** Excludes the guest fields, which are already included in user and nice. */
 const COUNTED_FIELDS = 8;
 
-/** User and system seconds, of threads that have ended too; in steps of 10 ms. */
+/** Returns the user and system CPU time of a process, including exited threads. The resolution is 10 ms. */
 export async function cpuSeconds(pid: number): Promise<number> {
   const stat = await readFile(`/proc/${pid}/stat`, "utf8");
   const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
   return (Number(fields[UTIME]) + Number(fields[STIME])) / TICKS_PER_SECOND;
 }
 
-/** Seconds of each thread that runs now, by its id, in steps of nanoseconds: for a process that does next to nothing. */
+/** Returns the CPU seconds of each live thread by thread ID, with the nanosecond resolution that idle nodes need. */
 export async function threadSeconds(pid: number): Promise<ReadonlyMap<string, number>> {
   const tasks = await readdir(`/proc/${pid}/task`);
   return new Map(
@@ -31,15 +31,15 @@ export async function threadSeconds(pid: number): Promise<ReadonlyMap<string, nu
   );
 }
 
-/** What threads used between two readings; one that ended meanwhile is left out. */
+/** Returns the CPU time used between two samples, excluding threads that exited in between. */
 export function secondsBetween(before: ReadonlyMap<string, number>, after: ReadonlyMap<string, number>): number {
   return [...after].reduce((sum, [task, seconds]) => sum + seconds - (before.get(task) ?? 0), 0);
 }
 
 export interface Memory {
-  /** MB that it has now */
+  /** The current resident set size in MB. */
   readonly resident: number;
-  /** the most it ever had */
+  /** The peak resident set size in MB. */
   readonly peak: number;
 }
 
@@ -49,7 +49,7 @@ export async function memoryOf(pid: number): Promise<Memory> {
   return { resident: megabytes("VmRSS"), peak: megabytes("VmHWM") };
 }
 
-/** CPU seconds that all processes and the kernel used since the machine started. */
+/** Returns the CPU time used by all processes and the kernel since boot. */
 export async function machineCpuSeconds(): Promise<number> {
   const [line = ""] = (await readFile("/proc/stat", "utf8")).split("\n");
   const fields = line.split(/\s+/).slice(1, 1 + COUNTED_FIELDS).map(Number);

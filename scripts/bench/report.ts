@@ -1,4 +1,4 @@
-/** docs/BENCHMARKS.md, its pictures, and the figures of README.md, made from the JSON that a run saved. */
+/** Generates the benchmark page's tables and charts, and the summary in README.md, from saved results. */
 import { execFile } from "node:child_process";
 import { mkdir, readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -15,11 +15,11 @@ const FOLDER = fileURLToPath(new URL("../../docs/benchmarks/", import.meta.url))
 const DOCUMENTS = ["docs/BENCHMARKS.md", "README.md"].map((path) =>
   fileURLToPath(new URL(`../../${path}`, import.meta.url))
 );
-/** what stands between these two is written by this file */
+/** Matches a generated block, including its start and end markers. */
 const BLOCK = /<!-- (scenario|machine|headline) ?([\w-]*) -->\n.*?<!-- end -->/gs;
 const FIRST_OF_LATENCIES_MS = 0.01;
 
-/** What one scenario gave, with all that it was made with. */
+/** The results of one scenario and the environment that they were measured in. Stored as JSON. */
 export interface Report extends Surroundings {
   readonly scenario: string;
   readonly about: string;
@@ -29,28 +29,28 @@ export interface Report extends Surroundings {
 }
 
 const SHARES: Chart["figures"] = ["capturedRatio", "replicatedRatio", "endToEndRatio"];
-/** scenarios without one have no picture */
+/** The chart for each scenario that has one. */
 const CHARTS: Readonly<Record<string, Chart>> = {
-  insert: { title: "Inserts: share of the speed of bare SQLite", figures: SHARES },
-  update: { title: "Updates: share of the speed of bare SQLite", figures: SHARES },
-  latency: { title: "From commit to visible on another node", figures: ["visibleP50", "visibleP99"] },
-  backlog: { title: "Speed of a backlog, by its size", figures: ["catchUp"] },
-  "table-size": { title: "Updates in tables of different sizes", figures: ["replicated", "endToEnd"] },
+  insert: { title: "Insert throughput relative to bare SQLite", figures: SHARES },
+  update: { title: "Update throughput relative to bare SQLite", figures: SHARES },
+  latency: { title: "Latency from commit to visibility on another node", figures: ["visibleP50", "visibleP99"] },
+  backlog: { title: "Catch-up throughput by backlog size", figures: ["catchUp"] },
+  "table-size": { title: "Update throughput by table size", figures: ["replicated", "endToEnd"] },
   application: {
-    title: "99 of 100 commits of an application are faster than this (logarithmic)",
+    title: "Application commit latency, 99th percentile (logarithmic scale)",
     figures: ["bareP99", "commitP99"],
     logarithmicFrom: FIRST_OF_LATENCIES_MS,
   },
-  nodes: { title: "Speed with more nodes on the same two cores", figures: ["replicated", "endToEnd"] },
+  nodes: { title: "Throughput by number of nodes, all on the same two cores", figures: ["replicated", "endToEnd"] },
 };
 
-/** Keeps what a scenario gave, for the document. */
+/** Stores a scenario's report in docs/benchmarks/. */
 export async function saveReport(report: Report): Promise<void> {
   await mkdir(FOLDER, { recursive: true });
   await writeFile(join(FOLDER, `${report.scenario}.json`), `${JSON.stringify(report)}\n`);
 }
 
-/** Writes the tables of the documents, and the pictures, from everything that was kept. */
+/** Regenerates the charts, and the generated blocks of the documents, from all saved reports. */
 export async function writeDocument(): Promise<void> {
   const reports = await savedReports();
   for (const report of reports) {
@@ -61,7 +61,7 @@ export async function writeDocument(): Promise<void> {
   await promisify(execFile)(process.execPath, ["fmt", "--quiet", ...DOCUMENTS]);
 }
 
-/** SVG; undefined where the scenario has none. */
+/** Returns the report's chart as SVG, or undefined if the scenario has no chart. */
 export function picture({ scenario, results }: Report): string | undefined {
   const chart = CHARTS[scenario];
   return chart === undefined ? undefined : barChart(chart, results);
@@ -74,7 +74,7 @@ export async function savedReports(): Promise<Report[]> {
   }));
 }
 
-/** The document with the blocks of these reports filled in. */
+/** Returns the document with its generated blocks rendered from `reports`. */
 export function filled(document: string, reports: readonly Report[]): string {
   return document.replace(BLOCK, (_, kind: string, name: string) => {
     const report = reports.find(({ scenario }) => scenario === name);
@@ -94,12 +94,12 @@ function section(report: Report): string {
   const chart = CHARTS[scenario];
   const pictures = chart === undefined ? [] : [`![${chart.title}](benchmarks/${scenario}.svg)`];
   const made = `\`deno task bench --scenario ${scenario}\`, ${report.rounds} rounds on ${report.date}, ` +
-    `commit ${report.commit}${report.quick ? ", --quick: a first look" : ""}.`;
+    `commit ${report.commit}${report.quick ? ", with --quick (reduced workload)" : ""}.`;
   return [`${about} ${made}`, ...pictures, speedTable(results), costTable(results)].filter((part) => part !== "")
     .join("\n\n");
 }
 
-/** Each machine and set of versions that figures were made with, and for which scenarios. */
+/** Renders a table of the machines and software versions used, with the scenarios measured on each. */
 function machineTable(reports: readonly Report[]): string {
   const groups = new Map<string, string[]>();
   for (const { machine, versions, scenario } of reports) {

@@ -1,4 +1,4 @@
-/** What every scenario gets, and what several of them do. */
+/** Defines the scenario interface and the measurement steps that scenarios share. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Application, Spread, Work, Written } from "./application.ts";
 import { type Cluster, Database, type Node, TABLE } from "./cluster.ts";
@@ -10,47 +10,50 @@ import type { System } from "./systems.ts";
 export const NS_PER_SECOND = 1e9;
 export const NS_PER_MS = 1e6;
 const ARRIVAL_TIMEOUT_S = 900;
-/** how often a reader looks for the mark while a writer runs: it costs 1 % of a core */
+/** The interval at which a reader polls for the mark during a write. Polling uses about 1% of a core. */
 const MARK_PAUSE_S = 0.001;
-/** how often tables are compared */
+/** The interval between table comparisons. */
 const COMPARE_PAUSE_S = 0.05;
 const COMPARE_TIMEOUT_S = 60;
 const SAME_TIMEOUT_S = 300;
 const SAME_PAUSE_MS = 100;
-/** of text and blob; with the numbers a row has about 90 bytes */
+/** The combined size of a row's text and blob. With its numeric columns, a row is about 90 bytes. */
 export const ROW_SIZE = 72;
 const WARM_UP_ROWS = 20_000;
 const WARM_UP_SINGLE_ROWS = 500;
-/** Below the rows that are measured, which then are appended, as those of bare SQLite are. */
+/** Warm-up rows have lower IDs than measured rows, so measured rows are appended, as they are with bare SQLite. */
 const WARM_UP_FIRST = 1;
 export const FIRST = 100_001;
-/** ids of an application whose commits are watched, more of them than it gets done, and its pause between two, on average */
+/**
+ * The workload of the application whose commit latency is sampled: its first ID, more rows than it can write in the
+ * time allowed, and its average pause between commits.
+ */
 export const WATCHED_FIRST = 50_000_000;
 export const WATCHED_ROWS = 100_000;
 export const WATCHED_PAUSE_S = 0.002;
-/** Sums that differ when a row is missing, doubled or old, and that are exact in JSON. */
+/** Computes sums that change if a row is missing, duplicated or stale, and that JSON represents exactly. */
 export const STATE = `SELECT count(*), sum(number % 1000003), sum(length(name)), sum(length(data)) FROM ${TABLE}`;
 
 export interface Run {
   readonly systems: readonly System[];
   readonly rounds: number;
-  /** fewer rows, for a first look or for CI */
+  /** Uses fewer rows, for a quick estimate or for CI. */
   readonly quick: boolean;
-  /** sizes that take long too */
+  /** Includes the sizes that take a long time. */
   readonly large: boolean;
-  /** undefined where there is none */
+  /** Undefined if Litestream is not installed. */
   readonly litestream?: Litestream | undefined;
   say(line: string): void;
 }
 
 export interface Scenario {
   readonly name: string;
-  /** one sentence for the document */
+  /** A short description for the generated documentation. */
   readonly about: string;
   measure(run: Run): Promise<readonly Measurement[]>;
 }
 
-/** One result for each system, all systems in turn in each round. A system that fails in a round goes on in the next. */
+/** Measures every system in each round, and returns one result per system. A failed round does not stop the run. */
 export async function measureInTurn(
   run: Run,
   resultOf: (system: System) => Measurement,
@@ -98,12 +101,12 @@ export function work(count: number, more: Partial<Work> = {}): Work {
   };
 }
 
-/** Rows that updates and deletes need before they run. */
+/** Inserts the rows that an update or delete workload needs. */
 export async function prepare(app: Application, what: Work): Promise<void> {
   if (what.kind !== "insert") await app.fill(what);
 }
 
-/** Speed of bare SQLite, in a fresh database. @returns what it took */
+/** Runs the workload on a new database without Marmot and returns its timings. */
 export async function writeBare(what: Work, per: number, fill?: (app: Application) => Promise<void>): Promise<Written> {
   await using folder = await tempFolder();
   await using database = await Database.make(folder.file("bare.db"));
@@ -111,7 +114,7 @@ export async function writeBare(what: Work, per: number, fill?: (app: Applicatio
   return await database.app.write(what, per, 1);
 }
 
-/** Writes some rows, so that runtimes have compiled what they will run, and waits until they are everywhere. */
+/** Writes enough rows to warm up the JIT compilers, and waits until all nodes have them. */
 export async function warmUp(cluster: Cluster): Promise<void> {
   const { app } = cluster.node(0);
   const count = Math.max(100, Math.round(WARM_UP_ROWS * cluster.system.share));
@@ -124,13 +127,13 @@ export async function warmUp(cluster: Cluster): Promise<void> {
 
 export interface Replicated {
   readonly written: Written;
-  /** when the last row was there too, at each other node */
+  /** The time at which the last row became visible on each of the other nodes. */
   readonly visible: readonly number[];
-  /** largest WAL of the writer's database seen, in bytes */
+  /** The largest observed size of the writer's WAL, in bytes. */
   readonly wal: number;
 }
 
-/** Writes on the first node at full speed, and waits until everything is at all others. */
+/** Writes on the first node at full speed and waits until all other nodes have the rows. */
 export async function writeReplicated(cluster: Cluster, what: Work, per: number, mark: number): Promise<Replicated> {
   const first = cluster.node(0);
   const others = cluster.nodes.slice(1);
@@ -144,15 +147,15 @@ export async function writeReplicated(cluster: Cluster, what: Work, per: number,
   const state = await first.app.rows(STATE);
   const visible = await Promise.all(others.map(async (node, place) => {
     const atMark = watched[place]?.seen.at(-1)?.[1];
-    if (!watched[place]?.reached || atMark === undefined) throw new Error(`rows never arrived at ${node.name}`);
+    if (!watched[place]?.reached || atMark === undefined) throw new Error(`Timed out replicating rows to ${node.name}`);
     const compared = await arrived(node, state);
-    // With one shard the mark is the last to arrive, and seen sooner. With several, rows may come after it.
+    // With one shard, the mark arrives last and is polled more often. With several, rows can arrive after the mark.
     return cluster.shards === 1 ? atMark : compared;
   }));
   return { written, visible, wal };
 }
 
-/** @returns of each row, how long after its commit it was first seen; ids grow from `first` on */
+/** Returns the time from each row's commit until it was first observed. IDs must increase by one from `first`. */
 export function arrivals(
   first: number,
   ends: readonly number[],
@@ -163,31 +166,31 @@ export function arrivals(
   for (const [place, end] of ends.entries()) {
     while (look < seen.length && (seen[look]?.[0] ?? 0) < first + place) look++;
     const at = seen[look]?.[1];
-    if (at === undefined) throw new Error(`row ${first + place} never arrived`);
+    if (at === undefined) throw new Error(`Row ${first + place} was not replicated`);
     delays.push(at - end);
   }
   return delays;
 }
 
-/** Waits until a node's table is in this state. @returns when the read that saw it began */
+/** Waits until the node's table has the given checksum, and returns the time at which the matching read started. */
 export async function arrived(node: Node, state: readonly unknown[][]): Promise<number> {
   const at = await node.reader.equal(STATE, state[0] ?? [], COMPARE_PAUSE_S, COMPARE_TIMEOUT_S);
-  if (at === null) throw new Error(`${node.name} does not get the same rows: ${await node.reader.rows(STATE)}`);
+  if (at === null) throw new Error(`The rows on ${node.name} did not converge: ${await node.reader.rows(STATE)}`);
   return at;
 }
 
-/** Waits until both have the same rows. */
+/** Waits until both nodes have the same rows. */
 export async function same(one: Node, other: Node): Promise<void> {
   const started = await one.app.now();
   while (JSON.stringify(await one.app.rows(STATE)) !== JSON.stringify(await other.app.rows(STATE))) {
     if (await one.app.now() - started > SAME_TIMEOUT_S * NS_PER_SECOND) {
-      throw new Error(`${one.name} and ${other.name} don't become the same`);
+      throw new Error(`The rows on ${one.name} and ${other.name} did not converge`);
     }
     await sleep(SAME_PAUSE_MS);
   }
 }
 
-/** Looks at the size of the WAL now and then; the answer stops and gives the largest. */
+/** Samples the WAL size periodically. The returned function stops sampling and returns the maximum. */
 function watchWal(node: Node): () => Promise<number> {
   let largest = 0;
   const look = async () => {

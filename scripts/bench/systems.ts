@@ -1,4 +1,4 @@
-/** What is measured: Marmot as it is here, on each runtime; a compiled one; another checkout; a Go predecessor. */
+/** Defines the systems to benchmark: this checkout on each runtime, an executable, another checkout or a Go version. */
 import { execFile } from "node:child_process";
 import { readFile, writeFile } from "node:fs/promises";
 import { resolve } from "node:path";
@@ -8,14 +8,14 @@ import { promisify } from "node:util";
 import { BUN_VERSION, bunProgram } from "../test_runtimes.ts";
 
 const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
-/** The predecessor deletes the oldest messages beyond this many, delivered or not. */
+/** The Go predecessor deletes the oldest messages beyond this limit, even if they have not been delivered. */
 const PEER_STREAM_ENTRIES = 100_000_000;
-/** A peer that moves some hundred rows a second gets this share of the rows. */
+/** The Go predecessor replicates only a few hundred rows per second, so it gets this fraction of the workload. */
 const PEER_SHARE_OF_ROWS = 1 / 50;
 
 export interface NodeOptions {
   readonly database: string;
-  /** 1, 2, … */
+  /** The node number, starting at 1. */
   readonly number: number;
   readonly brokerUrl: string;
   readonly shards: number;
@@ -23,11 +23,11 @@ export interface NodeOptions {
 
 export interface System {
   readonly name: string;
-  /** of the rows of a scenario, how many this system gets */
+  /** The fraction of a scenario's rows that this system gets. */
   readonly share: number;
-  /** tells by its own tables whether everything was published */
+  /** True if the system's change log tables show whether all changes have been published. */
   readonly drains: boolean;
-  /** The command line of one node, program first; writes its configuration if it needs one. */
+  /** Returns the command line that starts a node, after writing its configuration file if it needs one. */
   command(node: NodeOptions): Promise<readonly string[]>;
 }
 
@@ -43,7 +43,7 @@ function marmot(name: string, program: readonly string[]): System {
   };
 }
 
-/** As that checkout's `deno task start` does it, with its flags for V8. */
+/** Returns the command that runs a checkout with the same V8 flags as its `deno task start`. */
 async function denoCommand(folder: string): Promise<string[]> {
   const config = `${folder}/deno.json`;
   const flags = (await readFile(config, "utf8")).match(/--v8-flags=[^" ]+(?=[^"]*scripts\/start\.ts)/) ?? [];
@@ -59,18 +59,24 @@ export async function onBun(): Promise<System> {
   return marmot(`Marmot, Bun ${BUN_VERSION}`, [await bunProgram(), `${PROJECT}cli.ts`]);
 }
 
-/** A compiled Marmot. */
+/** Describes a compiled Marmot executable. */
 export function compiled(path: string): System {
   return marmot(`Marmot, ${path}`, [resolve(path)]);
 }
 
-/** Another checkout of this project, on Deno. @param text NAME=FOLDER */
+/**
+ * Describes another checkout of this project, run on Deno.
+ * @param text The option value, NAME=FOLDER.
+ */
 export async function checkout(text: string): Promise<System> {
   const [name, folder] = named(text, "--checkout");
   return marmot(name, await denoCommand(resolve(folder)));
 }
 
-/** A Go predecessor's program. @param text NAME=PATH */
+/**
+ * Describes an executable of the Go predecessor.
+ * @param text The option value, NAME=PATH.
+ */
 export async function peer(text: string): Promise<System> {
   const [name, path] = named(text, "--peer");
   const program = resolve(path);
@@ -78,7 +84,7 @@ export async function peer(text: string): Promise<System> {
     error
   );
   if (!/-config\b/.test(`${stdout ?? ""}${stderr ?? ""}`)) {
-    throw new Error(`Cannot measure ${path}: it has no option -config. Give the program of a Go predecessor.`);
+    throw new Error(`Cannot measure ${path}: it has no -config option. Pass an executable of the Go predecessor.`);
   }
   return {
     name,
@@ -92,7 +98,7 @@ export async function peer(text: string): Promise<System> {
   };
 }
 
-/** TOML of the predecessor 0.8 and of its fork. */
+/** Returns a TOML configuration for version 0.8 of the Go predecessor and for its fork. */
 function peerConfiguration({ database, number, brokerUrl, shards }: NodeOptions): string {
   return [
     `db_path = ${JSON.stringify(database)}`,
@@ -118,6 +124,6 @@ function peerConfiguration({ database, number, brokerUrl, shards }: NodeOptions)
 
 function named(text: string, option: string): [name: string, path: string] {
   const at = text.indexOf("=");
-  if (at <= 0) throw new Error(`Cannot read ${option} ${text}: it is NAME=PATH`);
+  if (at <= 0) throw new Error(`Cannot parse ${option} ${text}: expected NAME=PATH.`);
   return [text.slice(0, at), text.slice(at + 1)];
 }

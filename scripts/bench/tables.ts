@@ -1,4 +1,4 @@
-/** Results as Markdown tables: one of speed, one of cost. */
+/** Renders benchmark results as Markdown tables, one for performance and one for resource usage. */
 import { type Cost, type FigureName, FIGURES, median, type Result } from "./results.ts";
 
 const SHARE_DIGITS = 1;
@@ -23,7 +23,7 @@ export function speedTable(results: readonly Result[]): string {
   return table(["", "system", ...(withRows ? ["rows"] : []), ...heads], lines);
 }
 
-/** The figure that this one is the ratio to bare SQLite of; both share a column. */
+/** For a ratio to bare SQLite, returns the throughput figure that it is derived from. The two share a column. */
 function ratioOf(name: FigureName): FigureName | undefined {
   const found = name.endsWith("Ratio") ? name.slice(0, -"Ratio".length) : undefined;
   return found !== undefined && found in FIGURES ? found as FigureName : undefined;
@@ -37,7 +37,7 @@ function cell(name: FigureName, figures: Result["figures"]): string {
 }
 
 export function costTable(results: readonly Result[]): string {
-  const heads = ["CPU: nodes", "broker", "applications", "bytes sent to the broker", "by it"];
+  const heads = ["CPU: nodes", "broker", "applications", "broker bytes in", "broker bytes out"];
   const measured = results.filter(({ costs }) => costs.length > 0);
   const lines = measured.map(({ variant, system, costs }) => [
     variant,
@@ -50,10 +50,10 @@ export function costTable(results: readonly Result[]): string {
     significant(median(costs.map((cost) => cost.foreignCores))),
   ]);
   if (lines.length === 0) return "";
-  return table(["per 1,000 rows", "system", ...heads, "peak memory", "cores that others used meanwhile"], lines);
+  return table(["per 1,000 rows", "system", ...heads, "peak memory", "unrelated load, cores"], lines);
 }
 
-/** Of processes whose name begins so, in order. */
+/** Formats the median CPU time of each process whose name starts with `kind`, excluding readers. */
 function cpuShown(costs: readonly Cost[], kind: string): string {
   const names = Object.keys(costs[0]?.cpu ?? {}).filter((name) => name.startsWith(kind) && !name.endsWith("reader"));
   const values = names.map((name) => significant(median(costs.map((cost) => (cost.cpu[name] ?? NaN) * 1000))));
@@ -66,7 +66,7 @@ function memoryShown(costs: readonly Cost[]): string {
     .join(", ") + " MB";
 }
 
-/** The median, and what the rounds were between. */
+/** Formats the median, followed by the range if there is more than one value. */
 export function spread(values: readonly number[], unit: string): string {
   if (values.length === 0) return "";
   const shown = (value: number) => format(value, unit);

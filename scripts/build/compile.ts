@@ -1,4 +1,4 @@
-/** From sources to an executable: one bundle, then `deno compile` or Bun's compiler, with nats-server inside. */
+/** Bundles the source and compiles it with Deno or Bun into an executable that embeds nats-server. */
 import { execFile } from "node:child_process";
 import { access, copyFile, mkdir, rename, rm, writeFile } from "node:fs/promises";
 import { dirname, join, resolve } from "node:path";
@@ -9,15 +9,15 @@ import { isNative, type RuntimeName, type Target } from "./targets.ts";
 
 const COMPILE_TIMEOUT_MS = 600_000;
 const OUTPUT_LIMIT_BYTES = 16 * 1024 * 1024;
-/** as the bundler names it, after cli.ts */
+/** The bundler derives this name from cli.ts. */
 const BUNDLE = "cli.js";
 
-/** Beside the bundle; src/broker/server/bundled_binary.ts reads them there. */
+/** The files embedded next to the bundle, where src/broker/server/bundled_binary.ts reads them. */
 const INSIDE = ["nats-server", "nats-server.json"];
 
 /**
- * The Deno binary may do everything. It has to run programs, which may do so anyhow, and without all permissions SQLite can't
- * rebuild a database (VACUUM), nor open one in /dev/shm.
+ * The Deno executable has all permissions. It must start subprocesses, which are not sandboxed anyway, and with fewer
+ * permissions SQLite cannot run VACUUM or open a database in /dev/shm.
  */
 const PERMISSIONS = ["--allow-all", "--no-prompt"];
 
@@ -25,9 +25,9 @@ export interface Runtime {
   readonly name: RuntimeName;
   readonly version: string;
   readonly sqlite: string;
-  /** V8 or JavaScriptCore */
+  /** The version of V8 or JavaScriptCore. */
   readonly engine: string;
-  /** its program, on this machine */
+  /** The path of the runtime's executable on this machine. */
   readonly program: string;
 }
 
@@ -38,7 +38,7 @@ export interface Parts {
 
 const run = promisify(execFile);
 
-/** The runtime whose compiler is used. With DENORT_BIN, the Deno beside that file, since both have to be of one version. */
+/** Finds the runtime to compile with. If DENORT_BIN is set, prefers the Deno next to it, as versions must match. */
 export async function compilingRuntime(name: RuntimeName): Promise<Runtime> {
   const program = name === "bun" ? await bunProgram() : await compilingDeno();
   const script = `import { DatabaseSync } from "node:sqlite"; import { versions } from "node:process";
@@ -46,7 +46,9 @@ export async function compilingRuntime(name: RuntimeName): Promise<Runtime> {
     console.log(JSON.stringify({ version: versions.${name}, sqlite, engine: versions.v8 ?? versions.webkit }));`;
   const { stdout } = await run(program, name === "bun" ? ["-e", script] : ["eval", "--quiet", script]);
   const found: Pick<Runtime, "version" | "sqlite" | "engine"> = JSON.parse(stdout);
-  if (name === "bun" && found.version !== BUN_VERSION) throw new Error(`Cannot build: Bun ${found.version} came up`);
+  if (name === "bun" && found.version !== BUN_VERSION) {
+    throw new Error(`Cannot build: expected Bun ${BUN_VERSION}, found ${found.version}.`);
+  }
   return { name, program, ...found };
 }
 
@@ -57,7 +59,10 @@ async function compilingDeno(): Promise<string> {
   return await access(beside).then(() => beside, () => process.execPath);
 }
 
-/** @param staging a folder of its own, made empty first; nothing else gets into the executable */
+/**
+ * Compiles the executable and moves it to `output`.
+ * @param staging A dedicated directory, which is emptied first. Only its contents end up in the executable.
+ */
 export async function compile(
   runtime: Runtime,
   target: Target,
@@ -67,15 +72,15 @@ export async function compile(
 ): Promise<void> {
   await rm(staging, { recursive: true, force: true });
   await mkdir(staging, { recursive: true });
-  // In pieces a command loads its own only, and V8 knows constants of modules that are not wrapped for that: a node takes 7 % less
-  // CPU for a row. Bun's compiler joins all again.
+  // With code splitting, each command loads only its own chunks, and modules need no lazy wrappers that hide their
+  // constants from V8. This saves 7% of CPU time per row. Bun's compiler would merge the chunks again.
   const pieces = runtime.name === "deno"
     ? ["--code-splitting", `--outdir=${staging}`]
     : [`--output=${join(staging, BUNDLE)}`];
   await run(process.execPath, ["bundle", "--quiet", "--platform=deno", ...pieces, "cli.ts"]);
   await copyFile(parts.natsServer, join(staging, "nats-server"));
   await writeFile(join(staging, "nats-server.json"), JSON.stringify(parts.natsServerRecord));
-  // Under the name that the program shall have: Bun puts it into its messages.
+  // Compile under the final name, because Bun includes it in messages.
   const made = target.platform === "win32" ? "marmot.exe" : "marmot";
   const args = runtime.name === "deno" ? denoArguments(target, made) : bunArguments(target, made);
   const options = { cwd: staging, timeout: COMPILE_TIMEOUT_MS, maxBuffer: OUTPUT_LIMIT_BYTES };
@@ -87,10 +92,10 @@ export async function compile(
 }
 
 /**
- * What V8 may keep: MB of one semi-space of the young generation, and by how much the old one grows before it is
- * collected. V8's own choices cost a third more memory at a large backlog; with a smaller young generation, batches
- * outlive it (measured: 2 MB, the receiver takes 20 to 25 % more CPU for a row, and up to 35 MB more memory). Buffers that
- * a thread of its own gives back stay with the process for longer: some 15 MB at full speed.
+ * V8 heap settings: the semi-space size of the young generation in MB, and how much the old generation grows between
+ * collections. V8's defaults use a third more memory with a large backlog. With a smaller young generation, batches
+ * survive into the old one: at 2 MB, the receiver used 20 to 25% more CPU per row and up to 35 MB more memory.
+ * Concurrent sweeping keeps freed buffers in the process longer, which costs about 15 MB at full speed.
  */
 const HEAP = "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50,--no-concurrent-array-buffer-sweeping";
 
@@ -98,7 +103,7 @@ function denoArguments(target: Target, made: string): string[] {
   if (target.deno === undefined) {
     throw new Error(`Cannot compile for ${target.name}: Deno has no runtime for it. Use --runtime bun.`);
   }
-  // Its code cache would be a file in the folder for temporary files, which others can foresee.
+  // Disable the code cache, which would be a file with a predictable name in the shared temporary directory.
   const plain = ["--quiet", "--no-check", "--no-config", "--no-lock", "--no-code-cache"];
   const cross = isNative(target) ? [] : ["--target", target.deno];
   const include = INSIDE.flatMap((name) => ["--include", name]);
@@ -107,7 +112,7 @@ function denoArguments(target: Target, made: string): string[] {
 
 function bunArguments(target: Target, made: string): string[] {
   const cross = isNative(target) ? [] : [`--target=${target.bun}`];
-  // Otherwise the binary would read these from the folder it is started in.
+  // By default, the executable would load these files from its working directory.
   const unread = ["dotenv", "bunfig", "tsconfig", "package-json"].map((name) => `--no-compile-autoload-${name}`);
   const include = INSIDE.flatMap((name) => ["--asset", name]);
   return ["build", "--compile", ...unread, ...cross, ...include, "--outfile", made, BUNDLE];
@@ -115,8 +120,8 @@ function bunArguments(target: Target, made: string): string[] {
 
 function explain({ name, version }: Runtime, output: string): string {
   if (name === "deno" && /denort|download|dns error|error sending request/i.test(output)) {
-    return `Cannot compile with Deno ${version}: its runtime can't be downloaded. Name one with DENORT_BIN; on Linux x64, ` +
-      `\`deno run --allow-all scripts/denort.ts\` makes one for tests.\n${output}`;
+    return `Cannot compile with Deno ${version}: its runtime could not be downloaded. Set DENORT_BIN to a local copy. ` +
+      `On Linux x64, \`deno run --allow-all scripts/denort.ts\` creates one for testing.\n${output}`;
   }
   return `Cannot compile with ${name} ${version}: ${output}`;
 }

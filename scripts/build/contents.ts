@@ -1,4 +1,4 @@
-/** What is inside a binary, with licences: the runtime, npm packages, nats-server and its Go modules. */
+/** Lists an executable's components and their licences: the runtime, npm packages, nats-server and its Go modules. */
 import { execFile } from "node:child_process";
 import { readdir, readFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
@@ -12,11 +12,11 @@ import type { GoBuildInfo } from "./go_build_info.ts";
 export interface Component {
   readonly name: string;
   readonly version: string;
-  /** SPDX expression */
+  /** An SPDX licence expression. */
   readonly licence: string;
-  /** package URL */
+  /** The package URL. */
   readonly purl: string;
-  /** the licence, as its authors give it */
+  /** The licence text as published by the authors. */
   readonly text: string;
 }
 
@@ -26,7 +26,10 @@ interface LockFile {
 
 const run = promisify(execFile);
 
-/** All of it, Marmot first. @throws Error when the licence of something can't be told */
+/**
+ * Lists all components, starting with Marmot.
+ * @throws Error if a component's licence cannot be identified.
+ */
 export async function componentsOf(runtime: Runtime, natsServer: GoBuildInfo): Promise<Component[]> {
   const text = await readFile("LICENSE", "utf8");
   const marmot = { name: "marmot", version: VERSION, licence: "MIT", purl: `pkg:generic/marmot@${VERSION}`, text };
@@ -35,7 +38,7 @@ export async function componentsOf(runtime: Runtime, natsServer: GoBuildInfo): P
 
 async function runtimeComponents({ name, version, sqlite, engine }: Runtime): Promise<Component[]> {
   const text = await readFile(join("packaging", "licences", `${name}.txt`), "utf8");
-  const inside = `See the notice of ${name}.\n`;
+  const inside = `See the notice for ${name}.\n`;
   const [engineName, licence] = name === "deno" ? ["v8", "BSD-3-Clause"] : ["JavaScriptCore", "LGPL-2.0-or-later"];
   return [
     { name, version, licence: "MIT", purl: `pkg:generic/${name}@${version}`, text },
@@ -44,14 +47,14 @@ async function runtimeComponents({ name, version, sqlite, engine }: Runtime): Pr
   ];
 }
 
-/** What package.json asks for, and what that needs, as the lock file has it. */
+/** Lists the dependencies in package.json and their transitive dependencies, as resolved in deno.lock. */
 async function npmComponents(): Promise<Component[]> {
   const { dependencies }: { dependencies: Record<string, string> } = JSON.parse(await readFile("package.json", "utf8"));
   const { npm }: LockFile = JSON.parse(await readFile("deno.lock", "utf8"));
-  // Keys are `name@version`, with `_` and the peers it was resolved with.
+  // Keys have the form `name@version`, optionally followed by `_` and the resolved peer dependencies.
   const locked = new Map(Object.keys(npm).map((key) => [/^(@?[^@]+)@/.exec(key)?.[1] ?? key, key]));
   const found = new Map<string, Component>();
-  // types are for whoever checks a program that uses the library
+  // Type packages are only used to check programs that import the library, and are not in the executable.
   const waiting = Object.keys(dependencies).filter((name) => !name.startsWith("@types/"));
   for (let name = waiting.pop(); name !== undefined; name = waiting.pop()) {
     const key = locked.get(name);
@@ -72,7 +75,7 @@ async function npmComponent(name: string, version: string): Promise<Component> {
   return { name, version, licence: license ?? spdxOf(text, name), purl, text };
 }
 
-/** The modules that the linker named in the program, from Go's own cache or its proxy, and Go's library. */
+/** Lists the linked Go modules and the Go standard library. Licences come from Go's module cache or proxy. */
 export async function goComponents({ go, modules }: GoBuildInfo): Promise<Component[]> {
   const components: Component[] = [];
   for (const { path, version } of modules) {
@@ -92,16 +95,16 @@ export async function goComponents({ go, modules }: GoBuildInfo): Promise<Compon
 
 async function licenceText(folder: string): Promise<string> {
   const name = (await readdir(folder)).find((found) => /^(licen[cs]e|copying)(\.|$)/i.test(found));
-  if (name === undefined) throw new Error(`Cannot tell the licence of what is in ${folder}: it has no LICENSE file.`);
+  if (name === undefined) throw new Error(`Cannot identify the licence of ${folder}: it has no LICENSE file.`);
   return await readFile(join(folder, name), "utf8");
 }
 
-/** By the words that are in each copy of a licence. */
+/** Identifies a licence by its characteristic phrases. */
 function spdxOf(text: string, name: string): string {
   if (/Apache License,?\s+Version 2\.0/.test(text)) return "Apache-2.0";
   if (/Permission is hereby granted, free of charge/.test(text)) return "MIT";
   if (/Redistribution and use in source and binary forms/.test(text)) {
     return /Neither the name/.test(text) ? "BSD-3-Clause" : "BSD-2-Clause";
   }
-  throw new Error(`Cannot tell the licence of ${name} by its text. Add its words to scripts/build/contents.ts.`);
+  throw new Error(`Cannot identify the licence of ${name} from its text. Add a pattern to scripts/build/contents.ts.`);
 }

@@ -1,10 +1,10 @@
-/** What the Go linker writes into each program: version of Go, modules, settings of the build. */
+/** Reads the build information that the Go linker embeds in an executable: Go version, modules and build settings. */
 import { Buffer } from "node:buffer";
 
 const MAGIC = "\xff Go buildinf:";
-/** magic, pointer size, flags and padding */
+/** The header consists of the magic string, pointer size, flags and padding. */
 const HEADER_BYTES = 32;
-/** around the modules' text */
+/** The size of the sentinel before and after the module information. */
 const SENTINEL_BYTES = 16;
 
 export interface GoModule {
@@ -13,15 +13,15 @@ export interface GoModule {
 }
 
 export interface GoBuildInfo {
-  /** such as "go1.26.8" */
+  /** The Go version, for example "go1.26.8". */
   readonly go: string;
-  /** the program's own module first */
+  /** The linked modules, starting with the main module. */
   readonly modules: readonly GoModule[];
-  /** such as CGO_ENABLED → 0 */
+  /** The build settings, for example CGO_ENABLED=0. */
   readonly settings: ReadonlyMap<string, string>;
 }
 
-/** @returns undefined when it is no program of Go */
+/** Parses the build information. Returns undefined if `program` is not a Go executable. */
 export function goBuildInfo(program: Uint8Array): GoBuildInfo | undefined {
   const bytes = Buffer.from(program.buffer, program.byteOffset, program.length);
   const at = bytes.indexOf(Buffer.from(MAGIC, "latin1"));
@@ -42,7 +42,7 @@ export function goBuildInfo(program: Uint8Array): GoBuildInfo | undefined {
   };
 }
 
-/** A length as a varint, then as many bytes. */
+/** Reads a byte string that is prefixed with its length as a varint. */
 function readString(bytes: Buffer, start: number): { value: Buffer; end: number } {
   let length = 0;
   let at = start;

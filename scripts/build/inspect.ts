@@ -1,22 +1,25 @@
-/** Looks into an executable, for another machine too: what it runs on, and that nats-server is whole in it. */
+/** Checks an executable's target platform and embedded nats-server without running it, so cross builds work too. */
 import { Buffer } from "node:buffer";
 import type { Target } from "./targets.ts";
 
-/** e_machine of ELF, cputype of Mach-O, Machine of PE */
+/** The architecture codes of each format: e_machine in ELF, cputype in Mach-O and Machine in PE. */
 const MACHINES = {
   elf: { x64: 0x3e, arm64: 0xb7 },
   macho: { x64: 0x01000007, arm64: 0x0100000c },
   pe: { x64: 0x8664, arm64: 0xaa64 },
 } as const;
 const FORMATS: Readonly<Record<string, keyof typeof MACHINES>> = { linux: "elf", darwin: "macho", win32: "pe" };
-/** where the DOS header of a PE file says that its own begins */
+/** The offset of the DOS header field that points to the PE header. */
 const PE_HEADER_AT = 0x3c;
-/** program headers of ELF64: where, their size, their number; the kind that names the loader */
+/** The ELF64 offsets of e_phoff and e_phentsize (which e_phnum follows), and the PT_INTERP segment type. */
 const ELF_PROGRAM_HEADERS_AT = 0x20;
 const ELF_HEADER_SIZE_AT = 0x36;
 const ELF_INTERPRETER = 3;
 
-/** @throws Error when it is not an executable for the target with this nats-server inside */
+/**
+ * Validates a built executable.
+ * @throws Error if it is not built for `target`, or does not embed this nats-server and its digest.
+ */
 export function checkExecutable(
   program: Uint8Array,
   target: Target,
@@ -25,7 +28,7 @@ export function checkExecutable(
 ): void {
   const bytes = Buffer.from(program.buffer, program.byteOffset, program.length);
   const wrong = wrongMachine(bytes, target) ?? wrongContent(bytes, natsServer, record.sha256);
-  if (wrong !== undefined) throw new Error(`Cannot use what was built for ${target.name}: ${wrong}.`);
+  if (wrong !== undefined) throw new Error(`Cannot use the executable built for ${target.name}: ${wrong}.`);
 }
 
 function wrongMachine(bytes: Buffer, target: Target): string | undefined {
@@ -34,7 +37,7 @@ function wrongMachine(bytes: Buffer, target: Target): string | undefined {
   const wanted = format === undefined ? undefined : MACHINES[format][target.arch === "arm64" ? "arm64" : "x64"];
   if (found?.format !== format || found?.machine !== wanted) {
     return `it is ${
-      found === undefined ? "no executable" : `${found.format} for machine 0x${found.machine.toString(16)}`
+      found === undefined ? "not an executable" : `${found.format} for machine 0x${found.machine.toString(16)}`
     }`;
   }
   if (format !== "elf") return undefined;
@@ -52,7 +55,7 @@ function machineOf(bytes: Buffer): { format: keyof typeof MACHINES; machine: num
   return { format: "pe", machine: bytes.readUInt16LE(header + 4) };
 }
 
-/** Such as /lib64/ld-linux-x86-64.so.2. */
+/** Returns the path of the dynamic loader, for example /lib64/ld-linux-x86-64.so.2. */
 function elfLoader(bytes: Buffer): string {
   const start = Number(bytes.readBigUInt64LE(ELF_PROGRAM_HEADERS_AT));
   const size = bytes.readUInt16LE(ELF_HEADER_SIZE_AT);
@@ -67,6 +70,6 @@ function elfLoader(bytes: Buffer): string {
 }
 
 function wrongContent(bytes: Buffer, natsServer: Uint8Array, sha256: string): string | undefined {
-  if (!bytes.includes(natsServer)) return "nats-server is not whole in it";
-  return bytes.includes(sha256) ? undefined : "it does not know the digest of its nats-server";
+  if (!bytes.includes(natsServer)) return "it does not contain the complete nats-server";
+  return bytes.includes(sha256) ? undefined : "it does not contain the digest of its nats-server";
 }

@@ -1,4 +1,4 @@
-/** What a build came to: dist/manifest.json, the notices of licences, and a bill of materials (CycloneDX). */
+/** Generates build metadata: dist/manifest.json, licence notices and a CycloneDX bill of materials. */
 import { createHash } from "node:crypto";
 import { readFile, stat, writeFile } from "node:fs/promises";
 import { basename } from "node:path";
@@ -9,7 +9,7 @@ const MANIFEST = "dist/manifest.json";
 
 export interface FileFacts {
   readonly file: string;
-  /** bytes */
+  /** The size in bytes. */
   readonly size: number;
   readonly sha256: string;
 }
@@ -38,7 +38,7 @@ export async function fileFacts(path: string): Promise<FileFacts> {
   return { file: basename(path), size: (await stat(path)).size, sha256: digest };
 }
 
-/** In the place of an earlier build of the same file. */
+/** Adds a build to the manifest, replacing any earlier build of the same file. */
 export async function addToManifest(build: Build): Promise<void> {
   const before: Manifest = JSON.parse(await readFile(MANIFEST, "utf8").catch(() => `{"builds":[]}`));
   const kept = before.marmot === VERSION ? before.builds.filter(({ file }) => file !== build.file) : [];
@@ -46,7 +46,7 @@ export async function addToManifest(build: Build): Promise<void> {
   await writeFile(MANIFEST, `${JSON.stringify({ marmot: VERSION, builds }, null, 2)}\n`);
 }
 
-/** Licences that were given word for word by several are there once. */
+/** Renders the licence notices. Components with identical licence texts share one entry. */
 export function notices(components: readonly Component[]): string {
   const byText = new Map<string, Component[]>();
   for (const component of components) {
@@ -57,10 +57,10 @@ export function notices(components: readonly Component[]): string {
     const names = owners.map(({ name, version, licence }) => `${name} ${version} (${licence})`);
     return `${names.join("\n")}\n\n${text}\n`;
   });
-  return `What is inside this program, and its licences.\n\n${parts.join(`\n${"-".repeat(80)}\n\n`)}`;
+  return `Components of this program and their licences.\n\n${parts.join(`\n${"-".repeat(80)}\n\n`)}`;
 }
 
-/** https://cyclonedx.org/docs/1.6/json/ */
+/** Renders a bill of materials in CycloneDX format. See https://cyclonedx.org/docs/1.6/json/. */
 export function billOfMaterials(build: FileFacts, [marmot, ...inside]: readonly Component[]): string {
   const component = (type: string, { name, version, licence, purl }: Component) => ({
     type,
@@ -70,7 +70,7 @@ export function billOfMaterials(build: FileFacts, [marmot, ...inside]: readonly 
     licenses: [{ expression: licence }],
     purl,
   });
-  if (marmot === undefined) throw new Error("Cannot list the contents of nothing");
+  if (marmot === undefined) throw new Error("Cannot create a bill of materials: the component list is empty.");
   const program = { ...component("application", marmot), hashes: [{ alg: "SHA-256", content: build.sha256 }] };
   const bom = {
     bomFormat: "CycloneDX",

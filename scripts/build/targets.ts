@@ -1,18 +1,18 @@
-/** The machines that a binary of Marmot is made for, as each tool names them. */
+/** Defines the platforms that Marmot is built for, and the name of each platform in Deno, Bun and Go. */
 import { arch, platform } from "node:process";
 
 export type RuntimeName = "deno" | "bun";
 
 export interface Target {
   readonly name: string;
-  /** undefined where Deno has no runtime for it */
+  /** Undefined if Deno does not support the platform. */
   readonly deno?: string;
   readonly bun: string;
   readonly go: { readonly os: string; readonly arch: string };
-  /** as node:process names them */
+  /** The platform and architecture as node:process reports them. */
   readonly platform: string;
   readonly arch: string;
-  /** musl instead of glibc */
+  /** True if the target uses musl instead of glibc. */
   readonly musl?: boolean;
 }
 
@@ -50,17 +50,20 @@ export const TARGETS: readonly Target[] = [
   },
 ];
 
-/** @param name undefined for this machine @throws Error that lists the names */
+/**
+ * Finds a target by name, or the target for this machine if `name` is undefined.
+ * @throws Error that lists the valid names.
+ */
 export function findTarget(name: string | undefined): Target {
   const found = TARGETS.find((target) => name === undefined ? isNative(target) : target.name === name);
   if (found !== undefined) return found;
   const names = TARGETS.map((target) => target.name).join(", ");
   throw new Error(
-    `Cannot build for ${name ?? `${platform} ${arch}`}: it is no target. Give --target with one of ${names}.`,
+    `Cannot build for ${name ?? `${platform} ${arch}`}: unknown target. Use --target with one of ${names}.`,
   );
 }
 
-/** Whether this machine runs what is built for it; a musl binary runs on its own kind of Linux only. */
+/** Returns true if this machine can run the target's executables. A musl target never counts as native. */
 export function isNative(target: Target): boolean {
   return target.platform === platform && target.arch === arch && target.musl !== true;
 }

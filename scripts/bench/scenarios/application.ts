@@ -1,4 +1,4 @@
-/** What a node's own application feels of Marmot: how long its commits take, and how often it is refused. */
+/** Measures how replication affects a local application: its commit latency and its rate of SQLITE_BUSY errors. */
 import { Application } from "../application.ts";
 import { Database, startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
@@ -21,24 +21,24 @@ import type { System } from "../systems.ts";
 const SECONDS = 10;
 const QUICK_SECONDS = 4;
 const PER_TRANSACTION = 100;
-/** ids of the two who write at full speed */
+/** The first row ID of each full-speed writer. */
 const FULL_SPEED_FIRST = [10_000_000, 20_000_000] as const;
-/** what one writer at full speed gets; each piece is one request, until the time is over */
+/** The rows per request to a full-speed writer. Requests repeat until the measurement ends. */
 const PIECE_ROWS = 20_000;
 
-/** who writes at full speed */
-type Load = "the other node" | "both nodes" | "nobody";
+/** The nodes that write at full speed. */
+type Load = "the other node" | "both nodes" | "none";
 
 export const APPLICATION: Scenario = {
   name: "application",
-  about: "Commits of an application (about 400 a second, one row each) while nodes write at full speed.",
+  about: "Commit latency of an application that writes about 400 single-row transactions per second under load.",
   measure: async (run) => {
     const results: Measurement[] = [];
-    for (const load of ["nobody", "the other node", "both nodes"] as const) {
+    for (const load of ["none", "the other node", "both nodes"] as const) {
       results.push(
         ...await measureInTurn(
           run,
-          (system) => new Measurement("application", system.name, `at full speed: ${load}`, 0),
+          (system) => new Measurement("application", system.name, `full-speed writers: ${load}`, 0),
           (result, system) => measureRound(result, system, load, secondsOf(run)),
         ),
       );
@@ -51,7 +51,7 @@ function secondsOf(run: Run): number {
   return run.quick ? QUICK_SECONDS : SECONDS;
 }
 
-/** Writes piece after piece until told to stop; the answer ends it. */
+/** Writes batches continuously. The returned function stops the writer and returns the number of rows written. */
 function fullSpeed(app: Application, first: number): () => Promise<number> {
   let stopped = false;
   const writing = (async () => {
@@ -68,7 +68,7 @@ function fullSpeed(app: Application, first: number): () => Promise<number> {
   };
 }
 
-/** The same on a database of its own; "the other node" is then nobody. */
+/** Runs the same workload without Marmot. There is no other node, so only a local writer adds load. */
 async function measureBare(load: Load, seconds: number): Promise<{ p50: number; p99: number; max: number }> {
   await using folder = await tempFolder();
   await using database = await Database.make(folder.file("bare.db"));
@@ -88,17 +88,17 @@ async function measureRound(result: Measurement, system: System, load: Load, sec
   await using upgrader = await Application.start(b.database.path);
   const stopMeter = await startMeter(cluster);
   const stops = [
-    ...(load === "nobody" ? [] : [fullSpeed(a.app, FULL_SPEED_FIRST[0])]),
+    ...(load === "none" ? [] : [fullSpeed(a.app, FULL_SPEED_FIRST[0])]),
     ...(load === "both nodes" ? [fullSpeed(b.app, FULL_SPEED_FIRST[1])] : []),
   ];
   const what = work(WATCHED_ROWS, { first: WATCHED_FIRST });
   const { commits, waits } = await watched.paced(what, WATCHED_PAUSE_S, seconds);
   const again = work(WATCHED_ROWS, { first: WATCHED_FIRST + WATCHED_ROWS });
-  // An application that upgrades has to lose against its own full-speed neighbour, so that load tells nothing.
+  // Lock upgrades fail against a local full-speed writer even without Marmot, so they are not measured in that case.
   const upgrades = load === "both nodes" ? undefined : await upgrader.upgrading(again, WATCHED_PAUSE_S, seconds);
   const written = await Promise.all(stops.map((stop) => stop()));
   await cluster.drained();
-  // Drained means that the own changes are back; those of the other node may still be on their way.
+  // A drained node has read back its own changes, but may not have applied the other node's changes yet.
   await same(a, b);
   const rows = written.reduce((sum, count) => sum + count, commits.count + (upgrades?.done ?? 0));
   result.costs.push(await stopMeter(rows));
@@ -109,6 +109,6 @@ async function measureRound(result: Measurement, system: System, load: Load, sec
   result.add({ waitP99: waited.p99, waitMax: waited.max });
   if (upgrades !== undefined) result.add({ busy: upgrades.busy / upgrades.done });
   return `commits p50 ${p50.toFixed(2)}, p99 ${p99.toFixed(2)}, max ${max.toFixed(1)} ms, ` +
-    `waits for the lock p99 ${waited.p99.toFixed(1)}, max ${waited.max.toFixed(1)} ms` +
+    `lock wait p99 ${waited.p99.toFixed(1)}, max ${waited.max.toFixed(1)} ms` +
     (upgrades === undefined ? "" : `, busy ${upgrades.busy} of ${upgrades.done}`);
 }

@@ -1,4 +1,4 @@
-/** What piled up while a part was away: how fast it goes once the part is back, and what memory it takes. */
+/** Measures the throughput and memory usage of clearing a backlog after a node or broker outage. */
 import { type Cluster, startCluster, TABLE } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
@@ -25,20 +25,21 @@ const QUICK_SIZES = [10_000, 100_000];
 const LARGE_SIZE = 10_000_000;
 const CATCH_UP_ROWS = 1_000_000;
 
-type Away = "replica" | "writer's Marmot" | "broker";
+/** The outage to simulate. "replica away" is part of a key in docs/benchmarks/recorded.json. */
+type Away = "replica away" | "writer's Marmot stopped" | "broker stopped";
 
 export const CATCH_UP: Scenario = {
   name: "catch-up",
-  about: "A node comes back after others wrote.",
-  measure: (run) => measureAll("catch-up", ["replica"], [run.quick ? 100_000 : CATCH_UP_ROWS], run),
+  about: "A node restarts and applies the changes that were written while it was offline.",
+  measure: (run) => measureAll("catch-up", ["replica away"], [run.quick ? 100_000 : CATCH_UP_ROWS], run),
 };
 
 export const BACKLOG: Scenario = {
   name: "backlog",
-  about: "Changes pile up in the change log while Marmot is stopped or the broker is away; then it comes back.",
+  about: "Changes accumulate in the change log while Marmot or the broker is stopped, and replicate after the restart.",
   measure: (run) => {
     const sizes = run.quick ? QUICK_SIZES : [...SIZES, ...(run.large ? [LARGE_SIZE] : [])];
-    return measureAll("backlog", ["writer's Marmot", "broker"], sizes, run);
+    return measureAll("backlog", ["writer's Marmot stopped", "broker stopped"], sizes, run);
   },
 };
 
@@ -51,7 +52,7 @@ async function measureAll(
   const results: Measurement[] = [];
   for (const away of aways) {
     for (const size of sizes) {
-      const variant = `${away} away, ${size} rows`;
+      const variant = `${away}, ${size} rows`;
       results.push(
         ...await measureInTurn(
           run,
@@ -71,10 +72,10 @@ async function measureRound(result: Measurement, system: System, away: Away): Pr
   await using cluster = await startCluster({ system });
   await warmUp(cluster);
   await leave(cluster, away);
-  // Above all ids so far, so that the highest tells how far a node is.
+  // Start above all existing IDs, so that the highest ID shows a node's progress.
   const first = 2_000_000_000;
   await cluster.node(0).app.write(work(rows, { first }), PER_TRANSACTION);
-  if (away === "replica") await cluster.drained();
+  if (away === "replica away") await cluster.drained();
   const reader = cluster.node(1).reader;
   const watching = reader.watch(`SELECT max(id) FROM ${TABLE}`, first + rows - 1, LOOK_PAUSE_S, TIMEOUT_S);
   const back = await cluster.node(0).app.now();
@@ -85,9 +86,9 @@ async function measureRound(result: Measurement, system: System, away: Away): Pr
   await arrived(cluster.node(1), await cluster.node(0).app.rows(STATE));
   await cluster.drained();
   result.costs.push(await stopMeter(rows));
-  // The value that was there before is the first one seen.
+  // The first sample is the highest ID from before the outage, so skip it.
   const [begun, end] = [seen.find(([id]) => id >= first), seen.at(-1)];
-  if (begun === undefined || end === undefined) throw new Error("no row was ever seen");
+  if (begun === undefined || end === undefined) throw new Error("No replicated row was observed");
   const catchUp = end[1] === begun[1] ? rate(rows, end[1] - back) : rate(end[0] - begun[0], end[1] - begun[1]);
   const figures = { bare, catchUp, catchUpRatio: catchUp / bare, start: (begun[1] - back) / NS_PER_MS };
   result.add({ ...figures, all: (end[1] - back) / NS_PER_MS });
@@ -95,11 +96,11 @@ async function measureRound(result: Measurement, system: System, away: Away): Pr
 }
 
 async function leave({ nodes, broker }: Cluster, away: Away): Promise<void> {
-  if (away === "broker") await broker.server.stop();
-  else await nodes[away === "replica" ? 1 : 0]?.stop();
+  if (away === "broker stopped") await broker.server.stop();
+  else await nodes[away === "replica away" ? 1 : 0]?.stop();
 }
 
 async function comeBack({ nodes, broker }: Cluster, away: Away): Promise<void> {
-  if (away === "broker") await broker.server.restart();
-  else await nodes[away === "replica" ? 1 : 0]?.spawn();
+  if (away === "broker stopped") await broker.server.restart();
+  else await nodes[away === "replica away" ? 1 : 0]?.spawn();
 }

@@ -1,4 +1,4 @@
-/** How long rows wait when a cluster of three brokers loses one, gets one back, or comes into being. */
+/** Measures replication delay while a three-broker cluster forms, loses a broker or regains its quorum. */
 import { readdir, readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, startCluster, type TestNode } from "../../../tests/harness/cluster.ts";
@@ -13,9 +13,9 @@ import { onDeno } from "../systems.ts";
 
 const PAUSE_S = 0.01;
 const LOOK_PAUSE_S = 0.001;
-/** rows that take longer are given up, and so is a cluster that does not form or is not whole again */
+/** The timeout for a row to replicate, and for the cluster to form or recover. */
 const TIMEOUT_S = 90;
-/** rows come for so long before something happens, and afterwards */
+/** How long the writer runs before and after the event. */
 const BEFORE_MS = 2_000;
 const AFTER_S = 12;
 const MOST_ROWS = 100_000;
@@ -27,22 +27,22 @@ const BROKERS = 3;
 
 type Event = () => Promise<unknown>;
 
-const GROWTH = "the third node joins, and three brokers become a cluster";
-/** to the node whose broker orders the changes */
+const GROWTH = "third node joins and the brokers form a cluster";
+/** The faults to inject into the node whose broker leads the change stream. */
 const EVENTS: Readonly<Record<string, (victim: TestNode) => Promise<unknown>>> = {
-  "nothing happens": () => Promise.resolve(),
-  "the node whose broker orders the changes is stopped": (victim) => victim.stop(),
-  "… is killed": killAll,
-  "… stands still": freezeAll,
+  "no failure": () => Promise.resolve(),
+  "stream leader is stopped": (victim) => victim.stop(),
+  "stream leader is killed": killAll,
+  "stream leader is frozen": freezeAll,
 };
-const RETURN = "two of three were killed, and one comes back";
+const RETURN = "two of three nodes are killed and one restarts";
 
 export const FAILOVER: Scenario = {
   name: "failover",
-  about: "Three nodes with a broker each, one of which writes 100 rows a second while something happens to another. " +
-    "“First row” is from that moment until a row written after it is on the third node, or on the one that comes.",
+  about: "Three nodes each run a broker. One writes 100 rows per second while another node fails or joins. " +
+    "Time to resume is measured from the event until a later write is visible on a surviving or restarted node.",
   measure: async (run) => {
-    // the tests' own cluster, which runs the sources on this runtime
+    // This scenario uses the test harness's cluster, which runs the source on the current runtime.
     const { name } = await onDeno();
     const results = new Map<string, Measurement>();
     for (const variant of [GROWTH, ...Object.keys(EVENTS), RETURN]) {
@@ -52,10 +52,10 @@ export const FAILOVER: Scenario = {
       const note: Note = (variant, rows) => noted(run, results.get(variant)!, round, rows);
       try {
         await using cluster = await startCluster({ ...FIRST_NODE, prepare: SCHEMA });
-        // a broker that is still ending would write into a folder that is removed
+        // Kill the brokers first. A broker that is still shutting down would write to the deleted directory.
         await measureRound(cluster, note).finally(() => Promise.all(cluster.nodes.map(killAll)));
       } catch (error) {
-        // no second node, say: what was measured before counts
+        // Setup failed, for example because the second node could not join. Earlier measurements remain valid.
         await note(GROWTH, () => Promise.reject(error));
       }
     }
@@ -67,9 +67,9 @@ type Rows = () => Promise<Waited>;
 type Note = (variant: string, rows: Rows) => Promise<void>;
 
 interface Waited {
-  /** ms from the event until a row written after it was there */
+  /** The milliseconds from the event until the first row written after it was visible. */
   readonly resumed: number;
-  /** ms from the commit of the row that waited longest until it was there */
+  /** The longest time from a row's commit until it was visible, in milliseconds. */
   readonly longest: number;
 }
 
@@ -78,7 +78,7 @@ async function noted(run: Run, result: Measurement, round: number, rows: Rows): 
   try {
     const waited = await rows();
     result.add({ ...waited });
-    run.say(`${head}: first row ${waited.resumed.toFixed(0)} ms, longest wait ${waited.longest.toFixed(0)} ms`);
+    run.say(`${head}: resumed in ${waited.resumed.toFixed(0)} ms, maximum delay ${waited.longest.toFixed(0)} ms`);
   } catch (error) {
     const message = error instanceof Error ? error.message : String(error);
     result.failures.push(message.split("\n")[0] ?? "");
@@ -93,7 +93,7 @@ async function measureRound(cluster: Cluster, note: Note): Promise<void> {
     waits(a, b, async () => {
       await joined(cluster, "c");
       await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: TIMEOUT_S * 1_000 }).catch((cause) => {
-        throw new Error(`three brokers are no cluster within ${TIMEOUT_S} s`, { cause });
+        throw new Error(`The three brokers did not form a cluster within ${TIMEOUT_S} s`, { cause });
       });
     }));
   for (const [variant, happens] of Object.entries(EVENTS)) {
@@ -116,25 +116,25 @@ async function measureRound(cluster: Cluster, note: Note): Promise<void> {
   });
 }
 
-/** Waits until three brokers have everything and lead equally much. @returns the node that orders the changes */
+/** Waits until all three brokers are current and leadership is balanced. Returns the change stream's leader. */
 async function rested(cluster: Cluster): Promise<TestNode> {
   const nodes = async (...flags: string[]) =>
     (await runProgram([...marmotCommand(), "nodes", cluster.b.path, ...flags])).stdout;
   for (const end = performance.now() + TIMEOUT_S * 1_000; performance.now() < end; await sleep(POLL_MS)) {
     if ((await nodes()).match(COMPLETE)?.length !== BROKERS) continue;
     const text = await nodes("--json");
-    // it says nothing while a leader is elected
+    // The command prints nothing during a leader election.
     const listed: { name: string; broker?: { leads: string[] } }[] = text === "" ? [] : JSON.parse(text);
     const counts = listed.map(({ broker }) => broker?.leads.length ?? 0);
     const found = listed.find(({ broker }) => broker?.leads.includes(CHANGES));
-    // else leaders would move while it is measured
+    // Unbalanced leadership would be rebalanced during the measurement.
     if (found === undefined || Math.max(...counts) - Math.min(...counts) > 1) continue;
     return cluster.nodes.find(({ path }) => found.name.endsWith(path.slice(path.lastIndexOf("/") - 1)))!;
   }
-  throw new Error(`three brokers do not have everything within ${TIMEOUT_S} s`);
+  throw new Error(`The three brokers did not catch up within ${TIMEOUT_S} s`);
 }
 
-/** Writes on one node, and looks on another, before, while and after something happens. */
+/** Measures replication delay from `writer` to `reader` before, during and after an event. */
 async function waits(writer: TestNode, reader: TestNode, happens: Event): Promise<Waited> {
   await using writing = await Application.start(writer.path);
   await using looking = await Application.start(reader.path);
@@ -142,7 +142,7 @@ async function waits(writer: TestNode, reader: TestNode, happens: Event): Promis
   const first = Number(highest?.[0]) + 1;
   const end = first + MOST_ROWS;
   const watching = looking.watch(`SELECT max(id) FROM ${TABLE}`, end, LOOK_PAUSE_S, 2 * TIMEOUT_S);
-  // its last request ends before the next begins
+  // An application handles one request at a time, so reading the clock needs a separate process.
   await using clock = await Application.start(writer.path);
   let isOver = false;
   const rows = (async () => {
@@ -152,7 +152,7 @@ async function waits(writer: TestNode, reader: TestNode, happens: Event): Promis
     }
     return ends;
   })();
-  // both end with their applications when the event fails, which is told instead
+  // If the event fails, both promises reject when their applications exit. Report the event's error instead.
   for (const running of [watching, rows]) running.catch(() => {});
   await sleep(BEFORE_MS);
   const at = await clock.now();
@@ -162,7 +162,7 @@ async function waits(writer: TestNode, reader: TestNode, happens: Event): Promis
   const ends = await rows;
   await writing.write(work(1, { first: end }), 1);
   const { seen, reached } = await watching;
-  if (!reached) throw new Error(`rows of ${writer.name} never arrived at ${reader.name}`);
+  if (!reached) throw new Error(`Timed out replicating rows from ${writer.name} to ${reader.name}`);
   const delays = arrivals(first, ends, seen);
   const next = ends.findIndex((committed) => committed >= at);
   return {
@@ -171,13 +171,13 @@ async function waits(writer: TestNode, reader: TestNode, happens: Event): Promis
   };
 }
 
-/** Marmot and its broker, as a machine without power; Marmot's death alone would end the broker as asked. */
+/** Simulates power loss by killing Marmot and its broker. If only Marmot died, the broker would stop gracefully. */
 async function killAll(node: TestNode): Promise<void> {
   for (const pid of (await processesOf(node)).reverse()) process.kill(pid, "SIGKILL");
   await node.kill();
 }
 
-/** As a machine that hangs. */
+/** Simulates a hung machine by suspending Marmot and its broker. */
 async function freezeAll(node: TestNode): Promise<void> {
   for (const pid of await processesOf(node)) freezeProcess(pid);
 }

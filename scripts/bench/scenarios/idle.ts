@@ -1,4 +1,4 @@
-/** Nodes that have nothing to do: CPU and memory, and how long a start takes, also with very many tables. */
+/** Measures the CPU usage, memory usage and startup time of idle nodes, with few tables and with many. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { SCHEMA, startCluster, TABLES } from "../cluster.ts";
 import { memoryOf, secondsBetween, threadSeconds } from "../processes.ts";
@@ -7,7 +7,7 @@ import { measureInTurn, NS_PER_MS, NS_PER_SECOND, type Scenario } from "../run.t
 import type { System } from "../systems.ts";
 
 const MANY_TABLES = 2_000;
-/** until what a start leaves behind is done */
+/** The time allowed for background work to finish after startup. */
 const SETTLE_MS = 5_000;
 const IDLE_MS = 20_000;
 const QUICK_IDLE_MS = 6_000;
@@ -16,7 +16,7 @@ const TIMEOUT_S = 120;
 
 export const IDLE: Scenario = {
   name: "idle",
-  about: "Two nodes that have nothing to do, with 3 tables and with 2,000 more.",
+  about: "Two idle nodes, with 3 tables and with 2,000 additional tables.",
   measure: async (run) => {
     const results: Measurement[] = [];
     for (const more of [0, MANY_TABLES]) {
@@ -53,7 +53,7 @@ async function measureRound(
   const asked = await a.app.now();
   await b.spawn();
   const at = (await watching).seen.at(-1)?.[1];
-  if (at === undefined) throw new Error("a node that was started again gets no changes");
+  if (at === undefined) throw new Error("The restarted node did not receive any changes");
   const cpu = (secondsBetween(before[1], after[1]) + secondsBetween(before[2], after[2])) / 2 / elapsed;
   result.add({ idleCpu: cpu, resident, start: (at - asked) / NS_PER_MS });
   return `${(cpu * 100).toFixed(2)} % of a core, ${resident.toFixed(0)} MB, ` +

@@ -1,4 +1,4 @@
-/** From the return of a commit on one node to the moment another node's application can read the row. */
+/** Measures the time from a commit on one node until an application on another node can read the row. */
 import { answerTimes } from "../broker.ts";
 import { startCluster, TABLE } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
@@ -8,9 +8,9 @@ import type { System } from "../systems.ts";
 
 const ROWS = 1_000;
 const QUICK_ROWS = 200;
-/** between two rows on average; random, so that nothing falls into step */
+/** The average pause between writes. Pauses are random so that writes do not synchronize with any timer. */
 const PAUSE_S = 0.01;
-/** between two looks of the reader; with the look itself it is the error of each time, always to Marmot's disadvantage */
+/** The reader's polling interval. Together with the query time, it can only add to the measured latency. */
 const LOOK_PAUSE_S = 0.0001;
 const SYNCS = 200;
 const MS_PER_SECOND = 1_000;
@@ -18,7 +18,7 @@ const TIMEOUT_S = 600;
 
 export const LATENCY: Scenario = {
   name: "latency",
-  about: "Single rows at random moments, 100 a second, on nodes that have nothing else to do.",
+  about: "Single-row transactions at random intervals, 100 per second, on otherwise idle nodes.",
   measure: (run) => {
     const rows = run.quick ? QUICK_ROWS : ROWS;
     return measureInTurn(
@@ -32,10 +32,10 @@ export const LATENCY: Scenario = {
 async function measureRound(result: Measurement, system: System): Promise<string> {
   await using cluster = await startCluster({ system });
   await warmUp(cluster);
-  // The broker syncs each message, so no row can be faster than this, nor than the broker's answer.
+  // The broker syncs every message, so fsync time and publish round-trip time are lower bounds for the latency.
   const disk = await cluster.node(0).app.sync(`${cluster.node(0).database.path}.sync`, SYNCS);
   const answers = await answerTimes(cluster.broker.server.url, SYNCS, PAUSE_S * MS_PER_SECOND);
-  // Each id is the highest so far, so that one look tells what has arrived.
+  // Each ID is the highest so far, so one max(id) query shows which rows have been replicated.
   const first = 2_000_000_000;
   const what = work(result.rows, { first });
   const stopMeter = await startMeter(cluster);
@@ -56,7 +56,5 @@ async function measureRound(result: Measurement, system: System): Promise<string
     visibleMax: Math.max(...delays),
   });
   return `p50 ${quantile(delays, 0.5).toFixed(2)} ms, p99 ${quantile(delays, 0.99).toFixed(2)} ms; ` +
-    `one fsync p50 ${(disk.p50 / NS_PER_MS).toFixed(2)} ms, the broker's answer ${
-      quantile(answers, 0.5).toFixed(2)
-    } ms`;
+    `fsync p50 ${(disk.p50 / NS_PER_MS).toFixed(2)} ms, broker round trip ${quantile(answers, 0.5).toFixed(2)} ms`;
 }

@@ -1,4 +1,4 @@
-/** Databases of some size: a snapshot while an application writes, its restore, and a new node that gets the database. */
+/** Measures taking a snapshot under writes, restoring it and joining a new node, for several database sizes. */
 import { copyFile, mkdir, open, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
@@ -17,41 +17,43 @@ import { onDeno } from "../systems.ts";
 
 const GB = 1e9;
 const MS_PER_SECOND = 1_000;
-/** of text, which compresses to its half, and of a blob, which doesn't; with the rest a row takes about 1 KB */
+/** The text compresses to half its size and the blob is incompressible. A whole row is about 1 KB. */
 const TEXT_BYTES = 480;
 const BLOB_BYTES = 480;
 const ROWS_PER_TRANSACTION = 100_000;
 const ROWS_PER_GB = 1_000_000;
 const PAUSE_S = 0.0025;
 const PIECE_ROWS = 200;
-/** Ids of what is written beside a snapshot, and in the restored database, which has some of those */
+/**
+ * The first IDs written during Marmot's snapshot and during Litestream's. Litestream uses the restored database, which
+ * already contains rows from the first range.
+ */
 const WRITTEN_FIRST = 1_000_000_000;
 const WRITTEN_THEN = 2_000_000_000;
-/** A step with the largest size may take so long on a slow disk, ms */
+/** The timeout for one step, long enough for the largest size on a slow disk. */
 const PATIENCE_MS = 3_600_000;
 const MEMORY_POLL_MS = 50;
 const QUICK_SIZES = [0.1];
 const SIZES = [1];
 const LARGE_SIZES = [1, 5, 20];
-/** Of its size, what a database and all copies of it take at one time; Litestream, which makes two more, is for smaller ones */
+/** Peak disk usage as a multiple of the database size. Litestream adds two copies, so it skips the largest size. */
 const DISK_SHARE = 3.5;
 const LITESTREAM_GB = 5;
 
 export const SNAPSHOTS: Scenario = {
   name: "snapshots",
-  about:
-    "A database with rows of 1 KB, half of which compresses, while an application commits some 300 rows a second: " +
-    "a copy of its file (`cp`, and one fsync), a snapshot into a folder, a restore of that, and a new node that joins. " +
-    "Litestream does the same with the restored file (`replicate -once`, `restore -integrity-check full`).",
+  about: "A database of 1 KB rows, half compressible, while an application commits about 300 rows per second. " +
+    "The steps are a file copy (`cp` and one fsync), a snapshot to a directory, a restore, and joining a new node. " +
+    "Litestream snapshots and restores the restored file (`replicate -once`, `restore -integrity-check full`).",
   measure: async (run) => {
     const { litestream, say } = run;
-    if (litestream === undefined) say("Litestream is left out: it is not on PATH. --litestream PATH names it.");
+    if (litestream === undefined) say("Skipping Litestream: not found in PATH. Use --litestream PATH.");
     const systems = [await onDeno()];
     const results: Measurement[] = [];
     const free = await freeBytes(tmpdir());
     for (const size of sizesOf(run)) {
       if (size * GB * DISK_SHARE > free) {
-        say(`${size} GB is left out: it takes ${size * DISK_SHARE} GB of disk.`);
+        say(`Skipping ${size} GB: it requires ${size * DISK_SHARE} GB of free disk space.`);
         continue;
       }
       const rows = size * ROWS_PER_GB;
@@ -113,7 +115,10 @@ async function measureRound(result: Measurement, other: Other | undefined): Prom
     `restore ${restore.seconds.toFixed(1)} s, join ${joining.toFixed(1)} s${said}`;
 }
 
-/** @param path of a database that nobody uses: Litestream adds tables to it */
+/**
+ * Measures a Litestream snapshot and restore.
+ * @param path A database that is otherwise unused, because Litestream adds tables to it.
+ */
 async function measureLitestream(
   { litestream: { program, name }, result }: Other,
   path: string,
@@ -127,7 +132,7 @@ async function measureLitestream(
     WRITTEN_THEN,
     () => command(program, "replicate", "-once", path, url),
   );
-  // what it keeps beside the database
+  // Remove Litestream's metadata directory.
   await rm(join(dirname(path), `.${basename(path)}-litestream`), { recursive: true });
   const restore = await command(program, "restore", "-integrity-check", "full", "-o", restored, url);
   await rm(replica, { recursive: true });
@@ -146,7 +151,7 @@ function shown({ p50, p99, max }: Spread) {
   return { commitP50: p50 / NS_PER_MS, commitP99: p99 / NS_PER_MS, commitMax: max / NS_PER_MS };
 }
 
-/** SQL that makes so many rows, before there is a Marmot: the streams have none of them. */
+/** Returns SQL that inserts `count` rows. It runs before Marmot starts, so the rows are not in any stream. */
 function rowsOf(count: number): string {
   const values = `value, value * 7919, hex(randomblob(${TEXT_BYTES / 2})), randomblob(${BLOB_BYTES}), value / 8.0`;
   const parts: string[] = [];
@@ -178,16 +183,16 @@ async function copyDurably(from: string, to: string): Promise<void> {
 
 interface Ended {
   readonly seconds: number;
-  /** the most that it had, MB */
+  /** Peak memory in MB. */
   readonly memory: number;
 }
 
-/** Runs a command to its end. */
+/** Runs a command to completion and measures its duration and peak memory. */
 async function command(...args: string[]): Promise<Ended> {
   await using program = await startProgram(args);
   let memory = 0;
   const polling = setInterval(() => {
-    // it may have ended meanwhile
+    // The process may already have exited.
     memoryOf(program.pid).then(({ peak }) => memory = Math.max(memory, peak || 0), () => {});
   }, MEMORY_POLL_MS);
   try {
@@ -215,7 +220,10 @@ async function whileWriting(
   }
 }
 
-/** One row a transaction, all the time; the answer ends it. @returns how long commits took, the worst piece counts */
+/**
+ * Writes single-row transactions continuously. The returned function stops the writer and returns the commit latencies
+ * of the batch with the worst p99.
+ */
 async function startWriting(path: string, firstId: number): Promise<() => Promise<Spread>> {
   const app = await Application.start(path);
   let isOver = false;
@@ -226,7 +234,7 @@ async function startWriting(path: string, firstId: number): Promise<() => Promis
     }
     return pieces;
   })();
-  // it is told to whoever ends it
+  // The stop function rethrows any error.
   writing.catch(() => {});
   return async () => {
     isOver = true;

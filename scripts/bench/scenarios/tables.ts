@@ -1,4 +1,4 @@
-/** Does the cost of a row grow: with the rows a table has, or with pending changes of a table with UNIQUE values? */
+/** Measures how the cost per row depends on table size, and on pending changes in tables with UNIQUE indexes. */
 import type { Application } from "../application.ts";
 import { type Cluster, makeCluster, SCHEMA, startCluster, TABLE } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
@@ -27,21 +27,21 @@ const QUICK_UPDATES = 20_000;
 const SIZES = [10_000, 1_000_000];
 const QUICK_SIZES = [10_000, 100_000];
 const LARGE_SIZE = 10_000_000;
-/** pending on one node while as many of the other arrive */
+/** The number of changes that each writing node accumulates during the outage. */
 const PENDING = 1_000_000;
 const QUICK_PENDING = 50_000;
-/** ids of each node's rows begin here */
+/** The first row ID of each node. */
 const FIRST = [10_000_000, 20_000_000];
-/** of those that the warm-up has written */
+/** The number of warm-up rows that both nodes update. */
 const SHARED_ROWS = 10_000;
-/** so long the application of a node that catches up is watched */
+/** How long commit latency is sampled on the node that is catching up. */
 const WATCHED_S = 10;
 const QUICK_WATCHED_S = 3;
 const UNIQUE = `${SCHEMA} CREATE UNIQUE INDEX unique_number ON ${TABLE}(number);`;
 
 export const TABLE_SIZE: Scenario = {
   name: "table-size",
-  about: "Updates of random rows in tables that have few rows and many.",
+  about: "Updates of random rows in small and large tables.",
   measure: async (run) => {
     const sizes = run.quick ? QUICK_SIZES : [...SIZES, ...(run.large ? [LARGE_SIZE] : [])];
     const updates = run.quick ? QUICK_UPDATES : UPDATES;
@@ -80,26 +80,26 @@ async function measureSize(result: Measurement, system: System, size: number): P
   return `replicated ${Math.round(replicated)} rows/s, end to end ${Math.round(endToEnd)} rows/s`;
 }
 
-/** What is there when a node comes back. */
+/** Describes the backlog that exists when the second node restarts. */
 interface Back {
   readonly variant: string;
   readonly schema: string;
-  /** indexes of the nodes whose application wrote while the second node was away */
+  /** The indexes of the nodes whose applications write while the second node is stopped. */
   readonly writers: readonly number[];
-  /** all of them the same rows, which are there already */
+  /** True if all writers update the same existing rows. */
   readonly isShared?: boolean;
-  /** the application of the node that comes back goes on */
+  /** True if the restarted node's application keeps writing during catch-up. */
   readonly isBusy?: boolean;
 }
 
-// what both wrote must cost no more than what each did
-const PENDING_OF = [["what others wrote", [0]], ["what it wrote", [1]], ["both", [0, 1]]] as const;
+// A backlog on both nodes should cost no more than the two separate backlogs combined.
+const PENDING_OF = [["remote backlog", [0]], ["local backlog", [1]], ["both backlogs", [0, 1]]] as const;
 const BACK: readonly Back[] = [
   ...PENDING_OF.map(([whose, writers]) => ({ variant: `no UNIQUE, ${whose}`, schema: SCHEMA, writers })),
-  { variant: "no UNIQUE, both the same rows", schema: SCHEMA, writers: [0, 1], isShared: true },
-  ...PENDING_OF.map(([whose, writers]) => ({ variant: `UNIQUE besides the key, ${whose}`, schema: UNIQUE, writers })),
+  { variant: "no UNIQUE, both backlogs on the same rows", schema: SCHEMA, writers: [0, 1], isShared: true },
+  ...PENDING_OF.map(([whose, writers]) => ({ variant: `UNIQUE index, ${whose}`, schema: UNIQUE, writers })),
   {
-    variant: "UNIQUE besides the key, both, while its application writes",
+    variant: "UNIQUE index, both backlogs, with concurrent writes",
     schema: UNIQUE,
     writers: [0, 1],
     isBusy: true,
@@ -109,7 +109,7 @@ const BACK: readonly Back[] = [
 export const PENDING_CHANGES: Scenario = {
   name: "pending",
   about:
-    "A node comes back: to many changes of the other node, with many of its own to publish, and with both at once; once while its application commits about 400 rows a second.",
+    "A node restarts with a backlog of remote changes to apply, local changes to publish, or both. In one variant, its application also commits about 400 rows per second.",
   measure: async (run) => {
     const results: Measurement[] = [];
     const pending = run.quick ? QUICK_PENDING : PENDING;
@@ -133,7 +133,7 @@ async function writeOwn(app: Application, count: number, writer: number): Promis
   await app.write(work(count, { first: FIRST[writer]! }), PER_TRANSACTION, writer + 1);
 }
 
-/** Each row again and again. */
+/** Updates the same rows repeatedly until `count` updates have been written. */
 async function writeShared(app: Application, count: number, writer: number): Promise<void> {
   for (let left = count; left > 0; left -= SHARED_ROWS) {
     const what = work(SHARED_ROWS, { kind: "update", first: 1, turn: left + writer });

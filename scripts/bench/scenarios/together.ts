@@ -1,4 +1,4 @@
-/** All nodes write at once, each rows of its own. */
+/** Measures throughput when all nodes write concurrently to different rows. */
 import { startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
@@ -20,14 +20,14 @@ import type { System } from "../systems.ts";
 const ROWS = 100_000;
 const QUICK_ROWS = 30_000;
 const PER_TRANSACTION = 100;
-/** ids between two nodes */
+/** The distance between the ID ranges of two nodes. */
 const APART = 10_000_000;
 const LOOK_PAUSE_S = 0.001;
 const TIMEOUT_S = 900;
 
 export const TOGETHER: Scenario = {
   name: "together",
-  about: "All nodes write at full speed at once, each its own rows; the speeds are those of all together.",
+  about: "All nodes write different rows concurrently at full speed. Throughput is the total for all nodes.",
   measure: async (run) => {
     const results: Measurement[] = [];
     for (const nodes of run.quick ? [2] : run.large ? [2, 5, 20] : [2, 5]) {
@@ -58,7 +58,7 @@ async function measureRound(
   await warmUp(cluster);
   const each = result.rows / nodes;
   const stopMeter = await startMeter(cluster);
-  // Each writer's mark comes after all its rows, so a node that has all marks has everything.
+  // Each writer inserts its mark last, so a node that has every mark has every row.
   const seen = cluster.nodes.map(({ reader }) =>
     reader.watch("SELECT count(*) FROM mark", nodes, LOOK_PAUSE_S, TIMEOUT_S)
   );
@@ -91,7 +91,7 @@ async function measureRound(
   return `${Math.round(replicated)} rows/s written, ${Math.round(endToEnd)} rows/s end to end`;
 }
 
-/** Of the node that has it worst, in ms. */
+/** Returns the highest of the nodes' durations, converted to milliseconds. */
 function worst(times: readonly number[]): number {
   return Math.max(...times) / NS_PER_MS;
 }

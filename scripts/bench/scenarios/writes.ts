@@ -1,4 +1,4 @@
-/** Writing at full speed: bare SQLite, with capture while Marmot is stopped, and replicated; and how soon it arrives. */
+/** Measures write throughput with bare SQLite, with capture only and with replication, and the resulting lag. */
 import type { Kind, Written } from "../application.ts";
 import { startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
@@ -36,7 +36,7 @@ interface Variant {
   readonly nodes?: number;
 }
 
-/** A scenario that measures each variant, all systems in turn in each round. */
+/** Creates a scenario that measures each variant on every system. */
 function writes(name: string, about: string, variants: (run: Run) => readonly Variant[]): Scenario {
   return {
     name,
@@ -63,7 +63,7 @@ function measureVariant(scenario: string, variant: Variant, run: Run): Promise<M
   });
 }
 
-/** Bare SQLite is measured right before each of the two it is compared with, since the machine's speed drifts. */
+/** Runs one round. Bare SQLite is measured right before each comparison because the machine's speed drifts. */
 async function measureRound(result: Measurement, system: System, variant: Variant): Promise<void> {
   const { per, nodes, shards, kind = "insert", size = ROW_SIZE, shuffled = false } = variant;
   const all = work(variant.rows, { kind, size, shuffled });
@@ -80,7 +80,7 @@ async function measureRound(result: Measurement, system: System, variant: Varian
   const replicated = rateOf(written, what.count);
   const endToEnd = rate(what.count, last - written.started);
   await cluster.stopNodes();
-  // The triggers are still there, and Marmot is not: the same kind of writes again, as many as bare SQLite gets.
+  // Marmot is stopped but its triggers remain. Measure capture alone, with the same row count as bare SQLite.
   const again = { ...all, turn: 2, first: all.first + (kind === "insert" ? what.count : 0) };
   if (kind === "delete") await cluster.node(0).app.fill(what);
   const bareAgain = await bare();
@@ -119,7 +119,7 @@ function byTransaction({ quick }: Run): Variant[] {
   ];
 }
 
-/** In key order, and in random order, where a transaction of 100 rows writes 100 pages. */
+/** Returns variants in key order and in random order. In random order, a 100-row transaction writes 100 pages. */
 function byOrder(run: Run, kind: Kind): Variant[] {
   const [hundred, single] = byTransaction(run).map((variant) => ({ ...variant, kind }));
   if (hundred === undefined || single === undefined) return [];
@@ -127,29 +127,33 @@ function byOrder(run: Run, kind: Kind): Variant[] {
 }
 
 export const WRITES: readonly Scenario[] = [
-  writes("insert", "New rows of about 90 bytes, two nodes.", (run) => byTransaction(run)),
-  writes("update", "Two of five columns of every row.", (run) => byOrder(run, "update")),
-  writes("delete", "Every row is deleted.", (run) => byOrder(run, "delete")),
-  writes("size", "Larger rows, half text and half incompressible.", ({ quick }) => [
+  writes("insert", "Inserts of rows of about 90 bytes, on two nodes.", (run) => byTransaction(run)),
+  writes("update", "Updates of two of the five columns in every row.", (run) => byOrder(run, "update")),
+  writes("delete", "Deletes of every row.", (run) => byOrder(run, "delete")),
+  writes("size", "Inserts of larger rows, half text and half incompressible data.", ({ quick }) => [
     { name: "1 KB, transactions of 100", rows: quick ? 10_000 : 50_000, per: 100, size: 1_000 },
     { name: "1 KB, single rows", rows: quick ? 3_000 : 20_000, per: 1, size: 1_000 },
     { name: "100 KB, transactions of 10", rows: quick ? 200 : 1_000, per: 10, size: 100_000 },
     { name: "100 KB, single rows", rows: quick ? 200 : 1_000, per: 1, size: 100_000 },
   ]),
-  writes("shards", "The rows of one table spread over several streams.", ({ quick }) =>
-    [1, 4, 16].flatMap((shards) => [
-      { name: `${shards} shards, transactions of 100`, rows: quick ? QUICK_ROWS : ROWS, per: 100, shards },
-      { name: `${shards} shards, single rows`, rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, per: 1, shards },
-    ])),
+  writes(
+    "shards",
+    "Inserts into one table whose rows are distributed over several streams.",
+    ({ quick }) =>
+      [1, 4, 16].flatMap((shards) => [
+        { name: `${shards} shards, transactions of 100`, rows: quick ? QUICK_ROWS : ROWS, per: 100, shards },
+        { name: `${shards} shards, single rows`, rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, per: 1, shards },
+      ]),
+  ),
   writes(
     "nodes",
-    "One writer, and all others on the same machine and broker.",
+    "One node writes. All nodes share one machine and one broker.",
     ({ quick, large }) =>
       (large ? [2, 5, 20] : [2, 5]).map((nodes) => (
         { name: `${nodes} nodes`, rows: quick ? QUICK_ROWS : ROWS, per: 100, nodes }
       )),
   ),
-  writes("lag", "What is left to do when a writer at full speed stops.", ({ quick }) => [
+  writes("lag", "The replication lag that remains when a full-speed writer stops.", ({ quick }) => [
     { name: "transactions of 100", rows: quick ? QUICK_ROWS : LAG_ROWS, per: 100 },
   ]),
 ];
