@@ -1,31 +1,34 @@
-/** NATS addresses as users write them: parsed once, and from then on without the password they may carry. */
+/** Parses NATS addresses and separates credentials from the host and port, so that addresses are safe to log. */
 import { EXIT, MarmotError } from "../core/errors.ts";
 
 const DEFAULT_PORT = 4222;
-const EXAMPLE = "Give it as nats://host:4222 or, to insist on TLS, tls://host:4222.";
+const EXAMPLE = "Use the form nats://host:4222, or tls://host:4222 to require TLS.";
 
-/** The door's certificate is for this name, whatever address the door has: nobody else's authority signs for it. */
+/** Every gateway certificate is issued for this name, regardless of address. No public CA can sign for it. */
 export const DOOR_NAME = "door.marmot.internal";
-export const DOOR_ADVICE = "Start the node that invited this one there, or join again with a new invitation (--join).";
+export const DOOR_ADVICE = "Start the node that issued the invitation, or join again with a new invitation (--join).";
 
 export interface NatsAddress {
-  /** `host:port`, without user and password: fit for logs */
+  /** `host:port` without credentials, safe to log. */
   readonly hostPort: string;
-  /** written as tls://… */
+  /** True for a tls:// address. */
   readonly tls: boolean;
-  /** written as marmot://…: the door of an embedded broker, which speaks TLS from the first byte on */
+  /** True for a marmot:// address: an embedded broker's gateway, which expects the TLS handshake first. */
   readonly door: boolean;
-  /** what stood before the @ */
+  /** The user name or token before the @. */
   readonly user?: string;
   readonly password?: string;
 }
 
-/** @returns the text without what stands between `//` (or the start) and the last `@` */
+/** Removes everything between the scheme (or the start of the text) and the last `@`. */
 export function withoutUserInfo(url: string): string {
   return url.replace(/^([a-z]+:\/\/)?.*@/is, "$1");
 }
 
-/** @throws MarmotError (usage) that shows the address without user and password */
+/**
+ * Parses an address. The scheme defaults to nats:// and the port to 4222.
+ * @throws MarmotError (usage) whose message omits the credentials
+ */
 export function parseNatsAddress(text: string): NatsAddress {
   const trimmed = text.trim();
   const shown = JSON.stringify(withoutUserInfo(trimmed));
@@ -33,17 +36,17 @@ export function parseNatsAddress(text: string): NatsAddress {
     throw new MarmotError(`Cannot use the NATS address ${shown}: ${state}. ${EXAMPLE}`, EXIT.usage);
   };
   const full = /^[a-z][a-z0-9+.-]*:\/\//i.test(trimmed) ? trimmed : `nats://${trimmed}`;
-  if (!/^(nats|tls|marmot):\/\//i.test(full)) return refuse("only nats:// and tls:// are known");
-  if (!URL.canParse(full)) return refuse("it is no URL");
-  // a scheme that URL does not know would have no port or host of its own
+  if (!/^(nats|tls|marmot):\/\//i.test(full)) return refuse("the scheme must be nats:// or tls://");
+  if (!URL.canParse(full)) return refuse("it is not a valid URL");
+  // Parse marmot:// as nats://, so that URL extracts the host and port in the same way for both.
   const url = new URL(full.replace(/^marmot:/i, "nats:"));
   const door = /^marmot:/i.test(full);
-  if (url.hostname === "" || /[\s%]/.test(url.hostname)) return refuse("it names no host");
+  if (url.hostname === "" || /[\s%]/.test(url.hostname)) return refuse("the host is missing or invalid");
   if ((url.pathname !== "" && url.pathname !== "/") || url.search !== "" || url.hash !== "") {
-    return refuse("it goes on after host and port");
+    return refuse("it has a path, query or fragment");
   }
   const port = url.port === "" ? DEFAULT_PORT : Number(url.port);
-  if (port === 0) return refuse("port 0 is none");
+  if (port === 0) return refuse("port 0 is not valid");
   const address = { hostPort: `${url.hostname}:${port}`, tls: url.protocol === "tls:", door };
   if (url.username === "" && url.password === "") return address;
   try {
@@ -52,6 +55,6 @@ export function parseNatsAddress(text: string): NatsAddress {
       ? { ...address, user }
       : { ...address, user, password: decodeURIComponent(url.password) };
   } catch {
-    return refuse("its user or password has a % that is not followed by two hex digits");
+    return refuse("the user or password contains a % that is not followed by two hex digits");
   }
 }

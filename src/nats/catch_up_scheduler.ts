@@ -1,26 +1,26 @@
 /**
- * Shards that have much to catch up on take turns on a connection. For each of them the server would send tens of megabytes
- * ahead: with many at once a small machine runs out of memory, and the server closes a connection for which it holds
- * 64 MiB (its default).
+ * Lets only one shard per connection catch up on a large backlog at a time. The server sends tens of megabytes ahead
+ * for each consumer. Many consumers at once would exhaust the memory of a small machine, and by default the server
+ * closes a connection that has 64 MiB pending.
  */
 
-/** What is behind by less than this needs no turn, nor is it given up, bytes */
+/** A shard with a backlog or buffer up to this size needs no slot and is never interrupted. */
 const SMALL_BYTES = 512 * 1024;
-/** Received by all shards together whose turn it is not, and not taken yet: more is given up, and read again, bytes */
+/** Maximum unread bytes across all shards without the slot. Beyond it, a subscription ends and is reopened later. */
 const HELD_BYTES = 32 * 1024 * 1024;
-/** A turn is over after this when others wait, bytes */
+/** A shard yields the slot after receiving this many bytes if other shards are waiting. */
 const TURN_BYTES = 64 * 1024 * 1024;
 
-/** Ends a turn; does nothing the second time. */
+/** Releases the catch-up slot. Further calls do nothing. */
 export type EndTurn = () => void;
 
 export class Turns {
-  /** received by shards whose turn it is not, and not taken yet, bytes */
+  /** Bytes received but not yet read by shards that do not hold the slot. */
   held = 0;
   #taken = false;
   readonly #waiting: (() => void)[] = [];
 
-  /** Resolves when it is the caller's turn. */
+  /** Waits for the catch-up slot, which is granted in request order. */
   async take(): Promise<EndTurn> {
     if (this.#taken) await new Promise<void>((resolve) => this.#waiting.push(resolve));
     this.#taken = true;
@@ -34,17 +34,17 @@ export class Turns {
     };
   }
 
-  /** Is a shard that is so many bytes behind to wait for a turn? */
+  /** Returns true if a shard with this backlog must wait for the slot. */
   isDue(behind: number): boolean {
     return behind > SMALL_BYTES;
   }
 
-  /** Should one that received so many bytes in its turn let others have theirs? */
+  /** Returns true if the holder of the slot should release it to a waiting shard. */
   isOver(received: number): boolean {
     return received > TURN_BYTES && this.#waiting.length > 0;
   }
 
-  /** Must one whose turn it is not, and that holds so many bytes, be given up? */
+  /** Returns true if a subscription without the slot must end because too much is buffered. */
   isTooMuch(own: number): boolean {
     return this.held > HELD_BYTES && own > SMALL_BYTES;
   }

@@ -1,4 +1,4 @@
-/** A shard's stream on JetStream. */
+/** Implements a shard's change stream on JetStream. */
 import { createHash } from "node:crypto";
 import { jetstream, type JetStreamClient, type JetStreamManager } from "@nats-io/jetstream";
 import type {
@@ -19,24 +19,24 @@ import { readMessages } from "./fetch_messages.ts";
 import { PushSubscription } from "./subscription.ts";
 import type { EndTurn } from "./catch_up_scheduler.ts";
 
-/** the answer to a publish; a quorum that takes longer is being elected */
+/** Timeout for a publish acknowledgement. A longer delay usually means that a leader election is in progress. */
 const PUBLISH_TIMEOUT_MS = 5_000;
-/** of max_payload, for the headers of a message: its id and the stream's name */
+/** The part of max_payload reserved for headers: the message ID and the stream name. */
 const HEADER_MARGIN_BYTES = 1_024;
 const DIGEST_BYTES = 16;
-/** of the stream's size, how much of it may be published and not read back: other nodes read a little later */
+/** Fraction of the stream's size limit that may be published but not yet read back. Other nodes read slightly later. */
 const AHEAD_SHARE = 1 / 4;
 
 export class JetStreamChangeStream implements ChangeStream {
   readonly #client: JetStreamClient;
-  /** what the stream's own limits allow, as it said last, bytes */
+  /** The largest message that the stream's limits allowed when its state was last read. */
   #largest = Infinity;
   readonly #headroom = new Headroom();
 
   /**
-   * @param name of the stream, which exists
-   * @param subject its only one
-   * @param prepare makes what is missing, after somebody has deleted it
+   * @param name the name of an existing stream
+   * @param subject the stream's only subject
+   * @param recreate recreates the registry and streams if they have been deleted
    */
   constructor(
     private readonly link: NatsLink,
@@ -67,7 +67,7 @@ export class JetStreamChangeStream implements ChangeStream {
     this.#largest = largestMessage(config);
     this.#headroom.limit = config.max_bytes > 0 ? config.max_bytes * AHEAD_SHARE : Infinity;
     return {
-      // an empty stream that never had a message says 0 to 0
+      // A stream that has never had a message reports 0 as both its first and last sequence.
       firstSequence: state.messages === 0 ? state.last_seq + 1 : state.first_seq,
       lastSequence: state.last_seq,
       bytes: state.bytes,
@@ -110,10 +110,10 @@ export class JetStreamChangeStream implements ChangeStream {
 
   async beginAt(sequence: number): Promise<void> {
     const purge = () => this.manager.streams.purge(this.name, { seq: sequence });
-    await this.#refusable(`begin the stream ${this.name} anew`, purge);
+    await this.#refusable(`reset the stream ${this.name}`, purge);
   }
 
-  /** A request; what refuses it for good is told in words. */
+  /** Runs a request and converts permanent failures into errors that name the operation and a remedy. */
   async #refusable<T>(verb: string, operation: () => Promise<T>): Promise<T> {
     try {
       return await this.link.request(operation);
@@ -122,7 +122,7 @@ export class JetStreamChangeStream implements ChangeStream {
     }
   }
 
-  /** @returns undefined for a shard that need not wait */
+  /** Waits for the catch-up slot. Returns undefined if the backlog is too small to need it. */
   async #turn(behind: number): Promise<EndTurn | undefined> {
     const { turns } = this.link;
     if (!turns.isDue(behind)) return undefined;
@@ -130,7 +130,7 @@ export class JetStreamChangeStream implements ChangeStream {
     try {
       return await this.link.request(() => turn);
     } catch (error) {
-      // it may come all the same
+      // The slot will still be granted, so release it when that happens.
       void turn.then((end) => end());
       throw error;
     }
@@ -138,7 +138,7 @@ export class JetStreamChangeStream implements ChangeStream {
 
   async identity(sequence: number): Promise<MessageIdentity | undefined> {
     if (sequence < 1) return undefined;
-    // from the stream's leader, not a direct get: a replica that lags would say that there is no such message
+    // Query the leader instead of using a direct get, because a lagging replica would report the message as missing.
     const stored = await this.link.request(() => this.#stored(sequence));
     if (stored === undefined) return undefined;
     const digest = createHash("sha256").update(stored.data).digest("hex").slice(0, 2 * DIGEST_BYTES);
@@ -146,8 +146,8 @@ export class JetStreamChangeStream implements ChangeStream {
   }
 
   /**
-   * A server takes a start that the stream doesn't hold for the nearest it holds, without a word.
-   * @returns about how many bytes the stream has from there on
+   * Estimates the number of bytes in the stream from `sequence` onward.
+   * @throws StreamGapError if the sequence is out of range, because the server would silently start at the nearest one
    */
   async #behind(sequence: number): Promise<number> {
     const { firstSequence, lastSequence, bytes } = await this.#stateNow();
@@ -157,7 +157,7 @@ export class JetStreamChangeStream implements ChangeStream {
     return bytes * (lastSequence - sequence + 1) / Math.max(1, lastSequence - firstSequence + 1);
   }
 
-  /** @returns the error if the message `wanted` is gone, undefined if it is there */
+  /** Returns an error if message `wanted` is missing from the stream, or undefined if it exists. */
   async #gapAt(wanted: number, received: number): Promise<StreamGapError | undefined> {
     const { firstSequence, lastSequence } = await this.#stateNow();
     const inside = firstSequence <= wanted && wanted <= lastSequence;
@@ -167,7 +167,7 @@ export class JetStreamChangeStream implements ChangeStream {
     return new StreamGapError(this.name, wanted, Math.max(firstSequence, received), lastSequence);
   }
 
-  /** One that was deleted is made anew, and holds nothing. */
+  /** Returns the stream's state. A deleted stream is first recreated, empty. */
   async #stateNow(): Promise<StreamState> {
     try {
       return await this.state();
@@ -188,7 +188,7 @@ export class JetStreamChangeStream implements ChangeStream {
   }
 }
 
-/** RFC 3339 with nanoseconds, cut to ms as a delivery's time is: runtimes round or cut the rest as they like. */
+/** Parses an RFC 3339 timestamp, truncating to milliseconds like delivery times. Runtimes differ in how they round. */
 function millisecondsOf(timestamp: string): number {
   return Date.parse(timestamp.replace(/(\.\d{3})\d+/, "$1"));
 }

@@ -1,4 +1,4 @@
-/** One connection to NATS that comes back by itself, and says whether it is there. */
+/** Opens a NATS connection that reconnects automatically, and tracks its state. */
 import { jetstreamManager } from "@nats-io/jetstream";
 import {
   errors,
@@ -26,20 +26,20 @@ import { connectTransport } from "./transport.ts";
 import { Turns } from "./catch_up_scheduler.ts";
 import { Repetitions } from "../core/log_throttle.ts";
 
-/** per-key TTL, which the lease needs, came with it; older servers ignore it without a word */
+/** Leases need per-key TTLs, which this version introduced. Older servers silently ignore them. */
 export const MIN_SERVER_VERSION = "2.11.0";
 const CONNECT_TIMEOUT_MS = 5_000;
 const RECONNECT_WAIT_MS = 250;
 const RECONNECT_JITTER_MS = 50;
-/** a stop has two seconds for everything: what only tidies up at the server may take this much of them */
+/** Timeout for best-effort cleanup requests. The whole shutdown must finish within two seconds. */
 const FAREWELL_MS = 300;
-/** a server that refuses says so at every try, several times a second */
+/** Minimum interval between logs of the same error. A server can reject several reconnect attempts per second. */
 const SAME_ERROR_QUIET_MS = 600_000;
-/** how often, and how far apart, JetStream is asked for before it counts as missing: it may just be starting */
+/** JetStream may still be starting, so it is probed several times before it is reported as missing. */
 const JETSTREAM_ATTEMPTS = 4;
 const JETSTREAM_RETRY_MS = 300;
 
-/** A connection and its state. While it is away, nothing must be published: nats.js would lose it silently. */
+/** A NATS connection and its state. Do not publish while disconnected: nats.js would silently drop the message. */
 export class NatsLink {
   readonly turns = new Turns();
   #connected = true;
@@ -48,10 +48,10 @@ export class NatsLink {
   readonly #refusalListeners = new Set<(refusal: PermissionViolationError | MarmotError) => void>();
   readonly #rejects = new Set<(reason: Error) => void>();
   #maxPayload: number;
-  /** why the server does not let us in again, though it is there */
+  /** The reason why a reachable server rejects reconnect attempts. */
   #refused: MarmotError | undefined;
 
-  /** @param advice what to do when the server refuses us, where that is always the same */
+  /** @param advice replaces the error-specific remedy when the server rejects the connection */
   constructor(
     readonly connection: NatsConnection,
     readonly description: string,
@@ -70,26 +70,26 @@ export class NatsLink {
     return this.#closed;
   }
 
-  /** Set while the connection is away because the server refuses us, such as for a password that was changed. */
+  /** The error with which the server rejects reconnect attempts, for example after a password change. */
   get refused(): MarmotError | undefined {
     return this.connected ? undefined : this.#refused;
   }
 
-  /** bytes of headers and data that a message may have, as the server last connected to allows */
+  /** The maximum message size in bytes, including headers, of the current or most recent server. */
   get maxPayload(): number {
     this.#maxPayload = this.connection.info?.max_payload ?? this.#maxPayload;
     return this.#maxPayload;
   }
 
-  /** Called at each change. @returns a function that ends it */
+  /** Calls `listener` whenever the connection state changes. Returns a function that unsubscribes. */
   onChange(listener: (connected: boolean) => void): () => void {
     this.#listeners.add(listener);
     return () => this.#listeners.delete(listener);
   }
 
   /**
-   * Called when the server says that our user may not do something (the only answer to what is published without asking for
-   * one), and with a MarmotError when it does not let us in again. @returns a function that ends it
+   * Calls `listener` on a permission violation, which is the only feedback for a publish without a reply subject, and
+   * with a MarmotError when the server rejects a reconnect. Returns a function that unsubscribes.
    */
   onRefusal(listener: (refusal: PermissionViolationError | MarmotError) => void): () => void {
     this.#refusalListeners.add(listener);
@@ -97,8 +97,8 @@ export class NatsLink {
   }
 
   /**
-   * Runs a request. Rejects with BrokerUnreachableError at once when the connection is away, and as soon as it is lost:
-   * the answer could not come any more.
+   * Runs a request. Rejects with BrokerUnreachableError if the connection is down or is lost during the request,
+   * because the response can no longer arrive.
    */
   request<T>(operation: () => Promise<T>): Promise<T> {
     if (!this.connected) return Promise.reject(this.#away());
@@ -108,7 +108,7 @@ export class NatsLink {
     });
   }
 
-  /** A request that only tidies up at the server, which forgets by itself: waits for it, but not long; never rejects. */
+  /** Sends a best-effort request to delete server state that would expire anyway. Waits briefly and never rejects. */
   async farewell(operation: () => Promise<unknown>): Promise<void> {
     let timer: ReturnType<typeof setTimeout> | undefined;
     const timeout = new Promise<void>((resolve) => timer = setTimeout(resolve, FAREWELL_MS));
@@ -126,11 +126,11 @@ export class NatsLink {
   #away(): BrokerUnreachableError {
     return new BrokerUnreachableError(
       `Cannot reach the ${this.description}: the connection is ${this.#closed ? "closed" : "lost"}. ` +
-        "Marmot keeps trying; check that the server runs.",
+        "Marmot retries automatically; check that the server is running.",
     );
   }
 
-  /** The end is told even when the connection was away before: somebody may wait for its return. */
+  /** Listeners are notified of a close even while disconnected, because they may be waiting for a reconnect. */
   #set(connected: boolean): void {
     if (connected === this.#connected && !this.#closed) return;
     this.#connected = connected;
@@ -149,19 +149,19 @@ export class NatsLink {
       if (this.#closed) return;
       if (status.type === "disconnect" && this.#connected) {
         this.#set(false);
-        this.log.warn("Connection to NATS lost, trying to get it back", { server });
+        this.log.warn("broker connection lost; reconnecting", { server });
       } else if (status.type === "reconnect" && !this.#connected) {
         said = new Repetitions(SAME_ERROR_QUIET_MS);
         this.#refused = undefined;
-        this.log.info("Connection to NATS is back", { server });
+        this.log.info("broker connection restored", { server });
         this.#set(true);
       } else if (status.type === "close") {
         this.#set(false);
       } else if (status.type === "error") {
         if (said.isNew(status.error.message, performance.now())) {
-          // an account may do without an object store, and whoever wanted it is told
+          // The object store is optional for an account, and the caller that needed it receives the error.
           const level = isAboutObjects(status.error) ? "debug" : "warn";
-          this.log[level]("NATS server reports an error", { server, error: status.error.message });
+          this.log[level]("broker reported an error", { server, error: status.error.message });
         }
         const refusal = this.#refusalIn(status.error);
         if (refusal !== undefined) { for (const listener of [...this.#refusalListeners]) listener(refusal); }
@@ -169,7 +169,7 @@ export class NatsLink {
     }
   }
 
-  /** @returns undefined for an error that may pass by itself */
+  /** Returns the error to report for a permanent rejection, or undefined for a transient error. */
   #refusalIn(error: Error): PermissionViolationError | MarmotError | undefined {
     if (error instanceof errors.PermissionViolationError) return error;
     const { refused, state, advice } = connectFailure(error);
@@ -184,13 +184,14 @@ function isAboutObjects(error: Error): boolean {
 }
 
 /**
- * Connects to the first server of the list that works.
- * @throws MarmotError (usage) for what can't be right, BrokerUnreachableError when trying again may help, MarmotError
- * (broker) when a server refuses: credentials, certificate, version, no JetStream. No message holds a secret.
+ * Connects to the first usable server in the list. Error messages never contain secrets.
+ * @throws MarmotError (usage) for invalid options
+ * @throws BrokerUnreachableError if a retry may succeed
+ * @throws MarmotError (broker) for rejected credentials or certificates, an old server, or missing JetStream
  */
 export async function connectNats(options: NatsOptions, log: Log): Promise<NatsLink> {
   const addresses = options.urls.map(parseNatsAddress);
-  if (addresses.length === 0) throw new MarmotError("Cannot connect to NATS: no address. Give --nats-url.", EXIT.usage);
+  if (addresses.length === 0) throw new MarmotError("Cannot connect to NATS: no address. Set --nats-url.", EXIT.usage);
   const connection = await connectFirst(addresses, natsOptions(options, addresses));
   try {
     const server = connection.getServer();
@@ -221,12 +222,12 @@ function natsOptions(options: NatsOptions, addresses: readonly NatsAddress[]): N
     reconnectTimeWait: RECONNECT_WAIT_MS,
     reconnectJitter: RECONNECT_JITTER_MS,
     reconnectJitterTLS: RECONNECT_JITTER_MS,
-    // a server that refuses us for a while (a changed password, say) must not end the process
+    // Keep reconnecting after authentication errors, which may be temporary (during a password change, for example).
     ignoreAuthErrorAbort: true,
     noAsyncTraces: true,
     ...(authenticator === undefined ? {} : { authenticator }),
     ...(tls === undefined ? {} : { tls }),
-    // the broker's own addresses lead nowhere on other machines
+    // Ignore the addresses that the brokers advertise, because other machines cannot reach them.
     ...(addresses.some(({ door }) => door)
       ? { tls: throughDoor, ignoreClusterUpdates: true, reconnectToServer: preferKnown }
       : {}),
@@ -234,8 +235,8 @@ function natsOptions(options: NatsOptions, addresses: readonly NatsAddress[]): N
 }
 
 /**
- * Doors have addresses that lead nowhere from some networks, and each of them takes seconds to find that out: every second
- * attempt is for one that has worked before.
+ * Chooses the next server so that every second reconnect attempt uses an address that has worked before. Some gateway
+ * addresses are unreachable from some networks, and each failed attempt takes seconds.
  */
 export const preferKnown: ReconnectToServerHandler = (servers) => {
   const latest = Math.max(...servers.map(({ lastConnect }) => lastConnect));
@@ -245,7 +246,10 @@ export const preferKnown: ReconnectToServerHandler = (servers) => {
   return server === undefined ? null : { server, delay: isTurn ? RECONNECT_WAIT_MS : 0 };
 };
 
-/** nats.js tells only the last server's error, so each is tried alone; the one that works gets to know the others. */
+/**
+ * Tries each address separately, because nats.js reports only the last server's error. The resulting connection
+ * receives the full list for reconnects.
+ */
 async function connectFirst(
   addresses: readonly NatsAddress[],
   options: NodeConnectionOptions,
@@ -261,7 +265,7 @@ async function connectFirst(
   }
 }
 
-/** A node that comes in by a door was given no flag that could be wrong. */
+/** Gateway addresses come from an invitation, so advice about flags would be misleading. */
 function adviceAt(addresses: readonly NatsAddress[]): string | undefined {
   return addresses.some(({ door }) => door) ? DOOR_ADVICE : undefined;
 }
@@ -276,8 +280,8 @@ function unreachable(addresses: readonly NatsAddress[], causes: readonly unknown
 }
 
 /**
- * A server that reads its configuration anew refuses whoever is just logging in. The embedded one does that for each node that
- * joins or is forgotten.
+ * Connects, and retries once if the login is rejected. A server rejects logins that are in progress while it reloads
+ * its configuration, which the embedded broker does whenever a node joins or is removed.
  */
 async function connectAgain(options: NodeConnectionOptions): Promise<NatsConnection> {
   try {
@@ -296,8 +300,8 @@ function requireVersion(version: string, server: string): void {
     if (major > wantedMajor || (major === wantedMajor && minor >= wantedMinor)) return;
   }
   throw new MarmotError(
-    `Cannot use the NATS server at ${server}: it is version ${version}, and ${MIN_SERVER_VERSION} or newer is wanted. ` +
-      "Upgrade it, or leave out --nats-url to run the embedded one.",
+    `Cannot use the NATS server at ${server}: it is version ${version}, but ${MIN_SERVER_VERSION} or newer is required. ` +
+      "Upgrade it, or omit --nats-url to use the embedded broker.",
     EXIT.broker,
   );
 }
@@ -305,14 +309,14 @@ function requireVersion(version: string, server: string): void {
 function requirePayload(bytes: number, server: string): void {
   if (bytes >= MIN_MESSAGE_BYTES) return;
   throw new MarmotError(
-    `Cannot use the NATS server at ${server}: its messages may have ${bytes} bytes, and ${MIN_MESSAGE_BYTES} are ` +
-      "wanted at least. Raise its max_payload.",
+    `Cannot use the NATS server at ${server}: it limits messages to ${bytes} bytes, but at least ` +
+      `${MIN_MESSAGE_BYTES} are required. Raise its max_payload.`,
     EXIT.broker,
   );
 }
 
 async function requireJetStream(connection: NatsConnection, server: string): Promise<void> {
-  const verb = `use JetStream of the NATS server at ${server}`;
+  const verb = `use JetStream on the NATS server at ${server}`;
   for (let attempt = 1;; attempt++) {
     try {
       await (await jetstreamManager(connection, { checkAPI: false })).getAccountInfo();
@@ -327,7 +331,7 @@ async function requireJetStream(connection: NatsConnection, server: string): Pro
   }
 }
 
-/** Nobody answers for JetStream, or the server says that it is off. */
+/** Returns true if the JetStream API has no responders or the server reports that JetStream is disabled. */
 function isMissing(error: unknown): boolean {
   const code = jetStreamCode(error);
   return code === JETSTREAM.notEnabled || code === JETSTREAM.notEnabledForAccount || isUnanswered(error);
@@ -340,13 +344,15 @@ function isUnanswered(error: unknown): boolean {
   return false;
 }
 
-/** A leaf node whose hub is away looks like a server without JetStream. The hub comes back, so it can be tried again. */
+/** A leaf node with an unreachable hub looks like a server without JetStream, so "no responders" is retryable. */
 function noJetStream(connection: NatsConnection, server: string, cause: unknown): MarmotError {
   const mayPass = isUnanswered(cause);
   const message =
     `Cannot use the NATS server at ${server} (version ${connection.info?.version}): it has no JetStream ` +
-    `for this account${mayPass ? ", or is a leaf node whose hub is away" : ""}. ` +
-    `${mayPass ? "Start the hub, or " : "Start "}nats-server ${MIN_SERVER_VERSION} or newer with JetStream enabled ` +
-    "(nats-server -js -sd DIRECTORY), or leave out --nats-url to run the embedded one.";
+    `for this account${mayPass ? ", or is a leaf node whose hub is unreachable" : ""}. ` +
+    `${
+      mayPass ? "Start the hub, start " : "Start "
+    }nats-server ${MIN_SERVER_VERSION} or newer with JetStream enabled ` +
+    "(nats-server -js -sd DIRECTORY), or omit --nats-url to use the embedded broker.";
   return mayPass ? new BrokerUnreachableError(message, { cause }) : new MarmotError(message, EXIT.broker, { cause });
 }

@@ -1,4 +1,4 @@
-/** Who we are for a NATS server, and whom we trust: options and files turned into what nats.js wants. */
+/** Loads NATS credentials for nats.js and validates TLS files. */
 import { readFileSync } from "node:fs";
 import {
   type Authenticator,
@@ -20,8 +20,8 @@ const CREDS_MARK = "BEGIN NATS USER JWT";
 const encoder = new TextEncoder();
 
 /**
- * The first read happens here, so that a bad file ends the start; later ones at each reconnect, since credentials are
- * renewed in place. One that can't be read then leaves the last good one in use.
+ * Creates the authenticator for the given options or for the credentials in the addresses. A credentials file is read
+ * now, so that an invalid file fails at startup, and again on every reconnect, because it may be renewed in place.
  * @throws MarmotError (usage)
  */
 export function authenticatorOf(
@@ -38,21 +38,21 @@ export function authenticatorOf(
     try {
       current = parseCredentials(file, readText(file, "--nats-credentials"));
     } catch {
-      // the last good one: the server decides, and its refusal is what the user sees
+      // Keep the last valid credentials. If the server rejects them, that error is reported.
     }
     return current(nonce);
   };
 }
 
-/** nats.js takes one identity for all servers, so addresses must not disagree. */
+/** Extracts credentials from the addresses. They must agree, because nats.js uses one identity for all servers. */
 function authOfAddresses(addresses: readonly NatsAddress[]): NatsAuth | undefined {
   const found = addresses.filter((address) => address.user !== undefined);
   const first = found[0];
   if (first?.user === undefined) return undefined;
   if (found.some(({ user, password }) => user !== first.user || password !== first.password)) {
     throw new MarmotError(
-      "Cannot use several NATS addresses with different users: one identity is used for all of them. " +
-        "Give the user once, with --nats-user and --nats-password-file.",
+      "Cannot use NATS addresses with different credentials: all servers share one identity. " +
+        "Set the credentials once, with --nats-user and --nats-password-file.",
       EXIT.usage,
     );
   }
@@ -66,8 +66,8 @@ function parseCredentials(file: string, content: string): Authenticator {
   const seed = content.split(/\r?\n/).map((line) => line.trim()).find((line) => NKEY_SEED.test(line));
   if (seed === undefined) {
     throw new MarmotError(
-      `Cannot use the credentials file ${file}: it holds neither a NATS user JWT (.creds) nor an nkey user seed (SU…). ` +
-        "Give the file that nsc, nk or the first node made, with --nats-credentials.",
+      `Cannot use the credentials file ${file}: it contains neither a NATS user JWT (.creds) nor an nkey user seed (SU…). ` +
+        "Set --nats-credentials to a file created by nsc, nk or the first node.",
       EXIT.usage,
     );
   }
@@ -80,7 +80,7 @@ function parseCredentials(file: string, content: string): Authenticator {
   return nkeyAuthenticator(bytes);
 }
 
-/** A .creds file is parsed by nats.js when the server asks; ask once here. */
+/** Calls the authenticator once, because nats.js does not parse a .creds file until the server requests it. */
 function checked(file: string, authenticator: Authenticator): Authenticator {
   try {
     authenticator("check");
@@ -92,17 +92,20 @@ function checked(file: string, authenticator: Authenticator): Authenticator {
 
 function damaged(file: string): MarmotError {
   return new MarmotError(
-    `Cannot use the credentials file ${file}: it is damaged or cut short. Copy it again from where it was made.`,
+    `Cannot use the credentials file ${file}: it is corrupt or truncated. Copy it again from its source.`,
     EXIT.usage,
   );
 }
 
-/** The files themselves are read at each connect, since certificates are renewed in place. @throws MarmotError (usage) */
+/**
+ * Validates the TLS files. They are read again on every connect, because certificates may be renewed in place.
+ * @throws MarmotError (usage)
+ */
 export function checkTls(tls: NatsTls): void {
   if ((tls.certFile === undefined) !== (tls.keyFile === undefined)) {
     throw new MarmotError(
       "Cannot use a client certificate without its key, or a key without its certificate. " +
-        "Give both --nats-cert and --nats-key.",
+        "Set both --nats-cert and --nats-key.",
       EXIT.usage,
     );
   }
@@ -111,12 +114,15 @@ export function checkTls(tls: NatsTls): void {
   if (tls.keyFile !== undefined) readPem(tls.keyFile, "--nats-key", "PRIVATE KEY");
 }
 
-/** @param what that the file must hold, as PEM names it @throws MarmotError (usage) */
+/**
+ * Reads a file that must contain a PEM block with the given label.
+ * @throws MarmotError (usage)
+ */
 export function readPem(file: string, flag: string, what: string): string {
   const text = readText(file, flag);
   if (new RegExp(`-----BEGIN [A-Z ]*${what}-----`).test(text)) return text;
   throw new MarmotError(
-    `Cannot use ${file}: it holds no ${what.toLowerCase()} in PEM. Give another file with ${flag}.`,
+    `Cannot use ${file}: it contains no PEM ${what.toLowerCase()}. Set ${flag} to a valid file.`,
     EXIT.usage,
   );
 }
@@ -126,6 +132,6 @@ function readText(file: string, flag: string): string {
     return readFileSync(file, "utf8");
   } catch (cause) {
     const state = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
-    throw new MarmotError(`Cannot read ${file}: ${state}. Check the path given with ${flag}.`, EXIT.usage, { cause });
+    throw new MarmotError(`Cannot read ${file}: ${state}. Check the path in ${flag}.`, EXIT.usage, { cause });
   }
 }

@@ -1,9 +1,9 @@
-/** What went wrong with a broker, in words, and whether trying again can help. */
+/** Classifies NATS errors as transient or permanent, and describes their causes and remedies. */
 import { JetStreamApiError } from "@nats-io/jetstream";
 import { errors } from "@nats-io/transport-node";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 
-/** JetStream's numbers for errors (nats-server's errors.json). */
+/** JetStream error codes, from nats-server's errors.json. */
 export const JETSTREAM = {
   noSuitablePeers: 10005,
   unavailable: 10008,
@@ -26,7 +26,7 @@ export const JETSTREAM = {
   tooManyRequests: 10167,
 } as const;
 
-/** Answers that a cluster gives while it forms, elects or is short of nodes. */
+/** Errors that a cluster returns while it is forming, electing a leader or short of servers. */
 const PASSING = new Set<number>([
   JETSTREAM.noSuitablePeers,
   JETSTREAM.unavailable,
@@ -36,8 +36,8 @@ const PASSING = new Set<number>([
 
 const ACCOUNT_LIMITS = new Set<number>([JETSTREAM.accountResources, JETSTREAM.accountStreamBytes]);
 
-/** All that a NATS user needs: flow control ($JS.FC) is asked for only after some megabytes, and then nothing goes on. */
-const PERMISSIONS = "$JS.API.>, $JS.FC.>, $KV.>, the subjects of the streams and _INBOX.>";
+/** The subjects that a NATS user needs. Without $JS.FC, delivery works for a few megabytes and then stalls. */
+const PERMISSIONS = "$JS.API.>, $JS.FC.>, $KV.>, the stream subjects and _INBOX.>";
 
 const UNTRUSTED =
   /unknown ?issuer|self[- _]?signed|unable.to.(verify|get).*(certificate|issuer|leaf)|UNABLE_TO_|DEPTH_ZERO|SELF_SIGNED|certificate verify failed|invalid peer certificate/i;
@@ -49,18 +49,21 @@ const NO_STORAGE = /insufficient (storage|resources)/i;
 const NOT_FOUND = /ENOTFOUND|EAI_AGAIN|getaddrinfo|dns error|failed to lookup/i;
 
 export interface Failure {
-  /** trying again won't help before someone changes something */
+  /** True if retrying cannot succeed until an operator changes something. */
   readonly refused: boolean;
+  /** The cause, as a lower-case phrase. */
   readonly state: string;
   readonly advice: string;
 }
 
-/** The code of a JetStream answer, or undefined for any other error. */
+/** Returns the code of a JetStream API error, or undefined for any other error. */
 export function jetStreamCode(error: unknown): number | undefined {
   return error instanceof JetStreamApiError ? error.code : undefined;
 }
 
-/** All texts of an error and its causes: nats.js and the runtimes put the reason in different places. */
+/**
+ * Joins the messages and codes of an error and its causes. nats.js and the runtimes put the reason at different levels.
+ */
 function textOf(error: unknown): string {
   const texts: string[] = [];
   for (let e: unknown = error; e instanceof Error && texts.length < 10; e = e.cause) {
@@ -69,12 +72,12 @@ function textOf(error: unknown): string {
   return texts.length > 0 ? texts.filter((text) => text !== "").join(": ") : String(error);
 }
 
-/** Whether a server answered, and ended the connection while this side logged in. */
+/** Returns true if a server accepted the connection and then closed it during login. */
 export function isTurnedAway(error: unknown): boolean {
   return error instanceof errors.AuthorizationError || /EPIPE|ECONNRESET/.test(textOf(error));
 }
 
-/** Why a server could not be connected to. */
+/** Determines the cause and remedy of a failed connection attempt. */
 export function connectFailure(error: unknown): Failure {
   if (error instanceof errors.AuthorizationError || error instanceof errors.UserAuthenticationExpiredError) {
     return authFailure(error);
@@ -83,31 +86,34 @@ export function connectFailure(error: unknown): Failure {
   const refused = (state: string, advice: string): Failure => ({ refused: true, state, advice });
   const away = (state: string, advice: string): Failure => ({ refused: false, state, advice });
   if (/does not support 'tls'|'tls' is not available/.test(text)) {
-    return refused("the server offers no TLS", "Turn TLS on in the server, or give neither tls:// nor --nats-ca.");
+    return refused("the server does not support TLS", "Enable TLS on the server, or omit tls:// and --nats-ca.");
   }
   if (/unexpected response from server/.test(text)) {
-    return refused("what answers there is no NATS server", "Check host and port of --nats-url.");
+    return refused("the endpoint is not a NATS server", "Check the host and port in --nats-url.");
   }
   if (EXPIRED.test(text)) return refused("the server's certificate has expired", "Renew it on the server.");
   if (OTHER_NAME.test(text)) {
-    return refused("the server's certificate is for another name", "Give in --nats-url a name the certificate holds.");
+    return refused(
+      "the server's certificate is for another host name",
+      "Use a name from the certificate in --nats-url.",
+    );
   }
   if (UNTRUSTED.test(text)) {
     return refused(
-      "the server's certificate is not signed by a CA that is trusted here",
-      "Give the CA's certificate with --nats-ca.",
+      "the server's certificate is not signed by a trusted CA",
+      "Set --nats-ca to the CA certificate.",
     );
   }
   if (CLIENT_CERTIFICATE.test(text)) {
     return refused(
-      "the server did not accept the TLS handshake; it may want a client certificate",
-      "Give one that it trusts with --nats-cert and --nats-key.",
+      "the server rejected the TLS handshake and may require a client certificate",
+      "Set --nats-cert and --nats-key to a certificate that the server trusts.",
     );
   }
-  if (/refused/i.test(text)) return away("nothing listens there", "Start the server, or check --nats-url.");
-  if (NOT_FOUND.test(text)) return away("the host name is not known", "Check --nats-url and the name service.");
+  if (/refused/i.test(text)) return away("connection refused", "Start the server, or check --nats-url.");
+  if (NOT_FOUND.test(text)) return away("host not found", "Check --nats-url and DNS.");
   if (error instanceof errors.TimeoutError || /timeout|timed? ?out/i.test(text)) {
-    return away("no answer in time", "Check --nats-url, the network, its firewalls and, with TLS, --nats-cert.");
+    return away("timed out", "Check --nats-url, the network, firewalls and, with TLS, --nats-cert.");
   }
   if (TLS.test(text)) return refused(`TLS failed (${text})`, "Check --nats-ca, --nats-cert and --nats-key.");
   return away(text === "" ? "the connection was closed" : text, "Check --nats-url and the server's log.");
@@ -115,18 +121,18 @@ export function connectFailure(error: unknown): Failure {
 
 function authFailure(error: Error): Failure {
   if (/timeout/i.test(error.message)) {
-    return { refused: false, state: "the server did not check the credentials in time", advice: "Try again." };
+    return { refused: false, state: "authentication timed out", advice: "Try again." };
   }
   return {
     refused: true,
-    state: /expired/i.test(error.message) ? "the credentials have expired" : "the server refuses the credentials",
+    state: /expired/i.test(error.message) ? "the credentials have expired" : "the server rejected the credentials",
     advice: "Check --nats-user and --nats-password-file, --nats-token-file or --nats-credentials.",
   };
 }
 
 /**
- * The error for the user when JetStream does not do what was asked while a node starts.
- * @param verb what was tried, as "create the stream orders-1"
+ * Converts a JetStream error into a user-facing error, which is a BrokerUnreachableError if a retry may succeed.
+ * @param action the failed operation, such as "create the stream orders-1"
  */
 export function jetStreamFailure(verb: string, error: unknown): MarmotError {
   if (error instanceof MarmotError) return error;
@@ -136,22 +142,22 @@ export function jetStreamFailure(verb: string, error: unknown): MarmotError {
   const code = jetStreamCode(error);
   if (code !== undefined && PASSING.has(code)) {
     const advice = NO_STORAGE.test(textOf(error))
-      ? "Start the NATS servers that are down, or give those that run more room, or a smaller --retention-bytes"
-      : "Check that enough nodes of the NATS cluster run (--replicas)";
+      ? "Start any stopped NATS servers, add storage to the running ones, or lower --retention-bytes"
+      : "Check that enough servers of the NATS cluster are running (--replicas)";
     return new BrokerUnreachableError(
-      `Cannot ${verb}: ${textOf(error)}. ${advice}; it can be tried again.`,
+      `Cannot ${verb}: ${textOf(error)}. ${advice}, then try again.`,
       options,
     );
   }
   return new BrokerUnreachableError(
-    `Cannot ${verb}: ${connectFailure(error).state}. Check the NATS server; it can be tried again.`,
+    `Cannot ${verb}: ${connectFailure(error).state}. Check the NATS server, then try again.`,
     options,
   );
 }
 
 /**
- * The same for what a running node asks, where the reason is one that somebody has to mend: it is shown as what stops a
- * shard. Any other error stays as it is, since most pass.
+ * Converts permission and storage errors, which need an operator, into user-facing errors that explain why a shard has
+ * stopped. Returns other errors unchanged, because most of them are transient.
  */
 export function refusalOrSame(verb: string, error: unknown): unknown {
   const code = jetStreamCode(error);
@@ -160,20 +166,20 @@ export function refusalOrSame(verb: string, error: unknown): unknown {
   return lasts ? jetStreamFailure(verb, error) : error;
 }
 
-/** Why it was refused, and what to do; undefined when trying again may help. */
+/** Returns the cause and remedy of a permanent error, or undefined if a retry may succeed. */
 function refusal(error: unknown): string | undefined {
   const denied = permissionDenied(error);
-  if (denied !== undefined) return `the NATS user may not use ${denied}. Allow it ${PERMISSIONS}.`;
+  if (denied !== undefined) return `the NATS user has no permission for ${denied}. Grant access to ${PERMISSIONS}.`;
   const code = jetStreamCode(error);
   if (code === undefined) return undefined;
   if (code === JETSTREAM.replicasNeedCluster) {
-    return "the server is not part of a cluster, so it can't keep several replicas. Give --replicas 1, or run a cluster.";
+    return "multiple replicas require a NATS cluster, but the server is standalone. Set --replicas 1, or run a cluster.";
   }
   if (isOutOfStorage(code, textOf(error))) {
-    return "JetStream has not enough storage left. Give a smaller --retention-bytes, or more room to the server.";
+    return "JetStream has insufficient storage. Lower --retention-bytes, or add storage to the server.";
   }
   if (ACCOUNT_LIMITS.has(code)) {
-    return "a limit of the NATS account is exceeded. Give a smaller --retention-bytes, or raise the account's limits.";
+    return "a NATS account limit is exceeded. Lower --retention-bytes, or raise the account's limits.";
   }
   if (code === JETSTREAM.notEnabled || code === JETSTREAM.notEnabledForAccount) {
     return "JetStream is not enabled. Enable it on the server and for this account.";
@@ -181,12 +187,15 @@ function refusal(error: unknown): string | undefined {
   return PASSING.has(code) ? undefined : `${textOf(error)}. Check the server's log.`;
 }
 
-/** A cluster says that no server suits, and for which reasons; one that is down may have the room. */
+/**
+ * A "no suitable peers" error lists its reasons. It is transient if a server is offline, since that one may have space.
+ */
 function isOutOfStorage(code: number, text: string): boolean {
   if (code === JETSTREAM.noSuitablePeers) return NO_STORAGE.test(text) && !/offline/.test(text);
   return code === JETSTREAM.insufficientStorage || code === JETSTREAM.insufficientResources;
 }
 
+/** Returns the subject of a permission violation in the error or its causes. */
 export function permissionDenied(error: unknown): string | undefined {
   for (let e: unknown = error; e instanceof Error; e = e.cause) {
     if (e instanceof errors.PermissionViolationError) return e.subject;

@@ -1,19 +1,19 @@
-/** Reads messages that a stream holds, so many at a time: for whoever stores them, and must not be sent more than it can put away. */
+/** Reads a range of stream messages with a pull consumer, for callers that must limit how much they receive at once. */
 import { AckPolicy, DeliverPolicy, jetstream, type JetStreamManager } from "@nats-io/jetstream";
 import { nanos, nuid } from "@nats-io/transport-node";
 import type { MessageRange, StreamMessage } from "../core/change_stream_interface.ts";
 import { askedAgain } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
 
-/** The server forgets a consumer this long after its client vanished, ms */
+/** The server deletes a consumer this long after its client disappears. */
 const INACTIVE_THRESHOLD_MS = 10_000;
-/** What has not come by then is asked for again, ms */
+/** Timeout of one fetch. The caller requests any remaining messages again. */
 const EXPIRES_MS = 5_000;
-/** of subject and headers, beside the data that a message may have */
+/** Allowance for the subject and headers, which count toward a fetch's size limit. */
 const MARGIN_BYTES = 4_096;
 const NANOSECONDS_IN_MS = 1_000_000n;
 
-/** @returns in order, and from the first on without a gap; none when nothing came in time */
+/** Returns consecutive messages starting at `from`, or an empty array if none arrived in time. */
 export async function readMessages(
   link: NatsLink,
   manager: JetStreamManager,
@@ -42,11 +42,11 @@ export async function readMessages(
       for (let isMore = true; isMore && left > 0;) {
         const before = read.length;
         isMore = false;
-        // a message that is larger than what is asked for would never come
+        // A message larger than max_bytes would never be delivered.
         const max_bytes = Math.max(left, link.maxPayload + MARGIN_BYTES);
         try {
           for await (const message of await consumer.fetch({ max_bytes, expires: EXPIRES_MS })) {
-            // whoever is asked for one that is gone begins with the next
+            // If the requested message has been deleted, the server starts at the next one.
             if (message.seq !== from + read.length) return read;
             const { data, seq, timestampNanos } = message;
             const bytes = new Uint8Array(data.buffer, data.byteOffset, data.byteLength);
@@ -55,7 +55,7 @@ export async function readMessages(
             if (seq >= to) return read;
           }
         } catch (error) {
-          // a request ends so, too, when it has brought all it may: 100 messages, or as many bytes
+          // A fetch also ends with an error when it reaches its limit of 100 messages or max_bytes.
           if (read.length === before) throw error;
           isMore = true;
         }

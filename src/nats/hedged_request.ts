@@ -1,12 +1,12 @@
-/** Questions to JetStream while one of its brokers is away. */
+/** Repeats unanswered JetStream requests, so that a failed broker does not delay them until they time out. */
 
-/** Any broker that is there answers within this time, unless much else is in front of the answer, ms */
+/** A running broker responds within this time unless the connection is congested. */
 const AGAIN_MS = 500;
 
 /**
- * Asks again while there is no answer, and takes what comes first, be it a refusal. A broker that has just died is asked all the
- * same, for minutes, and never answers; and the next leader does not know what its predecessor was asked.
- * @param discard gets answers that come later
+ * Repeats a request until one attempt settles, and returns that attempt's result or error. Requests can be routed to a
+ * dead broker for minutes, and a new leader does not know the requests that its predecessor received.
+ * @param discard receives the results of attempts that succeed later
  */
 export async function askedAgain<T>(ask: () => Promise<T>, discard: (late: T) => void = () => {}): Promise<T> {
   const first = Promise.withResolvers<T>();

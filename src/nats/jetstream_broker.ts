@@ -1,4 +1,4 @@
-/** A NATS server with JetStream as the cluster's broker. */
+/** Implements the broker interface on NATS JetStream. */
 import { jetstreamManager } from "@nats-io/jetstream";
 import { type Broker, type BrokerDisk, KEPT_BYTES } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -13,28 +13,32 @@ import { ensureStreams, planStreams, STREAM_DEFAULTS } from "./stream_setup.ts";
 
 export type { BrokerOptions } from "./options.ts";
 
-/** how long JetStream's API may take to make a stream */
+/** Timeout for JetStream API calls that create streams. */
 const SETUP_TIMEOUT_MS = 5_000;
-/** and for what a running node asks: when a stream's leader died the answer is lost, and the next attempt finds another */
+/**
+ * Timeout for API calls of a running node. If a stream's leader dies, the response is lost and a retry finds the new
+ * one.
+ */
 const API_TIMEOUT_MS = 3_000;
-/** a stream that is smaller than a message loses it as soon as it has it, and stops every node */
+/** A stream that is smaller than one message drops it immediately, which stops every node. */
 const MIN_STREAM_BYTES = 1024 * 1024;
 const STREAM_NAME = /^[-\w]+$/;
 const SUBJECT = /^[-\w]+(\.[-\w]+)*$/;
 
 export interface NatsBroker extends Broker {
-  /** HOST:PORT that it is connected to, or was last */
+  /** Returns the HOST:PORT of the current or most recent server. */
   address(): string;
-  /** From now on it looks there when the connection is lost. */
+  /** Replaces the addresses used for reconnecting. */
   setServers(addresses: readonly string[]): void;
-  /** Leaves the server that it is connected to for the next one. */
+  /** Disconnects from the current server and connects to the next one. */
   reconnect(): Promise<void>;
 }
 
 /**
- * Connects, agrees on the count of shards, and only then makes what streams are missing.
- * @throws BrokerUnreachableError when trying again may help; otherwise MarmotError: usage for options that can't be
- * right, broker for a server that refuses, refused for streams or a shard count that don't fit
+ * Connects to NATS, agrees on the shard count with the cluster, and then creates any missing streams.
+ * @throws BrokerUnreachableError if a retry may succeed
+ * @throws MarmotError with exit code `usage` for invalid options, `broker` if the server rejects the node, or `refused`
+ * if the existing streams or the shard count are incompatible
  */
 export async function connectBroker(given: BrokerOptions, log: Log): Promise<NatsBroker> {
   const wanted = { ...STREAM_DEFAULTS, ...given };
@@ -92,8 +96,8 @@ function follow(link: NatsLink, listener: (connected: boolean) => void): () => v
 function requireRoom({ shards, retentionBytes }: StreamsOptions): void {
   if (retentionBytes >= shards * MIN_STREAM_BYTES) return;
   throw new MarmotError(
-    `Cannot keep ${retentionBytes} bytes in ${shards} streams: each gets an equal part, and ${MIN_STREAM_BYTES} are wanted ` +
-      `at least. Give --retention-bytes ${shards}MiB or more.`,
+    `Cannot divide ${retentionBytes} bytes among ${shards} streams: each stream needs at least ${MIN_STREAM_BYTES} ` +
+      `bytes. Set --retention-bytes to ${shards}MiB or more.`,
     EXIT.usage,
   );
 }
@@ -101,15 +105,15 @@ function requireRoom({ shards, retentionBytes }: StreamsOptions): void {
 function requireNames({ streamPrefix, subjectPrefix }: StreamsOptions): void {
   if (!STREAM_NAME.test(streamPrefix)) {
     throw new MarmotError(
-      `Cannot use the stream prefix ${JSON.stringify(streamPrefix)}: it may hold letters, digits, - and _ only. ` +
-        "Give another --stream-prefix.",
+      `Cannot use the stream prefix ${JSON.stringify(streamPrefix)}: only letters, digits, - and _ are allowed. ` +
+        "Change --stream-prefix.",
       EXIT.usage,
     );
   }
   if (!SUBJECT.test(subjectPrefix)) {
     throw new MarmotError(
-      `Cannot use the subject prefix ${JSON.stringify(subjectPrefix)}: it may hold letters, digits, -, _ and dots ` +
-        "between them. Give another --subject-prefix.",
+      `Cannot use the subject prefix ${JSON.stringify(subjectPrefix)}: it must be dot-separated words of letters, ` +
+        "digits, - and _. Change --subject-prefix.",
       EXIT.usage,
     );
   }

@@ -1,22 +1,25 @@
-/** The keys of one KV bucket, with what @nats-io/kv lacks: a TTL on updates, and compare-and-set that tells who was first. */
+/**
+ * Wraps a KV bucket and adds two features that @nats-io/kv lacks: TTLs on updates, and a compare-and-set that reports
+ * conflicts.
+ */
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream, type JetStreamClient } from "@nats-io/jetstream";
 import type { KV } from "@nats-io/kv";
 import type { NatsLink } from "./connection.ts";
 import { JETSTREAM, jetStreamCode } from "./errors.ts";
 
-/** how long an answer may take; a leader may be being elected */
+/** Long enough to cover a leader election. */
 const REQUEST_TIMEOUT_MS = 5_000;
-/** A cluster stores a change within milliseconds; each wait is twice the one before */
+/** Initial poll delay, which doubles after each attempt. A cluster normally commits a change within milliseconds. */
 const STORED_POLL_MS = 5;
 const STORED_TIMEOUT_MS = 2_000;
-/** the revision that a compare-and-set names */
+/** The header that carries the expected revision of a compare-and-set. */
 const EXPECTED = "Nats-Expected-Last-Subject-Sequence";
 
-/** A value and the revision that a compare-and-set names; a key that was deleted or expired has only the revision. */
+/** A key's value and revision. A deleted or expired key has a revision but no value. */
 export interface Stored {
   readonly text: string | undefined;
-  /** 0: there never was such a key, or its trace is gone */
+  /** Zero if the key never existed or its delete marker has expired. */
   readonly revision: number;
 }
 
@@ -27,14 +30,15 @@ export class KeyStore {
     this.#client = jetstream(link.connection);
   }
 
-  /** What a change of a key is published on. */
+  /** Returns the subject on which updates to a key are published. */
   #subject(key: string): string {
     return `$KV.${this.bucket}.${key}`;
   }
 
   /**
-   * Calls `listener` once a change can be read. All clients see it as soon as it is published, but in a cluster most servers have
-   * to store it first. Called, too, when the connection is back. @returns a function that ends it
+   * Calls `listener` when a change to the key becomes readable, and after a reconnect. Subscribers see a change as soon
+   * as it is published, but it is readable only after a majority of servers has stored it. Returns a function that
+   * unsubscribes.
    */
   onChange(key: string, listener: () => void): () => void {
     const stored = async (revision: number) => {
@@ -43,10 +47,10 @@ export class KeyStore {
         await sleep(wait);
       }
     };
-    // the subject that the change itself is published on: no consumer has to be kept for it
+    // Subscribing to the key's subject avoids keeping a JetStream consumer.
     const subscription = this.link.connection.subscribe(this.#subject(key), {
       callback: (error, { headers }) => {
-        // whoever listens reads it, and is told then that the broker is away
+        // Errors are ignored because the listener reads the key itself and will encounter them there.
         if (error === null) void stored(Number(headers?.get(EXPECTED) || 0)).catch(() => {}).then(listener);
       },
     });
@@ -63,7 +67,7 @@ export class KeyStore {
     return { text: entry.operation === "PUT" ? entry.string() : undefined, revision: entry.revision };
   }
 
-  /** @returns the new revision, or undefined when the key is not at `revision` any more */
+  /** Writes the key if it is still at `revision`. Returns the new revision, or undefined on a conflict. */
   async set(key: string, text: string, revision: number, ttlMs?: number): Promise<number | undefined> {
     return await this.#compareAndSet(() =>
       this.#client.publish(this.#subject(key), text, {
@@ -74,7 +78,7 @@ export class KeyStore {
     );
   }
 
-  /** @returns whether it was still at `revision` */
+  /** Deletes the key if it is still at `revision`. Returns false on a conflict. */
   async delete(key: string, revision: number): Promise<boolean> {
     return await this.#compareAndSet(() => this.kv.delete(key, { previousSeq: revision }).then(() => 1)) !== undefined;
   }

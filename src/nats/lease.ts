@@ -1,19 +1,19 @@
-/** One process for each node id: a key that expires unless its holder renews it. */
+/** Ensures that only one process runs with each node ID, using a key that expires unless its holder renews it. */
 import type { Lease } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { KeyStore, Stored } from "./kv_store.ts";
 
 export interface LeaseTimes {
-  /** whole seconds: the server's unit */
+  /** Must be a whole number of seconds, the server's TTL resolution. */
   readonly ttlMs: number;
   readonly renewMs: number;
-  /** how often a lease of another place is looked at while waiting for its end */
+  /** Interval between checks while waiting for another holder's lease to expire. */
   readonly pollMs: number;
 }
 
 export const LEASE_TIMES: LeaseTimes = { ttlMs: 10_000, renewMs: 3_000, pollMs: 500 };
-/** beyond its TTL, how long a lease may take to vanish: the server sweeps about once a second */
+/** Extra time to wait beyond the TTL. The server removes expired keys about once per second. */
 const EXPIRY_SLACK_MS = 5_000;
 
 export interface Claim {
@@ -22,13 +22,13 @@ export interface Claim {
   readonly holder: string;
 }
 
-/** What the key holds. */
+/** The value of a lease key, stored as JSON. */
 interface Held {
   readonly nonce: string;
   readonly holder: string;
 }
 
-/** See Registry.lease. */
+/** Acquires the lease for a node ID and keeps renewing it. See `Registry.lease`. */
 export async function acquireLease(
   store: KeyStore,
   key: string,
@@ -46,7 +46,7 @@ export async function acquireLease(
       if (revision !== undefined) return new RenewedLease(store, key, claim, times, log, revision);
       continue;
     }
-    if (first === undefined) log.info("Waiting for the lease of another place to end", { holder: held.holder });
+    if (first === undefined) log.info("waiting for another holder's lease to expire", { holder: held.holder });
     first ??= stored;
     if (stored.revision !== first.revision || performance.now() > deadline) throw conflict(claim, held);
     await pause(times.pollMs);
@@ -61,7 +61,7 @@ function textOf({ nonce, holder }: Claim): string {
   return JSON.stringify({ nonce, holder });
 }
 
-/** @returns undefined for a key that is free; something unreadable is held by nobody we know */
+/** Returns undefined if the key is free. An unparsable value counts as a lease with an unknown holder. */
 function heldOf({ text }: Stored): Held | undefined {
   if (text === undefined) return undefined;
   try {
@@ -70,23 +70,23 @@ function heldOf({ text }: Stored): Held | undefined {
       return { nonce: String(value.nonce), holder: String(value.holder) };
     }
   } catch {
-    // not ours: below
+    // Invalid JSON is handled below.
   }
   return { nonce: "", holder: text };
 }
 
 function conflict(claim: Claim, held: Held): MarmotError {
   const where = held.holder === claim.holder
-    ? `another process at the same place (${held.holder})`
-    : `a process at another place (${held.holder})`;
+    ? `another process at the same location (${held.holder})`
+    : `a process at another location (${held.holder})`;
   return new MarmotError(
-    `Cannot run as node ${claim.nodeId}: ${where} runs with the same identity. The database file was probably copied ` +
-      "while it belonged to a node. Stop the other process, or make a proper copy with: marmot clone --db-path A --to B.",
+    `Cannot run as node ${claim.nodeId}: ${where} has the same identity. The node's database file was probably ` +
+      "copied. Stop the other process, or create a copy with its own identity: marmot clone --db-path A --to B.",
     EXIT.conflict,
   );
 }
 
-/** Held until released or lost. A broker that is away costs nothing: the lease is taken again when it is back. */
+/** A lease that is renewed until it is released or lost. After a broker outage, it is reacquired. */
 class RenewedLease implements Lease {
   readonly #lost = new AbortController();
   #timer: ReturnType<typeof setTimeout> | undefined;
@@ -148,13 +148,13 @@ class RenewedLease implements Lease {
       if (renewed !== undefined) this.revision = renewed;
       else await this.#retake();
     } catch (error) {
-      this.log.debug("Lease not renewed, trying again", {
+      this.log.debug("lease renewal failed; will retry", {
         error: errorMessage(error),
       });
     }
   }
 
-  /** The key is not as we left it: it expired, an answer to us was lost, or another process took it. */
+  /** Handles a revision conflict: the key expired, a renewal's response was lost, or another process took the lease. */
   async #retake(): Promise<void> {
     const stored = await this.store.get(this.key);
     const held = heldOf(stored);

@@ -1,4 +1,4 @@
-/** The broker's object store as a store of snapshots: nodes hand their database to new ones through it. It is no backup. */
+/** Stores snapshots in the broker's object store, to transfer databases to new nodes. This is not a backup. */
 import { jetstream, type JetStreamClient } from "@nats-io/jetstream";
 import { type ObjectStore, Objm, setSha256Backend } from "@nats-io/obj";
 import { BrokerUnreachableError } from "../core/errors.ts";
@@ -6,20 +6,20 @@ import type { Store } from "../core/store_interface.ts";
 import type { NatsLink } from "./connection.ts";
 import { jetStreamFailure } from "./errors.ts";
 
-/** An object has 4 MiB at most, and a leader may be being elected, ms */
+/** Long enough to write an object of up to 4 MiB and to cover a leader election. */
 const WRITE_TIMEOUT_MS = 30_000;
-/** Only the API answers within this time, ms: when a leader dies the answer is lost, and the next attempt finds another */
+/** Applies to API calls only. If a leader dies, the response is lost and the next attempt finds the new leader. */
 const READ_TIMEOUT_MS = 5_000;
 const READ_ATTEMPTS = 6;
-/** Says of a bucket that nothing is lost with it: it need not move when brokers become a cluster */
+/** Metadata key for a bucket that can be lost safely, so it is not migrated when the brokers form a cluster. */
 const EXPENDABLE = "marmot.expendable";
 
 export interface Bucket {
   readonly name: string;
   readonly replicas: number;
   /**
-   * All that it may hold, bytes. The server sets so much aside, or refuses the bucket: it never takes what streams need.
-   * Without it the bucket has no limit
+   * Size limit, or undefined for none. The server reserves this much storage or rejects the bucket, so the bucket never
+   * uses space that the streams need.
    */
   readonly maxBytes?: number;
 }
@@ -32,12 +32,12 @@ export class NatsStore implements Store {
   readonly description: string;
   private opened = new Map<string, Promise<ObjectStore | undefined>>();
 
-  /** The bucket is made when something is first stored in it. */
+  /** The bucket is created by the first write. */
   constructor(private readonly link: NatsLink, private readonly bucket: Bucket) {
-    // three times as fast, on the thread that replicates
+    // The native backend is three times as fast, which matters because hashing runs on the replication thread.
     setSha256Backend("native");
-    this.description = `the bucket ${bucket.name} of the ${link.description}`;
-    // the server that comes back may be another one, without the bucket
+    this.description = `the bucket ${bucket.name} on ${link.description}`;
+    // A reconnect may reach a different server that does not have the bucket.
     link.onChange(() => this.opened = new Map());
   }
 
@@ -53,7 +53,7 @@ export class NatsStore implements Store {
   }
 
   async has(name: string, signal: AbortSignal): Promise<boolean> {
-    return await this.read(`look for ${name}`, signal, (objects) => objects.info(name)) != null;
+    return await this.read(`look up ${name}`, signal, (objects) => objects.info(name)) != null;
   }
 
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
@@ -63,8 +63,8 @@ export class NatsStore implements Store {
   }
 
   /**
-   * Of the subjects, which the server knows. For what is stored about each object, which the library asks for, it would read
-   * all objects into its memory.
+   * Lists object names from the stream's subjects. The library's `list` fetches each object's metadata, which makes the
+   * server load all objects into memory.
    */
   private async names(): Promise<string[]> {
     const { name } = this.bucket;
@@ -79,17 +79,17 @@ export class NatsStore implements Store {
     await this.attempt(`remove ${name}`, signal, async () => {
       const client = this.client(WRITE_TIMEOUT_MS);
       const info = await (await this.find(client))?.info(name);
-      // one that was never there has no info
+      // The object does not exist.
       if (info === undefined || info === null) return;
       const manager = await client.jetstreamManager(false);
-      // the library would leave a message that says it was deleted, and `names` would find it
+      // Purge directly, because the library's `delete` leaves a marker that `listNames` would report as an object.
       for (const part of [`M.${encoded(name)}`, `C.${info.nuid}`]) {
         await manager.streams.purge(`OBJ_${bucket}`, { filter: `$O.${bucket}.${part}` });
       }
     });
   }
 
-  /** @returns undefined when there is no bucket yet */
+  /** Runs a read with retries. Returns undefined if the bucket does not exist. */
   private async read<T>(
     verb: string,
     signal: AbortSignal,
@@ -113,7 +113,7 @@ export class NatsStore implements Store {
     try {
       return await this.link.request(action);
     } catch (error) {
-      // somebody may have removed the bucket
+      // The bucket may have been deleted.
       this.opened = new Map();
       throw jetStreamFailure(verb, error);
     }
@@ -123,7 +123,7 @@ export class NatsStore implements Store {
     return jetstream(this.link.connection, { timeout });
   }
 
-  /** One that was not there, or could not be opened, is looked for again the next time. */
+  /** Returns the cached bucket handle, or opens one. A missing bucket or a failure is not cached. */
   private async open(
     use: "read" | "write",
     find: () => Promise<ObjectStore | undefined>,
@@ -157,7 +157,7 @@ export class NatsStore implements Store {
   }
 }
 
-/** As the library writes names in subjects. */
+/** Encodes an object name for use in a subject, as @nats-io/obj does. */
 function encoded(name: string): string {
   return btoa(name).replaceAll("+", "-").replaceAll("/", "_");
 }

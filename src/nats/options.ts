@@ -1,12 +1,12 @@
-/** What a program may say of a NATS server and its streams. No type of nats.js is needed to read it. */
+/** Defines the options for a NATS connection and its streams, without depending on nats.js types. */
 
 export type NatsAuth =
   | { readonly kind: "password"; readonly user: string; readonly password: string }
   | { readonly kind: "token"; readonly token: string }
-  /** a .creds file, or a file with an nkey user seed: told apart by what is in it */
+  /** A .creds file or a file with an nkey user seed. The format is detected from the content. */
   | { readonly kind: "credentials"; readonly file: string };
 
-/** Files in PEM. Given at all, even empty, it insists on TLS. */
+/** Paths of PEM files. Passing this object, even empty, makes TLS mandatory. */
 export interface NatsTls {
   readonly caFile?: string;
   readonly certFile?: string;
@@ -14,11 +14,11 @@ export interface NatsTls {
 }
 
 export interface NatsOptions {
-  /** at least one; `nats://`, `tls://` or `host:port` */
+  /** One or more addresses, each written as `nats://…`, `tls://…` or `host:port`. */
   readonly urls: readonly string[];
   readonly auth?: NatsAuth | undefined;
   readonly tls?: NatsTls | undefined;
-  /** shown in the server's list of connections */
+  /** The client name shown in the server's connection list. */
   readonly name?: string | undefined;
 }
 
@@ -28,14 +28,14 @@ export interface StreamsOptions {
   readonly shards: number;
   readonly replicas: number;
   readonly retentionAgeMs: number;
-  /** of all streams together: each gets an equal part */
+  /** Total size limit, divided equally among the streams. */
   readonly retentionBytes: number;
-  /** change existing streams that differ */
+  /** Whether to update existing streams whose settings differ. */
   readonly updateStreams: boolean;
 }
 
 /**
- * What is left out is as on the command line: one stream, marmot-changes-1, kept for 7 days and 4 GiB, with as many replicas as
- * the registry has.
+ * Options for `connectBroker`. The defaults match the command line: one stream named marmot-changes-1, which retains 7
+ * days and 4 GiB and has as many replicas as the registry.
  */
 export interface BrokerOptions extends NatsOptions, Partial<StreamsOptions> {}

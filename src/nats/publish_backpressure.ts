@@ -1,6 +1,6 @@
 /**
- * Keeps a node from publishing far ahead of what it reads. A stream that is full drops its oldest messages, read or not: one
- * transaction that is larger than a small stream would push its own beginning out, and every node would stop.
+ * Prevents a node from publishing far ahead of its own reads. A full stream drops its oldest messages even if they are
+ * unread, so a transaction larger than the stream would evict its own beginning and stop every node.
  */
 
 interface Waiting {
@@ -9,21 +9,23 @@ interface Waiting {
 }
 
 export class Headroom {
-  /** how much may be published and not read back, bytes */
+  /** Maximum number of bytes that may be published but not yet read back. */
   limit = Infinity;
-  /** nobody waits for a reader that there never was */
+  /** The limit applies only after a reader has started. */
   #isRead = false;
-  /** on its way, or stored and not read back, bytes */
+  /** Bytes that are in flight, or stored but not yet read back. */
   #ahead = 0;
-  /** the last sequence read */
+  /** The last sequence that was read. */
   #read = 0;
-  /** bytes by sequence, ascending; an answer that was overtaken by others goes with them */
+  /**
+   * Message sizes by sequence, in acknowledgement order. An out-of-order entry is released with the entries before it.
+   */
   readonly #stored = new Map<number, number>();
   #waiting: Waiting[] = [];
 
   /**
-   * Publishes once there is room, in the order of the calls; something is always let through.
-   * @param publish resolves with the sequence
+   * Publishes in call order as capacity becomes available. A message is always allowed when nothing is outstanding.
+   * @param publish sends the message and resolves with its sequence
    */
   publish(bytes: number, publish: () => Promise<number>): Promise<number> {
     return new Promise((resolve, reject) => {
@@ -41,14 +43,14 @@ export class Headroom {
     });
   }
 
-  /** Reading begins behind this sequence. What was stored may be gone, so that it would never be read. */
+  /** Records that reading starts after `sequence`. Releases all stored messages, since they may never be read back. */
   readFrom(sequence: number): void {
     this.#isRead = true;
     this.readTo(Infinity);
     this.#read = sequence;
   }
 
-  /** All up to this sequence was read. */
+  /** Records that all messages up to `sequence` have been read. */
   readTo(sequence: number): void {
     this.#read = sequence;
     for (const [stored, bytes] of this.#stored) {
@@ -59,12 +61,12 @@ export class Headroom {
     this.#startWhatFits();
   }
 
-  /** The connection was lost: whoever waits has been told so, and publishes again. */
+  /** Discards queued publishes after a disconnect. Their callers have already received an error and will retry. */
   forgetWaiting(): void {
     this.#waiting = [];
   }
 
-  /** The same message sent again has the sequence it had. */
+  /** Records an acknowledgement. A duplicate publish is acknowledged with its original sequence. */
   #store(sequence: number, bytes: number): void {
     if (sequence <= this.#read || this.#stored.has(sequence)) this.#free(bytes);
     else this.#stored.set(sequence, bytes);
@@ -75,7 +77,7 @@ export class Headroom {
     this.#startWhatFits();
   }
 
-  /** At once, not in a later turn: what is published meanwhile must not overtake. */
+  /** Starts queued publishes synchronously, so that a later call cannot overtake them. */
   #startWhatFits(): void {
     for (let next = this.#waiting[0]; next !== undefined; next = this.#waiting[0]) {
       if (this.#isRead && this.#ahead > 0 && this.#ahead + next.bytes > this.limit) return;

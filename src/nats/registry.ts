@@ -1,4 +1,4 @@
-/** What the nodes of a cluster agree on: a KV bucket beside the streams. Every write is a compare-and-set. */
+/** Implements the registry, the cluster's shared state, as a KV bucket. Every write is a compare-and-set. */
 import { createHash } from "node:crypto";
 import { jetstream, type JetStreamManager } from "@nats-io/jetstream";
 import { type KV, Kvm } from "@nats-io/kv";
@@ -13,24 +13,24 @@ import { acquireLease, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
 import { findStream } from "./stream_setup.ts";
 import { BROKERS, copiesIn } from "./replica_count.ts";
 
-/** how long the trace of an expired key stays */
+/** Lifetime of the marker that an expired key leaves. */
 const MARKER_TTL_MS = 60_000;
 const SHARDS_KEY = "shards";
-/** some accounts demand a limit; a key and its value take about 250 bytes, and there is one for each node and table */
+/** Some accounts require a size limit. The bucket has one entry of about 250 bytes per node and per table. */
 const BUCKET_BYTES = 16 * 1024 * 1024;
 
 export interface RegistryOptions {
   readonly streamPrefix: string;
-  /** undefined: as the bucket has, one if there is none */
+  /** If undefined, an existing bucket keeps its replica count and a new bucket gets one replica. */
   readonly replicas: number | undefined;
-  /** change the bucket's replicas if they differ */
+  /** Whether to update the bucket if its replica count differs. */
   readonly updateStreams: boolean;
-  /** for tests */
+  /** Overrides the lease timing in tests. */
   readonly leaseTimes?: LeaseTimes;
 }
 
 /**
- * Opens the bucket, or makes it.
+ * Opens the registry bucket, creating it if necessary.
  * @throws MarmotError (broker, refused) or BrokerUnreachableError
  */
 export async function openRegistry(
@@ -49,11 +49,11 @@ export async function openRegistry(
           history: 1,
           max_bytes: BUCKET_BYTES,
           markerTTL: MARKER_TTL_MS,
-          // reads from the leader: a lagging replica would say that a key isn't there
+          // Read from the leader, because a lagging replica would report a key as missing.
           allow_direct: false,
         })
       );
-    // made by another node meanwhile, with other replicas: then it is opened as it is
+    // If another node concurrently created the bucket with a different replica count, open that bucket.
     const kv = await open().catch((error) =>
       jetStreamCode(error) === JETSTREAM.nameInUse ? open() : Promise.reject(error)
     );
@@ -66,7 +66,7 @@ export async function openRegistry(
   }
 }
 
-/** Brokers that made themselves a cluster all store everything, whatever a single node was started with. */
+/** Returns the replica count to use. An automatic cluster's own count overrides a node's --replicas. */
 async function allowedReplicas(
   store: KeyStore,
   { replicas }: RegistryOptions,
@@ -75,11 +75,11 @@ async function allowedReplicas(
   if (replicas === undefined) return undefined;
   const copies = copiesIn((await store.get(BROKERS)).text);
   if (copies === undefined || copies === replicas) return replicas;
-  log.warn("The cluster's brokers all store everything: --replicas changes nothing there", { replicas });
+  log.warn("ignoring --replicas; an automatic cluster stores a replica on every broker", { replicas });
   return copies;
 }
 
-/** The bucket may be another node's, or made by hand. @returns how many replicas it has */
+/** Validates the bucket, which another node or an operator may have created, and returns its replica count. */
 async function reconcileBucket(
   manager: JetStreamManager,
   bucket: string,
@@ -92,15 +92,15 @@ async function reconcileBucket(
   if (info === undefined) return wanted;
   if (info.config.allow_msg_ttl !== true) {
     throw new MarmotError(
-      `Cannot use the registry ${bucket}: its keys can't expire (allow_msg_ttl is off), so it was not made by Marmot. ` +
-        "Give another --stream-prefix, or delete that bucket.",
+      `Cannot use the registry ${bucket}: allow_msg_ttl is disabled, so Marmot did not create this bucket. ` +
+        "Change --stream-prefix, or delete the bucket.",
       EXIT.refused,
     );
   }
   const found = info.config.num_replicas;
   if (found === wanted) return found;
   if (!options.updateStreams) {
-    log.warn("Registry differs from what was asked for, and stays as it is", {
+    log.warn("registry setting differs from the configuration; left unchanged", {
       bucket,
       setting: "replicas",
       found,
@@ -109,15 +109,16 @@ async function reconcileBucket(
     });
     return found;
   }
-  // older versions gave it no limit, and an account that demands one by now refuses the change without
+  // Older versions created the bucket without a size limit. An account that now requires one rejects an update without
+  // it.
   const limit = info.config.max_bytes > 0 ? {} : { max_bytes: BUCKET_BYTES };
   await manager.streams.update(stream, { ...limit, num_replicas: wanted });
-  log.info("Registry updated", { bucket, setting: "replicas", found, wanted });
+  log.info("registry updated", { bucket, setting: "replicas", found, wanted });
   return wanted;
 }
 
 export class KvRegistry implements Registry {
-  /** how often the servers are to store everything */
+  /** The number of replicas for streams and buckets. */
   get replicas(): number {
     return this.options.replicas ?? DEFAULT_REPLICAS;
   }
@@ -131,16 +132,16 @@ export class KvRegistry implements Registry {
 
   async agreeShards(shards: number): Promise<void> {
     try {
-      // in this order: another node's streams exist only once the key does
+      // Check the streams first. A node writes the key before it creates streams, so this order cannot miss the key.
       const otherStreams = await this.#hasOtherStreams(shards);
       const known = (await this.store.get(SHARDS_KEY)).text;
       if (known === undefined && otherStreams) {
-        throw this.#otherShards(shards, "streams for another count", "Give --shards as the other nodes have it");
+        throw this.#otherShards(shards, "streams for a different shard count", "Set --shards to match the other nodes");
       }
       const agreed = Number(known ?? await this.#agree(SHARDS_KEY, String(shards)));
-      if (agreed !== shards) throw this.#otherShards(shards, `${agreed} shards`, `Give --shards ${agreed}`);
+      if (agreed !== shards) throw this.#otherShards(shards, `${agreed} shards`, `Set --shards ${agreed}`);
     } catch (error) {
-      throw jetStreamFailure("agree on the count of shards", error);
+      throw jetStreamFailure("agree on the shard count", error);
     }
   }
 
@@ -153,8 +154,10 @@ export class KvRegistry implements Registry {
     const agreed = agreementOf(text, table);
     if (agreed !== undefined) return agreed;
     throw new MarmotError(
-      `Cannot place the table ${JSON.stringify(table)}: the registry ${this.options.streamPrefix}-registry holds ` +
-        "something for it that this Marmot doesn't know. Run the same version of Marmot on all nodes.",
+      `Cannot assign the table ${
+        JSON.stringify(table)
+      } to a shard: its entry in ${this.options.streamPrefix}-registry ` +
+        "has an unknown format. Run the same version of Marmot on all nodes.",
       EXIT.refused,
     );
   }
@@ -168,7 +171,7 @@ export class KvRegistry implements Registry {
         if (await this.store.set(key, next, revision) !== undefined) return next;
       }
     } catch (error) {
-      throw error instanceof MarmotError ? error : jetStreamFailure(`agree on the ${key}`, error);
+      throw error instanceof MarmotError ? error : jetStreamFailure(`update the registry entry ${key}`, error);
     }
   }
 
@@ -181,7 +184,7 @@ export class KvRegistry implements Registry {
     try {
       return await acquireLease(this.store, `lease.${nodeId}`, { nodeId, nonce, holder }, times, this.log);
     } catch (error) {
-      throw jetStreamFailure(`take the lease of node ${nodeId}`, error);
+      throw jetStreamFailure(`acquire the lease for node ${nodeId}`, error);
     }
   }
 
@@ -189,7 +192,7 @@ export class KvRegistry implements Registry {
     return (await this.store.get(`lease.${nodeId}`)).text !== undefined;
   }
 
-  /** The first to ask decides. @returns what was decided */
+  /** Stores `proposal` unless the key already has a value, and returns the key's value. */
   async #agree(key: string, proposal: string): Promise<string> {
     for (;;) {
       const { text, revision } = await this.store.get(key);
@@ -198,7 +201,7 @@ export class KvRegistry implements Registry {
     }
   }
 
-  /** A registry that was lost must not let a node start with another count than its streams have. */
+  /** Detects streams that were created for a different shard count, in case the registry was lost. */
   async #hasOtherStreams(shards: number): Promise<boolean> {
     const has = async (shard: number): Promise<boolean> =>
       await findStream(this.manager, `${this.options.streamPrefix}-${shard}`) !== undefined;
@@ -208,19 +211,19 @@ export class KvRegistry implements Registry {
   #otherShards(shards: number, state: string, advice: string): MarmotError {
     return new MarmotError(
       `Cannot start with ${shards} ${shards === 1 ? "shard" : "shards"}: the cluster with the stream prefix ` +
-        `${this.options.streamPrefix} has ${state}, and a row must stay in its shard. ` +
-        `${advice}, or another --stream-prefix.`,
+        `${this.options.streamPrefix} has ${state}, and rows cannot move between shards. ` +
+        `${advice}, or change --stream-prefix.`,
       EXIT.refused,
     );
   }
 }
 
-/** Table names may hold anything; keys hold little. */
+/** Hashes the table name, because it may contain characters that are invalid in a key. */
 function placementKey(table: string): string {
   return `placement.${createHash("sha256").update(table).digest("hex")}`;
 }
 
-/** @param table older versions said no home: it is the table itself */
+/** Parses a placement entry. Entries from older versions have no `home`, which then defaults to the table itself. */
 function agreementOf(text: string, table: string): Agreement | undefined {
   let value: unknown;
   try {

@@ -1,13 +1,13 @@
 /** Derives the stream replica count of an automatic cluster from its registry entry. */
 import * as v from "valibot";
 
-/** in the registry */
+/** The registry key that describes the automatic cluster. */
 export const BROKERS = "brokers";
 export const CLUSTER_SIZE = 3;
 
 /**
- * @param text the fact, of any version
- * @returns how often a cluster that has made itself out of one broker stores everything; undefined for any other
+ * Returns the replica count of an automatic cluster, or undefined if no such cluster is ready.
+ * @param text the registry entry, as written by any version
  */
 export function copiesIn(text: string | undefined): number | undefined {
   const members = v.pipe(v.array(v.unknown()), v.minLength(CLUSTER_SIZE));
@@ -20,7 +20,7 @@ export function copiesIn(text: string | undefined): number | undefined {
   return copiesOf(known.output.cluster.members.length, known.output.size);
 }
 
-/** As long as there are four of five brokers, three copies must do. */
+/** A cluster that is growing to five brokers keeps three replicas until all five have joined. */
 export function copiesOf(members: number, size: number): number {
   return members < size ? CLUSTER_SIZE : size;
 }

@@ -1,13 +1,15 @@
-/** Of several addresses some lead nowhere from here, and each of those takes seconds to find that out. */
+/**
+ * Staggers connection attempts so that an unreachable address, which takes seconds to fail, does not block the others.
+ */
 import { setTimeout as sleep } from "node:timers/promises";
 
-/** The next one is tried once those before have failed, or after this time, ms */
+/** The next attempt starts after this delay, or as soon as all earlier attempts have failed. */
 const HEAD_START_MS = 250;
 
 /**
- * Tries them in order, without waiting for the one before.
- * @param discard gets what works later than the first
- * @throws AggregateError with all reasons, in the order of the candidates
+ * Tries the candidates in order with overlapping attempts, and returns the first successful result.
+ * @param discard receives the results of attempts that succeed later
+ * @throws AggregateError with every failure, in candidate order
  */
 export async function firstThatWorks<Candidate, Result>(
   candidates: readonly Candidate[],

@@ -1,4 +1,4 @@
-/** The JetStream streams of a cluster: one for each shard, made when missing, compared when there, changed only when told. */
+/** Creates one JetStream stream per shard and validates existing streams, updating them only on request. */
 import {
   DiscardPolicy,
   type JetStreamManager,
@@ -27,11 +27,11 @@ const NANOS_PER_SECOND = 1e9;
 const UNLIMITED = -1;
 const UPDATE_FLAG = "--update-streams";
 /**
- * A stream holds this many messages at least. One that is full drops the oldest at each message, and what a node has not
- * read by then stops it.
+ * Messages are sized so that a stream holds at least this many. A full stream drops its oldest message on every
+ * publish, and a node that has not read that message stops.
  */
 const MESSAGES_HELD = 8;
-/** below, a row would go in shreds of which each costs more than itself */
+/** Below this message size, rows would be split into fragments whose overhead exceeds their content. */
 export const MIN_MESSAGE_BYTES = 16 * 1024;
 
 export const STREAM_DEFAULTS: StreamsOptions = {
@@ -44,7 +44,7 @@ export const STREAM_DEFAULTS: StreamsOptions = {
   updateStreams: false,
 };
 
-/** What one stream should be. */
+/** The desired configuration of one stream. */
 export interface StreamPlan {
   readonly name: string;
   readonly subject: string;
@@ -55,24 +55,24 @@ export interface StreamPlan {
   readonly hasDefaultSize?: boolean;
 }
 
-/** A setting of an existing stream that is not as asked. */
+/** A setting of an existing stream that differs from the plan. */
 interface Difference {
   readonly setting: string;
   readonly found: string;
   readonly wanted: string;
-  /** the guarantees don't hold with it, so it is not enough to warn */
+  /** True if the setting breaks Marmot's guarantees, so that a warning is not enough. */
   readonly harmful: boolean;
-  /** what an update changes; undefined when JetStream can't change it */
+  /** The update that corrects the setting, or undefined if JetStream cannot change it. */
   readonly change: Partial<StreamConfig> | undefined;
 }
 
-/** How large a message may be, by the stream's limits, bytes. */
+/** Returns the maximum message size in bytes that a stream's limits allow. */
 export function largestMessage({ max_bytes, max_msg_size }: Pick<StreamConfig, "max_bytes" | "max_msg_size">): number {
   const room = max_bytes > 0 ? Math.floor(max_bytes / MESSAGES_HELD) : Infinity;
   return Math.min(room, max_msg_size > 0 ? max_msg_size : Infinity);
 }
 
-/** The plans, shard 1 first. */
+/** Returns one plan per shard, in shard order. */
 export function planStreams(options: StreamsOptions): StreamPlan[] {
   return Array.from({ length: options.shards }, (_, index) => ({
     name: `${options.streamPrefix}-${index + 1}`,
@@ -84,10 +84,10 @@ export function planStreams(options: StreamsOptions): StreamPlan[] {
 }
 
 /**
- * Makes what is missing and compares what is there. With `update`, differences are put right; without, those that only
- * concern retention and replicas are warned of.
- * @throws MarmotError (refused) for a stream that can't hold what Marmot promises, naming setting, values and flag;
- * MarmotError (broker) or BrokerUnreachableError when JetStream can't make one
+ * Creates missing streams and compares existing streams with their plans. With `update`, differences are corrected.
+ * Without it, differences in retention and replicas are logged as warnings.
+ * @throws MarmotError (refused) if a stream's settings break Marmot's guarantees
+ * @throws MarmotError (broker) or BrokerUnreachableError if JetStream cannot create a stream
  */
 export async function ensureStreams(
   manager: JetStreamManager,
@@ -101,7 +101,7 @@ export async function ensureStreams(
   }
 }
 
-/** @returns undefined when there is none */
+/** Returns the stream's info, or undefined if the stream does not exist. */
 export async function findStream(manager: JetStreamManager, name: string): Promise<StreamInfo | undefined> {
   try {
     return await manager.streams.info(name);
@@ -111,19 +111,19 @@ export async function findStream(manager: JetStreamManager, name: string): Promi
   }
 }
 
-/** @returns undefined, or the stream that another node made meanwhile in another way */
+/** Creates a stream. If another node concurrently created it with different settings, returns that stream's info. */
 async function createStream(manager: JetStreamManager, plan: StreamPlan, log: Log): Promise<StreamInfo | undefined> {
   try {
     await manager.streams.add(configOf(plan));
-    log.info("Stream created", { stream: plan.name, subject: plan.subject, replicas: plan.replicas });
+    log.info("stream created", { stream: plan.name, subject: plan.subject, replicas: plan.replicas });
     return undefined;
   } catch (error) {
     const code = jetStreamCode(error);
     if (code === JETSTREAM.nameInUse) return await findStream(manager, plan.name);
     if (code === JETSTREAM.subjectOverlap) {
       throw new MarmotError(
-        `Cannot create the stream ${plan.name}: its subject ${plan.subject} belongs to another stream already. ` +
-          "Give another --subject-prefix, or take the subject from that stream.",
+        `Cannot create the stream ${plan.name}: another stream already uses the subject ${plan.subject}. ` +
+          "Change --subject-prefix, or remove the subject from that stream.",
         EXIT.refused,
         { cause: error },
       );
@@ -132,7 +132,7 @@ async function createStream(manager: JetStreamManager, plan: StreamPlan, log: Lo
   }
 }
 
-/** max_age 0 is JetStream's unlimited; what matters is that the oldest go first and nothing else removes messages. */
+/** Only the age and size limits may remove messages, oldest first. A max_age of 0 means unlimited. */
 function configOf(plan: StreamPlan): Partial<StreamConfig> & { name: string } {
   return {
     name: plan.name,
@@ -162,7 +162,7 @@ async function reconcile(
   if (differences.length === 0) return;
   if (!update) {
     for (const difference of differences) {
-      log.warn("Stream differs from what was asked for, and stays as it is", {
+      log.warn("stream setting differs from the configuration; left unchanged", {
         ...fieldsOf(plan.name, difference),
         flag: UPDATE_FLAG,
       });
@@ -175,7 +175,7 @@ async function reconcile(
   } catch (error) {
     throw jetStreamFailure(`update the stream ${plan.name}`, error);
   }
-  for (const difference of differences) log.info("Stream updated", fieldsOf(plan.name, difference));
+  for (const difference of differences) log.info("stream updated", fieldsOf(plan.name, difference));
 }
 
 function fieldsOf(stream: string, { setting, found, wanted }: Difference): LogFields {
@@ -184,15 +184,15 @@ function fieldsOf(stream: string, { setting, found, wanted }: Difference): LogFi
 
 function refusal(stream: string, { setting, found, wanted, change }: Difference): MarmotError {
   const advice = change === undefined
-    ? "JetStream can't change this: give another --stream-prefix, or delete the stream if nothing needs it."
-    : `Give ${UPDATE_FLAG} to change it, or another --stream-prefix.`;
+    ? "JetStream cannot change this setting. Change --stream-prefix, or delete the stream if it is unused."
+    : `Use ${UPDATE_FLAG} to update the stream, or change --stream-prefix.`;
   return new MarmotError(
-    `Cannot use the stream ${stream}: its ${setting} is ${found}, and ${wanted} is needed. ${advice}`,
+    `Cannot use the stream ${stream}: its ${setting} is ${found}, but must be ${wanted}. ${advice}`,
     EXIT.refused,
   );
 }
 
-/** How an existing stream differs, harmful differences first. One that is held will be as before. */
+/** Lists the differences from the plan, harmful ones first. A paused stream is compared by its saved settings. */
 export function compareStream(found: StreamConfig, plan: StreamPlan): Difference[] {
   const config = { ...found, ...released(found) };
   return [...harmfulDifferences(config, plan), ...retentionDifferences(config, plan)];
@@ -209,7 +209,7 @@ function harmfulDifferences(config: StreamConfig, plan: StreamPlan): Difference[
   need("storage", config.storage, StorageType.File, undefined);
   need("discard policy", discard, DiscardPolicy.Old, { discard: DiscardPolicy.Old });
   need("no_ack", String(config.no_ack ?? false), "false", { no_ack: false });
-  // messages are cut to smaller limits, down to a size that makes sense
+  // Smaller limits are acceptable down to MIN_MESSAGE_BYTES, because messages are split to fit.
   if (largestMessage({ ...config, max_bytes: UNLIMITED }) < MIN_MESSAGE_BYTES) {
     need("max_msg_size", bytes(config.max_msg_size), bytes(UNLIMITED), { max_msg_size: UNLIMITED });
   }
@@ -232,7 +232,7 @@ function retentionDifferences(config: StreamConfig, plan: StreamPlan): Differenc
   const maxAge = nanos(plan.retentionAgeMs);
   compare("max_age", seconds(config.max_age), seconds(maxAge), {
     max_age: maxAge,
-    // JetStream refuses a window for duplicates that is longer; Marmot does without it
+    // JetStream rejects a duplicate window longer than max_age. Marmot does not depend on the window.
     duplicate_window: maxAge > 0 ? Math.min(config.duplicate_window, maxAge) : config.duplicate_window,
   });
   if (!plan.hasDefaultSize || !isLimitedByDisk(config)) {

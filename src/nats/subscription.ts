@@ -1,4 +1,4 @@
-/** The life of one ordered push consumer: messages in sequence order without gaps, then the reason it ended. */
+/** Implements an ordered push consumer that delivers messages without gaps and then throws the error that ended it. */
 import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstream";
 import { createInbox, type Msg, nanos, nuid, type Subscription as NatsSubscription } from "@nats-io/transport-node";
 import type { StreamMessage, Subscription } from "../core/change_stream_interface.ts";
@@ -9,64 +9,68 @@ import { refusalOrSame } from "./errors.ts";
 import type { EndTurn } from "./catch_up_scheduler.ts";
 
 const HEARTBEAT_MS = 1_000;
-/** How often it is looked for a sign of life, ms; after more looks than this without one the consumer is gone: its server died */
+/**
+ * Interval between activity checks. After MAX_IDLE_TICKS checks without activity, the consumer's server is presumed
+ * dead.
+ */
 const SILENCE_TICK_MS = 1_000;
 const SILENT_TICKS = 3;
-/** … or after more than this while the connection brings so much else between two: the sign may stand behind it, bytes */
+/** The idle limit while the connection receives more than BUSY_BYTES_PER_TICK, which can delay heartbeats. */
 const BUSY_SILENT_TICKS = 9;
 const BUSY_BYTES = 64 * 1024;
-/** the server forgets a consumer this long after its client vanished */
+/** The server deletes a consumer this long after its client disappears. */
 const INACTIVE_THRESHOLD_MS = 10_000;
 const NANO_DIGITS_BELOW_MS = 6;
 const CONTROL_STATUS = 100;
 const FLOW_CONTROL = "flowcontrol request";
 
-/** Of the reply subject of a delivery: $JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<deliveries>.<these> */
+/**
+ * The fields at the end of a delivery's reply subject: $JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<deliveries>.
+ */
 interface Delivery {
   readonly streamSequence: number;
   readonly consumerSequence: number;
   readonly time: number;
-  /** how many messages of the stream come after it */
+  /** The number of later messages in the stream. */
   readonly behind: number;
 }
 
-/** What is received, in order: messages, and the server's requests for flow control between them. */
+/** A queued message, or a flow control request that the server sent between messages. */
 type Received = { readonly message: StreamMessage } | { readonly flowControl: Msg };
 
-/** Confirms that a message is gone. Rejects when it can't tell. */
+/** Returns an error if a message is missing from the stream. Rejects if that cannot be determined. */
 export type GapCheck = (sequence: number, received: number) => Promise<StreamGapError | undefined>;
 
 /**
- * Memory is bounded by the server: it sends at most 32 MiB (JetStream's flow control window) beyond the last answered
- * request for flow control, and a request is answered only when everything before it was taken. That is for one shard; what
- * all together may have is said in turns.ts.
+ * Flow control bounds the memory of one subscription. The server sends at most 32 MiB beyond the last answered flow
+ * control request, and a request is answered only after all earlier messages have been read. catch_up_scheduler.ts
+ * bounds the total across shards.
  */
 export class PushSubscription implements Subscription {
   readonly #queue: Received[] = [];
-  /** index of the first entry of #queue that is not handed out; 0 outside of take */
+  /** Index of the first queue entry that has not been returned. It is nonzero only during a read. */
   #head = 0;
-  /** how many of the entries of #queue are messages */
+  /** The number of queue entries that are messages. */
   #messages = 0;
-  /** sequence of the next message wanted */
+  /** The stream sequence of the next expected message. */
   #next: number;
   #consumerSequence = 0;
   #ended: Error | undefined;
   #checking = false;
   #wake: (() => void) | undefined;
   #silentTicks = 0;
-  /** those of them since the connection brought much else */
+  /** Idle ticks since the connection was last busy. */
   #quietTicks = 0;
-  /** that the connection had brought at the last look */
+  /** The connection's received byte count at the previous tick. */
   #seenBytes = 0;
-  /** received, bytes */
   #received = 0;
-  /** of these, not taken yet */
+  /** Bytes received but not yet read. */
   #held = 0;
-  /** was the last message received the stream's last? */
+  /** True if the most recently received message was the last one in the stream. */
   #caughtUp = false;
   #endTurn: EndTurn | undefined;
   readonly #watch: ReturnType<typeof setInterval>;
-  /** the server sends nothing before it is there */
+  /** The server delivers nothing until this subscription exists. */
   #inbox: NatsSubscription | undefined;
   readonly #offLink: () => void;
   readonly #offRefusal: () => void;
@@ -82,21 +86,24 @@ export class PushSubscription implements Subscription {
   ) {
     this.#next = sequence;
     this.#subject = createInbox();
-    // ended at the reconnect rather than at the loss: then subscribing again works at once
+    // End on reconnect instead of on disconnect, so that the caller can resubscribe immediately.
     this.#offLink = link.onChange((connected) => {
-      // else the server would go on with it on the next connection, megabytes in front of everything else
+      // Otherwise the server would resume delivery after the reconnect and delay other traffic by megabytes.
       if (!connected) this.#unlisten();
       if (connected || link.closed) this.#lose("the connection was lost");
     });
     this.#offRefusal = link.onRefusal((refusal) => {
       if (refusal instanceof MarmotError) this.#end(refusal);
-      // an answer to flow control: the server would wait for it for ever
+      // A flow control response was denied, and the server would wait for it indefinitely.
       else if (refusal.subject.includes(this.#consumer)) this.#refuse(refusal);
     });
     this.#watch = setInterval(() => this.#tick(), SILENCE_TICK_MS);
   }
 
-  /** @param endTurn of one that had to wait for its turn: called when it has caught up, or is closed */
+  /**
+   * Creates the consumer.
+   * @param releaseSlot releases the catch-up slot, if the shard holds it; called when it has caught up or is closed
+   */
   static async open(
     link: NatsLink,
     manager: JetStreamManager,
@@ -162,7 +169,7 @@ export class PushSubscription implements Subscription {
     this.#messages = 0;
     this.#hold(-this.#held);
     this.#leaveTurn();
-    // otherwise the server forgets it after INACTIVE_THRESHOLD_MS
+    // Otherwise the server deletes the consumer after INACTIVE_THRESHOLD_MS.
     if (wasLive) await this.link.farewell(() => this.manager.consumers.delete(this.stream, this.#consumer));
   }
 
@@ -188,8 +195,8 @@ export class PushSubscription implements Subscription {
   }
 
   /**
-   * Only once messages are wanted: on a slow link the first megabytes of them would be in front of the answer to whatever
-   * is asked before.
+   * Starts delivery. This is deferred until the first read, because on a slow link the first megabytes of messages
+   * would delay the responses to other requests.
    */
   #listen(): void {
     if (this.#inbox !== undefined || this.#ended !== undefined) return;
@@ -203,7 +210,7 @@ export class PushSubscription implements Subscription {
     if (this.#inbox?.isClosed() === false) this.#inbox.unsubscribe();
   }
 
-  /** Resolves when something arrived or it ended. */
+  /** Resolves when something is received or the subscription ends. */
   #arrival(signal: AbortSignal): Promise<void> {
     return new Promise((resolve, reject) => {
       const abort = (): void => {
@@ -219,7 +226,7 @@ export class PushSubscription implements Subscription {
     });
   }
 
-  /** Answers the requests at the head of the queue: all before them was taken. */
+  /** Answers the flow control requests at the head of the queue, since all earlier messages have been read. */
   #answerFlowControl(): void {
     for (;;) {
       const received = this.#queue[this.#head];
@@ -239,7 +246,7 @@ export class PushSubscription implements Subscription {
     this.#consumerSequence++;
     this.#next++;
     const { data } = message;
-    // nats.js gives Buffers, whose slice and toString are not those of the Uint8Array that was promised
+    // nats.js returns Buffers, whose slice and toString behave differently from those of Uint8Array.
     const bytes = new Uint8Array(data.buffer, data.byteOffset, data.byteLength);
     this.#queue.push({ message: { sequence: delivery.streamSequence, time: delivery.time, data: bytes } });
     this.#messages++;
@@ -255,42 +262,42 @@ export class PushSubscription implements Subscription {
     if (this.#endTurn === undefined) this.link.turns.held += bytes;
   }
 
-  /** Only once nothing is held. */
+  /** Releases the catch-up slot. Call this only when no messages are buffered. */
   #leaveTurn(): void {
     this.#endTurn?.();
     this.#endTurn = undefined;
   }
 
-  /** What was received is handed out all the same; the rest is read again when it is its turn. */
+  /** Ends the subscription if it exceeds its share of the connection. Buffered messages are still returned. */
   #share(): void {
     const { turns } = this.link;
     if (this.#endTurn === undefined) {
-      if (turns.isTooMuch(this.#held)) this.#lose("more came than can be held");
-    } else if (turns.isOver(this.#received)) this.#lose("it is another shard's turn");
+      if (turns.isTooMuch(this.#held)) this.#lose("the receive buffer is full");
+    } else if (turns.isOver(this.#received)) this.#lose("yielding to another shard");
   }
 
   #receiveStatus(message: Msg): void {
     const status = message.headers;
     if (status?.code !== CONTROL_STATUS) {
-      return this.#lose(`the server ended it: ${status?.description ?? "no reason"}`);
+      return this.#lose(`the server ended the subscription: ${status?.description ?? "no reason given"}`);
     }
     if (status.description.toLowerCase() === FLOW_CONTROL) {
       this.#queue.push({ flowControl: message });
       if (this.#messages === 0) this.#wake?.();
       return;
     }
-    // a heartbeat: it tells what was sent last, so a loss at the end is seen too
+    // A heartbeat contains the last sequences that were sent, which reveals the loss of the most recent messages.
     const delivered = Number(status.get("Nats-Last-Consumer") || "0");
     if (delivered !== this.#consumerSequence) return this.#lose("a delivery was missed");
     if (Number(status.get("Nats-Last-Stream") || "0") >= this.#next) return this.#check(this.#next);
-    // the answer to a request for flow control may have been lost: the server stalls and names the subject it waits for
+    // If a flow control response was lost, the server stalls and reports the subject on which it expects one.
     const stalled = status.get("Nats-Consumer-Stalled");
     if (this.#queue.length > 0) return;
     if (stalled !== "") this.link.connection.publish(stalled);
     else this.#leaveTurn();
   }
 
-  /** The stream went on without `#next`: is that message gone, or was it just not delivered? */
+  /** Determines whether a skipped message was deleted from the stream or only lost in delivery. */
   #check(received: number): void {
     this.#checking = true;
     this.gapCheck(this.#next, received).then(
@@ -299,7 +306,7 @@ export class PushSubscription implements Subscription {
     );
   }
 
-  /** Counted in ticks, not in time: one late tick after a blocked event loop proves nothing. */
+  /** Counts idle time in ticks, so that a blocked event loop does not end the subscription. */
   #tick(): void {
     const { inBytes } = this.link.connection.stats();
     const isBusy = inBytes - this.#seenBytes > BUSY_BYTES;
@@ -308,7 +315,7 @@ export class PushSubscription implements Subscription {
     this.#silentTicks++;
     this.#quietTicks = isBusy ? 0 : this.#quietTicks + 1;
     if (this.#quietTicks > SILENT_TICKS || this.#silentTicks > BUSY_SILENT_TICKS) {
-      this.#lose("the consumer fell silent");
+      this.#lose("the consumer stopped sending heartbeats");
     }
   }
 
@@ -318,12 +325,12 @@ export class PushSubscription implements Subscription {
 
   #lose(state: string): void {
     if (this.#ended !== undefined) return;
-    this.#end(new SubscriptionLostError(`Cannot go on reading ${this.stream} at sequence ${this.#next}: ${state}`));
+    this.#end(new SubscriptionLostError(`Cannot continue reading ${this.stream} at sequence ${this.#next}: ${state}`));
   }
 
-  /** For a reason that somebody has to mend, if it is one. */
+  /** Ends the subscription with a permanent error if an operator must act, and with a retryable error otherwise. */
   #refuse(error: Error): void {
-    const reason = refusalOrSame(`go on reading ${this.stream}`, error);
+    const reason = refusalOrSame(`continue reading ${this.stream}`, error);
     if (reason instanceof Error && reason !== error) this.#end(reason);
     else this.#lose(error.message);
   }
@@ -339,7 +346,7 @@ export class PushSubscription implements Subscription {
   }
 }
 
-/** @returns undefined for what is no delivery of a message */
+/** Parses a delivery's reply subject. Returns undefined for a status message. */
 function deliveryOf(reply: string | undefined): Delivery | undefined {
   if (reply === undefined || !reply.startsWith("$JS.ACK.")) return undefined;
   const tokens = reply.split(".");
@@ -349,7 +356,7 @@ function deliveryOf(reply: string | undefined): Delivery | undefined {
   return {
     streamSequence: Number(streamSequence),
     consumerSequence: Number(consumerSequence),
-    // cut as text: a number holds no nanoseconds since 1970
+    // Truncate as text, because a number cannot represent nanoseconds since 1970 exactly.
     time: Number(nanoseconds.slice(0, -NANO_DIGITS_BELOW_MS)),
     behind: Number(behind),
   };

@@ -1,23 +1,27 @@
-/** nats.js's TCP transport for Node, with four of its faults mended. Also used by Deno and Bun: both have node:net. */
+/** Works around four defects in the nats.js TCP transport for Node. Deno and Bun use it through node:net. */
 import type { Socket } from "node:net";
 import { type ConnectionOptions, type NatsConnection, NatsConnectionImpl, type Server } from "@nats-io/transport-node";
 import { setTransportFactory } from "@nats-io/transport-node";
-// not exported by the package's index; the pin in package.json keeps it where it is
+// The package's index does not export this module. The pinned version in package.json keeps the path stable.
 import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node_transport.js";
 
-/** Nothing at all comes in so many seconds, though the server is asked each second: the link is dead. */
+/**
+ * The connection is considered dead after this many ticks without data, although the server is pinged on every tick.
+ */
 const SILENT_TICKS = 3;
 const TICK_MS = 1_000;
-/** The answer is the sign of life; how long the link may be without any is decided here, not by how many are missing */
+/** Pings only generate traffic. The idle check below replaces the nats.js limit on unanswered pings. */
 const PINGS = { pingInterval: TICK_MS, maxPingOut: Number.MAX_SAFE_INTEGER };
 
 /**
- * 1. It takes all listeners off a socket before destroying it. A reset that was already on its way (a server that
- *    refuses a password resets the connection) is then an 'error' event nobody listens to, which ends the process.
- * 2. It doesn't tell TLS which address it called, so a certificate is compared with "localhost" when that is an IP.
- * 3. It waits for the answer to a ping, which on a slow link stands behind megabytes of messages: here any byte is a sign
- *    of life. Counted in ticks, not in time: one late tick after a blocked event loop proves nothing.
- * 4. It closes a dead link only once all was written to it, which on one that takes nothing more never comes.
+ * Fixes these defects of NodeTransport:
+ * 1. It removes all listeners before destroying a socket. A reset that is already in flight, such as after a rejected
+ *    password, then raises an unhandled 'error' event that ends the process.
+ * 2. It does not pass the host to TLS, so for an IP address the certificate is checked against "localhost".
+ * 3. It waits for a pong, which on a slow link is queued behind megabytes of messages. Here any data counts as
+ * activity.
+ *    Idle time is counted in ticks, so that a blocked event loop does not cause a disconnect.
+ * 4. It closes a connection only after flushing its writes, which never happens on a dead link.
  */
 class GuardedTransport extends NodeTransport {
   constructor() {
@@ -34,7 +38,7 @@ class GuardedTransport extends NodeTransport {
 
   override connect(server: Server & { tlsName: string }, options: ConnectionOptions): Promise<void> {
     if (!options.tls) return super.connect(server, options);
-    // the host is node:tls's own option, which nats.js hands through
+    // nats.js passes `host` through to node:tls.
     const tls = { host: server.hostname, ...options.tls };
     return super.connect(server, { ...options, tls });
   }
@@ -55,12 +59,12 @@ class GuardedTransport extends NodeTransport {
   }
 }
 
-/** What the last listeners didn't want to hear is of no use to anyone: nats.js has given the socket up. */
+/** Keeps an error listener on the socket. Errors that occur after nats.js has abandoned the socket are irrelevant. */
 function guard(socket: Socket): void {
   const ignore = (): void => {};
   const removeAll = socket.removeAllListeners.bind(socket);
   socket.removeAllListeners = (event?: string | symbol) => {
-    // given undefined, node:events takes it for an event of that name
+    // node:events would treat an explicit undefined as an event name.
     if (event === undefined) removeAll();
     else removeAll(event);
     return socket.on("error", ignore);
@@ -68,7 +72,7 @@ function guard(socket: Socket): void {
   socket.on("error", ignore);
 }
 
-/** As `connect` of @nats-io/transport-node. */
+/** Replaces `connect` from @nats-io/transport-node. */
 export function connectTransport(options: ConnectionOptions): Promise<NatsConnection> {
   setTransportFactory({ factory: () => new GuardedTransport(), dnsResolveFn: nodeResolveHost });
   return NatsConnectionImpl.connect({ ...PINGS, ...options });
