@@ -1,4 +1,4 @@
-/** A configuration, and where each of its values came from. */
+/** Describes the effective configuration and the source of each value. */
 import { type Config, type OptionKey, OPTIONS } from "./options.ts";
 import { parseServerUrl } from "./value_parsers.ts";
 
@@ -9,17 +9,17 @@ export type Origin =
 
 export interface EffectiveConfig {
   readonly config: Config;
-  /** of every option that was given; the others have their default */
+  /** The source of every option that was set explicitly. */
   readonly origins: ReadonlyMap<OptionKey, Origin>;
 }
 
-/** Such as "default", "--shards", "MARMOT_SHARDS", "marmot.toml line 3". */
+/** Describes a source, for example "default", "--shards", "MARMOT_SHARDS" or "marmot.toml line 3". */
 export function describeOrigin(origin: Origin | undefined): string {
   if (origin === undefined) return "default";
   return origin.kind === "file" ? `${origin.path} line ${origin.line}` : origin.name;
 }
 
-/** The name under which the user gave an option: "--shards", "MARMOT_SHARDS", "shards (marmot.toml line 3)". */
+/** Names an option as the user set it: "--shards", "MARMOT_SHARDS" or "shards (marmot.toml line 3)". */
 export function nameAsGiven(effective: EffectiveConfig, key: OptionKey): string {
   const origin = effective.origins.get(key);
   if (origin !== undefined && origin.kind !== "file") return origin.name;
@@ -27,7 +27,7 @@ export function nameAsGiven(effective: EffectiveConfig, key: OptionKey): string 
   return origin === undefined ? name : `${name} (${describeOrigin(origin)})`;
 }
 
-/** Where passwords and tokens came from, those inside addresses included. */
+/** Returns the sources of all passwords and tokens, including those embedded in URLs. */
 export function secretOrigins(effective: EffectiveConfig): Origin[] {
   const { config, origins } = effective;
   return OPTIONS.flatMap((option) => {

@@ -1,4 +1,4 @@
-/** The effective configuration: defaults, then the file, then variables, then flags; each value knows where it came from. */
+/** Loads the configuration from defaults, the TOML file, environment variables and flags, in rising precedence. */
 import { dirname, resolve } from "node:path";
 import { parse as parseToml, TomlError } from "smol-toml";
 import * as v from "valibot";
@@ -9,40 +9,39 @@ import type { EffectiveConfig, Origin } from "./effective.ts";
 import { didYouMean, suggest } from "./suggest.ts";
 import { keyPosition } from "./toml_position.ts";
 
-/** What Kubernetes gives every container of a namespace that has a service called marmot, or marmot-something */
+/** Variables that Kubernetes injects when the namespace has a service named marmot or marmot-something. */
 const SERVICE_LINK =
   /^MARMOT_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$/;
 
-/** A store may be a folder, or have an address */
+/** A store may be a path or a URL. URLs are not resolved against a directory. */
 const ADDRESS = /^\w+:\/\//;
 
-/** What a flag was given: `--create`, `--shards 2`, `--include a --include b`. */
+/** The value of a flag such as `--create`, `--shards 2` or `--include a --include b`. */
 export type FlagValue = string | boolean | readonly string[];
 
 export type Flags = Readonly<Partial<Record<OptionKey, FlagValue>>>;
 
 export interface ConfigSources {
-  /** by the option's key */
   readonly flags: Flags;
-  /** the environment: only MARMOT_* is looked at, and an empty value counts as none */
+  /** The environment. Only MARMOT_* variables are read, and empty ones are treated as unset. */
   readonly variables: Readonly<Record<string, string | undefined>>;
   readonly file?: { readonly path: string; readonly text: string };
-  /** where relative paths of flags and variables start */
+  /** The base directory for relative paths in flags and variables. */
   readonly directory: string;
 }
 
-/** A value as one source gives it, in the form the TOML file would have. */
+/** One value from one source, converted to its TOML representation. */
 interface Setting {
   readonly option: ConfigOption;
   readonly origin: Origin;
   readonly value: unknown;
-  /** the setting as the user wrote it, for messages */
+  /** The setting as the user wrote it, for error messages. */
   readonly written: string;
 }
 
 /**
- * @throws MarmotError (usage) that names everything that is wrong: the source, the line in the file, the value, and what is
- * allowed
+ * Merges and validates all sources.
+ * @throws MarmotError (usage) that lists every problem with its source, its value and the allowed values
  */
 export function loadConfig(sources: ConfigSources): EffectiveConfig {
   const problems: string[] = [];
@@ -67,7 +66,7 @@ export function loadConfig(sources: ConfigSources): EffectiveConfig {
   for (const option of OPTIONS) {
     if (!values.has(option.key)) values.set(option.key, v.parse(option.schema, undefined));
   }
-  // Every key of the schema was set to what that key's own schema returned.
+  // The cast is safe because each value is the output of its option's schema.
   const effective = separateCredentials({ config: Object.fromEntries(values) as Config, origins });
   const clashes = conflicts(effective);
   if (clashes.length > 0) throw new MarmotError(clashes.join("\n"), EXIT.usage);
@@ -78,7 +77,7 @@ function place(origin: Origin): string {
   return origin.kind === "file" ? ` in ${origin.path}, line ${origin.line}, column ${origin.column}` : "";
 }
 
-/** Paths in the file mean the same wherever Marmot is started. */
+/** Paths in the file are relative to the file, so they do not depend on the working directory. */
 function baseFolder(origin: Origin, sources: ConfigSources): string {
   return origin.kind === "file" ? resolve(sources.directory, dirname(origin.path)) : sources.directory;
 }
@@ -111,7 +110,7 @@ function settingsOfVariables({ variables }: ConfigSources, problems: string[]): 
       // Compared without the prefix, which all of them share.
       const meant = suggest(name.slice(VARIABLE_PREFIX.length), OPTIONS.map((option) => option.tomlKey));
       const hint = meant === undefined ? "" : ` Did you mean ${VARIABLE_PREFIX}${meant.toUpperCase()}?`;
-      problems.push(`Cannot use the variable ${name}: Marmot has none of that name.${hint}`);
+      problems.push(`Cannot use the variable ${name}: there is no such option.${hint}`);
     } else if (text !== undefined && text !== "") {
       const written = option.secret ? `the variable ${name}` : `the variable ${name}=${shown(option, text)}`;
       settings.push({ option, origin: { kind: "variable", name }, value: valueOfText(option, text), written });
@@ -143,13 +142,13 @@ function readToml(path: string, text: string): Record<string, unknown> {
     return parseToml(text);
   } catch (error) {
     if (!(error instanceof TomlError)) throw error;
-    // The rest of its message quotes the lines around, which may hold a password.
+    // Keep only the first line. The rest quotes the file, which may contain a password.
     const [problem = ""] = error.message.replace(/^Invalid TOML document: /, "").split("\n");
     throw new MarmotError(`Cannot read ${path}, line ${error.line}, column ${error.column}: ${problem}.`, EXIT.usage);
   }
 }
 
-/** What a flag or a variable holds, as the file would have it; what doesn't fit stays text, and the schema says so. */
+/** Converts a flag or variable to its TOML representation. Invalid text is left for the schema to reject. */
 function valueOfText(option: ConfigOption, text: string): unknown {
   switch (option.kind) {
     case "flag":
@@ -167,7 +166,7 @@ function splitAtCommas(text: string): string[] {
   return text.split(",").map((element) => element.trim()).filter((element) => element !== "");
 }
 
-/** Addresses are shown without user and password. */
+/** Removes credentials from URLs. */
 function shown(option: ConfigOption, text: string): string {
   return option.url ? text.replace(/[^/\s",]*@/g, "") : text;
 }

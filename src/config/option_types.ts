@@ -1,45 +1,45 @@
-/** What the values of options may be, each with the words that say what is allowed. */
+/** Defines the value types of options: their validation, error messages and placeholders. */
 import * as v from "valibot";
 import { parseDuration, parseHostPort, parseServerUrl, parseSize } from "./value_parsers.ts";
 
 /**
- * How a value is written: a flag has no argument on a command line, a list may be repeated there. Durations are held in
- * milliseconds, sizes in bytes.
+ * The syntax of an option's value. A `flag` takes no argument, and a `list` may be repeated on the command line.
+ * Durations are stored in milliseconds and sizes in bytes.
  */
 export type Kind = "flag" | "number" | "text" | "list" | "duration" | "size";
 
-/** What an entry of the schema says of itself. */
+/** The documentation and handling rules of an option. */
 export type About = {
-  /** heading in --help and docs/config.toml */
+  /** The heading under which the option appears in --help and the documentation. */
   readonly group: string;
   readonly help: string;
-  /** a value for docs/config.toml, where there is no default */
+  /** An example value for docs/config.toml. */
   readonly example?: string | number | readonly string[];
-  /** what holds when it isn't set, where there is no default */
+  /** Describes the behavior when an option without a default is not set. */
   readonly unset?: string;
-  /** all nodes of a cluster have it alike: the command that adds a node names it */
+  /** The value must be the same on all nodes, so `marmot join-command` includes it. */
   readonly shared?: true;
-  /** never printed */
+  /** The value is never printed. */
   readonly secret?: true;
-  /** may hold a user and a password, which are never printed */
+  /** The value is a URL whose credentials are never printed. */
   readonly url?: true;
-  /** relative to the configuration file, or to the working directory */
+  /** The value is a path, relative to the configuration file or the working directory. */
   readonly path?: true;
-  /** secrets are not given on a command line, where every process can read them */
+  /** The option has no flag, because other processes can read secrets on a command line. */
   readonly noFlag?: true;
-  /** makes no sense in the configuration file */
+  /** The option is not allowed in the configuration file. */
   readonly noFile?: true;
-  /** elements may be separated by commas in a flag, too, as they always are in a variable */
+  /** The flag accepts comma-separated values. Variables for lists always do. */
   readonly commas?: true;
 };
 
 export type Form = {
   readonly kind: Kind;
-  /** stands for the value in --help */
+  /** The name of the value in --help. */
   readonly placeholder?: string;
 };
 
-/** What a value may be, and how it is written. */
+/** The schema and syntax of an option's value. */
 interface Value<S extends v.GenericSchema> {
   readonly schema: S;
   readonly form: Form;
@@ -58,7 +58,7 @@ const list = <S extends v.GenericSchema>(placeholder: string, schema: S) => ({
   form: { kind: "list" as const, placeholder },
 });
 
-// Each message completes "it must be …".
+// Each validation message completes the sentence "it must be …".
 
 export const boolean = (fallback = false) => ({
   schema: v.optional(v.boolean("true or false"), fallback),
@@ -71,7 +71,7 @@ export function wholeNumber(min: number, max: number, fallback: number) {
   return { schema: v.optional(number, fallback), form: { kind: "number" as const, placeholder: "N" } };
 }
 
-/** One that is decided elsewhere where it isn't given. */
+/** An even number without a default. */
 export function evenNumber(min: number, max: number) {
   const allowed = `an even number from ${min} to ${max}`;
   const even = v.pipe(v.number(allowed), v.multipleOf(2, allowed), v.minValue(min, allowed), v.maxValue(max, allowed));
@@ -79,13 +79,13 @@ export function evenNumber(min: number, max: number) {
 }
 
 export function string(placeholder: string) {
-  const allowed = "a text that is not empty";
+  const allowed = "a non-empty string";
   const filled = v.check((value: string) => value.trim() !== "" && !value.includes("\0"), allowed);
   return text(placeholder, v.optional(v.pipe(v.string(allowed), filled)));
 }
 
 export function strings(placeholder: string) {
-  const allowed = "a list of texts that are not empty";
+  const allowed = "a list of non-empty strings";
   return list(placeholder, v.optional(v.array(v.pipe(v.string(allowed), v.trim(), v.nonEmpty(allowed)), allowed), []));
 }
 
@@ -101,7 +101,7 @@ export function choice<const T extends readonly [string, string, ...string[]]>(
   return text(placeholder, v.optional(v.picklist(values, `one of ${values.join(", ")}`), fallback));
 }
 
-/** One that is decided elsewhere where it isn't given. */
+/** A choice without a default. */
 export function openChoice<const T extends readonly [string, string, ...string[]]>(placeholder: string, values: T) {
   return text(placeholder, v.optional(v.picklist(values, `one of ${values.join(", ")}`)));
 }
@@ -111,9 +111,9 @@ export function duration(min: string, max: string, fallback: string) {
   return { schema: v.optional(schema.wrapped, fallback), form };
 }
 
-/** A duration that nothing is limited to where it isn't given. */
+/** A duration without a default. */
 export function limit(min: string, max: string) {
-  const allowed = `a duration from ${min} to ${max}, written like 7d, 12h, 30m, 45s or 500ms`;
+  const allowed = `a duration from ${min} to ${max}, such as 7d, 12h, 30m, 45s or 500ms`;
   const range = inRange(parseDuration, min, max, allowed);
   return {
     schema: v.optional(v.pipe(v.string(allowed), v.transform(parseDuration), range)),
@@ -122,7 +122,7 @@ export function limit(min: string, max: string) {
 }
 
 export function size(min: string, max: string, fallback: string) {
-  const allowed = `a size from ${min} to ${max}, written like 4GiB or 512MB, or as a number of bytes`;
+  const allowed = `a size from ${min} to ${max}, such as 4GiB, 512MB or a number of bytes`;
   const input = v.union([v.string(), v.pipe(v.number(), v.transform(String))], allowed);
   const range = inRange(parseSize, min, max, allowed);
   return {
@@ -137,7 +137,7 @@ function inRange(parse: (text: string) => number | undefined, min: string, max: 
 }
 
 export function hostPort() {
-  const allowed = "an address and a port, such as 127.0.0.1:4222 or [::1]:4222";
+  const allowed = "a host and port, such as 127.0.0.1:4222 or [::1]:4222";
   const address = v.pipe(v.string(allowed), v.check((value) => parseHostPort(value) !== undefined, allowed));
   return text("HOST:PORT", v.optional(address));
 }

@@ -1,7 +1,6 @@
 /**
- * Every option there is, once: the flags, the MARMOT_* variables, the keys of the TOML file, docs/config.toml, --help and
- * `marmot config` are all made from this schema. To add an option, add an entry; `marmot config --template` then writes
- * docs/config.toml.
+ * Defines every option. Flags, MARMOT_* variables, TOML keys, --help, `marmot config` and the reference documentation
+ * are all derived from this table. After changing it, run `deno task docs`.
  */
 import * as v from "valibot";
 import { embeddedBroker } from "./broker_options.ts";
@@ -33,15 +32,15 @@ import {
   DEFAULT_SUBJECT_PREFIX,
 } from "../core/defaults.ts";
 
-/** one message is applied at once */
+/** Lower values would have no effect, because a message is always applied in one transaction. */
 const MIN_MAX_LOCK = "100ms";
 const MAX_MAX_LOCK = "1h";
 const MAX_SHARDS = 256;
 const MIN_ID_BLOCK = 8;
 const MAX_ID_BLOCK = 65_536;
-/** JetStream's own limit */
+/** JetStream's limit. */
 const MAX_REPLICAS = 5;
-/** shorter, and a node that restarts falls out of the stream */
+/** With a shorter retention, a restart could leave a node behind the retention window. */
 const MIN_RETENTION_AGE = "1m";
 const MAX_RETENTION_AGE = "3650d";
 const MIN_RETENTION_BYTES = "1MiB";
@@ -57,11 +56,11 @@ const DEFAULT_SNAPSHOTS = 48;
 export const VARIABLE_PREFIX = "MARMOT_";
 
 const DATABASE = "Database";
-const TABLES = "Which tables are replicated";
-const STREAMS = "Streams (the same on all nodes)";
-const EXTERNAL = "A NATS server of your own";
-const SNAPSHOTS = "Snapshots, kept outside of the cluster as its backup";
-const OUTPUT = "Log and configuration";
+const TABLES = "Tables";
+const STREAMS = "Streams (must match on all nodes)";
+const EXTERNAL = "External NATS server";
+const SNAPSHOTS = "Backup";
+const OUTPUT = "Monitoring, logging and configuration";
 
 export const configSchema = v.object({
   dbPath: option(string("FILE"), {
@@ -72,7 +71,7 @@ export const configSchema = v.object({
   }),
   create: option(boolean(), {
     group: DATABASE,
-    help: "if there is no database file, restore it from the store or create an empty one (otherwise that is an error)",
+    help: "if the database file is missing, restore it from the store or create an empty one instead of failing",
   }),
   startOver: option(boolean(), {
     group: DATABASE,
@@ -80,113 +79,113 @@ export const configSchema = v.object({
   }),
   wal: option(boolean(), {
     group: DATABASE,
-    help: "switch the database to WAL mode, in which readers and writers don't wait for each other",
+    help: "switch the database to WAL mode, in which readers and writers do not block each other",
   }),
   maxLock: option(limit(MIN_MAX_LOCK, MAX_MAX_LOCK), {
     group: DATABASE,
-    help: "apply what would hold the write lock for longer in several transactions: readers see it in pieces then",
-    unset: "transactions of other nodes stay whole, however long that takes",
+    help:
+      "split a replicated transaction that would hold the write lock longer than this; readers can see it partly applied",
+    unset: "no limit; transactions are never split",
     example: "1s",
   }),
   heal: option(boolean(true), {
     group: DATABASE,
-    help:
-      "after too long a time away, get the state of another node; with --no-heal the node stops instead, and says so",
+    help: "resync from another node after falling behind the retention window; with --no-heal, stop with an error",
   }),
   verifyEvery: option(duration(MIN_VERIFY_EVERY, MAX_VERIFY_EVERY, "1d"), {
     group: DATABASE,
-    help:
-      "compare all tables with those of the other nodes this often, unless nobody has written; one node does it for all",
+    help: "interval at which one node compares all tables across the cluster; skipped if nothing was written",
   }),
   backfill: option(boolean(), {
     group: DATABASE,
-    help: "publish the rows the database already has; for the first node only, on its first start",
+    help: "publish the database's existing rows; use only for the first start of the first node",
   }),
   join: option(string("INVITATION"), {
     group: DATABASE,
-    help: "join a cluster: the line of `marmot invite`, a file that holds it, or - for standard input",
+    help: "join a cluster with the output of `marmot invite`, a file that contains it, or - for standard input",
     example: "invitation",
     secret: true,
     noFile: true,
   }),
   schema: option(openChoice("WHERE", ["replicated", "local"]), {
     group: TABLES,
-    help: "replicated: CREATE TABLE and what else changes the schema travels too; local: each node migrates its own",
-    unset: "what the first node was given, or local",
+    help: "whether schema changes are sent to all nodes (replicated) or each node runs its own migrations (local)",
+    unset: "the first node's setting, or local",
     example: "replicated",
   }),
   rowidTables: option(boolean(), {
     group: TABLES,
     shared: true,
-    help: "replicate tables without a primary key too, by rowid: rows of two nodes can take each other's place",
+    help: "also replicate tables without a primary key, by rowid; inserts on different nodes can overwrite each other",
   }),
   include: option(strings("PATTERN"), {
     group: TABLES,
     shared: true,
-    help: "only tables that match one of these patterns (* is any text, ? is one character)",
+    help: "replicate only tables that match one of these patterns (* matches any text, ? one character)",
     example: ["users", "order_*"],
   }),
   exclude: option(strings("PATTERN"), {
     group: TABLES,
     shared: true,
-    help: "no tables that match one of these patterns",
+    help: "do not replicate tables that match one of these patterns",
     example: ["cache_*"],
   }),
   fixedColumns: option(strings("PATTERN"), {
     group: TABLES,
     shared: true,
-    help: "tables that no column is ever dropped from: bulk writes are faster, and SQLite refuses DROP COLUMN",
+    help: "use faster triggers for these tables; speeds up bulk writes, but SQLite then rejects DROP COLUMN",
     example: ["measurements"],
   }),
   shards: option(wholeNumber(1, MAX_SHARDS, DEFAULT_SHARDS), {
     group: STREAMS,
     shared: true,
-    help: "how many streams share the rows; 1 keeps every transaction whole on all nodes",
+    help: "number of streams that rows are distributed over; with 1, transactions are atomic on all nodes",
   }),
   idBlock: option(evenNumber(MIN_ID_BLOCK, MAX_ID_BLOCK), {
     group: STREAMS,
     shared: true,
-    help: "ids that a node takes at once for a table with AUTOINCREMENT: twice what one statement inserts at most",
-    unset: "what the first node was given, or 64",
+    help:
+      "number of AUTOINCREMENT IDs that a node reserves at a time; at least twice the rows that one statement inserts",
+    unset: "the first node's setting, or 64",
     example: 16,
   }),
   replicas: option(wholeNumber(1, MAX_REPLICAS, DEFAULT_REPLICAS), {
     group: STREAMS,
     shared: true,
-    help: "how many servers of a NATS cluster store each stream",
+    help: "number of NATS servers that store each stream",
   }),
   streamPrefix: option(
     matching("NAME", /^[\w-]{1,32}$/, "1 to 32 letters, digits, dashes or underscores", DEFAULT_STREAM_PREFIX),
-    { group: STREAMS, shared: true, help: "streams are named NAME-1, NAME-2, …" },
+    { group: STREAMS, shared: true, help: "prefix of the stream names: NAME-1, NAME-2 and so on" },
   ),
   subjectPrefix: option(
     matching(
       "NAME",
       /^[\w-]+(\.[\w-]+)*$/,
-      "words of letters, digits, dashes and underscores, with dots between",
+      "dot-separated words of letters, digits, dashes and underscores",
       DEFAULT_SUBJECT_PREFIX,
     ),
-    { group: STREAMS, shared: true, help: "subjects are named NAME-1, NAME-2, …" },
+    { group: STREAMS, shared: true, help: "prefix of the subject names: NAME-1, NAME-2 and so on" },
   ),
   retentionAge: option(duration(MIN_RETENTION_AGE, MAX_RETENTION_AGE, formatDuration(DEFAULT_RETENTION_AGE_MS)), {
     group: STREAMS,
     shared: true,
-    help: "how long changes are kept; a node that was away for longer needs a fresh clone",
+    help: "how long streams keep changes; a node that is offline for longer needs a resync",
   }),
   retentionBytes: option(size(MIN_RETENTION_BYTES, MAX_RETENTION_BYTES, formatSize(DEFAULT_RETENTION_BYTES)), {
     group: STREAMS,
     shared: true,
     help:
-      "how large all streams together may become: each drops its oldest changes when it has its part, 1MiB at least",
+      "total size limit, divided equally among the streams (at least 1MiB each); a full stream drops its oldest changes",
   }),
   updateStreams: option(boolean(), {
     group: STREAMS,
-    help: "change existing streams to the settings above, instead of only comparing them",
+    help: "update existing streams to match these settings instead of only reporting differences",
   }),
   natsUrl: option(urls("nats", "tls", "marmot"), {
     group: EXTERNAL,
     shared: true,
-    help: "a server's address; several for a cluster",
+    help: "URL of a NATS server; list several for a cluster",
     example: ["nats://nats.example:4222"],
     url: true,
     commas: true,
@@ -194,7 +193,7 @@ export const configSchema = v.object({
   natsUser: option(string("USER"), { group: EXTERNAL, shared: true, help: "user name", example: "marmot" }),
   natsPassword: option(string("PASSWORD"), {
     group: EXTERNAL,
-    help: "the user's password",
+    help: "password for nats_user",
     example: "a secret",
     secret: true,
     noFlag: true,
@@ -202,13 +201,13 @@ export const configSchema = v.object({
   natsPasswordFile: option(string("FILE"), {
     group: EXTERNAL,
     shared: true,
-    help: "file that holds the user's password",
+    help: "file that contains the password for nats_user",
     example: "nats.password",
     path: true,
   }),
   natsToken: option(string("TOKEN"), {
     group: EXTERNAL,
-    help: "token, instead of a user",
+    help: "authentication token, as an alternative to a user and password",
     example: "a secret",
     secret: true,
     noFlag: true,
@@ -216,55 +215,55 @@ export const configSchema = v.object({
   natsTokenFile: option(string("FILE"), {
     group: EXTERNAL,
     shared: true,
-    help: "file that holds the token",
+    help: "file that contains the authentication token",
     example: "nats.token",
     path: true,
   }),
   natsCredentials: option(string("FILE"), {
     group: EXTERNAL,
     shared: true,
-    help: "credentials file: NATS .creds, or an nkey seed as the embedded broker of another node makes it",
+    help: "NATS .creds file, or an nkey seed file such as the one that an embedded broker generates",
     example: "marmot.creds",
     path: true,
   }),
   natsCa: option(string("FILE"), {
     group: EXTERNAL,
     shared: true,
-    help: "certificate of the authority that signed the servers' certificates (PEM)",
+    help: "certificate of the CA that signed the server certificates (PEM)",
     example: "ca.pem",
     path: true,
   }),
   natsCert: option(string("FILE"), {
     group: EXTERNAL,
     shared: true,
-    help: "client certificate (PEM), with nats_key",
+    help: "client certificate (PEM); requires nats_key",
     example: "client.pem",
     path: true,
   }),
   natsKey: option(string("FILE"), {
     group: EXTERNAL,
     shared: true,
-    help: "key of the client certificate (PEM)",
+    help: "private key for nats_cert (PEM)",
     example: "client-key.pem",
     path: true,
   }),
   ...embeddedBroker,
   store: option(string("STORE"), {
     group: SNAPSHOTS,
-    help: "where snapshots and changes are kept: a folder, s3://BUCKET/PREFIX?region=REGION&endpoint=URL, " +
+    help: "backup location for snapshots and changes: a directory, s3://BUCKET/PREFIX?region=REGION&endpoint=URL, " +
       "webdavs://HOST/PATH or sftp://USER@HOST/PATH",
     example: "/mnt/backup/my",
     path: true,
   }),
   storeKeyId: option(string("ID"), {
     group: SNAPSHOTS,
-    help: "id of the access key for S3, or the user for WebDAV",
+    help: "S3 access key ID or WebDAV user name",
     unset: "AWS_ACCESS_KEY_ID",
     example: "AKIAEXAMPLE",
   }),
   storeSecret: option(string("SECRET"), {
     group: SNAPSHOTS,
-    help: "the secret of that key, or the password of that user",
+    help: "S3 secret access key or WebDAV password",
     unset: "AWS_SECRET_ACCESS_KEY",
     example: "a secret",
     secret: true,
@@ -272,54 +271,54 @@ export const configSchema = v.object({
   }),
   storeSecretFile: option(string("FILE"), {
     group: SNAPSHOTS,
-    help: "file that holds that secret or password",
+    help: "file that contains the S3 secret access key or WebDAV password",
     example: "store.secret",
     path: true,
   }),
   storePassphraseFile: option(string("FILE"), {
     group: SNAPSHOTS,
-    help: "encrypt snapshots with the passphrase in this file; without it nobody can read them",
+    help: "encrypt backups with the passphrase in this file; they cannot be restored without it",
     example: "store.passphrase",
     path: true,
   }),
   snapshotEvery: option(duration(MIN_SNAPSHOT_EVERY, MAX_SNAPSHOT_EVERY, "1h"), {
     group: SNAPSHOTS,
     help:
-      "how often one of the nodes makes a snapshot, unless nothing has changed; without a store the broker keeps the last two",
+      "interval at which one node takes a snapshot; skipped if nothing changed. Without a store, the broker keeps the last two",
   }),
   snapshotKeep: option(wholeNumber(1, MAX_SNAPSHOTS, DEFAULT_SNAPSHOTS), {
     group: SNAPSHOTS,
-    help: "how many snapshots stay; the oldest go first",
+    help: "number of snapshots to keep; the oldest are deleted first",
   }),
   snapshotMaxAge: option(limit(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
     group: SNAPSHOTS,
-    help: "remove older snapshots, too; the newest one always stays",
-    unset: "they may have any age",
+    help: "also delete snapshots older than this, except for the newest one",
+    unset: "no age limit",
     example: "30d",
   }),
   http: option(hostPort(), {
     group: OUTPUT,
-    help: "answer health checks and Prometheus there, and show a page: /healthz, /readyz, /metrics, /",
+    help: "serve health checks (/healthz, /readyz), Prometheus metrics (/metrics) and a dashboard (/) on this address",
     unset: "off",
     example: "127.0.0.1:9180",
   }),
   httpTokenFile: option(string("FILE"), {
     group: OUTPUT,
-    help: "file with the token that --http demands; needed on addresses that other machines reach",
+    help: "file that contains the access token for --http; required if other machines can reach the address",
     example: "http.token",
     path: true,
   }),
   logFormat: option(choice("FORMAT", "text", ["text", "json"]), {
     group: OUTPUT,
-    help: "text or json, on stderr",
+    help: "format of the log on stderr: text or json",
   }),
   logLevel: option(choice("LEVEL", "info", ["debug", "info", "warn", "error"]), {
     group: OUTPUT,
-    help: "debug, info, warn or error: this and what is graver",
+    help: "minimum level to log: debug, info, warn or error",
   }),
   config: option(string("FILE"), {
     group: OUTPUT,
-    help: "read this TOML file; variables and flags win over it",
+    help: "read options from this TOML file; variables and flags override it",
     path: true,
     noFile: true,
   }),
@@ -328,21 +327,21 @@ export const configSchema = v.object({
 export type Config = v.InferOutput<typeof configSchema>;
 export type OptionKey = keyof Config;
 
-/** An entry of the schema with the names it has elsewhere. */
+/** An option with its flag, variable and TOML names. */
 export interface ConfigOption extends Form, About {
   readonly key: OptionKey;
-  /** `db-path` */
+  /** For example `db-path`. */
   readonly flag: string;
-  /** `MARMOT_DB_PATH` */
+  /** For example `MARMOT_DB_PATH`. */
   readonly variable: string;
-  /** `db_path` */
+  /** For example `db_path`. */
   readonly tomlKey: string;
-  /** as it would be written in the file; undefined when there is none */
+  /** The default as it would be written in the TOML file, or undefined if there is none. */
   readonly default: unknown;
   readonly schema: v.GenericSchema;
 }
 
-/** All options, in the order of the schema. */
+/** All options, in table order. */
 export const OPTIONS: readonly ConfigOption[] = Object.entries(configSchema.entries).map(([key, schema]) => {
   const words = key.replace(/[A-Z]/g, (capital) => ` ${capital.toLowerCase()}`);
   return {

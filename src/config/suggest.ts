@@ -1,9 +1,9 @@
-/** "Did you mean": the known name closest to a misspelt one. */
+/** Suggests the known name that is closest to a misspelled one. */
 
-/** Edits up to a third of the word still look like a slip of the hand. */
+/** A word counts as a typo if up to a third of its letters need editing. */
 const EDITS_PER_LETTER = 1 / 3;
 
-/** @returns the closest candidate, or undefined when none is close; dashes, underscores and case don't count */
+/** Returns the closest candidate, or undefined if none is close. Ignores case, dashes and underscores. */
 export function suggest(word: string, candidates: Iterable<string>): string | undefined {
   const wanted = bare(word);
   let best: string | undefined;
@@ -16,7 +16,7 @@ export function suggest(word: string, candidates: Iterable<string>): string | un
   return best;
 }
 
-/** " Did you mean X?", or nothing: the end of a message about an unknown name. */
+/** Returns " Did you mean X?" to append to an error message, or an empty string if no candidate is close. */
 export function didYouMean(word: string, candidates: Iterable<string>): string {
   const found = suggest(word, candidates);
   return found === undefined ? "" : ` Did you mean ${found}?`;
@@ -26,7 +26,7 @@ function bare(word: string): string {
   return word.toLowerCase().replace(/[-_ ]/g, "");
 }
 
-/** Insertions, deletions, replacements and swaps of neighbours that lead from `a` to `b`. */
+/** Counts the insertions, deletions, substitutions and adjacent transpositions that turn `a` into `b`. */
 function editDistance(a: string, b: string): number {
   let beforeLast: number[] = [];
   let last = Array.from({ length: b.length + 1 }, (_, column) => column);

@@ -1,14 +1,14 @@
-/** Where a top-level key stands in a TOML text: the parser tells it for errors of syntax only. */
+/** Finds the position of a top-level key in a TOML document. The parser reports positions only for syntax errors. */
 import { parse as parseToml } from "smol-toml";
 
 export interface Position {
-  /** from 1 */
+  /** One-based. */
   readonly line: number;
-  /** from 1 */
+  /** One-based. */
   readonly column: number;
 }
 
-/** @param key a key that parsing `text` gave */
+/** Returns the position of `key`, which must be a top-level key of the parsed `text`. */
 export function keyPosition(text: string, key: string): Position {
   const quoted = key.replace(/[.*+?^${}()|[\]\\]/g, "\\$&");
   const keyAtStart = new RegExp(`^(\\s*(?:\\[{1,2}\\s*)?)["']?${quoted}["']?\\s*[=.\\]]`);
@@ -19,10 +19,10 @@ export function keyPosition(text: string, key: string): Position {
       return { line: index + 1, column: (found[1]?.length ?? 0) + 1 };
     }
   }
-  return { line: 1, column: 1 }; // a key spelt with escapes
+  return { line: 1, column: 1 }; // The key is written with escape sequences.
 }
 
-/** False in the middle of a text or list of several lines: a line there that looks like a key is none. */
+/** Returns false if the text ends inside a multi-line string or array, where a line may only resemble a key. */
 function isWhole(start: string): boolean {
   try {
     parseToml(start);

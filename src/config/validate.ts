@@ -1,4 +1,4 @@
-/** What options mean together: which exclude each other, and which need another. */
+/** Validates combinations of options: mutually exclusive options and options that require others. */
 import { type Config, type OptionKey, OPTIONS } from "./options.ts";
 import { type EffectiveConfig, nameAsGiven } from "./effective.ts";
 import { parseServerUrl } from "./value_parsers.ts";
@@ -13,12 +13,12 @@ const EXTERNAL_ONLY = [
   "natsCert",
   "natsKey",
 ] as const;
-/** also for the hub of a leaf node */
+/** These options also apply to a leaf node's connection to its hub. */
 const TLS: readonly OptionKey[] = ["natsCa", "natsCert", "natsKey"];
 const OWN_TLS = ["tlsCert", "tlsKey", "tlsCa"] as const;
 const LISTENERS = ["listen", "clusterAddr", "leafAddr"] as const;
 const EMBEDDED_ONLY = [...LISTENERS, "clusterName", "clusterPeers", "leafUrl", ...OWN_TLS] as const;
-/** In each pair, one needs the other. */
+/** The first option of each pair requires the second. */
 const PAIRS = [
   ["natsCert", "natsKey"],
   ["natsKey", "natsCert"],
@@ -29,8 +29,8 @@ const PAIRS = [
 ] as const;
 
 /**
- * Moves user and password, or the token, out of the addresses of nats_url into options of their own, so that an address
- * can be shown. @throws never: what can't be moved stays, and `conflicts` says so
+ * Moves credentials from the nats_url addresses into their own options, so that the addresses are safe to print.
+ * Ambiguous credentials stay in place and are reported by `findConflicts`.
  */
 export function separateCredentials(effective: EffectiveConfig): EffectiveConfig {
   const { config, origins } = effective;
@@ -47,64 +47,60 @@ export function separateCredentials(effective: EffectiveConfig): EffectiveConfig
   return { config: { ...config, ...found, natsUrl }, origins: new Map([...origins, ...moved]) };
 }
 
-/** @returns what was given that is for the embedded broker alone */
+/** Returns the options that were set and apply only to the embedded broker. */
 export function embeddedOnly({ config, origins }: EffectiveConfig): OptionKey[] {
   return EMBEDDED_ONLY.filter((key) => origins.has(key) && !isDefault(config, key));
 }
 
-/** @returns a message for each combination that can't be meant */
+/** Returns an error message for each invalid combination of options. */
 export function conflicts(effective: EffectiveConfig): string[] {
   const { config, origins } = effective;
   const given = (key: OptionKey) => origins.has(key) && !isDefault(config, key);
   const name = (key: OptionKey) => nameAsGiven(effective, key);
   const found = authenticationConflicts(effective);
   if (config.store !== undefined && URL.parse(config.store)?.password) {
-    found.push(`Cannot use ${name("store")} with a password in it: it would be shown. Give --store-secret-file.`);
+    found.push(`Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file.`);
   }
   for (const [key, needed] of PAIRS) {
-    if (given(key) && !given(needed)) found.push(`Cannot use ${name(key)} alone: give ${name(needed)} with it.`);
+    if (given(key) && !given(needed)) found.push(`Cannot use ${name(key)} alone: it requires ${name(needed)}.`);
   }
   if (config.natsUrl.length === 0) {
     for (const key of EXTERNAL_ONLY.filter(given)) {
       if (given("leafUrl") && TLS.includes(key)) continue;
       found.push(
-        `Cannot use ${name(key)}: it is for a NATS server of your own, and no nats_url is given. ` +
-          `Give --nats-url, or leave it out.`,
+        `Cannot use ${name(key)}: it applies only to an external NATS server. Set --nats-url, or remove the option.`,
       );
     }
     if (given("natsCredentials") && !given("leafUrl")) {
       found.push(
-        `Cannot use ${
-          name("natsCredentials")
-        }: it is for a NATS server of your own, and neither nats_url nor leaf_url ` +
-          "is given. Give one of them, or leave it out: the embedded broker makes its own.",
+        `Cannot use ${name("natsCredentials")}: it requires nats_url or leaf_url. ` +
+          "Set one of them, or remove the option; the embedded broker generates its own credentials.",
       );
     }
     if (given("tlsCert") && !LISTENERS.some(given)) {
       found.push(
-        `Cannot use ${
-          name("tlsCert")
-        }: no other machine reaches this broker. Give --listen, --cluster-addr or --leaf-addr.`,
+        `Cannot use ${name("tlsCert")}: the broker has no listener for other machines. ` +
+          "Set --listen, --cluster-addr or --leaf-addr.",
       );
     }
     if (config.replicas > 1 && !given("clusterAddr") && !given("leafUrl")) {
       found.push(
-        `Cannot use ${name("replicas")}: one embedded broker stores one replica. ` +
-          `Form a cluster with --cluster-addr and --cluster-peers, or give --nats-url.`,
+        `Cannot use ${name("replicas")}: a single embedded broker can store only one replica. ` +
+          "Form a cluster with --cluster-addr and --cluster-peers, or set --nats-url.",
       );
     }
   } else {
     for (const key of embeddedOnly(effective)) {
       found.push(
-        `Cannot use ${name(key)} together with ${name("natsUrl")}: it is for the embedded broker, ` +
-          `which runs only without nats_url. Leave one of them out.`,
+        `Cannot use ${name(key)} with ${name("natsUrl")}: it applies only to the embedded broker, ` +
+          "which does not run when nats_url is set. Remove one of them.",
       );
     }
   }
   return found;
 }
 
-/** `marmot config` writes defaults out, and what it writes can be loaded. */
+/** An option at its default counts as unset, so that the output of `marmot config` can be loaded. */
 function isDefault(config: Config, key: OptionKey): boolean {
   const fallback = OPTIONS.find((option) => option.key === key)?.default;
   return JSON.stringify(config[key]) === JSON.stringify(fallback);
@@ -117,30 +113,32 @@ function authenticationConflicts(effective: EffectiveConfig): string[] {
   const found: string[] = [];
   const distinct = accounts(config.natsUrl);
   if (distinct.length > 1) {
-    found.push(`Cannot use ${name("natsUrl")}: its addresses hold different users. Give one with --nats-user.`);
+    found.push(`Cannot use ${name("natsUrl")}: its addresses contain different credentials. Use --nats-user instead.`);
   } else if (distinct.length === 1) {
     found.push(
-      `Cannot use ${name("natsUrl")} with a user in it together with ${ways.map(name).join(" and ")}. Give only one.`,
+      `Cannot use credentials in ${name("natsUrl")} with ${
+        ways.map(name).join(" and ")
+      }: choose one authentication method.`,
     );
   }
   const [first, second] = ways;
   if (first !== undefined && second !== undefined) {
-    found.push(`Cannot use ${name(first)} together with ${name(second)}: one way to authenticate is enough.`);
+    found.push(`Cannot use ${name(first)} with ${name(second)}: choose one authentication method.`);
   }
   const password = (["natsPassword", "natsPasswordFile"] as const).find((key) => origins.has(key));
   if (config.natsUser !== undefined && password === undefined) {
     found.push(
-      `Cannot use ${name("natsUser")} without a password: ` +
-        `give --nats-password-file, or the variable MARMOT_NATS_PASSWORD.`,
+      `Cannot use ${name("natsUser")} without a password. ` +
+        "Set --nats-password-file or the variable MARMOT_NATS_PASSWORD.",
     );
   }
   if (config.natsUser === undefined && password !== undefined) {
-    found.push(`Cannot use ${name(password)} without a user: give --nats-user.`);
+    found.push(`Cannot use ${name(password)} without a user. Set --nats-user.`);
   }
   return found;
 }
 
-/** One option of each way that was given: two of them are one too many. */
+/** Returns one option for each configured authentication method. More than one is a conflict. */
 function waysToAuthenticate({ origins }: EffectiveConfig): OptionKey[] {
   const passwords = (["natsPassword", "natsPasswordFile"] as const).filter((key) => origins.has(key));
   if (passwords.length === 0 && origins.has("natsUser")) return ["natsUser"];
@@ -153,7 +151,7 @@ interface Account {
   readonly password: string | undefined;
 }
 
-/** The different users in addresses. */
+/** Returns the distinct credentials embedded in the URLs. */
 function accounts(urls: readonly string[]): Account[] {
   const found = new Map<string, Account>();
   for (const text of urls) {

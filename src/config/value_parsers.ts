@@ -1,4 +1,4 @@
-/** Durations, sizes and addresses as people write them. */
+/** Parses and formats durations, sizes and addresses. */
 
 const DURATION_UNITS_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
@@ -14,22 +14,22 @@ const SIZE_UNITS_BYTES = {
   TiB: 2 ** 40,
 };
 
-/** @returns milliseconds, or undefined when the text is no duration */
+/** Parses a duration into milliseconds. Returns undefined if the text is invalid. */
 export function parseDuration(text: string): number | undefined {
   return parseWithUnit(text, DURATION_UNITS_MS);
 }
 
-/** The shortest exact spelling: 604800000 is "7d", 90000 is "90s". */
+/** Formats a duration in the largest unit that is exact: 604800000 is "7d" and 90000 is "90s". */
 export function formatDuration(ms: number): string {
   return formatWithUnit(ms, DURATION_UNITS_MS);
 }
 
-/** @returns bytes, or undefined when the text is no size; a bare number is bytes */
+/** Parses a size into bytes. A number without a unit means bytes. Returns undefined if the text is invalid. */
 export function parseSize(text: string): number | undefined {
   return /^\d+$/.test(text) ? Number(text) : parseWithUnit(text, SIZE_UNITS_BYTES);
 }
 
-/** The shortest exact spelling: 4294967296 is "4GiB", 512000000 is "512MB". */
+/** Formats a size in the largest unit that is exact: 4294967296 is "4GiB" and 512000000 is "512MB". */
 export function formatSize(bytes: number): string {
   return formatWithUnit(bytes, SIZE_UNITS_BYTES);
 }
@@ -53,7 +53,7 @@ export interface HostPort {
 
 const HIGHEST_PORT = 65_535;
 
-/** `127.0.0.1:4222`, `[::1]:4222`, `host.example:4222`. @returns undefined when it is none */
+/** Parses `127.0.0.1:4222`, `[::1]:4222` or `host.example:4222`. Returns undefined if the text is invalid. */
 export function parseHostPort(text: string): HostPort | undefined {
   const [, bracketed, plain, digits] = /^(?:\[([0-9a-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(text) ?? [];
   const port = Number(digits);
@@ -62,16 +62,16 @@ export function parseHostPort(text: string): HostPort | undefined {
 }
 
 export interface ServerUrl {
-  /** without user and password */
+  /** The URL without credentials. */
   readonly url: string;
   readonly user?: string;
   readonly password?: string;
 }
 
 /**
- * A NATS address such as `nats://host:4222`, `tls://user:password@host` or `host`.
- * @param schemes allowed ones; any when left out
- * @returns undefined when it is none
+ * Parses a NATS address such as `nats://host:4222`, `tls://user:password@host` or `host`. Returns undefined if the text
+ * is invalid.
+ * @param schemes the allowed schemes; by default, any scheme is allowed
  */
 export function parseServerUrl(text: string, schemes?: readonly string[]): ServerUrl | undefined {
   const [, scheme, account, address] = /^(?:([a-z-]+):\/\/)?(?:([^@\s/]*)@)?([^@\s/]+)\/?$/i.exec(text) ?? [];
@@ -90,6 +90,6 @@ function decodePercent(text: string): string {
   try {
     return decodeURIComponent(text);
   } catch {
-    return text; // a stray percent sign stands for itself
+    return text; // Treat a stray percent sign as a literal.
   }
 }

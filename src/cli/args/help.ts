@@ -1,45 +1,61 @@
-/** What `marmot --help` says besides the options. */
+/** Contains the help text other than the descriptions of commands and options. */
 import { EXIT } from "../../core/errors.ts";
 
 export const USAGE = "--db-path FILE [options]\n       marmot COMMAND --db-path FILE [options]";
 
-export const DESCRIPTION = "Replicates an SQLite database between nodes that all read and write their own file.\n" +
-  "Runs beside the application until it is told to stop (SIGTERM or Ctrl-C).";
+export const DEFAULT_COMMAND_USAGE = "--db-path FILE [options]";
 
-/** Fits a screen; --all shows the rest. */
+/** The usage of commands that take operands or do not need a database. */
+export const COMMAND_USAGE: Readonly<Record<string, string>> = {
+  run: "--db-path FILE [options] -- COMMAND",
+  wait: "--db-path FILE [options] [POSITION]",
+  config: "[options]",
+  clone: "--db-path FILE --to FILE [options]",
+  forget: "NODE --db-path FILE [options]",
+  schema: "--db-path FILE [options] [replicated|local]",
+  cluster: "shrink|grow|take-over --db-path FILE [options]",
+  version: "[options]",
+  snapshots: "[--store STORE] [--db-path FILE] [options]",
+  restore: "[--store STORE] [--db-path FILE] --to FILE|--cluster|--list [options]",
+};
+
+export const DESCRIPTION = "Replicates an SQLite database between nodes that all read and write their own file.\n" +
+  "Runs alongside the application until it receives SIGTERM or Ctrl-C.";
+
+/** The output of `marmot --help`, which must fit on one screen. `--help --all` shows everything. */
 export const SHORT_HELP = `Usage: marmot ${USAGE}
 
 ${DESCRIPTION.split("\n")[0]}
 
-  marmot my.db                       replicate it until Ctrl-C; --create makes it
-  marmot run my.db -- COMMAND        the same, with an application beside it
-  marmot invite my.db                print the line by which another machine joins
-  marmot new.db --join LINE          join there
-  marmot clone my.db other.db        make the database of a node on this machine
-  marmot join-command my.db          show how that node is started
-  marmot status my.db                show how it is doing, and what is in the way
-  marmot nodes my.db                 all nodes; also \`forget\`, \`schema\`, \`cluster\`
-  marmot wait my.db                  wait until other nodes have what it wrote
-  marmot conflicts my.db             show changes that lost against another node's
-  marmot snapshot my.db --store DIR  make a backup; \`snapshots\`, \`restore\`, \`verify\`
-  marmot ids my.db                   show which tables may get one id twice
-  marmot config                      print the configuration in effect
-  marmot diagnose my.db              write a file for a bug report
-  marmot cleanup my.db               take everything of Marmot out of it
+  marmot my.db                       replicate until Ctrl-C; --create creates it
+  marmot run my.db -- COMMAND        replicate and run an application
+  marmot invite my.db                print an invitation for another machine
+  marmot new.db --join INVITATION    join a cluster with that invitation
+  marmot clone my.db other.db        create the database for another local node
+  marmot join-command my.db          print the commands that start another node
+  marmot status my.db                show replication status and active problems
+  marmot nodes my.db                 list nodes; also \`forget\`, \`schema\`, \`cluster\`
+  marmot wait my.db                  wait until local writes reach the cluster
+  marmot conflicts my.db             list changes that lost a conflict
+  marmot snapshot my.db --store DIR  back up; also \`snapshots\`, \`restore\`, \`verify\`
+  marmot ids my.db                   list tables whose IDs can collide across nodes
+  marmot config                      print the effective configuration
+  marmot diagnose my.db              write a diagnostics file for a bug report
+  marmot cleanup my.db               remove Marmot's triggers and tables
 
-marmot --help --all                  every option, and the exit codes
-marmot COMMAND --help                more about a command
+marmot --help --all                  show all options and the exit codes
+marmot COMMAND --help                show help for a command
 `;
 
-const EXIT_MEANINGS: Readonly<Record<keyof typeof EXIT, string>> = {
-  ok: "done, or stopped as asked",
-  failure: "an unexpected failure, or ended by force",
-  usage: "flags, variables or the configuration file are wrong",
-  database: "the database can't be used: missing, not SQLite, corrupt, read-only, locked",
-  broker: "the broker refuses (credentials, certificate, version, no JetStream), or can't start",
-  conflict: "another Marmot runs on this file, or another process has this node's identity",
-  refused: "refused to protect data: pending changes would be lost, rows or shard counts differ",
-  incomplete: "a restore finished, but the tables that it lists are incomplete or stale",
+export const EXIT_MEANINGS: Readonly<Record<keyof typeof EXIT, string>> = {
+  ok: "success, or stopped on request",
+  failure: "unexpected failure or forced shutdown",
+  usage: "invalid flags, environment variables or configuration file",
+  database: "the database is missing, not SQLite, corrupt, read-only or locked",
+  broker: "the broker rejected the node (credentials, certificate, version, no JetStream) or cannot start",
+  conflict: "another Marmot process is using this file or this node's identity",
+  refused: "stopped to protect data: pending changes would be lost, or rows or shard counts differ",
+  incomplete: "the restore finished, but the listed tables are incomplete or stale",
 };
 
 const exitCodes = Object.entries(EXIT)
@@ -47,57 +63,58 @@ const exitCodes = Object.entries(EXIT)
   .join("\n");
 
 export const PROGRAM_HELP = `
-Every option is also a variable (--db-path is MARMOT_DB_PATH) and a key of the TOML file that --config names (db_path).
-Flags win over variables, variables over the file. A password is given in a file, a variable or the TOML file, never as
-a flag. A switch is taken back with --no-…, such as --no-wal. One dash does as well: -db-path my.db
+Options can also be set as environment variables (MARMOT_DB_PATH) or in the TOML file named by --config (db_path).
+Flags override variables, which override the file. Passwords have no flags; use a file, a variable or the TOML file.
+Prefix a boolean flag with --no- to turn it off (--no-wal). Flags also work with a single dash (-db-path my.db).
 
 Examples:
-  marmot --db-path my.db                         the first node, with a broker of its own
-  marmot --db-path my.db --create                the same, where there is no database yet
-  marmot run --db-path my.db -- node server.js   beside an application, which it starts and stops with
-  marmot join-command --db-path my.db            how to add a node
-  marmot clone --db-path my.db --to other.db     the database of that node
+  marmot --db-path my.db                         start the first node, with an embedded broker
+  marmot --db-path my.db --create                also create the database if it is missing
+  marmot run --db-path my.db -- node server.js   replicate for as long as an application runs
+  marmot join-command --db-path my.db            print the commands that add a node
+  marmot clone --db-path my.db --to other.db     create the database for that node
   marmot --db-path my.db --nats-url nats://nats.example:4222 --nats-credentials marmot.creds
-  marmot invite --db-path my.db                  the line by which a node of another machine joins
-  marmot ids --db-path my.db                     which tables may get the same id from two nodes
-  marmot status --db-path my.db                  how it is doing; with --check, as an exit code
-  marmot conflicts --db-path my.db --since 2h    changes that lost against another node's
-  marmot snapshot --db-path my.db --store /mnt/backup/my          a backup; \`marmot restore\` brings it back
-  marmot cleanup --db-path my.db                 stop replicating: leave no trace in the database
+  marmot invite --db-path my.db                  print an invitation for another machine
+  marmot ids --db-path my.db                     list tables whose IDs can collide across nodes
+  marmot status --db-path my.db                  show replication status; --check sets the exit code
+  marmot conflicts --db-path my.db --since 2h    list changes that lost a conflict
+  marmot snapshot --db-path my.db --store /mnt/backup/my          back up; restore with \`marmot restore\`
+  marmot cleanup --db-path my.db                 remove Marmot's triggers and tables
 
 Exit codes:
 ${exitCodes}
 `;
 
 export const COMMAND_HELP = `
-All options of \`marmot --help\` are known here too.
+The options listed by \`marmot --help --all\` also apply to this command.
 `;
 
 export const STATUS_HELP = `${COMMAND_HELP}
-With --check the exit code is ${EXIT.ok} while the node replicates. It is ${EXIT.failure} when Marmot does not run or hangs, when its broker is
-away, or when a shard, a table or the node stands still; one line says why. What passes within 5 seconds, such as a
-restart, is not told: that long it may take. With --json, too, the report is printed, and that line goes to stderr.
+With --check, the exit code is ${EXIT.ok} if the node is replicating. It is ${EXIT.failure}, with a one-line reason, if Marmot is not running
+or not responding, the broker is unreachable, or a shard, a table or the node has stalled. Problems that clear within
+5 seconds, such as a restart, are ignored, so the check can take 5 seconds. With --json as well, the report is printed
+and the reason goes to stderr.
 
 Example:
   marmot status --db-path my.db --check || notify-the-admin
 `;
 
 export const WAIT_HELP = `${COMMAND_HELP}
-It prints the position that the node has in the cluster then. Given that position, another node is waited for until it has
-applied all up to there: whoever reads it then finds what was written. The exit code is ${EXIT.failure} when that takes too long.
+Prints the node's position once its writes have reached the cluster. Pass that position on another node to wait until
+that node has applied those writes. The exit code is ${EXIT.failure} on timeout.
 
 Examples:
   position=$(marmot wait --db-path my.db)          after a write
-  marmot wait --db-path other.db "$position"       before it is read there
-  marmot wait --db-path my.db --nodes all          until every node has it
+  marmot wait --db-path other.db "$position"       before reading it on another node
+  marmot wait --db-path my.db --nodes all          wait until every node has applied it
 `;
 
 export const INVITE_HELP = `${COMMAND_HELP}
-Run it where the embedded broker runs. What the other machine sends and gets is encrypted.
+Create invitations on a node that runs the embedded broker. Traffic to and from invited nodes is encrypted.
 
 Examples:
-  marmot invite --db-path my.db > invitation     on this machine; take the file to the other one
-  marmot --db-path my.db --join invitation       there: gets the database, and replicates from then on
+  marmot invite --db-path my.db > invitation     on this machine; then copy the file to the new one
+  marmot --db-path my.db --join invitation       on the new machine: download the database and start replicating
   marmot invite --db-path my.db --list           on any node: show the IDs for --revoke
 `;
 
@@ -107,8 +124,8 @@ gateways to confirm. To forget a node that has run one of the cluster's brokers,
 `;
 
 export const RUN_HELP = `${COMMAND_HELP}
-The application starts once its database is there and captured. It gets all signals; when it has ended, its last changes are
-published, and its exit code is that of marmot.
+The application starts once the database exists and change capture is installed. Signals are forwarded to it. When it
+exits, Marmot publishes the remaining changes and exits with the application's exit code.
 
 Example, for a container:
   marmot run --db-path /data/my.db --join /run/secrets/invitation -- node server.js
@@ -116,18 +133,18 @@ Example, for a container:
 
 export const SCHEMA_HELP = `${COMMAND_HELP}
 Examples:
-  marmot schema my.db                  the schema of each node: equal, behind, or different in what
-  marmot schema my.db replicated       from now on CREATE TABLE and other changes travel to all nodes
-  marmot schema my.db local            each node migrates its own schema
-  marmot schema my.db --drop notes     drop a table on all nodes that one of them has dropped
-  marmot schema my.db --decide         where two nodes differ, all get it as it is here
+  marmot schema my.db                  show whether each node's schema is equal, behind or different
+  marmot schema my.db replicated       replicate future schema changes to all nodes
+  marmot schema my.db local            let each node run its own migrations
+  marmot schema my.db --drop notes     drop a table on all nodes after one node has dropped it
+  marmot schema my.db --decide         resolve schema differences in favor of this node
 `;
 
 export const SNAPSHOT_HELP = `${COMMAND_HELP}
-A snapshot holds the schema and the rows of all replicated tables. A node that is started with --store makes one every hour,
-and stores all changes in between.
+A snapshot contains the schema and rows of all replicated tables. A node started with --store takes one every hour by
+default and archives all changes in between.
 
-A cloned server cannot write to the original's store. If this server replaces the original, take over with snapshot --force.
+A cloned server cannot write to the original's store. If it replaces the original, take over with \`snapshot --force\`.
 
 Examples:
   marmot snapshot --db-path my.db --store /mnt/backup/my
@@ -135,24 +152,25 @@ Examples:
 `;
 
 export const RESTORE_HELP = `${COMMAND_HELP}
-The restored database is an ordinary one: a Marmot that is started on it begins a new cluster. Stop the application before
-a database is replaced with --force.
+The result is an ordinary SQLite database. Starting Marmot on it creates a new cluster. Stop the application before
+you replace an existing database with --force.
 
-A time is in UTC, as all that Marmot prints, unless it names a zone: 2026-01-31T14:00+02:00.
+Times are in UTC unless they include an offset, as in 2026-01-31T14:00+02:00. Marmot always prints times in UTC.
 
 Examples:
-  marmot restore --store /mnt/backup/my --to restored.db                          the newest state
-  marmot restore --store /mnt/backup/my --to restored.db --at 2026-01-31T12:00    any other one
-  marmot restore --store /mnt/backup/my --list                                    which there are
-  marmot restore --store /mnt/backup/my --at 2h --cluster --db-path my.db         the running cluster, on all nodes
+  marmot restore --store /mnt/backup/my --to restored.db                          restore the latest state
+  marmot restore --store /mnt/backup/my --to restored.db --at 2026-01-31T12:00    restore to a point in time
+  marmot restore --store /mnt/backup/my --list                                    list the recovery points
+  marmot restore --store /mnt/backup/my --at 2h --cluster --db-path my.db         roll back the running cluster
 `;
 
 export const VERIFY_HELP = `${COMMAND_HELP}
-Applications go on. The exit code is 0 if all nodes have answered and have the same rows; changes that are on their way, or wait
-for a migration, are no difference. A node is called by the beginning of its id, or as \`marmot nodes\` names its place.
+Applications can keep running. The exit code is 0 if all nodes respond and have the same rows. Changes that are in
+flight or waiting for a migration do not count as differences. Identify a node by a prefix of its ID or by the location
+that \`marmot nodes\` shows.
 
-With --restore it tries the backup instead: the exit code is ${EXIT.failure} when a restore lacks the row that was written, or has stale tables.
-\`marmot status\` says when both were done last.
+With --restore, the command tests the backup instead. The exit code is ${EXIT.failure} if a trial restore lacks a newly written test
+row or has stale tables. \`marmot status\` shows when each check last ran.
 
 Examples:
   marmot verify --db-path my.db
@@ -161,10 +179,11 @@ Examples:
 `;
 
 export const CLUSTER_HELP = `${COMMAND_HELP}
-  marmot cluster shrink my.db       the first node's broker does alone; applications go on
-  marmot cluster grow my.db         three brokers again; with --brokers 5, two machines may be lost
-  marmot cluster take-over my.db    this node's broker goes on alone, after the others were lost for good. Stop Marmot here
-                                    before, and start it again afterwards
+Examples:
+  marmot cluster shrink my.db       scale down to a single broker on the first node; applications keep running
+  marmot cluster grow my.db         scale up to three brokers; --brokers 5 survives the loss of two machines
+  marmot cluster take-over my.db    continue with only this node's broker after the others are permanently lost;
+                                    stop Marmot on this node first and restart it afterwards
 `;
 
 export const CLONE_HELP = `${COMMAND_HELP}

@@ -1,4 +1,4 @@
-/** The command line: flags of every option of the configuration, and the commands. */
+/** Defines the commands and their flags, and parses a command line into an `Invocation`. */
 import { Command, CommanderError, Option } from "commander";
 import { type ConfigOption, OPTIONS } from "../../config/options.ts";
 import type { Flags } from "../../config/load.ts";
@@ -12,6 +12,8 @@ import {
   CLONE_HELP,
   CLUSTER_HELP,
   COMMAND_HELP,
+  COMMAND_USAGE,
+  DEFAULT_COMMAND_USAGE,
   DESCRIPTION,
   FORGET_HELP,
   INVITE_HELP,
@@ -29,10 +31,10 @@ import {
 import type { ClusterRequest, ConflictsRequest, InviteRequest, WaitRequest } from "./requests.ts";
 import { inviteRequest } from "./invite.ts";
 
-/** What to do, and the flags that configure it. */
+/** A parsed command line: the command, its arguments and the configuration flags. */
 export type Invocation =
   | { readonly command: "join-command"; readonly flags: Flags }
-  /** `program` is run beside the node, with its arguments; none for a node alone. `once`: on one of the nodes that say so */
+  /** `program` is an application to run alongside the node. With `once`, only one of the requesting nodes runs it. */
   | { readonly command: "run"; readonly flags: Flags; readonly program?: readonly string[]; readonly once?: boolean }
   | {
     readonly command: "status";
@@ -59,7 +61,10 @@ export type Invocation =
   | { readonly command: "version" }
   | { readonly command: "help"; readonly text: string };
 
-/** @param argv without runtime and program. @throws MarmotError (usage) */
+/**
+ * Parses the arguments that follow the program name.
+ * @throws MarmotError (usage)
+ */
 export function parseArguments(argv: readonly string[]): Invocation {
   const parser = new Parser();
   refuseSecondValues(parser.program);
@@ -77,7 +82,12 @@ export function parseArguments(argv: readonly string[]): Invocation {
   return parser.invocation(argv.slice(end + 1));
 }
 
-/** The command, as Commander calls its action. */
+/** Returns the definitions of all commands and flags, for generating the reference documentation. */
+export function createProgram(): Command {
+  return new Parser().program;
+}
+
+/** The command whose action Commander invoked. */
 interface Chosen {
   readonly command:
     | "run"
@@ -100,7 +110,7 @@ interface Chosen {
     | "wait"
     | "diagnose"
     | "version";
-  /** `marmot run`, and not just `marmot` */
+  /** True if the command was named explicitly, which distinguishes `marmot run` from `marmot`. */
   readonly isNamed: boolean;
   readonly own: Record<string, unknown>;
   readonly operands: readonly string[];
@@ -110,105 +120,116 @@ const FORCED: readonly Chosen["command"][] = ["restore", "forget", "cleanup", "c
 
 class Parser {
   readonly program = new Command("marmot");
-  /** what Commander would have printed */
+  /** The help text that Commander would have printed. */
   help = "";
   #chosen: Chosen | undefined;
 
   constructor() {
-    // Copied to each command when it is added, so first.
+    // Configure the program first, because commands copy its settings when they are added.
     this.program.exitOverride().configureOutput({ writeOut: (text) => this.help += text, writeErr: () => {} })
       .allowExcessArguments(true).addHelpOption(new Option("-h, --help", "show this help").helpGroup("Other"))
-      .helpCommand("help [command]", "show the help of a command").usage(USAGE).description(DESCRIPTION);
+      .helpCommand("help [command]", "show help for a command").usage(USAGE).description(DESCRIPTION);
     for (const option of OPTIONS.filter((option) => !option.noFlag)) addOption(this.program, option);
     this.program.optionsGroup("Other")
-      .option("--cleanup", "remove everything Marmot added to the database, and end")
-      .option("--force", "with --cleanup: even if changes that were not published yet are lost")
+      .option("--cleanup", "remove everything Marmot added to the database and exit")
+      .option(
+        "--force",
+        "override a safety check of cleanup, restore, snapshot, forget or cluster take-over; may lose data",
+      )
       .option("-v, --version", "show the versions of Marmot, the runtime, SQLite and nats-server")
       .addHelpText("after", PROGRAM_HELP)
       .action(() => this.#choose("run", this.program));
-    this.#command("run", "run an application beside the node: marmot run --db-path FILE -- COMMAND")
-      .option("--once", "of all nodes that are told so at one time, one runs it: for migrations")
+    this.#command("run", "run an application alongside the node")
+      .option("--once", "if several nodes use --once at the same time, run the command on only one; for migrations")
       .addHelpText("after", RUN_HELP);
-    this.#command("status", "show node, shards, pending changes, and what stopped and why")
-      .option("--json", "as JSON").option("--check", "say only whether it replicates, for monitoring")
-      .option("--watch", "again every two seconds")
+    this.#command("status", "show the node, its shards, pending changes and active problems")
+      .option("--json", "print JSON").option("--check", "report only whether the node is replicating, for monitoring")
+      .option("--watch", "refresh every two seconds")
       .addHelpText("after", STATUS_HELP);
-    this.#command("wait", "wait until the cluster has what was written here: marmot wait [POSITION]")
-      .option("--nodes <all>", "until all nodes have it").option("--timeout <DURATION>", "instead of 30s")
+    this.#command("wait", "wait until local writes have reached the cluster")
+      .option("--nodes <all>", "wait until all nodes have applied the writes")
+      .option("--timeout <DURATION>", "maximum time to wait (default: 30s)")
       .addHelpText("after", WAIT_HELP);
-    this.#command("diagnose", "write one file for a bug report, without rows and secrets")
-      .option("--to <FILE>", "instead of marmot-diagnosis.json").addHelpText("after", COMMAND_HELP);
-    this.#command("config", "print the configuration in effect, as TOML without secrets")
-      .option("--template", "print every option at its default instead, as a file to start from")
+    this.#command("diagnose", "write a diagnostics file for a bug report, without rows or secrets")
+      .option("--to <FILE>", "output file (default: marmot-diagnosis.json)").addHelpText("after", COMMAND_HELP);
+    this.#command("config", "print the effective configuration as TOML, without secrets")
+      .option("--template", "print a configuration template with every option instead")
       .addHelpText("after", COMMAND_HELP);
     this.#command("join-command", "print the commands that add another node").addHelpText("after", COMMAND_HELP);
-    this.#command("clone", "make the database of another node from this one")
-      .option("--to <FILE>", "the new database").addHelpText("after", CLONE_HELP);
-    this.#command("ids", "show how each table gets its ids, and whether two nodes may give the same")
-      .option("--autoincrement <TABLE>", "let each node give its own in this table").addHelpText("after", COMMAND_HELP);
-    this.#command("conflicts", "show changes that lost against another node's, and write them back")
-      .option("--json", "as JSON").option("--table <TABLE>", "of this table only")
-      .option("--since <TIME>", "since a time (UTC), or so long ago, such as 2h")
-      .option("--restore <ID>", "write what lost back, as an ordinary change; may be repeated", another)
+    this.#command("clone", "copy this database for use by another node")
+      .option("--to <FILE>", "path of the new database").addHelpText("after", CLONE_HELP);
+    this.#command("ids", "show how each table generates IDs and whether they can collide across nodes")
+      .option("--autoincrement <TABLE>", "add AUTOINCREMENT to this table so that each node generates distinct IDs")
       .addHelpText("after", COMMAND_HELP);
-    this.#command("nodes", "list the nodes of the cluster, and how each is doing").option("--json", "as JSON")
+    this.#command("conflicts", "list or restore changes that lost a conflict with another node")
+      .option("--json", "print JSON").option("--table <TABLE>", "show only this table")
+      .option("--since <TIME>", "show only conflicts since a time (UTC) or an age such as 2h")
+      .option("--restore <ID>", "reapply the losing change as a new write; may be repeated", another)
       .addHelpText("after", COMMAND_HELP);
-    this.#command("forget", "shut a node out for good: marmot forget NODE").addHelpText("after", FORGET_HELP);
-    this.#command("schema", "show how the schemas of all nodes differ, and decide: marmot schema replicated")
-      .option("--json", "as JSON").option("--drop <TABLE>", "drop a table on all nodes that one has dropped")
-      .option("--decide", "where nodes differ, this one's schema counts").addHelpText("after", SCHEMA_HELP);
-    this.#command(
-      "cluster",
-      "let one broker do instead of three, or three again: marmot cluster shrink, marmot cluster grow",
-    )
-      .option("--brokers <N>", "with grow: 3, or 5, of which two may be lost").addHelpText("after", CLUSTER_HELP);
+    this.#command("nodes", "list the cluster's nodes and their status").option("--json", "print JSON")
+      .addHelpText("after", COMMAND_HELP);
+    this.#command("forget", "permanently remove a node from the cluster").addHelpText(
+      "after",
+      FORGET_HELP,
+    );
+    this.#command("schema", "compare the nodes' schemas or set the schema mode")
+      .option("--json", "print JSON").option(
+        "--drop <TABLE>",
+        "drop a table on all nodes after one node has dropped it",
+      )
+      .option("--decide", "resolve schema differences in favor of this node").addHelpText("after", SCHEMA_HELP);
+    this.#command("cluster", "shrink, grow or take over the broker cluster")
+      .option("--brokers <N>", "with grow: number of brokers, 3 or 5").addHelpText("after", CLUSTER_HELP);
     this.#command("cleanup", "remove everything Marmot added to the database").addHelpText("after", COMMAND_HELP);
     this.#command("version", "show the versions of Marmot, the runtime, SQLite and nats-server");
-    this.#command("invite", "print the line by which a node of another machine joins")
-      .option("--uses <N>", "for so many nodes, instead of one")
-      .option("--expires <DURATION>", "good for so long, instead of 1h")
-      .option("--address <HOST:PORT>", "where the other machine reaches this one")
+    this.#command("invite", "print an invitation that lets a node on another machine join")
+      .option("--uses <N>", "number of nodes that may use the invitation (default: 1)")
+      .option("--expires <DURATION>", "how long the invitation is valid (default: 1h)")
+      .option("--address <HOST:PORT>", "address at which the new node can reach this machine")
       .option("--list", "list the active invitations of the cluster")
       .option("--revoke <ID>", "revoke an invitation").addHelpText("after", INVITE_HELP);
     this.#addBackupCommands();
   }
 
   #addBackupCommands(): void {
-    this.#command("snapshot", "store a snapshot now").option("--json", "as JSON").addHelpText("after", SNAPSHOT_HELP);
-    this.#command("snapshots", "list the snapshots of a store, or of the broker").option("--json", "as JSON")
+    this.#command("snapshot", "take a snapshot now").option("--json", "print JSON").addHelpText("after", SNAPSHOT_HELP);
+    this.#command("snapshots", "list the snapshots in a store or on the broker").option("--json", "print JSON")
       .addHelpText("after", SNAPSHOT_HELP);
-    this.#command("verify", "compare all tables with those of the other nodes").option("--json", "as JSON")
-      .option("--table <TABLE>", "this table only")
-      .option("--repair", "give all nodes the rows of one, where they differ")
-      .option("--from <NODE>", "with --repair: the node that is right")
-      .option("--restore", "instead, try whether a restore has a new row").addHelpText("after", VERIFY_HELP);
-    this.#command("restore", "make a database as it was at a time")
-      .option("--to <FILE>", "the restored database")
-      .option("--at <TIME>", "as it was at this time (UTC), or so long ago, such as 2h")
-      .option("--snapshot <ID>", "this snapshot, as it is").option("--list", "show which times there are")
-      .option("--cluster-id <ID>", "of this cluster, where the store has several")
-      .option("--cluster", "instead of a new database, bring the running cluster of --db-path back")
-      .option("--table <TABLE>", "with --cluster: only this table; may be repeated", another)
-      .option("--dry-run", "show which moment that is, and do nothing").addHelpText("after", RESTORE_HELP);
+    this.#command("verify", "compare all tables across the nodes").option("--json", "print JSON")
+      .option("--table <TABLE>", "compare only this table")
+      .option("--repair", "replace differing rows on all nodes with the rows of one node")
+      .option("--from <NODE>", "with --repair: the node that has the correct rows")
+      .option("--restore", "test that the backup can restore a newly written row").addHelpText("after", VERIFY_HELP);
+    this.#command("restore", "restore a database from a backup")
+      .option("--to <FILE>", "path of the restored database")
+      .option("--at <TIME>", "restore to a time (UTC) or an age such as 2h")
+      .option("--snapshot <ID>", "restore this snapshot without later changes").option(
+        "--list",
+        "list the recovery points",
+      )
+      .option("--cluster-id <ID>", "select a cluster if the store contains several")
+      .option("--cluster", "restore the running cluster of --db-path instead of creating a file")
+      .option("--table <TABLE>", "with --cluster: restore only this table; may be repeated", another)
+      .option("--dry-run", "show the recovery point without restoring").addHelpText("after", RESTORE_HELP);
   }
 
-  /** @param argv of options that two commands call the same, those of the command that is named here come last */
+  /** Lists the options of all commands. Those of the command named in `argv` come last, so they win a name clash. */
   options(argv: readonly string[] = []): Option[] {
     const named = this.program.commands.find((command) => argv.includes(command.name()));
     return [this.program, ...this.program.commands, ...named ? [named] : []].flatMap((command) => command.options);
   }
 
-  /** @param program what stood behind `--` */
+  /** Builds the invocation after parsing. `program` contains the arguments after `--`. */
   invocation(program: readonly string[]): Invocation {
     const all = this.program.opts();
     const { command, isNamed, own, operands: given } = this.#chosen ??
       { command: "run" as const, isNamed: false, own: {}, operands: [] };
     if (all.version === true) return { command: "version" };
-    // `marmot cluster shrink my.db` as well as `marmot cluster my.db shrink`
+    // Accept both `marmot cluster shrink my.db` and `marmot cluster my.db shrink`.
     const operands = command === "cluster"
       ? given.toSorted((a, b) => Number(isPath(b)) - Number(isPath(a)))
       : [...given];
-    // `marmot status my.db` is `marmot status --db-path my.db`
+    // `marmot status my.db` is short for `marmot status --db-path my.db`.
     const takesOne = command === "forget" || (command === "clone" && own.to === undefined);
     const hasDatabase = all.dbPath === undefined && isPath(operands[0]) && operands.length > (takesOne ? 1 : 0);
     const database = hasDatabase ? operands.shift() : undefined;
@@ -222,7 +243,7 @@ class Parser {
     );
     if (database !== undefined) Object.assign(flags, { dbPath: database });
     if (program.length > 0 && command !== "run") {
-      throw usage(`Cannot use ${JSON.stringify(program[0])} behind --: an application is run with \`marmot run\`.`);
+      throw usage(`Cannot use ${JSON.stringify(program[0])} after --: only \`marmot run\` starts an application.`);
     }
     switch (command) {
       case "version":
@@ -238,13 +259,15 @@ class Parser {
         return { command, flags, template: own.template === true };
       case "clone":
         if (operand !== undefined || own.to) return { command, flags, to: String(own.to ?? operand) };
-        throw usage("Cannot clone: the new database has no name. Give --to FILE.");
+        throw usage("Cannot clone: no destination. Use --to FILE.");
       case "ids":
         return { command, flags, autoincrement: own.autoincrement as string | undefined };
       case "conflicts":
         return { command, flags, ...conflictsRequest(own) };
       case "forget":
-        if (operand === undefined) throw usage("Cannot forget: no node is named. `marmot nodes` lists them.");
+        if (operand === undefined) {
+          throw usage("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
+        }
         return { command, flags, node: operand, force: all.force === true };
       case "schema":
         return { command, flags, ...schemaRequest(operand, own) };
@@ -273,12 +296,12 @@ class Parser {
   #surplus(word: string, isRun: boolean): MarmotError {
     if (!isRun) return excess(word, this.program.commands.map((known) => known.name()));
     const example = `as in \`marmot run my.db -- ${word}\``;
-    return usage(`Cannot understand ${JSON.stringify(word)}: an application goes behind --, ${example}.`);
+    return usage(`Cannot parse ${JSON.stringify(word)}: put the application after --, ${example}.`);
   }
 
   #command(name: Chosen["command"], description: string): Command {
     const command = this.program.command(name).description(description).allowExcessArguments(true)
-      .helpOption("-h, --help", "show this help").usage(name === "config" ? "[options]" : "--db-path FILE [options]");
+      .helpOption("-h, --help", "show this help").usage(COMMAND_USAGE[name] ?? DEFAULT_COMMAND_USAGE);
     return command.action(() => this.#choose(name, command));
   }
 
@@ -287,13 +310,15 @@ class Parser {
   }
 }
 
-/** Options that belong to some commands alone. */
+/** Rejects global flags that do not apply to the command. */
 function requireCommandOf(all: Record<string, unknown>, command: Chosen["command"]): void {
   if (all.force === true && all.cleanup !== true && !FORCED.includes(command)) {
-    throw usage("Cannot use --force alone: it goes with --cleanup, restore, snapshot or forget.");
+    throw usage(
+      "Cannot use --force here: it applies only to cleanup, restore, snapshot, forget and cluster take-over.",
+    );
   }
   if (all.cleanup === true && command !== "run") {
-    throw usage(`Cannot use --cleanup with ${command}: give one of them.`);
+    throw usage(`Cannot use --cleanup with ${command}: they are mutually exclusive.`);
   }
 }
 
@@ -303,14 +328,16 @@ function clusterRequest(
   { brokers }: Pick<ClusterRequest, "brokers">,
 ): ClusterRequest {
   if (brokers !== undefined && word !== "grow") {
-    throw usage("Cannot use --brokers here: it goes with `marmot cluster grow`.");
+    throw usage("Cannot use --brokers here: it applies only to `marmot cluster grow`.");
   }
   if (word === "take-over") return { action: word, force };
   if (force) {
-    throw usage("Cannot use --force here: of the commands about a cluster, `marmot cluster take-over` takes it.");
+    throw usage("Cannot use --force here: the only cluster action that accepts it is `marmot cluster take-over`.");
   }
   if (word === "shrink" || word === "grow") return { action: word, force, brokers };
-  throw usage("Cannot tell what the cluster is to do: `marmot cluster shrink`, `grow` or `take-over`.");
+  throw usage(
+    "Cannot change the cluster: missing or unknown action. Use `marmot cluster shrink`, `grow` or `take-over`.",
+  );
 }
 
 function conflictsRequest(own: Record<string, unknown>): ConflictsRequest {
@@ -320,17 +347,17 @@ function conflictsRequest(own: Record<string, unknown>): ConflictsRequest {
 
 function applicationOf(program: readonly string[], once: boolean): { program?: readonly string[]; once?: boolean } {
   if (once && program.length === 0) {
-    throw usage("Cannot run once: there is no command. It goes behind --, as in `marmot run --once my.db -- COMMAND`.");
+    throw usage("Cannot use --once without a command. Put it after --, as in `marmot run --once my.db -- COMMAND`.");
   }
   return { ...(program.length === 0 ? {} : { program }), ...(once ? { once } : {}) };
 }
 
-/** A word with a dot or a slash is a file: no command has one. */
+/** Treats a word that contains a dot or slash as a path, since no command name contains either. */
 function isPath(word: string | undefined): word is string {
   return word !== undefined && /[./\\]/.test(word);
 }
 
-/** Options of a command that take a value: undefined where they were not given. */
+/** Picks the named string options. An option that was not set is undefined. */
 function textsOf<Name extends string>(
   own: Record<string, unknown>,
   names: readonly Name[],
@@ -356,8 +383,8 @@ function addOption(program: Command, option: ConfigOption): void {
 }
 
 /**
- * `-db-path x`, `-db-path=x` and `-cleanup` mean the same with two dashes, and `--create=false` is `--no-create`. What
- * follows a flag that takes a value is left alone.
+ * Rewrites single-dash flags (`-db-path x`, `-cleanup`) to two dashes, and `--create=false` to `--no-create`. The
+ * values of flags are not rewritten.
  */
 function longNames(argv: readonly string[], options: readonly Option[]): string[] {
   const known = new Map(options.map((option) => [option.long, option]));

@@ -1,8 +1,8 @@
-/** Options that are given more than once: some take several values, and of the others none is dropped without a word. */
+/** Handles repeated options: list options collect their values, and most others reject a conflicting second value. */
 import type { Command } from "commander";
 import { usage } from "./usage_errors.ts";
 
-/** Version 0.1 took the last of several values of these, and command lines may count on that. */
+/** For these options the last value wins, because existing command lines may rely on that behavior of version 0.1. */
 const LAST_COUNTS: ReadonlySet<string | undefined> = new Set([
   "--db-path",
   "--shards",
@@ -28,12 +28,12 @@ const LAST_COUNTS: ReadonlySet<string | undefined> = new Set([
   "--config",
 ]);
 
-/** For Commander: collects the values of an option that may be repeated. */
+/** A Commander argument parser that collects the values of a repeatable option. */
 export function another(value: string, before: string[] | undefined): string[] {
   return [...before ?? [], value];
 }
 
-/** Lets all other options of a program refuse a second value that differs from the first one. */
+/** Makes all remaining single-value options reject a second value that differs from the first. */
 export function refuseSecondValues(program: Command): void {
   for (const command of [program, ...program.commands]) {
     const isOld = (name: string | undefined) =>
@@ -42,7 +42,7 @@ export function refuseSecondValues(program: Command): void {
       if (!option.required || option.parseArg !== undefined || isOld(option.long)) continue;
       option.argParser((value: string, before: string | undefined) => {
         if (before === undefined || before === value) return value;
-        throw usage(`Cannot use ${option.long} twice: it takes one value, and these differ. Give one of them.`);
+        throw usage(`Cannot use ${option.long} twice with different values. Specify it once.`);
       });
     }
   }

@@ -2,9 +2,9 @@
 
 export interface ClusterRequest {
   readonly action: "shrink" | "grow" | "take-over";
-  /** what is lost by it is known */
+  /** The operator accepts the possible data loss of a takeover. */
   readonly force: boolean;
-  /** with grow: how many brokers there are to be, as it was given */
+  /** The target broker count for `grow`, not yet validated. */
   readonly brokers?: string | undefined;
 }
 
@@ -12,25 +12,25 @@ export interface ConflictsRequest {
   readonly json: boolean;
   readonly table: string | undefined;
   readonly since: string | undefined;
-  /** ids of those that are written back */
+  /** IDs of the conflicts whose losing changes should be reapplied. */
   readonly restore: readonly string[];
 }
 
 export interface InviteRequest {
-  /** how many nodes may use it; one when left out */
+  /** The number of nodes that may use the invitation. Defaults to one. */
   readonly uses: string | undefined;
-  /** such as 2h */
+  /** A duration such as 2h. */
   readonly expires: string | undefined;
-  /** HOST:PORT where the new node reaches this machine */
+  /** The HOST:PORT at which the new node can reach this machine. */
   readonly address: string | undefined;
   /** List the active invitations instead of creating one. */
   readonly list?: boolean | undefined;
-  /** ID of an invitation to revoke instead of creating one */
+  /** The ID of an invitation to revoke instead of creating one. */
   readonly revoke?: string | undefined;
 }
 
 export interface WaitRequest {
-  /** none: of what was written on this node */
+  /** The position to wait for. If undefined, the command waits for this node's own writes. */
   readonly position: string | undefined;
   readonly nodes: string | undefined;
   readonly timeout: string | undefined;

@@ -1,37 +1,40 @@
-/** What `marmot restore` is asked for. */
+/** Parses the options of `marmot restore`. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 
 export interface RestoreRequest {
-  /** only show what there is */
+  /** List the recovery points instead of restoring. */
   readonly list: boolean;
-  /** the running cluster, and of it these tables, or all */
+  /** Restore the running cluster instead of creating a file. `tables` limits the restore unless it is empty. */
   readonly cluster: boolean;
   readonly tables: readonly string[];
-  /** "" for any of these */
+  /** The output path. It may be empty with `list` or `cluster`. */
   readonly to: string;
   readonly at: string | undefined;
   readonly snapshot: string | undefined;
-  /** of several in one store: its id, or how that begins */
+  /** A cluster ID or ID prefix, for a store that contains several clusters. */
   readonly clusterId: string | undefined;
   readonly force: boolean;
   readonly dryRun: boolean;
 }
 
-/** @param own the command's options, as Commander gives them. @throws MarmotError (usage) */
+/**
+ * Validates the options that Commander parsed.
+ * @throws MarmotError (usage)
+ */
 export function restoreRequest(own: Record<string, unknown>, force: boolean): RestoreRequest {
   const [to, at, snapshot, clusterId] = [own.to, own.at, own.snapshot, own.clusterId] as (string | undefined)[];
   const [list, cluster] = [own.list === true, own.cluster === true];
   const tables = (own.table ?? []) as readonly string[];
   if (at !== undefined && snapshot !== undefined) {
-    throw usage("Cannot use --at together with --snapshot: give one of them.");
+    throw usage("Cannot use --at with --snapshot: these options are mutually exclusive.");
   }
-  if (cluster && to !== undefined) throw usage("Cannot use --to together with --cluster: give one of them.");
+  if (cluster && to !== undefined) throw usage("Cannot use --to with --cluster: these options are mutually exclusive.");
   if (cluster && clusterId !== undefined) {
-    throw usage("Cannot use --cluster-id together with --cluster: that one is the cluster of --db-path.");
+    throw usage("Cannot use --cluster-id with --cluster: --db-path already identifies the cluster.");
   }
-  if (!cluster && tables.length > 0) throw usage("Cannot use --table alone: it goes with --cluster.");
+  if (!cluster && tables.length > 0) throw usage("Cannot use --table alone: it requires --cluster.");
   if (!list && !cluster && !to) {
-    throw usage("Cannot restore: the new database has no name. Give --to FILE, or --cluster for the running cluster.");
+    throw usage("Cannot restore: no destination. Use --to FILE, or --cluster to restore the running cluster.");
   }
   return { list, cluster, tables, to: to ?? "", at, snapshot, clusterId, force, dryRun: own.dryRun === true };
 }

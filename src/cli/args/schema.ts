@@ -1,4 +1,4 @@
-/** What `marmot schema` is asked for. */
+/** Parses the arguments of `marmot schema`. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { SchemaMode } from "../../schema/cluster_schema.ts";
 
@@ -12,7 +12,10 @@ export interface SchemaRequest {
 /** @throws MarmotError (usage) */
 export function schemaRequest(mode: string | undefined, own: Record<string, unknown>): SchemaRequest {
   if (mode !== undefined && mode !== "local" && mode !== "replicated") {
-    throw new MarmotError(`Cannot make the schema ${JSON.stringify(mode)}: it is local or replicated.`, EXIT.usage);
+    throw new MarmotError(
+      `Cannot set the schema mode to ${JSON.stringify(mode)}: it must be local or replicated.`,
+      EXIT.usage,
+    );
   }
   const request: SchemaRequest = {
     mode,
@@ -21,7 +24,7 @@ export function schemaRequest(mode: string | undefined, own: Record<string, unkn
     json: own.json === true,
   };
   if ([request.mode, request.drop, request.decide || undefined].filter((one) => one !== undefined).length > 1) {
-    throw new MarmotError("Cannot do several things with the schema at once: give one of them.", EXIT.usage);
+    throw new MarmotError("Cannot combine a schema mode, --drop and --decide: use only one of them.", EXIT.usage);
   }
   return request;
 }

@@ -1,4 +1,4 @@
-/** What is wrong with a command line, and what was meant. */
+/** Builds the errors for invalid command lines, with suggestions for misspelled names. */
 import type { CommanderError, Option } from "commander";
 import { OPTIONS } from "../../config/options.ts";
 import { didYouMean, suggest } from "../../config/suggest.ts";
@@ -14,18 +14,18 @@ export function usageError(error: CommanderError, options: readonly Option[]): M
   if (error.code === "commander.optionMissingArgument") {
     return missingValue(quoted);
   }
-  // what `help` does for a command that it doesn't know
+  // Commander reports `help UNKNOWN` with this code.
   if (error.code === "commander.help") {
-    return usage("Cannot show that help: there is no such command. See marmot --help.");
+    return usage("Cannot show help: there is no such command. See marmot --help.");
   }
-  return usage(`Cannot understand the command line: ${error.message.replace(/^error: /, "")}.`);
+  return usage(`Cannot parse the command line: ${error.message.replace(/^error: /, "")}.`);
 }
 
-/** @param flags as Commander writes it: `--db-path <FILE>` */
+/** @param flags the option in Commander's notation, such as `--db-path <FILE>` */
 export function missingValue(flags: string, next?: string): MarmotError {
   const [name = "", placeholder = ""] = flags.replace(/[<>]/g, "").split(" ");
-  const other = next === undefined ? "" : `, or ${name}=${next} if that is meant to be its value`;
-  return usage(`Cannot use ${name}: its value is missing. Give ${name} ${placeholder}${other}.`);
+  const other = next === undefined ? "" : `, or ${name}=${next} if that is the intended value`;
+  return usage(`Cannot use ${name}: its value is missing. Use ${name} ${placeholder}${other}.`);
 }
 
 function unknownFlag(word: string, options: readonly Option[]): MarmotError {
@@ -34,8 +34,8 @@ function unknownFlag(word: string, options: readonly Option[]): MarmotError {
   const secret = OPTIONS.find((option) => option.noFlag && option.flag === name);
   if (secret !== undefined) {
     return usage(
-      `Cannot use ${shown}: every process of this machine can read a command line. ` +
-        `Give --${secret.flag}-file, the variable ${secret.variable}, or ${secret.tomlKey} in the configuration file.`,
+      `Cannot use ${shown}: other processes can read secrets on a command line. ` +
+        `Use --${secret.flag}-file, the variable ${secret.variable}, or ${secret.tomlKey} in the configuration file.`,
     );
   }
   const names = options.filter((option) => !option.hidden).map((option) => option.name());
@@ -46,6 +46,6 @@ function unknownFlag(word: string, options: readonly Option[]): MarmotError {
 }
 
 export function excess(word: string, commands: readonly string[]): MarmotError {
-  const hint = didYouMean(word, commands) || ` A database is given with --db-path ${word}.`;
-  return usage(`Cannot understand ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
+  const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${word}.`;
+  return usage(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
 }
