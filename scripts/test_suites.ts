@@ -8,7 +8,14 @@ export type RuntimeName = "deno" | "bun";
 type Names = readonly string[];
 
 /** The fast suite uses no programs except the runtimes and nats-server, which the test runner fetches. */
-const FAST: Names = ["unit/", "e2e/essentials", "project/code_rules", "project/test_results", "project/test_suites"];
+const FAST: Names = [
+  "unit/",
+  "e2e/essentials",
+  "project/code_rules",
+  "project/reference_docs",
+  "project/test_results",
+  "project/test_suites",
+];
 
 /** Unit tests that need Python or the sqlite3 shell as a second process. */
 const NEEDS_TOOLS: Names = ["unit/copy", "unit/file_open_watcher", "unit/file_watcher", "unit/open_transactions"];
