@@ -18,8 +18,9 @@ import {
 } from "../sqlite/metadata/id_partitions.ts";
 import { Alarm, sleepUnless } from "../core/async.ts";
 import { pollUntil } from "../core/retry.ts";
+import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
 
-const KEY = "lanes";
+const KEY = jsonKey<Lanes | undefined>("lanes", undefined);
 export const DEFAULT_ID_BLOCK = 64;
 /** How often a node looks whether a lane is on offer, while there is none or the registry does not tell of changes, ms */
 const LOOK_MS = 1_000;
@@ -82,7 +83,7 @@ export class LaneKeeper {
    * be an older copy, with a lane of which half was given away since.
    */
   async take(registry: Registry, holder: LaneHolder): Promise<void> {
-    if (registry.change === undefined) return;
+    if (!supportsKeys(registry)) return;
     if (this.block !== undefined && (this.block < 2 || this.block % 2 !== 0)) {
       throw new MarmotError(`Cannot use blocks of ${this.block} ids: it must be an even number.`, EXIT.usage);
     }
@@ -115,7 +116,7 @@ export class LaneKeeper {
   private async keep(registry: Registry): Promise<void> {
     const { clock, log } = this.runtime;
     const alarm = new Alarm();
-    const end = registry.onChange?.(KEY, () => alarm.ring());
+    const end = KEY.watch(registry, () => alarm.ring());
     let changed = alarm.next();
     for (let pause = LOOK_MS; !this.signal.aborted;) {
       try {
@@ -123,16 +124,16 @@ export class LaneKeeper {
         changed = alarm.next();
         pause = LOOK_MS;
         await this.see(registry, this.holder!);
-        if (end !== undefined && this.missingSince === undefined) pause = LOOK_AGAIN_MS;
+        if (supportsWatch(registry) && this.missingSince === undefined) pause = LOOK_AGAIN_MS;
       } catch (error) {
         if (!this.signal.aborted) log.debug("the lanes of ids are not known for now", { error: String(error) });
       }
     }
-    end?.();
+    end();
   }
 
   private async see(registry: Registry, holder: LaneHolder): Promise<void> {
-    const lanes = parse(await registry.change!(KEY, () => undefined));
+    const lanes = await KEY.get(registry);
     const own = lanes?.nodes[holder.nodeId];
     if (lanes === undefined || own === undefined) return await this.take(registry, holder);
     await this.adopt(holder, takenOf(lanes, holder.nodeId));
@@ -153,15 +154,15 @@ export class LaneKeeper {
     const of = 2 * own.of;
     await this.adopt(holder, { lane: { ...ids.lane!, place: own.place, of }, floor: {} });
     const floor = ids.floor();
-    const text = await registry.change!(KEY, (text) => {
-      const lanes = parse(text)!;
+    const stored = await KEY.update(registry, (current) => {
+      const lanes = current!;
       const same = lanes.nodes[nodeId]?.place === own.place && lanes.nodes[nodeId]?.of === own.of;
       if (lanes.offer !== null || !same) return undefined;
       const nodes = { ...lanes.nodes, [nodeId]: { ...own, of } };
-      return JSON.stringify({ ...lanes, nodes, offer: { place: own.place + own.of, of, floor } } satisfies Lanes);
+      return { ...lanes, nodes, offer: { place: own.place + own.of, of, floor } };
     });
     // another node may have been faster
-    await this.adopt(holder, takenOf(parse(text)!, nodeId));
+    await this.adopt(holder, takenOf(stored!, nodeId));
   }
 }
 
@@ -180,7 +181,7 @@ interface Asking {
 async function takeLane(registry: Registry, asking: Asking): Promise<Taken | undefined> {
   const { name, runtime, signal } = asking;
   for (const end = runtime.clock.now() + OFFER_WAIT_MS;;) {
-    const lanes = parse(await registry.change!(KEY, (text) => claimed(parse(text), asking)))!;
+    const lanes = (await KEY.update(registry, (lanes) => claimed(lanes, asking)))!;
     if (asking.block !== undefined && lanes.block !== asking.block) throw otherBlock(asking.block, lanes.block);
     if (lanes.nodes[name] !== undefined) return takenOf(lanes, name);
     if (runtime.clock.now() > end) return undefined;
@@ -189,25 +190,24 @@ async function takeLane(registry: Registry, asking: Asking): Promise<Taken | und
 }
 
 /** @returns undefined when nothing changes */
-function claimed(lanes: Lanes | undefined, asking: Asking): string | undefined {
+function claimed(lanes: Lanes | undefined, asking: Asking): Lanes | undefined {
   const { name, formerly } = asking;
   if (lanes === undefined) {
     const floor = asking.floor();
-    const first: Lanes = {
+    return {
       block: asking.block ?? DEFAULT_ID_BLOCK,
       nodes: { [name]: { place: 0, of: 2, floor } },
       offer: { place: 1, of: 2, floor },
     };
-    return JSON.stringify(first);
   }
   const isOther = asking.block !== undefined && asking.block !== lanes.block;
   if (isOther || lanes.nodes[name] !== undefined) return undefined;
   if (formerly?.startsWith(CLONE) && lanes.nodes[formerly] !== undefined) {
     const { [formerly]: grant, ...others } = lanes.nodes;
-    return JSON.stringify({ ...lanes, nodes: { ...others, [name]: grant! } } satisfies Lanes);
+    return { ...lanes, nodes: { ...others, [name]: grant! } };
   }
   if (lanes.offer === null) return undefined;
-  return JSON.stringify({ ...lanes, nodes: { ...lanes.nodes, [name]: lanes.offer }, offer: null } satisfies Lanes);
+  return { ...lanes, nodes: { ...lanes.nodes, [name]: lanes.offer }, offer: null };
 }
 
 /**
@@ -220,7 +220,7 @@ export function laneForClone(
   token: string,
   signal: AbortSignal,
 ): Promise<Taken | undefined> {
-  if (registry.change === undefined) return Promise.resolve(undefined);
+  if (!supportsKeys(registry)) return Promise.resolve(undefined);
   const name = CLONE + token;
   return takeLane(registry, { name, formerly: undefined, block: undefined, floor: () => ({}), runtime, signal });
 }
@@ -244,10 +244,6 @@ export async function giveLane(path: string, ask: () => Promise<Taken | undefine
   } finally {
     db.close();
   }
-}
-
-function parse(text: string | undefined): Lanes | undefined {
-  return text === undefined ? undefined : JSON.parse(text) as Lanes;
 }
 
 function takenOf({ nodes, block }: Lanes, name: string): Taken {

@@ -9,17 +9,19 @@ import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, ClusterAwaitedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { type LaneHolder, LaneKeeper } from "./id_allocator.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { modeOf, SCHEMA_MODE, type SchemaMode } from "../schema/cluster_schema.ts";
+import { SCHEMA_MODE_KEY, type SchemaMode } from "../schema/cluster_schema.ts";
 import { type Contents, ContentsReader } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasOwnTables, readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
 import { type TablePatterns, whyExcluded } from "../core/table_filter.ts";
 import { retryBroker } from "../core/retry.ts";
+import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { hex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
-/** in the registry, and among the facts of a database */
+const CLUSTER_KEY = jsonKey<Known | undefined>("cluster", undefined);
+/** Metadata key of the cluster ID in a database */
 const KEY = "cluster";
 /** Among the facts of a database that is captured before it was in a cluster: its rows of then, until it is in one */
 const BEGAN = "began";
@@ -65,7 +67,7 @@ export interface Replicated extends TablePatterns {
 
 /** @returns undefined before the first node, and where the registry knows no facts */
 export async function clusterIn(registry: Registry): Promise<string | undefined> {
-  return parse(await registry.change?.(KEY, () => undefined))?.id;
+  return (await CLUSTER_KEY.get(registry))?.id;
 }
 
 /** @returns undefined where the database has been in none */
@@ -134,9 +136,9 @@ export class Membership {
     own: () => Promise<Contents | null>,
   ): Promise<void> {
     const { tables } = this;
-    if (registry.change === undefined) return;
+    if (!supportsKeys(registry)) return;
     const ends = await Promise.all(streams.map((stream) => asked(() => stream.state())));
-    const known = parse(await registry.change(KEY, () => undefined)) ?? await this.found(registry, ends, first);
+    const known = await CLUSTER_KEY.get(registry) ?? await this.found(registry, ends, first);
     this.isFirst = known.id === this.own?.id;
     if (this.isFirst) return;
     const isWhole = ends.every(({ firstSequence }) => firstSequence <= 1);
@@ -170,12 +172,12 @@ export class Membership {
   async belong(db: Database, broker: Broker, node: LaneHolder): Promise<void> {
     const { possible } = this;
     const { registry } = broker;
-    if (registry.change === undefined) return;
+    if (!supportsKeys(registry)) return;
     const own = await possible(() => readFact(db, KEY));
     const began = own === undefined ? await possible(() => readFact(db, BEGAN)) : undefined;
     if (began !== undefined) await this.enterAtLast(JSON.parse(began), broker);
     const unknown = { id: own ?? this.newId(), rows: null, inStreams: false };
-    const known = parse(await registry.change(KEY, (text) => text === undefined ? textOf(unknown) : undefined))!;
+    const known = (await CLUSTER_KEY.setIfAbsent(registry, unknown))!;
     const { id } = known;
     if (own === undefined) await possible(() => node.between(() => writeFact(db, KEY, id)));
     else if (own !== id) throw otherCluster();
@@ -203,7 +205,7 @@ export class Membership {
       throw refusal(["the cluster is older than its id, and does not say which rows it began with"], false);
     }
     const own = this.own ??= await this.begin(first);
-    return parse(await registry.change!(KEY, (text) => text === undefined ? textOf(own) : undefined))!;
+    return (await CLUSTER_KEY.setIfAbsent(registry, own))!;
   }
 
   private async begin(first: () => Promise<Contents | null>): Promise<Known> {
@@ -214,7 +216,9 @@ export class Membership {
 
   /** The first node decides; `marmot schema` changes it. */
   private async agreeSchemaMode(registry: Registry, first: SchemaMode | undefined): Promise<void> {
-    const agreed = modeOf(await registry.change!(SCHEMA_MODE, (text) => text === undefined ? first : undefined));
+    const agreed = first === undefined
+      ? await SCHEMA_MODE_KEY.get(registry)
+      : await SCHEMA_MODE_KEY.setIfAbsent(registry, first);
     const { schema } = this.tables;
     if (schema === undefined || schema === agreed) return;
     this.runtime.log.warn(`--schema ${schema} changes nothing: the cluster has another agreement`, {
@@ -230,7 +234,7 @@ export class Membership {
   private async correct(db: Database, registry: Registry): Promise<void> {
     const { tables } = this;
     const say = (rows: Contents | null) =>
-      registry.change!(KEY, (text) => textOf({ ...parse(text)!, rows, inStreams: tables.backfill || isEmpty(rows) }));
+      CLUSTER_KEY.update(registry, (known) => ({ ...known!, rows, inStreams: tables.backfill || isEmpty(rows) }));
     await say(null);
     await say(await this.readInTime(new ContentsReader(db, tables, tables.rowidTables)));
     this.isOutdated = false;
@@ -292,14 +296,6 @@ export async function requireStreams(broker: Broker, shards: number): Promise<Br
     `Cannot start with ${shards} shards: the broker was given ${broker.streams.length}. Give both the same.`,
     EXIT.usage,
   );
-}
-
-function parse(text: string | undefined): Known | undefined {
-  return text === undefined ? undefined : JSON.parse(text) as Known;
-}
-
-function textOf(known: Known): string {
-  return JSON.stringify(known);
 }
 
 function isEmpty(rows: Contents | null): boolean {

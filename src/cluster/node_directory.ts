@@ -13,12 +13,12 @@ import { reportSchema, type SchemaReport } from "../schema/admin.ts";
 import { SchemaDigest } from "../sqlite/copy/content_digest.ts";
 import { type NodeStatus, readOwnStatus } from "../state/status.ts";
 import { VERSION } from "../core/version.ts";
-import { Alarm, quietly } from "../core/async.ts";
+import { jsonKey, runWatchLoop, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
 import { hex } from "../wire/bytes.ts";
 
-const NODES = "nodes";
-const CALL = "roll-call";
-const FOUND = "roll-found";
+const NODES = jsonKey<readonly NodeReport[]>("nodes", []);
+const CALL = textKey("roll-call");
+const FOUND = jsonKey<Found>("roll-found", { call: "", nodes: [] });
 /** Calls that begin so are followed by what came of them, for all */
 const TOLD = "told-";
 /** A node that runs answers within this time, ms */
@@ -73,28 +73,23 @@ interface Answering {
 /** Until the signal is aborted. */
 export async function answerRollCalls(registry: Registry, node: Answering): Promise<void> {
   const { runtime: { log }, signal } = node;
-  if (registry.onChange === undefined || registry.change === undefined) return;
-  const alarm = new Alarm();
-  const end = registry.onChange(CALL, () => alarm.ring());
+  if (!supportsWatch(registry)) return;
   const former = new Set([node.before]);
-  while (!signal.aborted) {
-    const called = alarm.next();
-    try {
-      const call = await registry.change(CALL, () => undefined);
-      const report = reportOf(node, call ?? "");
+  await runWatchLoop(registry, {
+    keys: [CALL],
+    signal,
+    handle: async () => {
+      const report = reportOf(node, await CALL.get(registry) ?? "");
       await tell(registry, report, former);
       former.add(report.id);
-    } catch (error) {
-      if (!signal.aborted) log.debug("the roll call is not answered", { error: String(error) });
-    }
-    await quietly(called, signal);
-  }
-  end();
+    },
+    onError: (error) => log.debug("the roll call is not answered", { error: String(error) }),
+  });
 }
 
 /** Says that this node stops: until it is back, nobody waits for it. */
 export async function sayGoodbye(registry: Registry, node: Omit<Answering, "signal">): Promise<void> {
-  if (registry.onChange !== undefined) await tell(registry, reportOf(node, null));
+  if (supportsWatch(registry)) await tell(registry, reportOf(node, null));
 }
 
 function reportOf(
@@ -134,7 +129,7 @@ function reportOf(
 /** @param former ids of nodes that were at its place: they are gone, unless their database was moved, and has another name now */
 async function tell(registry: Registry, report: NodeReport, former: ReadonlySet<unknown> = new Set()): Promise<void> {
   const isReplaced = ({ id, name }: NodeReport) => id === report.id || (former.has(id) && name === report.name);
-  await registry.change!(NODES, (text) => JSON.stringify([...parse(text).filter((node) => !isReplaced(node)), report]));
+  await NODES.update(registry, (nodes) => [...nodes.filter((node) => !isReplaced(node)), report]);
 }
 
 /** A node, and how far behind the cluster it is. */
@@ -189,20 +184,19 @@ export async function recentNodes(
 ): Promise<readonly ListedNode[]> {
   const { clock } = runtime;
   const { registry } = broker;
-  const read = (key: string) => registry.change?.(key, () => undefined);
   const isYoung = ({ time }: NodeReport | ListedNode, ms: number) => Math.abs(msSince(time)) < ms;
   for (const end = clock.now() + FOUND_MS; clock.now() < end; await clock.sleep(FOUND_LOOK_MS, signal)) {
-    const last: Found = JSON.parse(await read(FOUND) ?? `{ "call": "", "nodes": [] }`);
+    const last = await FOUND.get(registry);
     const before = last.nodes.find(({ id }) => id === own);
     // one that was stopped then has been started since
     if (before?.state === "runs" && isYoung(before, RECENT_MS)) return last.nodes;
-    const answer = parse(await read(NODES)).find(({ id }) => id === own);
+    const answer = (await NODES.get(registry)).find(({ id }) => id === own);
     // somebody may have called just now, and tells soon
     const isAsked = answer?.call?.startsWith(TOLD) && answer.call !== last.call && isYoung(answer, FOUND_MS);
     if (!isAsked) break;
   }
   const found = await find(broker, TOLD + newCall(runtime), runtime, signal);
-  await registry.change?.(FOUND, () => JSON.stringify(found));
+  await FOUND.set(registry, found);
   return found.nodes;
 }
 
@@ -245,14 +239,13 @@ async function callRoll(
   clock: Clock,
   signal: AbortSignal,
 ): Promise<readonly NodeReport[]> {
-  if (registry.change === undefined) return [];
-  const read = async () => parse(await registry.change!(NODES, () => undefined));
-  const before = new Map((await read()).map((node) => [node.id, node.call]));
-  await registry.change(CALL, () => call);
+  if (!supportsKeys(registry)) return [];
+  const before = new Map((await NODES.get(registry)).map((node) => [node.id, node.call]));
+  await CALL.set(registry, call);
   // if others call at the same time, a node answers the last of them only
   const isAnswer = (node: NodeReport) => node.call !== null && node.call !== before.get(node.id);
   for (const end = clock.now() + ANSWER_MS;;) {
-    const nodes = (await read()).map((node) => isAnswer(node) ? { ...node, call } : node);
+    const nodes = (await NODES.get(registry)).map((node) => isAnswer(node) ? { ...node, call } : node);
     const isComplete = nodes.every((node) => node.call === call || node.call === null);
     if (isComplete || clock.now() > end) return nodes;
     await clock.sleep(LOOK_MS, signal);
@@ -278,15 +271,11 @@ export async function nodesBehind(
 
 /** Names of the nodes that the cluster has besides one. */
 export async function othersOnRoll(registry: Registry, own: string): Promise<string[]> {
-  const nodes = parse(await registry.change?.(NODES, () => undefined));
+  const nodes = await NODES.get(registry);
   return nodes.map(({ name }) => name).filter((name) => name !== own);
 }
 
 /** Forgets nodes. */
 export async function removeFromRoll(registry: Registry, ids: readonly string[]): Promise<void> {
-  await registry.change?.(NODES, (text) => JSON.stringify(parse(text).filter(({ id }) => !ids.includes(id))));
-}
-
-function parse(text: string | undefined): readonly NodeReport[] {
-  return text === undefined ? [] : JSON.parse(text);
+  await NODES.update(registry, (nodes) => nodes.filter(({ id }) => !ids.includes(id)));
 }

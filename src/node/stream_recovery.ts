@@ -8,14 +8,14 @@ import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { type Cursor, moveCursor, readAhead, readPositions } from "../sqlite/metadata/cursors.ts";
 import { readFact } from "../sqlite/catalog/internal_tables.ts";
 import { type Accepted, acceptedBy, knows } from "../cluster/version_vector.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
 const READ_BYTES = 1024 * 1024;
-/** in the registry */
-const BEGINNINGS = "beginnings";
+const BEGINNINGS = jsonKey<Beginnings>("beginnings", {});
 /** docs/TROUBLESHOOTING.md says what to do about it */
 const KEPT = "the rows here are kept as they are";
 
@@ -157,7 +157,7 @@ export async function beginAnew(moving: Moving): Promise<string[]> {
   if (decision.kind !== "begin") return [];
   const begun = await note(broker, idOf(db), decision);
   for (const { loss: { shard, stream, lastSequence }, beginning } of begun) {
-    const isNoted = async () => (await readBeginnings(broker))[shard]?.at(-1)?.start === beginning.start;
+    const isNoted = async () => (await BEGINNINGS.get(broker.registry))[shard]?.at(-1)?.start === beginning.start;
     const now = await stream.state();
     const isSame = now.lastSequence === lastSequence || now.firstSequence > now.lastSequence;
     // a later beginning has a higher start: then this one drops nothing of it
@@ -178,9 +178,9 @@ async function note(
   by: string,
   { losses, nodes }: Extract<Decision, { kind: "begin" }>,
 ): Promise<Begun[]> {
+  if (!supportsKeys(registry)) throw new Error("the registry cannot record that a stream was reinitialized");
   let begun: Begun[] = [];
-  await registry.change!(BEGINNINGS, (text) => {
-    const all = parse(text);
+  await BEGINNINGS.update(registry, (all) => {
     begun = losses.map((loss) => {
       const { shard, stream, top, lastSequence, seen } = loss;
       const newer = (all[shard] ?? []).filter(({ start }) => start > top.sequence + 1);
@@ -195,7 +195,7 @@ async function note(
       const passed = (all[shard] ?? []).filter(({ start }) => start <= top.sequence + 1);
       return [shard, [...passed, beginning]] as const;
     });
-    return JSON.stringify({ ...all, ...Object.fromEntries(news) });
+    return { ...all, ...Object.fromEntries(news) };
   });
   return begun;
 }
@@ -205,7 +205,7 @@ async function note(
  * @returns whether it follows all streams again
  */
 export async function stepOver({ db, broker, write }: Pick<Moving, "db" | "broker" | "write">): Promise<boolean> {
-  const beginnings = await readBeginnings(broker);
+  const beginnings = await BEGINNINGS.get(broker.registry);
   const steps: (() => void)[] = [];
   for (const [shard, cursor] of readPositions(db)) {
     const { firstSequence, lastSequence } = await broker.streams[shard]!.state();
@@ -234,14 +234,6 @@ function beginningAfter(
   return all?.find(({ start }) => start > sequence + 1 && start <= lastSequence + 1);
 }
 
-async function readBeginnings({ registry }: Broker): Promise<Beginnings> {
-  return parse(await registry.change?.(BEGINNINGS, () => undefined));
-}
-
-function parse(text: string | undefined): Beginnings {
-  return text === undefined ? {} : JSON.parse(text);
-}
-
 function idOf(db: Database): string {
   return readFact(db, "id") ?? "";
 }
@@ -253,7 +245,7 @@ function idOf(db: Database): string {
 export async function findNeeds(db: Database, broker: Broker): Promise<number[]> {
   const [lost] = await findLosses(db, broker.streams);
   if (lost !== undefined) throw new Error(`${lost.stream.name} has lost changes that this node has`);
-  const [own, beginnings] = [readPositions(db), await readBeginnings(broker)];
+  const [own, beginnings] = [readPositions(db), await BEGINNINGS.get(broker.registry)];
   return await Promise.all(broker.streams.map(async (stream, shard) => {
     const cursor = own.get(shard);
     if (cursor === undefined) return 0;

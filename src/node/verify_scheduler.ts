@@ -7,14 +7,15 @@ import type { NodePlace } from "../state/data_directory.ts";
 import { msSince, type Problems } from "../core/problems.ts";
 import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
+import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
+import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
 import { keepVerified, type LastVerified, readVerified, type VerifyReport } from "../state/verify_report.ts";
-import { Alarm, sleepUnless } from "../core/async.ts";
 import { uncomparedTables } from "./uncompared_tables.ts";
 import { plainValue } from "../wire/change.ts";
 
-/** in the registry */
-const TURNS = "verify";
-const REQUEST = "verify-request";
+const NEVER: Turns = { time: 0 };
+const TURNS = jsonKey("verify", NEVER);
+const REQUEST = jsonKey<Partial<VerifyRequest>>("verify-request", {});
 /** How often a node looks whether it is due: a part of the time between two, at most this, ms; who is asked hears of it at once */
 const LOOK_MS = 60_000;
 const LOOKS = 10;
@@ -49,7 +50,7 @@ export interface VerifyRequest {
 interface Turns {
   /** when the last one began */
   readonly time: number;
-  readonly claim?: { readonly node: string; readonly until: number };
+  readonly claim?: Claim | undefined;
   readonly last?: LastVerified;
   /** by shard, the last sequence when that was over */
   readonly ends?: readonly number[];
@@ -74,15 +75,14 @@ export async function requestVerify(
   registry: Registry,
   request: Omit<VerifyRequest, "time"> | undefined,
 ): Promise<void> {
-  await registry.change!(REQUEST, () => JSON.stringify(request === undefined ? {} : { ...request, time: Date.now() }));
+  await REQUEST.set(registry, request === undefined ? {} : { ...request, time: Date.now() });
 }
 
 /** Until the signal is aborted. */
 export async function keepVerifying(broker: Broker, node: Surroundings, everyMs: number): Promise<void> {
   const { registry } = broker;
-  const { change, onChange, isLeased } = registry;
-  if (change === undefined || onChange === undefined || isLeased === undefined) return;
-  await new Verifier(broker, registry as Required<Registry>, node, everyMs).keep();
+  if (!supportsWatch(registry) || registry.isLeased === undefined) return;
+  await new Verifier(broker, registry, node, everyMs).keep();
 }
 
 class Verifier {
@@ -90,37 +90,34 @@ class Verifier {
   /** requests that were taken up */
   private taken: string | undefined;
   private readonly commits = new OtherCommits();
+  private readonly lastRunTime = new TimestampClamp();
+  private readonly lease: TaskLease<Turns>;
 
   constructor(
     private readonly broker: Broker,
-    private readonly registry: Required<Registry>,
+    private readonly registry: Registry,
     private readonly node: Surroundings,
     private readonly everyMs: number,
-  ) {}
+  ) {
+    // A failed run leaves its claim in place, which delays this node's next attempt as well.
+    this.lease = new TaskLease(registry, TURNS, { durationMs: CLAIM_MS, reentrant: false });
+  }
 
   async keep(): Promise<void> {
     const { runtime: { clock, log }, signal } = this.node;
-    const alarm = new Alarm();
-    const ends = [TURNS, REQUEST].map((key) => this.registry.onChange(key, () => alarm.ring()));
-    const pause = Math.min(LOOK_MS, this.everyMs / LOOKS);
-    signal.addEventListener("abort", () => alarm.ring(), { once: true });
-    while (!signal.aborted) {
-      const woken = alarm.next();
-      try {
-        await this.look();
-      } catch (error) {
-        if (!signal.aborted) log.debug("tables are not compared for now", { error: String(error) });
-      }
-      if (!signal.aborted) await sleepUnless(woken, (stop) => clock.sleep(pause, stop).catch(() => {/* woken */}));
-    }
-    for (const end of ends) end();
+    await runWatchLoop(this.registry, {
+      keys: [TURNS, REQUEST],
+      signal,
+      poll: { clock, intervalMs: Math.min(LOOK_MS, this.everyMs / LOOKS) },
+      handle: () => this.look(),
+      onError: (error) => log.debug("tables are not compared for now", { error: String(error) }),
+    });
     this.running?.stop.abort(signal.reason);
     await this.running?.ended;
   }
 
   private async look(): Promise<void> {
-    const asked = await this.registry.change(REQUEST, () => undefined);
-    const request: Partial<VerifyRequest> = asked === undefined ? {} : JSON.parse(asked);
+    const request = await REQUEST.get(this.registry);
     const { nodeId } = this.node.engine().installed;
     const isMine = request.node === nodeId && Date.now() - request.time! < REQUEST_MS;
     // whoever has asked is gone, or somebody else comes first
@@ -133,16 +130,18 @@ class Verifier {
       this.taken = request.id;
       this.begin(request as VerifyRequest);
     }
-    const turns = parse(await this.registry.change(TURNS, () => undefined));
+    const turns = await TURNS.get(this.registry);
     const kept = readVerified(this.node.place);
     if (turns.last !== undefined && turns.last.finished !== kept.last?.finished) {
       keepVerified(this.node.place, { ...kept, last: turns.last });
     }
     if (this.running !== undefined) return;
     const isWritten = this.commits.areThereSince(turns, this.node.engine());
-    if (turns.time > 0 && Date.now() - turns.time < this.everyMs) return;
+    if (turns.time > 0 && !this.isDue(turns, Date.now())) return;
     if (!isWritten && await this.areStreamsAt(turns.ends)) return;
-    if (await this.isDue(nodeId)) this.begin(undefined);
+    // The first run is due one interval after the entry is created.
+    if (turns === NEVER) await TURNS.setIfAbsent(this.registry, { time: Date.now() });
+    else if (await this.lease.acquire(nodeId, (turns, now) => this.isDue(turns, now))) this.begin(undefined);
   }
 
   /**
@@ -155,19 +154,8 @@ class Verifier {
     return states.every(({ lastSequence }, shard) => lastSequence === ends[shard]);
   }
 
-  /** Claims the next turn. The first one comes after the first interval. */
-  private async isDue(node: string): Promise<boolean> {
-    const now = Date.now();
-    const claim = { node, until: now + CLAIM_MS };
-    const text = await this.registry.change(TURNS, (text) => {
-      if (text === undefined) return JSON.stringify({ time: now } satisfies Turns);
-      const known = parse(text);
-      const isClaimed = known.claim !== undefined && known.claim.until > now;
-      if (isClaimed || now - known.time < this.everyMs) return undefined;
-      return JSON.stringify({ ...known, claim } satisfies Turns);
-    });
-    const known = parse(text).claim;
-    return known?.node === node && known.until === claim.until;
+  private isDue({ time }: Turns, now: number): boolean {
+    return now - this.lastRunTime.clamp(time) >= this.everyMs;
   }
 
   private begin(request: VerifyRequest | undefined): void {
@@ -184,7 +172,7 @@ class Verifier {
     const nodes = await this.members(signal);
     if (request === undefined && nodes.filter(({ runs }) => runs).length < 2) {
       // there is nobody to compare with: another time
-      await this.registry.change(TURNS, (text) => JSON.stringify({ ...parse(text), claim: undefined, time: began }));
+      await TURNS.update(this.registry, (turns) => ({ ...turns, claim: undefined, time: began }));
       return;
     }
     const run = new Run(this.node, nodes, request, (found) => {
@@ -196,8 +184,7 @@ class Verifier {
     const report = await run.end(signal, stop, async () => {
       if (request !== undefined || Date.now() - claimed < CLAIM_MS / 3) return;
       claimed = Date.now();
-      const claim = { node: this.node.engine().installed.nodeId, until: claimed + CLAIM_MS };
-      await this.registry.change(TURNS, (text) => JSON.stringify({ ...parse(text), claim } satisfies Turns));
+      await this.lease.renew(this.node.engine().installed.nodeId);
     });
     const { finished, rows, differences, silent } = report;
     const isAlone = report.nodes.length - silent.length < 2;
@@ -206,7 +193,7 @@ class Verifier {
     const ends = (await Promise.all(this.broker.streams.map((stream) => stream.state()))).map((state) =>
       state.lastSequence
     );
-    await this.registry.change(TURNS, () => JSON.stringify({ time: began, last, ends } satisfies Turns));
+    await TURNS.set(this.registry, { time: began, last, ends });
     const { problems } = this.node;
     if (differences > 0 && request === undefined) problems.recordEvent("rowsDiffer", { rows: differences });
     for (const { table, node } of report.settled) problems.recordEvent("nodeDiverged", { table, node });
@@ -222,7 +209,7 @@ class Verifier {
     for (const id of [nodeId, ...origins]) {
       if (members.some((member) => member.id === id)) continue;
       if (id === nodeId) members.push({ id, name: this.node.place.dbPath, runs: true });
-      else if (await this.registry.isLeased(id)) members.push({ id, name: `${id} (version 0.1)`, runs: false });
+      else if (await this.registry.isLeased?.(id)) members.push({ id, name: `${id} (version 0.1)`, runs: false });
     }
     return members;
   }
@@ -329,8 +316,4 @@ class Run {
 
 function rowOf({ table, key, rows }: Difference): VerifyReport["differing"][number] {
   return { table, key: Object.fromEntries(key.map(([column, value]) => [column, plainValue(value)])), nodes: rows };
-}
-
-function parse(text: string | undefined): Turns {
-  return text === undefined ? { time: 0 } : JSON.parse(text);
 }

@@ -10,16 +10,7 @@ import { readObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { hex } from "../wire/bytes.ts";
-import {
-  type AgreedSchema,
-  modeOf,
-  pack,
-  readTaken,
-  SCHEMA,
-  SCHEMA_MODE,
-  type SchemaMode,
-  unpack,
-} from "./cluster_schema.ts";
+import { type AgreedSchema, readTaken, SCHEMA_KEY, SCHEMA_MODE_KEY, type SchemaMode } from "./cluster_schema.ts";
 import { type LocalSchema, proposal, unagreed } from "./reconcile.ts";
 
 const ID_BYTES = 6;
@@ -55,19 +46,17 @@ export interface ClusterSchema {
 }
 
 export async function readClusterSchema(registry: Registry): Promise<ClusterSchema> {
-  const get = async (key: string) => await registry.change?.(key, () => undefined);
-  return { mode: modeOf(await get(SCHEMA_MODE)), agreed: unpack(await get(SCHEMA)) };
+  return { mode: await SCHEMA_MODE_KEY.get(registry), agreed: await SCHEMA_KEY.get(registry) };
 }
 
 export async function setSchemaMode(registry: Registry, mode: SchemaMode): Promise<void> {
-  await registry.change?.(SCHEMA_MODE, () => mode);
+  await SCHEMA_MODE_KEY.set(registry, mode);
 }
 
 /** A table that a node has dropped goes on all others. @throws MarmotError (usage) when no node has */
 export async function confirmDrop(registry: Registry, table: string): Promise<void> {
   const isMeant = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
-  await registry.change?.(SCHEMA, (text) => {
-    const agreed = unpack(text);
+  await SCHEMA_KEY.update(registry, (agreed) => {
     if (!agreed.dropped.some(isMeant)) {
       const waiting = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
       throw new MarmotError(
@@ -77,7 +66,7 @@ export async function confirmDrop(registry: Registry, table: string): Promise<vo
       );
     }
     const dropped = agreed.dropped.map((one) => isMeant(one) ? { ...one, isConfirmed: true } : one);
-    return pack({ ...agreed, version: agreed.version + 1, dropped });
+    return { ...agreed, version: agreed.version + 1, dropped };
   });
 }
 
@@ -90,14 +79,13 @@ export async function decideSchema(
   if (!hasOwnTables(db)) throw new MarmotError("Cannot decide: this database is not replicated.", EXIT.usage);
   const [here, taken] = [readLocal(db, bytes), readTaken(db)];
   const known = new Set(Object.values(taken.names).map(({ id }) => id));
-  await registry.change?.(SCHEMA, (text) => {
-    const agreed = unpack(text);
+  await SCHEMA_KEY.update(registry, (agreed) => {
     const names = joinNames(here.names, agreed.names, taken.names);
     // what others have made since is not here yet
     const isNew = (table: string) => !known.has(agreed.names[table]?.id ?? "") && names[table] === undefined;
     const added = Object.entries(agreed.names).filter(([table]) => isNew(table));
     const objects = [...here.objects, ...agreed.objects.filter(({ table }) => isNew(fold(table)))];
     const next = proposal({ ...here, objects, names: { ...names, ...Object.fromEntries(added) } }, agreed, {});
-    return pack({ ...next, decided: next.version });
+    return { ...next, decided: next.version };
   });
 }

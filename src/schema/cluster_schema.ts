@@ -2,6 +2,7 @@
 import { Buffer } from "node:buffer";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../core/database_interface.ts";
+import { RegistryKey } from "../core/registry_client.ts";
 import type { Formerly } from "../sqlite/metadata/schema_history_sync.ts";
 import { readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
 import type { Ledgers } from "../sqlite/ddl/migration_tables.ts";
@@ -9,9 +10,12 @@ import type { SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 
 /** In the database: what its node has taken up */
 const TAKEN = "schema_agreed";
-/** Keys of the registry */
-export const SCHEMA = "schema";
-export const SCHEMA_MODE = "schema-mode";
+export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", unpack, pack);
+export const SCHEMA_MODE_KEY: RegistryKey<SchemaMode> = new RegistryKey<SchemaMode>(
+  "schema-mode",
+  (text) => text === "replicated" ? text : "local",
+  (mode) => mode,
+);
 
 export type SchemaMode = "local" | "replicated";
 
@@ -52,10 +56,6 @@ export function pack(schema: AgreedSchema): string {
 export function unpack(text: string | undefined): AgreedSchema {
   if (text === undefined) return NOTHING_AGREED;
   return JSON.parse(zstdDecompressSync(Buffer.from(text, "base64")).toString());
-}
-
-export function modeOf(text: string | undefined): SchemaMode {
-  return text === "replicated" ? text : "local";
 }
 
 /** Older releases store `userVersion` without applying it, so the stored value is only valid with this marker. */

@@ -7,6 +7,7 @@ import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, errorMessage } from "../core/errors.ts";
 import type { Cause, Problems } from "../core/problems.ts";
 import type { Openings, Runtime } from "../core/runtime_interface.ts";
+import { supportsWatch } from "../core/registry_client.ts";
 import { BusyError, ReplacedError, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
 import { learn, missed, readFormerly } from "../sqlite/metadata/schema_history_sync.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
@@ -21,13 +22,10 @@ import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { hex } from "../wire/bytes.ts";
 import {
   type AgreedSchema,
-  modeOf,
   NOTHING_AGREED,
-  pack,
   readTaken,
-  SCHEMA,
-  SCHEMA_MODE,
-  unpack,
+  SCHEMA_KEY,
+  SCHEMA_MODE_KEY,
   writeTaken,
 } from "./cluster_schema.ts";
 import { ancestorOf } from "./common_ancestor.ts";
@@ -130,10 +128,10 @@ export class TravellingSchema {
 
   /** The registry is there from now on, also for a node that heals: it needs the schema of the others. */
   connect(registry: Registry): void {
-    if (registry.change === undefined || registry.onChange === undefined || this.registry === registry) return;
+    if (!supportsWatch(registry) || this.registry === registry) return;
     this.registry = registry;
-    for (const key of [SCHEMA, SCHEMA_MODE]) {
-      const end = registry.onChange(key, () => this.askNow());
+    for (const key of [SCHEMA_KEY, SCHEMA_MODE_KEY]) {
+      const end = key.watch(registry, () => this.askNow());
       this.options.signal.addEventListener("abort", end, { once: true });
     }
     this.askNow();
@@ -221,11 +219,10 @@ export class TravellingSchema {
   private ask(now: number): void {
     this.askAfter = now + ASK_MS;
     const { registry, options: { runtime: { clock, log }, wake } } = this;
-    const get = (key: string) => registry!.change!(key, () => undefined);
-    Promise.all([get(SCHEMA_MODE), get(SCHEMA)]).then(([mode, text]) => {
-      this.isReplicated = modeOf(mode) === "replicated";
+    Promise.all([SCHEMA_MODE_KEY.get(registry!), SCHEMA_KEY.get(registry!)]).then(([mode, agreed]) => {
+      this.isReplicated = mode === "replicated";
       if (this.isReplicated) this.watchOpenings(clock.now());
-      this.heard(unpack(text), clock.now());
+      this.heard(agreed, clock.now());
       wake();
     }).catch((error) => log.debug("the schema of the cluster is not known for now", { error: String(error) }));
   }
@@ -376,13 +373,12 @@ export class TravellingSchema {
     const fills = fillsOf(db, this.here!.names, (id) => !known.has(id));
     const proposed = proposal(this.here!, agreed!, { fills, formerly: readFormerly(db) });
     const next = { ...proposed, version: Math.max(agreed!.version, this.highest) + 1 };
-    const text = pack(next);
-    this.told = JSON.stringify(next);
+    const told = this.told = JSON.stringify(next);
     this.isProposing = true;
-    const isNext = (before: string | undefined) => unpack(before).version === agreed!.version;
-    registry!.change!(SCHEMA, (before) => isNext(before) ? text : undefined).then((stands) => {
-      this.heard(unpack(stands), clock.now());
-      if (stands === text) log.info("the schema is told to the other nodes", { version: next.version });
+    SCHEMA_KEY.update(registry!, ({ version }) => version === agreed!.version ? next : undefined).then((stored) => {
+      const isAccepted = JSON.stringify(stored) === told;
+      this.heard(stored, clock.now());
+      if (isAccepted) log.info("the schema is told to the other nodes", { version: next.version });
     }).catch((error) => {
       if (error instanceof BrokerUnreachableError) this.retryAfter = now + RETRY_MS;
       else this.refused(error, now);

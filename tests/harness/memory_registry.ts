@@ -1,3 +1,5 @@
+import type { KeyValueRegistry } from "../../src/core/registry_client.ts";
+
 /** What nodes agree on by compare-and-set, in memory. */
 export class Facts {
   readonly texts = new Map<string, string>();
@@ -17,4 +19,11 @@ export class Facts {
     this.listeners.set(key, known.add(listener));
     return () => void known.delete(listener);
   }
+}
+
+export function registryOf(facts: Facts): KeyValueRegistry {
+  return {
+    change: (key, change) => Promise.resolve(facts.change(key, change)),
+    onChange: (key, listener) => facts.listen(key, listener),
+  };
 }

@@ -1,6 +1,6 @@
 /** Two nodes of the core whose schema travels, with a registry in memory. Time goes on with each step. */
 import type { Registry } from "../../src/core/broker_interface.ts";
-import { SCHEMA_MODE } from "../../src/schema/cluster_schema.ts";
+import { SCHEMA_MODE_KEY } from "../../src/schema/cluster_schema.ts";
 import { TravellingSchema } from "../../src/schema/replicator.ts";
 import { type CoreMember, type CorePair, corePair, type CorePairOptions } from "./core_pair.ts";
 import { settle } from "./core_node.ts";
@@ -43,7 +43,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
   const { hasOpened } = options;
   const pair = await corePair(schema, options);
   const registry = memoryRegistry();
-  registry.facts.set(SCHEMA_MODE, "replicated");
+  registry.facts.set(SCHEMA_MODE_KEY.name, "replicated");
   let [now, ids] = [0, 0];
   const travels = new Map<CoreMember, TravellingSchema>();
   const { signal } = new AbortController();

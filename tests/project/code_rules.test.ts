@@ -197,6 +197,7 @@ const TIME_OF_DAY = [
   "src/broker/server/certificate.ts",
   "src/cluster/node_directory.ts",
   "src/core/problems.ts",
+  "src/core/task_lease.ts",
   "src/sqlite/writer/change_feed_table.ts",
   "src/backup/archive/archiver.ts",
   "src/backup/stores/writer_record.ts",

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { SCHEMA } from "../../src/schema/cluster_schema.ts";
+import { SCHEMA_KEY } from "../../src/schema/cluster_schema.ts";
 import { confirmDrop, decideSchema } from "../../src/schema/admin.ts";
 import type { CoreMember } from "../harness/core_pair.ts";
 import { schemaPair } from "../harness/schema_pair.ts";
@@ -144,9 +144,9 @@ test("a column that is renamed while others are told of it is one column", async
   await pair.travelled();
   const { change } = registry;
   registry.change = async (key, next) => {
-    const before = registry.facts.get(SCHEMA);
+    const before = registry.facts.get(SCHEMA_KEY.name);
     const stands = await change!(key, next);
-    if (registry.facts.get(SCHEMA) !== before) {
+    if (registry.facts.get(SCHEMA_KEY.name) !== before) {
       registry.change = change!;
       a.run("ALTER TABLE notes RENAME COLUMN tag TO label");
     }
@@ -163,13 +163,13 @@ test("a registry that has lost the schema, or answers late, takes nothing away",
   await using pair = await schemaPair(NOTES);
   const { a, b, registry } = pair;
   await pair.travelled();
-  const old = registry.facts.get(SCHEMA)!;
+  const old = registry.facts.get(SCHEMA_KEY.name)!;
   a.run("ALTER TABLE notes ADD COLUMN tag; INSERT INTO notes(body, tag) VALUES ('one', 'x')");
   await pair.travelled("notes");
   const columns = [["id"], ["body"], ["tag"]];
   for (const known of [old, undefined]) {
-    if (known === undefined) registry.facts.delete(SCHEMA);
-    else registry.facts.set(SCHEMA, known);
+    if (known === undefined) registry.facts.delete(SCHEMA_KEY.name);
+    else registry.facts.set(SCHEMA_KEY.name, known);
     for (let times = 0; times < 4; times++) await pair.travelled("notes");
     for (const node of [a, b]) assert.deepEqual(node.rows("SELECT name FROM pragma_table_info('notes')"), columns);
   }

@@ -1,7 +1,7 @@
 /** Replication of `PRAGMA user_version` with the schema. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { NOTHING_AGREED, pack, SCHEMA, unpack } from "../../src/schema/cluster_schema.ts";
+import { NOTHING_AGREED, pack, SCHEMA_KEY, unpack } from "../../src/schema/cluster_schema.ts";
 import { follow } from "../../src/schema/reconcile.ts";
 import { writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
 import { type SchemaPair, schemaPair } from "../harness/schema_pair.ts";
@@ -48,19 +48,19 @@ test("applies a user_version that an older release stored but did not apply", as
   await using pair = await schemaPair(INITIAL);
   pair.a.run("PRAGMA user_version = 2");
   await pair.alone(pair.a, 3_000);
-  writeFact(pair.b.node.db, "schema_agreed", pair.registry.facts.get(SCHEMA)!);
+  writeFact(pair.b.node.db, "schema_agreed", pair.registry.facts.get(SCHEMA_KEY.name)!);
   await expectVersion(pair, 2);
 });
 
 test("keeps user_version when an older release proposes a schema without it", async () => {
   await using pair = await schemaPair(INITIAL);
   await expectVersion(pair, 1);
-  await pair.registry.change!(SCHEMA, (text) => {
+  await pair.registry.change!(SCHEMA_KEY.name, (text) => {
     const agreed = unpack(text);
     return pack({ ...agreed, version: agreed.version + 1, userVersion: undefined });
   });
   await expectVersion(pair, 1);
-  assert.equal(unpack(pair.registry.facts.get(SCHEMA)).userVersion, 1);
+  assert.equal(unpack(pair.registry.facts.get(SCHEMA_KEY.name)).userVersion, 1);
 });
 
 test("ignores a stale user_version unless an operator chose that schema", () => {

@@ -10,14 +10,20 @@ import type { Cause, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { RegistryKey, supportsKeys } from "../../core/registry_client.ts";
+import { type Claim, TaskLease } from "../../core/task_lease.ts";
 import { Archive, isDamaged, type Line } from "./archive.ts";
 import { wantSnapshot } from "../snapshot/scheduler.ts";
 import { hasSnapshot, type Manifest, readManifests, snapshotNames } from "../snapshot/manifest.ts";
 import { saidNext } from "./merge_streams.ts";
 import { type Entry, isFrom, type Position, positionOf, type Positions, type SegmentName } from "./segment.ts";
 
-/** in the registry */
-const KEY = "messages";
+/** The stored value is the claim itself. */
+const KEY = new RegistryKey<{ readonly claim?: Claim }>(
+  "messages",
+  (text) => text === undefined ? {} : { claim: JSON.parse(text) },
+  ({ claim }) => JSON.stringify(claim),
+);
 /** A node that stores them says so again before this is over; otherwise another node does it, ms */
 const CLAIM_MS = 30_000;
 /** How often other nodes look whether it still does, ms */
@@ -60,18 +66,23 @@ export async function storeMessages(
   node: Surroundings,
 ): Promise<void> {
   const { registry, streams } = broker;
-  if (registry.change === undefined || streams.some(({ read }) => read === undefined)) return;
+  if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
   const { runtime: { clock }, problems, signal, stopping } = node;
   const awake = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
   const says = "the changes can't be stored, and wait in the streams";
   const failing = problems.cause({ subject: "node", says, warnsOnly: true });
-  const turn = new Turn((change) => registry.change!(KEY, change), node);
+  const lease = new TaskLease(registry, KEY, { durationMs: CLAIM_MS, reentrant: true });
+  const holdsLease = async () => {
+    const { id, connected, shards } = node.status();
+    if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
+    return lease.isFresh || await lease.acquire(id);
+  };
   let archiver: Archiver | undefined;
   let pruneAt = -Infinity;
   while (!signal.aborted) {
     let pause = OTHERS_MS;
     try {
-      if (await turn.isMine()) {
+      if (await holdsLease()) {
         archiver ??= new Archiver(store, broker, node);
         if (stopping?.aborted) return await archiver.storeRest();
         // in front of what is new, which a full store has no room for
@@ -102,33 +113,6 @@ export async function storeMessages(
 
 function lacking(problems: Problems): Cause {
   return problems.cause({ subject: "node", says: NO_START, level: "warn", warnsOnly: true });
-}
-
-/** Whose turn it is. */
-class Turn {
-  private until = 0;
-  /** The last claim that was read, and when it first was. Its expiry time may come from a fast clock. */
-  private seen: { readonly text: string | undefined; readonly at: number } | undefined;
-
-  constructor(
-    private readonly change: (change: (text: string | undefined) => string | undefined) => Promise<string | undefined>,
-    private readonly node: Pick<Surroundings, "status">,
-  ) {}
-
-  async isMine(): Promise<boolean> {
-    const { id: node, connected, shards } = this.node.status();
-    if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
-    const now = Date.now();
-    if (now >= this.until - CLAIM_MS && now < this.until - CLAIM_MS / 2) return true;
-    const claim = JSON.stringify({ node, until: now + CLAIM_MS });
-    const text = await this.change((text) => {
-      const known: { node?: string; until: number } = text === undefined ? { until: 0 } : JSON.parse(text);
-      if (this.seen === undefined || this.seen.text !== text) this.seen = { text, at: now };
-      return known.node !== node && Math.min(known.until, this.seen.at + CLAIM_MS) > now ? undefined : claim;
-    });
-    this.until = text === claim ? now + CLAIM_MS : 0;
-    return text === claim;
-  }
 }
 
 class Archiver {

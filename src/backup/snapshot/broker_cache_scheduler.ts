@@ -6,9 +6,11 @@ import { statSync } from "node:fs";
 import { type Broker, KEPT_DATABASE_BYTES } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type Known, NEVER, parse, SnapshotKeeper, type Surroundings } from "./scheduler.ts";
+import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
+import { type Known, NEVER, SnapshotKeeper, type Surroundings } from "./scheduler.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 
+const KEY = jsonKey("newest-snapshots", NEVER);
 const KEEP = 2;
 const HOUR_MS = 60 * 60 * 1_000;
 const DAY_MS = 24 * HOUR_MS;
@@ -22,12 +24,11 @@ const TOO_LARGE = "the broker keeps no snapshot of so large a database: one is m
  */
 export async function keepNewest(broker: Broker, node: Surroundings, everyMs: number = HOUR_MS): Promise<void> {
   const { newest, registry } = broker;
-  if (newest === undefined || registry.change === undefined) return;
+  if (newest === undefined || !supportsKeys(registry)) return;
   await new NewestKeeper(broker, newest, node, everyMs).keep();
 }
 
 class NewestKeeper extends SnapshotKeeper {
-  protected override readonly key = "newest-snapshots";
   protected override readonly isGentle = true;
   /** Nothing is asked before, by the node's clock */
   private notBefore = -Infinity;
@@ -43,7 +44,7 @@ class NewestKeeper extends SnapshotKeeper {
     around: Surroundings,
     everyMs: number,
   ) {
-    super({ store, everyMs, keep: KEEP }, broker.registry, around);
+    super({ store, everyMs, keep: KEEP }, broker.registry, around, KEY);
   }
 
   /** An account may allow no such bucket, or have no room for it: nodes that join ask the others then. */
@@ -68,9 +69,7 @@ class NewestKeeper extends SnapshotKeeper {
     this.looked = { cursors, at: clock.now() };
     const now = Date.now();
     // a cluster that has just begun waits for its first one, too
-    const known = parse(
-      await this.registry.change!(this.key, (text) => text ?? JSON.stringify({ ...NEVER, time: now })),
-    );
+    const known = await KEY.update(this.registry, (known) => known === NEVER ? { ...NEVER, time: now } : known);
     if (known.time + everyMs > now) {
       this.notBefore = clock.now() + known.time + everyMs - now;
       this.looked = undefined;
@@ -135,7 +134,7 @@ class NewestKeeper extends SnapshotKeeper {
     const { manifests } = await readManifests(this.store, signal);
     if (manifests.length > 0) log.warn("the broker's disk is nearly full: its snapshots are removed", { free });
     // nobody makes another one for a day
-    await this.registry.change!(this.key, () => JSON.stringify({ ...NEVER, time: Date.now() + DAY_MS }));
+    await KEY.set(this.registry, { ...NEVER, time: Date.now() + DAY_MS });
     for (const { id } of manifests) await removeSnapshot(this.store, id, signal);
     await this.removeHandedOver();
     return false;

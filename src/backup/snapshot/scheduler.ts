@@ -5,13 +5,14 @@ import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
+import { jsonKey, type RegistryKey, supportsKeys } from "../../core/registry_client.ts";
+import { type Claim, TaskLease, TimestampClamp } from "../../core/task_lease.ts";
 import { makeSnapshot } from "./create.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 import type { TableMonitor } from "./table_monitor.ts";
 import { TableReports } from "./table_reports.ts";
 
-/** in the registry */
-const KEY = "snapshots";
 /** How often a node looks whether a snapshot is due: a part of the time between two, at most this, ms */
 const LOOK_MS = 60_000;
 const LOOKS = 10;
@@ -54,10 +55,11 @@ export interface Known {
   /** the store lacks what changes could be added to: the next one is to come soon */
   readonly isWanted?: true;
   /** who makes one now, and until when nobody else does */
-  readonly claim?: { readonly node: string; readonly until: number };
+  readonly claim?: Claim;
 }
 
 export const NEVER: Known = { time: 0, positions: [] };
+const KEY = jsonKey("snapshots", NEVER);
 
 export interface Surroundings {
   readonly dbPath: string;
@@ -73,7 +75,7 @@ export interface Surroundings {
 
 /** Until the signal is aborted. A registry that knows no facts gives no turns: then nobody makes any. */
 export async function keepSnapshots(plan: SnapshotPlan, registry: Registry, node: Surroundings): Promise<void> {
-  if (registry.change !== undefined) await new SnapshotKeeper(plan, registry, node).keep();
+  if (supportsKeys(registry)) await new SnapshotKeeper(plan, registry, node).keep();
 }
 
 /** Which node made the last one, when, and where it is; the store itself need not be asked. */
@@ -83,22 +85,20 @@ export interface Made extends Pick<Manifest, "node" | "time"> {
 
 /** @returns undefined before the first */
 export async function lastMade(registry: Registry): Promise<Made | undefined> {
-  const { node, time, store = "the store" } = parse(await registry.change?.(KEY, () => undefined));
+  const { node, time, store = "the store" } = await KEY.get(registry);
   return node === undefined ? undefined : { node, time: new Date(time).toISOString(), store };
 }
 
 /** Asks the nodes for the next one soon. @returns whether one was made before */
 export async function wantSnapshot(registry: Registry): Promise<boolean> {
-  const text = await registry.change!(KEY, (text) => {
-    const known = parse(text);
-    return known.id === undefined || known.isWanted ? undefined : JSON.stringify({ ...known, isWanted: true });
-  });
-  return parse(text).id !== undefined;
+  const { id } = await KEY.update(
+    registry,
+    (known) => known.id === undefined || known.isWanted ? undefined : { ...known, isWanted: true },
+  );
+  return id !== undefined;
 }
 
 export class SnapshotKeeper {
-  /** in the registry */
-  protected readonly key: string = KEY;
   /** see SnapshotOptions */
   protected readonly isGentle: boolean = false;
   private lookedAt = -Infinity;
@@ -108,14 +108,17 @@ export class SnapshotKeeper {
   private scheduledAt: number | undefined;
   /** monotonic times of recent attempts at unscheduled snapshots */
   private attempts: number[] = [];
-  /** when this node first read each of the registry's current timestamps */
-  private readonly firstSeen = new Map<string, { readonly stamp: number; readonly at: number }>();
+  private readonly lastSnapshotTime = new TimestampClamp();
+  private readonly lease: TaskLease<Known>;
 
   constructor(
     protected readonly plan: SnapshotPlan,
     protected readonly registry: Registry,
     protected readonly around: Surroundings,
-  ) {}
+    protected readonly key: RegistryKey<Known> = KEY,
+  ) {
+    this.lease = new TaskLease(registry, key, { durationMs: CLAIM_MS, reentrant: true });
+  }
 
   async keep(): Promise<void> {
     const { signal } = this.around;
@@ -152,12 +155,6 @@ export class SnapshotKeeper {
     return this.around.monitor?.demand === "prompt" && now - (this.attempts.at(-1) ?? -Infinity) >= backoffMs;
   }
 
-  /** Corrects a timestamp from a fast clock: the event cannot have happened after this node first read about it. */
-  private clamp(event: "snapshot" | "claim", stamp: number): number {
-    if (this.firstSeen.get(event)?.stamp !== stamp) this.firstSeen.set(event, { stamp, at: Date.now() });
-    return Math.min(stamp, this.firstSeen.get(event)!.at);
-  }
-
   /** Favors a node with rows that the last snapshot lacks, and then the node that took that snapshot. */
   private scheduleOffsetMs(tookLast: boolean): number {
     const { monitor } = this.around;
@@ -183,24 +180,17 @@ export class SnapshotKeeper {
     const isPrompt = this.isPromptDue();
     const hasUnarchived = monitor !== undefined && monitor.demand !== "none";
     const due = this.plan.everyMs * (parked.length > 0 ? PATIENCE : 1);
-    const now = Date.now();
-    const text = await this.registry.change!(this.key, (text) => {
-      const known = parse(text);
-      const isClaimed = known.claim !== undefined && known.claim.node !== node &&
-        this.clamp("claim", known.claim.until - CLAIM_MS) + CLAIM_MS > now;
+    return await this.lease.acquire(node, (known, now) => {
       const isSame = !hasUnarchived && shards.every(({ cursor }, shard) => cursor === known.positions[shard]);
-      const last = this.clamp("snapshot", isLost ? this.newestThere : known.scheduledAt ?? known.time);
+      const last = this.lastSnapshotTime.clamp(isLost ? this.newestThere : known.scheduledAt ?? known.time);
       // a new store gets its first one at once; nodes may have different stores by mistake, and then each has its own time
       const isDue = now - last >= due + this.scheduleOffsetMs(known.node === node);
       const isWanted = known.isWanted === true && Math.abs(now - known.time) >= this.plan.everyMs / LOOKS;
       const wasClockSetBack = known.node === node && known.time > now;
       const isScheduled = isWanted || wasClockSetBack || (isDue && (!isSame || isLost));
-      if (isClaimed || !(isScheduled || isPrompt)) return undefined;
       this.scheduledAt = isScheduled ? undefined : last;
-      return JSON.stringify({ ...known, claim: { node, until: now + CLAIM_MS } } satisfies Known);
+      return isScheduled || isPrompt;
     });
-    const { claim } = parse(text);
-    return claim?.node === node && claim.until === now + CLAIM_MS;
   }
 
   /**
@@ -209,7 +199,7 @@ export class SnapshotKeeper {
    */
   protected async lacksLast(): Promise<boolean> {
     const { dbPath, runtime: { clock }, signal } = this.around;
-    const known = parse(await this.registry.change!(this.key, () => undefined));
+    const known = await this.key.get(this.registry);
     if (!known.isWanted && clock.now() - this.lookedAt < this.plan.everyMs) return false;
     const { manifests } = await readManifests(this.plan.store, signal);
     if (known.id !== undefined && !manifests.some(({ id }) => id === known.id)) {
@@ -225,50 +215,36 @@ export class SnapshotKeeper {
   protected async make(): Promise<Manifest> {
     const { dbPath, runtime, problems, signal } = this.around;
     const isPrompt = this.isPromptDue();
-    const made = new AbortController();
-    const claiming = this.claimOn(AbortSignal.any([signal, made.signal]));
+    const heartbeat: Heartbeat = {
+      clock: runtime.clock,
+      intervalMs: CLAIM_MS / 3,
+      signal,
+      send: () => this.lease.renew(this.around.status().id),
+      onError: (error) => runtime.log.debug("a snapshot is not claimed for now", { error: String(error) }),
+    };
     try {
       const { store } = this.plan;
       const { scheduledAt, isGentle } = this;
-      // Changes captured before a table was replaced must not be replayed over its new rows.
-      await this.around.settled?.();
-      const manifest = await makeSnapshot({
-        dbPath,
-        store,
-        runtime,
-        signal,
-        isGentle,
-        unscheduled: scheduledAt !== undefined,
+      const { manifest, known } = await withHeartbeat(heartbeat, async () => {
+        // Changes captured before a table was replaced must not be replayed over its new rows.
+        await this.around.settled?.();
+        const unscheduled = scheduledAt !== undefined;
+        const manifest = await makeSnapshot({ dbPath, store, runtime, signal, isGentle, unscheduled });
+        return { manifest, known: await this.factOf(manifest) };
       });
+      await this.key.set(this.registry, { ...known, scheduledAt });
       const { id, bytes, stored } = manifest;
-      const known: Known = { ...await this.factOf(manifest), scheduledAt };
-      made.abort();
-      await claiming;
-      await this.registry.change!(this.key, () => JSON.stringify(known));
       problems.recordEvent("snapshotStored", { id, store: store.description, bytes, stored });
       await this.around.monitor?.refresh();
       await this.removeOld(manifest);
       return manifest;
     } finally {
       if (isPrompt) this.attempts.push(runtime.clock.now());
-      made.abort();
-      await claiming;
     }
   }
 
   protected factOf({ id, node, time, positions }: Manifest): Promise<Known> {
     return Promise.resolve({ id, node, time: Date.parse(time), positions, store: this.plan.store.description });
-  }
-
-  private async claimOn(signal: AbortSignal): Promise<void> {
-    const { clock, log } = this.around.runtime;
-    while (!signal.aborted) {
-      await clock.sleep(CLAIM_MS / 3, signal).catch(() => {/* it is made */});
-      if (signal.aborted) return;
-      const claim = { node: this.around.status().id, until: Date.now() + CLAIM_MS };
-      await this.registry.change!(this.key, (text) => JSON.stringify({ ...parse(text), claim } satisfies Known))
-        .catch((error) => log.debug("a snapshot is not claimed for now", { error: String(error) }));
-    }
   }
 
   private async removeOld(newest: Manifest): Promise<void> {
@@ -285,8 +261,4 @@ export class SnapshotKeeper {
     if (this.around.monitor === undefined || newest.cluster === null) return;
     await new TableReports(store, newest.cluster, signal).prune(Math.min(...kept.map(({ time }) => Date.parse(time))));
   }
-}
-
-export function parse(text: string | undefined): Known {
-  return text === undefined ? NEVER : JSON.parse(text);
 }

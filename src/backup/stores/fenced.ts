@@ -2,6 +2,7 @@
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { type KeyValueRegistry, supportsKeys } from "../../core/registry_client.ts";
 import { hex } from "../../wire/bytes.ts";
 import {
   isFenced,
@@ -11,7 +12,6 @@ import {
   readWriter,
   recordWriter,
   type WriterRecord,
-  type WriterRegistry,
 } from "./writer_record.ts";
 
 export const RENEW_INTERVAL_MS = 20_000;
@@ -21,7 +21,7 @@ export const WRITER_TIMEOUT_MS = 3 * RENEW_INTERVAL_MS;
 const CHECK_TTL_MS = 2_000;
 
 export interface FenceContext {
-  readonly registry: WriterRegistry;
+  readonly registry: KeyValueRegistry;
   readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
   /** Host name and database path. */
   readonly location: string;
@@ -60,7 +60,7 @@ export class FencedStore implements Store {
   /** Keeps the writer record changing, even in an idle cluster, so that a disk image is soon out of date. */
   async keepRenewed(signal: AbortSignal): Promise<void> {
     const { registry, runtime: { clock, log } } = this.context;
-    if (registry.change === undefined) return;
+    if (!supportsKeys(registry)) return;
     while (!signal.aborted) {
       // The archiver and the snapshot scheduler get the same errors and report them as problems.
       await this.renew(signal).catch((error) => log.debug("writer record not renewed", { error: String(error) }));

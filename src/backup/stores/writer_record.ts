@@ -4,12 +4,12 @@
  * that the registry does not know was written by another copy.
  */
 import * as v from "valibot";
-import type { Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
+import { jsonKey, type KeyValueRegistry } from "../../core/registry_client.ts";
 
 const STORE_FOLDER = "writers";
-const REGISTRY_KEY = "store-writers";
+const REGISTRY_KEY = jsonKey<RegistryEntry>("store-writers", { sessions: [] });
 /** Past sessions are kept so that an older copy of the store is still recognized. */
 const MAX_SESSIONS = 100;
 
@@ -26,7 +26,6 @@ const recordSchema = v.object({
 });
 
 export type WriterRecord = v.InferOutput<typeof recordSchema>;
-export type WriterRegistry = Pick<Registry, "change">;
 
 interface RegistryEntry {
   readonly sessions: readonly Pick<WriterRecord, "session" | "counter">[];
@@ -47,18 +46,22 @@ export async function readWriter(
 
 /** Replaces the record in the store, which makes the registry's copy of the cluster the writer. */
 export async function recordWriter(
-  { store, cluster, registry }: { readonly store: Store; readonly cluster: string; readonly registry: WriterRegistry },
+  { store, cluster, registry }: {
+    readonly store: Store;
+    readonly cluster: string;
+    readonly registry: KeyValueRegistry;
+  },
   writer: Omit<WriterRecord, "since" | "time">,
   previous: WriterRecord | undefined,
   signal: AbortSignal,
 ): Promise<void> {
   const { session, counter } = writer;
-  await registry.change?.(REGISTRY_KEY, (text) => {
+  await REGISTRY_KEY.update(registry, ({ sessions }) => {
     // The previous session must stay known in case the write to the store fails.
-    const others = parseEntry(text).sessions.filter((other, index) =>
+    const others = sessions.filter((other, index) =>
       other.session !== session && (index < MAX_SESSIONS || other.session === previous?.session)
     );
-    return JSON.stringify({ sessions: [{ session, counter }, ...others] } satisfies RegistryEntry);
+    return { sessions: [{ session, counter }, ...others] };
   });
   const time = Date.now();
   const record: WriterRecord = { ...writer, since: previous?.since ?? time, time };
@@ -70,20 +73,17 @@ export function removeWriter(store: Store, cluster: string, signal: AbortSignal)
   return store.remove(`${STORE_FOLDER}/${cluster}`, signal);
 }
 
-export async function isKnownWriter(registry: WriterRegistry, record: WriterRecord): Promise<boolean> {
-  const { sessions } = parseEntry(await registry.change?.(REGISTRY_KEY, () => undefined));
+export async function isKnownWriter(registry: KeyValueRegistry, record: WriterRecord): Promise<boolean> {
+  const { sessions } = await REGISTRY_KEY.get(registry);
   return sessions.some(({ session, counter }) => session === record.session && counter >= record.counter);
 }
 
-export async function isFenced(registry: WriterRegistry): Promise<boolean> {
-  return parseEntry(await registry.change?.(REGISTRY_KEY, () => undefined)).fenced === true;
+export async function isFenced(registry: KeyValueRegistry): Promise<boolean> {
+  return (await REGISTRY_KEY.get(registry)).fenced === true;
 }
 
-export async function markFenced(registry: WriterRegistry): Promise<void> {
-  await registry.change?.(REGISTRY_KEY, (text) => {
-    const entry = parseEntry(text);
-    return entry.fenced ? undefined : JSON.stringify({ ...entry, fenced: true } satisfies RegistryEntry);
-  });
+export async function markFenced(registry: KeyValueRegistry): Promise<void> {
+  await REGISTRY_KEY.update(registry, (entry) => entry.fenced ? undefined : { ...entry, fenced: true });
 }
 
 export function otherWriterError(store: Store, { location }: WriterRecord): MarmotError {
@@ -92,8 +92,4 @@ export function otherWriterError(store: Store, { location }: WriterRecord): Marm
       "server is a clone, give it its own --store. If it replaces that copy, run `marmot snapshot --force` here.",
     EXIT.conflict,
   );
-}
-
-function parseEntry(text: string | undefined): RegistryEntry {
-  return text === undefined ? { sessions: [] } : JSON.parse(text);
 }

@@ -8,6 +8,7 @@ import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { removeDatabase } from "../../state/data_directory.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
+import { supportsKeys } from "../../core/registry_client.ts";
 import { askForDatabase, type Asking } from "./snapshot_transfer.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { findMoment } from "../restore/recovery_points.ts";
@@ -34,7 +35,7 @@ export async function cloneFromCluster(
 ): Promise<Manifest> {
   const { registry, handover } = broker;
   const to = resolve(path);
-  if (registry.change === undefined || handover === undefined) {
+  if (!supportsKeys(registry) || handover === undefined) {
     throw new MarmotError("Cannot get the database from the cluster: this broker hands none over.", EXIT.usage);
   }
   runtime.log.info("asking the cluster for its database", { to });

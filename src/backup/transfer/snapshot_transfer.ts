@@ -4,22 +4,22 @@
  */
 import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import type { Clock, Runtime } from "../../core/runtime_interface.ts";
+import type { Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { digestOfMigrations } from "../../sqlite/copy/content_digest.ts";
 import { isCopyNoticed } from "../../sqlite/copy/online_copy.ts";
 import { readFact } from "../../sqlite/catalog/internal_tables.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { Alarm, quietly } from "../../core/async.ts";
 import { retryBroker } from "../../core/retry.ts";
+import { withHeartbeat } from "../../core/heartbeat.ts";
+import { jsonKey, runWatchLoop, supportsWatch } from "../../core/registry_client.ts";
 import { hex } from "../../wire/bytes.ts";
 import { makeSnapshot } from "../snapshot/create.ts";
 import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
 import { newestFor } from "../snapshot/broker_cache.ts";
 
-/** in the registry */
-const KEY = "handover";
+const KEY = jsonKey<Request | undefined>("handover", undefined);
 /** How often the node that makes a snapshot says that it is still at it, ms */
 const BEAT_MS = 3_000;
 /** How often the new node looks, ms */
@@ -63,68 +63,58 @@ export interface Giver {
 export async function giveDatabase(broker: Broker, giver: Giver, make = makeSnapshot): Promise<void> {
   const { registry, handover } = broker;
   const { signal, runtime: { log } } = giver;
-  if (registry.onChange === undefined || registry.change === undefined || handover === undefined) return;
-  const alarm = new Alarm();
-  const end = registry.onChange(KEY, () => alarm.ring());
-  while (!signal.aborted) {
-    const changed = alarm.next();
-    await answer(broker, handover, giver, make).catch((error) => {
-      if (!signal.aborted) log.warn("a new node could not be given this database", { reason: textOf(error) });
-    });
-    await quietly(changed, signal);
-  }
-  end();
+  if (!supportsWatch(registry) || handover === undefined) return;
+  await runWatchLoop(registry, {
+    keys: [KEY],
+    signal,
+    handle: () => answer(broker, handover, giver, make),
+    onError: (error) => log.warn("a new node could not be given this database", { reason: errorMessage(error) }),
+  });
 }
 
 async function answer(broker: Broker, store: Store, giver: Giver, make: typeof makeSnapshot): Promise<void> {
   const { registry } = broker;
   const { runtime: { clock, log }, signal } = giver;
-  const read = async () => parse(await registry.change!(KEY, () => undefined));
-  let request = await read();
+  let request = await KEY.get(registry);
   // what is pending in the copy is read back once it has caught up: others may have
   while (request !== undefined && request.giver === undefined && isCatchingUp(giver)) {
     await clock.sleep(CATCH_UP_MS, signal);
-    request = await read();
+    request = await KEY.get(registry);
   }
   if (request === undefined || request.giver !== undefined || standsStill(giver)) return;
   const { id: nodeId, parked } = giver.status();
   if (parked.length > 0 || isCopyNoticed(giver.dbPath)) await clock.sleep(AFTER_YOU_MS, signal);
   // whoever asks while a snapshot is being made gets that one; the rest is said to one node only
-  const tell = async (news: Partial<Request>, only?: string) =>
-    parse(
-      await registry.change!(KEY, (text) => {
-        const now = parse(text);
-        const isOurs = now !== undefined && (now.giver ?? nodeId) === nodeId && (only ?? now.id) === now.id;
-        return isOurs ? JSON.stringify({ ...now, giver: nodeId, ...news } satisfies Request) : undefined;
-      }),
-    );
+  const tell = (news: Partial<Request>, only?: string) =>
+    KEY.update(registry, (now) => {
+      const isOurs = now !== undefined && (now.giver ?? nodeId) === nodeId && (only ?? now.id) === now.id;
+      return isOurs ? { ...now, giver: nodeId, ...news } : undefined;
+    });
   if ((await tell({ beats: 0 }, request.id))?.giver !== nodeId) return;
   const kept = request.from === undefined ? undefined : await keptFor(request.from, broker, giver);
   if (kept !== undefined) return void await tell({ snapshot: kept, isKept: true }, request.id);
   log.info("a new node is given a snapshot of this database");
-  const [made, unable] = [new AbortController(), new AbortController()];
+  const unable = new AbortController();
   let late = 0;
-  const beating = beat(clock, AbortSignal.any([signal, made.signal]), async (beats) => {
+  const send = (beats: number) => {
     late = isCatchingUp(giver) ? late + 1 : 0;
     // what is pending in the copy may be read back much later then, or never
     if (standsStill(giver) || late >= LATE_BEATS) unable.abort();
-    await tell({ beats });
+    return tell({ beats });
+  };
+  const outcome = await withHeartbeat<Partial<Request>>({ clock, intervalMs: BEAT_MS, signal, send }, async () => {
+    try {
+      const options = { ...giver, store, signal: AbortSignal.any([signal, unable.signal]) };
+      // brokers may elect a leader just now
+      const { id: snapshot } = await retryBroker(() => make(options), clock, options.signal);
+      const old = (await readManifests(store, signal)).manifests.slice(0, -KEEP);
+      for (const { id } of old) await removeSnapshot(store, id, signal);
+      return { snapshot };
+    } catch (error) {
+      // others may be able to
+      return unable.signal.aborted ? { giver: undefined } : { refusal: errorMessage(error) };
+    }
   });
-  let outcome: Partial<Request>;
-  try {
-    const options = { ...giver, store, signal: AbortSignal.any([signal, unable.signal]) };
-    // brokers may elect a leader just now
-    const { id: snapshot } = await retryBroker(() => make(options), clock, options.signal);
-    outcome = { snapshot };
-    const old = (await readManifests(store, signal)).manifests.slice(0, -KEEP);
-    for (const { id } of old) await removeSnapshot(store, id, signal);
-  } catch (error) {
-    // others may be able to
-    outcome = unable.signal.aborted ? { giver: undefined } : { refusal: textOf(error) };
-  } finally {
-    made.abort();
-    await beating;
-  }
   await tell(outcome, outcome.refusal === undefined ? undefined : request.id);
 }
 
@@ -140,7 +130,7 @@ async function keptFor(
     db.close();
     return await newestFor(broker, { from, ...here }, signal);
   } catch (error) {
-    log.debug("the broker's snapshots can't be used: another one is made", { reason: textOf(error) });
+    log.debug("the broker's snapshots can't be used: another one is made", { reason: errorMessage(error) });
     return undefined;
   }
 }
@@ -153,14 +143,6 @@ function standsStill({ status }: Giver): boolean {
 
 function isCatchingUp(giver: Giver): boolean {
   return !standsStill(giver) && giver.status().shards.some(({ publisher }) => publisher !== "ready");
-}
-
-async function beat(clock: Clock, signal: AbortSignal, say: (beats: number) => Promise<unknown>): Promise<void> {
-  for (let beats = 1; !signal.aborted; beats++) {
-    await clock.sleep(BEAT_MS, signal).catch(() => {/* it is made */});
-    // a beat that is lost is followed by others
-    if (!signal.aborted) await say(beats).catch(() => {});
-  }
 }
 
 export interface Asking {
@@ -187,13 +169,13 @@ export async function askForDatabase(
   { clock, random, log }: Pick<Runtime, "clock" | "random" | "log">,
   signal: AbortSignal,
 ): Promise<Given> {
-  const id = hex(random.bytes(8));
-  const ask = () => registry.change!(KEY, () => JSON.stringify({ id, ...from && { from } } satisfies Request));
+  const own: Request = { id: hex(random.bytes(8)), ...from && { from } };
+  const ask = (): Promise<Request | undefined> => KEY.set(registry, own).then(() => own);
   let isGiven = false;
   let [seen, since, heard] = [await retryBroker(ask, clock, signal, SILENT_MS), clock.now(), clock.now()];
-  const answered = (text: string | undefined) => {
+  const answered = (request: Request | undefined) => {
     heard = clock.now();
-    return text;
+    return request;
   };
   const silent = (error: unknown) => {
     if (!(error instanceof BrokerUnreachableError) || clock.now() - heard >= SILENT_MS) throw error;
@@ -201,13 +183,12 @@ export async function askForDatabase(
   };
   for (;;) {
     await clock.sleep(LOOK_MS, signal);
-    const text = await registry.change!(KEY, () => undefined).then(answered, silent);
-    const request = parse(text);
+    const request = await KEY.get(registry).then(answered, silent);
     if (request?.snapshot !== undefined) return { id: request.snapshot, isKept: request.isKept ?? false };
     if (request?.refusal !== undefined) throw refused(request);
     if (request?.giver !== undefined && !isGiven) log.info("a node makes a snapshot of its database", {});
     isGiven ||= request?.giver !== undefined;
-    if (text !== seen) [seen, since] = [text, clock.now()];
+    if (JSON.stringify(request) !== JSON.stringify(seen)) [seen, since] = [request, clock.now()];
     if (clock.now() - since < PATIENCE_MS) continue;
     const kept = await alone();
     if (kept !== undefined) {
@@ -221,12 +202,4 @@ export async function askForDatabase(
 
 function refused({ giver, refusal }: Request): MarmotError {
   return new MarmotError(`Cannot get the database from node ${giver}: ${refusal}`, EXIT.failure);
-}
-
-function parse(text: string | undefined): Request | undefined {
-  return text === undefined ? undefined : JSON.parse(text);
-}
-
-function textOf(error: unknown): string {
-  return errorMessage(error);
 }

@@ -8,6 +8,8 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Node } from "../../node/node.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { pollUntil } from "../../core/retry.ts";
+import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
+import { jsonKey, type RegistryKey } from "../../core/registry_client.ts";
 import { readClusterSchema, reportSchema } from "../../schema/admin.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { hex } from "../../wire/bytes.ts";
@@ -31,11 +33,12 @@ interface Turn {
 }
 
 export class Turns {
-  private readonly key: string;
+  private readonly key: RegistryKey<Turn | undefined>;
   private readonly holder: string;
 
   constructor(private readonly registry: Registry, command: string, private readonly runtime: Runtime) {
-    this.key = `once.${createHash("sha256").update(command).digest("hex").slice(0, 32)}`;
+    const digest = createHash("sha256").update(command).digest("hex").slice(0, 32);
+    this.key = jsonKey<Turn | undefined>(`once.${digest}`, undefined);
     this.holder = hex(runtime.random.bytes(8));
   }
 
@@ -62,38 +65,26 @@ export class Turns {
 
   /** Says that it runs until `command` has ended, and then how. */
   async hold(command: () => Promise<number>): Promise<number> {
-    const ended = new AbortController();
-    const beating = this.beat(ended.signal);
+    const { clock, log } = this.runtime;
+    const heartbeat: Heartbeat = {
+      clock,
+      intervalMs: BEAT_MS,
+      send: () => this.change((turn) => turn?.holder === this.holder ? { ...turn, beat: turn.beat + 1 } : undefined),
+      onError: (error) => log.debug("the others don't hear of the command for now", { error: String(error) }),
+    };
     let state: Turn["state"] = "failed";
     try {
-      const code = await command();
+      const code = await withHeartbeat(heartbeat, command);
       if (code === 0) state = "done";
       return code;
     } finally {
-      ended.abort();
-      await beating;
       await this.change((turn) => turn?.holder === this.holder ? { ...turn, state } : undefined);
     }
   }
 
-  private async beat(signal: AbortSignal): Promise<void> {
-    const { clock, log } = this.runtime;
-    while (!signal.aborted) {
-      try {
-        await clock.sleep(BEAT_MS, signal);
-        await this.change((turn) => turn?.holder === this.holder ? { ...turn, beat: turn.beat + 1 } : undefined);
-      } catch (error) {
-        if (!signal.aborted) log.debug("the others don't hear of the command for now", { error: String(error) });
-      }
-    }
-  }
-
   private async change(change: (turn: Turn | undefined) => Turn | undefined): Promise<Turn> {
-    const text = await this.registry.change?.(this.key, (text) => {
-      const next = change(text === undefined ? undefined : JSON.parse(text));
-      return next && JSON.stringify(next);
-    });
-    if (text !== undefined) return JSON.parse(text);
+    const turn = await this.key.update(this.registry, change);
+    if (turn !== undefined) return turn;
     throw new MarmotError("Cannot run a command once: the broker has no registry of the cluster.", EXIT.refused);
   }
 }

@@ -1,6 +1,7 @@
 /** `marmot schema`: whether all nodes have the same schema, how it comes to that, and who decides where it does not. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { textKey } from "../../core/registry_client.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { SchemaMode } from "../../schema/cluster_schema.ts";
@@ -71,7 +72,7 @@ async function requireNewNodes(asking: Asking, { registry, ...broker }: Broker):
   const saying = new Set(nodes.filter(({ agreed }) => agreed !== undefined).map(({ id }) => id));
   const others = (await withDatabase(asking, readOrigins)).filter((id) => !saying.has(id));
   for (const id of others) {
-    const lease = await registry.change?.(`lease.${id}`, () => undefined);
+    const lease = await textKey(`lease.${id}`).get(registry);
     if (lease === undefined) continue;
     throw new MarmotError(
       `Cannot let the schema travel: the node ${id.slice(0, SHOWN_ID)} has an older Marmot, which would not follow. ` +

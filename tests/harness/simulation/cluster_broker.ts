@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 import type { Agreement } from "../../../src/core/broker_interface.ts";
 import type { MessageIdentity, StreamMessage, StreamState } from "../../../src/core/change_stream_interface.ts";
 import { StreamGapError } from "../../../src/core/errors.ts";
-import { SCHEMA_MODE } from "../../../src/schema/cluster_schema.ts";
+import { SCHEMA_MODE_KEY } from "../../../src/schema/cluster_schema.ts";
 import { Facts } from "../memory_registry.ts";
 
 /** A message, and what was in front of it when it was stored: a stream that lost its tail has another history. */
@@ -115,7 +115,7 @@ export class ClusterBroker {
 
   constructor(shards: number, travels: boolean) {
     this.facts = travels ? new Facts() : undefined;
-    this.facts?.texts.set(SCHEMA_MODE, "replicated");
+    this.facts?.texts.set(SCHEMA_MODE_KEY.name, "replicated");
     this.streams = Array.from({ length: shards }, (_, shard) => new ClusterStream(`changes-${shard + 1}`, shard));
   }
 

@@ -1,6 +1,6 @@
 /** What docs/MIGRATIONS.md asks of those who migrate a database under Marmot. */
 import type { Database } from "../../../src/core/database_interface.ts";
-import { SCHEMA, unpack } from "../../../src/schema/cluster_schema.ts";
+import { SCHEMA_KEY, unpack } from "../../../src/schema/cluster_schema.ts";
 import { fold } from "../../../src/sqlite/driver/quote.ts";
 import { readSchema, type Schema } from "../../../src/sqlite/catalog/introspect.ts";
 import type { NodeFile } from "./file.ts";
@@ -24,7 +24,7 @@ export function mayMigrate(file: NodeFile, sql: string, migrations: Migrations, 
  * the cluster has agreed on. What is renamed or dropped before a node has agreed to anything would come back.
  */
 export function isNext({ world, file, changes }: SimulatedNode): boolean {
-  const { version } = unpack(world.broker.facts?.texts.get(SCHEMA));
+  const { version } = unpack(world.broker.facts?.texts.get(SCHEMA_KEY.name));
   const isReady = world.nodes.every((other) => other.changes <= changes && takenBy(other.file) > 0);
   return isReady && takenBy(file) === version;
 }
