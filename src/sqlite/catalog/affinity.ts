@@ -1,11 +1,12 @@
-/** What the type of a column does to values: its affinity (https://www.sqlite.org/datatype3.html, 3.1). */
+/** Determines and compares column affinities. See section 3.1 of https://www.sqlite.org/datatype3.html. */
 import { NO_AFFINITY } from "../../wire/change.ts";
 
 const TYPES: Readonly<Record<string, string>> = { [NO_AFFINITY]: "BLOB", T: "TEXT", N: "NUMERIC", R: "REAL" };
 
 /**
- * The affinity of a declared type, as one letter of AFFINITIES. INTEGER counts as NUMERIC: they differ in CAST alone.
- * @param strict the table is STRICT: there ANY keeps every value, elsewhere it is NUMERIC
+ * Returns the affinity of a declared type as a letter from AFFINITIES. INTEGER is treated as NUMERIC, because they
+ * differ only in CAST expressions.
+ * @param strict True for a STRICT table, where ANY stores values unchanged. In other tables ANY is NUMERIC.
  */
 export function affinityOf(type: string, strict: boolean): string {
   if (/INT/i.test(type)) return "N";
@@ -14,17 +15,20 @@ export function affinityOf(type: string, strict: boolean): string {
   return /REAL|FLOA|DOUB/i.test(type) ? "R" : "N";
 }
 
-/** A type that has one of AFFINITIES. */
+/** Returns a column type that has the given affinity. */
 export function typeOf(affinity: string): string {
   return TYPES[affinity]!;
 }
 
 /**
- * Has a column here come as far as its origin's? A node that has left the origin's type behind does to a value now what the
- * origin's migration will do to it. One that will come to that type must not have stored it under the type before.
- * @param origin the affinities that the column had at the origin, one after the other; empty if they are not known
- * @param here those that it had here. Where neither node's are the beginning of the other's (one began later, or was down
- *   between two migrations), it is enough to have had the origin's present one
+ * Returns true if a local column has gone through the same type changes as the origin's column. A node that is ahead of
+ * the origin can convert a value now, as the origin's migration will later. A node that is behind must not store the
+ * value under its older type.
+ *
+ * If neither history is a prefix of the other, because a node joined later or was offline between two migrations, it is
+ * enough that the local column has had the origin's current affinity.
+ * @param origin The column's affinities at the origin in chronological order, or an empty string if they are unknown.
+ * @param local The column's affinities on this node in chronological order.
  */
 export function hasFollowed(origin: string, here: string): boolean {
   if (here.startsWith(origin)) return true;

@@ -1,6 +1,7 @@
 /**
- * Adds AUTOINCREMENT to a table that is there. SQLite has no statement for it, and a rebuild would cost triggers, views and
- * foreign keys. The word changes nothing but how ids are given, so the table's text is edited in sqlite_schema.
+ * Adds AUTOINCREMENT to an existing table. SQLite has no statement for this, and a rebuild would disturb triggers,
+ * views and foreign keys. The keyword only affects how IDs are assigned, so the table's SQL is edited directly in
+ * sqlite_schema.
  */
 import type { Database, Row } from "../../core/database_interface.ts";
 import { openDatabase, transaction } from "../driver/connection.ts";
@@ -10,7 +11,7 @@ import { PREFIX, schemaVersion } from "./introspect.ts";
 
 const WORD = " AUTOINCREMENT";
 
-/** The text of CREATE TABLE with the word in it; undefined where the place for it is not found. */
+/** Inserts AUTOINCREMENT into a CREATE TABLE statement. Returns undefined if no valid position is found. */
 export function withAutoincrement(sql: string): string | undefined {
   const at = placeOf(sql);
   return at === undefined ? undefined : sql.slice(0, at) + WORD + sql.slice(at);
@@ -30,14 +31,17 @@ function placeOf(sql: string): number | undefined {
   if (key < 0) return undefined;
   const after = (place: number) => words[place]?.text;
   let last = key + 1;
-  // PRIMARY KEY (id): the word goes into the parenthesis
+  // In a table constraint such as PRIMARY KEY (id), the keyword goes inside the parentheses.
   if (after(last + 1) === "(") return after(last + 3) === ")" ? words[last + 2]!.end : undefined;
   if (after(last + 1) === "ASC") last++;
   if (after(last + 1) === "ON" && after(last + 2) === "CONFLICT") last += 3;
   return words[last]!.end;
 }
 
-/** What SQLite makes of a table's text, in a database of its own. Throws where it understands it only here. */
+/**
+ * Creates the table in an in-memory database and returns SQLite's description of it. Throws if the statement cannot run
+ * in an empty database.
+ */
 function describe(sql: string): { readonly columns: Row[]; readonly counts: boolean } {
   const db = openDatabase(":memory:");
   try {
@@ -54,23 +58,28 @@ function describe(sql: string): { readonly columns: Row[]; readonly counts: bool
 }
 
 /**
- * Does it, in one transaction, which `also` belongs to.
- * @param db may edit its schema
- * @returns false when the table's text is not understood: nothing has changed then
+ * Adds AUTOINCREMENT to a table in one transaction.
+ * @param db A connection that is allowed to write to sqlite_schema.
+ * @param beforeCommit Runs at the end of the same transaction.
+ * @returns False if the table's SQL cannot be edited safely. In that case the database is unchanged.
  */
 export function addAutoincrement(db: Database, table: string, sql: string, also: () => void): boolean {
   const edited = withAutoincrement(sql);
   if (edited === undefined || !isSameBut(sql, edited)) return false;
   transaction(db, "IMMEDIATE", () => {
     const now = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)?.[0];
-    if (now !== sql) throw new Error(`the table ${table} has just been changed`);
-    // SQLite makes sqlite_sequence with the first such table, and keeps it
+    if (now !== sql) {
+      throw new Error(
+        `Cannot add AUTOINCREMENT to table ${table}: its definition was changed concurrently. Try again.`,
+      );
+    }
+    // SQLite creates sqlite_sequence along with the first AUTOINCREMENT table, and never drops it.
     const first = id(`${PREFIX}first_sequence`);
     db.exec(`CREATE TABLE main.${first}(id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE main.${first}`);
     db.exec("PRAGMA writable_schema = ON");
     db.prepare("UPDATE main.sqlite_schema SET sql = ? WHERE type = 'table' AND name = ?").run(edited, table);
     db.exec(`PRAGMA main.schema_version = ${schemaVersion(db) + 1}`);
-    // reads the schema again, as every other connection does before its next statement
+    // Reload the schema. Other connections do so before their next statement.
     db.exec("PRAGMA writable_schema = RESET");
     db.prepare("DELETE FROM main.sqlite_sequence WHERE name = ?").run(table);
     db.prepare(`INSERT INTO main.sqlite_sequence(name, seq) SELECT ?, coalesce(max(rowid), 0) FROM main.${id(table)}`)
@@ -90,7 +99,7 @@ function isSameBut(sql: string, edited: string): boolean {
   }
 }
 
-/** What SQLite finds wrong with a database; "ok" as a rule. */
+/** Returns the first problem that an integrity check finds, or "ok". */
 export function integrityOf(db: Database): string {
   return String(db.prepare("PRAGMA main.integrity_check(1)").get()![0]);
 }

@@ -1,10 +1,10 @@
-/** What a database is like, for a bug report: nothing of its rows, and no text of its schema, which may hold values, too. */
+/** Describes a database for a bug report. It omits row data and schema SQL, which can also contain values. */
 import type { Database } from "../../core/database_interface.ts";
 import { journalMode } from "../driver/pragmas.ts";
 import { id } from "../driver/quote.ts";
 import { PREFIX, readSchema } from "./introspect.ts";
 
-/** Rows are counted up to here: more would take long */
+/** Counting stops at this many rows to keep the report fast. */
 const COUNTED = 1_000_000;
 
 export function describeDatabase(db: Database, rowidTables: boolean) {

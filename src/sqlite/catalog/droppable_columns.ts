@@ -1,16 +1,22 @@
-/** Tells which columns of a table an application may drop some day: see triggers.ts for what that costs. */
+/**
+ * Determines which columns an application could drop. The capture triggers need extra SQL for these columns; see
+ * changelog/triggers.ts.
+ */
 import { openDatabase, sqliteProblem } from "../driver/connection.ts";
 import { scan, withoutComments } from "./sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table } from "./introspect.ts";
 
-/** What a table's own text may need a column for, besides the column itself */
+/** Matches the clauses of a table definition that can refer to other columns. */
 const NEEDS_COLUMNS = /\b(check|as|unique|foreign)\b/;
 const FIRST_NAME = /^(?:"(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[^\s"`[(]*)/;
-/** By the text of CREATE TABLE: it is asked for whenever a schema has changed. */
+/** Results by CREATE TABLE statement. They are cached because they are needed after every schema change. */
 const known = new Map<string, ReadonlySet<string>>();
 
-/** All but those that the table's own constraints and generated columns need; an index or a trigger can be dropped first. */
+/**
+ * Returns all columns except those that the table's own constraints and generated columns need. Indexes and triggers
+ * are ignored, because the application can drop them first.
+ */
 export function droppableColumns(table: Table): ReadonlySet<string> {
   let columns = known.get(table.sql);
   if (columns === undefined) known.set(table.sql, columns = find(table));
@@ -25,7 +31,7 @@ function find(table: Table): ReadonlySet<string> {
   return new Set(isNeeded ? dropAll(table, columns) : columns);
 }
 
-/** Does a table's text perhaps need the column in another place than where it is declared? */
+/** Returns true if another column or constraint in the table definition may refer to the column. */
 function isNamedElsewhere(definitions: readonly string[], column: string): boolean {
   const names = [column, id(column).slice(1, -1)].map(fold);
   return definitions.some((text) =>
@@ -34,7 +40,7 @@ function isNamedElsewhere(definitions: readonly string[], column: string): boole
   );
 }
 
-/** The columns and constraints of CREATE TABLE, folded. */
+/** Splits a CREATE TABLE statement into its case-folded column and constraint definitions. */
 function definitionsOf(sql: string): string[] {
   const plain = fold(withoutComments(sql));
   const found: string[] = [];
@@ -46,7 +52,10 @@ function definitionsOf(sql: string): string[] {
   }
 }
 
-/** SQLite itself is asked, with an empty copy: a column may go once another one has gone whose CHECK or value needs it. */
+/**
+ * Returns the columns that SQLite can drop from an empty copy of the table. It makes several passes, because dropping
+ * one column can remove a CHECK or generated value that needed another.
+ */
 function dropAll(table: Table, columns: readonly string[]): string[] {
   const copy = openDatabase(":memory:");
   try {
@@ -59,9 +68,9 @@ function dropAll(table: Table, columns: readonly string[]): string[] {
         return true;
       }
     };
-    // the last column can't be dropped, but another may be added before
+    // A table's only column cannot be dropped, but the application could add another column first.
     const another = `ALTER TABLE ${id(table.name)} ADD COLUMN ${id(PREFIX)}`;
-    // only the application may have a function or collation that the text names
+    // The definition may use an application-defined function or collation. Treat every column as droppable.
     if (refuses(table.sql) || refuses(another)) return [...columns];
     const left = new Set(columns);
     for (let before = Infinity; left.size < before;) {

@@ -1,20 +1,23 @@
-/** Declared foreign keys, and the rows that refer to another one by them. */
+/** Reads foreign key declarations and finds the rows that reference given values. */
 import type { Database } from "../../core/database_interface.ts";
 import type { SqlValue } from "../../wire/change.ts";
 import { fold, id, LIMIT } from "../driver/quote.ts";
 import type { Table } from "./introspect.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
-/** Values that are looked for at once: SQLite takes 32,766 */
+/** The maximum number of values bound in one query. SQLite's limit is 32,766. */
 const LISTED = 30_000;
-/** The newest rows of a table, which are read where no index leads to those that are looked for */
+/** If no index covers the search, only this many of the table's newest rows are scanned. */
 const UNINDEXED_ROWS = 200_000;
 
 export interface ForeignKey {
-  /** folded names of the tables */
+  /** The case-folded names of the child table (`from`) and the parent table (`to`). */
   readonly from: string;
   readonly to: string;
-  /** folded names of the columns that refer, and of those that they refer to: none for the primary key */
+  /**
+   * The case-folded child columns and parent columns. `parents` is empty if the key implicitly references the primary
+   * key.
+   */
   readonly columns: readonly string[];
   readonly parents: readonly string[];
 }
@@ -33,7 +36,7 @@ export function readForeignKeys(db: Database): ForeignKey[] {
   }));
 }
 
-/** Does an index lead to the rows that have some values in these columns? */
+/** Returns true if SQLite can use an index to search the table by these columns. */
 export function hasIndexOver(db: Database, { name, columns }: Table, places: readonly number[]): boolean {
   const terms = places.map((place) => `t.${id(columns[place]!)}`).join(", ");
   const nothing = places.map(() => "0").join(", ");
@@ -44,16 +47,16 @@ export function hasIndexOver(db: Database, { name, columns }: Table, places: rea
 interface Wanted {
   readonly table: Table;
   readonly columns: readonly number[];
-  /** none of them NULL */
+  /** The tuples to search for. They must not contain NULL. */
   readonly values: readonly (readonly SqlValue[])[];
-  /** only rows that refer to nothing by these columns of this table */
+  /** If set, only rows that have no parent row in these columns of this table are returned. */
   readonly missing: { readonly table: Table; readonly columns: readonly number[] } | undefined;
-  /** otherwise only the newest rows are looked at */
+  /** If false, only the table's newest rows are scanned. */
   readonly isIndexed: boolean;
   readonly limit: number;
 }
 
-/** Rows that have one of these lists of values in these columns: the key of each, and those values. */
+/** Finds rows whose `columns` match one of the tuples in `values`. Returns each row's key and the matching tuple. */
 export function rowsWith(
   db: Database,
   { table, columns, values, missing, isIndexed, limit }: Wanted,

@@ -1,66 +1,70 @@
-/** Marmot's own tables in the replicated database, besides the change logs. */
+/** Defines the internal tables that Marmot keeps in the replicated database, other than the change logs. */
 import type { Database } from "../../core/database_interface.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "./introspect.ts";
 
 /**
- * Raised when an older Marmot could not read what this one writes. 3: the newest row of a
- * change log may be a bookmark, and triggers mark columns that are gone.
+ * The version of the internal storage format. Increase it when an older Marmot could not read what this version writes.
+ * Since version 3, the newest row of a change log may be a bookmark, and triggers log a marker for dropped columns.
  */
 export const FORMAT = 3;
 
 const TABLES: Record<string, string> = {
-  /** facts about this node: format, id, shards */
+  /** Key-value metadata about this node, such as the format version, node ID and shard count. */
   node: "(name TEXT PRIMARY KEY, value) WITHOUT ROWID",
-  /** cursor of each shard, and the identity of the message it stands at */
+  /** Each shard's cursor, and the identity of the message at that position. */
   cursors: "(shard INTEGER PRIMARY KEY, cursor INTEGER NOT NULL, digest TEXT, time INTEGER)",
-  /** last accepted message of each origin: the acceptance rule's memory */
+  /** The last accepted message from each origin, which the acceptance rule checks new messages against. */
   origins:
     "(shard INTEGER, origin TEXT, nonce TEXT, epoch INTEGER, number INTEGER, PRIMARY KEY (shard, origin)) WITHOUT ROWID",
-  /** accepted parts of batches whose last part has not come yet */
+  /** The accepted parts of batches whose last part has not arrived yet. */
   parts: "(id INTEGER PRIMARY KEY, shard INTEGER, origin TEXT, continues INTEGER, base INTEGER, frame BLOB)",
   /**
-   * accepted changes that wait for this node's schema, in order; `outlived` if their origin had a schema by then that was known
-   * here; `pending` are those of this node whose entries were there when they came back
+   * Parked changes: accepted changes that wait, in order, for a schema change on this node. `outlived` is set if their
+   * origin had since moved to a schema that is known here. `pending` marks this node's own changes whose log entries
+   * still existed when they were read back.
    */
   parked:
     "(id INTEGER PRIMARY KEY, table_name TEXT, origin TEXT, outlived INTEGER, changes INTEGER, reason TEXT, frame BLOB, pending INTEGER)",
-  /** every table this node ever had, with the shape that its change log has now, and the name its rows are hashed under */
+  /**
+   * Every table that this node has had, with its change log's current shape. Rows are hashed under the name in `home`.
+   */
   tables: "(name TEXT PRIMARY KEY, state TEXT, renamed_to TEXT, shape TEXT, home TEXT) WITHOUT ROWID",
   /**
-   * every column a captured table ever had; `fill` is what a migration here gave to most rows in it; entries up to `filled_to`
-   * were made before it was there; `affinities` those that it had, one after the other
+   * Every column that a captured table has had. `fill` is the value that a local migration gave to most rows. Entries
+   * up to `filled_to` were logged before the column existed. `affinities` lists the column's affinities in
+   * chronological order.
    */
   columns:
     "(table_name TEXT, name TEXT, renamed_to TEXT, fill, filled_to INTEGER, affinities TEXT, PRIMARY KEY (table_name, name)) WITHOUT ROWID",
-  /** of each table with AUTOINCREMENT the highest id ever seen, by folded name */
+  /** The highest ID ever seen in each AUTOINCREMENT table, by case-folded table name. */
   ids: "(name TEXT PRIMARY KEY, highest INTEGER) WITHOUT ROWID",
-  /** every fingerprint a captured table ever had, and the UNIQUE constraints that it had then */
+  /** Every fingerprint that a captured table has had, with the UNIQUE constraints at that time. */
   fingerprints:
     "(table_name TEXT, fingerprint TEXT, uniques TEXT, PRIMARY KEY (table_name, fingerprint)) WITHOUT ROWID",
   /**
-   * tables that were written to without triggers, and are to be compared with another node's; entries up to `logged` were
-   * made before the triggers were there again, and it was `emptied` if it had no rows then
+   * Capture gaps: tables that were written without triggers and must be compared with another node. Entries up to
+   * `logged` predate the reinstallation of the triggers. `emptied` is set if the table had no rows at that time.
    */
   gaps:
     "(table_name TEXT, shard INTEGER, id TEXT, logged INTEGER, emptied INTEGER, PRIMARY KEY (table_name, shard)) WITHOUT ROWID",
-  /** some rows of each table: see samples.ts */
+  /** Sample rows of each table. See metadata/row_samples.ts. */
   samples: "(table_name TEXT PRIMARY KEY, rows BLOB) WITHOUT ROWID",
-  /** changes that lost against later ones, which had not seen them: see conflicts.ts */
+  /** Changes that were overwritten by later concurrent changes. See metadata/conflicts.ts. */
   conflicts:
     "(id TEXT PRIMARY KEY, time INTEGER, table_name TEXT, kind TEXT, winner_node TEXT, loser_node TEXT, winner BLOB, loser BLOB, sent INTEGER)",
-  /** rows that other nodes changed, by transaction, while somebody wants to know: see arrivals.ts */
+  /** The change feed: rows changed by other nodes, grouped by transaction. See writer/change_feed_table.ts. */
   arrived: "(id INTEGER PRIMARY KEY, frame BLOB)",
-  /** what nodes have asked about their gaps, and the place of that in the stream */
+  /** The repair requests that nodes have published for their capture gaps, with their stream positions. */
   questions:
     "(shard INTEGER, origin TEXT, table_name TEXT, id TEXT, sequence INTEGER, PRIMARY KEY (shard, origin, table_name)) WITHOUT ROWID",
-  /** the last word on each row since a question; `uniques` are the UNIQUE values that it gave */
+  /** The last write to each row since a repair request. `uniques` holds the UNIQUE values that it wrote. */
   words:
     "(shard INTEGER, asker TEXT, table_name TEXT, row TEXT, origin TEXT, uniques TEXT, PRIMARY KEY (shard, asker, table_name, row)) WITHOUT ROWID",
 };
 
 export const OWN_TABLES: readonly string[] = Object.keys(TABLES).map((name) => PREFIX + name);
-/** A database has had these for as long as there are formats that can be opened. */
+/** The tables that exist in every supported format version. */
 export const CORE_TABLES = ["node", "cursors", "origins", "parts", "parked", "tables"].map((name) => PREFIX + name);
 
 export const NODE_TABLE = `"${PREFIX}node"`;
@@ -79,7 +83,7 @@ export const GAPS = `"${PREFIX}gaps"`;
 export const QUESTIONS = `"${PREFIX}questions"`;
 export const WORDS = `"${PREFIX}words"`;
 
-/** Columns that tables made by an older Marmot don't have. */
+/** Columns that are missing from tables created by older Marmot versions. */
 const ADDED: readonly (readonly [table: string, column: string, type: string])[] = [
   ["parked", "pending", "INTEGER"],
   ["tables", "home", "TEXT"],
@@ -88,7 +92,7 @@ const ADDED: readonly (readonly [table: string, column: string, type: string])[]
   ["fingerprints", "uniques", "TEXT"],
 ];
 
-/** Gives the tables that are there the columns of today. */
+/** Upgrades the existing internal tables by adding any missing columns. */
 export function addOwnColumns(db: Database): void {
   for (const [name, column, type] of ADDED) {
     const columns = db.prepare(`SELECT name FROM pragma_table_info('${PREFIX}${name}', 'main')`).all().flat();
@@ -97,7 +101,7 @@ export function addOwnColumns(db: Database): void {
   }
 }
 
-/** Makes what is missing; `own` are the folded names of the tables that are there. */
+/** Creates missing internal tables and columns. `existing` is keyed by the case-folded names of the existing tables. */
 export function createOwnTables(db: Database, own: ReadonlyMap<string, unknown>): void {
   addOwnColumns(db);
   for (const [name, columns] of Object.entries(TABLES)) {
@@ -121,35 +125,36 @@ export function writeFact(db: Database, name: string, value: string): void {
   );
 }
 
-/** Does this database belong to a node, or did it ever? */
+/** Returns true if the database belongs to a node or did in the past. */
 export function hasOwnTables(db: Database): boolean {
   return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}node`) !== undefined;
 }
 
-/** The application's objects as they were written; two texts differ when one of them was changed. */
+/** Returns the SQL of the application's schema objects as one string, for detecting schema changes. */
 export function textOfSchema(db: Database): string {
   const objects = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE name NOT GLOB ? ORDER BY name");
   return objects.all(`${PREFIX}*`).join("\n");
 }
 
-/** Fact: when a restore was tried last, and succeeded */
+/** Metadata key for the time of the last successful restore test. */
 export const RESTORED = "restored";
-/** Facts about restores of the cluster: see restores.ts */
+/** Metadata key for the cluster restores that started on this node. See metadata/restore_barriers.ts. */
 export const RESTORES = "restores";
+/** Metadata key for the local entries that predate cluster restores started on other nodes. */
 export const BEFORE_RESTORES = "before restores";
-/** … that began anywhere, and were passed: a copy knows them, too */
+/** Metadata key for the stream positions of all cluster restores applied here. Clones keep this value. */
 export const PASSED_RESTORES = "passed restores";
 
-/** What a clone must not have: it becomes a node of its own, and keeps only how the cluster is laid out. */
+/** Removes node-specific state from a clone so that it can become a new node. The cluster's layout is kept. */
 export function forgetIdentity(db: Database): void {
   const own = ["id", "lane", RESTORED, RESTORES, BEFORE_RESTORES].map((name) => `'${name}'`);
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${own.join(", ")})`);
-  // nobody asks the new node yet; one made by an older Marmot has no such table
+  // The new node has no change feed consumers yet. Databases from older Marmot versions lack this table.
   const isThere = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}arrived`) !== undefined;
   if (isThere) db.exec(`DELETE FROM ${ARRIVED}`);
 }
 
-/** Drops every trigger and table of Marmot. @returns their names */
+/** Drops all of Marmot's triggers and tables, and returns their names. */
 export function removeAll(db: Database): string[] {
   const mine = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
   const objects = db.prepare(

@@ -1,15 +1,18 @@
-/** Reads the parts of CREATE INDEX that no pragma tells: expressions and the WHERE of a partial index. */
+/** Scans schema SQL for details that no pragma reports, such as index expressions and partial index conditions. */
 
 export interface IndexParts {
-  /** the indexed terms as written, without ASC and DESC */
+  /** The indexed terms as written, without ASC or DESC. */
   readonly terms: readonly string[];
   readonly where: string | null;
 }
 
-/** AS and its parenthesis are looked for in so many characters */
+/** The number of characters searched for AS and its opening parenthesis. */
 const AS_CHARS = 40;
 
-/** @param text the text in sqlite_schema, which SQLite has parsed before */
+/**
+ * Extracts the terms and the WHERE clause of an index.
+ * @param text A CREATE INDEX statement from sqlite_schema, which is known to be valid.
+ */
 export function readIndexSql(text: string): IndexParts {
   const sql = withoutComments(text);
   const open = scan(sql, 0, (char) => char === "(");
@@ -23,7 +26,7 @@ export function readIndexSql(text: string): IndexParts {
   }
 }
 
-/** The expressions of a table's generated columns, as written in CREATE TABLE. */
+/** Returns the expressions of a table's generated columns, as written in its CREATE TABLE statement. */
 export function generatedExpressions(sql: string): string[] {
   const found: string[] = [];
   for (let i = 0; i < sql.length;) {
@@ -38,7 +41,7 @@ export function generatedExpressions(sql: string): string[] {
   return found;
 }
 
-/** A comment at the end of a text would hide what is put behind it. */
+/** Replaces each comment with a space. A trailing comment would otherwise swallow any SQL that is appended. */
 export function withoutComments(sql: string): string {
   let plain = "";
   for (let i = 0; i < sql.length;) {
@@ -55,8 +58,8 @@ function readWhere(rest: string): string | null {
 }
 
 /**
- * Position of the first character outside quotes, comments and parentheses that `wanted` accepts, from `start` on.
- * Throws when there is none.
+ * Returns the position of the first character at or after `start` that satisfies `matches` and is outside quotes,
+ * comments and parentheses. Throws if there is none.
  */
 export function scan(sql: string, start: number, wanted: (char: string) => boolean): number {
   let depth = 0;
@@ -73,12 +76,12 @@ export function scan(sql: string, start: number, wanted: (char: string) => boole
       depth--;
     }
   }
-  throw new Error(`Cannot read SQL: unexpected end of ${sql}`);
+  throw new Error(`Cannot parse SQL: unexpected end of input in ${sql}`);
 }
 
 const CLOSING: Record<string, string> = { "'": "'", '"': '"', "`": "`", "[": "]" };
 
-/** The position after the quoted thing or comment that begins at `i`; `i` if none does. */
+/** Returns the position after the quoted token or comment that starts at `i`, or `i` if none starts there. */
 export function skipQuoted(sql: string, i: number): number {
   if (sql.startsWith("--", i)) return endOf(sql, "\n", i);
   if (sql.startsWith("/*", i)) return endOf(sql, "*/", i + 2);

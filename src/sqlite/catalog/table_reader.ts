@@ -1,32 +1,35 @@
-/** Reads a table from its beginning, or a piece of it by its key, some rows at a time. */
+/** Reads a table's rows in batches, either in full or by key range, and looks up single rows by key. */
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
 import { bytesOf, type SqlValue } from "../../wire/change.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import type { Table } from "./introspect.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
-/** Rows read at first; then as many as have about so many bytes: one alone may have megabytes */
+/** The size of the first batch. Later batches aim for TARGET_BATCH_BYTES, because one row can be several megabytes. */
 const FIRST_ROWS = 20;
 const READ_BYTES = 1024 * 1024;
 
-/** A piece of a table, in the order of its key, which is the same on all nodes. */
+/** A range of rows in primary key order, which is the same on all nodes. */
 export interface KeyRange {
-  /** the piece begins behind this key; undefined: at the table's first row */
+  /** The exclusive lower bound, or undefined to start at the first row. */
   readonly after: readonly SqlValue[] | undefined;
-  /** the last key that belongs to it; undefined: all that follow do */
+  /** The inclusive upper bound, or undefined to continue to the last row. */
   readonly upTo: readonly SqlValue[] | undefined;
 }
 
 export class TableReader {
   private readonly all: string;
-  /** the first rows, and those behind a rowid: with both in one condition, SQLite would read the table from its start each time */
+  /**
+   * Separate statements for the first and later batches. A combined condition would make SQLite scan from the start of
+   * the table every time.
+   */
   private readonly byRowid: { readonly first: Statement; readonly next: Statement } | undefined;
   private rows = FIRST_ROWS;
-  /** of the last row that was read: its rowid, or its key where it has none */
+  /** The position of the last row read: its rowid, or its key when reading in key order. */
   private rowid: bigint | undefined;
   private key: readonly SqlValue[] | undefined;
 
-  /** @param range all of the table when left out, and then in any order */
+  /** @param range If omitted, the whole table is read in an unspecified order. */
   constructor(
     private readonly db: Database,
     readonly table: Table,
@@ -42,7 +45,7 @@ export class TableReader {
     this.byRowid = { first: select(""), next: select(`WHERE ${rowid} > ?`) };
   }
 
-  /** The next rows, `limit` at most, by the table's columns; none at the end. */
+  /** Returns up to `limit` more rows with values in table column order, or an empty array at the end. */
   next(limit: number): SqlValue[][] {
     if (this.byRowid === undefined) return this.afterKey(limit);
     const count = Math.min(limit, this.rows);
@@ -71,7 +74,9 @@ export class TableReader {
     return rows;
   }
 
-  /** One at a time: of rows of 30 MB each, twenty would take a gigabyte. */
+  /**
+   * Yields the rows after `key` one at a time, because a batch of twenty 30 MB rows would need a gigabyte of memory.
+   */
   private *rowsBehind(key: readonly SqlValue[] | undefined, limit: number): Generator<SqlValue[]> {
     const { db, table, encoding, range } = this;
     const end = range?.upTo && behind(table, range.upTo, encoding);
@@ -90,7 +95,7 @@ export class TableReader {
   }
 }
 
-/** The key that stands `count` rows behind another one, or the table's beginning; undefined if there are fewer. */
+/** Returns the key `count` rows past `after` or the start of the table, or undefined if there are too few rows. */
 export function keyBehind(
   db: Database,
   table: Table,
@@ -122,8 +127,9 @@ function from(table: Table, { sql }: Condition): string {
 }
 
 /**
- * The rows behind a key, or all, as conditions that follow each other in the key's order. Each is a range of its index: with NULL in
- * the key no single one would be, and SQLite would read the table from its start each time.
+ * Returns conditions that together select the rows after `key`, or all rows, in key order. Each condition is an index
+ * range. If the key contains NULL, no single condition is, and SQLite would scan from the start of the table every
+ * time.
  */
 function rangesBehind(table: Table, key: readonly SqlValue[] | undefined, encoding: TextEncoding): Condition[] {
   if (key === undefined) return [{ sql: "", values: [] }];
@@ -134,7 +140,7 @@ function rangesBehind(table: Table, key: readonly SqlValue[] | undefined, encodi
     const same = terms.slice(0, i).map((other, at) =>
       key[at] === null ? `${other} IS NULL` : `${other} = ${marks[at]}`
     );
-    // IS NOT NULL is no range to SQLite
+    // SQLite does not use IS NOT NULL as an index range.
     const least = table.affinities[table.keyIndexes[i]!] === "T" ? "''" : "-9e999";
     const isGreater = key[i] === null ? `${term} >= ${least}` : `${term} > ${marks[i]}`;
     const bound = key.slice(0, i + 1).filter((value) => value !== null).map((value) => toDriver(value, encoding));
@@ -143,13 +149,13 @@ function rangesBehind(table: Table, key: readonly SqlValue[] | undefined, encodi
   return ranges.reverse();
 }
 
-/** Whether a row stands behind a key: a condition that may be NULL for a row that has NULL in its own, which comes first. */
+/** Returns a condition that is true for rows after `key`. It may be NULL for an earlier row whose key contains NULL. */
 function behind(table: Table, key: readonly SqlValue[], encoding: TextEncoding): Condition {
   const terms = keyTerms(table);
   const marks = key.map((value) => placeholder(value, encoding));
   const bound = key.map((value) => toDriver(value, encoding));
   if (!key.includes(null)) return { sql: `(${terms.join(", ")}) > (${marks.join(", ")})`, values: bound };
-  // nothing is greater than NULL to SQLite, but for its order
+  // NULL sorts first, but `> NULL` is never true.
   const cases = terms.map((term, i) => {
     const same = terms.slice(0, i).map((other, at) => `${other} IS ${marks[at]}`);
     const isGreater = key[i] === null ? `${term} IS NOT NULL AND ${marks[i]} IS NULL` : `${term} > ${marks[i]}`;
@@ -158,13 +164,13 @@ function behind(table: Table, key: readonly SqlValue[], encoding: TextEncoding):
   return { sql: `(${cases.join(" OR ")})`, values: terms.flatMap((_, i) => bound.slice(0, i + 1)) };
 }
 
-/** Finds rows by their key. */
+/** Looks up rows by primary key. */
 export class RowFinder {
   private readonly statements = new Map<string, Statement>();
 
   constructor(private readonly db: Database, readonly table: Table, private readonly encoding: TextEncoding) {}
 
-  /** The row by the table's columns; undefined if there is none. */
+  /** Returns the row's values in table column order, or undefined if the row does not exist. */
   read(key: readonly SqlValue[]): SqlValue[] | undefined {
     const { name, columns, key: names, keyCollates } = this.table;
     const marks = key.map((value) => placeholder(value, this.encoding));

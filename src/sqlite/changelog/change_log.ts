@@ -1,4 +1,4 @@
-/** Reads and clears one table's change log. */
+/** Reads a table's change log and deletes its entries once they are acknowledged. */
 import { bytesOf, type Change, type Op, OP_DELETE, OP_INSERT, type TableShape } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
@@ -11,34 +11,43 @@ import type { StreamedBlobs } from "./streamed_blobs.ts";
 import { logName, tableOfLog, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 
-/** Entries read at once: few at first, fewer where the last ones were large, then as many as hold about that many bytes */
+/**
+ * Entries are read in chunks. The first chunk has at most this many rows, and fewer if recent entries were large. Later
+ * chunks grow until they reach MAX_CHUNK_ROWS or about TARGET_CHUNK_BYTES.
+ */
 const FIRST_CHUNK_ROWS = 16;
 const CHUNK_ROWS = 512;
 const CHUNK_BYTES = 512 * 1024;
-/** Runs of fewer neighbours than this, on average, are deleted by one list rather than one by one. */
+/**
+ * If runs of consecutive entries are shorter than this on average, one list is deleted instead of one range per run.
+ */
 const LEAST_RUN = 4;
-/** Stamps are compared by a sum, without their lowest bits, so that it holds that of so many. */
+/** Stamps are compared by their sum. Discarding this many low bits lets MAX_SUMMED_STAMPS add up without overflow. */
 const STAMP_SHIFT = 20n;
 const SUMMED = 2 ** 19;
-/** How many entries back the insert of a row is looked for */
+/** The number of preceding entries that are searched for a row's insert. */
 const INSERTED_BEFORE = 1_000;
-/** Entries that are no further apart are looked up together. */
+/** Entries whose sequence numbers are at most this far apart are fetched with one range query. */
 const NEAR = 16;
 
 export interface LogShape extends TableShape {
   readonly collations: readonly string[];
-  /** index of a column → the last of the entries that were made before the table had it */
+  /** Maps the index of an added column to the last entry that was logged before the column existed. */
   readonly filled: ReadonlyMap<number, number>;
-  /** the key may hold NULL: rows that share one are one row in the cluster */
+  /** True if the key can contain NULL. Rows that share such a key are replicated as a single row. */
   readonly nullableKey: boolean;
 }
 
 /**
- * Numbers of entries only grow: SQLite gives a new one the highest that is there plus one, so the newest entry stays when
- * it is acknowledged, emptied, until there is a newer one. It is a bookmark then, and no entry: its op is 0.
+ * An SQL condition that excludes bookmarks from a change log query.
+ *
+ * Sequence numbers must never decrease, but SQLite assigns the highest existing number plus one. When the newest entry
+ * is acknowledged, it is therefore replaced by a bookmark: an empty row with the same number and `op` 0, which remains
+ * until a newer entry exists.
  */
 export const IS_ENTRY = "op > 0";
 
+/** The change log of one table. Each entry has a sequence number (`seq`) and a random `stamp` that identifies it. */
 export class ChangeLog {
   private readonly entries: EntryReader;
   private readonly highestSeq: Statement;
@@ -54,10 +63,10 @@ export class ChangeLog {
   private readonly deleteListed: Statement;
   private readonly addBookmark: Statement;
   private readonly removeBookmark: Statement;
-  /** entries up to here were made before the table had all of its columns */
+  /** Entries up to this sequence number were logged before the table had all of its current columns. */
   private readonly filledTo: number;
   private firstChunk = FIRST_CHUNK_ROWS;
-  /** the newest entry that was deleted here */
+  /** The highest sequence number that this instance has deleted. */
   private bookmark = 0;
 
   constructor(db: Database, readonly shape: LogShape, encoding: TextEncoding, private readonly blobs?: StreamedBlobs) {
@@ -90,9 +99,9 @@ export class ChangeLog {
   }
 
   /**
-   * Entries with `after` < seq ≤ `to`, at most `limit`, in order. Read in chunks of bounded size, and no statement is
-   * left open when the reader stops early: that would hold the connection in an old snapshot.
-   * @param around called for each snapshot: a chunk is one
+   * Yields up to `limit` entries with `after` < seq ≤ `to`, in order. Entries are read in bounded chunks, so no
+   * statement stays open if the caller stops early. An open statement would hold the connection in an old snapshot.
+   * @param runRead Wraps each read. Every chunk is read in a separate snapshot.
    */
   *read(
     after: number,
@@ -108,7 +117,7 @@ export class ChangeLog {
       let bytes = 0;
       for (const { values } of entries) bytes += bytesOf(values);
       const fitting = Math.max(1, Math.floor(CHUNK_BYTES * entries.length / (bytes + 1)));
-      // of large rows a reader takes one, which fills its frame, and comes again
+      // With large rows, the caller fills a frame with one entry and calls again, so reading ahead would be wasted.
       this.firstChunk = Math.min(FIRST_CHUNK_ROWS, fitting);
       for (const entry of entries) {
         this.blobs?.fill(entry, this, around);
@@ -122,9 +131,9 @@ export class ChangeLog {
   }
 
   /**
-   * May the rows of these entries be others than the entries say, although nothing newer is pending about them? An entry that
-   * is older than a column was given its value since, and others may have said another one; and rows that share a key with
-   * NULL in it are made one.
+   * Returns true if the rows may differ from these entries even though no newer entry is pending for them. This happens
+   * in two cases. An entry that predates a column was backfilled, and another node may have written a different value.
+   * Rows that share a key containing NULL are merged into one.
    */
   mayDiffer(seqs: readonly number[]): boolean {
     const lowest = seqs.reduce((a, b) => Math.min(a, b), Infinity);
@@ -134,46 +143,48 @@ export class ChangeLog {
     return this.nullKeys.get(BigInt(lowest), BigInt(highest)) !== undefined;
   }
 
-  /** What the entry says has been done; undefined when there is no such entry. */
+  /** Returns the entry's operation, or undefined if the entry does not exist. */
   opOf(seq: number): Op | undefined {
     const row = this.op.get(BigInt(seq));
     return row === undefined ? undefined : Number(row[0]) as Op;
   }
 
-  /** Was the entry's row inserted shortly before it? Applications often change a new row at once. */
+  /**
+   * Returns true if the entry's row was inserted shortly before it. Applications often update a new row immediately.
+   */
   hasInserted(seq: number): boolean {
     return this.inserted.get(BigInt(seq)) !== undefined;
   }
 
-  /** Indexes of the columns that the table did not have yet when the entry was made. */
+  /** Returns the indexes of the columns that were added after the entry was logged. */
   madeWithout(seq: number): number[] {
     return [...this.shape.filled].filter(([, to]) => seq <= to).map(([column]) => column);
   }
 
-  /** The newest number that was given; 0 when there was none. */
+  /** Returns the highest sequence number assigned so far, or 0 if the log has never had an entry. */
   highest(): number {
     return Number(this.highestSeq.get()![0] ?? 0);
   }
 
-  /** The oldest entry that is pending; undefined when none is. */
+  /** Returns the sequence number of the oldest pending entry, or undefined if there is none. */
   lowest(): number | undefined {
     const row = this.oldest.get();
     return row === undefined ? undefined : Number(row[0]);
   }
 
-  /** how many entries there are; not more than `limit` are counted */
+  /** Counts the pending entries, stopping at `limit`. */
   count(limit: number): number {
     return Number(this.some.get(BigInt(limit))![0]);
   }
 
-  /** undefined when there is no such entry */
+  /** Returns the entry's stamp, or undefined if the entry does not exist. */
   stampOf(seq: number): bigint | undefined {
     return this.stamp.get(BigInt(seq))?.[0] as bigint | undefined;
   }
 
   /**
-   * Those of the entries that are pending here. A number alone tells nothing, since files go back in time: the stamp must be
-   * the same.
+   * Returns the sequence numbers in `seqs` whose entries are still pending. The stamp must match too, because a
+   * database file that was restored from an older copy reuses sequence numbers.
    */
   find(seqs: readonly number[], stamps: readonly bigint[]): readonly number[] {
     if (this.hasAll(seqs, stamps)) return seqs;
@@ -185,8 +196,8 @@ export class ChangeLog {
   }
 
   /**
-   * Are neighbours, in their order, all pending here? It takes a fifth of the time that reading them does. Stamps are random:
-   * others have the same sum once in 10^13 times.
+   * Returns true if `seqs` is a consecutive ascending run and all of its entries are pending. Comparing the sum of the
+   * stamps takes a fifth of the time of reading them. Stamps are random, so the chance of a false match is 1 in 10^13.
    */
   private hasAll(seqs: readonly number[], stamps: readonly bigint[]): boolean {
     const [first, last] = [seqs[0], seqs.at(-1)];
@@ -199,7 +210,7 @@ export class ChangeLog {
     return sum === expected;
   }
 
-  /** Deletes entries that were acknowledged; neighbours go in one statement. */
+  /** Deletes acknowledged entries, using one statement per consecutive run, and leaves a bookmark if necessary. */
   delete(seqs: readonly number[]): void {
     const sorted = seqs.toSorted((a, b) => a - b);
     const newest = sorted.at(-1);
@@ -219,7 +230,7 @@ export class ChangeLog {
   }
 }
 
-/** First and last of the numbers that follow each other, at most so far apart, of sorted ones. */
+/** Groups sorted numbers into [first, last] ranges in which adjacent numbers differ by at most `maxGap`. */
 function runsOf(seqs: readonly number[], apart = 1): [number, number][] {
   const runs: [number, number][] = [];
   for (const seq of seqs) {
@@ -230,12 +241,13 @@ function runsOf(seqs: readonly number[], apart = 1): [number, number][] {
   return runs;
 }
 
-/** terms of one compound SELECT; SQLite's own limit is 500 */
+/** The maximum number of terms in one compound SELECT. SQLite's limit is 500. */
 const COMPOUND_TERMS = 200;
 
 /**
- * Queries that tell the highest seq of many logs at once, as rows [index into names, seq or NULL].
- * @param tables key to give back, and table name
+ * Prepares queries that read the highest sequence number of many change logs at once. Each result row is [index into
+ * `names`, seq or NULL].
+ * @param tables Pairs of the name to return in `names` and the table name.
  */
 export function headQueries(
   db: Database,
@@ -252,7 +264,7 @@ export function headQueries(
   return queries;
 }
 
-/** Tables that have a change log, dropped ones included. */
+/** Lists the tables that have a change log, including tables that have been dropped. */
 export function loggedTables(db: Database): string[] {
   const names = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(([name]) =>
     String(name)
@@ -260,7 +272,7 @@ export function loggedTables(db: Database): string[] {
   return names.map(tableOfLog).filter((table) => table !== undefined);
 }
 
-/** Entries that have not come back through the stream, for each table that has some. */
+/** Counts the entries that have not yet been read back from the stream. Tables without such entries are omitted. */
 export function countPending(db: Database): { table: string; entries: number }[] {
   return loggedTables(db).map((table) => {
     const count = db.prepare(`SELECT count(*) FROM ${id(logName(table))} WHERE ${IS_ENTRY}`);
@@ -268,15 +280,19 @@ export function countPending(db: Database): { table: string; entries: number }[]
   }).filter(({ entries }) => entries > 0);
 }
 
-/** The entries that all change logs had at one moment, by where each log ended. */
+/** Identifies the entries that were pending at one point in time by the end of each change log. */
 export interface PendingMarks {
-  /** of the schema in which the tables have these names */
+  /** The schema version to which the table names refer. */
   version: number;
-  /** table → its newest entry, of those that had some */
+  /** Maps each table that had pending entries to its newest sequence number. */
   ends: ReadonlyMap<string, bigint>;
 }
 
-/** @param version of the schema where `stillPending` will look, if that is another file */
+/**
+ * Records the current end of every change log.
+ * @param version The schema version of the database that `countTablesStillPending` will check, if that is a different
+ * file.
+ */
 export function pendingMarks(db: Database, version: number = schemaVersion(db)): PendingMarks {
   const ends = new Map<string, bigint>();
   for (const table of loggedTables(db)) {
@@ -288,10 +304,12 @@ export function pendingMarks(db: Database, version: number = schemaVersion(db)):
 }
 
 /**
- * How many tables still hold one of the marked entries. The ends of a log tell, however long it is: numbers only grow, so
- * whatever is not above the mark was there. Two things move a mark to the end that the log has now, which takes in a few newer
- * entries and misses none: another schema, since tables may have taken each other's names, and a file that was put back, where
- * numbers are given a second time.
+ * Counts the tables that still contain a marked entry, and updates `marks`. Sequence numbers only increase, so it is
+ * enough to compare the first entry of each log with its mark.
+ *
+ * A mark is moved to the current end of its log in two cases: after a schema change, because tables may have swapped
+ * names, and after the file was restored from an older copy, because sequence numbers are then reused. A moved mark may
+ * include a few newer entries, but it never misses one.
  */
 export function stillPending(db: Database, marks: PendingMarks): number {
   return transaction(db, "DEFERRED", () => {
@@ -312,6 +330,7 @@ export function stillPending(db: Database, marks: PendingMarks): number {
   });
 }
 
+/** Empties every change log and clears the record of which entries were backfilled. */
 export function dropEntries(db: Database): void {
   for (const table of loggedTables(db)) db.exec(`DELETE FROM ${id(logName(table))}`);
   db.exec(`UPDATE ${COLUMNS} SET filled_to = NULL`);

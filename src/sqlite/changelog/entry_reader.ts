@@ -1,7 +1,9 @@
 /**
- * Reads the entries of a change log to the byte. Text as bytes costs a third of all that capture does on Deno (1 µs a
- * value), so it is read as the driver's string, beside its length in bytes. A string that has not that length in UTF-8 was
- * cut at a NUL, and one that holds U+FFFD was perhaps no UTF-8: such an entry is read again as bytes.
+ * Reads change log entries, preserving the exact bytes of every value.
+ *
+ * On Deno, reading text as bytes costs 1 µs per value, a third of all capture work. Text is therefore read as a driver
+ * string together with its length in bytes. A string whose UTF-8 length differs was truncated at a NUL, and a string
+ * that contains U+FFFD may not have been valid UTF-8. In both cases the entry is read again as bytes.
  */
 import { type Op, SqlText, type SqlValue } from "../../wire/change.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
@@ -9,18 +11,18 @@ import { LazyStatement } from "../driver/lazy_statement.ts";
 import { LIMIT } from "../driver/quote.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 
-/** result columns before the values: seq, op, stamp */
+/** The index of the first value in a result row, after seq, op and stamp. */
 const FIRST_VALUE = 3;
-/** Texts up to this many characters are copied into a pool here, longer ones by the encoder */
+/** ASCII strings up to this length are copied into a shared buffer. Longer strings go through TextEncoder. */
 const SHORT_TEXT = 64;
 const POOL_BYTES = 16 * 1024;
-/** A result has 2,000 columns at most, and each text takes two */
+/** Wider tables are read as bytes, because a result has at most 2,000 columns and each string needs two. */
 const STRING_COLUMNS = 900;
 const NOT_UTF8 = "\ufffd";
 
 const encoder = new TextEncoder();
 
-/** An entry as it stands in the log, with a value for each column. */
+/** An entry as stored in the change log, with a value for every column. */
 export interface StoredEntry {
   readonly seq: number;
   readonly op: Op;
@@ -28,24 +30,24 @@ export interface StoredEntry {
   readonly values: SqlValue[];
 }
 
-/** Takes a read snapshot, and gives back what it gave. */
+/** Runs a function that reads in one database snapshot, and returns its result. */
 export type AroundSnapshot = <T>(snapshot: () => T) => T;
 
 export class EntryReader {
   private readonly asBytes: Statement;
   private asStrings: Statement;
-  /** columns in which text was seen, and so have their length in the result */
+  /** The columns in which text has been seen. The query must also select their byte lengths. */
   private readonly texts = new Set<number>();
-  /** how many of them have it in the statement as it is */
+  /** The number of text columns whose length the current `asStrings` statement selects. */
   private withLength = 0;
-  /** for each column the place of its length in the result, 0 if it has none */
+  /** For each column, the index of its length in the result row, or 0 if the length is not selected. */
   private lengthAt: readonly number[] = [];
   private pool = new Uint8Array(POOL_BYTES);
   private poolAt = 0;
 
   /**
-   * @param log SQL for the change log
-   * @param columns SQL for its value columns
+   * @param log The quoted name of the change log table.
+   * @param columns SQL expressions for its value columns.
    */
   constructor(
     private readonly db: Database,
@@ -58,8 +60,8 @@ export class EntryReader {
   }
 
   /**
-   * Entries with `after` < seq ≤ `to`, in order, the first `limit` of them.
-   * @param around called for what is one read snapshot
+   * Returns the first `limit` entries with `after` < seq ≤ `to`, in order.
+   * @param runRead Wraps each query of the range.
    */
   read(after: number, to: number, limit: number, around: AroundSnapshot): StoredEntry[] {
     const range = [BigInt(after), BigInt(to), BigInt(limit)] as const;
@@ -67,7 +69,7 @@ export class EntryReader {
     const isWide = this.columns.length > STRING_COLUMNS;
     if (isWide || this.encoding !== "UTF-8") return rowsOf(this.asBytes).map((row) => this.exact(row));
     for (;;) {
-      // also after a read that a lock ended when it had just seen the first text of a column
+      // Checked before the query, because a lock may have interrupted an earlier read that found a new text column.
       if (this.texts.size > this.withLength) this.asStrings = this.compile();
       const entries = rowsOf(this.asStrings).map((row) => this.quick(row));
       if (this.texts.size === this.withLength) return entries;
@@ -116,13 +118,13 @@ export class EntryReader {
     return entryOf(row, readExact(row, FIRST_VALUE, this.columns.length, this.encoding));
   }
 
-  /** @returns undefined when the string is not what is stored */
+  /** Encodes a string as UTF-8. Returns undefined if the result may differ from the stored bytes. */
   private bytesOf(text: string, length: number): Uint8Array | undefined {
     if (text.length <= SHORT_TEXT && text.length === length) {
       const ascii = this.asciiOf(text);
       if (ascii !== undefined) return ascii;
     }
-    // Bun doesn't cut at a NUL; with as many statements on both, a simulated history is the same on both
+    // Bun does not truncate at a NUL. It rereads anyway, so that simulations run the same statements on both runtimes.
     if (text.includes(NOT_UTF8) || text.includes("\0") || !text.isWellFormed()) return undefined;
     const bytes = encoder.encode(text);
     return bytes.length === length ? bytes : undefined;

@@ -1,4 +1,4 @@
-/** Writes entries into a change log, as Marmot's triggers do: for rows that were written past them. */
+/** Appends change log entries for rows that were written without firing the capture triggers. */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { id } from "../driver/quote.ts";
@@ -11,7 +11,7 @@ export class EntryWriter {
 
   constructor(private readonly db: Database, private readonly table: Table, private readonly encoding: TextEncoding) {}
 
-  /** @param values of all columns, and of a delete those of the key */
+  /** Appends one entry. `values` holds the key for a delete, and all columns otherwise. */
   add({ op, values }: Pick<Change, "op" | "values">): void {
     const { columns, key } = this.table;
     const marks = values.map((value: SqlValue) => placeholder(value, this.encoding));

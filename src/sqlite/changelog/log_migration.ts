@@ -1,4 +1,4 @@
-/** Keeps change logs, and the entries in them, in step with their tables while the schema changes. */
+/** Migrates change logs and their pending entries when the schema of their tables changes. */
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
@@ -6,22 +6,22 @@ import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, PREFIX, type Table } from "../catalog/introspect.ts";
 import { GONE, logName, valueColumn } from "./triggers.ts";
 
-/** [column then, column now] */
-export type ColumnRename = readonly [then: string, now: string];
+/** The old and new name of a column or table. */
+export type ColumnRename = readonly [oldName: string, newName: string];
 
-/** Names that no log and no column of one has */
+/** Temporary names that cannot collide with a change log or one of its columns. */
 const MOVING = `${PREFIX}moving_`;
 const COPY = "marmot_log_copy";
 
-/** A key's column of a row `t`, which compares as the key does. */
+/** Returns SQL for a key column of the row aliased `t`, with the primary key's collation. */
 function keyTerm({ key, collations }: Table, column: string): string {
   return `t.${id(column)}${knownCollate(collations[key.indexOf(column)] ?? "BINARY")}`;
 }
 
 /**
- * Which columns were dropped and added again? ALTER TABLE adds a column behind all others, so one that has another place
- * among those that were there is no longer the same.
- * @param had in the order of then, with the names of now
+ * Finds columns that were dropped and added again. ALTER TABLE appends new columns, so a column whose order relative to
+ * the other existing columns has changed must have been recreated.
+ * @param previous The earlier columns in their earlier order, under their current names.
  */
 export function renewedColumns(had: readonly string[], columns: readonly string[]): string[] {
   const places = had.map(fold);
@@ -34,6 +34,7 @@ export function renewedColumns(had: readonly string[], columns: readonly string[
   });
 }
 
+/** Renames, alters and repairs change logs. Methods take the name of the logged table, not the name of its log. */
 export class LogUpkeep {
   constructor(private readonly db: Database) {}
 
@@ -46,7 +47,7 @@ export class LogUpkeep {
     return this.db.prepare(`SELECT 1 FROM ${id(logName(table))} WHERE op > 0 LIMIT 1`).get() === undefined;
   }
 
-  /** The newest number that was given; 0 when there was none. */
+  /** Returns the highest sequence number assigned so far, or 0 if the log has never had an entry. */
   highest(table: string): number {
     return Number(this.db.prepare(`SELECT max(seq) FROM ${id(logName(table))}`).get()![0] ?? 0);
   }
@@ -55,23 +56,24 @@ export class LogUpkeep {
     this.db.exec(`DROP TABLE ${id(logName(table))}`);
   }
 
-  /** Gives logs other names, all at once: tables may have taken each other's. */
+  /** Renames change logs through temporary names, because tables may have swapped names. */
   rename(tables: readonly ColumnRename[]): void {
     tables.forEach(([then], i) => this.renameTo(logName(then), `${MOVING}${i}`));
     tables.forEach(([, now], i) => this.renameTo(`${MOVING}${i}`, logName(now)));
   }
 
-  /** As `rename`, for the columns of one log. */
+  /** Renames the columns of one change log through temporary names, because columns may have swapped names. */
   renameColumns(table: string, columns: readonly ColumnRename[]): void {
     columns.forEach(([then], i) => this.renameColumn(table, valueColumn(then), `${MOVING}${i}`));
     columns.forEach(([, now], i) => this.renameColumn(table, `${MOVING}${i}`, valueColumn(now)));
   }
 
   /**
-   * Brings a log's columns to those of a table; entries get a new column's value from the row itself.
-   * @param keyThen the key as the entries have it
-   * @param of the table whose log it is
-   * @returns the columns that are new
+   * Adds and drops change log columns to match `table`. Existing entries are backfilled from the current row, or with
+   * the column's default if the row no longer exists.
+   * @param previousKey The primary key under which the entries were logged.
+   * @param loggedTable The table whose change log is altered.
+   * @returns The columns that were added.
    */
   fitColumns(table: Table, keyThen: readonly string[], of: string = table.name): string[] {
     const log = id(logName(of));
@@ -105,7 +107,7 @@ export class LogUpkeep {
     return places.map((place) => table.columns[place]!);
   }
 
-  /** Those of a table's columns that an entry after `since` was made without: see GONE. */
+  /** Returns the columns that did not exist when some entry after `since` was logged. See DROPPED_COLUMN_MARKER. */
   columnsGone(table: string, columns: readonly string[], since: number): string[] {
     if (this.isEmpty(table)) return [];
     const logged = new Set(this.columns(table).map(fold));
@@ -119,7 +121,10 @@ export class LogUpkeep {
     for (const column of columns) this.dropColumn(table, valueColumn(column));
   }
 
-  /** Entries that can't tell their row, since their table has another key now. @returns how many there were */
+  /**
+   * Deletes entries that no longer identify a row because the primary key has changed.
+   * @returns The number of deleted entries.
+   */
   dropKeyless(table: Table, added: readonly string[]): number {
     const missing = table.key.filter((column) => added.includes(column));
     if (missing.length === 0) return 0;
@@ -127,7 +132,7 @@ export class LogUpkeep {
     return this.db.prepare(`DELETE FROM ${id(logName(table.name))} WHERE op > 0 AND (${isNull})`).run();
   }
 
-  /** What was logged under another name, after `since`, goes on in this table's log; the other log is dropped. */
+  /** Appends the entries after `since` in the change log of `from` to the log of `table`, and drops the old log. */
   takeOver(table: Table, from: string, since: number): void {
     this.dropColumns(from, this.columnsGone(from, table.columns, since));
     this.fitColumns(table, table.key, from);
@@ -141,11 +146,14 @@ export class LogUpkeep {
   }
 
   /**
-   * A trigger that was newer than ours wrote to rows before we saw them, so entries after `since` may hold old images, in
-   * the wrong order. What they are about is logged again from the rows themselves; not where the last entry says what its
-   * row is: it may be published already, and would be newer than it should be if it were so again. Where UNIQUE values
-   * displace rows, an old image in front of it may have displaced one at a replica: there all of them count, and the rows
-   * that hold such a value now.
+   * Logs the current state of the rows affected by entries after `since`. This is necessary when a trigger newer than
+   * the capture triggers modified rows first, because the entries may then hold stale row images in the wrong order.
+   *
+   * A row whose last entry is accurate is skipped. That entry may already be published, and logging it again would make
+   * the change appear newer than it is.
+   *
+   * If the table has UNIQUE constraints, an earlier stale image may have displaced a row on a replica. In that case all
+   * affected rows are logged, along with the rows that now hold one of the logged UNIQUE values.
    */
   refresh(table: Table, since: number): void {
     const log = id(logName(table.name));
@@ -163,7 +171,7 @@ export class LogUpkeep {
     );
     const row = (names: readonly string[]) => names.length === 1 ? names[0] : `(${names.join(", ")})`;
     const keyRow = row(table.key.map((key) => keyTerm(table, key)));
-    // an entry has no generated columns, and what an expression calls may be known to the application only
+    // Entries do not contain generated columns, and an expression may call application-defined functions.
     const stored = new Set(table.columns.map(id));
     const plain = table.uniques.filter(({ terms }) => terms.every(({ sql }) => stored.has(sql)));
     const touched = plain.map(({ terms }) => {
@@ -187,14 +195,15 @@ export class LogUpkeep {
   }
 
   /**
-   * Entries that are older than a UNIQUE constraint are published with it, and displace by it: the rows that they would take
-   * away elsewhere, though they have stood beside them here, are logged again. Expressions, and a condition of a partial
-   * index, may call what only the application knows: those are left out.
-   * @param before what its constraints demanded when these entries were made: see constraintName
+   * Logs rows again that older entries would displace under a newly added UNIQUE constraint. Entries are published with
+   * the current constraints, so on other nodes they would delete rows with which they legitimately coexisted here.
+   *
+   * Expression indexes and partial indexes are skipped because they may call application-defined functions.
+   * @param previousConstraints The constraints in effect when the entries were logged, as returned by `constraintName`.
    */
   keepDisplaced(table: Table, before: readonly string[]): void {
     const stored = new Set(table.columns.map(id));
-    // DISTINCT would ask for the columns' own collations, which may be known to the application only
+    // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
     const values = table.columns.map((column) => `t.${id(column)} COLLATE BINARY`).join(", ");
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     const sameRow = table.key.map((key) => `${keyTerm(table, key)} IS e.${id(valueColumn(key))}`).join(" AND ");
@@ -207,7 +216,7 @@ export class LogUpkeep {
         `t.${id(column)}${knownCollate(collateOf(column))} = e.${id(valueColumn(column))}`
       );
       const log = id(logName(table.name));
-      // from the entries to the rows, by the constraint's own index
+      // CROSS JOIN makes SQLite scan the entries and find the rows through the constraint's index.
       this.db.exec(
         `INSERT INTO ${log}(op, ${names}) SELECT DISTINCT ${OP_UPDATE}, ${values} FROM ${log} AS e CROSS JOIN ` +
           `main.${id(table.name)} AS t WHERE e.op IN (${OP_INSERT}, ${OP_UPDATE}) AND ${sameValue.join(" AND ")} ` +
@@ -216,14 +225,14 @@ export class LogUpkeep {
     }
   }
 
-  /** The last entry of each key, where it does not say what the row is. */
+  /** Returns an SQL condition that selects the last entry of each key if it does not match the current row. */
   private untrueSql(table: Table, since: number): string {
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column))).join(", ");
     const last = `SELECT max(seq) FROM ${log} WHERE op > 0 AND seq > ${since} GROUP BY ${keys}`;
     const same = table.key.map((column) => `${keyTerm(table, column)} IS e.${id(valueColumn(column))}`).join(" AND ");
     const row = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${same}`;
-    // a column's collation, and its affinity, may call different values the same
+    // A column's collation or affinity can make different values compare as equal.
     const exact = (value: string) => [`${value} COLLATE BINARY`, `typeof(${value})`];
     const now = table.columns.flatMap((column) => exact(`t.${id(column)}`)).join(", ");
     const said = table.columns.flatMap((column) => exact(`e.${id(valueColumn(column))}`)).join(", ");
@@ -231,7 +240,11 @@ export class LogUpkeep {
       `CASE op WHEN ${OP_DELETE} THEN EXISTS (${row}) ELSE NOT EXISTS (${row} AND (${now}) IS (${said})) END`;
   }
 
-  /** Logs rows of the table as they are. @returns how many */
+  /**
+   * Logs the current contents of rows as updates.
+   * @param clause SQL that follows the table name and selects the rows. By default all rows are logged.
+   * @returns The number of logged rows.
+   */
   logRows(table: Table, which = ""): number {
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     const values = table.columns.map(id).join(", ");
@@ -265,15 +278,16 @@ export class LogUpkeep {
   }
 
   /**
-   * ALTER TABLE looks at all of the schema, and fails for a view that is broken or a trigger with a function it does not
-   * know: the log is copied then.
+   * Runs an ALTER TABLE statement on a change log, and falls back to copying the log. ALTER TABLE validates the whole
+   * schema, so it fails if a view is broken or a trigger calls an unknown function.
+   * @param mapColumn Returns a column's new name, or undefined to drop the column.
    */
   private alter(sql: string, then: string, now: string, named: (column: string) => string | undefined): void {
     try {
       this.db.exec(sql);
       return;
     } catch (error) {
-      // after some errors (full disk, I/O) SQLite has taken back the transaction: nothing may be written outside of it
+      // After a disk-full or I/O error, SQLite may have rolled back the transaction. Do not write outside it.
       if (sqliteProblem(error) !== "other") throw error;
       this.db.exec(`CREATE TEMP TABLE ${COPY} AS SELECT * FROM main.${id(then)}`);
     }

@@ -1,4 +1,7 @@
-/** Counts pending entries again and again, for the process that deletes them: of a long log only what is new is read. */
+/**
+ * Counts pending entries incrementally, so that repeated counts of a long change log read only its new entries. Only
+ * the process that deletes acknowledged entries can use this cache.
+ */
 import type { Database } from "../../core/database_interface.ts";
 import { IS_ENTRY, loggedTables } from "./change_log.ts";
 import { transaction } from "../driver/connection.ts";
@@ -6,27 +9,32 @@ import { fold, id } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import { logName } from "./triggers.ts";
 
-/** A shorter log is counted anew each time */
+/** A log with fewer entries is recounted in full every time. */
 const LONG = 1_000;
 
 interface Counted {
   readonly entries: number;
-  /** the first and the last of them, and the stamp of that: files go back in time */
+  /**
+   * The first and last counted entry, and the stamp of the last. The stamp detects a file restored from an older copy.
+   */
   readonly first: bigint;
   readonly last: bigint;
   readonly stamp: bigint;
-  /** install may delete entries, or move them to another log */
+  /** The schema version. After a schema change, `install` may delete entries or move them to another log. */
   readonly version: number;
-  /** how many the cluster had got by then, each of which was deleted */
+  /** The number of entries that had been acknowledged and deleted at the time of the count. */
   readonly sent: number;
 }
 
 export class PendingCounts {
   private readonly counted = new Map<string, Counted>();
 
-  /** As `countPending`. @param sent by folded name of a table, how many entries this process has deleted */
+  /**
+   * Returns the same result as `countPending`.
+   * @param sent The number of entries that this process has deleted, by case-folded table name.
+   */
   read(db: Database, sent: ReadonlyMap<string, number>): { table: string; entries: number }[] {
-    // what is counted, and where that ends, is of one moment
+    // The counts and the log boundaries must come from the same snapshot.
     return transaction(db, "DEFERRED", () => {
       const version = schemaVersion(db);
       return loggedTables(db).map((table) => {
@@ -48,7 +56,7 @@ export class PendingCounts {
   }
 }
 
-/** Are all entries still there that were counted then? */
+/** Returns true if all entries of the cached count still exist. */
 function isSame(db: Database, log: string, known: Counted, { version, sent }: Pick<Counted, "version" | "sent">) {
   if (known.version !== version || known.sent !== sent) return false;
   const [first] = db.prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq LIMIT 1`).get() ?? [];

@@ -1,6 +1,6 @@
 /**
- * Which rows, and which UNIQUE values, the pending entries of a table speak of: an index of hashes in memory, 20 bytes for
- * each. What it finds is looked up in the change log, so that two names with the same hash are not taken for one.
+ * Indexes a table's pending change log entries by primary key and by UNIQUE value. The index is an in-memory hash table
+ * that uses 20 bytes per key. Every match is confirmed against the change log to rule out hash collisions.
  */
 import { OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
@@ -10,52 +10,56 @@ import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "./triggers.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 
-/** entries read in one step */
+/** The number of entries that `indexNextBatch` reads. */
 const STEP = 5_000;
-/** stale names that are borne before the index is built again */
+/** The number of stale keys that is tolerated before the index is rebuilt. */
 const STALE_LIMIT = 50_000;
 const FIRST_CAPACITY = 1024;
-/** names whose last place is known, for rows that are written again and again */
+/** The number of recent keys whose slot is remembered, so that frequently updated rows can reuse it. */
 const RECENT = 1_000;
 const NONE = -1;
-/** Of the names of a row, the key comes first, and then each UNIQUE constraint. */
+/** Each index key has a kind: 0 for the primary key, and n for the nth UNIQUE constraint. */
 const KEY = 0;
 
-/** The values of each UNIQUE constraint for a row, which SQLite computes; undefined where it does not hold for the row. */
+/**
+ * Evaluates each UNIQUE constraint's terms for a row in SQLite. Yields undefined for a partial index that excludes it.
+ */
 export type UniqueValues = (row: readonly (SqlValue | undefined)[]) => (readonly SqlValue[] | undefined)[];
 
-/** A UNIQUE constraint over plain columns: indexes into the table's columns. */
+/** The columns of a UNIQUE constraint, as indexes into the table's columns. An expression has the index -1. */
 interface Named {
   readonly columns: readonly number[];
   readonly collations: readonly string[];
 }
 
-/** A name that came a short while ago, and where it stands in the index. */
+/** A recently indexed key and its slot in the hash table. */
 interface Recent {
   readonly slot: number;
   readonly kind: number;
   readonly name: Name;
 }
 
-/** Deletes what the present transaction has acknowledged. @returns the oldest entry that is left */
+/**
+ * Deletes the entries that the current transaction has acknowledged, and returns the oldest remaining sequence number.
+ */
 export type Settle = () => number;
 
 export class PendingIndex {
-  /** a power of two of them, as many as there is room for names */
+  /** The first slot of each hash chain. The length is a power of two and equals the number of slots. */
   private buckets = new Int32Array(FIRST_CAPACITY).fill(NONE);
   private hashes = new Uint32Array(FIRST_CAPACITY);
   private seqs = new Float64Array(FIRST_CAPACITY);
   private next = new Int32Array(FIRST_CAPACITY);
   private size = 0;
-  /** highest seq that is in the index */
+  /** The highest sequence number that has been indexed. */
   private position = 0;
-  /** all entries in front of it are gone */
+  /** All entries below this sequence number have been deleted. */
   private lowest = 0;
-  /** by hash: up to RECENT names, and as many before them */
+  /** Two generations of recent keys by hash, each with up to MAX_RECENT_KEYS keys. */
   private recent = new Map<number, Recent>();
   private recentBefore = new Map<number, Recent>();
   private readonly uniques: readonly Named[];
-  /** some constraint is over expressions, or holds for a part of the rows: SQLite is asked */
+  /** True if a constraint is an expression index or a partial index, which SQLite must evaluate. */
   private readonly isComputed: boolean;
   private readonly keys: Statement;
   private readonly one: Statement;
@@ -82,8 +86,8 @@ export class PendingIndex {
   }
 
   /**
-   * Takes in one step of entries that are not in the index yet.
-   * @returns whether all are in it now
+   * Indexes the next batch of entries.
+   * @returns True if the index is now up to date.
    */
   step(): boolean {
     const rows = this.keys.all(BigInt(this.position));
@@ -103,7 +107,10 @@ export class PendingIndex {
     return rows.length < STEP;
   }
 
-  /** Entries were acknowledged. @param lowest the oldest that is left, undefined when none is */
+  /**
+   * Records that entries were acknowledged, and clears the index if it is mostly stale.
+   * @param lowest The oldest remaining sequence number, or undefined if the log is empty.
+   */
   acknowledged(lowest: number | undefined): void {
     this.lowest = lowest ?? this.position + 1;
     const left = this.position + 1 - this.lowest;
@@ -111,14 +118,14 @@ export class PendingIndex {
   }
 
   /**
-   * The newest pending entry about a row, if there is one.
-   * @param settle called before the change log is asked: what the present transaction has acknowledged goes first
+   * Returns the sequence number of the row's newest pending entry, or undefined if it has none.
+   * @param flushAcks Called before the change log is queried, so that acknowledged entries are not found.
    */
   newestAbout(key: readonly SqlValue[], settle?: Settle): number | undefined {
     return this.find(KEY, { values: key, collations: this.table.collations }, settle);
   }
 
-  /** Does a pending upsert hold one of the row's UNIQUE values? `row` by the table's columns. */
+  /** Returns true if a pending upsert holds one of the row's UNIQUE values. `row` is in table column order. */
   holdsUniqueOf(row: readonly (SqlValue | undefined)[], settle?: Settle): boolean {
     if (this.size === 0 || this.uniques.length === 0) return false;
     const [, ...uniques] = this.namesOf(row, false);
@@ -126,9 +133,9 @@ export class PendingIndex {
   }
 
   /**
-   * The UNIQUE values of a row, as texts.
-   * @param row undefined: it is deleted, and has none
-   * @param by for each constraint, whether it counts; all do when left out
+   * Returns the row's UNIQUE values as strings that can be used as map keys.
+   * @param row Undefined for a deleted row, which has no UNIQUE values.
+   * @param included Whether to include each constraint. By default all are included.
    */
   uniqueNames(row: readonly (SqlValue | undefined)[] | undefined, by?: readonly boolean[]): string[] {
     if (row === undefined || this.uniques.length === 0) return [];
@@ -143,12 +150,12 @@ export class PendingIndex {
     let [text, oldest] = [undefined as string | undefined, this.lowest];
     for (let at = this.buckets[hash & (this.buckets.length - 1)]!; at !== NONE; at = this.next[at]!) {
       const seq = this.seqs[at]!;
-      // without UNIQUE values each entry has a place of its own, and the newest come first
+      // Without UNIQUE constraints slots are never reused, so each chain is ordered from newest to oldest.
       if (seq < oldest && this.uniques.length === 0) break;
       if (this.hashes[at] !== hash || seq < oldest) continue;
       if (text === undefined) {
         text = textOf(name);
-        // a row may have thousands of entries that are gone by then
+        // The current transaction may have acknowledged thousands of entries for this row.
         oldest = settle?.() ?? oldest;
         if (seq < oldest) continue;
       }
@@ -160,14 +167,14 @@ export class PendingIndex {
     return undefined;
   }
 
-  /** @param row what `keys` and `one` give */
+  /** Returns the index keys of an entry that was read by `selectBatch` or `selectEntry`. */
   private namesOfEntry(row: Row): (Name | undefined)[] {
     const values: SqlValue[] = [];
     readExact(row, 2, this.columns.length, this.encoding).forEach((value, i) => values[this.columns[i]!] = value);
     return this.namesOf(values, Number(row[1]) === OP_DELETE);
   }
 
-  /** What a row is found by: NULL is equal to nothing but in a key. */
+  /** Returns a row's index keys by kind. A UNIQUE value that contains NULL never conflicts, so it has no index key. */
   private namesOf(row: readonly (SqlValue | undefined)[], isDeleted: boolean): (Name | undefined)[] {
     const { keyIndexes, collations } = this.table;
     const names: (Name | undefined)[] = [{ values: keyIndexes.map((column) => row[column] ?? null), collations }];
@@ -182,8 +189,8 @@ export class PendingIndex {
   }
 
   /**
-   * A name that came a short while ago keeps its place: a row that is updated for hours has thousands of entries, of which
-   * each would be looked up in the log for a UNIQUE value that only the newest has.
+   * Indexes a key, reusing its slot if it was seen recently. A row that is updated for hours has thousands of entries.
+   * Without reuse, each of them would be fetched from the log to find a UNIQUE value that only the newest has.
    */
   private add(kind: number, name: Name, seq: number): void {
     const hash = hashOf(kind, name);
@@ -223,7 +230,7 @@ export class PendingIndex {
     for (let at = 0; at < this.size; at++) this.chain(at);
   }
 
-  /** What is left is taken in again. */
+  /** Empties the index. The remaining entries are indexed again by `indexNextBatch`. */
   private clear(): void {
     this.recent.clear();
     this.recentBefore.clear();
@@ -240,7 +247,7 @@ export class PendingIndex {
   }
 }
 
-/** A key, or the value of a UNIQUE constraint. */
+/** A primary key or the value of a UNIQUE constraint. */
 interface Name {
   readonly values: readonly SqlValue[];
   readonly collations: readonly string[];

@@ -1,4 +1,4 @@
-/** Logs rows of a table as they are, as if the application had written them again. */
+/** Logs the current contents of selected rows, as if the application had written them again. */
 import type { Database } from "../../core/database_interface.ts";
 import { OP_DELETE, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { id } from "../driver/quote.ts";
@@ -6,7 +6,7 @@ import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "./triggers.ts";
 import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
 
-/** Rows that are not there are logged as deleted. */
+/** Logs an update for each key that has a row, and a delete for each key that does not. */
 export function logRowsOf(
   db: Database,
   table: Table,

@@ -1,10 +1,10 @@
 /**
- * The change logs and the triggers that fill them. Their cost is the application's: each statement is one INSERT, and
- * nothing in it depends on a pragma, a function or the application's build of SQLite.
+ * Generates the SQL for change logs and the capture triggers that fill them. The triggers run in the application's
+ * transactions, so each statement is a single INSERT that depends on no pragma, function or SQLite build option.
  *
- * SQLite drops no column that a trigger needs. So a column that may be dropped is read as `(SELECT NEW.b)` in a statement
- * that also selects from a row called `new`. While the table has the column, the inner SELECT finds that of the trigger;
- * once it is gone, SQLite looks one scope further out, and finds what stands in its place there.
+ * SQLite does not drop a column that a trigger needs. A droppable column is therefore read as `(SELECT NEW.b)` in a
+ * statement that also selects from a fallback row aliased `new`. While the column exists, the subquery resolves to the
+ * trigger's NEW row. After it is dropped, SQLite searches the enclosing scope and finds the fallback value.
  *
  * The application's SQLite library compiles these triggers, so they must work in SQLite 3.9.2.
  */
@@ -15,37 +15,44 @@ import { PREFIX, type Table, type Unique } from "../catalog/introspect.ts";
 
 const LOG_SUFFIX = "_change_log";
 const MARKS_SUFFIX = "_displaced";
-/** SQL of what an entry holds for a column that was gone when it was made. Any NULL or text could be the application's. */
+/** The SQL literal that is logged for a dropped column. NULL or text could be mistaken for an application value. */
 export const GONE = "x'afadb9e1064db269023f604c98e6278d'";
-/** An INTEGER PRIMARY KEY can be set by these names too. */
+/** An UPDATE can also set an INTEGER PRIMARY KEY through these aliases. */
 const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
 
 export function logName(table: string): string {
   return `${PREFIX}${table}${LOG_SUFFIX}`;
 }
 
-/** The table of a change log's name, or undefined for any other name. */
+/** Returns the table that a change log belongs to, or undefined if `name` is not a change log. */
 export function tableOfLog(name: string): string | undefined {
   if (!name.startsWith(PREFIX) || !name.endsWith(LOG_SUFFIX)) return undefined;
   return name.slice(PREFIX.length, -LOG_SUFFIX.length);
 }
 
+/** Returns the name of the change log column that stores a table column. */
 export function valueColumn(column: string): string {
   return `val_${column}`;
 }
 
-/** No AUTOINCREMENT: it halves the speed of the application's updates, and a used seq is told apart by its stamp. */
+/**
+ * Returns the CREATE TABLE statement for a change log. It omits AUTOINCREMENT, which would halve the speed of the
+ * application's updates. The random stamp distinguishes entries that reuse a sequence number.
+ */
 export function logSql({ name, columns }: Pick<Table, "name" | "columns">): string {
   const values = columns.map((column) => `, ${id(valueColumn(column))}`).join("");
   return `CREATE TABLE ${id(logName(name))}(seq INTEGER PRIMARY KEY, op, stamp DEFAULT (random())${values})`;
 }
 
-/** Rows that an UPDATE may be about to displace, and the row that does it: empty but inside of such a statement. */
+/**
+ * Returns the name of a table's displacement table, which pairs the rows that an UPDATE may displace with the updated
+ * row. It is only used while such a statement runs.
+ */
 function marksName(table: string): string {
   return `${PREFIX}${table}${MARKS_SUFFIX}`;
 }
 
-/** The table of a name of marks, or undefined for any other name. */
+/** Returns the table that a displacement table belongs to, or undefined for any other name. */
 export function tableOfMarks(name: string): string | undefined {
   if (!name.startsWith(PREFIX) || !name.endsWith(MARKS_SUFFIX)) return undefined;
   return name.slice(PREFIX.length, -MARKS_SUFFIX.length);
@@ -55,7 +62,9 @@ export function dropMarksSql(table: string): string {
   return `DROP TABLE IF EXISTS main.${id(marksName(table))}`;
 }
 
-/** Makes them anew; nothing for a table whose foreign keys don't lead back to it. */
+/**
+ * Returns statements that recreate the displacement table. Only tables whose deletes cascade to themselves need one.
+ */
 export function marksSql(table: Table): string[] {
   if (!table.cascadesToItself) return [];
   const name = marksName(table.name);
@@ -80,8 +89,9 @@ export interface TriggerText {
 }
 
 /**
- * In the order in which they are made; SQLite fires the newest first, so a key change logs its delete before its upsert.
- * @param droppable columns, generated ones too, that the triggers must be able to do without
+ * Returns a table's capture triggers in creation order. SQLite fires the newest trigger first, so a key change logs its
+ * delete before its upsert.
+ * @param droppable The columns, including generated columns, that the triggers must not prevent from being dropped.
  */
 export function triggerTexts(table: Table, droppable: ReadonlySet<string>): TriggerText[] {
   const outlive = table.columns.filter((column) => droppable.has(column));
@@ -101,7 +111,7 @@ export function triggerTexts(table: Table, droppable: ReadonlySet<string>): Trig
   };
   const keyChanged = table.key.map((column, i) => `OLD.${id(column)}${table.keyCollates[i]!} IS NOT NEW.${id(column)}`)
     .join(" OR ");
-  // SQLite doesn't even look at it when an UPDATE sets other columns: that saves a fifth of what updates pay
+  // SQLite skips this trigger when an UPDATE sets only other columns, which saves a fifth of the overhead on updates.
   const setsKey = `UPDATE OF ${[...table.key.map(id), ...ROWID_NAMES].join(", ")}`;
   const cascadesWithKey = table.cascadesOnUpdate === "of the key";
   const texts = [
@@ -128,12 +138,12 @@ export function triggerTexts(table: Table, droppable: ReadonlySet<string>): Trig
   ];
 }
 
-/** A row in which columns that may be gone are found all the same. */
+/** Returns a one-row subquery that supplies `value` for each of the columns once it has been dropped. */
 function inPlace(columns: readonly string[], value: string, name: string): string {
   return `(SELECT ${columns.map((column) => `${value} AS ${id(column)}`).join(", ")}) AS ${name}`;
 }
 
-/** The UPDATEs that may displace a row. */
+/** Returns the trigger event that matches every UPDATE that can displace a row. */
 function updateOfUnique(table: Table, setsKey: string): string {
   const terms = table.uniques.flatMap((unique) => unique.terms.map((term) => term.sql));
   const stored = new Set(table.columns.map(id));
@@ -142,10 +152,15 @@ function updateOfUnique(table: Table, setsKey: string): string {
 }
 
 /**
- * A row that displaces another is logged, and displaces it wherever it arrives. But the one that it displaces may take it
- * along, by ON DELETE CASCADE: then SQLite runs a trigger for its deletion, and none for the other. So rows that stand in
- * the way are marked before the UPDATE, and logged as deleted if they are gone when it is done, or its row is deleted.
- * Whether they really go is not known before: that hangs on the statement's OR, and on the constraint's ON CONFLICT.
+ * Returns the conditions and bodies of the triggers that log displaced rows.
+ *
+ * Normally only the displacing row is logged, and it displaces the same row on every node. However, deleting the
+ * displaced row can delete the displacing row too, through ON DELETE CASCADE. SQLite then fires a trigger for the
+ * displacing row's deletion but none for the displaced row.
+ *
+ * Conflicting rows are therefore marked before the UPDATE. They are logged as deleted if they no longer exist when the
+ * UPDATE finishes or its row is deleted. The outcome is not known in advance, because it depends on the statement's OR
+ * clause and the constraint's ON CONFLICT clause.
  */
 function displacement(table: Table, droppable: ReadonlySet<string>): {
   readonly inTheWay: string;
@@ -165,7 +180,7 @@ function displacement(table: Table, droppable: ReadonlySet<string>): {
   const own = same((column) => column, (column) => `OLD.${id(column)}`);
   const olds = key.map((column) => `OLD.${id(column)}`).join(", ");
   const inTheWay = conflicts(table).map((conflict) => `FROM ${id(table.name)} WHERE ${conflict} AND NOT (${own})`);
-  // an index can be dropped, and its columns after it: then nothing is equal to the NULL in their place
+  // An index and then its columns can be dropped. The fallback value is NULL, which matches no row.
   const text = fold(inTheWay.join("\n"));
   const outlive = [...droppable].filter((column) =>
     [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)))
@@ -175,7 +190,7 @@ function displacement(table: Table, droppable: ReadonlySet<string>): {
   const marking = inTheWay.map((rows) => {
     const into = `INSERT INTO ${marks}(${list(valueColumn)}, ${list(byColumn)})`;
     if (without === "") return `${into} SELECT ${key.map(id).join(", ")}, ${olds} ${rows};`;
-    // there is one at most: its constraint is UNIQUE
+    // The constraint is UNIQUE, so at most one row conflicts.
     const displaced = key.map((column) => `(SELECT ${id(column)} ${rows})`).join(", ");
     return `${into} SELECT ${displaced}, ${olds}${without} WHERE EXISTS (SELECT 1 ${rows});`;
   });
@@ -187,13 +202,13 @@ function displacement(table: Table, droppable: ReadonlySet<string>): {
     inTheWay: `(SELECT ${isInTheWay.join(" OR ")}${without})`,
     mark: [`DELETE FROM ${marks} WHERE ${byOld} AND ${there};`, ...marking].join(" "),
     marked: `EXISTS (SELECT 1 FROM ${marks})`,
-    // an action of a foreign key may change the row before all that is in its way is gone
+    // A foreign key action may update the row before all conflicting rows have been deleted.
     settle: `${log} DELETE FROM ${marks} WHERE ${byOld} AND (NOT ${there} OR ${taken});`,
     settleDeleted: `${log} DELETE FROM ${marks} WHERE ${byOld}; DELETE FROM ${marks} WHERE ${old};`,
   };
 }
 
-/** What is true of the rows that an updated row can't stand beside, for the key and each UNIQUE constraint. */
+/** Returns SQL conditions that match the rows conflicting with NEW: one for the key and one per UNIQUE constraint. */
 function conflicts(table: Table): string[] {
   const key = table.key.map((column, i) => `${id(column)}${table.keyCollates[i]!} = NEW.${id(column)}`).join(" AND ");
   const all = [...table.columns, ...table.generated];
@@ -202,7 +217,7 @@ function conflicts(table: Table): string[] {
   const ofNew = (sql: string) => columns.has(sql) ? `NEW.${sql}` : `(SELECT ${sql} FROM (SELECT ${row}))`;
   const conflict = ({ terms, where }: Unique) => {
     const equal = terms.map(({ sql, collation }) => `${sql} COLLATE ${id(collation)} = ${ofNew(sql)}`);
-    // it may be one of a partial index only after the UPDATE: what is marked in vain stays where it is
+    // NEW is not tested against a partial index's condition. A row that is marked unnecessarily is not deleted.
     return [...equal, ...(where === null ? [] : [`(${where})`])].join(" AND ");
   };
   return [key, ...table.uniques.map(conflict)];
@@ -214,7 +229,10 @@ function deleteOld(table: Table): string {
   return `INSERT INTO ${id(logName(table.name))}(op${names}) VALUES (${OP_DELETE}${values});`;
 }
 
-/** Foreign key actions run before AFTER triggers: NEW may be older than the row by then. */
+/**
+ * Returns SQL that logs an update from the stored row. Foreign key actions run before AFTER triggers, so NEW may be
+ * stale.
+ */
 function upsertFromRow(table: Table, outlive: readonly string[]): string {
   const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
   const is = (row: string) =>
@@ -230,15 +248,16 @@ function upsertFromRow(table: Table, outlive: readonly string[]): string {
   };`;
 }
 
-/** A column of NEW, as it is named where an insert trigger of ours reads it. */
+/** Matches a reference to a column of NEW in a capture insert trigger. */
 const NEW_COLUMN = /\bNEW\.("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[^\s,()]+)/gi;
 
 /**
- * The columns as they stand in an insert trigger of ours: [name when the trigger was made, name now]. SQLite rewrites
- * NEW.x when a column is renamed, while val_x stays: so a rename can be read here. After DROP b and RENAME c TO b two of
- * them are called b, and the renamed one alone is still there.
+ * Returns the columns of a capture insert trigger as pairs of [name when the trigger was created, current name].
+ * Renames are visible because SQLite rewrites `NEW.x` but leaves `val_x` unchanged.
+ *
+ * After dropping b and renaming c to b, two references are named b. Only the renamed column is returned.
  */
-export function columnsOfTrigger(sql: string): [then: string, now: string][] {
+export function columnsOfTrigger(sql: string): [oldName: string, newName: string][] {
   const open = scan(sql, 0, (char) => char === "(");
   const names = list(sql, open).slice(1).map((name) => name.slice("val_".length));
   const close = scan(sql, open + 1, (char) => char === ")");
@@ -250,7 +269,7 @@ export function columnsOfTrigger(sql: string): [then: string, now: string][] {
   );
 }
 
-/** The names in a parenthesised list. */
+/** Parses the parenthesized list of names that starts at position `open`. */
 function list(sql: string, open: number): string[] {
   const items: string[] = [];
   for (let from = open + 1;;) {
@@ -261,7 +280,7 @@ function list(sql: string, open: number): string[] {
   }
 }
 
-/** Is this the name of one of our triggers; for which table was it made? */
+/** Splits a capture trigger's name into its original table and its suffix. Returns undefined for any other name. */
 export function tableOfTrigger(name: string): { table: string; suffix: string } | undefined {
   const match = /^__marmot__(.*)_(insert|update|key|delete|displace|displaced|gone)$/s.exec(name);
   return match ? { table: match[1]!, suffix: match[2]! } : undefined;

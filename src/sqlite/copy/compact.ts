@@ -1,6 +1,6 @@
 /**
- * Makes the database of a snapshot: rebuilt without free pages, and without the rows of tables that the user excluded. A plain
- * copy of the file would carry both into the store.
+ * Prepares a database clone for use as a snapshot by removing free pages and the rows of excluded tables. A plain file
+ * copy would upload both to the snapshot store.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { isExcludedByUser, isLedger } from "../../core/table_filter.ts";
@@ -10,23 +10,26 @@ import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema } from "../catalog/introspect.ts";
 import { inThread } from "../driver/worker_thread.ts";
 
-/** A table that is emptied, and what hangs on its rows. */
+/** A table to empty, and the objects that depend on its rows. */
 interface Emptied {
   readonly table: string;
-  /** they must not run; made again in the same order */
+  /** The table's triggers. They must not fire, so they are dropped and then recreated in the same order. */
   readonly triggers: readonly { readonly name: string; readonly sql: string }[];
-  /** full-text indexes over its rows */
+  /** The full-text indexes that use the table as external content. */
   readonly searches: readonly string[];
 }
 
-/** Pages that may be free in a snapshot, without content: more are worth another rebuilding */
+/** A snapshot with a larger fraction of free pages is rebuilt again, even if those pages have been erased. */
 const FREE_SHARE = 0.02;
 const BUSY_TIMEOUT_MS = 5_000;
 
 export interface Compacted {
-  /** where the database is: the clone itself, or `to` */
+  /** The path of the result, which is either the clone or `to`. */
   readonly path: string;
-  /** what kept SQLite from rebuilding it, such as a collation that only the application has: it may have rows that were deleted */
+  /**
+   * Why SQLite could not rebuild the database, such as an application-defined collation. If this is set, the file may
+   * still contain deleted rows.
+   */
   readonly reason?: string;
 }
 
@@ -48,8 +51,8 @@ export function localTables(clone: Database, excluded: readonly { readonly name:
 }
 
 /**
- * Empties these tables of the clone, and writes the rest to `to`, which is not there, unless the clone does.
- * @param isRebuilt the clone was written anew, and what was deleted since is overwritten
+ * Empties `tables` in the clone, then rebuilds it into `to` unless the clone is already compact. `to` must not exist.
+ * @param isRebuilt True if the clone was created by a rebuild and all data deleted since then has been overwritten.
  */
 export async function compact(
   clone: Database,
@@ -72,9 +75,8 @@ export async function compact(
 }
 
 /**
- * Writes a database anew into `to`, which is empty or not there: as it is at one moment, and without free pages. Rejects with what
- * SQLite throws.
- * @returns what SQLite lacks for it, such as a collation that only the application has: what is at `to` then is of no use
+ * Writes a consistent copy without free pages to `to`, which must be empty or missing. Rejects with the SQLite error.
+ * @returns An error message if a function, collation or module is unavailable. The file at `to` is then unusable.
  */
 export async function rebuildDatabase(from: Database, to: string, signal: AbortSignal): Promise<string | undefined> {
   const rebuilding = { from: from.path, to, busyTimeoutMs: BUSY_TIMEOUT_MS };
@@ -95,14 +97,17 @@ function searchIndexes(db: Database): { readonly name: string; readonly content:
   });
 }
 
-/** Runs in a thread: see inThread. @returns the share of pages that are free now */
+/**
+ * Runs in a worker thread, so it must not refer to anything outside its body.
+ * @returns The fraction of pages that are free afterward.
+ */
 function emptyTables({ path, emptied }: { path: string; emptied: readonly Emptied[] }): number {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const db = new DatabaseSync(path, { enableForeignKeyConstraints: false, enableDoubleQuotedStringLiterals: true });
   const quoted = (name: string) => `"${name.replaceAll('"', '""')}"`;
   const pages = (what: string) => Number(Object.values(db.prepare(`PRAGMA ${what}`).get()!)[0]);
   try {
-    // a power cut may take the clone
+    // The clone does not need to survive a power failure.
     db.exec("PRAGMA synchronous = OFF; PRAGMA secure_delete = ON; BEGIN");
     for (const { table, triggers, searches } of emptied) {
       for (const { name } of triggers) db.exec(`DROP TRIGGER ${quoted(name)}`);
@@ -117,12 +122,12 @@ function emptyTables({ path, emptied }: { path: string; emptied: readonly Emptie
   }
 }
 
-/** Runs in a thread: see inThread. */
+/** Runs in a worker thread, so it must not refer to anything outside its body. */
 function rebuildPages({ from, to, busyTimeoutMs }: { from: string; to: string; busyTimeoutMs: number }): string | null {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const db = new DatabaseSync(from, { timeout: busyTimeoutMs, enableDoubleQuotedStringLiterals: true });
   try {
-    // of what is written: see overwriteDeleted
+    // Syncing the whole output at once would delay the application's commits.
     db.exec("PRAGMA synchronous = OFF");
     db.prepare("VACUUM INTO ?").run(to);
     return null;

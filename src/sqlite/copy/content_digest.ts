@@ -1,4 +1,4 @@
-/** What a database contains, in a few bytes: enough to tell whether two files have the same rows. */
+/** Computes short digests of a database's rows and schema, which are used to compare two database files. */
 import { createHash } from "node:crypto";
 import { crc32 } from "node:zlib";
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
@@ -13,14 +13,14 @@ import { ledgerChanges, namesOfMigrations, readLedgers } from "../ddl/migration_
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 
-/** Rows read in one statement: no snapshot is held between two */
+/** The number of rows read per statement. No snapshot is held between statements. */
 const PIECE_ROWS = 2_000;
 const BEFORE_ALL_ROWIDS = -(2n ** 63n);
 
-/** Number of rows, and a digest of them that does not depend on their order. */
+/** A table's row count and an order-independent digest of its rows. */
 export type TableContents = readonly [rows: number, digest: number];
 
-/** By folded name, of the tables that are replicated and have rows. */
+/** The digests of all non-empty replicated tables, by case-folded name. */
 export type Contents = Readonly<Record<string, TableContents>>;
 
 export class ContentsReader {
@@ -35,14 +35,15 @@ export class ContentsReader {
     this.version = dataVersion(db);
   }
 
-  /** Did another connection commit since `read` began? Then what it said may be true of no moment. */
+  /** True if another connection has committed since `read` started. The result may then be inconsistent. */
   get isOutdated(): boolean {
     return this.version.get()![0] !== this.seen;
   }
 
   /**
-   * @param possible runs a short read once no lock is in its way
-   * @param pause called between them; what it throws ends the reading
+   * Computes the digest of every replicated table.
+   * @param runRead Runs one short read, retrying while the database is locked.
+   * @param pause Called between batches. If it throws, reading stops.
    */
   async read(possible: <T>(read: () => T) => Promise<T>, pause: () => Promise<void>): Promise<Contents> {
     this.seen = await possible(() => this.version.get()![0]);
@@ -63,7 +64,7 @@ export class ContentsReader {
     return contents;
   }
 
-  /** @returns what reads the next rows, none at the end. A table without a rowid is read at once. */
+  /** Returns a function that reads the next batch, which is empty at the end. A table without a rowid is one batch. */
   private pieces(table: Table, values: string): () => Row[] {
     const [from, rowid] = [`FROM main.${id(table.name)}`, table.rowid];
     const sql = rowid === undefined
@@ -79,8 +80,10 @@ export class ContentsReader {
 }
 
 /**
- * Names the tables in which `here` has something that `there` has not: rows, a column, a migration that has run, or itself.
- * @param possible, pause as for ContentsReader.read
+ * Lists the tables that would lose data if `current` were replaced by `replacement`. A table is listed if it has rows
+ * that differ, or if the replacement lacks the table, one of its columns or one of its recorded migrations.
+ * @param runRead See `ContentDigestReader.read`.
+ * @param pause See `ContentDigestReader.read`.
  */
 export async function findLost(
   here: Database,
@@ -103,7 +106,7 @@ export async function findLost(
     new ContentsReader(db, { include, exclude: [] }, true).read(possible, pause);
   const rows = await read(here, names.filter((name) => !isLedger(name)));
   const filled = Object.keys(rows);
-  // that one may be large: only what has rows here is read there
+  // The replacement may be large, so read only the tables that have rows in the current database.
   const theirs = filled.length === 0 ? {} : await read(there, filled);
   for (const table of filled) if (String(rows[table]) !== String(theirs[table])) lost.add(table);
   const virtual = await possible(() => tablesOf(here, "virtual").filter((name) => hasOtherCount(name, here, there)));
@@ -114,7 +117,7 @@ function tablesOf(db: Database, type: "table" | "virtual"): string[] {
   return db.prepare("SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = ?").all(type).map(String);
 }
 
-/** Virtual tables are an index of others as a rule, so their number of rows will do. */
+/** Compares a virtual table by row count only, because virtual tables are usually indexes over other tables. */
 function hasOtherCount(table: string, here: Database, there: Database): boolean {
   const count = (db: Database) => Number(db.prepare(`SELECT count(*) FROM main.${id(table)}`).get()![0]);
   try {
@@ -122,13 +125,13 @@ function hasOtherCount(table: string, here: Database, there: Database): boolean 
     return rows > 0 &&
       (!tablesOf(there, "virtual").some((name) => fold(name) === fold(table)) || rows !== count(there));
   } catch (error) {
-    // only the application has its module
+    // The table's module is available only to the application.
     if (sqliteProblem(error) === "other") return false;
     throw error;
   }
 }
 
-/** Equal for databases whose replicated tables have the same columns and keys. */
+/** Returns a digest that is equal for databases whose replicated tables have the same columns and keys. */
 export function digestOfSchema(db: Database): string {
   const tables = readCaptured(db).tables.map(({ name, columns, affinities, fingerprint }) =>
     [fold(name), columns.map(fold), affinities, fingerprint].join()
@@ -136,7 +139,7 @@ export function digestOfSchema(db: Database): string {
   return createHash("sha256").update(tables.sort().join("\n")).digest("hex").slice(0, 16);
 }
 
-/** Tells `digestOfSchema` again and again: that takes almost a millisecond for each table, and the schema seldom changes. */
+/** Caches `computeSchemaDigest`, which takes almost a millisecond per table although the schema rarely changes. */
 export class SchemaDigest {
   private known: { readonly source: string; readonly digest: string } | undefined;
 
@@ -147,7 +150,10 @@ export class SchemaDigest {
   }
 }
 
-/** All that the digest is made of. Not SQLite's number of the schema: a file that was put back may reach it again. */
+/**
+ * Reads everything that the schema digest depends on. `PRAGMA schema_version` is not a safe cache key, because a file
+ * restored from an older copy can reach the same version with a different schema.
+ */
 function sourceOfSchema(db: Database): unknown[] {
   const objects = db.prepare(
     `SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE type IN ('table', 'index') AND tbl_name NOT GLOB '${PREFIX}*'`,
@@ -155,7 +161,7 @@ function sourceOfSchema(db: Database): unknown[] {
   return [objects, db.prepare(`SELECT name FROM ${TABLES_TABLE} WHERE state = 'captured'`).all()];
 }
 
-/** Equal for databases whose schemas were written in the same words, and on which the same migrations have run. */
+/** Returns a digest that is equal for databases with identical schema SQL and the same applied migrations. */
 export function digestOfMigrations(db: Database): string {
   const objects = db.prepare(
     `SELECT type, name, sql FROM main.sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB '${PREFIX}*' ORDER BY name`,
@@ -166,7 +172,7 @@ export function digestOfMigrations(db: Database): string {
   return createHash("sha256").update(JSON.stringify([objects, migrations])).digest("hex").slice(0, 16);
 }
 
-/** A row's number. Sums of plain CRCs stay equal when two rows exchange a value, so it is stirred. */
+/** Hashes a row. The CRC is mixed further, because a sum of plain CRCs stays the same when two rows swap a value. */
 export function mixed(row: Row, count: number, encoding: TextEncoding): number {
   let hash = 0;
   for (const value of readExact(row, 1, count, encoding)) hash = withValue(hash, value);

@@ -1,18 +1,19 @@
-/** What is done to a database that was brought back, and to the one whose place it takes. */
+/** Checks and cleans a restored database, and prepares the existing database to be replaced by it. */
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
 import { removeAll } from "../catalog/internal_tables.ts";
 import { inThread } from "../driver/worker_thread.ts";
 
 /**
- * Reads the whole file. Rejects with what SQLite throws, such as for an index that needs a function of the application.
- * @returns what is wrong with it, the first hundred things; nothing as a rule
+ * Runs an integrity check, which reads the whole file. Rejects with the SQLite error if the check cannot run, for
+ * example because an index needs an application-defined function.
+ * @returns Up to 100 problems, or an empty array if the database is intact.
  */
 export function checkIntegrity(path: string, signal: AbortSignal): Promise<string[]> {
   return inThread(integrityOfFile, path, signal);
 }
 
-/** Runs in a thread: see inThread. */
+/** Runs in a worker thread, so it must not refer to anything outside its body. */
 function integrityOfFile(path: string): string[] {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const db = new DatabaseSync(path, { enableDoubleQuotedStringLiterals: true });
@@ -24,15 +25,15 @@ function integrityOfFile(path: string): string[] {
   }
 }
 
-/** Marmot's own tables have values of rows that were deleted, which must not stay in free pages. */
+/** Drops Marmot's tables and triggers with secure_delete, because the tables may contain values of deleted rows. */
 export function eraseOwnTables(db: Database): void {
   db.exec("PRAGMA secure_delete = ON");
   transaction(db, "IMMEDIATE", () => removeAll(db));
 }
 
 /**
- * Puts all of a database into its file, which then has no WAL beside it. Throws "busy" while another connection has it open (in
- * WAL mode) or uses it.
+ * Checkpoints and removes the WAL, so that the database is a single file. Throws a busy error if another connection is
+ * using the database or, in WAL mode, has it open.
  */
 export function leaveWal(db: Database): void {
   db.prepare("PRAGMA main.journal_mode = DELETE").get();

@@ -1,4 +1,4 @@
-/** Copies a database as it is at one moment, while others write to it. */
+/** Makes a consistent copy of a database while other processes write to it. */
 import { execFile } from "node:child_process";
 import { existsSync, rmSync, statSync, writeFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -9,38 +9,47 @@ import { journalMode } from "../driver/pragmas.ts";
 import { inThread, Thread } from "../driver/worker_thread.ts";
 
 const MEGABYTE = 1024 * 1024;
-/** No signal comes through while SQLite copies, so a thread does it. Less than this is copied before one has started. */
+/**
+ * Databases up to this size are copied on the main thread, which is faster than starting a worker. Larger ones need a
+ * worker because signals are not handled while SQLite copies.
+ */
 const AT_ONCE_BYTES = 4 * MEGABYTE;
-/** With a rollback journal nobody can commit while a snapshot is held (1 to 2 s for 100 MB): larger ones go without. */
+/**
+ * The largest rollback-journal database that is copied in one read transaction. The transaction blocks all commits, for
+ * 1 to 2 seconds per 100 MB.
+ */
 const HELD_JOURNAL_BYTES = 128 * MEGABYTE;
-/** The system copies a file ten times as fast as SQLite does. Applications that wait 5 s for a lock, as most do, bear this. */
+/**
+ * The time limit for a file copy, which blocks commits but is ten times as fast as SQLite's backup. Most applications
+ * wait 5 seconds for a lock, so they tolerate this delay.
+ */
 const MOMENT_MS = 2_000;
-/** What the system needs depends on what else the machine does just then */
+/** A file copy is retried because its duration depends on the machine's current load. */
 const MOMENT_TRIES = 3;
-/** No system copies more than this in MOMENT_MS */
+/** No system can copy a larger file within FILE_COPY_TIMEOUT_MS. */
 const MOMENT_BYTES = 4_096 * MEGABYTE;
 const BUSY_TIMEOUT_MS = 5_000;
 const MOMENT_BUSY_TIMEOUT_MS = 60_000;
 /**
- * So much of a copy is brought to the disk at a time. The system would let gigabytes come together, and whoever commits then
- * waits until all of that is written.
+ * The copy is synced to disk after this many bytes. Otherwise the operating system could buffer gigabytes, and the
+ * application's next commit would wait until all of it was written.
  */
 const SYNCED_BYTES = 32 * MEGABYTE;
-/** how soon it is tried again where an application reads the file that is filled */
+/** The delay before retrying when an application is reading the database that is being overwritten. */
 const LOCKED_RETRY_MS = 50;
-/** Bun's backup gives up at a lock, and throws what SQLite says of a connection without a failure */
+/** When the target is locked, Bun's backup fails with SQLite's error code for success. */
 const NO_ERROR = 0;
 
 interface Copying {
   readonly from: string;
   readonly to: string;
   /**
-   * copy one snapshot of the source. Otherwise SQLite begins anew whenever somebody else commits, and never ends beside an
-   * application that does so all the time
+   * If true, the source is copied in one read transaction. Otherwise SQLite restarts the copy after every commit by
+   * another connection, and never finishes if the application writes continuously.
    */
   readonly held: boolean;
   readonly busyTimeoutMs: number;
-  /** see SYNCED_BYTES */
+  /** See SYNC_INTERVAL_BYTES. */
   readonly syncedBytes: number;
 }
 
@@ -48,6 +57,7 @@ interface Moment extends Pick<Copying, "from" | "to" | "busyTimeoutMs"> {
   readonly limitMs: number;
 }
 
+/** The modification times of a database file and its WAL, in nanoseconds. The time is 0 for a missing or empty file. */
 type Written = readonly (readonly [file: string, time: bigint])[];
 
 interface Filling extends Pick<Copying, "from" | "to" | "busyTimeoutMs"> {
@@ -55,9 +65,9 @@ interface Filling extends Pick<Copying, "from" | "to" | "busyTimeoutMs"> {
 }
 
 /**
- * Copies page by page into `to`, which is empty. Rejects with what SQLite throws, or with the signal's reason; the caller
- * removes what is there then.
- * @param endless called when the copy may not end before the application pauses
+ * Copies a database page by page into the empty file `to`. Rejects with the SQLite error or the signal's reason, in
+ * which case the caller must remove the partial copy.
+ * @param onMayStall Called if the copy may not finish until the application stops writing.
  */
 export async function copyDatabase(
   source: Database,
@@ -85,44 +95,47 @@ export async function copyDatabase(
   await inThread(copyPages, { ...copying, held }, signal);
 }
 
-/** Whether applications notice that a database is copied, since nobody can commit meanwhile. Somebody has it open. */
+/**
+ * Returns true if copying the database would noticeably block commits. The database must be open, because the existence
+ * of a WAL file is used to detect WAL mode.
+ */
 export function isCopyNoticed(path: string): boolean {
   return statSync(path).size > AT_ONCE_BYTES && !existsSync(`${path}-wal`);
 }
 
 /**
- * Lets the system copy a file with a rollback journal, while nobody can commit. Another process does it: if this one closed the
- * file, SQLite's locks on it would go.
- * @returns false if that takes too long, or the system has no `cp`
+ * Copies a rollback-journal database with `cp` while a read lock blocks commits. A separate process is required,
+ * because closing the file in this process would release SQLite's locks on it.
+ * @returns False if the copy takes too long or `cp` is unavailable.
  */
 async function copyMoment(from: string, to: string, signal: AbortSignal): Promise<boolean> {
   try {
-    // what the disk has to read is read before anybody waits
+    // Load the file into the page cache before blocking any writers.
     await promisify(execFile)("cp", ["--", from, "/dev/null"], { signal });
   } catch {
     signal.throwIfAborted();
     return false;
   }
-  // nobody else may read it
+  // Other users must not be able to read the copy.
   writeFileSync(to, "", { mode: 0o600 });
-  // applications wait for this thread, so it does not stand back
+  // Applications wait for this thread, so it runs at normal priority.
   await using thread = new Thread(copyFile, 0);
   return await thread.run({ from, to, busyTimeoutMs: MOMENT_BUSY_TIMEOUT_MS, limitMs: MOMENT_MS }, signal);
 }
 
-/** When each file of a database was written last: as long as that stays so, nobody has committed. */
+/** Returns the modification times of a database's files. If they are unchanged, nothing has been committed. */
 export function lastWritten(path: string): Written {
   return [path, `${path}-wal`].map((file) => {
     const found = statSync(file, { bigint: true, throwIfNoEntry: false });
-    // whoever opens a database makes an empty WAL
+    // Opening a database creates an empty WAL, which does not count as a write.
     return [file, found?.size ? found.mtimeNs : 0n];
   });
 }
 
 /**
- * Copies a database that nobody writes to into another one, which others may have open: it stays the same file. In WAL mode if
- * the source is.
- * @returns false if somebody has written there since it was `seen`: then it is as it was
+ * Overwrites the database `to` with the contents of `from`, which must have no writers. The target remains the same
+ * file, so other processes may have it open. It ends up in WAL mode if the source is in WAL mode.
+ * @returns False if the target was modified after the times in `seen`. In that case it is left unchanged.
  */
 export async function fillDatabase(from: string, to: string, seen: Written, signal: AbortSignal): Promise<boolean> {
   const filling: Filling = { from, to, seen, busyTimeoutMs: BUSY_TIMEOUT_MS };
@@ -136,28 +149,28 @@ export async function fillDatabase(from: string, to: string, seen: Written, sign
   }
 }
 
-/** Runs in a thread: see inThread. */
+/** Runs in a worker thread, so it must not refer to anything outside its body. */
 async function fillPages({ from, to, seen, busyTimeoutMs }: Filling): Promise<boolean> {
   const { backup, DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { renameSync, statSync } = globalThis.process.getBuiltinModule("node:fs");
   let source = new DatabaseSync(from, { timeout: busyTimeoutMs });
   let isSame: boolean | undefined;
-  // called first when a few pages are in memory, nothing is in the file, and nobody else can write any more
+  // The first call happens after the write lock is acquired and before any page is written to the file.
   const progress = () => {
     isSame ??= seen.every(([file, time]) => {
       const found = statSync(file, { bigint: true, throwIfNoEntry: false });
       return (found?.size ? found.mtimeNs : 0n) === time;
     });
-    if (!isSame) throw new Error("somebody has written there");
+    if (!isSame) throw new Error("Cannot overwrite the database: another process has modified it.");
   };
   try {
     const target = new DatabaseSync(to, { timeout: busyTimeoutMs });
     const [mode, size] = ["journal_mode", "page_size"].map((name) => target.prepare(`PRAGMA ${name}`).get()![name]);
     target.close();
-    // the size of pages can't change in WAL mode
+    // The page size cannot be changed in WAL mode.
     if (mode === "wal" && source.prepare("PRAGMA page_size").get()!.page_size !== size) {
       source.exec(`PRAGMA journal_mode = DELETE; PRAGMA page_size = ${size}`);
-      // a VACUUM in place may give rows other rowids
+      // An in-place VACUUM may change rowids.
       source.prepare("VACUUM INTO ?").run(`${from}-paged`);
       source.close();
       renameSync(`${from}-paged`, from);
@@ -173,7 +186,7 @@ async function fillPages({ from, to, seen, busyTimeoutMs }: Filling): Promise<bo
   }
 }
 
-/** Runs in a thread, too: see inThread. */
+/** Runs in a worker thread, so it must not refer to anything outside its body. */
 function copyFile({ from, to, busyTimeoutMs, limitMs }: Moment): boolean {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { spawnSync } = globalThis.process.getBuiltinModule("node:child_process");
@@ -182,15 +195,15 @@ function copyFile({ from, to, busyTimeoutMs, limitMs }: Moment): boolean {
   const nap = new Int32Array(new SharedArrayBuffer(4));
   try {
     source.exec("BEGIN");
-    // SQLite itself asks every 100 ms: beside an application that hardly pauses, it may find the file locked for seconds
+    // Poll every millisecond. SQLite's busy handler polls every 100 ms and can wait for seconds behind a busy writer.
     for (const end = performance.now() + busyTimeoutMs; performance.now() < end; Atomics.wait(nap, 0, 0, 1)) {
       try {
         read();
         break;
-      } catch { /* it is thrown below, if it stays */ }
+      } catch { /* A persistent error is thrown by the read below. */ }
     }
     read();
-    // if somebody has switched meanwhile, the file lacks what is in the WAL
+    // If the database has just been switched to WAL mode, the main file lacks the commits in the WAL.
     if (source.prepare("PRAGMA journal_mode").get()!.journal_mode === "wal") return false;
     return spawnSync("cp", ["--", from, to], { timeout: limitMs, stdio: "ignore" }).status === 0;
   } finally {
@@ -198,12 +211,12 @@ function copyFile({ from, to, busyTimeoutMs, limitMs }: Moment): boolean {
   }
 }
 
-/** Runs in a thread, too: see inThread. */
+/** Runs in a worker thread, so it must not refer to anything outside its body. */
 async function copyPages({ from, to, held, busyTimeoutMs, syncedBytes }: Copying): Promise<void> {
   const { backup, DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { closeSync, fdatasyncSync, fstatSync, openSync } = globalThis.process.getBuiltinModule("node:fs");
   const source = new DatabaseSync(from, { timeout: busyTimeoutMs });
-  // nobody else has the file open, whose locks would go with this
+  // No other connection has this file open, so closing the descriptor cannot release its locks.
   const copy = openSync(to, "a");
   let synced = 0;
   const progress = () => {

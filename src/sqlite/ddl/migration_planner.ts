@@ -1,6 +1,7 @@
 /**
- * Finds the smallest statements that make one schema of another, and lose no row: ALTER TABLE where SQLite has one that does
- * it, its documented way of rebuilding a table where not. Each is tried on an empty copy first.
+ * Plans the smallest set of statements that migrates one schema to another without losing rows. It uses ALTER TABLE
+ * where possible, and SQLite's documented table rebuild procedure otherwise. Every statement is first tested on an
+ * empty scratch database.
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { ColumnRename } from "../changelog/log_migration.ts";
@@ -10,25 +11,29 @@ import { differences, meaningsOf, nameOf, type SchemaObject } from "./schema_obj
 import { type Part, readTable } from "./normalize.ts";
 import { renameColumns, Trial } from "./scratch_database.ts";
 
-/** What a table of the new schema is in the old one. */
+/** Describes how a table in the new schema derives from a table in the old schema. */
 export interface Origin {
-  /** as it was called */
+  /** The table's name in the old schema. */
   readonly table: string;
-  /** folded column → the folded name that it had */
+  /** Maps each retained column's new name to its old name. Both are case-folded. */
   readonly columns: ReadonlyMap<string, string>;
-  /** folded column → SQL of the value that rows get in it which have none; where it is missing, the DEFAULT or the type's zero */
+  /**
+   * Maps a case-folded column name to the SQL value for rows that have no value in it. Other columns are backfilled
+   * with their DEFAULT or their type's zero value.
+   */
   readonly fills: ReadonlyMap<string, string>;
 }
 
 export interface SchemaPlan {
   readonly statements: readonly string[];
-  /** folded tables that are made anew, so that their triggers are gone: what they were called, and their columns */
+  /** The rebuilt tables by case-folded name, with their old name and column mapping. A rebuild drops their triggers. */
   readonly rebuilt: ReadonlyMap<string, { readonly then: string; readonly columns: readonly ColumnRename[] }>;
 }
 
 /**
- * @param origins by folded name in the new schema, those tables that go on
- * @throws Error when no plan leads there, or only the application knows what the schema names
+ * Plans the migration from schema `from` to schema `to`.
+ * @param origins The retained tables, by case-folded name in the new schema.
+ * @throws Error if no plan is found, or if the schema needs an application-defined function or collation.
  */
 export function planSchema(
   from: readonly SchemaObject[],
@@ -39,12 +44,12 @@ export function planSchema(
   return new Planning(trial, to, origins).run();
 }
 
-/** Runs the statements of a plan inside of a transaction. */
+/** Runs the statements of a plan. The caller must have started a transaction. */
 export function changeSchema(db: Database, statements: readonly string[]): void {
   try {
     for (const sql of statements) db.exec(sql);
   } finally {
-    // no transaction takes this back
+    // A rollback does not reset this pragma.
     db.exec("PRAGMA legacy_alter_table = OFF");
   }
 }
@@ -64,7 +69,7 @@ class Planning {
   run(): SchemaPlan {
     const { trial, to } = this;
     const tables = to.filter(({ type }) => type === "table");
-    // they may name what changes, and are made again at the end
+    // Changed views and triggers may refer to tables that are about to change. They are recreated at the end.
     this.dropOthers(["view", "trigger"]);
     const going = new Set([...this.origins.values()].map(({ table }) => fold(table)));
     for (const { name } of trial.objects.filter(({ type }) => type === "table")) {
@@ -83,7 +88,9 @@ class Planning {
     }
     this.makeMissing();
     const left = differences(trial.meanings, this.wanted);
-    if (left.length > 0) throw new Error(`no way was found to change ${left.join(", ")}`);
+    if (left.length > 0) {
+      throw new Error(`Cannot plan the schema migration: no sequence of statements was found for ${left.join(", ")}.`);
+    }
     return { statements: trial.statements, rebuilt: this.rebuilt };
   }
 
@@ -98,7 +105,7 @@ class Planning {
 
   private change(table: SchemaObject, given: Origin): void {
     const { trial } = this;
-    // rows that must differ have got other values since
+    // A single backfill value cannot be used for a UNIQUE column. The source rows have since received distinct values.
     const fills = new Map([...given.fills].filter(([column]) => !this.isUnique(table, column)));
     const origin = { ...given, fills };
     const [now, then] = [readTable(table.sql), trial.table(table.name)];
@@ -112,7 +119,7 @@ class Planning {
     if (steps === undefined || !trial.attempt(steps, isRight)) this.rebuild(table, origin);
   }
 
-  /** Whether a UNIQUE constraint or index has a column, perhaps among others. */
+  /** Returns true if the column is declared UNIQUE or appears in a UNIQUE index, possibly with other columns. */
   private isUnique(table: SchemaObject, column: string): boolean {
     return readTable(table.sql).columns.get(column)?.words.includes("unique") === true ||
       this.to.some(({ type, table: of, sql }) =>
@@ -121,7 +128,9 @@ class Planning {
       );
   }
 
-  /** SQLite's own procedure: a new table, the rows, the old name. */
+  /**
+   * Follows SQLite's rebuild procedure: creates a new table, copies the rows, drops the old table and takes its name.
+   */
   private rebuild({ name, sql }: SchemaObject, origin: Origin): void {
     const { trial } = this;
     const copy = `${PREFIX}new_${name}`;
@@ -150,13 +159,13 @@ class Planning {
     }
     trial.do(`INSERT INTO ${id(copy)}(${into.join(", ")}) SELECT ${values.join(", ")} FROM ${id(name)}`);
     if (readTable(sql).columns.values().some(({ words }) => words.includes("autoincrement"))) {
-      // so that no id is given twice
+      // Keep the AUTOINCREMENT counter so that no ID is reused.
       trial.do(
         `DELETE FROM sqlite_sequence WHERE name = ${text(copy)}`,
         `UPDATE sqlite_sequence SET name = ${text(copy)} WHERE name = ${text(name)}`,
       );
     }
-    // or the rename fails where a view names the table, and foreign keys to it follow the old one
+    // Without this pragma, the rename fails if a view refers to the table, and foreign keys follow the old table.
     trial.do("PRAGMA legacy_alter_table = ON");
     trial.do(`DROP TABLE ${id(name)}`, `ALTER TABLE ${id(copy)} RENAME TO ${id(name)}`);
     trial.do("PRAGMA legacy_alter_table = OFF");
@@ -172,7 +181,7 @@ class Planning {
         if (now === this.wanted.get(nameOf(object))) continue;
         if (now !== undefined) trial.do(`DROP ${type.toUpperCase()} ${id(object.name)}`);
         trial.do(object.sql);
-        // an index over another table's rows, which are here
+        // An external-content FTS5 index must be built from the existing rows of its content table.
         if (type === "table" && hasOtherContent(object.sql)) {
           trial.do(`INSERT INTO ${id(object.name)}(${id(object.name)}) VALUES ('rebuild')`);
         }
@@ -181,7 +190,7 @@ class Planning {
   }
 }
 
-/** @returns undefined where SQLite allows them for an empty table only */
+/** Returns ALTER TABLE statements for the change, or undefined if SQLite would allow them only on an empty table. */
 function alterations(table: SchemaObject, origin: Origin, trial: Trial): string[] | undefined {
   const [now, then] = [readTable(table.sql), trial.table(table.name)];
   const kept = new Set(origin.columns.values());
@@ -196,7 +205,10 @@ function alterations(table: SchemaObject, origin: Origin, trial: Trial): string[
   ];
 }
 
-/** Whether rows get by DEFAULT, in the columns that are new, what others' rows got: that may have been another one since. */
+/**
+ * Returns true if each new column's DEFAULT equals the value that was backfilled on the source node. The DEFAULT may
+ * have changed since that backfill.
+ */
 function areFilled(db: Database, table: string, { columns, fills }: Origin): boolean {
   const info = db.prepare("SELECT type, dflt_value FROM pragma_table_info(?) WHERE name = ? COLLATE NOCASE");
   return [...fills].every(([column, fill]) => {
@@ -211,7 +223,7 @@ function areFilled(db: Database, table: string, { columns, fills }: Origin): boo
   });
 }
 
-/** Also to a table that has rows. */
+/** Returns true if ADD COLUMN accepts this definition on a table that has rows. */
 function mayBeAdded({ words }: Part): boolean {
   const place = words.indexOf("default");
   const standard = place < 0 ? "null" : words[place + 1]!;
@@ -221,7 +233,10 @@ function mayBeAdded({ words }: Part): boolean {
   return standard === "null" || !words.includes("references");
 }
 
-/** A name of the rowid in both tables, where no column has its value: an FTS5 index over the table knows its rows by that. */
+/**
+ * Returns a rowid alias that is valid in all the tables, or undefined if the rowid cannot or need not be copied. A
+ * rebuild must preserve rowids because FTS5 indexes refer to rows by them.
+ */
 function rowidOf({ db }: Trial, ...tables: readonly string[]): string | undefined {
   const isKey = db.prepare(
     "SELECT count(*) = 1 AND max(type = 'INTEGER' COLLATE NOCASE) FROM pragma_table_info(?) WHERE pk > 0",
@@ -232,15 +247,15 @@ function rowidOf({ db }: Trial, ...tables: readonly string[]): string | undefine
       const list = db.prepare("SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ? COLLATE NOCASE");
       return taken === undefined && Number(list.get(table)![0]) === 0;
     });
-  // that of an INTEGER PRIMARY KEY is copied as the column
+  // An INTEGER PRIMARY KEY is the rowid, and is copied like any other column.
   if (tables.some((table) => Number(isKey.get(table)![0]) === 1)) return undefined;
   return ["rowid", "_rowid_", "oid"].find(isNamed);
 }
 
-/** Where the name in CREATE TABLE ends. */
+/** Returns the position after the table name in a CREATE TABLE statement. */
 function headOf(sql: string): number {
   const head = /^\s*CREATE\s+TABLE\s+("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|'(?:[^']|'')*'|[^\s(]+)/i.exec(sql);
-  if (head === null) throw new Error(`Cannot read SQL: no name in ${sql}`);
+  if (head === null) throw new Error(`Cannot parse SQL: no table name in ${sql}`);
   return head[0].length;
 }
 
@@ -249,7 +264,7 @@ function zeroOf(type: string): string {
   return /^(BLOB)?$/i.test(type) ? "x''" : "''";
 }
 
-/** An FTS5 table with external content. */
+/** Returns true if the statement creates an FTS5 table with external content. */
 function hasOtherContent(sql: string): boolean {
   return /^\s*CREATE\s+VIRTUAL\s[^(]*\bUSING\s+fts5\b/i.test(sql) &&
     /[(,]\s*content\s*=\s*(?!''|"")['"\w]/i.test(sql);

@@ -1,28 +1,30 @@
 /**
- * The tables in which frameworks keep which migrations have run. They say what the schema is, so their rows go with it, in one
- * transaction: a framework that finds only one of the two runs a migration twice, or never.
+ * Reads, compares and updates the migration history tables of application frameworks. Their rows describe the schema,
+ * so they are replicated in the same transaction as the schema change. Otherwise a framework could run a migration
+ * twice or skip it.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { isLedger } from "../../core/table_filter.ts";
 import { fold, id } from "../driver/quote.ts";
 
-/** Of a framework that runs: a row that says so on one node means nothing to others. */
+/** Matches migration lock tables. A lock that a framework holds on one node is meaningless on other nodes. */
 const LOCK = /lock$/i;
-/** Nobody has so many migrations: it is no ledger then */
+/** The maximum number of rows read from a history table. No real application has this many migrations. */
 const MOST_ROWS = 10_000;
-/** Columns that say when, how or in which order a migration ran here, and not which one it is */
+/** Matches columns that record when, how or in which order a migration ran, and so do not identify it. */
 const CIRCUMSTANCES =
   /^(id|uuid|guid|batch|applied|success|logs)$|_(at|on|by)$|time|date|stamp|executed|duration|steps|rank|order|is_applied/i;
 
-/** Rows as SQL literals */
+/** The contents of a migration history table. Values are SQL literals. */
 export interface Ledger {
   readonly columns: readonly string[];
   readonly rows: readonly (readonly string[])[];
 }
 
-/** By folded name of the table */
+/** Migration histories by case-folded table name. */
 export type Ledgers = Readonly<Record<string, Ledger>>;
 
+/** The rows to insert into and delete from one history table. */
 export interface LedgerChange {
   readonly table: string;
   readonly columns: readonly string[];
@@ -30,7 +32,10 @@ export interface LedgerChange {
   readonly removed: readonly (readonly string[])[];
 }
 
-/** @param isCaptured tables that somebody replicates as any other */
+/**
+ * Reads the migration history tables among `tables`.
+ * @param isCaptured Returns true for tables that are replicated as ordinary tables. These are skipped.
+ */
 export function readLedgers(db: Database, tables: readonly string[], isCaptured: (table: string) => boolean): Ledgers {
   const ledgers = tables.filter((name) => isLedger(name) && !LOCK.test(name) && !isCaptured(name));
   return Object.fromEntries(ledgers.map((name) => {
@@ -42,11 +47,11 @@ export function readLedgers(db: Database, tables: readonly string[], isCaptured:
   }));
 }
 
-/** The columns by which a migration is the same on two nodes. */
+/** Returns the indexes of the columns that identify a migration across nodes. */
 function telling(columns: readonly string[]): readonly number[] {
   const places = columns.map((_, place) => place);
-  const telling = places.filter((place) => !CIRCUMSTANCES.test(columns[place]!));
-  return telling.length > 0 ? telling : places;
+  const identifying = places.filter((place) => !CIRCUMSTANCES.test(columns[place]!));
+  return identifying.length > 0 ? identifying : places;
 }
 
 function rowsByMigration(ledger: Ledger | undefined): Map<string, readonly string[]> {
@@ -55,7 +60,7 @@ function rowsByMigration(ledger: Ledger | undefined): Map<string, readonly strin
   return new Map(ledger.rows.map((row) => [JSON.stringify(places.map((place) => row[place])), row]));
 }
 
-/** What others have added and removed since `base`, and is not so here yet. */
+/** Returns the rows that `remote` has added or removed since `base`, except for changes that `local` already has. */
 export function ledgerChanges(base: Ledgers, theirs: Ledgers, here: Ledgers): LedgerChange[] {
   return Object.entries(theirs).map(([table, ledger]) => {
     const [before, there, mine] = [base[table], ledger, here[table]].map(rowsByMigration) as [
@@ -69,7 +74,7 @@ export function ledgerChanges(base: Ledgers, theirs: Ledgers, here: Ledgers): Le
   }).filter(({ added, removed }) => added.length + removed.length > 0);
 }
 
-/** By table, in an order that does not depend on when they ran. */
+/** Lists each table's migrations in an order that does not depend on when they ran. */
 export function namesOfMigrations(ledgers: Ledgers): readonly (readonly string[])[] {
   return Object.keys(ledgers).sort().map((table) => [table, ...[...rowsByMigration(ledgers[table]).keys()].sort()]);
 }
@@ -98,7 +103,7 @@ export function changeLedger(db: Database, { table, columns, added, removed }: L
       return db.prepare(`INSERT OR IGNORE INTO main.${id(table)}(${names}) VALUES (${values})`).run();
     };
     const all = columns.map((_, place) => place);
-    // another migration may have its number here
+    // A different migration may have the same ID on this node. In that case SQLite assigns a new one.
     if (insert(all) === 0 && key !== undefined) insert(all.filter((place) => columns[place] !== key));
   }
 }

@@ -1,13 +1,13 @@
-/** What the texts of a schema mean, whatever their quotes, case, comments and white space. */
+/** Parses and normalizes schema SQL, so that comparisons ignore quoting, case, comments and whitespace. */
 import { scan, skipQuoted, withoutComments } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 
-/** They begin a constraint of a table, where a column may be called so in quotes. */
+/** Keywords that start a table constraint. A column can have one of these names only if it is quoted. */
 const CONSTRAINTS: readonly string[] = ["constraint", "primary", "unique", "check", "foreign"];
 const NAME = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
 const WORD = /[\w$\u0080-\uffff]+|\|\||[<>=!]=|<>|->>?|<<|>>|./suy;
 
-/** The words of a text, names without quotes: equal for texts that mean the same. */
+/** Splits SQL into case-folded tokens, with identifiers unquoted and comments removed. */
 export function wordsOf(sql: string): string[] {
   const words: string[] = [];
   for (let i = 0; i < sql.length;) {
@@ -30,9 +30,9 @@ export function wordsOf(sql: string): string[] {
   return words;
 }
 
-/** A column or a constraint of a table. */
+/** A column definition, a table constraint or the table options in a CREATE TABLE statement. */
 export interface Part {
-  /** of a column, as written */
+  /** For a column, its name in the original case. */
   readonly name: string;
   readonly words: readonly string[];
   readonly text: string;
@@ -40,15 +40,15 @@ export interface Part {
 
 export interface TableText {
   readonly isVirtual: boolean;
-  /** by folded name, in order */
+  /** The columns by case-folded name, in declared order. */
   readonly columns: ReadonlyMap<string, Part>;
-  /** by what they mean */
+  /** The table constraints, keyed by their normalized tokens. */
   readonly constraints: ReadonlyMap<string, Part>;
-  /** what follows the parenthesis: STRICT, WITHOUT ROWID */
+  /** The text after the closing parenthesis, such as STRICT or WITHOUT ROWID. */
   readonly options: Part;
 }
 
-/** @param sql CREATE TABLE as it stands in sqlite_schema */
+/** Splits a CREATE TABLE statement from sqlite_schema into columns, constraints and options. */
 export function readTable(sql: string): TableText {
   const plain = withoutComments(sql);
   const columns = new Map<string, Part>();
@@ -72,7 +72,10 @@ export function isVirtualTable(sql: string): boolean {
   return /^\s*CREATE\s+VIRTUAL\s/i.test(sql);
 }
 
-/** The same for two texts that make the same of a database. The order of columns counts: an INSERT without names needs it. */
+/**
+ * Returns a string that is equal for equivalent definitions. Column order is significant, because an INSERT without a
+ * column list depends on it.
+ */
 export function meaningOf(type: string, sql: string): string {
   if (type !== "table" || isVirtualTable(sql)) return JSON.stringify(wordsOf(sql));
   const { columns, constraints, options } = readTable(sql);

@@ -1,4 +1,7 @@
-/** What of a schema travels to other nodes: all that applications made, and nothing that SQLite, Marmot or a tool keeps for itself. */
+/**
+ * Reads and compares the schema objects that are replicated. These are the application's objects, without the internal
+ * objects of SQLite, Marmot and other tools.
+ */
 import type { Database } from "../../core/database_interface.ts";
 import { isOfOneNode } from "../../core/table_filter.ts";
 import { fold } from "../driver/quote.ts";
@@ -8,20 +11,21 @@ import { isVirtualTable, meaningOf, wordsOf } from "./normalize.ts";
 export const OBJECT_TYPES = ["table", "index", "view", "trigger"] as const;
 export type ObjectType = typeof OBJECT_TYPES[number];
 
-/** An object of the schema, as in sqlite_schema. */
+/** A row of sqlite_schema. */
 export interface SchemaObject {
   readonly type: ObjectType;
   readonly name: string;
-  /** that it belongs to */
+  /** The table that the object belongs to. */
   readonly table: string;
   readonly sql: string;
 }
 
+/** Returns a case-insensitive key that identifies an object, such as "table users". */
 export function nameOf({ type, name }: Pick<SchemaObject, "type" | "name">): string {
   return `${type} ${fold(name)}`;
 }
 
-/** In the order in which they were made. */
+/** Reads the replicated schema objects in creation order. */
 export function readObjects(db: Database): SchemaObject[] {
   const rows = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL").all();
   const objects = rows.map((row) => {
@@ -32,7 +36,11 @@ export function readObjects(db: Database): SchemaObject[] {
   return objects.filter(({ name, table }) => ![name, table].some((one) => left(fold(one)) || isOfOneNode(one)));
 }
 
-/** Tables in which virtual ones keep their content are made with them; a module that is not known here makes nothing anywhere. */
+/**
+ * Returns a predicate for the case-folded names that are not replicated. Shadow tables are excluded because their
+ * virtual table creates them. Virtual tables whose module is unavailable are excluded because Marmot cannot create
+ * them.
+ */
 function leftOut(db: Database, objects: readonly SchemaObject[]): (folded: string) => boolean {
   const virtual = objects.filter(({ type, sql }) => type === "table" && isVirtualTable(sql));
   const own = (name: string) => name.startsWith(PREFIX) || name.startsWith("sqlite_");
@@ -48,11 +56,12 @@ function leftOut(db: Database, objects: readonly SchemaObject[]): (folded: strin
     own(name) || shadows.has(name) || strange.some((table) => name === table || name.startsWith(`${table}_`));
 }
 
-/** What each object means; equal for schemas that need no change to be each other's. */
+/** Maps each object's key to its normalized definition. Equivalent schemas produce equal maps. */
 export function meaningsOf(objects: readonly SchemaObject[]): Map<string, string> {
   return new Map(objects.map((object) => [nameOf(object), meaningOf(object.type, object.sql)]));
 }
 
+/** Returns the keys whose definitions differ or exist on only one side. */
 export function differences(some: ReadonlyMap<string, string>, others: ReadonlyMap<string, string>): string[] {
   const names = new Set([...some.keys(), ...others.keys()]);
   return [...names].filter((name) => some.get(name) !== others.get(name));

@@ -1,4 +1,4 @@
-/** An empty database with a schema, on which each change is tried before it is made where rows are. */
+/** Tests schema changes on an empty in-memory database before they are applied to real data. */
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase, sqliteProblem } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
@@ -6,8 +6,9 @@ import { PREFIX } from "../catalog/introspect.ts";
 import { meaningsOf, OBJECT_TYPES, readObjects, type SchemaObject } from "./schema_objects.ts";
 import { meaningOf, readTable, type TableText } from "./normalize.ts";
 
-export type Renames = readonly (readonly [then: string, now: string])[];
+export type Renames = readonly (readonly [oldName: string, newName: string])[];
 
+/** An in-memory database that has a given schema and records the statements that were run successfully on it. */
 export class Trial implements Disposable {
   readonly db: Database = openDatabase(":memory:");
   readonly statements: string[] = [];
@@ -52,7 +53,10 @@ export class Trial implements Disposable {
     this.statements.push(...statements);
   }
 
-  /** Does them if they lead to what is wanted. @returns whether they did; if not, nothing is done */
+  /**
+   * Runs the statements and keeps their effect only if they succeed and `verify` returns true.
+   * @returns False if the statements were rolled back.
+   */
   attempt(statements: readonly string[], isRight: () => boolean): boolean {
     this.db.exec("SAVEPOINT attempt");
     let fits = false;
@@ -68,23 +72,23 @@ export class Trial implements Disposable {
     return fits;
   }
 
-  /** Tables that are renamed at once may take each other's names. */
+  /** Renames several tables, which may swap names. */
   renameTables(renames: Renames): void {
     const steps = inTwoSteps(renames, (name) => this.has(name));
     this.do(...steps.map(([then, now]) => `ALTER TABLE ${id(then)} RENAME TO ${id(now)}`));
   }
 }
 
-/** @returns the statements that rename columns, which may take each other's names */
+/** Returns statements that rename several columns, which may swap names. */
 export function renameColumns(table: string, renames: Renames, { columns }: TableText): string[] {
   return inTwoSteps(renames, (name) => columns.has(fold(name))).map(([then, now]) =>
     `ALTER TABLE ${id(table)} RENAME COLUMN ${id(then)} TO ${id(now)}`
   );
 }
 
-/** What gets a name that is taken first gets one that is nobody's. */
+/** Orders renames so that they do not collide. A rename to a name in use goes through a temporary name. */
 function inTwoSteps(renames: Renames, isTaken: (name: string) => boolean): Renames {
-  const [first, second]: [then: string, now: string][][] = [[], []];
+  const [first, second]: [oldName: string, newName: string][][] = [[], []];
   for (const [then, now] of renames) {
     if (fold(then) === fold(now)) continue;
     if (!isTaken(now)) first.push([then, now]);

@@ -1,4 +1,4 @@
-/** Tables and columns as what goes on under whatever name: each has an id, which all nodes agree on. */
+/** Tracks tables and columns across renames by giving each a stable ID that is the same on all nodes. */
 import type { Database } from "../../core/database_interface.ts";
 import type { ColumnRename } from "../changelog/log_migration.ts";
 import { COLUMNS, readFact, writeFact } from "../catalog/internal_tables.ts";
@@ -9,13 +9,14 @@ import { readTable } from "./normalize.ts";
 
 const FACT = "schema_names";
 
+/** The stable IDs of a table and its columns. Stored as JSON; the property names are part of that format. */
 export interface TableNames {
   readonly id: string;
-  /** folded name → id */
+  /** Maps each case-folded column name to its ID. */
   readonly columns: Readonly<Record<string, string>>;
 }
 
-/** By folded name */
+/** Stable IDs by case-folded table name. */
 export type Names = Readonly<Record<string, TableNames>>;
 
 export function readNames(db: Database): Names {
@@ -28,8 +29,10 @@ export function writeNames(db: Database, names: Names): void {
 }
 
 /**
- * Keeps the ids with what was renamed, in the transaction that found it.
- * @param columns by the present name of their table
+ * Moves the stored IDs of renamed tables and columns to their new names. Call it in the transaction that detected the
+ * renames.
+ * @param tables Maps old table names to new ones. Both are case-folded.
+ * @param columns The renamed columns, listed under the current name of their table.
  */
 export function keepNames(
   db: Database,
@@ -55,7 +58,7 @@ export function keepNames(
   writeNames(db, names);
 }
 
-/** Names of exactly these tables and their columns; what is new gets an id. */
+/** Returns IDs for exactly the tables and columns in `objects`, generating an ID for each one that `known` lacks. */
 export function namesOf(objects: readonly SchemaObject[], known: Names, newId: () => string): Names {
   return Object.fromEntries(
     objects.filter(({ type }) => type === "table").map(({ name, sql }) => {
@@ -66,7 +69,10 @@ export function namesOf(objects: readonly SchemaObject[], known: Names, newId: (
   );
 }
 
-/** What two nodes have made under one name, and neither had before, is one thing: it gets the id that was there first. */
+/**
+ * Unifies tables and columns that two nodes created independently under the same name since `base`. The remote ID is
+ * used, because it was published first.
+ */
 export function joinNames(mine: Names, theirs: Names, base: Names): Names {
   const known = new Map(Object.values(base).map((table) => [table.id, new Set(Object.values(table.columns))]));
   const here = new Set(Object.values(mine).map(({ id }) => id));
@@ -88,7 +94,10 @@ export function joinNames(mine: Names, theirs: Names, base: Names): Names {
   );
 }
 
-/** What each table was called, and its columns. @param fills by id of the column */
+/**
+ * Matches the tables and columns of two schemas by ID, and returns the origin of each retained table.
+ * @param fills Backfill values as SQL, by column ID.
+ */
 export function originsOf(then: Names, now: Names, fills: Readonly<Record<string, string>>): Map<string, Origin> {
   const before = new Map(Object.entries(then).map(([name, table]) => [table.id, { name, table }]));
   return new Map(
@@ -108,10 +117,10 @@ export function originsOf(then: Names, now: Names, fills: Readonly<Record<string
   );
 }
 
-/** A DEFAULT that gives all rows one value. */
+/** Matches a constant DEFAULT, which gives every row the same value. */
 const CONSTANT = /^(-?[\d.]+|'(?:[^']|'')*')$/;
 
-/** What migrations gave to rows in these columns, as SQL; by their ids. */
+/** Returns the values with which migrations backfilled the new columns, as SQL by column ID. */
 export function fillsOf(db: Database, names: Names, isNew: (id: string) => boolean): Record<string, string> {
   const query = db.prepare(`SELECT quote(fill) FROM ${COLUMNS} WHERE table_name = ? AND name = ? AND fill IS NOT NULL`);
   const other = db.prepare("SELECT dflt_value FROM pragma_table_info(?, 'main') WHERE name = ? COLLATE NOCASE");
@@ -125,7 +134,7 @@ export function fillsOf(db: Database, names: Names, isNew: (id: string) => boole
   );
 }
 
-/** The same by table and column. */
+/** Converts backfill values by column ID to a list of [table, column, value]. */
 export function fillsByName(names: Names, fills: Readonly<Record<string, string>>): [string, string, string][] {
   return Object.entries(names).flatMap(([table, { columns }]) =>
     Object.entries(columns).flatMap(([column, id]): [string, string, string][] => {

@@ -1,7 +1,6 @@
 /**
- * Two nodes changed one schema, and neither had seen the other's change. Each table, column, constraint, index, view and
- * trigger is looked at by itself: what one of them changed is as that one has it, and what both changed is as the first one
- * has it.
+ * Merges concurrent schema changes from two nodes. Each table, column, constraint, index, view and trigger is merged
+ * separately. A change made by only one node is kept. If both nodes changed the same item, the first node wins.
  */
 import { fold, id } from "../driver/quote.ts";
 import type { Names } from "./stable_ids.ts";
@@ -9,18 +8,22 @@ import { meaningsOf, nameOf, type SchemaObject } from "./schema_objects.ts";
 import { isVirtualTable, type Part, readTable } from "./normalize.ts";
 import { renameColumns, Trial } from "./scratch_database.ts";
 
+/** A schema and the stable IDs of its tables and columns. */
 export interface SchemaState {
   readonly objects: readonly SchemaObject[];
   readonly names: Names;
 }
 
-/** What something means, and its text. */
+/** The definition of an object, column or constraint, in normalized form and as written. */
 interface Piece {
   readonly meaning: string;
   readonly text: string;
 }
 
-/** @throws Error where SQLite refuses names that both have given */
+/**
+ * Merges two schemas that were both derived from `base`.
+ * @throws Error if SQLite rejects the combined renames, for example because both sides chose the same name.
+ */
 export function mergeSchemas(base: SchemaState, first: SchemaState, second: SchemaState): SchemaState {
   const final = finalNames(base, first, second);
   const [was, one, other] = [base, first, second].map((state) => called(state, final)) as [
@@ -30,7 +33,7 @@ export function mergeSchemas(base: SchemaState, first: SchemaState, second: Sche
   ];
   const [before, there, here] = [was, one, other].map(({ objects }) => {
     const meanings = meaningsOf(objects);
-    return new Map(objects.map((object) => {
+    return new Map(objects.map((object): [string, Piece] => {
       return [nameOf(object), { meaning: meanings.get(nameOf(object))!, text: object.sql }];
     }));
   }) as [Map<string, Piece>, Map<string, Piece>, Map<string, Piece>];
@@ -58,7 +61,10 @@ export function mergeSchemas(base: SchemaState, first: SchemaState, second: Sche
   return { objects, names };
 }
 
-/** Of what only one has changed, that; of what both have changed, the first; what one dropped and the other changed stays. */
+/**
+ * Merges definitions by name. A change on one side is kept, and `first` wins if both sides changed a definition. If one
+ * side dropped a definition and the other changed it, the changed definition is kept.
+ */
 function merged(
   base: ReadonlyMap<string, Piece>,
   first: ReadonlyMap<string, Piece>,
@@ -90,10 +96,12 @@ function mergeTable(name: string, base: string | undefined, first: string, secon
 }
 
 function pieces(parts: ReadonlyMap<string, Part>): Map<string, Piece> {
-  return new Map([...parts].map(([name, { words, text }]) => [name, { meaning: words.slice(1).join("\n"), text }]));
+  return new Map([...parts].map(([name, { words, text }]): [string, Piece] => {
+    return [name, { meaning: words.slice(1).join("\n"), text }];
+  }));
 }
 
-/** By id, what tables and columns are called in the end: a name that the first one gave counts before the second one's. */
+/** Maps each stable ID to its table or column name after the merge. A rename in `first` overrides one in `second`. */
 function finalNames(base: SchemaState, first: SchemaState, second: SchemaState): ReadonlyMap<string, string> {
   const [was, one, other] = [base, first, second].map(namesById) as [
     Map<string, string>,
@@ -120,7 +128,7 @@ function namesById({ objects, names }: SchemaState): Map<string, string> {
   );
 }
 
-/** The same schema with other names; SQLite rewrites what names them. */
+/** Renames a schema's tables and columns to their merged names. SQLite rewrites the references to them. */
 function called({ objects, names }: SchemaState, final: ReadonlyMap<string, string>): SchemaState {
   const isSame = Object.entries(names).every(([name, { id, columns }]) =>
     fold(final.get(id)!) === name &&
