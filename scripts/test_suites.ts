@@ -18,7 +18,13 @@ const FAST: Names = [
 ];
 
 /** Unit tests that need Python or the sqlite3 shell as a second process. */
-const NEEDS_TOOLS: Names = ["unit/copy", "unit/file_open_watcher", "unit/file_watcher", "unit/open_transactions"];
+const NEEDS_TOOLS: Names = [
+  "unit/copy",
+  "unit/file_open_watcher",
+  "unit/file_watcher",
+  "unit/open_transactions",
+  "unit/wal_guard",
+];
 
 /** Takes several minutes and covers a rare situation. */
 const SOAK_ONLY: Names = ["cluster/seed_rollback_early"];

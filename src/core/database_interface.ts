@@ -28,6 +28,16 @@ export interface FunctionOptions {
   readonly deterministic: boolean;
 }
 
+/** Protects the database file from unsafe WAL resets and checkpoints. See sqlite/driver/wal_guard.ts. */
+export interface WalGuard {
+  /** Keeps a WAL reset from racing with a checkpoint until the returned function is called. */
+  protect(): () => void;
+  /** Returns true if the WAL file that this connection uses has been deleted. */
+  isWalDeleted(): boolean;
+  /** Flushes the WAL to disk, so that a following checkpoint starts copying without delay. */
+  syncWal(): void;
+}
+
 export interface Database {
   readonly path: string;
   /** what the path led to right before it was opened; 0 when that was nothing. Another file may have its place by now. */
@@ -37,6 +47,8 @@ export interface Database {
    * where nobody does that.
    */
   writtenAt?(): bigint;
+  /** Absent on simulated connections. */
+  readonly walGuard?: WalGuard;
   prepare(sql: string): Statement;
   exec(sql: string): void;
   setAuthorizer(authorizer: Authorizer | null): void;

@@ -119,10 +119,14 @@ export function readFact(db: Database, name: string): string | undefined {
 }
 
 export function writeFact(db: Database, name: string, value: string): void {
-  db.prepare(`INSERT INTO ${NODE_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = excluded.value`).run(
-    name,
-    value,
-  );
+  // Some callers write outside a transaction, which would otherwise provide this protection.
+  const release = db.walGuard?.protect();
+  try {
+    db.prepare(`INSERT INTO ${NODE_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = excluded.value`)
+      .run(name, value);
+  } finally {
+    release?.();
+  }
 }
 
 /** Returns true if the database belongs to a node or did in the past. */

@@ -6,8 +6,9 @@
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
-import { isReplaced, ReplacedError, sqliteProblem } from "./connection.ts";
+import { isReplaced, ReplacedError, sqliteProblem, sqliteVersion } from "./connection.ts";
 import { checkpoint } from "./pragmas.ts";
+import { hasWalResetBug } from "./wal_guard.ts";
 
 /** Pages in the WAL that are to be copied at once, whoever writes: as many as SQLite's automatic checkpoint takes */
 const MOST_PAGES = 1_000;
@@ -76,8 +77,11 @@ export class WalUpkeep {
   private readonly clock: Clock;
   /** undefined where nobody can tell */
   private readonly others: OpenTransactions | undefined;
+  /** If Marmot's own SQLite has the bug, its checkpoints need protection. Before 3.51, NOOP runs a checkpoint too. */
+  private readonly needsGuard: boolean;
 
-  constructor(private readonly db: Database, runtime: Runtime) {
+  constructor(private readonly db: Database, runtime: Runtime, version: string = sqliteVersion()) {
+    this.needsGuard = hasWalResetBug(version);
     this.clock = runtime.clock;
     this.others = runtime.openTransactions?.(db.path);
     this.look = checkpoint(db, "NOOP");
@@ -104,6 +108,7 @@ export class WalUpkeep {
     this.lookedFor = commit;
     this.lookAfter = now + LOOK_MS;
     this.sizeAfter = now + SIZE_MS;
+    if (this.needsGuard) this.requireSameFile();
     const [pages, copied] = this.run(this.look);
     if (pages <= 0) return Infinity;
     if (pages - copied >= MOST_PAGES && now >= this.copyAfter) return this.copyMuch(now);
@@ -127,6 +132,7 @@ export class WalUpkeep {
    * together with the new one.
    */
   leave(): void {
+    if (this.db.walGuard?.isWalDeleted()) return;
     try {
       if (this.run(this.look)[0] > 0) this.run(this.empty);
     } catch {
@@ -169,19 +175,29 @@ export class WalUpkeep {
 
   /** Copies what is in the WAL into the file, if that is still in its place. */
   private copyPages(): readonly [pages: number, copied: number] {
-    if (isReplaced(this.db)) throw new ReplacedError("the database file was replaced");
+    // A checkpoint syncs the WAL before it copies. Syncing first shortens the time between the check and the writes.
+    this.db.walGuard?.syncWal();
+    this.requireSameFile();
     return this.run(this.copy);
+  }
+
+  private requireSameFile(): void {
+    if (isReplaced(this.db)) throw new ReplacedError("the database file was replaced");
   }
 
   /** @returns how many pages are in the WAL, and how many of them are copied */
   private run(statement: Statement): readonly [pages: number, copied: number] {
+    let release: (() => void) | undefined;
     try {
+      if (this.needsGuard) release = this.db.walGuard?.protect();
       const [, pages, copied] = statement.get()!;
       return [Number(pages), Number(copied)];
     } catch (error) {
       // somebody else makes one
       if (sqliteProblem(error) === "busy") return [1, 0];
       throw error;
+    } finally {
+      release?.();
     }
   }
 }

@@ -9,6 +9,7 @@ import type {
   Row,
   Statement,
 } from "../../core/database_interface.ts";
+import { ReaderWalGuard } from "./wal_guard.ts";
 
 /** Codes of sqlite.org/rescode.html that callers tell apart. */
 const SQLITE_BUSY = 5;
@@ -62,9 +63,9 @@ export class BusyError extends Error {
 /** The file is not the one that was opened, or not as this process left it. */
 export class ReplacedError extends Error {}
 
-/** Whether the path leads to another file than the one that is open. */
+/** Returns true if the path no longer refers to the open file, or if its WAL was deleted. */
 export function isReplaced(db: Database): boolean {
-  return inodeOf(db.path) !== db.inode;
+  return inodeOf(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;
 }
 
 /** Which file a path leads to: 0 when there is none. */
@@ -95,8 +96,11 @@ function calling(
 class NodeSqlite implements Database {
   beforeCommit: (() => void) | undefined;
   private readonly functions = new Map<string, Implementation>();
+  readonly walGuard: ReaderWalGuard;
 
-  constructor(readonly path: string, readonly inode: bigint, private readonly db: DatabaseSync) {}
+  constructor(readonly path: string, readonly inode: bigint, private readonly db: DatabaseSync) {
+    this.walGuard = new ReaderWalGuard(db);
+  }
 
   writtenAt(): bigint {
     return statSync(this.path, { bigint: true, throwIfNoEntry: false })?.mtimeNs ?? 0n;
@@ -124,7 +128,7 @@ class NodeSqlite implements Database {
   }
 
   close(): void {
-    this.db.close();
+    this.walGuard.closeConnections();
     this.functions.clear();
   }
 }
@@ -210,7 +214,9 @@ export function refusalOf(error: Error): string {
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, tries = 1): T {
   begin(db, kind, tries);
+  let release: (() => void) | undefined;
   try {
+    if (kind === "IMMEDIATE") release = db.walGuard?.protect();
     const result = body();
     // pages reach the WAL with the commit; where nothing was before, the database is new
     if (kind === "IMMEDIATE" && db.inode !== 0n && isReplaced(db)) {
@@ -222,13 +228,17 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
   } catch (error) {
     rollback(db);
     throw error;
+  } finally {
+    release?.();
   }
 }
 
 /** As `transaction`, for what has to wait for others while nobody else writes: so it must not wait for long. */
 export async function holdingLock<T>(db: Database, body: () => Promise<T>): Promise<T> {
   begin(db, "IMMEDIATE", 1);
+  let release: (() => void) | undefined;
   try {
+    release = db.walGuard?.protect();
     const result = await body();
     if (isReplaced(db)) throw new ReplacedError("the database file was replaced");
     db.exec("COMMIT");
@@ -236,6 +246,8 @@ export async function holdingLock<T>(db: Database, body: () => Promise<T>): Prom
   } catch (error) {
     rollback(db);
     throw error;
+  } finally {
+    release?.();
   }
 }
 

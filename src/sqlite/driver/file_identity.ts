@@ -2,16 +2,14 @@
  * The file behind a connection. Users put backups into its place, or copy them over it, and SQLite notices neither: it
  * would go on with the old file, or with pages that it remembers.
  */
-import type { Database, Statement } from "../../core/database_interface.ts";
+import type { Database } from "../../core/database_interface.ts";
 import { openDatabase } from "./connection.ts";
-import { checkpoint, forgetPages, journalMode } from "./pragmas.ts";
+import { forgetPages, journalMode } from "./pragmas.ts";
 
 export class DatabaseFile {
-  private readonly frames: Statement;
   private writtenAt: bigint | undefined;
 
   constructor(private readonly db: Database) {
-    this.frames = checkpoint(db, "NOOP");
     this.writtenAt = this.db.writtenAt?.();
   }
 
@@ -50,7 +48,7 @@ export class DatabaseFile {
   /** Whether this connection goes by a WAL. It reads the file first, which may be half of one by now. */
   private hadWal(): boolean {
     try {
-      return Number(this.frames.get()![1]) >= 0;
+      return journalMode(this.db) === "wal";
     } catch {
       return true;
     }
