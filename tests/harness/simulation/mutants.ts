@@ -24,8 +24,8 @@ const MENDED: readonly Mutant[] = [
   mutant(
     "start does not wait for a lock",
     "a start waits for a lock that is in the way of anything it reads",
-    "node/node",
-    "await this.possible(() => requireShards(db, shards));",
+    "node/database_session",
+    "await this.retry(() => requireShards(db, shards));",
     "requireShards(db, shards);",
   ),
 ];

@@ -129,7 +129,7 @@ export class SimulatedProcess {
     if (this.dead) return;
     this.dead = true;
     for (const db of this.connections) close(db);
-    const replication = this.running["replication"];
+    const replication = this.running["active"]?.replication;
     for (const log of replication?.engine.sentLogs ?? []) log.close();
     replication?.["kept"]["close"]();
     this.unlock();

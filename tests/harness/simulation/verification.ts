@@ -19,7 +19,7 @@ const busy = new WeakSet<object>();
 /** Undefined while the node has no broker, or compares already. */
 function comparing(world: World, node: SimulatedNode, from?: string): Promise<Verified> | undefined {
   const running = world.nodes.flatMap(({ alive }) => alive?.started ? [alive.running] : []);
-  const engine = node.alive?.running["replication"]?.engine;
+  const engine = node.alive?.running["active"]?.replication.engine;
   if (!node.alive?.started || engine === undefined || engine.publishers.length === 0) return undefined;
   if (busy.has(engine)) return undefined;
   busy.add(engine);
@@ -31,7 +31,7 @@ function comparing(world: World, node: SimulatedNode, from?: string): Promise<Ve
 /** Whatever is on its way, pending or parked: the tables follow the law, so that there is no difference. */
 export function compareTables(world: World, node: SimulatedNode): void {
   const running = node.alive?.running;
-  const db = running?.["db"];
+  const session = running?.["opened"];
   comparing(world, node)?.then(({ differing, rows }) => {
     if (world.isMended || world.closed) return;
     world.counters.add("comparisons of all nodes' tables");
@@ -41,7 +41,7 @@ export function compareTables(world: World, node: SimulatedNode): void {
     world.violated(new Violation(`nodes find a difference where there is none: ${text}`));
   }, (error) => {
     // the file was replaced meanwhile, and closed
-    const isOver = world.closed || error instanceof Killed || running?.["db"] !== db;
+    const isOver = world.closed || error instanceof Killed || running?.["opened"] !== session;
     if (!isOver) world.violated(error);
   });
 }

@@ -1,0 +1,124 @@
+/**
+ * Owns one database connection and the replication loop that runs on it. A node starts a new session whenever the file
+ * is replaced or resynced.
+ */
+import { type Membership, requireShards } from "../cluster/membership.ts";
+import { deadline } from "../core/async.ts";
+import type { Database } from "../core/database_interface.ts";
+import { errorMessage } from "../core/errors.ts";
+import { pollUntil } from "../core/retry.ts";
+import { Replication, type ReplicationOptions } from "../replication/loop.ts";
+import { readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
+import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
+import { useJournal } from "../state/data_directory.ts";
+import { lastStatus, wentBack } from "../state/status.ts";
+import { hex } from "../wire/bytes.ts";
+import type { Settings } from "./options.ts";
+
+/** Maximum wait for the broker's acknowledgements during shutdown, which must complete within two seconds. */
+const DRAIN_TIMEOUT_MS = 800;
+
+/** States in the order in which they occur. A "stopped" session no longer replicates, but its connection is still open. */
+export type DatabaseSessionState = "opening" | "replicating" | "stopped" | "closed";
+
+export interface DatabaseSessionContext
+  extends Pick<ReplicationOptions, "place" | "problems" | "frameBytes" | "conflict" | "replaced" | "leftBehind"> {
+  readonly settings: Settings;
+  readonly membership: Membership;
+  /** Aborted when the node stops. */
+  readonly nodeSignal: AbortSignal;
+}
+
+export class DatabaseSession {
+  state: DatabaseSessionState = "opening";
+  /** Set by `install`. */
+  replication!: Replication;
+  /** Distinguishes this session from other sessions with the same node ID. Set by `install`. */
+  nonce = "";
+  private readonly closed = new AbortController();
+  /** Aborted when the connection is closed. */
+  readonly signal: AbortSignal = this.closed.signal;
+
+  constructor(readonly db: Database, private readonly context: DatabaseSessionContext) {}
+
+  /**
+   * Installs the change logs and capture triggers.
+   * @param previous the last session that replicated, used to detect that the file is now an older copy
+   */
+  async install(previous: DatabaseSession | undefined): Promise<void> {
+    const { db } = this;
+    const { settings, membership, nodeSignal, ...shared } = this.context;
+    const { place, problems } = shared;
+    const { runtime, shards, maxLockMs } = settings;
+    await this.retry(() => requireShards(db, shards));
+    await this.retry(() => useJournal(db, settings.wal || place.created, runtime.log));
+    const nonce = this.nonce = hex(runtime.random.bytes(8));
+    const options: ReplicationOptions = { ...shared, db, nonce, runtime, tables: settings, shards, maxLockMs };
+    // The constructor prepares statements, which reads the schema and can therefore hit a lock.
+    const replication = this.replication = await this.retry(() => new Replication(options));
+    const installBatch = () => {
+      membership.beforeCapture(db);
+      const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();
+      membership.captured(db);
+      return isComplete;
+    };
+    const isInstalled = () => this.retry(() => replication.between(installBatch));
+    await pollUntil(isInstalled, BATCH_PAUSE_MS, runtime.clock, nodeSignal);
+    if (await this.retry(() => readFact(db, "shards")) === undefined) {
+      await this.retry(() => replication.between(() => writeFact(db, "shards", String(shards))));
+    }
+    const last = previous?.replication.status() ?? lastStatus(place);
+    if (await this.retry(() => wentBack(last, db))) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+  }
+
+  /** Runs the replication loop until the session or the node stops. */
+  run(): Promise<void> {
+    const { settings, place, nodeSignal } = this.context;
+    const { nodeId, engine } = this.replication;
+    this.state = "replicating";
+    settings.runtime.log.info("capturing", { node: nodeId, db: place.dbPath, tables: engine.installed.captured.size });
+    return this.replication.run(nodeSignal);
+  }
+
+  /** Runs `action`. If the session is closed before it finishes, discards its result or error and returns undefined. */
+  async whileOpen<T>(action: (db: Database) => Promise<T>): Promise<T | undefined> {
+    if (this.signal.aborted) return undefined;
+    try {
+      const result = await action(this.db);
+      return this.signal.aborted ? undefined : result;
+    } catch (error) {
+      if (this.signal.aborted) return undefined;
+      throw error;
+    }
+  }
+
+  /** Waits briefly for pending changes to be published. */
+  async drain(): Promise<void> {
+    const { clock, log } = this.context.settings.runtime;
+    const limit = deadline((stop) => clock.sleep(DRAIN_TIMEOUT_MS, stop));
+    try {
+      await this.replication.drain(limit.signal);
+    } catch (error) {
+      log.info("what is pending is kept and published at the next start", { reason: errorMessage(error) });
+    } finally {
+      limit.stop();
+    }
+  }
+
+  /** Stops the replication loop and leaves the connection open. */
+  stop(): Promise<void> {
+    if (this.state === "replicating") this.state = "stopped";
+    return this.replication.close();
+  }
+
+  close(): void {
+    this.db.close();
+    this.state = "closed";
+    this.closed.abort();
+  }
+
+  private retry<T>(action: () => T): Promise<T> {
+    const { place, settings, nodeSignal } = this.context;
+    return retryDatabase(action, place.dbPath, settings.runtime, nodeSignal);
+  }
+}
