@@ -4,7 +4,7 @@
  * of a row meanwhile is looked at again under it.
  */
 import { layChanges } from "../../replication/apply/row_applier.ts";
-import { isSame, pieces } from "../../replication/repair/table_diff.ts";
+import { columnIndexes, DiffSource, diffTable, isEqual, isSame } from "../../replication/repair/table_diff.ts";
 import { type LocalTable, type Mapping, TableMapping } from "../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -20,10 +20,8 @@ import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
 import { readInstalled } from "../../sqlite/install/installed_state.ts";
 import { readParked } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { same } from "../../sqlite/writer/row_writer.ts";
 import { Restores } from "../../sqlite/metadata/restore_barriers.ts";
 import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/introspect.ts";
-import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { rowName } from "../../wire/row_key.ts";
 
@@ -51,8 +49,8 @@ interface Pair {
   readonly own: Table;
   readonly local: LocalTable;
   readonly mapping: Mapping;
-  readonly now: RowFinder;
-  readonly then: RowFinder;
+  readonly now: DiffSource;
+  readonly then: DiffSource;
   /** for each column of now the place of its value then */
   readonly places: readonly number[];
   readonly entries: EntryWriter;
@@ -142,9 +140,9 @@ export class BringingBack {
       own,
       local: target.local,
       mapping: target.mapping,
-      now: new RowFinder(db, own, encoding),
-      then: new RowFinder(past, then, readSchema(past, true).encoding),
-      places: own.columns.map((name) => then.columns.findIndex((column) => fold(column) === fold(name))),
+      now: new DiffSource(db, own, encoding),
+      then: new DiffSource(past, then, readSchema(past, true).encoding),
+      places: columnIndexes(then, own),
       entries: new EntryWriter(db, own, encoding),
       rows: new Map(),
       isSaid: false,
@@ -164,22 +162,13 @@ export class BringingBack {
   }
 
   private async compare(pair: Pair): Promise<void> {
-    const { own, now, then } = pair;
-    const { db, past, clock, signal } = this.options;
-    const add = (key: readonly SqlValue[]) => pair.rows.set(rowName(key, own.collations), key);
-    for (const rows of pieces(new TableReader(db, own, this.mapping.installed.schema.encoding))) {
-      for (const row of rows) {
-        const key = own.keyIndexes.map((place) => row[place]!);
-        if (!isEqual(row, pastRow(pair, key))) add(key);
+    const { now, then } = pair;
+    const { clock, signal } = this.options;
+    for (const diff of [diffTable(now, then, "missing or changed"), diffTable(then, now, "missing")]) {
+      for (const rows of diff) {
+        for (const { key } of rows) markForRecheck(pair, key);
+        await clock.sleep(0, signal);
       }
-      await clock.sleep(0, signal);
-    }
-    for (const rows of pieces(new TableReader(past, then.table, readSchema(past, true).encoding))) {
-      for (const row of rows) {
-        const key = then.table.keyIndexes.map((place) => row[place]!);
-        if (now.read(key) === undefined) add(key);
-      }
-      await clock.sleep(0, signal);
     }
   }
 
@@ -194,7 +183,7 @@ export class BringingBack {
   private note({ table, key }: Pick<SaidRow, "table" | "key">): void {
     const pair = this.pairs.get(fold(table));
     if (pair === undefined) return;
-    pair.rows.set(rowName(key, pair.own.collations), key);
+    markForRecheck(pair, key);
     pair.isSaid = true;
   }
 
@@ -236,20 +225,13 @@ export class BringingBack {
     const { own, now, then, rows } = pair;
     // one may have lost its place to another since, which nobody says of it
     if (pair.isSaid && own.uniques.length > 0) {
-      for (
-        const some of pieces(
-          new TableReader(this.options.past, then.table, readSchema(this.options.past, true).encoding),
-        )
-      ) {
-        for (const row of some) {
-          const key = then.table.keyIndexes.map((place) => row[place]!);
-          if (now.read(key) === undefined) rows.set(rowName(key, own.collations), key);
-        }
+      for (const missing of diffTable(then, now, "missing")) {
+        for (const { key } of missing) markForRecheck(pair, key);
       }
     }
     const [gone, written]: [Change[], Change[]] = [[], []];
     for (const key of rows.values()) {
-      const [present, past] = [now.read(key), pastRow(pair, key)];
+      const [present, past] = [now.finder.read(key), pastRow(pair, key)];
       if (past === undefined && present !== undefined) gone.push({ op: OP_DELETE, seq: 0, stamp: 0n, values: key });
       // of several rows that share a key with NULL in it, one may be as it was
       else if (past !== undefined && (key.includes(null) || !isEqual(past, present))) {
@@ -261,12 +243,13 @@ export class BringingBack {
 }
 
 function pastRow({ then, places }: Pair, key: readonly SqlValue[]): SqlValue[] | undefined {
-  const row = then.read(key);
+  const row = then.finder.read(key);
   return row && places.map((place) => row[place]!);
 }
 
-function isEqual(row: readonly SqlValue[], other: readonly SqlValue[] | undefined): boolean {
-  return other !== undefined && row.every((value, place) => same(value, other[place]!));
+/** Adds a row to those that are compared again under the write lock. */
+function markForRecheck({ own, rows }: Pair, key: readonly SqlValue[]): void {
+  rows.set(rowName(key, own.collations), key);
 }
 
 function refused(state: string): MarmotError {

@@ -11,7 +11,6 @@ const MOST_BUCKETS = 4096;
 const LEAST_ROWS = 16;
 /** Not fewer than this: another node may have many rows where here are few, and tells all of a bucket at once */
 const LEAST_BUCKETS = 256;
-const MASK = (1n << 64n) - 1n;
 
 export interface RowPlace {
   /** of the shape that is compared: its key, and its values */
@@ -27,16 +26,44 @@ export function bucketOf(key: readonly SqlValue[], collations: readonly string[]
   return hashKey("bucket", key, collations) & (buckets - 1);
 }
 
-export class BucketDigests {
-  sums = new BigUint64Array(MOST_BUCKETS);
-  rows = new Uint32Array(MOST_BUCKETS);
-  /** rows that were read */
+/** Sums row digests per bucket. The sums are modulo 2^64, because BigUint64Array wraps on assignment. */
+export class BucketSums {
+  sums: BigUint64Array;
+  /** Number of rows in each bucket. */
+  rows: Uint32Array;
+  /** Number of rows in all buckets. */
   count = 0;
 
-  constructor(private readonly reader: RowSource, private readonly place: RowPlace) {}
+  /** @param buckets a power of two */
+  constructor(buckets: number, private readonly collations: readonly string[]) {
+    this.sums = new BigUint64Array(buckets);
+    this.rows = new Uint32Array(buckets);
+  }
 
   get buckets(): number {
     return this.sums.length;
+  }
+
+  add(key: readonly SqlValue[], digest: bigint): void {
+    const bucket = bucketOf(key, this.collations, this.buckets);
+    this.sums[bucket]! += digest;
+    this.rows[bucket]!++;
+    this.count++;
+  }
+
+  /** Merges the sums into fewer buckets. */
+  foldTo(buckets: number): void {
+    const [sums, rows] = [new BigUint64Array(buckets), new Uint32Array(buckets)];
+    this.sums.forEach((sum, at) => sums[at & (buckets - 1)]! += sum);
+    this.rows.forEach((count, at) => rows[at & (buckets - 1)]! += count);
+    [this.sums, this.rows] = [sums, rows];
+  }
+}
+
+/** Computes the bucket sums of a whole table incrementally. */
+export class BucketDigests extends BucketSums {
+  constructor(private readonly reader: RowSource, private readonly place: RowPlace) {
+    super(MOST_BUCKETS, place.collations);
   }
 
   /** Reads on. @returns whether that was all */
@@ -50,24 +77,10 @@ export class BucketDigests {
     return rows.length === 0;
   }
 
-  add(key: readonly SqlValue[], digest: bigint): void {
-    const bucket = bucketOf(key, this.place.collations, MOST_BUCKETS);
-    this.sums[bucket] = this.sums[bucket]! + BigInt.asUintN(64, digest) & MASK;
-    this.rows[bucket]!++;
-    this.count++;
-  }
-
   /** As few buckets as the rows need. */
   fold(): void {
     let buckets = MOST_BUCKETS;
     while (buckets > LEAST_BUCKETS && this.count < buckets * LEAST_ROWS) buckets /= 2;
     this.foldTo(buckets);
-  }
-
-  foldTo(buckets: number): void {
-    const [sums, rows] = [new BigUint64Array(buckets), new Uint32Array(buckets)];
-    this.sums.forEach((sum, at) => sums[at & (buckets - 1)] = sums[at & (buckets - 1)]! + sum & MASK);
-    this.rows.forEach((count, at) => rows[at & (buckets - 1)]! += count);
-    [this.sums, this.rows] = [sums, rows];
   }
 }

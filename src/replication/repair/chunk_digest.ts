@@ -6,7 +6,7 @@ import { bytesOf, type SqlValue } from "../../wire/change.ts";
 import { MISSING, PENDING, type PieceAnswer, type PieceQuestion, type RowKey } from "../../wire/verify_codec.ts";
 import { rowDigest } from "../../wire/row_digest.ts";
 import { rowName } from "../../wire/row_key.ts";
-import { bucketOf, STEP_ROWS } from "./bucket_digests.ts";
+import { bucketOf, BucketSums, STEP_ROWS } from "./bucket_digests.ts";
 import { type ComparedTable, SchemaChangedError, type Surroundings } from "./context.ts";
 
 /** A piece has as many, so that the rows of one that differ can be told one by one */
@@ -19,7 +19,6 @@ const READ_MS = 25;
 const READ_ROWS = 4_000;
 const LEAST_ROWS = 500;
 const LEAST_BYTES = 1024 * 1024;
-const MASK = (1n << 64n) - 1n;
 const DIGITS = 16;
 
 type Found = Omit<PieceAnswer, "kind" | "id" | "cannot">;
@@ -69,7 +68,7 @@ function readPiece(
   node: Surroundings,
 ): Found {
   const wanted = new Set(buckets);
-  const sums = new BigUint64Array(PIECE_BUCKETS);
+  const totals = new BucketSums(PIECE_BUCKETS, table.collations);
   const found: RowKey[] = [];
   let [count, read, bytes, isCut] = [0, 0, 0, false];
   let last: readonly SqlValue[] = [];
@@ -83,12 +82,11 @@ function readPiece(
         bytes += bytesOf(row);
         last = shape.key.map((column) => row[columns[column]!]!);
         if (node.shardOf(table.name, last) !== shard) continue;
-        const bucket = bucketOf(last, table.collations, PIECE_BUCKETS);
         count++;
-        if (kind === "keys" && !wanted.has(bucket)) continue;
+        if (kind === "keys" && !wanted.has(bucketOf(last, table.collations, PIECE_BUCKETS))) continue;
         const digest = rowDigest(columns.map((column) => row[column]!));
         if (kind === "keys") found.push({ key: last, digest });
-        else sums[bucket] = sums[bucket]! + BigInt.asUintN(64, digest) & MASK;
+        else totals.add(last, digest);
       }
       const mayEnd = (read >= LEAST_ROWS || bytes >= LEAST_BYTES) && node.now() - start >= READ_MS;
       if (read < READ_ROWS && !mayEnd) continue;
@@ -99,7 +97,7 @@ function readPiece(
   });
   // the last row says where it was cut
   if (isCut) found.push({ key: last, digest: 0n });
-  return { ...NOTHING, rows: found, count, isCut, sums: kind === "keys" ? [] : [...sums].map(digits) };
+  return { ...NOTHING, rows: found, count, isCut, sums: kind === "keys" ? [] : [...totals.sums].map(digits) };
 }
 
 function digits(digest: bigint): string {

@@ -7,6 +7,7 @@ import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { same } from "../../sqlite/writer/row_writer.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
+import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
 import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
@@ -46,17 +47,17 @@ export class RowsOfCopy {
     const here = this.mapping.installed.schema.encoding;
     const there = readSchema(this.copy, true).encoding;
     for (const { own, other } of this.pairs) {
-      // first those that are gone: their UNIQUE values are free then
-      const elsewhere = new RowFinder(this.copy, other, there);
-      for (const rows of pieces(new TableReader(this.db, own, here))) {
-        const keys = rows.map((row) => own.keyIndexes.map((place) => row[place]!));
-        yield this.laying(own, keys.filter((key) => elsewhere.read(key) === undefined).map(deleteOf));
+      const local = new DiffSource(this.db, own, here);
+      const remote = new DiffSource(this.copy, other, there);
+      // Delete first, to free the UNIQUE values of the deleted rows.
+      for (const rows of diffTable(local, remote, "missing")) {
+        yield this.laying(
+          own,
+          rows.map(({ key }) => deleteOf(key)),
+        );
       }
-      const places = own.columns.map((name) => other.columns.findIndex((column) => fold(column) === fold(name)));
-      const present = new RowFinder(this.db, own, here);
-      for (const rows of pieces(new TableReader(this.copy, other, there))) {
-        const wanted = rows.map((row) => places.map((place) => row[place]!));
-        yield this.laying(own, wanted.filter((row) => !isThere(row, present)).map(upsertOf));
+      for (const rows of diffTable(remote, local, "missing or changed")) {
+        yield this.laying(own, rows.map(({ values }) => upsertOf(values)));
       }
     }
   }
@@ -70,9 +71,57 @@ export class RowsOfCopy {
   }
 }
 
-/** All rows of a table, some at a time. */
-export function* pieces(reader: TableReader): Generator<SqlValue[][]> {
-  for (let rows = reader.next(PIECE_ROWS); rows.length > 0; rows = reader.next(PIECE_ROWS)) yield rows;
+/** One side of a comparison: a table that can be scanned and searched by key. */
+export class DiffSource {
+  readonly finder: RowFinder;
+
+  constructor(private readonly db: Database, readonly table: Table, private readonly encoding: TextEncoding) {
+    this.finder = new RowFinder(db, table, encoding);
+  }
+
+  *chunks(): Generator<SqlValue[][]> {
+    const reader = new TableReader(this.db, this.table, this.encoding);
+    for (let rows = reader.next(PIECE_ROWS); rows.length > 0; rows = reader.next(PIECE_ROWS)) yield rows;
+  }
+}
+
+export interface DifferingRow {
+  readonly key: readonly SqlValue[];
+  /** The values of the scanned row, in the column order of the target table. */
+  readonly values: readonly SqlValue[];
+}
+
+/**
+ * Scans `source` and yields the rows that `target` lacks and, if requested, the rows that have different values there.
+ * Yields once per chunk, even if the chunk has no differences, so that the caller can pause.
+ *
+ * A complete comparison takes one call in each direction. If several rows share a key that contains NULL, each source
+ * row is compared with the first matching target row, so the direction in which changes are detected matters.
+ */
+export function* diffTable(
+  source: DiffSource,
+  target: DiffSource,
+  report: "missing" | "missing or changed",
+): Generator<DifferingRow[]> {
+  const indexes = columnIndexes(source.table, target.table);
+  for (const rows of source.chunks()) {
+    yield rows.flatMap((row) => {
+      const key = source.table.keyIndexes.map((index) => row[index]!);
+      const values = indexes.map((index) => row[index]!);
+      const found = target.finder.read(key);
+      const matches = report === "missing" ? found !== undefined : isEqual(values, found);
+      return matches ? [] : [{ key, values }];
+    });
+  }
+}
+
+/** Returns the index in `source` of each column of `target`. */
+export function columnIndexes(source: Table, target: Table): number[] {
+  return target.columns.map((name) => source.columns.findIndex((column) => fold(column) === fold(name)));
+}
+
+export function isEqual(row: readonly SqlValue[], other: readonly SqlValue[] | undefined): boolean {
+  return other !== undefined && row.every((value, index) => same(value, other[index]!));
 }
 
 /** Has a table the same key, constraints and columns in both, in whatever order? */
@@ -81,11 +130,6 @@ export function isSame(own: Table | undefined, other: Table | undefined): boolea
   const columns = ({ columns, affinities }: Table) =>
     columns.map((name, place) => fold(name) + affinities[place]).sort();
   return own.fingerprint === other.fingerprint && columns(own).join() === columns(other).join();
-}
-
-function isThere(row: readonly SqlValue[], present: RowFinder): boolean {
-  const found = present.read(present.table.keyIndexes.map((place) => row[place]!));
-  return found !== undefined && found.every((value, place) => same(value, row[place]!));
 }
 
 function deleteOf(values: readonly SqlValue[]): Change {
