@@ -168,7 +168,7 @@ export class Healing {
   private lay({ engine, between }: Replication, body: (work: ApplyTransaction) => void): Promise<void> {
     return this.options.possible(() =>
       between(() => {
-        if (!engine.applier.layApart(body)) throw new OutdatedError("the database has changed: it begins anew");
+        if (!engine.applier.applyOutOfBand(body)) throw new OutdatedError("the database has changed: it begins anew");
       })
     );
   }

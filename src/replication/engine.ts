@@ -259,9 +259,12 @@ export class Engine {
   }
 
   /** One transaction: applies as much of the queues as fits it, and takes what it passed from them. */
-  apply(queues: Queues, pace: Pace = FULL_PACE): Applied {
-    const applied = this.applier.apply(this.late.next(queues), pace);
+  applyNext(queues: Queues, pace: Pace = FULL_PACE): Applied {
+    const selected = this.late.select(queues);
+    for (const message of selected.late) this.late.preserveRows(message);
+    const applied = this.applier.applyMessages(selected.queues, pace);
     if (applied.kind !== "applied") return applied;
+    for (const event of applied.events) this.compare!.handleEvent(event);
     if (applied.isCut && !this.isCutting) this.options.problems.recordEvent("batchSplit");
     this.isCutting = applied.isCut;
     for (const [shard, count] of applied.messages) {
@@ -345,12 +348,6 @@ export class Engine {
       },
       meanwhile: () => this.capture.scanIfDue(),
       notice,
-      news: {
-        asked: (question, content, digests) => this.compare!.asked(question, content, digests),
-        answered: (answer, tables) => this.compare!.answered(answer, tables),
-        settled: (table) => this.compare!.settled(table),
-        noted: (shard, origin, note) => this.compare!.pieces.noted(shard, origin, note),
-      },
     }, shards);
   }
 }

@@ -429,13 +429,13 @@ export class Replication {
     if (held > 0) return held;
     this.turn = first + 1;
     const pace = paceFor(this.commits.isWriting(start), this.backlog.waited(start, queues));
-    const applied = this.windows.take((takesAll) => this.engine.apply(queues, takesAll ? DUE_PACE : pace));
+    const applied = this.windows.take((takesAll) => this.engine.applyNext(queues, takesAll ? DUE_PACE : pace));
     if (applied === undefined) return this.windows.pauseMs;
-    if (applied.kind === "schema changed") {
+    if (applied.kind === "replaced") throw new ReplacedError(WENT_BACK);
+    if (applied.kind !== "applied") {
       this.scanWanted = true;
       return Infinity;
     }
-    if (applied.kind === "replaced") throw new ReplacedError(WENT_BACK);
     this.kept.moved(this.nodeId, this.engine.positions);
     const { messages, changes, ms, isCut } = applied;
     for (const [shard, count] of messages) this.subscribers[shard]!.passed(count);

@@ -144,16 +144,16 @@ export class CoreNode {
   apply(shard: number): Applied | undefined {
     const { queue } = this.shards[shard]!;
     if (queue.length === 0) return undefined;
-    const applied = this.engine.apply(new Map([[shard, queue]]));
+    const applied = this.engine.applyNext(new Map([[shard, queue]]));
     if (applied.kind === "schema changed") this.install();
     if (applied.kind === "applied") queue.splice(0, applied.messages.get(shard));
     return applied;
   }
 
   /** Lays on what is parked, as far as it can be. */
-  layParked(): void {
+  applyParked(): void {
     this.applier.waiting.retry();
-    while (this.applier.layParked());
+    while (this.applier.applyParked());
   }
 
   close(): void {
@@ -191,7 +191,7 @@ export async function converge(nodes: readonly CoreNode[], streams: readonly Mem
         for (let kind = node.apply(shard)?.kind; kind !== undefined; kind = node.apply(shard)?.kind) {
           if (kind === "replaced") throw new Error("replaced");
         }
-        node.layParked();
+        node.applyParked();
         node.engine.publishNotes();
         for (let step = 0; step < GAP_STEPS; step++) node.engine.settleGaps();
         owed ||= readGaps(node.db).length > 0 || node.engine.references?.areWhole === false;

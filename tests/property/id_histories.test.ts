@@ -81,7 +81,7 @@ class Member {
   apply(count: number): void {
     this.node.receive(0, count);
     while (this.node.apply(0) !== undefined);
-    this.node.layParked();
+    this.node.applyParked();
   }
 }
 

@@ -166,7 +166,7 @@ async function work(member: CoreMember, random: Random): Promise<void> {
   node.publish(0, 1 + random.below(3));
   node.receive(0, 1 + random.below(4));
   node.apply(0);
-  if (random.below(3) === 0) node.layParked();
+  if (random.below(3) === 0) node.applyParked();
   if (random.below(12) === 0) member.restart();
 }
 

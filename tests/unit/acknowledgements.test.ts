@@ -23,7 +23,7 @@ for (const parked of [false, true]) {
     await settle();
     a.run("ALTER TABLE t ADD COLUMN c");
     a.node.install();
-    if (parked) a.node.layParked();
+    if (parked) a.node.applyParked();
     else take(a, 1);
     await pair.converged("t");
     assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "of a", null]]);

@@ -24,7 +24,7 @@ async function trio(schema = SCHEMA) {
   const hear = ({ node }: CoreMember) => {
     node.receive(0, Infinity);
     while (node.apply(0) !== undefined);
-    node.layParked();
+    node.applyParked();
   };
   /** They go on for so many rounds, of half a second and more. */
   const go = async (members: readonly CoreMember[], rounds: number) => {

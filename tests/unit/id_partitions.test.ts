@@ -9,6 +9,7 @@ import { IdLanes, type Lane, nextOfLane } from "../../src/sqlite/metadata/id_par
 import { Names } from "../../src/sqlite/metadata/schema_history.ts";
 import { createOwnTables } from "../../src/sqlite/catalog/internal_tables.ts";
 import { settle } from "../harness/core_node.ts";
+import { OP_INSERT } from "../../src/wire/change.ts";
 import { corePair } from "../harness/core_pair.ts";
 import { keptLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
@@ -173,8 +174,20 @@ test("ids are a node's own also right after a table came, and the rows that had 
   assert.equal(b.node.applier.waiting.all.length, 1);
   b.run("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
   b.node.install();
-  b.node.layParked();
+  b.node.applyParked();
   for (const { app } of [a, b]) app.exec("INSERT INTO t(v) VALUES ('next')");
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT id FROM t"), [[2100], [2101], [3000]]);
+});
+
+test("keeps IDs in the node's partition after a resync writes another node's rows", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
+  const { node, app } = pair.b;
+  node.engine.useLane({ place: 1, of: 2, block: 1_000, holder: "" }, {});
+  const target = node.mapping.of(node.mapping.logs.get("t")!.shape);
+  assert.ok(target.kind === "write");
+  const row = { op: OP_INSERT, seq: 0, stamp: 0n, values: [2100n, null] } as const;
+  assert.ok(node.applier.applyOutOfBand((work) => work.applyChanges([row], target.local, target.mapping)));
+  app.exec("INSERT INTO t(v) VALUES ('next')");
+  assert.deepEqual(pair.b.rows("SELECT id FROM t"), [[2100], [3000]]);
 });

@@ -57,6 +57,20 @@ test("later changes wait behind those that are parked, also after a lock undid a
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "second", 1]]);
 });
 
+test("counts another node's parked rows as incoming once they are applied", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
+  const { a, b } = pair;
+  a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 'a', 1), (2, 'a', 2)");
+  await pair.converged();
+  b.run("INSERT INTO t VALUES (3, 'b')");
+  await pair.converged();
+  assert.equal(b.node.applier.waiting.all[0]?.changes, 3);
+  assert.deepEqual(b.node.applier.traffic.all, [{ table: "t", in: 0, out: 1 }]);
+  b.run("ALTER TABLE t ADD COLUMN c");
+  await pair.converged("t");
+  assert.deepEqual(b.node.applier.traffic.all, [{ table: "t", in: 2, out: 1 }]);
+});
+
 test("a parked table that has its schema, and refuses a row, says why", async () => {
   const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v ANY) STRICT";
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, c INTEGER)", { other });
@@ -99,7 +113,7 @@ test("a change that comes when all that waited was just laid is laid over this n
   await pair.converged();
   b.run("ALTER TABLE t ADD COLUMN c");
   b.node.install();
-  assert.equal(b.node.applier.layParked(), true);
+  assert.equal(b.node.applier.applyParked(), true);
   a.run("UPDATE t SET v = 'newest' WHERE id = 1");
   a.node.publish(0);
   stream.flush();
@@ -149,7 +163,7 @@ test("what waits is read once, also while more comes", async () => {
     await settle();
     b.node.receive(0, Infinity);
     b.node.apply(0);
-    b.node.applier.layParked();
+    b.node.applier.applyParked();
     assert.ok(arrived < WAITING, "it comes to an end");
   }
   await pair.converged("t");
@@ -168,7 +182,7 @@ test("what has waited is laid in transactions of some milliseconds, and the appl
   b.run("ALTER TABLE t ADD COLUMN c");
   b.node.install();
   for (const id of [1, 2, 3]) {
-    assert.equal(b.node.applier.layParked(), true);
+    assert.equal(b.node.applier.applyParked(), true);
     assert.equal(b.rows("SELECT * FROM t").length, id);
   }
   await pair.converged("t");

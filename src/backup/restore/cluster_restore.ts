@@ -3,7 +3,7 @@
  * any other change, and what they had written before lies under it. What differs is looked for without a lock; what anybody says
  * of a row meanwhile is looked at again under it.
  */
-import { layChanges } from "../../replication/apply/row_applier.ts";
+import { applyChanges } from "../../replication/apply/row_applier.ts";
 import { columnIndexes, DiffSource, diffTable, isEqual, isSame } from "../../replication/repair/table_diff.ts";
 import { type LocalTable, type Mapping, TableMapping } from "../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
@@ -209,7 +209,7 @@ export class BringingBack {
       const changes = this.changesOf(pair);
       made.set(name, 0);
       if (changes.length === 0) continue;
-      layChanges(changes, pair.local, pair.mapping, undefined, () => {});
+      applyChanges(changes, pair.local, pair.mapping, undefined, () => {});
       for (const change of changes) pair.entries.add(change);
       made.set(name, pair.local.log.highest());
       changed.set(pair.own.name, changes.length);

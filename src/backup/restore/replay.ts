@@ -109,9 +109,9 @@ class Replay {
       this.queues[shard]!.push({ sequence, time, data, message, verdict });
     }
     for (let queues = this.waiting(); queues.size > 0; queues = this.waiting()) {
-      const applied = this.engine.applier.apply(queues, PACE);
-      if (applied.kind === "schema changed") this.install();
-      else if (applied.kind === "replaced") throw new Error("another process has written to the restored database");
+      const applied = this.engine.applier.applyMessages(queues, PACE);
+      if (applied.kind === "replaced") throw new Error("another process has written to the restored database");
+      if (applied.kind !== "applied") this.install();
       else for (const [shard, count] of applied.messages) this.queues[shard]!.splice(0, count);
     }
   }

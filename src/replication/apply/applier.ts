@@ -5,18 +5,17 @@
  */
 import type { Delivery, Seen } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
-import { decodeFrame } from "../../wire/message_codec.ts";
-import { PIECES_SHAPE } from "../../wire/verify_codec.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { ConflictNotes } from "./conflict_recorder.ts";
-import { type ComparisonNews, Comparisons } from "./repair_messages.ts";
+import type { ControlEvent } from "./control_events.ts";
+import { decodeItems } from "./frame_items.ts";
+import { Comparisons } from "./repair_messages.ts";
 import type { OwnEntries } from "./acknowledgements.ts";
 import { FULL_PACE, type Pace } from "./throttle.ts";
 import { Preparation, type Prepared, type PreparedFrame, takesEffect } from "./prepare.ts";
 import type { Queues } from "./shard_queues.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import type { Arrivals } from "../../sqlite/writer/change_feed_table.ts";
-import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import { type Cursor, Cursors, readHalfApplied } from "../../sqlite/metadata/cursors.ts";
 import { TableProblem } from "./row_applier.ts";
@@ -44,15 +43,19 @@ export interface ApplierOptions {
   /** called now and then in what takes long, outside of transactions */
   readonly meanwhile: () => void;
   readonly notice: Notice;
-  /** about tables that nodes compare */
-  readonly news: ComparisonNews;
 }
 
+/** Why a transaction changed nothing. */
+type Obstacle =
+  /** The schema differs from the installed schema. */
+  | "schema changed"
+  /** The stored cursors differ from those that this process wrote, so the database file was replaced. */
+  | "replaced"
+  /** A cluster restore started after the messages were selected. They must be selected again. */
+  | "restore started";
+
 export type Applied =
-  /** the schema is not as install left it: nothing was done */
-  | { readonly kind: "schema changed" }
-  /** the cursor is not where this process left it: the file was replaced */
-  | { readonly kind: "replaced" }
+  | { readonly kind: Obstacle }
   | {
     readonly kind: "applied";
     /** by shard, how many of its messages were passed */
@@ -61,6 +64,7 @@ export type Applied =
     readonly ms: number;
     /** a batch was too large for one transaction, and the rest of it comes next */
     readonly isCut: boolean;
+    readonly events: readonly ControlEvent[];
   };
 
 interface Shard {
@@ -85,7 +89,7 @@ export class Applier {
     this.cursors = new Cursors(options.db);
     this.waiting = new WaitingTables(options.db, options.nodeId, () => this.time, options.notice);
     this.notes = new ConflictNotes(options.db, options.nodeId, options.clock);
-    this.comparisons = new Comparisons(options.db, options.nodeId, options.news, this.notes);
+    this.comparisons = new Comparisons(options.db, options.nodeId, this.notes);
     this.preparation = new Preparation(options, this.cursors, this.waiting, this.comparisons);
     this.half = new Set(readHalfApplied(options.db));
     this.shards = Array.from({ length: shards }, (_, shard) => {
@@ -131,50 +135,41 @@ export class Applier {
    * Applies as much of the queues as fits one transaction. Throws what SQLite throws (busy, full); nothing has changed
    * then.
    */
-  apply(queues: Queues, pace = FULL_PACE): Applied {
+  applyMessages(queues: Queues, pace = FULL_PACE): Applied {
     for (;;) {
       try {
-        return this.tryApply(queues, pace);
+        return this.tryApplyMessages(queues, pace);
       } catch (error) {
         if (!(error instanceof TableProblem) || !this.waiting.fail(error)) throw error;
       }
     }
   }
 
-  private tryApply(queues: Queues, pace: Pace): Applied {
+  private tryApplyMessages(queues: Queues, pace: Pace): Applied {
     const start = this.options.clock.now();
     const prepared = this.preparation.prepare(queues, pace);
     // what only acknowledges can wait
     const tries = prepared.some(({ isRead }) => isRead) ? pace.tries : 1;
-    const work = new ApplyTransaction(this.shards.length, this.notes);
     const undoParked = this.waiting.undo();
+    let work: ApplyTransaction | Obstacle;
     try {
-      const body = this.options.arrivals.noting(() => {
-        if (schemaVersion(this.options.db) !== this.mapping.installed.version) return "schema changed" as const;
-        if (!this.isSameFile()) return "replaced" as const;
-        // a restore has begun: what comes now goes under it
-        if (!this.options.restores.isCurrent) return "schema changed" as const;
-        this.takeSome(prepared, work, pace);
-        this.moveCursors(work);
-        work.finish();
-        return undefined;
+      work = this.runTransaction(tries, (work) => {
+        if (!this.options.restores.isCurrent) return "restore started";
+        this.applyPrepared(prepared, work, pace);
       });
-      const obstacle = transaction(this.options.db, "IMMEDIATE", body, tries);
-      if (obstacle !== undefined) return { kind: obstacle };
     } catch (error) {
       undoParked();
-      this.comparisons.undo();
+      this.comparisons.questions.load();
       throw error;
     }
-    this.committed(work);
-    this.comparisons.committed();
+    if (typeof work === "string") return { kind: work };
     const messages = new Map([...work.shards].map(([shard, progress]) => [shard, progress.messages]));
     this.preparation.took(messages.values().reduce((sum, count) => sum + count, 0), prepared.length);
     const ms = this.options.clock.now() - start;
-    return { kind: "applied", messages, changes: work.changes, ms, isCut: work.cut !== undefined };
+    return { kind: "applied", messages, changes: work.changes, ms, isCut: work.cut !== undefined, events: work.events };
   }
 
-  private takeSome(prepared: readonly Prepared[], work: ApplyTransaction, pace: Pace): void {
+  private applyPrepared(prepared: readonly Prepared[], work: ApplyTransaction, pace: Pace): void {
     const locked = this.options.clock.now();
     for (const one of prepared) {
       const progress = work.shards.get(one.shard) ?? new Progress();
@@ -182,10 +177,9 @@ export class Applier {
       // a table was parked since it was prepared: its changes wait behind the others
       const isUnread = !one.isRead && this.preparation.mustLookInside(one.shard) && takesEffect(one.delivery);
       if (work.shards.size > 0 && (isLate || isUnread)) return;
-      if (!this.take(one, work, progress, locked)) return;
+      if (!this.applyMessage(one, work, progress, locked)) return;
       work.passed(one.shard, progress, one.delivery);
-      // nodes read a piece of a table as it is at this place of the stream
-      if (this.comparisons.isAsked) return;
+      if (work.mustCommit) return;
     }
   }
 
@@ -196,7 +190,7 @@ export class Applier {
   };
 
   /** @returns whether all of it was taken, or a batch was cut, as nothing but a very large one is */
-  private take(
+  private applyMessage(
     { shard, delivery, frames }: Prepared,
     work: ApplyTransaction,
     progress: Progress,
@@ -216,7 +210,7 @@ export class Applier {
         work.cut = { shard, delivery, part };
         return false;
       }
-      this.takeFrame(shard, delivery, frame.payload, frames[taken++]!, work);
+      this.applyFrame(shard, delivery, frame.payload, frames[taken++]!, work);
       part = frame.part;
     }
     if (message.part > 1) this.cursors.dropParts(shard, message.origin);
@@ -229,55 +223,90 @@ export class Applier {
     return held + held / frames > (this.options.maxLockMs ?? Infinity);
   }
 
-  private takeFrame(
+  private applyFrame(
     shard: number,
     delivery: Delivery,
     payload: Uint8Array,
-    { own, isRead, tables }: PreparedFrame,
+    { own, isRead, items: decoded }: PreparedFrame,
     work: ApplyTransaction,
   ): void {
-    const { message: { origin, kind }, sequence } = delivery;
+    const { comparisons, mapping } = this;
+    const { message, sequence } = delivery;
     for (const [log, { seqs }] of own?.logs ?? []) work.delete(log, seqs);
-    if (kind !== "changes") {
-      this.applyTables(this.comparisons.take(shard, delivery, payload, this.mapping), undefined, work, delivery, shard);
-    } else if (isRead || this.preparation.mustLookInside(shard)) {
-      const some = tables ?? decodeFrame(payload);
-      for (const changes of some) this.comparisons.hear(shard, origin, sequence, changes, this.mapping);
-      this.applyTables(some, own, work, delivery, shard);
+    if (!isRead && !this.preparation.mustLookInside(shard)) return;
+    const items = decoded ?? decodeItems(message.kind, payload);
+    for (const item of items) {
+      if ("changes" in item) comparisons.hear(shard, message.origin, sequence, item.changes, mapping);
+    }
+    for (const item of items) {
+      switch (item.kind) {
+        case "rows":
+          this.applyTable(item.changes, own, delivery, work);
+          break;
+        case "conflicts":
+          this.notes.take(item.changes, message);
+          break;
+        case "notes":
+          comparisons.applyNotes(shard, delivery, item.notes, work);
+          break;
+        case "repair request":
+          comparisons.openRequest(shard, delivery, item, mapping, work);
+          break;
+        case "repair response":
+          work.events.push(item);
+          break;
+        case "repair range":
+          for (const changes of comparisons.resolveRange(shard, delivery, item, mapping, work)) {
+            this.applyTable(changes, undefined, delivery, work);
+          }
+      }
     }
   }
 
-  private applyTables(
-    tables: readonly TableChanges[],
+  private applyTable(
+    changes: TableChanges,
     own: OwnEntries | undefined,
+    { message: { origin }, time }: Delivery,
     work: ApplyTransaction,
-    { message, sequence, time }: Delivery,
-    shard: number,
   ): void {
-    const { origin } = message;
-    // what this node has said itself is no conflict
-    const source = origin === this.options.nodeId ? undefined : { origin, time };
-    for (const changes of tables) {
-      if (changes.table === PIECES_SHAPE.table) {
-        this.comparisons.takeNotes(shard, origin, sequence, changes);
-        continue;
-      }
-      if (changes.table === CONFLICT_SHAPE.table) {
-        this.notes.take(changes, message);
-        continue;
-      }
-      this.mapping.installed.ids?.saw(changes);
-      const target = this.mapping.of(changes);
-      if (this.waiting.takes(changes, target, origin, () => own?.hasSomeOf(changes) === true)) continue;
-      if (target.kind === "skip") this.waiting.skip(changes.table, target.reason);
-      else if (target.kind === "write") {
-        work.lay(own?.notInTable(changes) ?? changes.changes, target.local, target.mapping, source);
-      }
+    this.mapping.installed.ids?.saw(changes);
+    const target = this.mapping.of(changes);
+    if (this.waiting.takes(changes, target, origin, () => own?.hasSomeOf(changes) === true)) return;
+    if (target.kind === "skip") this.waiting.skip(changes.table, target.reason);
+    else if (target.kind === "write") {
+      // A node's changes never conflict with its own later changes.
+      const source = origin === this.options.nodeId ? undefined : { origin, time };
+      work.applyChanges(own?.notInTable(changes) ?? changes.changes, target.local, target.mapping, source);
     }
+  }
+
+  /**
+   * Runs `body` in a write transaction, unless the schema or the database file has changed. Rows, ID counters, cursors and
+   * acknowledgements commit together, and the in-memory state is updated after the commit.
+   * @param body may return an obstacle, but only before it has written anything
+   */
+  private runTransaction(
+    tries: number,
+    body: (work: ApplyTransaction) => Obstacle | void,
+  ): ApplyTransaction | Obstacle {
+    const { db, arrivals } = this.options;
+    const work = new ApplyTransaction(this.shards.length, this.notes);
+    const write = arrivals.noting(() => {
+      if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";
+      if (!this.isSameFile()) return "replaced";
+      const obstacle = body(work);
+      if (obstacle !== undefined) return obstacle;
+      this.mapping.installed.ids?.steer();
+      this.moveCursors(work);
+      work.finish();
+    });
+    const obstacle = transaction(db, "IMMEDIATE", write, tries);
+    if (obstacle !== undefined) return obstacle;
+    this.committed(work);
+    return work;
   }
 
   private moveCursors({ shards, cut }: ApplyTransaction): void {
-    this.mapping.installed.ids?.steer();
     if (cut !== undefined) {
       const { shard, part, delivery } = cut;
       this.cursors.writeHalf(shard, delivery.message.origin, part, this.cursorAt(delivery));
@@ -314,35 +343,22 @@ export class Applier {
    * One transaction outside of the streams' order.
    * @returns false, with nothing changed, when schema or file are not as this process left them
    */
-  layApart(body: (work: ApplyTransaction) => void): boolean {
-    const work = new ApplyTransaction(this.shards.length, this.notes);
-    const laying = this.options.arrivals.noting(() => {
-      if (schemaVersion(this.options.db) !== this.mapping.installed.version || !this.isSameFile()) return false;
-      body(work);
-      work.finish();
-      return true;
-    });
-    const isDone = transaction(this.options.db, "IMMEDIATE", laying);
-    if (isDone) this.committed(work);
-    return isDone;
+  applyOutOfBand(body: (work: ApplyTransaction) => void): boolean {
+    return this.runTransaction(1, (work) => void body(work)) instanceof ApplyTransaction;
   }
 
   /**
    * Lays on changes that waited for a schema which is there now, in one transaction.
    * @returns whether there may be more to do at once
    */
-  layParked(pace = FULL_PACE): boolean {
-    const { clock, arrivals, db } = this.options;
-    return this.waiting.lay((body) => {
-      const work = new ApplyTransaction(this.shards.length, this.notes);
-      const laying = arrivals.noting(() => {
+  applyParked(pace = FULL_PACE): boolean {
+    const { clock } = this.options;
+    return this.waiting.applyReady((body) => {
+      const result = this.runTransaction(pace.tries, (work) => {
         const locked = clock.now();
-        if (schemaVersion(db) !== this.mapping.installed.version || !this.isSameFile()) return false;
         body(work, () => clock.now() - locked >= pace.ms);
-        this.mapping.installed.ids?.steer();
-        return true;
       });
-      return transaction(db, "IMMEDIATE", laying, pace.tries);
+      return result instanceof ApplyTransaction;
     });
   }
 }

@@ -50,7 +50,7 @@ export class ParkedTables {
     if (!this.isWanted) return Infinity;
     if (now < this.nextAfter) return this.nextAfter - now;
     const pace = paceFor(isWriting, Infinity);
-    this.isWanted = applier.layParked(pace);
+    this.isWanted = applier.applyParked(pace);
     this.nextAfter = nextTransaction(pace, now, this.clock.now());
     return this.isWanted ? 0 : Infinity;
   }

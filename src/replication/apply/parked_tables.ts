@@ -141,7 +141,7 @@ export class WaitingTables {
    * Lays on changes whose schema is there now, some pieces at a time.
    * @returns whether there may be more to do at once
    */
-  lay(inTransaction: InTransaction): boolean {
+  applyReady(inTransaction: InTransaction): boolean {
     for (const [name, parked] of this.parked.tables) {
       const pieces = this.parked.oldest(name, PIECES);
       if (pieces.length === 0) {
@@ -162,12 +162,12 @@ export class WaitingTables {
         if (target.kind === "park" || this.failing.has(name)) break;
         ready.push(piece);
       }
-      if (ready.length > 0 && this.layPieces(name, ready, inTransaction)) return true;
+      if (ready.length > 0 && this.applyPieces(name, ready, inTransaction)) return true;
     }
     return false;
   }
 
-  private layPieces(name: string, pieces: readonly ParkedPiece[], inTransaction: InTransaction): boolean {
+  private applyPieces(name: string, pieces: readonly ParkedPiece[], inTransaction: InTransaction): boolean {
     const own = this.ownOf(name, pieces[0]!);
     const unseen = this.unseen.get(name) ?? new UnseenChanges(this.parked, name, this.mapping);
     this.unseen.set(name, unseen);
@@ -222,7 +222,7 @@ export class WaitingTables {
         const laid: ParkedPiece[] = [];
         for (const piece of pieces) {
           if (laid.length > 0 && isLate()) break;
-          this.layPiece(piece, work, behind);
+          this.applyPiece(piece, work, behind);
           laid.push(piece);
         }
         work.noteLost();
@@ -237,7 +237,7 @@ export class WaitingTables {
     }
   }
 
-  private layPiece(piece: ParkedPiece, work: ApplyTransaction, { own, unseen, later }: Behind): void {
+  private applyPiece(piece: ParkedPiece, work: ApplyTransaction, { own, unseen, later }: Behind): void {
     const { origin } = piece;
     const source = origin === this.nodeId ? undefined : { origin, time: this.time() };
     for (const { changes, ...shape } of piece.tables) {
@@ -249,7 +249,13 @@ export class WaitingTables {
       let laid = 0;
       for (const some of later === undefined ? [changes] : changes.map((change) => [change])) {
         const rest = placeOf(piece, laid += some.length, changes.length);
-        work.layWaiting(some, target.local, target.mapping, { source, lost }, both(own?.from(rest), later?.from(rest)));
+        work.applyParkedChanges(
+          some,
+          target.local,
+          target.mapping,
+          { source, lost },
+          both(own?.from(rest), later?.from(rest)),
+        );
       }
     }
   }

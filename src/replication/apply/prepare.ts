@@ -1,5 +1,6 @@
 /** What is done for messages before the write lock is taken: which own entries they acknowledge, and what they need to be laid. */
 import { Acknowledged, OwnEntries } from "./acknowledgements.ts";
+import { decodeItems, type FrameItem, tablesIn } from "./frame_items.ts";
 import type { Comparisons } from "./repair_messages.ts";
 import type { Pace } from "./throttle.ts";
 import { inTurn, type Queues } from "./shard_queues.ts";
@@ -7,8 +8,7 @@ import type { TableMapping } from "./table_mapping.ts";
 import type { WaitingTables } from "./parked_tables.ts";
 import type { Cursors } from "../../sqlite/metadata/cursors.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
-import type { TableChanges } from "../../wire/change.ts";
-import { decodeFrame, readFrameShapes, unpackedSize } from "../../wire/message_codec.ts";
+import { readFrameShapes, unpackedSize } from "../../wire/message_codec.ts";
 
 /** Messages prepared for one transaction, and their bytes, once decoded */
 const TRANSACTION_MESSAGES = 2_000;
@@ -24,8 +24,8 @@ export interface PreparedFrame {
   readonly own: OwnEntries | undefined;
   /** there is more to do than to acknowledge */
   readonly isRead: boolean;
-  /** decoded; of a batch in several parts only its statements are ready */
-  readonly tables: readonly TableChanges[] | undefined;
+  /** Undefined for a multipart batch, whose frames are decoded one at a time during the transaction. */
+  readonly items: readonly FrameItem[] | undefined;
   readonly entries: number;
   /** once decoded */
   readonly bytes: number;
@@ -128,18 +128,18 @@ export class Preparation {
     const isOwn = origin === this.options.nodeId && kind === "changes";
     const own = isOwn ? this.ownEntries(payload) : undefined;
     if (own?.isAll === true && !this.mustLookInside(shard)) {
-      return { own, isRead: false, tables: undefined, entries: own.count, bytes: 0 };
+      return { own, isRead: false, items: undefined, entries: own.count, bytes: 0 };
     }
-    const frame = kind === "changes" ? payload : this.comparisons.frameOf(delivery, payload);
-    const tables = part > 1 ? undefined : decodeFrame(frame);
+    const items = kind === "changes" && part > 1 ? undefined : decodeItems(kind, payload);
     let entries = 0;
-    for (const shape of tables ?? readFrameShapes(frame)) {
+    for (const shape of items?.flatMap(tablesIn) ?? readFrameShapes(payload)) {
       entries += shape.changes.length;
       const target = this.mapping.of(shape);
       if (target.kind !== "write") continue;
       while (!target.local.pending.step()) this.options.meanwhile();
     }
-    return { own, isRead: true, tables, entries, bytes: unpackedSize(frame) };
+    // A control message has a transaction to itself, so its size limits nothing.
+    return { own, isRead: true, items, entries, bytes: kind === "changes" ? unpackedSize(payload) : 0 };
   }
 }
 

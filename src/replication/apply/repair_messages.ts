@@ -10,48 +10,24 @@ import { type OpenQuestion, Questions, type Word } from "../../sqlite/metadata/r
 import { Restores } from "../../sqlite/metadata/restore_barriers.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, type TableChanges } from "../../wire/change.ts";
-import {
-  type Answer,
-  isAnswer,
-  isQuestion,
-  isRange,
-  NO_GAP,
-  OF_NO_GAP,
-  type Question,
-  readDigests,
-  unpack,
-} from "../../wire/gap_repair_codec.ts";
-import { decodeFrame } from "../../wire/message_codec.ts";
-import { decodePieceNote, type PieceNote } from "../../wire/verify_codec.ts";
+import { NO_GAP, OF_NO_GAP } from "../../wire/gap_repair_codec.ts";
+import type { PieceNote, RestoreNote } from "../../wire/verify_codec.ts";
 import { rowName } from "../../wire/row_key.ts";
 import type { ConflictNotes } from "./conflict_recorder.ts";
+import type { RepairRange, RepairRequest } from "./frame_items.ts";
 import type { TableMapping } from "./table_mapping.ts";
+import type { ApplyTransaction } from "./transaction.ts";
 
 /** A range that comes so many messages behind its question is refused, and the table is asked about again. */
 const LATEST_RANGE = 1_000_000;
 
-/** What others are told once the transaction is committed. */
-export interface ComparisonNews {
-  asked(question: OpenQuestion, content: Question, digests: BigUint64Array): void;
-  /** @param frame an eighth of a large table: only who has asked decodes it */
-  answered(answer: Answer, frame: Uint8Array): void;
-  /** a gap of a table, here or on another node */
-  settled(table: string): void;
-  /** what nodes say of a piece of a table; nothing behind it is applied yet */
-  noted(shard: number, origin: string, note: PieceNote): void;
-}
-
 export class Comparisons {
   readonly questions: Questions;
   private readonly restores: Restores;
-  private news: (() => void)[] = [];
-  /** Somebody asks about a piece of a table: it is read before anything else is applied. */
-  isAsked = false;
 
   constructor(
     private readonly db: Database,
     private readonly nodeId: string,
-    private readonly listener: ComparisonNews,
     private readonly notes: ConflictNotes,
   ) {
     this.questions = new Questions(db);
@@ -68,34 +44,6 @@ export class Comparisons {
     return this.questions.onShard(shard).some((question) =>
       question.table === table && !question.id.startsWith(OF_NO_GAP)
     );
-  }
-
-  /** The transaction was undone. */
-  undo(): void {
-    this.questions.load();
-    this.news = [];
-    this.isAsked = false;
-  }
-
-  committed(): void {
-    this.isAsked = false;
-    for (const tell of this.news.splice(0)) tell();
-  }
-
-  /** The changes that a message holds: its tables must be ready before the lock is taken. */
-  frameOf({ message }: Delivery, payload: Uint8Array): Uint8Array {
-    return message.kind === "range" ? unpack(payload, isRange).body : new Uint8Array(0);
-  }
-
-  /** Takes a message of another kind than changes. @returns what it changes */
-  take(shard: number, delivery: Delivery, payload: Uint8Array, mapping: TableMapping): TableChanges[] {
-    const { message, sequence } = delivery;
-    if (message.kind === "question") this.ask(shard, message.origin, sequence, payload, mapping);
-    else if (message.kind === "answer") {
-      const { head, body } = unpack(payload, isAnswer);
-      this.news.push(() => this.listener.answered(head, body));
-    } else return this.takeRange(shard, delivery, payload, mapping);
-    return [];
   }
 
   /**
@@ -129,22 +77,31 @@ export class Comparisons {
     return here === undefined ? changes : { ...changes, table: here.table };
   }
 
-  /** Takes what nodes say of pieces of tables, which travels like changes. */
-  takeNotes(shard: number, origin: string, sequence: number, { changes }: TableChanges): void {
-    for (const change of changes) {
-      const note = decodePieceNote(change);
-      if (note === undefined) continue;
+  /** Records restore barriers and emits an event for each verification message. */
+  applyNotes(
+    shard: number,
+    { message: { origin }, sequence }: Delivery,
+    notes: readonly (PieceNote | RestoreNote)[],
+    work: ApplyTransaction,
+  ): void {
+    for (const note of notes) {
       if (note.kind === "restored") {
         this.restores.pass(shard, sequence, note.id, origin === this.nodeId);
         continue;
       }
-      this.isAsked ||= note.kind !== "answer";
-      this.news.push(() => this.listener.noted(shard, origin, note));
+      work.mustCommit ||= note.kind !== "answer";
+      work.events.push({ kind: "verification", shard, origin, note });
     }
   }
 
-  private ask(shard: number, origin: string, sequence: number, payload: Uint8Array, mapping: TableMapping): void {
-    const { head, body } = unpack(payload, isQuestion);
+  /** Stores a repair request, so that changes to its table are tracked from this stream position. */
+  openRequest(
+    shard: number,
+    { message: { origin }, sequence }: Delivery,
+    { head, digests }: RepairRequest,
+    mapping: TableMapping,
+    work: ApplyTransaction,
+  ): void {
     const question = { shard, origin, table: tableOf(head.shape, mapping), id: head.id, sequence };
     const { captured } = mapping.installed;
     const isRenamedHere = captured.has(question.table);
@@ -152,24 +109,24 @@ export class Comparisons {
       question,
       isRenamedHere ? undefined : head.formerly?.map(fold).find((name) => captured.has(name)),
     );
-    const digests = readDigests(body);
-    if (head.gap !== NO_GAP) this.news.push(() => this.listener.asked(question, head, digests));
+    if (head.gap !== NO_GAP) work.events.push({ kind: "repair request", question, content: head, digests });
   }
 
-  private takeRange(
+  /** Returns the changes of a range that this node must apply. The last range closes its request. */
+  resolveRange(
     shard: number,
     { message, sequence, time }: Delivery,
-    payload: Uint8Array,
+    { head, tables: received }: RepairRange,
     mapping: TableMapping,
+    work: ApplyTransaction,
   ): TableChanges[] {
-    const { head, body } = unpack(payload, isRange);
     const question = this.questions.onShard(shard).find(({ origin, id }) =>
       origin === message.origin && id === head.id
     );
     if (question === undefined) return [];
     const words = this.questions.wordsOfOthers(question);
     const isOwn = message.origin === this.nodeId;
-    const tables = decodeFrame(body).map((changes) => {
+    const tables = received.map((changes) => {
       const said = wordsOf(this.asCalledHere(changes, shard, mapping), "", mapping);
       return underNewer(changes, said, words, (change) => {
         const target = mapping.of(changes);
@@ -180,7 +137,7 @@ export class Comparisons {
     });
     if (head.isLast) {
       this.questions.close(question);
-      this.news.push(() => this.listener.settled(question.table));
+      work.events.push({ kind: "repair finished", table: question.table });
     }
     // nobody has written the rows of such a range: what was written without triggers is newer, and the range comes again
     if (head.gap === NO_GAP && this.isCompared(shard, question.table)) return [];

@@ -49,7 +49,7 @@ export type Lost = (change: Change, key: readonly SqlValue[]) => void;
  * @param waiting what waits behind them
  * @throws TableProblem for a row that the table refuses
  */
-export function layChanges(
+export function applyChanges(
   changes: readonly Change[],
   local: LocalTable,
   mapping: Mapping,
@@ -58,7 +58,7 @@ export function layChanges(
   waiting?: Newer,
 ): void {
   try {
-    new RowChanges(local, mapping, pending, lost, waiting).layAll(changes);
+    new RowChanges(local, mapping, pending, lost, waiting).applyRows(changes);
   } catch (error) {
     if (!isRowProblem(error)) throw error;
     throw new TableProblem(local.table.name, refusalOf(error as Error));
@@ -83,19 +83,19 @@ class RowChanges {
   }
 
   /** Runs of upserts, or deletes, with one statement where nothing has to be looked at before, the others one by one. */
-  layAll(changes: readonly Change[]): void {
+  applyRows(changes: readonly Change[]): void {
     const { writer, hasTriggers } = this.local;
     let oneByOne = !hasTriggers && writer.takesRuns ? 0 : changes.length;
     for (let at = 0; at < changes.length;) {
       const length = at < oneByOne ? 0 : writer.runLength(this.mapping.carried, changes, at);
-      if (length < 2) this.lay(changes[at++]!);
-      else if (this.layRun(changes.slice(at, at + length))) at += length;
+      if (length < 2) this.applyRow(changes[at++]!);
+      else if (this.applyRun(changes.slice(at, at + length))) at += length;
       else oneByOne = at + length;
     }
   }
 
   /** @returns false, with nothing changed, when one of them must be looked at */
-  private layRun(run: readonly Change[]): boolean {
+  private applyRun(run: readonly Change[]): boolean {
     const { writer, table } = this.local;
     const keys = run.map((change) => this.keyOf(change));
     if (table.nullableKey && keys.some((key) => key.includes(null))) return false;
@@ -110,11 +110,11 @@ class RowChanges {
     return true;
   }
 
-  private lay(change: Change): void {
+  private applyRow(change: Change): void {
     const key = this.keyOf(change);
     if (this.isUnder(change, key)) {
       this.lost(change, key);
-      this.layUnder(change, key);
+      this.applySupersededRow(change, key);
     } else if (change.op === OP_DELETE) this.remove(key);
     else this.write(change, key);
   }
@@ -128,7 +128,7 @@ class RowChanges {
   }
 
   /** The rows that it displaced are gone all the same, and it says what the newer ones leave open. */
-  private layUnder(change: Change, key: readonly SqlValue[]): void {
+  private applySupersededRow(change: Change, key: readonly SqlValue[]): void {
     const { writer, table } = this.local;
     const open = this.openColumns(key);
     if (change.op === OP_DELETE) {

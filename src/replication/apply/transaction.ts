@@ -4,7 +4,8 @@ import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import type { ConflictNotes } from "./conflict_recorder.ts";
-import { layChanges, type Lost, type Newer } from "./row_applier.ts";
+import type { ControlEvent } from "./control_events.ts";
+import { applyChanges, type Lost, type Newer } from "./row_applier.ts";
 import { keyOf, type LocalTable, type Mapping } from "./table_mapping.ts";
 import type { Source, Unseen } from "./parked_conflicts.ts";
 import { Traffic } from "./row_counters.ts";
@@ -38,6 +39,9 @@ export class ApplyTransaction {
   /** how many changes were laid */
   changes = 0;
   readonly traffic = new Traffic();
+  readonly events: ControlEvent[] = [];
+  /** Set by a verification request. Tables are read at its stream position, so no later message may join the transaction. */
+  mustCommit = false;
   /** by shard */
   readonly shards = new Map<number, Progress>();
   /** logs whose entries were deleted, with the oldest that is left: undefined when none is */
@@ -82,27 +86,31 @@ export class ApplyTransaction {
    * @param source of another node's changes: those which lose are noted
    * @throws TableProblem for a row that the table refuses
    */
-  lay(changes: readonly Change[], local: LocalTable, mapping: Mapping, source?: Source): void {
-    this.layUnder(changes, local, mapping, (change, key) => {
+  applyChanges(changes: readonly Change[], local: LocalTable, mapping: Mapping, source?: Source): void {
+    this.applyUnderPending(changes, local, mapping, (change, key) => {
       if (source !== undefined) {
         this.notes.note(change, key, this.newestAbout(key, local), source, local, mapping);
       }
     });
+    this.traffic.count("in", local.table.name, changes.length);
   }
 
   /**
    * Lays changes that have waited, also under those that wait behind them. What this node has written over is noted.
    * @throws TableProblem for a row that the table refuses
    */
-  layWaiting(
+  applyParkedChanges(
     changes: readonly Change[],
     local: LocalTable,
     mapping: Mapping,
     { source, lost }: Unseen,
     waiting?: Newer,
   ): void {
-    this.layUnder(changes, local, mapping, () => {}, waiting);
-    if (source === undefined || lost.size === 0 && this.pendingIn(local) === undefined) return;
+    this.applyUnderPending(changes, local, mapping, () => {}, waiting);
+    // This node's own parked changes were counted as outgoing when they were acknowledged.
+    if (source === undefined) return;
+    this.traffic.count("in", local.table.name, changes.length);
+    if (lost.size === 0 && this.pendingIn(local) === undefined) return;
     for (const change of changes) {
       const [key, winner] = [keyOf(change, mapping), lost.get(change)];
       const seq = this.newestAbout(key, local);
@@ -127,14 +135,18 @@ export class ApplyTransaction {
   /** Once all that have waited are laid: a row that the table refuses would have them all counted again. */
   noteLost(): void {
     for (const note of this.lost.splice(0)) note();
-    this.notes.finish();
   }
 
-  private layUnder(changes: readonly Change[], local: LocalTable, mapping: Mapping, lost: Lost, waiting?: Newer): void {
+  private applyUnderPending(
+    changes: readonly Change[],
+    local: LocalTable,
+    mapping: Mapping,
+    lost: Lost,
+    waiting?: Newer,
+  ): void {
     this.asked = undefined;
-    layChanges(changes, local, mapping, this.pendingIn(local), lost, waiting);
+    applyChanges(changes, local, mapping, this.pendingIn(local), lost, waiting);
     this.changes += changes.length;
-    this.traffic.count("in", local.table.name, changes.length);
   }
 
   /** What the change logs still hold, before the commit. */

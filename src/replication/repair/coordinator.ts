@@ -1,7 +1,6 @@
 /** Compares tables with those of other nodes, to settle gaps: this node's, and theirs. */
 import type { Clock } from "../../core/runtime_interface.ts";
-import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
-import type { Answer, Question } from "../../wire/gap_repair_codec.ts";
+import type { ControlEvent } from "../apply/control_events.ts";
 import { Answers } from "./gap_responder.ts";
 import { GapFiller } from "./gap_repair.ts";
 import { Pieces } from "./chunk_exchange.ts";
@@ -9,7 +8,7 @@ import type { Between, Surroundings } from "./context.ts";
 import { Verification, type VerificationPlan } from "./verification.ts";
 
 export class Compare {
-  readonly pieces: Pieces;
+  private readonly pieces: Pieces;
   private fillers: readonly GapFiller[] = [];
   private readonly answers: Answers;
 
@@ -29,7 +28,7 @@ export class Compare {
   }
 
   /** A gap of a table is settled, here or on another node. */
-  settled(table: string): void {
+  private settled(table: string): void {
     const left = this.node.gaps();
     this.fillers = this.fillers.filter(({ gap }) => left.some(({ id, shard }) => id === gap.id && shard === gap.shard));
     for (const filler of this.fillers) if (filler.gap.table === table) filler.reconsider();
@@ -40,13 +39,19 @@ export class Compare {
     return [...new Set(this.fillers.filter(({ isUndecided }) => isUndecided).map(({ gap }) => gap.table))];
   }
 
-  asked(question: OpenQuestion, content: Question, digests: BigUint64Array): void {
-    this.answers.ask({ question, content, digests });
-  }
-
-  answered(answer: Answer, frame: Uint8Array): void {
-    this.answers.answered(answer.id);
-    for (const filler of this.fillers) filler.answered(answer, frame);
+  handleEvent(event: ControlEvent): void {
+    switch (event.kind) {
+      case "repair request":
+        return this.answers.ask({ question: event.question, content: event.content, digests: event.digests });
+      case "repair response":
+        this.answers.answered(event.answer.id);
+        for (const filler of this.fillers) filler.answered(event.answer, event.frame);
+        return;
+      case "repair finished":
+        return this.settled(event.table);
+      case "verification":
+        return this.pieces.noted(event.shard, event.origin, event.note);
+    }
   }
 
   verification(plan: VerificationPlan, clock: Clock): Verification {

@@ -24,6 +24,14 @@ const MOST_LATE = 100;
 /** How often it is looked whether a restore has begun, ms: that reads the database */
 const LOOK_MS = 100;
 
+/** A message that its origin sent before it received a restore that started on this node. */
+export interface LateMessage {
+  readonly shard: number;
+  readonly message: Delivery["message"];
+  /** The restores that the message predates. */
+  readonly restores: readonly Restore[];
+}
+
 export class LateChanges {
   readonly restores: Restores;
   private lookAfter = 0;
@@ -34,21 +42,28 @@ export class LateChanges {
     this.restores = new Restores(db);
   }
 
-  /** Messages that may be applied in one transaction: late ones come in one of their own. */
-  next(queues: Queues): Queues {
+  /**
+   * Selects the messages for one transaction, without writing. A shard contributes either late messages or other messages,
+   * never both. The caller must pass each late message to `preserveRows` before it applies the queues.
+   */
+  select(queues: Queues): { readonly queues: Queues; readonly late: readonly LateMessage[] } {
     const { own } = this.restores;
-    if (own.length === 0) return queues;
-    return new Map([...queues].map(([shard, waiting]) => {
+    const late: LateMessage[] = [];
+    if (own.length === 0) return { queues, late };
+    const selected = new Map([...queues].map(([shard, waiting]) => {
       const deliveries = waiting.slice(0, MOST_MESSAGES);
       const first = deliveries.findIndex((delivery) => isLate(own, shard, delivery, this.node));
       if (first !== 0) return [shard, first < 0 ? deliveries : deliveries.slice(0, first)];
       const end = deliveries.findIndex((delivery, place) =>
         place > 0 && (place >= MOST_LATE || delivery.message.part > 1 || !isLate(own, shard, delivery, this.node))
       );
-      const late = end < 0 ? deliveries : deliveries.slice(0, end);
-      for (const delivery of late) this.keepRows(shard, delivery, own);
-      return [shard, late];
+      const run = end < 0 ? deliveries : deliveries.slice(0, end);
+      for (const { message } of run) {
+        late.push({ shard, message, restores: own.filter((restore) => isBefore(restore, shard, message)) });
+      }
+      return [shard, run];
     }));
+    return { queues: selected, late };
   }
 
   /** Tells the other nodes of restores that began here, behind their rows. */
@@ -70,9 +85,8 @@ export class LateChanges {
   }
 
   /** Logs the rows that a late message is about as they are, unless something newer is pending about them. */
-  private keepRows(shard: number, { message }: Delivery, own: readonly Restore[]): void {
+  preserveRows({ shard, message, restores }: LateMessage): void {
     const { applier, mapping, installed, capture } = this.node;
-    const restores = own.filter((restore) => isBefore(restore, shard, message));
     const changed = [...applier.cursors.frames(shard, message)].flatMap(({ payload }) => decodeFrame(payload));
     // outside of the transaction: it may compile statements
     const targets = changed.map((changes) => [changes, mapping.of(changes)] as const);

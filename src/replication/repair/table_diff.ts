@@ -67,7 +67,7 @@ export class RowsOfCopy {
     const target = this.mapping.of(this.mapping.logs.get(fold(table.name))!.shape);
     if (target.kind !== "write") throw new Error(`${table.name} can't be written: ${target.reason}`);
     while (!target.local.pending.step()) { /* until all that is pending is known */ }
-    return (work) => work.lay(changes, target.local, target.mapping);
+    return (work) => work.applyChanges(changes, target.local, target.mapping);
   }
 }
 

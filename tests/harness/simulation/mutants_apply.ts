@@ -6,17 +6,15 @@ export const APPLY: readonly Mutant[] = [
     "cursor in a transaction of its own",
     "the cursor moves in the transaction of the rows",
     "replication/apply/applier",
-    `        this.moveCursors(work);
-        work.finish();
-        return undefined;
-      });
-      const obstacle = transaction(this.options.db, "IMMEDIATE", body, tries);
+    `      this.moveCursors(work);
+      work.finish();
+    });
+    const obstacle = transaction(db, "IMMEDIATE", write, tries);
 `,
-    `        work.finish();
-        return undefined;
-      });
-      const obstacle = transaction(this.options.db, "IMMEDIATE", body, tries);
-      if (obstacle === undefined) this.moveCursors(work);
+    `      work.finish();
+    });
+    const obstacle = transaction(db, "IMMEDIATE", write, tries);
+    if (obstacle === undefined) this.moveCursors(work);
 `,
   ),
   mutant(
@@ -115,7 +113,7 @@ export const APPLY: readonly Mutant[] = [
     "a batch becomes visible in one transaction",
     "replication/apply/applier",
     "    if (!message.last) {\n",
-    "    if (!message.last && !message.continues && message.part === 1 && message.origin !== this.options.nodeId) {\n      this.applyTables(decodeFrame(message.frame), undefined, work, delivery);\n    }\n    if (!message.last) {\n",
+    "    if (!message.last && !message.continues && message.part === 1 && message.origin !== this.options.nodeId) {\n      this.applyFrame(shard, delivery, message.frame, { isRead: true }, work);\n    }\n    if (!message.last) {\n",
   ),
   mutant(
     "parts of a cut batch kept",

@@ -97,7 +97,7 @@ export const SCHEMA: readonly Mutant[] = [
     "trouble parks a table",
     "a lock or a full disk passes: it parks nothing",
     "replication/apply/table_mapping",
-    `      if (sqliteProblem(error) !== "other") throw error;\n      return error instanceof Error`,
-    "      return error instanceof Error",
+    `      if (sqliteProblem(error) !== "other") throw error;\n      return errorMessage(error)`,
+    "      return errorMessage(error)",
   ),
 ];

@@ -1,0 +1,17 @@
+/** Events that an apply transaction produces for the repair and verification protocols. */
+import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
+import type { Answer, Question } from "../../wire/gap_repair_codec.ts";
+import type { PieceNote } from "../../wire/verify_codec.ts";
+
+/** Must be handled after the commit and before the next transaction, because handlers read tables at that stream position. */
+export type ControlEvent =
+  | {
+    readonly kind: "repair request";
+    readonly question: OpenQuestion;
+    readonly content: Question;
+    readonly digests: BigUint64Array;
+  }
+  | { readonly kind: "repair response"; readonly answer: Answer; readonly frame: Uint8Array }
+  /** This node or another node has finished repairing the table. */
+  | { readonly kind: "repair finished"; readonly table: string }
+  | { readonly kind: "verification"; readonly shard: number; readonly origin: string; readonly note: PieceNote };
