@@ -285,7 +285,7 @@ export class RunningNode implements Node {
       await this.join(connection ?? await this.connect());
     } catch (error) {
       if (!(error instanceof BrokerUnreachableError)) throw error;
-      this.replication.away.met(error.message);
+      this.replication.link.away.met(error.message);
       this.tasks.reconnect = this.reconnect();
     }
   }
@@ -294,7 +294,7 @@ export class RunningNode implements Node {
     const { ended: { signal }, options: { runtime: { clock } } } = this;
     const policy: RetryPolicy = (error) => {
       if (signal.aborted || (error instanceof MarmotError && isFinal(error))) return undefined;
-      const { away, refused } = this.replication;
+      const { away, refused } = this.replication.link;
       const [cause, other] = error instanceof BrokerUnreachableError ? [away, refused] : [refused, away];
       other.over();
       cause.met(errorMessage(error));

@@ -5,12 +5,16 @@ import { fold } from "../sqlite/driver/quote.ts";
 import type { UncomparedTable } from "../state/verify_report.ts";
 
 /** @param only the table that was requested, if the verification was limited to one */
-export function uncomparedTables({ installed, applier }: Engine, found: Verified, only?: string): UncomparedTable[] {
+export function uncomparedTables(
+  { installed, parkedTables }: Engine,
+  found: Verified,
+  only?: string,
+): UncomparedTable[] {
   const tables = new Map<string, UncomparedTable>();
   const add = (table: string, reason: string) => {
     if (only === undefined || fold(only) === fold(table)) tables.set(fold(table), { table, reason });
   };
-  for (const { table, reason } of applier.waiting.all) {
+  for (const { table, reason } of parkedTables) {
     if (!installed.captured.has(fold(table))) add(table, reason);
   }
   for (const { name, reason } of installed.excluded) add(name, reason);

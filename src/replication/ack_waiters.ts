@@ -10,17 +10,6 @@ interface Waiter {
 
 export class ReadBack {
   private readonly waiters = new Set<Waiter>();
-  private scan = Promise.withResolvers<void>();
-
-  /** Resolves with the next scan: it sees everything that was committed before this call. */
-  nextScan(): Promise<void> {
-    return this.scan.promise;
-  }
-
-  scanned(): void {
-    this.scan.resolve();
-    this.scan = Promise.withResolvers();
-  }
 
   /**
    * Resolves when entries up to these seqs (0: none) have been acknowledged; with false when that can't be told any more,

@@ -1,7 +1,10 @@
 /**
- * What a node does, in steps without a timer: install, scan, publish, apply. The loop of replication.ts drives it, and so do
+ * What a node does, in steps without a timer: install, scan, publish, apply. The loop of loop.ts drives it, and so do
  * tests.
  */
+import { ReadBack } from "./ack_waiters.ts";
+import { InstallNotes } from "./event_logging.ts";
+import type { Traffic } from "./apply/row_counters.ts";
 import { type Applied, Applier } from "./apply/applier.ts";
 import { FULL_PACE, type Pace } from "./apply/throttle.ts";
 import type { Queues } from "./apply/shard_queues.ts";
@@ -19,11 +22,14 @@ import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Clock, Log, Random } from "../core/runtime_interface.ts";
 import { SentLog } from "../state/sent_log.ts";
+import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
+import type { ParkedTable } from "../sqlite/metadata/parked_changes.ts";
+import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { Arrivals } from "../sqlite/writer/change_feed_table.ts";
 import { type Highest, IdLanes, type Lane } from "../sqlite/metadata/id_partitions.ts";
 import { BusyError, transaction } from "../sqlite/driver/connection.ts";
 import { install, type SchemaChange } from "../sqlite/install/install.ts";
-import type { Installed, Note } from "../sqlite/install/installed_state.ts";
+import type { Installed } from "../sqlite/install/installed_state.ts";
 import type { Remembered } from "../sqlite/install/restore_internal_tables.ts";
 import { writeFact } from "../sqlite/catalog/internal_tables.ts";
 import { dataVersion } from "../sqlite/driver/pragmas.ts";
@@ -32,6 +38,7 @@ import { takeSample } from "../sqlite/metadata/row_samples.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 import { Publisher } from "./stream/publisher.ts";
 import { digestOf } from "./stream/subscriber.ts";
+import type { Seen } from "../wire/acceptance.ts";
 import { hex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
@@ -53,16 +60,8 @@ export interface EngineOptions {
   readonly maxLockMs?: number | undefined;
   /** by folded name, where the rows of the tables go that are agreed about; may grow later */
   readonly agreements: (installed: Installed) => ReadonlyMap<string, Agreement>;
-  /** what install did */
-  readonly noted: (note: Note) => void;
   /** something is skipped or parked */
   readonly notice: (table: string, reason: string, parked: boolean) => void;
-  /** entries of a table's log were deleted: the oldest that is left, undefined when none is */
-  readonly acknowledged: (table: string, lowest: number | undefined) => void;
-  /** logs have other names, or are gone */
-  readonly moved: () => void;
-  /** another process publishes with this node's id */
-  readonly conflict: (other: string) => void;
   /** does a shard receive what it needs? One that is stopped publishes nothing either */
   readonly receives: (shard: number) => boolean;
   /** there is something to do again */
@@ -77,19 +76,36 @@ const SAMPLED_AT_ONCE = 20;
 /** DDL statements per transaction. Each scans sqlite_schema, which takes 1 to 2 ms with 1,000 captured tables. */
 export const DDL_BATCH_STATEMENTS = 200;
 
+export interface ResumePoint {
+  readonly cursor: Cursor;
+  /** The last accepted message of each origin. */
+  readonly seen: ReadonlyMap<string, Seen>;
+  /** In a cloned database, the last message whose rows the file may already contain. */
+  readonly ahead: Cursor | undefined;
+}
+
+interface LoadedSchema {
+  readonly applier: Applier;
+  readonly mapping: TableMapping;
+}
+
+/** Call `install` until it returns true before using any member that depends on the schema. */
 export class Engine {
   readonly capture: Capture;
   readonly ids: IdLanes;
   readonly arrivals: Arrivals;
-  applier!: Applier;
-  installed!: Installed;
-  mapping!: TableMapping;
   /** by shard, what was sent */
   readonly sentLogs: readonly SentLog[];
   /** by shard; none before the broker is there */
   publishers: readonly Publisher[] = [];
-  private compare: Compare | undefined;
+  /** Created by the first installation, if `mendsReferences` is set. */
   references: References | undefined;
+  /** Set by the first installation, which creates the tables that the applier reads. */
+  private loaded: LoadedSchema | undefined;
+  private readonly repairContext: ComparedNode;
+  private readonly compare: Compare;
+  private readonly installNotes: InstallNotes;
+  private readonly readBack = new ReadBack();
   private readonly late: LateChanges;
   /** a batch is applied in several transactions, and not at its end */
   private isCutting = false;
@@ -101,7 +117,7 @@ export class Engine {
   private untaken: Installed | undefined;
 
   constructor(private readonly options: EngineOptions) {
-    const { folder, shards } = options;
+    const { folder, shards, problems, log, random, wake } = options;
     this.sentLogs = folder === undefined
       ? []
       : Array.from({ length: shards }, (_, shard) => new SentLog(folder, shard));
@@ -109,6 +125,45 @@ export class Engine {
     this.arrivals = new Arrivals(options.db);
     this.late = new LateChanges(options.db, this);
     this.capture = new Capture(options.db, options.shards, options.clock, options.frameBytes);
+    this.repairContext = new ComparedNode(this, options);
+    this.compare = new Compare(this.repairContext, () => random.bytes(1)[0]! / 256, wake);
+    this.installNotes = new InstallNotes(problems, log);
+  }
+
+  get applier(): Applier {
+    return this.requireLoaded().applier;
+  }
+
+  get mapping(): TableMapping {
+    return this.requireLoaded().mapping;
+  }
+
+  get installed(): Installed {
+    return this.mapping.installed;
+  }
+
+  get nodeId(): string {
+    return this.installed.nodeId;
+  }
+
+  get parkedTables(): ParkedTable[] {
+    return this.applier.waiting.all;
+  }
+
+  /** Rows received and published since this engine was created, by table. */
+  get rowCounts(): Traffic["all"] {
+    return this.applier.traffic.all;
+  }
+
+  /** Returns the number of conflicts since the previous call, by kind. */
+  takeConflictCounts(): ReadonlyMap<ConflictKind, number> {
+    return this.applier.notes.takeMet();
+  }
+
+  /** Returns the state that a reader of the shard's stream needs in order to continue after the last applied message. */
+  resumePoint(shard: number): ResumePoint {
+    const { applier } = this;
+    return { cursor: applier.cursor(shard), seen: applier.allSeen(shard), ahead: applier.cursors.ahead.get(shard) };
   }
 
   /** Is there something of the last install that a lock kept from being taken up? */
@@ -148,7 +203,7 @@ export class Engine {
    * @returns false if it stopped at `maxStatements`. Nothing may be published until another call has returned true
    */
   install(change?: SchemaChange, maxStatements: number = Infinity): boolean {
-    const { db, tables, random, shards, noted } = this.options;
+    const { db, tables, random, shards, problems, mendsReferences } = this.options;
     const found = install(db, {
       patterns: tables,
       rowidTables: tables.rowidTables,
@@ -160,29 +215,32 @@ export class Engine {
       change,
     }, maxStatements);
     if ("isPartial" in found) {
-      for (const note of found.notes) noted(note);
+      for (const note of found.notes) this.installNotes.take(note);
       return false;
     }
     this.capture.follow(found);
     const moved = new Set([...this.untaken?.moved ?? [], ...found.moved]);
     const installed = this.untaken = { ...found, moved, ids: this.ids };
-    for (const note of found.notes) noted(note);
+    for (const note of found.notes) this.installNotes.take(note);
     const mapping = new TableMapping(db, installed, tables, this.arrivals);
-    this.applier ??= this.makeApplier(installed.nodeId);
-    this.applier.useSchema(mapping);
+    const applier = this.loaded?.applier ?? this.makeApplier(mapping);
+    applier.useSchema(mapping);
     // both or none: a lock may be in the way of what a table needs, and it is all done again
-    [this.installed, this.mapping] = [installed, mapping];
+    this.loaded = { applier, mapping };
     this.arrivals.useSchema(installed);
     this.capture.useSchema(mapping.logs, this.options.agreements(installed), installed.version);
     if (moved.size > 0) {
-      for (const publisher of this.publishers) publisher.restart("a table was renamed or dropped");
-      this.options.moved();
+      this.restartPublishers("a table was renamed or dropped");
+      this.readBack.startAnew();
     }
     this.untaken = undefined;
     this.sampled.clear();
-    this.compare ??= this.makeCompare();
+    if (mendsReferences !== undefined) {
+      this.references ??= new References(db, this, this.repairContext, problems, mendsReferences);
+    }
     this.compare.restart();
     this.references?.restart();
+    this.installNotes.end();
     return true;
   }
 
@@ -223,13 +281,25 @@ export class Engine {
     return this.capture.scan();
   }
 
-  /** Changes go to these streams from now on, one for each shard. */
-  connect(streams: readonly ChangeStream[]): void {
-    const { nonce, clock, log, problems, conflict, wake } = this.options;
+  /**
+   * Resolves with true when all changes found by the last scan have been read back from the stream, or with false if a
+   * table was renamed or dropped first. In that case, scan and wait again.
+   */
+  waitForScannedChanges(signal: AbortSignal): Promise<boolean> {
+    const pending = [...this.mapping.logs].filter(([, log]) => log.lowest() !== undefined);
+    return this.readBack.readBack(pending.map(([table]) => [table, this.capture.scanned(table)] as const), signal);
+  }
+
+  /**
+   * Creates a publisher for each shard's stream.
+   * @param conflict called when another process publishes with this node's ID
+   */
+  connect(streams: readonly ChangeStream[], conflict: (other: string) => void): void {
+    const { nonce, clock, log, problems, wake } = this.options;
     this.publishers = streams.map((stream, shard) =>
       new Publisher({
         stream,
-        origin: this.installed.nodeId,
+        origin: this.nodeId,
         nonce,
         clock,
         log,
@@ -242,6 +312,10 @@ export class Engine {
     );
   }
 
+  restartPublishers(reason: string): void {
+    for (const publisher of this.publishers) publisher.restart(reason);
+  }
+
   /**
    * Goes on with a publisher's start, or sends a part.
    * @param mayRead entries may be read now
@@ -250,7 +324,7 @@ export class Engine {
   publish(shard: number, mayRead = true): boolean {
     const publisher = this.publishers[shard]!;
     const cursor = this.applier.cursor(shard).sequence;
-    publisher.step(cursor, this.applier.seen(shard, this.installed.nodeId));
+    publisher.step(cursor, this.applier.seen(shard, this.nodeId));
     if (!publisher.open || !mayRead) return false;
     const part = this.capture.read(shard, cursor, publisher.crowded);
     if (part === undefined) return false;
@@ -264,7 +338,7 @@ export class Engine {
     for (const message of selected.late) this.late.preserveRows(message);
     const applied = this.applier.applyMessages(selected.queues, pace);
     if (applied.kind !== "applied") return applied;
-    for (const event of applied.events) this.compare!.handleEvent(event);
+    for (const event of applied.events) this.compare.handleEvent(event);
     if (applied.isCut && !this.isCutting) this.options.problems.recordEvent("batchSplit");
     this.isCutting = applied.isCut;
     for (const [shard, count] of applied.messages) {
@@ -281,10 +355,10 @@ export class Engine {
     if (this.applier.isHalfApplied) return Infinity;
     try {
       const now = this.options.clock.now();
-      const pause = Math.min(this.compare!.step(now, between), this.references?.step(now, between) ?? Infinity);
+      const pause = Math.min(this.compare.step(now, between), this.references?.step(now, between) ?? Infinity);
       const reason = "other nodes have rows in it. On one of them, run DELETE FROM it to delete these everywhere, " +
         "or UPDATE it SET id = id, with any column, to have them here again";
-      this.options.problems.tablesAre(EMPTIED, this.compare!.undecided.map((table) => ({ table, reason })));
+      this.options.problems.tablesAre(EMPTIED, this.compare.undecided.map((table) => ({ table, reason })));
       return pause;
     } catch (error) {
       if (error instanceof SchemaChangedError) return 0;
@@ -294,7 +368,7 @@ export class Engine {
 
   /** Compares tables with those of the other nodes: see Verification. */
   verification(plan: VerificationPlan): Verification {
-    return this.compare!.verification(plan, this.options.clock);
+    return this.compare.verification(plan, this.options.clock);
   }
 
   /** Keeps some rows of tables that had none, or few, when the schema was taken up. */
@@ -324,18 +398,22 @@ export class Engine {
     if (frame !== undefined) publisher!.send({ frame, base, last: true });
   }
 
-  private makeCompare(): Compare {
-    const { db, random, problems, wake, mendsReferences } = this.options;
-    const node = new ComparedNode(this, this.options);
-    if (mendsReferences !== undefined) this.references = new References(db, this, node, problems, mendsReferences);
-    return new Compare(node, () => random.bytes(1)[0]! / 256, wake);
+  close(): void {
+    for (const log of this.sentLogs) log.close();
+    this.arrivals.close();
   }
 
-  private makeApplier(nodeId: string): Applier {
-    const { db, nonce, clock, shards, maxLockMs, notice, acknowledged } = this.options;
+  private requireLoaded(): LoadedSchema {
+    if (this.loaded === undefined) throw new Error("the engine was used before its schema was installed");
+    return this.loaded;
+  }
+
+  private makeApplier(mapping: TableMapping): Applier {
+    const { db, nonce, clock, shards, maxLockMs, notice } = this.options;
     return new Applier({
       db,
-      nodeId,
+      nodeId: mapping.installed.nodeId,
+      shards,
       nonce,
       clock,
       maxLockMs,
@@ -344,10 +422,10 @@ export class Engine {
       restores: this.late.restores,
       acknowledged: (table, lowest) => {
         this.capture.acknowledged(table, lowest);
-        acknowledged(table, lowest);
+        this.readBack.acknowledged(table, lowest);
       },
       meanwhile: () => this.capture.scanIfDue(),
       notice,
-    }, shards);
+    }, mapping);
   }
 }

@@ -76,17 +76,13 @@ export class CoreNode {
       frameBytes: given.frameBytes,
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
       agreements: (installed) => agree(installed, given.whole === true ? "whole" : "rows"),
-      noted: () => {},
       notice: (table, reason) => this.notices.push(`${table}: ${reason}`),
-      acknowledged: () => {},
-      moved: () => {},
-      conflict: (other) => this.conflict = other,
       receives: () => true,
       wake: () => {},
       mendsReferences: () => true,
     });
     this.install();
-    this.engine.connect(given.streams);
+    this.engine.connect(given.streams, (other) => this.conflict = other);
     this.shards = given.streams.map((_, shard) => {
       const acceptance = new Acceptance(this.applier.allSeen(shard));
       const publisher = this.engine.publishers[shard]!;

@@ -76,16 +76,12 @@ class Replay {
       tables: { include, exclude: [], rowidTables, backfill: false },
       shards: from.length,
       agreements: () => new Map(),
-      noted: () => {},
       notice: () => {},
-      acknowledged: () => {},
-      moved: () => {},
-      conflict: () => {},
       receives: () => false,
       wake: () => {},
     });
     this.install();
-    this.acceptance = from.map((_, shard) => new Acceptance(this.engine.applier.allSeen(shard)));
+    this.acceptance = from.map((_, shard) => new Acceptance(this.engine.resumePoint(shard).seen));
     this.queues = from.map(() => []);
   }
 

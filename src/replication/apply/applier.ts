@@ -31,6 +31,7 @@ export interface ApplierOptions {
   readonly db: Database;
   readonly nodeId: string;
   readonly nonce: string;
+  readonly shards: number;
   readonly clock: Clock;
   /** a batch that would hold the write lock for longer is applied in several transactions; in one without it */
   readonly maxLockMs?: number | undefined;
@@ -83,16 +84,15 @@ export class Applier {
   /** those of which a batch is in the tables by half */
   private readonly half: Set<number>;
   private readonly preparation: Preparation;
-  private mapping!: TableMapping;
 
-  constructor(private readonly options: ApplierOptions, shards: number) {
+  constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
     this.cursors = new Cursors(options.db);
-    this.waiting = new WaitingTables(options.db, options.nodeId, () => this.time, options.notice);
+    this.waiting = new WaitingTables(options.db, mapping, options.nodeId, () => this.time, options.notice);
     this.notes = new ConflictNotes(options.db, options.nodeId, options.clock);
     this.comparisons = new Comparisons(options.db, options.nodeId, this.notes);
-    this.preparation = new Preparation(options, this.cursors, this.waiting, this.comparisons);
+    this.preparation = new Preparation(options, mapping, this.cursors, this.waiting, this.comparisons);
     this.half = new Set(readHalfApplied(options.db));
-    this.shards = Array.from({ length: shards }, (_, shard) => {
+    this.shards = Array.from({ length: options.shards }, (_, shard) => {
       return { cursor: this.cursors.read(shard), seen: this.cursors.readOrigins(shard) };
     });
   }

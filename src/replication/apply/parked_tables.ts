@@ -36,7 +36,6 @@ interface Behind {
 }
 
 export class WaitingTables {
-  private mapping!: TableMapping;
   private readonly parked: Parked;
   /** tables whose changes failed here, until they are tried again: folded name → reason */
   private readonly failing = new Map<string, string>();
@@ -51,6 +50,7 @@ export class WaitingTables {
   /** @param time that the stream tells, ms since 1970 */
   constructor(
     db: Database,
+    private mapping: TableMapping,
     private readonly nodeId: string,
     private readonly time: () => number,
     private readonly notice: Notice,

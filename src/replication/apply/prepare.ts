@@ -48,13 +48,13 @@ export interface PreparationOptions {
 }
 
 export class Preparation {
-  private mapping!: TableMapping;
   /** by frame: a message is prepared again and again while the application holds the lock */
   private known = new WeakMap<Uint8Array, OwnEntries>();
   private messages = TRANSACTION_MESSAGES;
 
   constructor(
     private readonly options: PreparationOptions,
+    private mapping: TableMapping,
     private readonly cursors: Cursors,
     private readonly waiting: WaitingTables,
     private readonly comparisons: Comparisons,

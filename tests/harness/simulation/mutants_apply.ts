@@ -153,9 +153,9 @@ export const APPLY: readonly Mutant[] = [
   mutant(
     "commit forgotten at a lock",
     "a commit that was seen is scanned, whatever is in the way of the next statement",
-    "replication/loop",
-    "if (commits.committed(now)) [this.scanWanted, this.isChecked] = [true, false];",
-    "const seen = commits.committed(now) && engine.applier.isSameFile(); this.scanWanted ||= seen;",
+    "replication/capture_scheduler",
+    "if (commits.committed(now)) [this.isScanRequested, this.isFileChecked] = [true, false];",
+    "const seen = commits.committed(now) && engine.applier.isSameFile(); this.isScanRequested ||= seen;",
   ),
   mutant(
     "new file not noticed",

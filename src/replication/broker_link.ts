@@ -1,0 +1,68 @@
+/** Tracks the broker connection of a node and runs one subscriber per shard. */
+import type { Broker } from "../core/broker_interface.ts";
+import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
+import type { Cause, Problems } from "../core/problems.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { Engine } from "./engine.ts";
+import { watchSizes } from "./stream/size_monitor.ts";
+import { Subscriber } from "./stream/subscriber.ts";
+
+const AWAY = "broker is away: changes are captured and wait";
+const REFUSED = "the broker refuses this node: changes are captured and wait";
+
+export interface BrokerLinkOptions {
+  readonly runtime: Runtime;
+  readonly problems: Problems;
+  /** Wakes the replication loop. */
+  readonly wake: () => void;
+  /** See `ReplicationOptions.leftBehind`. */
+  readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
+}
+
+export class BrokerLink {
+  /** Undefined until the first connection. A node captures changes before it has a broker. */
+  broker: Broker | undefined;
+  isConnected = false;
+  /** Indexed by shard. Empty until the first connection. */
+  subscribers: readonly Subscriber[] = [];
+  /** The most recently fetched state of each stream. */
+  readonly streamStates = new Map<ChangeStream, StreamState>();
+  readonly away: Cause;
+  /** Raised when the broker rejects a node that started during an outage. */
+  readonly refused: Cause;
+  private readonly tasks: Promise<void>[] = [];
+
+  constructor(private readonly options: BrokerLinkOptions) {
+    this.away = options.problems.cause({ subject: "broker", says: AWAY, level: "warn", saidOnce: true });
+    this.refused = options.problems.cause({ subject: "node", says: REFUSED });
+  }
+
+  /** Subscribes to each stream at the engine's cursor and follows the connection state until the signal is aborted. */
+  start(broker: Broker, engine: Engine, signal: AbortSignal): void {
+    const { runtime, problems, wake, leftBehind } = this.options;
+    const { clock, log } = runtime;
+    this.broker = broker;
+    this.refused.over();
+    this.subscribers = broker.streams.map((stream, shard) => {
+      const { cursor, seen, ahead } = engine.resumePoint(shard);
+      const again = () => engine.publishers[shard]!.restart("subscribed again");
+      return new Subscriber({ stream, clock, log, problems, wake, again, ahead, leftBehind }, cursor, seen);
+    });
+    for (const subscriber of this.subscribers) this.tasks.push(subscriber.run(signal));
+    const unsubscribe = broker.onConnection((isConnected) => {
+      if (isConnected) this.away.over();
+      else this.away.met("the connection was lost", { broker: broker.description });
+      if (isConnected && !this.isConnected) log.info("broker is there", { broker: broker.description });
+      this.isConnected = isConnected;
+      if (!isConnected) engine.restartPublishers("the connection was lost");
+      wake();
+    });
+    signal.addEventListener("abort", unsubscribe, { once: true });
+    this.tasks.push(watchSizes(broker.streams, this.streamStates, runtime, problems, signal));
+  }
+
+  /** Resolves when the background tasks have ended. Abort the signal passed to `start` first. */
+  finished(): Promise<unknown> {
+    return Promise.all(this.tasks.map((task) => task.catch(() => {})));
+  }
+}

@@ -1,0 +1,157 @@
+/** Decides when to scan the change logs, install a changed schema and publish captured changes. */
+import { Alarm, untilAborted } from "../core/async.ts";
+import type { Database } from "../core/database_interface.ts";
+import type { Problems } from "../core/problems.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import type { TravellingSchema } from "../schema/replicator.ts";
+import type { SchemaChange } from "../sqlite/install/install.ts";
+import type { Between } from "./repair/context.ts";
+import type { BrokerLink } from "./broker_link.ts";
+import { type CommitWatch, ReplacedError } from "./capture/commit_watcher.ts";
+import { MigrationHold } from "./capture/migration_hold.ts";
+import type { ShardAgreement } from "./capture/table_placement.ts";
+import { DDL_BATCH_STATEMENTS, type Engine } from "./engine.ts";
+
+/** Polling interval for a publisher that is not ready. */
+const PUBLISHER_POLL_MS = 250;
+/** Delay before table placements are requested again. */
+const AGREEMENT_RETRY_MS = 1_000;
+
+export const WENT_BACK = "the database went back to an older copy";
+
+export interface CaptureSchedulerOptions {
+  readonly db: Database;
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly problems: Problems;
+  readonly engine: Engine;
+  readonly schema: TravellingSchema;
+  readonly link: BrokerLink;
+  readonly commits: CommitWatch;
+  readonly agreement: ShardAgreement;
+  readonly between: Between;
+  /** Wakes the replication loop. */
+  readonly wake: () => void;
+  /** Called after each complete installation of the schema. */
+  readonly onInstalled: () => void;
+}
+
+export class CaptureScheduler {
+  /** Set at shutdown, when capture no longer waits for a migration to end. */
+  isStopping = false;
+  private isScanRequested = true;
+  private readonly scanned = new Alarm();
+  private hold: MigrationHold | undefined;
+  /** False from a commit of another connection until the database is confirmed to be the same file. */
+  private isFileChecked = true;
+  private workSinceScanMs = 0;
+
+  constructor(private readonly options: CaptureSchedulerOptions) {}
+
+  /** True from the detection of a schema change until it is installed. The loop writes nothing else during that time. */
+  get isHoldingForMigration(): boolean {
+    return this.hold !== undefined;
+  }
+
+  requestScan(): void {
+    this.isScanRequested = true;
+  }
+
+  /** Adds to the loop's working time, which determines the delay before the next scan. */
+  recordWork(ms: number): void {
+    this.workSinceScanMs += ms;
+  }
+
+  /** See `Engine.install`. */
+  install(change?: SchemaChange, maxStatements?: number): boolean {
+    if (!this.options.engine.install(change, maxStatements)) return false;
+    this.hold = undefined;
+    this.options.onInstalled();
+    return true;
+  }
+
+  /** Resolves when all changes committed before the call have been read back from the stream. */
+  async waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
+    for (let isAcknowledged = false; !isAcknowledged;) {
+      const scanned = this.scanned.next();
+      this.requestScan();
+      this.options.wake();
+      await untilAborted(scanned, signal);
+      isAcknowledged = await this.options.engine.waitForScannedChanges(signal);
+    }
+  }
+
+  /**
+   * Scans the change logs if another connection has committed. Returns the time until the next call is due, in milliseconds.
+   * @throws ReplacedError if the database file was replaced
+   */
+  pollForCommits(now: number): number {
+    const { commits, engine, runtime, problems, between } = this.options;
+    if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
+    // A commit is reported only once, so record it before any statement that can fail on a lock.
+    if (commits.committed(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
+    if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(WENT_BACK);
+    this.isFileChecked = true;
+    if (engine.isBehind) this.install();
+    if (!this.isScanRequested) return commits.patience(now);
+    if (now < commits.scanAfter) return commits.scanAfter - now;
+    const start = runtime.clock.now();
+    const scan = engine.scan();
+    if (scan.kind === "schema changed") {
+      if (!engine.capture.holdsWhatWasSeen()) throw new ReplacedError(WENT_BACK);
+      return this.installAfterMigration(now);
+    }
+    this.hold = undefined;
+    this.isScanRequested = !engine.ids.look(between);
+    commits.scanned(start, scan.changes, this.workSinceScanMs);
+    this.workSinceScanMs = 0;
+    this.scanned.ring();
+    const cut = engine.capture.takeCutBacklog();
+    if (cut > 0) problems.recordEvent("backlogSplit", { changes: cut });
+    return Infinity;
+  }
+
+  /**
+   * Sends at most one message per shard. Returns the time until the next call is due, in milliseconds.
+   * @param readDelayMs how long the read throttle forbids reading change log entries
+   */
+  publish(readDelayMs: number): number {
+    const { engine, schema, agreement, runtime, link: { subscribers } } = this.options;
+    if (schema.holdsRows(runtime.clock.now())) return Infinity;
+    if (!agreement.fits(engine.installed)) {
+      this.requestPlacements();
+      return subscribers.length === 0 ? Infinity : AGREEMENT_RETRY_MS;
+    }
+    let pause = Infinity;
+    for (const [shard, { isReceiving, stopped }] of subscribers.entries()) {
+      if (stopped.reason !== undefined || !isReceiving) continue;
+      const publisher = engine.publishers[shard]!;
+      if (engine.publish(shard, readDelayMs <= 0)) pause = 0;
+      else if (publisher.open && readDelayMs > 0) pause = Math.min(pause, readDelayMs);
+      if (publisher.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
+    }
+    return pause;
+  }
+
+  /** Installs a changed schema once the application's migration has ended. Returns the time to wait in milliseconds. */
+  private installAfterMigration(now: number): number {
+    const { db, engine, between, runtime: { clock } } = this.options;
+    const hold = this.hold ??= new MigrationHold(db, engine.installed, now);
+    const pause = hold.remainingMs(clock.now(), this.isStopping);
+    if (pause > 0) return pause;
+    const install = () => {
+      if (hold.confirmQuiet() && !this.install(undefined, DDL_BATCH_STATEMENTS)) hold.pauseAfterBatch(clock.now());
+    };
+    if (hold.isUrgent) install();
+    else between(install);
+    return 0;
+  }
+
+  private requestPlacements(): void {
+    const { engine, agreement, runtime, wake, link: { broker, isConnected } } = this.options;
+    if (broker === undefined || !isConnected) return;
+    agreement.ask(broker.registry, engine.installed).then(
+      (answered) => answered && wake(),
+      (error) => runtime.log.debug("placements are not known yet", { error: String(error) }),
+    );
+  }
+}

@@ -1,0 +1,62 @@
+/** Assembles the status of a running node and writes it to the status file. */
+import { msSince, type Problems } from "../core/problems.ts";
+import type { NodeStatus, ShardStatus, StatusFile } from "../state/status.ts";
+import type { BrokerLink } from "./broker_link.ts";
+import type { Engine } from "./engine.ts";
+import type { FailedSteps } from "./step_errors.ts";
+
+export interface StatusReporterOptions {
+  readonly file: StatusFile;
+  readonly problems: Problems;
+  readonly engine: Engine;
+  readonly link: BrokerLink;
+  readonly locks: FailedSteps["locks"];
+}
+
+export class StatusReporter {
+  constructor(private readonly options: StatusReporterOptions) {}
+
+  status(): NodeStatus {
+    const { engine, link, locks, problems: { lasting, events } } = this.options;
+    return {
+      id: engine.nodeId,
+      pid: process.pid,
+      connected: link.isConnected,
+      broker: link.broker?.description ?? null,
+      shards: link.subscribers.map((_, shard) => this.shardStatus(shard)),
+      stops: lasting.filter(({ subject, stands }) => subject === "node" && stands).map(({ reason }) => reason),
+      parked: engine.parkedTables,
+      excluded: engine.installed.excluded,
+      problems: lasting,
+      events,
+      rows: engine.rowCounts,
+      locks,
+    };
+  }
+
+  /** Updates the status file if an update is due. */
+  write(now: number): void {
+    this.options.file.write(now, () => this.status());
+  }
+
+  /** Writes the last status of this run, regardless of the update interval. */
+  writeFinal(): void {
+    this.options.file.write(Infinity, () => ({ ...this.status(), ended: true }));
+  }
+
+  private shardStatus(shard: number): ShardStatus {
+    const { engine, link } = this.options;
+    const [subscriber, publisher] = [link.subscribers[shard]!, engine.publishers[shard]!];
+    const stream = link.broker!.streams[shard]!;
+    const causes = [subscriber.stopped, subscriber.failing, publisher.failing];
+    const stopped = causes.find(({ reason }) => reason !== undefined)?.reason ?? null;
+    const cursor = engine.resumePoint(shard).cursor.sequence;
+    const state = link.streamStates.get(stream);
+    // A subscriber reads only a limited distance ahead, so the stream may be longer than it has seen.
+    const end = Math.max(cursor, subscriber.received, state?.lastSequence ?? 0);
+    const [next] = subscriber.queue;
+    const behindSeconds = next === undefined ? 0 : Math.max(0, Math.round(msSince(next.time) / 1_000));
+    const size = state === undefined ? {} : { bytes: state.bytes, maxBytes: state.maxBytes };
+    return { stream: stream.name, cursor, end, publisher: publisher.kind, stopped, behindSeconds, ...size };
+  }
+}
