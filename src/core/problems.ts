@@ -20,11 +20,20 @@ export interface Subject {
   readonly name?: string;
 }
 
+/** Identifies a problem independently of its message. The values appear in JSON output and must not change. */
+export type ProblemCode =
+  /** Changes are parked because their table does not exist on this node. */
+  | "missing_table"
+  /** Changes are parked because the table's columns or constraints differ from those at their origin. */
+  | "schema_mismatch";
+
 /** A problem that lasts, as `status --json` prints it. */
 export interface Problem {
   readonly subject: Subject["subject"];
   readonly name: string | null;
   readonly reason: string;
+  /** Absent for problems that have no code. */
+  readonly code?: ProblemCode;
   /** ISO 8601 */
   readonly since: string;
   /** how often it came since this Marmot started */
@@ -56,6 +65,7 @@ export interface CauseOptions extends Subject {
 export class Cause {
   /** why its subject does not go on; undefined while it does */
   reason: string | undefined;
+  private code: ProblemCode | undefined;
   private since = "";
   private times = 0;
   /** reasons that were logged while it lasts */
@@ -65,13 +75,14 @@ export class Cause {
 
   constructor(readonly options: CauseOptions, private readonly around: Surroundings) {}
 
-  met(reason: string, fields: LogFields = {}): void {
+  met(reason: string, fields: LogFields = {}, code?: ProblemCode): void {
     if (this.reason === undefined) {
       this.since = new Date().toISOString();
       this.times++;
       this.said.clear();
     }
     this.reason = reason;
+    this.code = code;
     const { subject, name, says, level = "error", saidOnce = false } = this.options;
     if (this.said.has(reason) || !(saidOnce || this.mayBeSaid())) return;
     this.said.add(reason);
@@ -84,9 +95,10 @@ export class Cause {
   }
 
   get problem(): Problem | undefined {
-    const { reason, since, times } = this;
+    const { reason, code, since, times } = this;
     const { subject, name = null, warnsOnly = false } = this.options;
-    return reason === undefined ? undefined : { subject, name, reason, since, times, stands: !warnsOnly };
+    if (reason === undefined) return undefined;
+    return { subject, name, reason, ...code === undefined ? {} : { code }, since, times, stands: !warnsOnly };
   }
 
   /** A reason with a number that is always another one must not fill the disk. */
@@ -138,11 +150,11 @@ export class Problems {
   /** These tables have this problem now, and no others. */
   tablesAre(
     options: Omit<CauseOptions, "subject" | "name">,
-    tables: readonly { readonly table: string; readonly reason: string }[],
+    tables: readonly { readonly table: string; readonly reason: string; readonly code?: ProblemCode | undefined }[],
   ): void {
-    const met = new Set(tables.map(({ table, reason }) => {
+    const met = new Set(tables.map(({ table, reason, code }) => {
       const cause = this.cause({ ...options, subject: "table", name: table });
-      cause.met(reason);
+      cause.met(reason, {}, code);
       return cause;
     }));
     for (const cause of this.causes.values()) {

@@ -78,11 +78,11 @@ function section(id, title, parts) {
 `;
 
 const CARDS = `
-function problemCard({ subject, name, reason, since, stands }) {
+function problemCard({ subject, name, reason, code, since, stands }) {
   const where = { node: "This node", broker: "Broker", shard: "Stream " + name, table: "Table " + name }[subject];
   const card = element("div", [element("h3", [element("span", where), element("span", "for " + lasts(secondsSince(since)), "soft")])]);
   const rest = subject === "broker" ? ". What is written meanwhile is kept, and published when it is back." : "";
-  const advice = subject === "table" && /^this node has no |at the origin/.test(reason)
+  const advice = code === "missing_table" || code === "schema_mismatch"
     ? ": run the migration here that another node has had"
     : "";
   card.append(element("p", reason + rest + advice));

@@ -2,6 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database, DriverValue } from "../../src/core/database_interface.ts";
+import { ParkedTables } from "../../src/replication/apply/parked_retry.ts";
 import { settle } from "../harness/core_node.ts";
 import { corePair } from "../harness/core_pair.ts";
 
@@ -71,6 +72,25 @@ test("counts another node's parked rows as incoming once they are applied", asyn
   assert.deepEqual(b.node.applier.traffic.all, [{ table: "t", in: 2, out: 1 }]);
 });
 
+test("reports a code and advice for parked tables, regardless of the stored reason's wording", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
+  const { a, b } = pair;
+  const report = () => {
+    const retry = new ParkedTables(b.node.problems, { now: () => 0, sleep: () => Promise.resolve() }, () => false);
+    retry.step(b.node.applier, 0, false);
+    return b.node.problems.lasting.map(({ name, code, reason }) => [name, code, reason.includes("run the migration")])
+      .sort();
+  };
+  a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 1)");
+  a.run("CREATE TABLE u(id INTEGER PRIMARY KEY); INSERT INTO u VALUES (1)");
+  await pair.converged();
+  const expected = [["t", "schema_mismatch", false], ["u", "missing_table", true]];
+  assert.deepEqual(report(), expected);
+  b.run("UPDATE __marmot__parked SET reason = 'written by another version'");
+  b.node.install();
+  assert.deepEqual(report(), expected);
+});
+
 test("a parked table that has its schema, and refuses a row, says why", async () => {
   const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v ANY) STRICT";
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, c INTEGER)", { other });
@@ -81,6 +101,7 @@ test("a parked table that has its schema, and refuses a row, says why", async ()
   b.run("ALTER TABLE t ADD COLUMN c INTEGER");
   await pair.converged();
   assert.match(b.node.applier.waiting.all[0]!.reason, /cannot store TEXT value in INTEGER column/);
+  assert.equal(b.node.applier.waiting.codeOf("t"), undefined);
 });
 
 test("what a node has written itself stays in its table between two migrations, and the second one finds it", async () => {

@@ -38,7 +38,10 @@ export class ParkedTables {
   step(applier: Applier, now: number, isWriting: boolean): number {
     const { waiting } = applier;
     const isLocal = !this.travels();
-    const tables = waiting.all.map((one) => isLocal && one.reason === NO_TABLE ? { ...one, reason: MAKE_IT } : one);
+    const tables = waiting.all.map(({ table, reason }) => {
+      const code = waiting.codeOf(table);
+      return { table, code, reason: isLocal && code === "missing_table" ? MAKE_IT : reason };
+    });
     this.problems.tablesAre(PARKED, tables);
     if (waiting.isEmpty) return Infinity;
     if (waiting.hasGrown) this.after = Math.min(this.after, now + GROWN_RETRY_MS);

@@ -3,6 +3,7 @@
  * order, and all later changes of the table wait behind them.
  */
 import type { Database } from "../../core/database_interface.ts";
+import type { ProblemCode } from "../../core/problems.ts";
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
 import { Parked, type ParkedPiece, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -39,6 +40,8 @@ export class WaitingTables {
   private readonly parked: Parked;
   /** tables whose changes failed here, until they are tried again: folded name → reason */
   private readonly failing = new Map<string, string>();
+  /** The code of each parked table's reason, by folded name. A table has no entry until its code is known. */
+  private readonly codes = new Map<string, ProblemCode | undefined>();
   private readonly said = new Set<string>();
   /** what waits, by folded name of the table: this node's own changes, and all */
   private readonly own = new Map<string, LaterChanges>();
@@ -65,11 +68,26 @@ export class WaitingTables {
     this.later.clear();
     this.unseen.clear();
     this.failing.clear();
+    this.codes.clear();
     this.said.clear();
   }
 
   get all(): ParkedTable[] {
     return [...this.parked.tables.values()];
+  }
+
+  /**
+   * Returns the code for the reason that a table is parked. Only the reason's text is stored, so after a restart or a schema
+   * change the code is derived from the table's oldest parked changes. Must be called outside a transaction.
+   */
+  codeOf(table: string): ProblemCode | undefined {
+    const name = fold(table);
+    if (!this.codes.has(name)) {
+      const [oldest] = this.parked.oldest(name, 1);
+      const target = oldest && this.mapping.of(oldest.tables[0]!, oldest.outlived);
+      this.codes.set(name, target?.kind === "park" ? target.code : undefined);
+    }
+    return this.codes.get(name);
   }
 
   get isEmpty(): boolean {
@@ -119,6 +137,9 @@ export class WaitingTables {
     if (fits && skipped !== undefined && skipped > this.parked.lastFitting(waiting.table, origin)) {
       this.unseen.delete(fold(waiting.table));
     }
+    if (!this.parked.tables.has(fold(waiting.table))) {
+      this.codes.set(fold(waiting.table), target.kind === "park" ? target.code : undefined);
+    }
     this.parked.add(waiting.table, waiting.reason, changes, origin, { fits, wasPending: wasPending() });
     this.hasGrown = true;
     return true;
@@ -142,7 +163,7 @@ export class WaitingTables {
    * @returns whether there may be more to do at once
    */
   applyReady(inTransaction: InTransaction): boolean {
-    for (const [name, parked] of this.parked.tables) {
+    for (const name of this.parked.tables.keys()) {
       const pieces = this.parked.oldest(name, PIECES);
       if (pieces.length === 0) {
         this.parked.tables.delete(name);
@@ -158,7 +179,7 @@ export class WaitingTables {
       const ready: ParkedPiece[] = [];
       for (const piece of pieces) {
         const target = this.mapping.of(piece.tables[0]!, piece.outlived);
-        if (target.kind === "park") parked.reason = target.reason;
+        if (target.kind === "park") this.setReason(name, target.reason, target.code);
         if (target.kind === "park" || this.failing.has(name)) break;
         ready.push(piece);
       }
@@ -185,7 +206,7 @@ export class WaitingTables {
     } catch (error) {
       if (!(error instanceof TableProblem)) throw error;
       this.failing.set(name, error.reason);
-      this.parked.tables.get(name)!.reason = error.reason;
+      this.setReason(name, error.reason, undefined);
       this.say(error.table, error.reason, true);
       return true;
     }
@@ -258,6 +279,11 @@ export class WaitingTables {
         );
       }
     }
+  }
+
+  private setReason(name: string, reason: string, code: ProblemCode | undefined): void {
+    this.parked.tables.get(name)!.reason = reason;
+    this.codes.set(name, code);
   }
 
   /** None is left, and their numbers begin anew. */

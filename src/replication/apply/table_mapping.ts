@@ -2,6 +2,7 @@
 import { errorMessage } from "../../core/errors.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
+import type { ProblemCode } from "../../core/problems.ts";
 import { type TablePatterns, whyExcluded } from "../../core/table_filter.ts";
 import { hasFollowed, typeOf } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
@@ -47,7 +48,7 @@ export type Target =
   | { readonly kind: "write"; readonly local: LocalTable; readonly mapping: Mapping }
   | { readonly kind: "skip"; readonly reason: string }
   /** the schema here does not fit: the changes wait. `table` is the name they wait under. */
-  | { readonly kind: "park"; readonly table: string; readonly reason: string };
+  | { readonly kind: "park"; readonly table: string; readonly reason: string; readonly code: ProblemCode | undefined };
 
 export class TableMapping {
   private readonly mapping = new Map<string, Target>();
@@ -138,21 +139,24 @@ export class TableMapping {
     if (excluded !== undefined) return { kind: "skip", reason: excluded };
     const { names, captured, schema } = this.installed;
     const known = names.current(shape.table);
-    const park = (reason: string): Target => ({ kind: "park", table: known?.name ?? shape.table, reason });
-    if (known === undefined) return park(NO_TABLE);
+    const park = (reason: string, code?: ProblemCode): Target => {
+      return { kind: "park", table: known?.name ?? shape.table, reason, code };
+    };
+    if (known === undefined) return park(NO_TABLE, "missing_table");
     if (known.state === "dropped") return { kind: "skip", reason: "the table was dropped here" };
     if (known.state === "excluded") return { kind: "skip", reason: "the table is excluded here" };
     const table = captured.get(fold(known.name));
     if (table === undefined) {
       const skipped = schema.skipped.find(({ name }) => fold(name) === fold(known.name));
-      return park(skipped === undefined ? NO_TABLE : `it is not captured here: ${skipped.reason}`);
+      if (skipped === undefined) return park(NO_TABLE, "missing_table");
+      return park(`it is not captured here: ${skipped.reason}`);
     }
     const differs = shape.fingerprint !== table.fingerprint && !names.hadFingerprint(table.name, shape.fingerprint);
     if (differs && !outlived) {
-      return park("its primary key or UNIQUE constraints differ from those at the origin");
+      return park("its primary key or UNIQUE constraints differ from those at the origin", "schema_mismatch");
     }
     const mapping = this.map(shape, table);
-    if (typeof mapping === "string") return park(mapping);
+    if (typeof mapping === "string") return park(mapping, "schema_mismatch");
     const local = this.local(table);
     return typeof local === "string" ? park(local) : { kind: "write", local, mapping };
   }

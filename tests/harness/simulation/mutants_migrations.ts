@@ -111,7 +111,7 @@ export const MIGRATIONS: readonly Mutant[] = [
     "unknown table skipped",
     "changes of a table that this node never had wait for it",
     "replication/apply/table_mapping",
-    `if (known === undefined) return park(NO_TABLE);`,
+    `if (known === undefined) return park(NO_TABLE, "missing_table");`,
     `if (known === undefined) return { kind: "skip", reason: NO_TABLE };`,
   ),
   mutant(
