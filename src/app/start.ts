@@ -94,6 +94,8 @@ function nodeSettings(config: Config): Partial<NodeOptions> {
     idBlock: config.idBlock,
     schema: config.schema,
     maxLockMs: config.maxLock,
+    conflictLimit: config.conflictLimit,
+    conflictBytes: config.conflictBytes,
     snapshotEveryMs: config.snapshotEvery,
     verifyEveryMs: config.verifyEvery,
   };

@@ -24,17 +24,22 @@ import {
 } from "./option_types.ts";
 import { formatDuration, formatSize } from "./value_parsers.ts";
 import {
+  DEFAULT_CONFLICT_BYTES,
+  DEFAULT_CONFLICT_LIMIT,
   DEFAULT_REPLICAS,
   DEFAULT_RETENTION_AGE_MS,
   DEFAULT_RETENTION_BYTES,
   DEFAULT_SHARDS,
   DEFAULT_STREAM_PREFIX,
   DEFAULT_SUBJECT_PREFIX,
+  MAX_CONFLICT_LIMIT,
 } from "../core/defaults.ts";
 
 /** Lower values would have no effect, because a message is always applied in one transaction. */
 const MIN_MAX_LOCK = "100ms";
 const MAX_MAX_LOCK = "1h";
+const MIN_CONFLICT_BYTES = "1MiB";
+const MAX_CONFLICT_BYTES = "4GiB";
 const MAX_SHARDS = 256;
 const MIN_ID_BLOCK = 8;
 const MAX_ID_BLOCK = 65_536;
@@ -91,6 +96,14 @@ export const configSchema = v.object({
   heal: option(boolean(true), {
     group: DATABASE,
     help: "resync from another node after falling behind the retention window; with --no-heal, stop with an error",
+  }),
+  conflictLimit: option(wholeNumber(1, MAX_CONFLICT_LIMIT, DEFAULT_CONFLICT_LIMIT), {
+    group: DATABASE,
+    help: "maximum number of entries in the conflict log; `marmot status` counts those dropped beyond it",
+  }),
+  conflictBytes: option(size(MIN_CONFLICT_BYTES, MAX_CONFLICT_BYTES, formatSize(DEFAULT_CONFLICT_BYTES)), {
+    group: DATABASE,
+    help: "maximum total size of the rows in the conflict log",
   }),
   verifyEvery: option(duration(MIN_VERIFY_EVERY, MAX_VERIFY_EVERY, "1d"), {
     group: DATABASE,

@@ -5,11 +5,13 @@
 import { type Membership, requireShards } from "../cluster/membership.ts";
 import { deadline } from "../core/async.ts";
 import type { Database } from "../core/database_interface.ts";
+import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../core/defaults.ts";
 import { errorMessage } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
 import { Replication, type ReplicationOptions } from "../replication/loop.ts";
 import { readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
+import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
 import { useJournal } from "../state/data_directory.ts";
 import { lastStatus, wentBack } from "../state/status.ts";
 import { hex } from "../wire/bytes.ts";
@@ -67,6 +69,7 @@ export class DatabaseSession {
     if (await this.retry(() => readFact(db, "shards")) === undefined) {
       await this.retry(() => replication.between(() => writeFact(db, "shards", String(shards))));
     }
+    await this.retry(() => this.storeConflictLimits());
     const last = previous?.replication.status() ?? lastStatus(place);
     if (await this.retry(() => wentBack(last, db))) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
   }
@@ -115,6 +118,14 @@ export class DatabaseSession {
     this.db.close();
     this.state = "closed";
     this.closed.abort();
+  }
+
+  private storeConflictLimits(): void {
+    const { conflictLimit: entries = DEFAULT_CONFLICT_LIMIT, conflictBytes: bytes = DEFAULT_CONFLICT_BYTES } =
+      this.context.settings;
+    const stored = readConflictLimits(this.db);
+    if (stored.entries === entries && stored.bytes === bytes) return;
+    this.replication.between(() => writeConflictLimits(this.db, { entries, bytes }));
   }
 
   private retry<T>(action: () => T): Promise<T> {

@@ -68,6 +68,10 @@ export interface NodeOptions extends Partial<TablePatterns> {
   readonly schema?: SchemaMode | undefined;
   /** a batch of other nodes that would hold the write lock for longer, ms, is applied in several transactions; else in one */
   readonly maxLockMs?: number | undefined;
+  /** Maximum number of entries in the conflict log. */
+  readonly conflictLimit?: number | undefined;
+  /** Maximum total size of the rows in the conflict log. */
+  readonly conflictBytes?: number | undefined;
   /** when the streams no longer have what this node needs, it gets its state from another one; otherwise it stops by name */
   readonly heal?: boolean;
   /** the nodes of a cluster that have it make snapshots in turns */
@@ -87,5 +91,16 @@ export interface NodeOptions extends Partial<TablePatterns> {
 export type Settings =
   & NodeOptions
   & Required<
-    Omit<NodeOptions, "signal" | "idBlock" | "schema" | "maxLockMs" | "snapshots" | "snapshotEveryMs" | "verifyEveryMs">
+    Omit<
+      NodeOptions,
+      | "signal"
+      | "idBlock"
+      | "schema"
+      | "maxLockMs"
+      | "snapshots"
+      | "snapshotEveryMs"
+      | "verifyEveryMs"
+      | "conflictLimit"
+      | "conflictBytes"
+    >
   >;

@@ -57,3 +57,24 @@ test("what can't be listed or restored is refused by name", async ({ a }) => {
   assert.equal(when.code, USAGE);
   assert.match(when.stderr, /such as 2h/);
 });
+
+const limitedTest = ownClusterTests({
+  prepare: "PRAGMA journal_mode = WAL; CREATE TABLE sale(id INTEGER PRIMARY KEY, node TEXT)",
+  flags: ["--conflict-limit", "5"],
+});
+
+limitedTest("--conflict-limit bounds the conflict log, and status counts the dropped conflicts", async (cluster) => {
+  const { a, b, apart, converged } = cluster;
+  const insert = (node: string) =>
+    `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20) INSERT INTO sale SELECT i, '${node}' FROM n`;
+  await apart(async () => {
+    await a.app.script(insert("a"));
+    await b.app.script(insert("b"));
+  });
+  await converged();
+  for (const node of [a, b]) {
+    assert.equal((await listed(node)).length, 5);
+    const status = await runProgram([...marmotCommand(), "status", "--db-path", node.path, "--json"]);
+    assert.equal(JSON.parse(status.stdout).conflicts.dropped, 15);
+  }
+});

@@ -13,7 +13,7 @@ const OF_CLUSTER = /^(join|nats|listen$|cluster|leaf|stream|subject|replicas|ret
 const OF_NODE = [
   ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
   ...["schema", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
-  ...["http", "httpTokenFile", "startOver"],
+  ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes"],
 ];
 
 /** @throws MarmotError (usage) that names all that can't be right */
