@@ -10,6 +10,8 @@ export class BrokerSession {
   private readonly closed = new AbortController();
   /** Aborted when the session is closed. */
   readonly signal: AbortSignal = this.closed.signal;
+  /** The node ID of the current lease. */
+  leasedId: string | undefined;
   private lease: Lease | undefined;
   private leaseWatch: AbortController | undefined;
 
@@ -23,6 +25,7 @@ export class BrokerSession {
   /** Acquires the lease for a node ID and stops watching the previous lease. */
   async acquireLease(nodeId: string, nonce: string, holder: string): Promise<void> {
     this.lease = await this.broker.registry.lease(nodeId, nonce, holder);
+    this.leasedId = nodeId;
     this.leaseWatch?.abort();
   }
 

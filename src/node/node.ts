@@ -175,13 +175,12 @@ export class RunningNode implements Node {
   private async replaceSession(event: EventCode, reason: string): Promise<void> {
     this.problems.recordEvent(event, { reason });
     await this.active!.stop();
-    const { id } = this;
     await this.reopen();
     const { connection } = this;
     // Without a lease, `join` has not finished yet and will connect the new session.
     if (connection?.state !== "leased") return;
     if (!await this.reached(() => this.checkMembership(connection.broker))) return;
-    if (this.id === id) await this.resume(connection.broker);
+    if (this.id === connection.leasedId) await this.resume(connection.broker);
     else await this.replaceLease(connection);
   }
 
