@@ -60,7 +60,7 @@ test("what can't be listed or restored is refused by name", async ({ a }) => {
 
 const limitedTest = ownClusterTests({
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE sale(id INTEGER PRIMARY KEY, node TEXT)",
-  flags: ["--conflict-limit", "5"],
+  args: ["--conflict-limit", "5"],
 });
 
 limitedTest("--conflict-limit bounds the conflict log, and status counts the dropped conflicts", async (cluster) => {
