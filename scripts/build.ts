@@ -95,7 +95,8 @@ async function pack(target: Target, runtime: RuntimeName, stem: string, program:
   const files = [
     [program, target.platform === "win32" ? "marmot.exe" : "marmot"],
     [`${stem}.notices.txt`, "NOTICES.txt"],
-    ...["LICENSE", "CHANGELOG.md", "docs/INSTALL.md", "docs/config.toml"].map((
+    ["docs/guides/install.md", "INSTALL.md"],
+    ...["LICENSE", "CHANGELOG.md", "docs/config.toml"].map((
       path,
     ) => [path, path.replace(/.*\//, "")]),
     ...(target.platform === "linux" ? [["packaging/marmot@.service", "marmot@.service"]] : []),

@@ -1,23 +1,23 @@
-/** The commands of docs/BACKUP.md, one after the other, as they stand there. */
+/** Runs the commands in docs/guides/backup.md against a real node and store. */
 import assert from "node:assert/strict";
-import { readdirSync, readFileSync } from "node:fs";
-import { join } from "node:path";
+import { readdirSync } from "node:fs";
 import { test } from "node:test";
+import { blocksOf, readDocument } from "../harness/documents.ts";
 import { natsServerFlags } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
-import { marmotCommand, PROJECT } from "../harness/runtime.ts";
+import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const STORE = "/mnt/backup/my";
 const TIME = /2026-01-31T12:00:05/g;
 
-test("the backup guide's commands make backups, try them, and bring back a file, some rows and the cluster", async (context) => {
+test("the backup guide's commands create and test a backup, then restore a file, some rows and the cluster", async (context) => {
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   await using folder = await tempFolder();
-  const guide = readFileSync(join(PROJECT, "docs/BACKUP.md"), "utf8");
-  const blocks = [...guide.slice(0, guide.indexOf("## S3")).matchAll(/^```sh\n(.*?)^```/gms)].map(([, block]) =>
-    block!.replaceAll(STORE, folder.file("store"))
+  const guide = readDocument("docs/guides/backup.md");
+  const blocks = blocksOf(guide.slice(0, guide.indexOf("## Remote stores"))).map((lines) =>
+    lines.join("\n").replaceAll(STORE, folder.file("store"))
   );
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
   const run = async (script: string): Promise<string> => {
@@ -55,7 +55,7 @@ test("the backup guide's commands make backups, try them, and bring back a file,
   await sql("UPDATE notes SET body = 'by mistake'");
   assert.match(await run(cluster.replace(TIME, time)), /Rows that were changed: notes 2/);
   assert.equal(await notes("my.db"), "1|a\n2|b\n");
-  // a folder is no piece that can be read: a restore to a file would go on with the rest later
+  // Replace a chunk with a directory so that the restore fails. Unlike a resumable restore, it must leave no files.
   await run(`find store -name 000000 -exec rm {} ";" -exec mkdir {} ";"; if ${verify.trim()}; then exit 1; fi`);
   assert.deepEqual(readdirSync(folder.file("my.db-marmot")).filter((name) => name.startsWith("check-")), []);
 });

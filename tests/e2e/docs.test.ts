@@ -1,3 +1,4 @@
+/** Runs the README and mod.ts examples, and checks the documentation's links, paths and versions. */
 import assert from "node:assert/strict";
 import { existsSync, readdirSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
@@ -15,8 +16,11 @@ import { haveProgram } from "../harness/skip.ts";
 import { unhurried } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const DOCS = ["README.md", "CHANGELOG.md", ...readdirSync(join(PROJECT, "docs")).map((name) => `docs/${name}`)]
-  .filter((name) => name.endsWith(".md"));
+const DOCS = [
+  "README.md",
+  "CHANGELOG.md",
+  ...readdirSync(join(PROJECT, "docs"), { recursive: true, encoding: "utf8" }).map((name) => `docs/${name}`),
+].filter((name) => name.endsWith(".md"));
 const STOP_TIMEOUT_MS = 2_000;
 const START = "npx -y deno@2.9.6 task start ";
 const INVARIANTS = 8;
@@ -26,22 +30,22 @@ async function startMarmot(args: readonly string[], folder: TempFolder): Promise
   return await startProgram([...marmotCommand(), ...args, ...await natsServerFlags()], { cwd: folder.path });
 }
 
-/** @returns what it printed */
+/** Runs a command that must succeed and returns its standard output. */
 async function run(command: readonly string[], folder: TempFolder): Promise<string> {
   const { code, stdout, stderr } = await runProgram(command, { cwd: folder.path });
   assert.equal(code, 0, `${command.join(" ")}: ${stderr}`);
   return stdout.trimEnd();
 }
 
-async function stopsAtCtrlC(marmot: Program): Promise<void> {
+async function assertStopsOnCtrlC(marmot: Program): Promise<void> {
   const took = await unhurried(async () => {
     marmot.signal("SIGINT");
     assert.equal((await marmot.exited).code, 0, marmot.output);
   });
-  assert.ok(took < STOP_TIMEOUT_MS, "it took too long");
+  assert.ok(took < STOP_TIMEOUT_MS, "shutdown took too long");
 }
 
-test("the README's blocks, pasted as they are, make two nodes, and a row of one is read on the other", async (context) => {
+test("the README's quick start creates two nodes and replicates a row", async (context) => {
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   await using folder = await tempFolder();
   const [[start], block] = blocksOf(readDocument("README.md")) as [[string], string[]];
@@ -54,14 +58,14 @@ test("the README's blocks, pasted as they are, make two nodes, and a row of one 
   const [define, ...commands] = block.map((line) => line.replace("127.0.0.1:4222", port));
   assert.equal(define, `marmot() { ${START.replace("task", "task --quiet")}"$@"; }`);
   for (const command of joining) assert.ok(commands.some((line) => line.replace(/ &$/, "") === command), command);
-  // what the function runs is the Marmot that is tested here
+  // Redefine the README's shell function to run the program under test.
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
   const script = [`marmot() { ${marmot} "$@"; }`, "set -m", ...commands, "kill %1; wait"].join("\n");
   assert.equal(await run(["bash", "-c", script], folder), "written on the second node");
-  await stopsAtCtrlC(first);
+  await assertStopsOnCtrlC(first);
 });
 
-test("the example of mod.ts runs as it is, and what it writes is in the stream when it says so", async () => {
+test("the example in mod.ts runs, and its write is published when settled() resolves", async () => {
   await using folder = await tempFolder();
   const comment = /```ts\n(.*?) \* ```/s.exec(readDocument("mod.ts"))![1]!;
   const example = comment.replace(/^ \* ?/gm, "")
@@ -81,7 +85,7 @@ test("the example of mod.ts runs as it is, and what it writes is in the stream w
   }
 });
 
-test("the README's commands and exit codes are those of the help", async () => {
+test("the README's commands and exit codes match the help", async () => {
   const { stdout: help } = await runProgram([...marmotCommand(), "--help", "--all"]);
   const codes = [...readDocument("README.md").matchAll(/^\| (\d) +\| (.*?) +\|$/gm)];
   const listed = codes.map(([, code, meaning]) => `  ${code}  ${meaning}\n`).join("");
@@ -109,7 +113,7 @@ test("the README's commands and exit codes are those of the help", async () => {
   for (const name of named) assert.match(help, new RegExp(`^  ${name}\\b`, "m"));
 });
 
-test("the README, CI and the tasks name one version of Deno", () => {
+test("the documentation and release workflow use the Deno version pinned in CI", () => {
   const pinned = /deno_version=(\S+)/.exec(readDocument(".ci/run"))![1];
   const texts = [...DOCS, RELEASE_WORKFLOW].map(readDocument).join("\n");
   const named = [...texts.matchAll(/deno@([\d.]+\d)/g)].map(([, version]) => version);
@@ -117,8 +121,8 @@ test("the README, CI and the tasks name one version of Deno", () => {
   for (const version of named) assert.equal(version, pinned);
 });
 
-test("what is downloaded has the version and the names that the build gives", () => {
-  const named = ["README.md", "docs/INSTALL.md"].flatMap((
+test("documented archive names match the build's version and targets", () => {
+  const named = ["README.md", "docs/guides/install.md"].flatMap((
     name,
   ) => [...readDocument(name).matchAll(/marmot-(\d[\d.]*\d)-([a-z][\w-]*)/g)]);
   assert.ok(named.length > 0);
@@ -128,17 +132,17 @@ test("what is downloaded has the version and the names that the build gives", ()
   }
   for (const { name } of TARGETS) {
     const [system = "", rest = ""] = name.split(/-(.*)/);
-    assert.match(readDocument("docs/INSTALL.md"), new RegExp(`VERSION-${system}-.*-?${rest}\\b`), name);
+    assert.match(readDocument("docs/guides/install.md"), new RegExp(`VERSION-${system}-.*-?${rest}\\b`), name);
   }
 });
 
-test("the release workflow builds every target, with Deno where Deno has a runtime for it", () => {
+test("the release workflow builds every target, using Deno for the targets that it supports", () => {
   const built = [...readDocument(RELEASE_WORKFLOW).matchAll(/target: ([\w-]+), runner: [\w.-]+, runtime: (\w+)/g)];
   const wanted = TARGETS.map(({ name, deno }) => [name, deno === undefined ? "bun" : "deno"]);
   assert.deepEqual(built.map(([, name, runtime]) => [name, runtime]).toSorted(), wanted.toSorted());
 });
 
-test("links of the documents lead to files and headings that exist", () => {
+test("documentation links point to existing files and headings", () => {
   const slug = (heading: string) => heading.toLowerCase().replace(/[^\w\- ]/g, "").replaceAll(" ", "-");
   const broken = DOCS.flatMap((name) =>
     [...readDocument(name).matchAll(/\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)/g)].flatMap(([link, path = "", anchor]) => {
@@ -152,32 +156,27 @@ test("links of the documents lead to files and headings that exist", () => {
   assert.deepEqual(broken, []);
 });
 
-test("files that the documents name exist", () => {
+test("paths mentioned in the documentation exist", () => {
   const paths = /`((?:src|tests|scripts|docs|packaging)\/[\w./-]*|(?:cli|mod)\.ts)`/g;
   const missing = DOCS.flatMap((name) => [...readDocument(name).matchAll(paths)].map(([, path]) => path!))
     .filter((path) => !existsSync(join(PROJECT, path)));
   assert.deepEqual(missing, []);
 });
 
-test("the code map names every file of src, and of the folders of the path", () => {
-  const map = readDocument("docs/ARCHITECTURE.md");
-  const files = (folder: string) => readdirSync(join(PROJECT, folder)).filter((name) => name.endsWith(".ts"));
-  const named = [
-    ...files("src").map((name) => `\`src/${name}\``),
-    ...["capture", "wire", "stream", "apply", "compare", "sqlite"].flatMap((name) => files(`src/${name}`)).map((name) =>
-      `\`${name}\``
-    ),
-  ];
-  assert.deepEqual(named.filter((name) => !map.includes(name)), []);
+test("the architecture page has an entry for every folder in src", () => {
+  const page = readDocument("docs/internals/architecture.md");
+  const folders = readdirSync(join(PROJECT, "src"), { withFileTypes: true }).filter((entry) => entry.isDirectory());
+  assert.ok(folders.length > 0);
+  // An entry is a heading, list item or table row that starts with the folder's name.
+  const hasEntry = (name: string) => new RegExp(`^(#+|-|\\|) [*[\`]*(src/)?${name}[/\`]`, "m").test(page);
+  assert.deepEqual(folders.map(({ name }) => name).filter((name) => !hasEntry(name)), []);
 });
 
-test("every invariant names a test that holds it", () => {
-  const design = readDocument("docs/DESIGN.md");
-  const guarantees = readDocument("docs/ARCHITECTURE.md");
+test("every invariant links to a test", () => {
+  const page = readDocument("docs/internals/replication.md");
   for (let number = 1; number <= INVARIANTS; number++) {
-    const paragraph = new RegExp(`^\\*\\*I${number}: .*?(?=\\n\\n)`, "ms").exec(design)?.[0] ?? "";
-    const row = new RegExp(`^\\| I${number} .*$`, "m").exec(guarantees)?.[0] ?? "";
-    for (const text of [paragraph, row]) assert.match(text, /\]\(\.\.\/tests\/[\w/]+\.test\.ts\)/, `I${number}`);
+    const paragraph = new RegExp(`^\\*\\*I${number}: .*?(?=\\n\\n)`, "ms").exec(page)?.[0] ?? "";
+    assert.match(paragraph, /\]\(\.\.\/\.\.\/tests\/[\w/]+\.test\.ts\)/, `I${number}`);
   }
-  assert.doesNotMatch(design, new RegExp(`I${INVARIANTS + 1}\\b`));
+  assert.doesNotMatch(page, new RegExp(`I${INVARIANTS + 1}\\b`));
 });

@@ -1,4 +1,4 @@
-/** docs/TOPOLOGIES.md on machines with addresses of their own: three of them become a cluster, and a cable is cut. */
+/** docs/guides/topologies.md on machines with addresses of their own: three of them become a cluster, and a cable is cut. */
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
@@ -33,7 +33,7 @@ test("three machines become a cluster by the guide's commands as they stand, and
   if (!await Machines.areAllowed()) return context.skip("no networks can be made here");
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
-  const [, chapter = ""] = readDocument("docs/TOPOLOGIES.md").split("## Two machines\n");
+  const [, chapter = ""] = readDocument("docs/guides/topologies.md").split("## Two machines\n");
   const [[invite], [join_]] = blocksOf(chapter) as [[string], [string]];
   const database = new DatabaseSync(join(first.folder, "app.db"));
   database.exec("PRAGMA journal_mode = WAL; CREATE TABLE notes(id TEXT PRIMARY KEY)");

@@ -1,4 +1,4 @@
-/** docs/MONITORING.md: what it says, done as it says it. */
+/** docs/guides/monitoring.md: what it says, done as it says it. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { mkdir, writeFile } from "node:fs/promises";
@@ -14,7 +14,7 @@ import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 
-const GUIDE = readFileSync(join(PROJECT, "docs", "MONITORING.md"), "utf8");
+const GUIDE = readFileSync(join(PROJECT, "docs", "guides", "monitoring.md"), "utf8");
 const NOTES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)";
 const FAILURE = 1;
 const USAGE = 2;

@@ -1,4 +1,4 @@
-/** docs/TOPOLOGIES.md: its commands are run as they stand there, on folders instead of machines. */
+/** docs/guides/topologies.md: its commands are run as they stand there, on folders instead of machines. */
 import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
@@ -11,7 +11,7 @@ import { freePort, natsServerProgram } from "../harness/nats.ts";
 import { startProgram } from "../harness/process.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const GUIDE = readDocument("docs/TOPOLOGIES.md");
+const GUIDE = readDocument("docs/guides/topologies.md");
 
 /** The blocks of a chapter, each as its lines. */
 function chapter(heading: string, language?: string): string[][] {

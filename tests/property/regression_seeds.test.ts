@@ -27,7 +27,7 @@ const FAILED: readonly [seed: number, showed: string, heldBy: string][] = [
   [5968, "a row that was still to be mended: the simulation's fault", "property/simulation"],
   [8157, "answers about a table that was gone for a moment", "unit/table_placement"],
   [8352, "a file that was replaced while a start waited", "unit/file_replaced"],
-  [9061, "an older copy from before a rename: a limit that docs/MIGRATIONS.md names", "e2e/docs"],
+  [9061, "an older copy from before a rename: a limit that docs/guides/migrations.md names", "e2e/docs"],
   [11328, "tables compared in a file that was closed: the simulation's fault", "property/simulation"],
   [12660, "rows written at the end that were not taken down: the simulation's fault", "property/simulation"],
   [13020, "half of a batch whose end was lost: the simulation's fault", "property/simulation"],

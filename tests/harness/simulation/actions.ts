@@ -153,7 +153,7 @@ export function brokerIsBack(world: World): void {
 /** The file is put back to an older copy: while Marmot is down, under it as a new file, or in place. */
 async function travel(world: World, node: SimulatedNode): Promise<void> {
   const { random, counters, setting } = world;
-  // not to before a rename: docs/MIGRATIONS.md names that as a limit
+  // not to before a rename: docs/guides/migrations.md names that as a limit
   const copies = node.copies.filter(({ changes }) => !setting.migrations?.renames || changes === node.changes);
   if (copies.length === 0) return;
   const copy = random.pick(copies);

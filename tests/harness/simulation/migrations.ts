@@ -4,7 +4,7 @@ import type { Random } from "../random.ts";
 export interface Column {
   readonly unique: boolean;
   readonly type: string;
-  /** its type was another one: it gets no third, since a node may be only one behind (docs/MIGRATIONS.md, Another type of a column) */
+  /** its type was another one: it gets no third, since a node may be only one behind (docs/guides/migrations.md, Another type of a column) */
   readonly retyped: boolean;
 }
 

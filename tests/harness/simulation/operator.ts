@@ -1,4 +1,4 @@
-/** What docs/MIGRATIONS.md asks of those who migrate a database under Marmot. */
+/** What docs/guides/migrations.md asks of those who migrate a database under Marmot. */
 import type { Database } from "../../../src/core/database_interface.ts";
 import { SCHEMA_KEY, unpack } from "../../../src/schema/cluster_schema.ts";
 import { fold } from "../../../src/sqlite/driver/quote.ts";
