@@ -102,6 +102,7 @@ test("errors speak of options, and say what to do", async () => {
       { create: false },
       /^Cannot open .*app\.db: there is no such file\. create: true starts with an empty database\.$/,
     ],
+    [{ tlsCert: folder.file("cert.pem"), snapshotEveryMs: 60_000 }, /^Cannot use tlsCert .* alone: it requires tlsKey/],
     [{ shards: 0 }, /^Cannot use shards 0: it must be a whole number from 1 to 256\.$/],
     [{ natsUser: "me", natsUrl: "nats://127.0.0.1:1" }, /give natsPasswordFile, or natsPassword\.$/],
     [{ natsServer: folder.file("none") }, /natsServer .*none: there is no such file/],

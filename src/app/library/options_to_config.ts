@@ -9,11 +9,12 @@ import type { Log, LogFields } from "../../core/runtime_interface.ts";
 import type { StartOptions } from "./options.ts";
 
 /** Of the configuration: the rest of it is for a process of its own. */
-const OF_CLUSTER = /^(join|nats|listen$|cluster|leaf|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
+const OF_CLUSTER =
+  /^(join|nats|listen$|cluster|leaf|tls|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
 const OF_NODE = [
   ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
   ...["schema", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
-  ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes"],
+  ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs"],
 ];
 
 /** @throws MarmotError (usage) that names all that can't be right */

@@ -64,12 +64,19 @@ function toStderr(): Log {
 }
 
 function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
-  const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots } = options;
+  const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots, snapshotEveryMs } = options;
   if (connect !== undefined) return startFromOptions({ ...options, connect, runtime });
   return startFromConfig({
     given: configured(options),
     reconfigure: (memberFlags) => configured(options, memberFlags),
-    overrides: { dbPath, create, maxLockMs, verifyEveryMs, snapshots },
+    overrides: {
+      dbPath,
+      create,
+      maxLockMs,
+      verifyEveryMs,
+      snapshots,
+      ...snapshotEveryMs !== undefined && { snapshotEveryMs },
+    },
     runtime,
     signal: options.signal ?? new AbortController().signal,
   });
