@@ -145,7 +145,7 @@ async function migrateBoth(cluster: Cluster, framework: Framework, delay: number
 /** Extracts the relevant lines of an error, omitting the framework's stack trace. */
 function reasonOf(error: unknown): string {
   const lines = String(error instanceof Error ? error.message : error).split("\n");
-  return lines.filter((line) => /^(version|not within|[a-z]+ has|table| {2}only|[\w.]+(Error|Exception):)/.test(line))
+  return lines.filter((line) => /^(version|Timed out|[a-z]+ has|table| {2}only|[\w.]+(Error|Exception):)/.test(line))
     .map((line) => line.slice(0, SHOWN_CHARS)).join("\n  ");
 }
 

@@ -1,8 +1,8 @@
-"""An application of a test: a process of its own that uses Python's sqlite3.
+"""Acts as the application in tests, accessing a database through Python's sqlite3 module. See app.ts.
 
-Reads requests as JSON lines from stdin and answers each with one line, in order. A request is {"op": …}; an answer is
-{"ok": …} or {"error": "…"}. Values in JSON: null, true numbers and strings stand for themselves, besides
-{"i": "…"} an integer, {"f": "…"} a float, {"b": "…"} a blob and {"t": "…"} a text that JSON can't hold, both in base64.
+Reads one JSON request per line from stdin and writes one response per line, in order. A request is {"op": METHOD, …},
+and a response is {"ok": …} or {"error": "…"}. Values that JSON cannot represent are tagged: {"i": "…"} is an integer,
+{"f": "…"} is a float, {"b": "…"} is a base64 blob, and {"t": "…"} is base64 text that is not valid UTF-8.
 """
 
 import base64
@@ -18,7 +18,7 @@ BUSY_TIMEOUT_S = 60
 
 
 class Text(bytes):
-    """TEXT as its bytes, to be told apart from a blob."""
+    """The raw bytes of a TEXT value. The subclass distinguishes it from a blob."""
 
 
 def encode(value):
@@ -46,19 +46,19 @@ def decode(value):
     return base64.b64decode(value["b"])
 
 
-def quoted(name):
+def quote(name):
     return '"' + name.replace('"', '""') + '"'
 
 
-def register(db):
-    """What only this application knows: no other program has these functions and this collation."""
+def register_functions(db):
+    """Registers functions and a collation that exist only in this application, and not in Marmot."""
     db.create_function("app_slug", 1, lambda text: "-".join(str(text).lower().split()), deterministic=True)
     db.create_function("app_is_even", 1, lambda number: number % 2 == 0, deterministic=True)
     db.create_collation("app_backwards", lambda a, b: (a[::-1] > b[::-1]) - (a[::-1] < b[::-1]))
 
 
-def tables_of(db):
-    """Tables that hold rows of the application; `db` reads texts as bytes."""
+def list_tables(db):
+    """Lists the application's tables. `db` must return text as bytes."""
     names = db.execute("SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table'").fetchall()
     decoded = [bytes(name).decode() for (name,) in names]
     return sorted(name for name in decoded if not name.startswith(("__marmot__", "sqlite_")))
@@ -74,11 +74,11 @@ class App:
     def connect(self):
         db = sqlite3.connect(self.path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
         if self.functions:
-            register(db)
+            register_functions(db)
         return db
 
-    def exact(self):
-        """A second connection, which reads texts as bytes."""
+    def raw_connection(self):
+        """Returns a second connection that returns text as bytes."""
         if self.reader is None:
             self.reader = self.connect()
             self.reader.text_factory = Text
@@ -105,27 +105,27 @@ class App:
             self.db.execute("COMMIT")
 
     def python(self, request):
-        """Runs a piece of Python, which may use `db` and sets `result`."""
+        """Runs Python code that can use `db`, and returns the value that it assigns to `result`."""
         scope = {"db": self.db, "connect": self.connect, "time": time, "result": None}
         exec(request["code"], scope)
         return scope["result"]
 
-    def facts(self, _request):
-        """How far Marmot is, in one read snapshot."""
-        db = self.exact()
+    def replication_state(self, _request):
+        """Reads the replication progress from Marmot's internal tables in one read transaction."""
+        db = self.raw_connection()
         try:
             db.execute("BEGIN")
-            return self.read_facts(db)
+            return self.read_replication_state(db)
         finally:
             if db.in_transaction:
                 db.execute("ROLLBACK")
 
-    def read_facts(self, db):
+    def read_replication_state(self, db):
         names = {Text(name).decode() for (name,) in db.execute("SELECT name FROM sqlite_schema WHERE type = 'table'")}
         if "__marmot__cursors" not in names:
             return {"ready": False, "pending": {}, "cursors": [], "parked": 0, "captured": []}
         logs = [name for name in names if name.startswith("__marmot__") and name.endswith("_change_log")]
-        counts = {log[10:-11]: db.execute(f"SELECT count(*) FROM {quoted(log)} WHERE op > 0").fetchone()[0] for log in logs}
+        counts = {log[10:-11]: db.execute(f"SELECT count(*) FROM {quote(log)} WHERE op > 0").fetchone()[0] for log in logs}
         cursors = db.execute("SELECT shard, cursor FROM __marmot__cursors ORDER BY shard").fetchall()
         sql = "SELECT tbl_name FROM sqlite_schema WHERE type = 'trigger' AND name = '__marmot__' || tbl_name || '_delete'"
         return {
@@ -137,25 +137,25 @@ class App:
         }
 
     def dump(self, request):
-        """Of each table a digest over its rows with storage classes and bytes, whatever their order."""
-        db = self.exact()
+        """Returns each table's row count and a digest of its storage classes and bytes, independent of row order."""
+        db = self.raw_connection()
         digests = {}
         db.execute("BEGIN")
         try:
-            for name in request["tables"] or tables_of(db):
-                rows = [repr(row) for row in self.rows_of(db, name)]
+            for name in request["tables"] or list_tables(db):
+                rows = [repr(row) for row in self.read_rows(db, name)]
                 digests[name] = f"{len(rows)} rows {hashlib.sha256(chr(10).join(rows).encode()).hexdigest()[:16]}"
         finally:
             db.execute("ROLLBACK")
         return digests
 
     def rows(self, request):
-        return [repr(row) for row in self.rows_of(self.exact(), request["table"])]
+        return [repr(row) for row in self.read_rows(self.raw_connection(), request["table"])]
 
-    def rows_of(self, db, name):
+    def read_rows(self, db, name):
         columns = db.execute("SELECT name FROM pragma_table_xinfo(?) WHERE hidden <> 1", (name,)).fetchall()
-        select = ", ".join(quoted(bytes(column).decode()) for (column,) in columns)
-        rows = db.execute(f"SELECT {select} FROM {quoted(name)}").fetchall()
+        select = ", ".join(quote(bytes(column).decode()) for (column,) in columns)
+        rows = db.execute(f"SELECT {select} FROM {quote(name)}").fetchall()
         plain = [tuple(("text", bytes(value)) if isinstance(value, Text) else value for value in row) for row in rows]
         return sorted(plain, key=repr)
 
@@ -165,10 +165,10 @@ def main():
     for line in sys.stdin:
         request = json.loads(line)
         try:
-            answer = {"ok": getattr(app, request["op"])(request)}
+            response = {"ok": getattr(app, request["op"])(request)}
         except Exception as error:
-            answer = {"error": f"{type(error).__name__}: {error}"}
-        sys.stdout.write(json.dumps(answer) + "\n")
+            response = {"error": f"{type(error).__name__}: {error}"}
+        sys.stdout.write(json.dumps(response) + "\n")
         sys.stdout.flush()
 
 

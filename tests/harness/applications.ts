@@ -1,6 +1,15 @@
-/** The applications that tests run on their nodes: installed once for this user, by scripts/applications.ts. */
+/**
+ * Provides the third-party applications that tests run against Marmot. scripts/applications.ts installs them once per
+ * user. Each `have…` function returns undefined if the application is unavailable and the test was skipped.
+ */
 import { execPath } from "node:process";
-import { ensureNpm, ensurePocketBase, ensurePython, ensureSqlite, type Installed } from "../../scripts/applications.ts";
+import {
+  ensureNpm,
+  ensurePocketBase,
+  ensurePython,
+  ensureSqlite,
+  type Installed,
+} from "../../scripts/applications.ts";
 import { bunProgram } from "../../scripts/test_runtimes.ts";
 import { App } from "./app.ts";
 import { Cluster, TestNode } from "./cluster.ts";
@@ -10,49 +19,89 @@ import { RUNTIME } from "./runtime.ts";
 import { haveProgram, type SkippableTest, skipTest } from "./skip.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
-/** an application may start slowly while other tests run, and waits up to 60 s for a lock */
+/** Allows for a slow start on a busy machine, plus the 60 seconds that an application may wait for a lock. */
 const RUN_TIMEOUT_MS = 150_000;
 
 export type { Installed };
 
-/** Django and its Python; undefined when the test was skipped. */
-export function haveDjango(context: SkippableTest): Promise<Installed | undefined> {
+/** Provides Python with Django. */
+export function haveDjango(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
   return have(context, "Django", () => ensurePython("django", () => {}));
 }
 
-/** Alembic with SQLAlchemy, and its Python; undefined when the test was skipped. */
-export function haveAlembic(context: SkippableTest): Promise<Installed | undefined> {
+/** Provides Python with Alembic and SQLAlchemy. */
+export function haveAlembic(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
   return have(context, "Alembic", () => ensurePython("alembic", () => {}));
 }
 
-/** Linters of container files, in `bin/` of their PYTHONPATH; undefined when the test was skipped. */
-export function haveLinters(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "hadolint, check-jsonschema and kubernetes-validate", () => ensurePython("linters", () => {}));
+/** Provides the linters for container files. Their executables are in `bin/` under the returned PYTHONPATH. */
+export function haveLinters(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
+  return have(
+    context,
+    "hadolint, check-jsonschema and kubernetes-validate",
+    () => ensurePython("linters", () => {}),
+  );
 }
 
-/** Knex, better-sqlite3 and their Node; undefined when the test was skipped. */
-export function haveKnex(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Knex with better-sqlite3", () => ensureNpm("knex", () => {}));
+/** Provides Node.js with Knex and better-sqlite3. */
+export function haveKnex(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
+  return have(
+    context,
+    "Knex with better-sqlite3",
+    () => ensureNpm("knex", () => {}),
+  );
 }
 
-/** Drizzle and Sequelize, better-sqlite3 and their Node; undefined when the test was skipped. */
-export function haveSchemaTools(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Drizzle and Sequelize", () => ensureNpm("schema_tools", () => {}));
+/** Provides Node.js with Drizzle, Sequelize and better-sqlite3. */
+export function haveSchemaTools(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
+  return have(
+    context,
+    "Drizzle and Sequelize",
+    () => ensureNpm("schema_tools", () => {}),
+  );
 }
 
-/** PocketBase; undefined when the test was skipped. */
-export function havePocketBase(context: SkippableTest): Promise<Installed | undefined> {
+/** Provides the PocketBase executable. */
+export function havePocketBase(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
   return have(context, "PocketBase", () => ensurePocketBase(() => {}));
 }
 
-/** An old sqlite3 shell; undefined when the test was skipped. */
-export function haveSqlite(context: SkippableTest, version: string): Promise<Installed | undefined> {
-  return have(context, `SQLite ${version}`, () => ensureSqlite(version, () => {}));
+/** Provides the sqlite3 shell of an old SQLite version. */
+export function haveSqlite(
+  context: SkippableTest,
+  version: string,
+): Promise<Installed | undefined> {
+  return have(
+    context,
+    `SQLite ${version}`,
+    () => ensureSqlite(version, () => {}),
+  );
 }
 
-/** Bun, whatever runtime this test has; undefined when the test was skipped. */
-export function haveBun(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Bun", async () => ({ program: RUNTIME === "bun" ? execPath : await bunProgram(), env: {} }));
+/** Provides Bun, even if the test runs on Deno. */
+export function haveBun(
+  context: SkippableTest,
+): Promise<Installed | undefined> {
+  return have(
+    context,
+    "Bun",
+    async () => ({
+      program: RUNTIME === "bun" ? execPath : await bunProgram(),
+      env: {},
+    }),
+  );
 }
 
 async function have(
@@ -64,12 +113,17 @@ async function have(
   try {
     return await ensure();
   } catch (error) {
-    skipTest(context, `${name} can't be had here: ${error instanceof Error ? error.message : error}`);
+    skipTest(
+      context,
+      `${name} is not available: ${
+        error instanceof Error ? error.message : error
+      }`,
+    );
     return undefined;
   }
 }
 
-/** Runs a program of an application to its end. @returns what it printed; rejects, with all of it, when it fails */
+/** Runs an installed program and returns its stdout. If it fails, rejects with all of its output. */
 export async function runInstalled(
   { program, env }: Installed,
   args: readonly string[],
@@ -81,19 +135,39 @@ export async function runInstalled(
     timeoutMs: RUN_TIMEOUT_MS,
   });
   if (result.code === 0) return result.stdout;
-  throw new Error(`${program} ${args.join(" ")}: ${JSON.stringify(result)}\n${result.stdout}\n${result.stderr}`);
+  throw new Error(
+    `${program} ${args.join(" ")}: ${
+      JSON.stringify(result)
+    }\n${result.stdout}\n${result.stderr}`,
+  );
 }
 
-/** Nodes whose databases are the application's to make: there are no files yet, and no Marmot runs. */
-export async function emptyCluster(count: number, args: readonly string[] = []): Promise<Cluster> {
+/**
+ * Creates a cluster without starting Marmot or creating any tables, so that the application can set up the databases.
+ */
+export async function emptyCluster(
+  count: number,
+  args: readonly string[] = [],
+): Promise<Cluster> {
   const folder = await tempFolder();
   const server = await startNatsServer();
   const nodes: TestNode[] = [];
-  for (const name of "abcdefgh".slice(0, count)) nodes.push(await emptyNode(name, folder, server.url, args));
+  for (const name of "abcdefgh".slice(0, count)) {
+    nodes.push(await emptyNode(name, folder, server.url, args));
+  }
   return new Cluster(nodes, server, folder);
 }
 
-async function emptyNode(name: string, folder: TempFolder, url: string, args: readonly string[]): Promise<TestNode> {
+async function emptyNode(
+  name: string,
+  folder: TempFolder,
+  url: string,
+  args: readonly string[],
+): Promise<TestNode> {
   const path = folder.file(`${name}.db`);
-  return new TestNode(name, path, await App.start(path), ["--nats-url", url, ...args], false);
+  return new TestNode(name, path, await App.start(path), [
+    "--nats-url",
+    url,
+    ...args,
+  ], false);
 }

@@ -1,13 +1,13 @@
-/** Certificates for TLS tests, made with openssl. */
+/** Generates certificates for TLS tests with openssl. */
 import { runProgram } from "./process.ts";
 import type { TempFolder } from "./tmp.ts";
 
 export interface Certificates {
   readonly ca: string;
-  /** another CA, which signed nothing here */
+  /** A second CA that has signed none of these certificates. */
   readonly otherCa: string;
   readonly server: CertificateFiles;
-  /** for a name that is not this machine's */
+  /** A server certificate whose name does not match localhost. */
   readonly otherName: CertificateFiles;
   readonly client: CertificateFiles;
 }
@@ -20,7 +20,9 @@ export interface CertificateFiles {
 const HERE = "subjectAltName=DNS:localhost,IP:127.0.0.1";
 const ELSEWHERE = "subjectAltName=DNS:elsewhere.example";
 
-export async function makeCertificates(folder: TempFolder): Promise<Certificates> {
+export async function makeCertificates(
+  folder: TempFolder,
+): Promise<Certificates> {
   const ca = await makeCa(folder, "ca");
   const otherCa = await makeCa(folder, "other-ca");
   return {
@@ -32,9 +34,20 @@ export async function makeCertificates(folder: TempFolder): Promise<Certificates
   };
 }
 
-export async function makeCa(folder: TempFolder, name: string): Promise<CertificateFiles> {
+export async function makeCa(
+  folder: TempFolder,
+  name: string,
+): Promise<CertificateFiles> {
   const files = filesOf(folder, name);
-  await openssl(["req", "-x509", "-subj", `/CN=${name}`, ...keyOptions(files), "-out", files.cert]);
+  await openssl([
+    "req",
+    "-x509",
+    "-subj",
+    `/CN=${name}`,
+    ...keyOptions(files),
+    "-out",
+    files.cert,
+  ]);
   return files;
 }
 
@@ -47,8 +60,24 @@ export async function makeLeaf(
   const files = filesOf(folder, name);
   const usage = "extendedKeyUsage=serverAuth,clientAuth";
   await openssl([
-    ...["req", "-x509", "-subj", `/CN=${name}`, "-CA", ca.cert, "-CAkey", ca.key],
-    ...["-addext", altName, "-addext", "basicConstraints=critical,CA:FALSE", "-addext", usage],
+    ...[
+      "req",
+      "-x509",
+      "-subj",
+      `/CN=${name}`,
+      "-CA",
+      ca.cert,
+      "-CAkey",
+      ca.key,
+    ],
+    ...[
+      "-addext",
+      altName,
+      "-addext",
+      "basicConstraints=critical,CA:FALSE",
+      "-addext",
+      usage,
+    ],
     ...keyOptions(files),
     ...["-out", files.cert],
   ]);
@@ -60,7 +89,17 @@ function filesOf(folder: TempFolder, name: string): CertificateFiles {
 }
 
 function keyOptions({ key }: CertificateFiles): string[] {
-  return ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2", "-keyout", key];
+  return [
+    "-newkey",
+    "ec",
+    "-pkeyopt",
+    "ec_paramgen_curve:prime256v1",
+    "-nodes",
+    "-days",
+    "2",
+    "-keyout",
+    key,
+  ];
 }
 
 async function openssl(args: string[]): Promise<void> {

@@ -1,17 +1,22 @@
-/** Nodes of a test: real databases, a real nats-server, a Marmot and an application for each, all processes of their own. */
+/** Runs test clusters of real processes: a nats-server and, for each database, Marmot and an application. */
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App, type Facts } from "./app.ts";
-import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "./nats.ts";
+import {
+  freePort,
+  type NatsServer,
+  natsServerFlags,
+  startNatsServer,
+} from "./nats.ts";
 import { type Program, startProgram, WAIT_TIMEOUT_MS } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 import { haveProgram } from "./skip.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
-/** tables that begin so are each node's own */
+/** Tables with this prefix are excluded when nodes are compared. */
 const LOCAL = "local_";
 const POLL_MS = 20;
 const LOG_SHOWN_CHARS = 6_000;
@@ -19,26 +24,26 @@ const ROWS_SHOWN = 3;
 const ROW_SHOWN_CHARS = 300;
 
 export interface ClusterOptions {
-  /** default: 2 */
+  /** Defaults to 2. */
   readonly nodes?: number;
-  /** "embedded": the first node's Marmot runs the broker. Default: a server beside them */
+  /** With "embedded", the first node runs the broker. Defaults to an external nats-server. */
   readonly broker?: "external" | "embedded";
-  /** more flags for each Marmot */
+  /** Additional command-line flags for every node. */
   readonly args?: readonly string[];
-  /** more configuration of the server beside them */
+  /** Additional configuration for the external nats-server. */
   readonly serverConfig?: string;
-  /** SQL that makes each database, before Marmot starts. Default: WAL mode and nothing else */
+  /** SQL that initializes each database before Marmot starts. By default, it only enables WAL mode. */
   readonly prepare?: string | ((place: number) => string);
-  /** how long that may take */
+  /** Timeout for the `prepare` script. */
   readonly prepareMs?: number | undefined;
-  /** the applications register functions and a collation (see App.start) */
+  /** Whether the applications register custom functions and a collation. See `App.start`. */
   readonly functions?: boolean;
 }
 
-/** One database and what runs on it. */
+/** A database with its Marmot process and its application. */
 export class TestNode {
   marmot: Program | undefined;
-  /** what earlier Marmots of this node printed */
+  /** The output of this node's previous Marmot processes. */
   #formerly = "";
 
   constructor(
@@ -49,53 +54,78 @@ export class TestNode {
     readonly functions: boolean,
   ) {}
 
-  /** Marmot's folder beside the database */
+  /** Marmot's data directory for this database. */
   get folder(): string {
     return `${this.path}-marmot`;
   }
 
-  /** everything its Marmots have printed */
+  /** The output of all Marmot processes that have run on this node. */
   get log(): string {
     return this.#formerly + (this.marmot?.output ?? "");
   }
 
-  /** Starts Marmot and waits until the database is set up. Rejects, with its output, when it ends. */
+  /** Starts Marmot and waits until it has initialized the database. Rejects with the log if Marmot exits first. */
   async start(...more: string[]): Promise<void> {
-    const marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.args, ...more]);
+    const marmot = await startProgram([
+      ...marmotCommand(),
+      "--db-path",
+      this.path,
+      ...this.args,
+      ...more,
+    ]);
     this.marmot = marmot;
-    const ended = marmot.exited.then((exit) => Promise.reject(new Error(`Marmot ended: ${JSON.stringify(exit)}`)));
-    ended.catch(() => {/* told to whoever waits now, and by running() later */});
-    const ready = until(`${this.name} is set up`, async () => (await this.app.facts()).ready, {
-      nodes: [this],
-    });
+    const ended = marmot.exited.then((exit) =>
+      Promise.reject(new Error(`Marmot exited: ${JSON.stringify(exit)}`))
+    );
+    ended.catch(
+      () => {/* Reported by the race below, or later by assertRunning(). */},
+    );
+    const ready = until(
+      `the database of ${this.name} is initialized`,
+      async () => (await this.app.facts()).ready,
+      {
+        nodes: [this],
+      },
+    );
     await Promise.race([ready, ended]).catch((error) => {
-      throw new Error(`${error instanceof Error ? error.message : error}\n${this.log}`);
+      throw new Error(
+        `${error instanceof Error ? error.message : error}\n${this.log}`,
+      );
     });
   }
 
-  /** One more application on this database, for the caller to end. */
+  /** Starts an additional application on this database. The caller must dispose of it. */
   anotherApp(): Promise<App> {
     return App.start(this.path, { functions: this.functions });
   }
 
-  /** Ends the application without a farewell, does `meanwhile`, and starts it again. */
-  async restartApp(meanwhile: () => Promise<void> = () => Promise.resolve()): Promise<void> {
+  /** Kills the application, runs `whileStopped`, and starts the application again. */
+  async restartApp(
+    meanwhile: () => Promise<void> = () => Promise.resolve(),
+  ): Promise<void> {
     await this.app[Symbol.asyncDispose]();
     await meanwhile();
     this.app = await this.anotherApp();
   }
 
-  /** Its database file is lost, and Marmot starts without it. */
+  /** Deletes the database file and restarts Marmot without it. */
   async loseFile(): Promise<void> {
     await this.stop();
     await this.restartApp(async () => {
-      for (const suffix of ["", "-wal", "-shm"]) rmSync(this.path + suffix, { force: true });
-      this.marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.args]);
+      for (const suffix of ["", "-wal", "-shm"]) {
+        rmSync(this.path + suffix, { force: true });
+      }
+      this.marmot = await startProgram([
+        ...marmotCommand(),
+        "--db-path",
+        this.path,
+        ...this.args,
+      ]);
       await this.marmot.waitFor(/ connected broker=/);
     });
   }
 
-  /** Freezes Marmot, or lets it go on. */
+  /** Suspends Marmot with SIGSTOP until `thaw` is called. */
   freeze(): void {
     this.marmot?.freeze();
   }
@@ -104,17 +134,17 @@ export class TestNode {
     this.marmot?.signal("SIGCONT");
   }
 
-  /** SIGTERM. @returns its exit code */
+  /** Stops Marmot with SIGTERM and returns its exit code. */
   async stop(): Promise<number | null> {
     return (await this.#end("stop"))?.code ?? null;
   }
 
-  /** SIGKILL */
+  /** Kills Marmot with SIGKILL. */
   async kill(): Promise<void> {
     await this.#end("kill");
   }
 
-  /** Freezes Marmot while it holds no lock of the database, not even for reading: the application would wait for it all the time. */
+  /** Suspends Marmot while it holds no database lock, so that it cannot block the application during the freeze. */
   async freezeAtRest(): Promise<void> {
     const isFree = () => {
       const db = new DatabaseSync(this.path, { timeout: 0 });
@@ -136,11 +166,17 @@ export class TestNode {
     }
   }
 
-  /** Throws, with its output, when Marmot has ended by itself. */
+  /** Throws, with the end of the log, if Marmot has exited unexpectedly. */
   async running(): Promise<void> {
     if (this.marmot === undefined) return;
     const exit = await Promise.race([this.marmot.exited, Promise.resolve()]);
-    if (exit !== undefined) assert.fail(`${this.name}: Marmot ended with ${JSON.stringify(exit)}\n${shown(this.log)}`);
+    if (exit !== undefined) {
+      assert.fail(
+        `${this.name}: Marmot exited unexpectedly with ${
+          JSON.stringify(exit)
+        }\n${shown(this.log)}`,
+      );
+    }
   }
 
   async #end(how: "stop" | "kill") {
@@ -153,18 +189,19 @@ export class TestNode {
 }
 
 export interface ConvergedOptions {
-  /** default: all */
+  /** Defaults to all nodes. */
   readonly nodes?: readonly TestNode[];
-  /** tables that may differ, besides those named local_… */
+  /** Tables that may differ, in addition to those whose names start with `local_`. */
   readonly except?: readonly string[];
-  /** default: 100 s */
+  /** Defaults to 100 seconds. */
   readonly timeoutMs?: number;
 }
 
+/** A set of test nodes and their broker. Disposing of it kills all processes and deletes their files. */
 export class Cluster implements AsyncDisposable {
   constructor(
     readonly nodes: TestNode[],
-    /** the server beside them; with an embedded broker there is none */
+    /** The external nats-server, or undefined if the broker is embedded. */
     readonly server: NatsServer | undefined,
     readonly folder: TempFolder,
   ) {}
@@ -183,11 +220,11 @@ export class Cluster implements AsyncDisposable {
 
   node(place: number): TestNode {
     const node = this.nodes[place];
-    assert.ok(node !== undefined, `no node ${place}`);
+    assert.ok(node !== undefined, `The cluster has no node at index ${place}.`);
     return node;
   }
 
-  /** Changes the schema on all nodes, and waits until Marmot captures every new table, besides those named. */
+  /** Runs DDL on every node and waits until Marmot captures all new tables, except those in `uncaptured`. */
   readonly schema = async (
     sql: string,
     { uncaptured = [] }: { uncaptured?: readonly string[] } = {},
@@ -196,22 +233,32 @@ export class Cluster implements AsyncDisposable {
     await Promise.all(this.nodes.map(async (node) => {
       const before = new Set(await tables(node));
       await node.app.script(sql);
-      const made = (await tables(node)).filter((table) => !before.has(table) && !uncaptured.includes(table));
+      const made = (await tables(node)).filter((table) =>
+        !before.has(table) && !uncaptured.includes(table)
+      );
       if (node.marmot !== undefined) await this.captured(made, [node]);
     }));
   };
 
-  /** Waits until Marmot captures these tables. */
-  readonly captured = async (tables: readonly string[], nodes: readonly TestNode[] = this.nodes): Promise<void> => {
+  /** Waits until the tables have capture triggers on the given nodes. */
+  readonly captured = async (
+    tables: readonly string[],
+    nodes: readonly TestNode[] = this.nodes,
+  ): Promise<void> => {
     const check = async (node: TestNode) => {
       const captured = new Set((await node.app.facts()).captured);
       return tables.every((table) => captured.has(table));
     };
-    const all = async () => (await Promise.all(nodes.map(check))).every((done) => done);
-    await until(`${tables.join(", ")} is captured`, all, { nodes });
+    const all = async () =>
+      (await Promise.all(nodes.map(check))).every((done) => done);
+    await until(`these tables are captured: ${tables.join(", ")}`, all, {
+      nodes,
+    });
   };
 
-  /** Settles all, then runs `body` while no Marmot does anything: what the nodes write there, they write at once. */
+  /**
+   * Waits for replication to settle, then runs `body` with all Marmot processes frozen, so its writes are concurrent.
+   */
   readonly apart = async (body: () => Promise<void>): Promise<void> => {
     await this.settled();
     for (const node of this.nodes) await node.freezeAtRest();
@@ -222,49 +269,76 @@ export class Cluster implements AsyncDisposable {
     }
   };
 
-  /** One more node, on a database that is there, with the flags of the last one. Its Marmot is not started. */
+  /** Adds a node for the existing database `NAME.db`, with the flags of the last node. Does not start Marmot. */
   async join(name: string): Promise<TestNode> {
     const { args, functions } = this.node(this.nodes.length - 1);
     const path = this.folder.file(`${name}.db`);
-    const node = new TestNode(name, path, await App.start(path, { functions }), args, functions);
+    const node = new TestNode(
+      name,
+      path,
+      await App.start(path, { functions }),
+      args,
+      functions,
+    );
     this.nodes.push(node);
     return node;
   }
 
-  /** Waits until everything written so far was published and applied on all nodes. */
+  /** Waits until all changes so far have been published, and applied on every node. */
   readonly settled = async (options: ConvergedOptions = {}): Promise<void> => {
     const { nodes = this.nodes, timeoutMs = WAIT_TIMEOUT_MS } = options;
-    const all = async () => settledFacts(await Promise.all(nodes.map((node) => node.app.facts())));
-    await until("all nodes have published and applied everything", all, { nodes, timeoutMs });
+    const all = async () =>
+      settledFacts(await Promise.all(nodes.map((node) => node.app.facts())));
+    await until("all nodes have published and applied everything", all, {
+      nodes,
+      timeoutMs,
+    });
   };
 
-  /** Waits until all is settled, and compares all tables by storage class and bytes. Shows the first rows that differ. */
-  readonly converged = async (options: ConvergedOptions = {}): Promise<void> => {
+  /**
+   * Waits for replication to settle, then asserts that all tables match by storage class and bytes. A failure lists the
+   * first differing rows.
+   */
+  readonly converged = async (
+    options: ConvergedOptions = {},
+  ): Promise<void> => {
     const { nodes = this.nodes, except = [] } = options;
     await this.settled(options);
     const dumps = await Promise.all(nodes.map((node) => node.app.dump()));
     for (const dump of dumps) {
-      for (const table of Object.keys(dump)) if (table.startsWith(LOCAL) || except.includes(table)) delete dump[table];
+      for (const table of Object.keys(dump)) {
+        if (table.startsWith(LOCAL) || except.includes(table)) {
+          delete dump[table];
+        }
+      }
     }
     for (const [place, dump] of dumps.entries()) {
       if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
-      assert.fail(await differences([nodes[0]!, nodes[place]!], [dumps[0]!, dump]));
+      assert.fail(
+        await differences([nodes[0]!, nodes[place]!], [dumps[0]!, dump]),
+      );
     }
   };
 
   async [Symbol.asyncDispose](): Promise<void> {
     await Promise.all(this.nodes.map((node) => node.kill()));
-    await Promise.all(this.nodes.map((node) => node.app[Symbol.asyncDispose]()));
+    await Promise.all(
+      this.nodes.map((node) => node.app[Symbol.asyncDispose]()),
+    );
     await this.server?.[Symbol.asyncDispose]();
     await this.folder[Symbol.asyncDispose]();
   }
 }
 
-/** Databases, applications and Marmots, all running. */
-export async function startCluster(options: ClusterOptions = {}): Promise<Cluster> {
+/** Creates the databases and starts the broker, the applications and Marmot. */
+export async function startCluster(
+  options: ClusterOptions = {},
+): Promise<Cluster> {
   const { nodes: count = 2, args = [] } = options;
   const folder = await tempFolder();
-  const server = options.broker === "embedded" ? undefined : await startNatsServer({ config: options.serverConfig });
+  const server = options.broker === "embedded"
+    ? undefined
+    : await startNatsServer({ config: options.serverConfig });
   const port = server?.port ?? await freePort();
   const nodes: TestNode[] = [];
   for (let place = 0; place < count; place++) {
@@ -273,13 +347,18 @@ export async function startCluster(options: ClusterOptions = {}): Promise<Cluste
     const functions = options.functions ?? false;
     const app = await App.start(path, { functions });
     const { prepare = "PRAGMA journal_mode = WAL" } = options;
-    await app.script(typeof prepare === "string" ? prepare : prepare(place), options.prepareMs);
-    const broker = server === undefined ? await embeddedFlags(place, port, folder) : ["--nats-url", server.url];
+    await app.script(
+      typeof prepare === "string" ? prepare : prepare(place),
+      options.prepareMs,
+    );
+    const broker = server === undefined
+      ? await embeddedFlags(place, port, folder)
+      : ["--nats-url", server.url];
     nodes.push(new TestNode(name, path, app, [...broker, ...args], functions));
   }
   const cluster = new Cluster(nodes, server, folder);
   try {
-    // One after the other: the first may be the broker of the others.
+    // Start the nodes in order, because the first one may run the broker.
     for (const node of nodes) await node.start();
   } catch (error) {
     await cluster[Symbol.asyncDispose]();
@@ -288,14 +367,31 @@ export async function startCluster(options: ClusterOptions = {}): Promise<Cluste
   return cluster;
 }
 
-async function embeddedFlags(place: number, port: number, folder: TempFolder): Promise<string[]> {
-  if (place === 0) return ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()];
-  return ["--nats-url", `nats://127.0.0.1:${port}`, "--nats-credentials", folder.file("a.db-marmot", "credentials")];
+async function embeddedFlags(
+  place: number,
+  port: number,
+  folder: TempFolder,
+): Promise<string[]> {
+  if (place === 0) {
+    return ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()];
+  }
+  return [
+    "--nats-url",
+    `nats://127.0.0.1:${port}`,
+    "--nats-credentials",
+    folder.file("a.db-marmot", "credentials"),
+  ];
 }
 
-type ClusterTest = (name: string, body: (cluster: Cluster) => Promise<void>) => void;
+type ClusterTest = (
+  name: string,
+  body: (cluster: Cluster) => Promise<void>,
+) => void;
 
-/** Tests that share one cluster, which starts with the first of them; one that fails leaves a new one to the next. */
+/**
+ * Returns a `test` function whose tests share one cluster. The cluster starts on first use and is replaced after a
+ * failed test.
+ */
 export function clusterTests(options: ClusterOptions = {}): ClusterTest {
   let shared: Promise<Cluster> | undefined;
   const end = async () => {
@@ -313,14 +409,14 @@ export function clusterTests(options: ClusterOptions = {}): ClusterTest {
         await body(cluster);
         for (const node of cluster.nodes) await node.running();
       } catch (error) {
-        await end().catch(() => {/* the test's own error says more */});
+        await end().catch(() => {/* Report the test's error instead. */});
         throw error;
       }
     });
   };
 }
 
-/** Tests that each have a cluster of their own. */
+/** Returns a `test` function that starts a new cluster for each test. */
 export function ownClusterTests(options: ClusterOptions = {}): ClusterTest {
   return (name, body) => {
     test(name, async (context) => {
@@ -332,28 +428,53 @@ export function ownClusterTests(options: ClusterOptions = {}): ClusterTest {
   };
 }
 
-/** Polls until `check` says so. Rejects after the time, or when the Marmot of one of `nodes` ends, with what they logged. */
+/**
+ * Polls until `check` returns true. Rejects with the logs of `nodes` on timeout, or if Marmot exits on one of them.
+ * @param description a clause that completes "waiting until …"
+ */
 export async function until(
   promise: string,
   check: () => Promise<boolean>,
-  { nodes = [], timeoutMs = WAIT_TIMEOUT_MS }: { nodes?: readonly TestNode[]; timeoutMs?: number } = {},
+  { nodes = [], timeoutMs = WAIT_TIMEOUT_MS }: {
+    nodes?: readonly TestNode[];
+    timeoutMs?: number;
+  } = {},
 ): Promise<void> {
   const started = Date.now();
   while (!await check()) {
     for (const node of nodes) await node.running();
     if (Date.now() - started > timeoutMs) {
-      const facts = await Promise.all(nodes.map(async ({ app }) => JSON.stringify(await app.facts())));
-      const logs = nodes.map((node, place) => `--- ${node.name}: ${facts[place]}\n${shown(node.log)}`);
-      assert.fail(`not within ${timeoutMs} ms: ${promise}\n${logs.join("\n")}`);
+      const facts = await Promise.all(
+        nodes.map(async ({ app }) => JSON.stringify(await app.facts())),
+      );
+      const logs = nodes.map((node, place) =>
+        `--- ${node.name}: ${facts[place]}\n${shown(node.log)}`
+      );
+      assert.fail(
+        `Timed out after ${timeoutMs} ms waiting until ${promise}\n${
+          logs.join("\n")
+        }`,
+      );
     }
     await sleep(POLL_MS);
   }
 }
 
-/** Waits until a node has said this, and fails when it says it more than so many times: the log comes after the status. */
-export async function logged(node: TestNode, line: RegExp, times?: number): Promise<void> {
+/**
+ * Waits until the node's log matches `pattern`, because log output can lag behind the status. If `times` is given,
+ * asserts exactly that many matches.
+ */
+export async function logged(
+  node: TestNode,
+  line: RegExp,
+  times?: number,
+): Promise<void> {
   const found = () => node.log.match(new RegExp(line, "g"))?.length ?? 0;
-  await until(`the log has ${line}`, () => Promise.resolve(found() >= (times ?? 1)), { nodes: [node] });
+  await until(
+    `the log matches ${line}`,
+    () => Promise.resolve(found() >= (times ?? 1)),
+    { nodes: [node] },
+  );
   if (times !== undefined) assert.equal(found(), times, node.log);
 }
 
@@ -361,7 +482,8 @@ function settledFacts(all: readonly Facts[]): boolean {
   const cursors = JSON.stringify(all[0]?.cursors);
   return all.every((facts) => {
     const { ready, pending, parked } = facts;
-    return ready && Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(facts.cursors) === cursors;
+    return ready && Object.keys(pending).length === 0 && parked === 0 &&
+      JSON.stringify(facts.cursors) === cursors;
   });
 }
 
@@ -375,19 +497,35 @@ async function differences(
   for (const table of tables) {
     const [here, there] = [dumps[0][table], dumps[1][table]];
     if (here === there) continue;
-    lines.push(`table ${table}: ${here ?? "missing"} in ${one.name}, ${there ?? "missing"} in ${other.name}`);
+    lines.push(
+      `table ${table}: ${here ?? "missing"} in ${one.name}, ${
+        there ?? "missing"
+      } in ${other.name}`,
+    );
     if (here === undefined || there === undefined) continue;
-    const [rows, others] = [await one.app.rows(table), await other.app.rows(table)];
-    lines.push(...onlyIn(one.name, rows, others), ...onlyIn(other.name, others, rows));
+    const [rows, others] = [
+      await one.app.rows(table),
+      await other.app.rows(table),
+    ];
+    lines.push(
+      ...onlyIn(one.name, rows, others),
+      ...onlyIn(other.name, others, rows),
+    );
   }
   for (const node of nodes) lines.push(`--- ${node.name}`, shown(node.log));
   return lines.join("\n");
 }
 
-function onlyIn(name: string, rows: readonly string[], others: readonly string[]): string[] {
+function onlyIn(
+  name: string,
+  rows: readonly string[],
+  others: readonly string[],
+): string[] {
   const known = new Set(others);
   const only = rows.filter((row) => !known.has(row)).slice(0, ROWS_SHOWN);
-  return only.map((row) => `  only in ${name}: ${row.slice(0, ROW_SHOWN_CHARS)}`);
+  return only.map((row) =>
+    `  only in ${name}: ${row.slice(0, ROW_SHOWN_CHARS)}`
+  );
 }
 
 function shown(log: string): string {

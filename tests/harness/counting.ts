@@ -1,8 +1,8 @@
-/** How much work is done on a database: a test that measured time would depend on the machine. */
+/** Counts database work in rows, so that performance tests do not depend on the speed of the machine. */
 import type { Database } from "../../src/core/database_interface.ts";
 
 export interface Counting extends Database {
-  /** rows that were read or written through it */
+  /** The number of rows read or written through prepared statements. */
   rows: number;
 }
 

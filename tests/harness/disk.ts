@@ -1,4 +1,4 @@
-/** A disk that can be full: a tmpfs of limited size, where this user may mount one. */
+/** Provides a size-limited tmpfs for tests of a full disk. */
 import { spawnSync } from "node:child_process";
 import { mkdir, open, rm, statfs } from "node:fs/promises";
 import { join } from "node:path";
@@ -8,10 +8,16 @@ const CHUNK_BYTES = 1024 * 1024;
 const LAST_BYTES = 4096;
 
 export class LimitedDisk implements AsyncDisposable {
-  private constructor(readonly path: string, private readonly unmount: () => void) {}
+  private constructor(
+    readonly path: string,
+    private readonly unmount: () => void,
+  ) {}
 
-  /** undefined: no file system can be mounted here */
-  static async mount(path: string, bytes: number): Promise<LimitedDisk | undefined> {
+  /** Mounts a tmpfs of the given size at `path`. Returns undefined if the user may not mount file systems. */
+  static async mount(
+    path: string,
+    bytes: number,
+  ): Promise<LimitedDisk | undefined> {
     await mkdir(path, { recursive: true });
     for (const rights of [[], ["sudo", "-n"]]) {
       const run = (...command: string[]) => {
@@ -19,25 +25,38 @@ export class LimitedDisk implements AsyncDisposable {
         return spawnSync(program, args, { stdio: "ignore" }).status === 0;
       };
       const owner = `uid=${process.getuid?.() ?? 0},mode=700`;
-      if (!run("mount", "-t", "tmpfs", "-o", `size=${bytes},${owner}`, "tmpfs", path)) continue;
+      if (
+        !run(
+          "mount",
+          "-t",
+          "tmpfs",
+          "-o",
+          `size=${bytes},${owner}`,
+          "tmpfs",
+          path,
+        )
+      ) continue;
       const unmount = () => void run("umount", "-l", path);
-      // A run that is broken off leaves no file system behind.
+      // Unmount even if the run is interrupted.
       process.once("exit", unmount);
       return new LimitedDisk(path, unmount);
     }
     return undefined;
   }
 
-  /** Takes all room that is left. */
+  /** Uses up all free space with a filler file. */
   async fill(): Promise<void> {
     await using file = await open(this.#ballast, "a");
     for (let size = CHUNK_BYTES; size >= LAST_BYTES;) {
       const { bavail, bsize } = await statfs(this.path);
       if (bavail * bsize < size) size = size === CHUNK_BYTES ? LAST_BYTES : 0;
-      else if (!await file.write(new Uint8Array(size)).then(() => true, () => false)) size = 0;
+      else if (
+        !await file.write(new Uint8Array(size)).then(() => true, () => false)
+      ) size = 0;
     }
   }
 
+  /** Deletes the filler file. */
   async free(): Promise<void> {
     await rm(this.#ballast, { force: true });
   }

@@ -1,4 +1,4 @@
-/** Runs an embedded broker until it is ended: `embedded_program.ts FOLDER NATS_SERVER`, prints its process id. */
+/** Starts an embedded broker, prints its process ID and runs until killed: `embedded_program.ts FOLDER NATS_SERVER`. */
 import process from "node:process";
 import { startServer } from "../../src/broker/server/supervisor.ts";
 import { WatchedLog } from "./embedded.ts";

@@ -1,6 +1,12 @@
-/** Real servers of files for a test, on loopback: OpenSSH's of SFTP, and Apache's of WebDAV, as Debian has them. */
+/** Runs real SFTP (OpenSSH) and WebDAV (Apache) servers on the loopback interface. Expects the Debian packages. */
 import { createHash } from "node:crypto";
-import { chmodSync, chownSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
+import {
+  chmodSync,
+  chownSync,
+  mkdirSync,
+  readFileSync,
+  writeFileSync,
+} from "node:fs";
 import { userInfo } from "node:os";
 import { dirname, join } from "node:path";
 import process from "node:process";
@@ -9,7 +15,7 @@ import { freePort } from "./nats.ts";
 import { type Program, runProgram, startProgram } from "./process.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
-/** each is a command that tells whether the server is installed */
+/** Commands that succeed if the server is installed. */
 export const SFTP_PROGRAM = ["which", "sshd"];
 export const WEBDAV_PROGRAM = ["which", "apache2"];
 export const WEBDAV_LOGIN = { keyId: "keeper", secret: "of secrets" };
@@ -19,36 +25,52 @@ const POLL_MS = 50;
 const OPEN_TO_ALL = 0o755;
 const WRITTEN_BY_ALL = 0o777;
 const PRIVATE = 0o600;
-/** as whom the servers run if the test is root: neither likes that */
+/** The account that the servers use when the tests run as root. */
 const NOBODY = { name: "nobody", group: "nogroup", id: 65_534 };
 
 export interface FileServer extends AsyncDisposable {
   readonly port: number;
-  /** what it serves */
+  /** The local directory that the server exposes. */
   readonly folder: string;
-  /** address of a store in a folder that is there; `port` is that of something between */
+  /** Returns the store URL for an existing subdirectory. Pass `port` to connect through a proxy. */
   store(name: string, port?: number): string;
 }
 
 export interface SftpServer extends FileServer {
-  /** file with the server's key, as clients know it */
+  /** The path of a known_hosts file that contains the server's key. */
   readonly knownHosts: string;
 }
 
 const isRoot = process.getuid?.() === 0;
 
-/** `await using server = await startSftp();` */
+/** Starts an SFTP server that stops when it is disposed of. */
 export async function startSftp(): Promise<SftpServer> {
   const [folder, served] = await servedFolder();
-  const [host, client, port] = [folder.file("host"), folder.file("client"), await freePort()];
+  const [host, client, port] = [
+    folder.file("host"),
+    folder.file("client"),
+    await freePort(),
+  ];
   for (const file of [host, client]) {
-    const { code, stderr } = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", file]);
+    const { code, stderr } = await runProgram([
+      "ssh-keygen",
+      "-q",
+      "-t",
+      "ed25519",
+      "-N",
+      "",
+      "-f",
+      file,
+    ]);
     if (code !== 0) throw new Error(`ssh-keygen: ${stderr}`);
   }
   if (isRoot) chownSync(host, NOBODY.id, NOBODY.id);
   const knownHosts = folder.file("known_hosts");
-  // any port: something may be between
-  writeFileSync(knownHosts, `[127.0.0.1]:* ${readFileSync(`${host}.pub`, "utf8")}`);
+  // Match any port, because a test may connect through a proxy.
+  writeFileSync(
+    knownHosts,
+    `[127.0.0.1]:* ${readFileSync(`${host}.pub`, "utf8")}`,
+  );
   const lines = [
     "ListenAddress 127.0.0.1",
     `Port ${port}`,
@@ -60,14 +82,35 @@ export async function startSftp(): Promise<SftpServer> {
     "Subsystem sftp internal-sftp",
   ];
   writeFileSync(folder.file("sshd.conf"), `${lines.join("\n")}\n`);
-  const as = ["setpriv", "--reuid", NOBODY.name, "--regid", NOBODY.group, "--clear-groups"];
-  const command = [await pathOf(SFTP_PROGRAM), "-D", "-e", "-f", folder.file("sshd.conf")];
+  const as = [
+    "setpriv",
+    "--reuid",
+    NOBODY.name,
+    "--regid",
+    NOBODY.group,
+    "--clear-groups",
+  ];
+  const command = [
+    await pathOf(SFTP_PROGRAM),
+    "-D",
+    "-e",
+    "-f",
+    folder.file("sshd.conf"),
+  ];
   const server = await startProgram(isRoot ? [...as, ...command] : command);
   await server.waitFor("Server listening");
   const user = isRoot ? NOBODY.name : userInfo().username;
   const store = (name: string, through = port) =>
-    `sftp://${user}@127.0.0.1:${through}${join(served, name)}?key=${client}&known-hosts=${knownHosts}`;
-  return { port, folder: served, knownHosts, store, [Symbol.asyncDispose]: ending(server, folder) };
+    `sftp://${user}@127.0.0.1:${through}${
+      join(served, name)
+    }?key=${client}&known-hosts=${knownHosts}`;
+  return {
+    port,
+    folder: served,
+    knownHosts,
+    store,
+    [Symbol.asyncDispose]: ending(server, folder),
+  };
 }
 
 const MODULES = [
@@ -81,20 +124,25 @@ const MODULES = [
   "dav_fs",
 ];
 
-/** `await using server = await startWebDav();` */
+/** Starts a WebDAV server that stops when it is disposed of. */
 export async function startWebDav(): Promise<FileServer> {
   const [folder, served] = await servedFolder();
   const port = await freePort();
   const program = await pathOf(WEBDAV_PROGRAM);
   const modules = join(dirname(program), "..", "lib", "apache2", "modules");
   const { keyId, secret } = WEBDAV_LOGIN;
-  writeFileSync(folder.file("users"), `${keyId}:{SHA}${createHash("sha1").update(secret).digest("base64")}\n`);
+  writeFileSync(
+    folder.file("users"),
+    `${keyId}:{SHA}${createHash("sha1").update(secret).digest("base64")}\n`,
+  );
   const lines = [
     `ServerRoot ${folder.path}`,
     "ServerName 127.0.0.1",
     `PidFile ${folder.file("apache.pid")}`,
     `Listen 127.0.0.1:${port}`,
-    ...MODULES.map((name) => `LoadModule ${name}_module ${modules}/mod_${name}.so`),
+    ...MODULES.map((name) =>
+      `LoadModule ${name}_module ${modules}/mod_${name}.so`
+    ),
     ...isRoot ? [`User ${NOBODY.name}`, `Group ${NOBODY.group}`] : [],
     `ErrorLog ${folder.file("apache.log")}`,
     `DocumentRoot ${served}`,
@@ -108,15 +156,31 @@ export async function startWebDav(): Promise<FileServer> {
     "</Directory>",
   ];
   writeFileSync(folder.file("apache.conf"), `${lines.join("\n")}\n`);
-  // one process, which leaves none behind when it is killed
-  const server = await startProgram([program, "-X", "-f", folder.file("apache.conf")]);
-  const answers = () => fetch(`http://127.0.0.1:${port}/`).then(() => true, () => false);
+  // -X runs Apache as a single process, so killing it leaves no workers behind.
+  const server = await startProgram([
+    program,
+    "-X",
+    "-f",
+    folder.file("apache.conf"),
+  ]);
+  const answers = () =>
+    fetch(`http://127.0.0.1:${port}/`).then(() => true, () => false);
   for (const end = performance.now() + READY_TIMEOUT_MS; !await answers();) {
-    if (performance.now() > end) throw new Error(`apache2 is not ready in time:\n${server.output}`);
+    if (performance.now() > end) {
+      throw new Error(
+        `Timed out waiting for apache2 to start:\n${server.output}`,
+      );
+    }
     await sleep(POLL_MS);
   }
-  const store = (name: string, through = port) => `webdav://127.0.0.1:${through}/${encodeURI(name)}`;
-  return { port, folder: served, store, [Symbol.asyncDispose]: ending(server, folder) };
+  const store = (name: string, through = port) =>
+    `webdav://127.0.0.1:${through}/${encodeURI(name)}`;
+  return {
+    port,
+    folder: served,
+    store,
+    [Symbol.asyncDispose]: ending(server, folder),
+  };
 }
 
 async function servedFolder(): Promise<[TempFolder, string]> {
@@ -139,16 +203,19 @@ function ending(server: Program, folder: TempFolder): () => Promise<void> {
   };
 }
 
-/** Makes a folder that the servers may write to. */
+/** Creates a subdirectory that the server can write to. */
 export function serve(server: FileServer, name: string): void {
   const path = join(server.folder, name);
   mkdirSync(path, { recursive: true });
   chmodSync(path, WRITTEN_BY_ALL);
 }
 
-/** A file with a host key that is not the server's. */
+/** Writes a known_hosts file whose key does not match the server's, and returns its path. */
 export function strangeKnownHosts(server: SftpServer, file: string): string {
-  const [hosts = "", kind = "", key = ""] = readFileSync(server.knownHosts, "utf8").split(" ");
+  const [hosts = "", kind = "", key = ""] = readFileSync(
+    server.knownHosts,
+    "utf8",
+  ).split(" ");
   const other = key.slice(0, -4) + (key.endsWith("AAAA") ? "BBBB" : "AAAA");
   writeFileSync(file, `${hosts} ${kind} ${other}\n`, { mode: PRIVATE });
   return file;

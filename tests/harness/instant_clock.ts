@@ -1,3 +1,4 @@
+/** Lets tests run code that sleeps without waiting in real time. */
 import type { Clock } from "../../src/core/runtime_interface.ts";
 
 /** A clock whose `sleep` advances the time and returns immediately. */

@@ -1,4 +1,4 @@
-/** Machines of a test: network namespaces of Linux, joined by a switch of their own that leads nowhere else. */
+/** Simulates separate machines with Linux network namespaces, connected by an isolated bridge. */
 import { mkdirSync } from "node:fs";
 import { shellCommand, wordsOf } from "./documents.ts";
 import { natsServerFlags } from "./nats.ts";
@@ -8,30 +8,38 @@ import { type TempFolder, tempFolder } from "./tmp.ts";
 
 const CONNECTED_MS = 60_000;
 
+/** One network namespace and its working directory. */
 export class Machine {
   constructor(
     private readonly network: string,
     private readonly cable: string,
     private readonly exchange: string,
     readonly address: string,
-    /** where its files are */
+    /** The working directory for commands. */
     readonly folder: string,
   ) {}
 
-  /** Runs lines of a document in a shell in which `marmot` is the one that is tested. @returns what they printed */
+  /** Runs shell commands from the documentation, with `marmot` bound to the build under test. Returns their stdout. */
   async run(...lines: readonly string[]): Promise<string> {
-    return await done([...inside(this.network), ...shellCommand(lines)], this.folder);
+    return await done(
+      [...inside(this.network), ...shellCommand(lines)],
+      this.folder,
+    );
   }
 
-  /** A line that runs Marmot until it is stopped. Resolves when it has its broker. */
+  /** Starts a long-running `marmot` command and waits until it has connected to the broker. */
   async start(line: string): Promise<Program> {
     const words = [...wordsOf(line).slice(1), ...await natsServerFlags()];
-    const marmot = await startProgram([...inside(this.network), ...marmotCommand(), ...words], { cwd: this.folder });
+    const marmot = await startProgram([
+      ...inside(this.network),
+      ...marmotCommand(),
+      ...words,
+    ], { cwd: this.folder });
     await marmot.waitFor(/ connected broker=/, { timeoutMs: CONNECTED_MS });
     return marmot;
   }
 
-  /** Nothing passes any more, in either direction; who waits for an answer is not told. */
+  /** Takes the machine's link down. Packets are silently dropped in both directions. */
   async cutCable(): Promise<void> {
     await ip("-n", this.exchange, "link", "set", this.cable, "down");
   }
@@ -47,12 +55,23 @@ export class Machines implements AsyncDisposable {
 
   private constructor(private readonly folder: TempFolder) {}
 
-  /** Whether this system lets a test have networks: as root on Linux, unless a container forbids it. */
+  /** Checks whether network namespaces can be created. This requires root on Linux, and containers may forbid it. */
   static async areAllowed(): Promise<boolean> {
     const name = `marmot-${crypto.randomUUID()}`;
-    const made = await runProgram(["ip", "netns", "add", name]).catch(() => undefined);
+    const made = await runProgram(["ip", "netns", "add", name]).catch(() =>
+      undefined
+    );
     if (made?.code !== 0) return false;
-    const linked = await runProgram(["ip", "-n", name, "link", "add", "exchange", "type", "bridge"]);
+    const linked = await runProgram([
+      "ip",
+      "-n",
+      name,
+      "link",
+      "add",
+      "exchange",
+      "type",
+      "bridge",
+    ]);
     await ip("netns", "del", name);
     return linked.code === 0;
   }
@@ -73,11 +92,39 @@ export class Machines implements AsyncDisposable {
     await ip("-n", exchange, "link", "add", "exchange", "type", "bridge");
     await ip("-n", exchange, "link", "set", "exchange", "up");
     for (let number = 1; number <= count; number++) {
-      const [network, cable, address] = [await this.#network(String(number)), `cable${number}`, `10.77.0.${number}`];
-      await ip("link", "add", "eth0", "netns", network, "type", "veth", "peer", "name", cable, "netns", exchange);
-      await ip("-n", exchange, "link", "set", cable, "master", "exchange", "up");
+      const [network, cable, address] = [
+        await this.#network(String(number)),
+        `cable${number}`,
+        `10.77.0.${number}`,
+      ];
+      await ip(
+        "link",
+        "add",
+        "eth0",
+        "netns",
+        network,
+        "type",
+        "veth",
+        "peer",
+        "name",
+        cable,
+        "netns",
+        exchange,
+      );
+      await ip(
+        "-n",
+        exchange,
+        "link",
+        "set",
+        cable,
+        "master",
+        "exchange",
+        "up",
+      );
       await ip("-n", network, "address", "add", `${address}/24`, "dev", "eth0");
-      for (const device of ["lo", "eth0"]) await ip("-n", network, "link", "set", device, "up");
+      for (const device of ["lo", "eth0"]) {
+        await ip("-n", network, "link", "set", device, "up");
+      }
       const folder = this.folder.file(`machine-${number}`);
       mkdirSync(folder);
       this.all.push(new Machine(network, cable, exchange, address, folder));
@@ -106,7 +153,12 @@ async function ip(...args: readonly string[]): Promise<void> {
 }
 
 async function done(command: readonly string[], cwd?: string): Promise<string> {
-  const { code, stdout, stderr } = await runProgram(command, cwd === undefined ? {} : { cwd });
-  if (code !== 0) throw new Error(`${command.join(" ")}: ${code}\n${stdout}\n${stderr}`);
+  const { code, stdout, stderr } = await runProgram(
+    command,
+    cwd === undefined ? {} : { cwd },
+  );
+  if (code !== 0) {
+    throw new Error(`${command.join(" ")}: ${code}\n${stdout}\n${stderr}`);
+  }
   return stdout.trimEnd();
 }

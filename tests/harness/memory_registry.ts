@@ -1,12 +1,16 @@
+/** Provides an in-memory registry for unit tests. */
 import type { KeyValueRegistry } from "../../src/core/registry_client.ts";
 
-/** What nodes agree on by compare-and-set, in memory. */
+/** An in-memory key-value store with change notifications, which stands in for the cluster's registry. */
 export class Facts {
   readonly texts = new Map<string, string>();
   private readonly listeners = new Map<string, Set<() => void>>();
 
-  /** @returns the text that stands */
-  change(key: string, change: (text: string | undefined) => string | undefined): string | undefined {
+  /** Stores the result of `change`, unless it is undefined. Returns the current value. */
+  change(
+    key: string,
+    change: (text: string | undefined) => string | undefined,
+  ): string | undefined {
     const next = change(this.texts.get(key));
     if (next === undefined) return this.texts.get(key);
     this.texts.set(key, next);

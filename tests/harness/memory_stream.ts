@@ -1,4 +1,4 @@
-/** A stream of one shard in memory, and the network in front of it: what was published arrives when the test says so. */
+/** An in-memory change stream for one shard. The test controls when published messages are delivered or lost. */
 import { createHash } from "node:crypto";
 import type { Broker } from "../../src/core/broker_interface.ts";
 import type {
@@ -11,7 +11,7 @@ import type {
 } from "../../src/core/change_stream_interface.ts";
 import { StreamGapError } from "../../src/core/errors.ts";
 
-/** A message on its way; the publisher waits for an answer. */
+/** A published message that has not been stored or acknowledged yet. */
 interface Travelling {
   readonly data: Uint8Array;
   readonly answer: (sequence: number) => void;
@@ -22,9 +22,9 @@ export class MemoryStream implements ChangeStream {
   readonly messages: StreamMessage[] = [];
   readonly network: Travelling[] = [];
   connected = true;
-  /** what is published is stored at once */
+  /** If true, published messages are stored immediately. */
   direct = false;
-  /** when a message is stored, ms since 1970 */
+  /** Returns the timestamp for the next stored message, in milliseconds since the Unix epoch. */
   clock = () => this.messages.length;
   private arrived = Promise.withResolvers<void>();
 
@@ -32,43 +32,60 @@ export class MemoryStream implements ChangeStream {
 
   state(): Promise<StreamState> {
     const last = this.messages.length;
-    return Promise.resolve({ firstSequence: 1, lastSequence: last, bytes: 0, maxBytes: -1 });
+    return Promise.resolve({
+      firstSequence: 1,
+      lastSequence: last,
+      bytes: 0,
+      maxBytes: -1,
+    });
   }
 
   publish(data: Uint8Array): Promise<number> {
-    if (data.length > this.maxPayload) return Promise.reject(new Error(`${data.length} bytes are too many`));
+    if (data.length > this.maxPayload) {
+      return Promise.reject(
+        new Error(`${data.length} bytes exceed the maximum payload`),
+      );
+    }
     const { promise, resolve, reject } = Promise.withResolvers<number>();
     this.network.push({ data: data.slice(), answer: resolve, fail: reject });
     if (this.direct) this.flush();
     return promise;
   }
 
-  /** The message at this place of the network is stored, and the publisher hears of it. */
+  /** Stores the in-flight message at `index` and acknowledges it. */
   deliver(place = 0): void {
     const [{ data, answer }] = this.network.splice(place, 1) as [Travelling];
-    this.messages.push({ sequence: this.messages.length + 1, time: this.clock(), data });
+    this.messages.push({
+      sequence: this.messages.length + 1,
+      time: this.clock(),
+      data,
+    });
     this.arrived.resolve();
     this.arrived = Promise.withResolvers();
     answer(this.messages.length);
   }
 
-  /** Never arrives, or not again. */
+  /** Drops the in-flight message at `index` and fails its publish call. */
   lose(place = 0): void {
-    this.network.splice(place, 1)[0]!.fail(new Error("no answer"));
+    this.network.splice(place, 1)[0]!.fail(new Error("publish timed out"));
   }
 
-  /** Delivers all that is on its way, in order. */
+  /** Delivers all in-flight messages in order. */
   flush(): void {
     while (this.network.length > 0) this.deliver();
   }
 
   subscribe(sequence: number): Promise<Subscription> {
     if (sequence > this.messages.length + 1) {
-      return Promise.reject(new StreamGapError(this.name, sequence, 1, this.messages.length));
+      return Promise.reject(
+        new StreamGapError(this.name, sequence, 1, this.messages.length),
+      );
     }
     let next = sequence;
     const take = async (_maxBytes: number, signal: AbortSignal) => {
-      while (next > this.messages.length) await untilAborted(this.arrived.promise, signal);
+      while (next > this.messages.length) {
+        await untilAborted(this.arrived.promise, signal);
+      }
       const taken = this.messages.slice(next - 1);
       next = this.messages.length + 1;
       return taken;
@@ -83,12 +100,16 @@ export class MemoryStream implements ChangeStream {
   identity(sequence: number): Promise<MessageIdentity | undefined> {
     const message = this.messages[sequence - 1];
     if (message === undefined) return Promise.resolve(undefined);
-    const digest = createHash("sha256").update(message.data).digest("hex").slice(0, 32);
+    const digest = createHash("sha256").update(message.data).digest("hex")
+      .slice(0, 32);
     return Promise.resolve({ digest, time: message.time });
   }
 }
 
-function untilAborted(promise: Promise<void>, signal: AbortSignal): Promise<void> {
+function untilAborted(
+  promise: Promise<void>,
+  signal: AbortSignal,
+): Promise<void> {
   signal.throwIfAborted();
   const { promise: aborted, reject } = Promise.withResolvers<never>();
   signal.addEventListener("abort", () => reject(signal.reason), { once: true });
@@ -96,8 +117,9 @@ function untilAborted(promise: Promise<void>, signal: AbortSignal): Promise<void
 }
 
 /**
- * @param leased gets the node ids that ask for a lease
- * @param listeners those who are told of the connection
+ * Creates a single-shard broker for `stream` and switches the stream to immediate delivery.
+ * @param leased collects the IDs of the nodes that request a lease
+ * @param listeners collects the connection listeners, so that a test can simulate an outage
  */
 export function memoryBroker(
   stream: MemoryStream,
@@ -112,7 +134,10 @@ export function memoryBroker(
       agreePlacement: (_table, proposal) => Promise.resolve(proposal),
       lease(id) {
         leased.push(id);
-        return Promise.resolve({ lost: new AbortController().signal, release: () => Promise.resolve() });
+        return Promise.resolve({
+          lost: new AbortController().signal,
+          release: () => Promise.resolve(),
+        });
       },
     },
     description: "memory",

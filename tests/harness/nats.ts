@@ -1,11 +1,14 @@
-/** A real nats-server for a test: on a free loopback port, with JetStream in a temporary folder. */
+/** Runs a real nats-server for a test, on a free loopback port and with JetStream in a temporary directory. */
 import { readFile, rm, writeFile } from "node:fs/promises";
 import { connect, createServer, type Server } from "node:net";
 import { env } from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
-import { NATS_SERVER_VERSION, requireNatsServer } from "../../src/broker/server/find_binary.ts";
+import {
+  NATS_SERVER_VERSION,
+  requireNatsServer,
+} from "../../src/broker/server/find_binary.ts";
 import { keptLog } from "./recording_log.ts";
 import { type Program, startProgram, within } from "./process.ts";
 import { testedProgram } from "./runtime.ts";
@@ -13,61 +16,65 @@ import { tempFolder } from "./tmp.ts";
 
 const READY_TIMEOUT_MS = 20_000;
 const READY_POLL_MS = 10;
-/** below those that Linux, macOS and Windows give to whoever asks for any */
+/** Test ports and their lock ports are below the ephemeral port ranges of Linux, macOS and Windows. */
 const PORTS = { first: 15_000, count: 7_500 };
 const signs: Server[] = [];
 
 export interface NatsServerOptions {
-  /** default: true */
+  /** Defaults to true. */
   readonly jetstream?: boolean;
-  /** of JetStream; default: a temporary folder, removed after the test */
+  /** The JetStream directory. Defaults to a temporary directory that is deleted with the server. */
   readonly storeDir?: string;
-  /** default: a free one */
+  /** Defaults to a free port. */
   readonly port?: number;
-  /** more lines of its configuration, such as `authorization { user: u, password: p }` or a `tls { … }` block */
+  /** Additional configuration, such as `authorization { user: u, password: p }` or a `tls { … }` block. */
   readonly config?: string;
-  /** another nats-server program */
+  /** The path of an alternative nats-server executable. */
   readonly program?: string;
 }
 
 export interface NatsServer extends AsyncDisposable {
-  /** nats://127.0.0.1:PORT */
+  /** Has the form nats://127.0.0.1:PORT. */
   readonly url: string;
   readonly port: number;
-  /** 0 while it is stopped */
+  /** The process ID, or 0 while the server is stopped. */
   readonly pid: number;
-  /** what it logged since it was last started */
+  /** The server's output since its last start. */
   readonly log: string;
-  /** SIGTERM; the store stays until the test ends */
+  /** Stops the server with SIGTERM. The JetStream directory is preserved. */
   stop(): Promise<void>;
-  /** SIGKILL, as a crash would */
+  /** Simulates a crash with SIGKILL. */
   kill(): Promise<void>;
-  /** SIGSTOP: it holds its connections and answers nothing */
+  /** Suspends the server with SIGSTOP. Its connections stay open, but it does not respond. */
   freeze(): void;
-  /** SIGCONT */
+  /** Resumes the server with SIGCONT. */
   thaw(): void;
-  /** on the same port and store, with other lines of configuration if given; resolves when it is ready */
+  /** Restarts on the same port and directory, and waits until ready. `config` replaces the additional configuration. */
   restart(config?: string): Promise<void>;
 }
 
-/** The pinned nats-server: what MARMOT_NATS_SERVER names, or one in PATH or the cache. */
+/** Returns the path in MARMOT_NATS_SERVER, or finds the pinned nats-server version in PATH or the cache. */
 export async function natsServerProgram(): Promise<string> {
   const named = env.MARMOT_NATS_SERVER;
   if (named !== undefined) return named;
   return await requireNatsServer().then((binary) => binary.path, () => {
     throw new Error(
-      `These tests need nats-server ${NATS_SERVER_VERSION}: run "deno run --allow-all scripts/nats_server.ts" first`,
+      `Cannot find nats-server ${NATS_SERVER_VERSION}. Run "deno run --allow-all scripts/nats_server.ts" to install it.`,
     );
   });
 }
 
-/** Flags for a Marmot that runs a broker: a compiled one has a nats-server inside. */
+/** Returns the flags that let Marmot find nats-server. A compiled executable needs none, because it includes one. */
 export async function natsServerFlags(): Promise<string[]> {
-  return testedProgram() === undefined ? ["--nats-server", await natsServerProgram()] : [];
+  return testedProgram() === undefined
+    ? ["--nats-server", await natsServerProgram()]
+    : [];
 }
 
-/** `await using server = await startNatsServer();` resolves when it accepts connections. */
-export async function startNatsServer(options: NatsServerOptions = {}): Promise<NatsServer> {
+/** Starts a nats-server and waits until it accepts connections. Disposing of it kills the server. */
+export async function startNatsServer(
+  options: NatsServerOptions = {},
+): Promise<NatsServer> {
   const folder = await tempFolder();
   const program = options.program ?? await natsServerProgram();
   const port = options.port ?? await freePort();
@@ -75,13 +82,26 @@ export async function startNatsServer(options: NatsServerOptions = {}): Promise<
   let running: Program | undefined;
 
   async function start(config: string): Promise<void> {
-    await writeFile(confFile, configuration(port, options, folder.file("jetstream"), config));
+    await writeFile(
+      confFile,
+      configuration(port, options, folder.file("jetstream"), config),
+    );
     await rm(folder.file("nats.pid"), { force: true });
-    const started = await startProgram([program, "-c", confFile, "-P", folder.file("nats.pid")]);
+    const started = await startProgram([
+      program,
+      "-c",
+      confFile,
+      "-P",
+      folder.file("nats.pid"),
+    ]);
     running = started;
     await Promise.race([
       ready(port, folder.file("nats.pid"), started),
-      started.exited.then(() => Promise.reject(new Error(`nats-server ended at start:\n${started.output}`))),
+      started.exited.then(() =>
+        Promise.reject(
+          new Error(`nats-server exited during startup:\n${started.output}`),
+        )
+      ),
     ]);
   }
 
@@ -120,21 +140,38 @@ export async function startNatsServer(options: NatsServerOptions = {}): Promise<
   };
 }
 
-function configuration(port: number, options: NatsServerOptions, store: string, more: string): string {
+function configuration(
+  port: number,
+  options: NatsServerOptions,
+  store: string,
+  more: string,
+): string {
   const lines = [`listen: "127.0.0.1:${port}"`];
-  if (options.jetstream ?? true) lines.push(`jetstream {\n store_dir: ${JSON.stringify(options.storeDir ?? store)}\n}`);
+  if (options.jetstream ?? true) {
+    lines.push(
+      `jetstream {\n store_dir: ${
+        JSON.stringify(options.storeDir ?? store)
+      }\n}`,
+    );
+  }
   return `${[...lines, more].join("\n")}\n`;
 }
 
-/** Ready means that it greets a client, after the server itself (not one before it on that port) wrote its pid. */
-async function ready(port: number, pidFile: string, server: Program): Promise<void> {
+/** Waits until the server sends its greeting. The PID file rules out a previous server on the same port. */
+async function ready(
+  port: number,
+  pidFile: string,
+  server: Program,
+): Promise<void> {
   const started = Date.now();
   while (Date.now() - started < READY_TIMEOUT_MS) {
     const pid = await readFile(pidFile, "utf8").catch(() => "");
     if (pid.trim() === String(server.pid) && await greets(port)) return;
     await sleep(READY_POLL_MS);
   }
-  throw new Error(`nats-server was not ready in time:\n${server.output}`);
+  throw new Error(
+    `Timed out waiting for nats-server to start:\n${server.output}`,
+  );
 }
 
 async function greets(port: number): Promise<boolean> {
@@ -145,15 +182,19 @@ async function greets(port: number): Promise<boolean> {
     socket.once("close", () => resolve(false));
   });
   try {
-    return await within(READY_TIMEOUT_MS, answer, () => `port ${port} accepts connections but sends nothing`);
+    return await within(
+      READY_TIMEOUT_MS,
+      answer,
+      () => `port ${port} accepts connections but sends nothing`,
+    );
   } finally {
     socket.destroy();
   }
 }
 
 /**
- * A loopback port that nobody listens on, and that stays this test's while a server is away: a port above is listened on
- * until the tests of this file end, as a sign for those that run meanwhile.
+ * Finds a free loopback port and reserves it until this process exits. The reservation is a listener on a corresponding
+ * lock port, which keeps concurrent test files from taking the port while its server is stopped.
  */
 export async function freePort(): Promise<number> {
   for (let tries = 0; tries < PORTS.count; tries++) {
@@ -166,10 +207,10 @@ export async function freePort(): Promise<number> {
     await new Promise((resolve) => server.close(resolve));
     return port;
   }
-  throw new Error("no port");
+  throw new Error("Cannot find a free port.");
 }
 
-/** @returns undefined if another one listens there */
+/** Listens on a loopback port. Returns undefined if the port is in use. */
 async function listen(port: number): Promise<Server | undefined> {
   const server = createServer();
   const listens = await new Promise<boolean>((resolve) => {
@@ -179,11 +220,14 @@ async function listen(port: number): Promise<Server | undefined> {
   return listens ? server : undefined;
 }
 
-/** Retention has dropped all that the first shard's stream had: nodes that have not read it are left behind. */
-export async function emptyStream({ url }: Pick<NatsServer, "url">): Promise<void> {
+/** Purges the first shard's stream, which puts nodes that have not read all of it behind the retention window. */
+export async function emptyStream(
+  { url }: Pick<NatsServer, "url">,
+): Promise<void> {
   const link = await connectNats({ urls: [url] }, keptLog());
   try {
-    await (await jetstreamManager(link.connection, { checkAPI: false })).streams.purge("marmot-changes-1");
+    await (await jetstreamManager(link.connection, { checkAPI: false })).streams
+      .purge("marmot-changes-1");
   } finally {
     await link.close();
   }

@@ -1,13 +1,13 @@
-/** JWT accounts as `nsc` makes them, for a nats-server in operator mode and a .creds file. */
+/** Generates JWT accounts, as `nsc` would, for a nats-server in operator mode. */
 import { Buffer } from "node:buffer";
 import { nkeys } from "@nats-io/transport-node";
 
 type KeyPair = ReturnType<typeof nkeys.createUser>;
 
 export interface JwtAccounts {
-  /** lines for the server's configuration */
+  /** The operator and account settings for the server's configuration file. */
   readonly config: string;
-  /** content of a .creds file */
+  /** The contents of the user's .creds file. */
   readonly creds: string;
 }
 
@@ -25,8 +25,14 @@ const UNLIMITED = {
   streams: -1,
   consumer: -1,
 };
-/** without JetStream, which the system account must not have */
-const SYSTEM = { ...UNLIMITED, mem_storage: 0, disk_storage: 0, streams: 0, consumer: 0 };
+/** Disables JetStream, which is not allowed on the system account. */
+const SYSTEM = {
+  ...UNLIMITED,
+  mem_storage: 0,
+  disk_storage: 0,
+  streams: 0,
+  consumer: 0,
+};
 
 const text = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
 
@@ -36,9 +42,26 @@ export function makeJwtAccounts(): JwtAccounts {
   const account = nkeys.createAccount();
   const user = nkeys.createUser();
   const accountJwt = (key: KeyPair, limits: object): string =>
-    jwt(operator, key, { type: "account", version: 2, limits, default_permissions: { pub: {}, sub: {} } });
-  const operatorJwt = jwt(operator, operator, { type: "operator", version: 2, system_account: system.getPublicKey() });
-  const userJwt = jwt(account, user, { type: "user", version: 2, pub: {}, sub: {}, subs: -1, data: -1, payload: -1 });
+    jwt(operator, key, {
+      type: "account",
+      version: 2,
+      limits,
+      default_permissions: { pub: {}, sub: {} },
+    });
+  const operatorJwt = jwt(operator, operator, {
+    type: "operator",
+    version: 2,
+    system_account: system.getPublicKey(),
+  });
+  const userJwt = jwt(account, user, {
+    type: "user",
+    version: 2,
+    pub: {},
+    sub: {},
+    subs: -1,
+    data: -1,
+    payload: -1,
+  });
   return {
     config: [
       `operator: ${operatorJwt}`,
@@ -71,7 +94,12 @@ function jwt(issuer: KeyPair, subject: KeyPair, nats: object): string {
     sub: subject.getPublicKey(),
     nats,
   };
-  const part = (value: object): string => Buffer.from(JSON.stringify(value)).toString("base64url");
+  const part = (value: object): string =>
+    Buffer.from(JSON.stringify(value)).toString("base64url");
   const signed = `${part({ typ: "JWT", alg: "ed25519-nkey" })}.${part(claims)}`;
-  return `${signed}.${Buffer.from(issuer.sign(new TextEncoder().encode(signed))).toString("base64url")}`;
+  return `${signed}.${
+    Buffer.from(issuer.sign(new TextEncoder().encode(signed))).toString(
+      "base64url",
+    )
+  }`;
 }

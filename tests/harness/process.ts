@@ -1,15 +1,20 @@
-/** Programs that a test starts: their output is kept, and they are gone after the test. */
+/** Starts child processes for tests, records their output, and kills any that remain when the test process exits. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import process from "node:process";
 
-/** Nothing is promised of it: a machine that does much else may need most of it for the triggers of 500 tables. */
+/**
+ * The default timeout for waits. It is generous because installing triggers on 500 tables is slow on a busy machine.
+ */
 export const WAIT_TIMEOUT_MS = 100_000;
 const STOP_TIMEOUT_MS = 10_000;
 const RUN_TIMEOUT_MS = 60_000;
 
-/** Marmot refuses variables with its prefix that it does not know, and may have a nats-server of its own inside. */
+/**
+ * Variables that are removed from a child's environment. Marmot rejects unknown MARMOT_ variables, and a compiled
+ * executable must use the nats-server that it includes.
+ */
 const FOR_TESTS_ONLY = {
   MARMOT_REQUIRE_ALL: undefined,
   MARMOT_TEST_SKIPS: undefined,
@@ -19,33 +24,37 @@ const FOR_TESTS_ONLY = {
 
 export interface ProgramOptions {
   readonly cwd?: string;
-  /** added to the environment of the test; undefined takes a variable out */
+  /** Overrides for the inherited environment. An undefined value removes the variable. */
   readonly env?: Record<string, string | undefined>;
 }
 
 export interface Exit {
-  /** null when a signal ended it */
+  /** The exit code, or null if a signal terminated the process. */
   readonly code: number | null;
   readonly signal: string | null;
 }
 
 export interface Program extends AsyncDisposable {
   readonly pid: number;
-  /** everything it has printed so far */
+  /** The output so far. */
   readonly stdout: string;
   readonly stderr: string;
-  /** stdout and stderr as they came */
+  /** Both stdout and stderr, in order of arrival. */
   readonly output: string;
   readonly exited: Promise<Exit>;
-  /** Resolves with the match once `output` from `from` on matches. Rejects, with the output, after the time or when it ends. */
-  waitFor(pattern: RegExp | string, options?: { timeoutMs?: number; from?: number }): Promise<RegExpExecArray>;
+  /** Waits until `output`, from offset `from`, matches. Rejects with the output on timeout or if the process exits. */
+  waitFor(
+    pattern: RegExp | string,
+    options?: { timeoutMs?: number; from?: number },
+  ): Promise<RegExpExecArray>;
+  /** Writes to stdin and closes it. */
   write(input: string): void;
   signal(signal: NodeJS.Signals): void;
-  /** SIGSTOP; SIGCONT lets it go on */
+  /** Suspends the process with SIGSTOP. Send SIGCONT to resume it. */
   freeze(): void;
-  /** SIGTERM, and SIGKILL if it takes longer than 10 s */
+  /** Sends SIGTERM, followed by SIGKILL after 10 seconds, and waits for the exit. */
   stop(): Promise<Exit>;
-  /** SIGKILL */
+  /** Sends SIGKILL and waits for the exit. */
   kill(): Promise<Exit>;
 }
 
@@ -54,8 +63,11 @@ process.on("exit", () => {
   for (const child of running) child.kill("SIGKILL");
 });
 
-/** Starts a program; `command` has the program first. Rejects when it can't be started. */
-export async function startProgram(command: readonly string[], options: ProgramOptions = {}): Promise<Program> {
+/** Starts `command`, whose first element is the executable. Rejects if it cannot be spawned. */
+export async function startProgram(
+  command: readonly string[],
+  options: ProgramOptions = {},
+): Promise<Program> {
   const [file = "", ...args] = command;
   const env = { ...process.env, ...FOR_TESTS_ONLY, ...options.env };
   const child = spawn(file, args, { cwd: options.cwd, env, stdio: "pipe" });
@@ -68,7 +80,7 @@ export interface Finished extends Exit {
   readonly stderr: string;
 }
 
-/** Runs a program to its end. Rejects when it can't be started or takes too long. */
+/** Runs a command to completion. Rejects if it cannot be spawned or times out, but not on a nonzero exit code. */
 export async function runProgram(
   command: readonly string[],
   options: ProgramOptions & { input?: string; timeoutMs?: number } = {},
@@ -76,7 +88,11 @@ export async function runProgram(
   await using program = await startProgram(command, options);
   program.write(options.input ?? "");
   const timeoutMs = options.timeoutMs ?? RUN_TIMEOUT_MS;
-  const exit = await within(timeoutMs, program.exited, () => `${command.join(" ")} still runs:\n${program.output}`);
+  const exit = await within(
+    timeoutMs,
+    program.exited,
+    () => `${command.join(" ")} did not exit:\n${program.output}`,
+  );
   return { ...exit, stdout: program.stdout, stderr: program.stderr };
 }
 
@@ -89,12 +105,24 @@ class RunningProgram implements Program {
   #ended = false;
   #listeners = new Set<() => void>();
 
-  constructor(private readonly child: ChildProcess, private readonly title: string) {
+  constructor(
+    private readonly child: ChildProcess,
+    private readonly title: string,
+  ) {
     this.pid = child.pid ?? 0;
     running.add(child);
-    child.stdin?.on("error", () => {/* it ended without reading all of its input */});
-    child.stdout?.setEncoding("utf8").on("data", (text: string) => this.#add("stdout", text));
-    child.stderr?.setEncoding("utf8").on("data", (text: string) => this.#add("stderr", text));
+    child.stdin?.on(
+      "error",
+      () => {/* The process exited without reading all of its input. */},
+    );
+    child.stdout?.setEncoding("utf8").on(
+      "data",
+      (text: string) => this.#add("stdout", text),
+    );
+    child.stderr?.setEncoding("utf8").on(
+      "data",
+      (text: string) => this.#add("stderr", text),
+    );
     this.exited = new Promise((resolve) => {
       child.once("close", (code, signal) => {
         running.delete(child);
@@ -109,19 +137,26 @@ class RunningProgram implements Program {
     pattern: RegExp | string,
     options: { timeoutMs?: number; from?: number } = {},
   ): Promise<RegExpExecArray> {
-    const wanted = typeof pattern === "string" ? new RegExp(pattern.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")) : pattern;
+    const wanted = typeof pattern === "string"
+      ? new RegExp(pattern.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"))
+      : pattern;
     const match = new Promise<RegExpExecArray>((resolve, reject) => {
       const look = () => {
         const found = wanted.exec(this.output.slice(options.from ?? 0));
         if (found === null && !this.#ended) return;
         this.#listeners.delete(look);
         if (found !== null) resolve(found);
-        else reject(new Error(`${this.title} ended before it printed ${wanted}:\n${this.output}`));
+        else {reject(
+            new Error(
+              `${this.title} exited before printing ${wanted}:\n${this.output}`,
+            ),
+          );}
       };
       this.#listeners.add(look);
       look();
     });
-    const failure = () => `${this.title} did not print ${wanted} in time:\n${this.output}`;
+    const failure = () =>
+      `${this.title} did not print ${wanted}:\n${this.output}`;
     return within(options.timeoutMs ?? WAIT_TIMEOUT_MS, match, failure);
   }
 
@@ -130,7 +165,7 @@ class RunningProgram implements Program {
   }
 
   signal(signal: NodeJS.Signals): void {
-    // Not child.kill: after any signal sent with it, Deno neither sends another nor notices the end.
+    // Avoid child.kill(). After one call, Deno sends no further signals and does not notice the exit.
     if (!this.#ended) signalProcess(this.pid, signal);
   }
 
@@ -169,28 +204,35 @@ class RunningProgram implements Program {
 }
 
 /**
- * Sends SIGSTOP and returns when the process stands still: a thread that runs on another processor goes on for a moment
- * after the signal, long enough to answer what the test asks next. Where there is no /proc it returns at once.
+ * Sends SIGSTOP and blocks until all threads have stopped. A thread on another CPU can run briefly after the signal,
+ * long enough to respond to the test's next request. Returns immediately on systems other than Linux.
  */
 export function freezeProcess(pid: number): void {
   signalProcess(pid, "SIGSTOP");
   if (process.platform !== "linux") return;
   const limit = performance.now() + STOP_TIMEOUT_MS;
   while (!standsStill(pid)) {
-    if (performance.now() > limit) throw new Error(`process ${pid} goes on after SIGSTOP`);
+    if (performance.now() > limit) {
+      throw new Error(`Process ${pid} is still running after SIGSTOP.`);
+    }
   }
 }
 
 function standsStill(pid: number): boolean {
   try {
-    // "12 (name) T …": proc(5); a name may hold anything, so the last parenthesis counts.
+    // The format is "12 (name) T …"; see proc(5). The name may contain parentheses, so search for the last one.
     const states = readdirSync(`/proc/${pid}/task`)
-      .map((thread) => readFileSync(`/proc/${pid}/task/${thread}/stat`, "latin1"))
+      .map((thread) =>
+        readFileSync(`/proc/${pid}/task/${thread}/stat`, "latin1")
+      )
       .map((stat) => stat.charAt(stat.lastIndexOf(")") + 2));
     return states.every((state) => "TtZX".includes(state));
   } catch (error) {
-    // A thread or the whole process ended between the two reads.
-    if (error instanceof Error && "code" in error && (error.code === "ENOENT" || error.code === "ESRCH")) {
+    // A thread or the whole process exited between the two reads.
+    if (
+      error instanceof Error && "code" in error &&
+      (error.code === "ENOENT" || error.code === "ESRCH")
+    ) {
       return !existsSync(`/proc/${pid}`);
     }
     throw error;
@@ -201,16 +243,25 @@ function signalProcess(pid: number, signal: NodeJS.Signals): void {
   try {
     process.kill(pid, signal);
   } catch (error) {
-    // It ended by itself, and "close" is on its way.
-    if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
+    // ESRCH means that the process has already exited, and its "close" event will follow.
+    if (
+      !(error instanceof Error && "code" in error && error.code === "ESRCH")
+    ) throw error;
   }
 }
 
-/** `promise`, or a rejection after `timeoutMs`. */
-export async function within<T>(timeoutMs: number, promise: Promise<T>, message: () => string): Promise<T> {
+/** Waits for `promise`, or rejects with `message()` after `timeoutMs`. */
+export async function within<T>(
+  timeoutMs: number,
+  promise: Promise<T>,
+  message: () => string,
+): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const timeout = new Promise<never>((_, reject) => {
-    timer = setTimeout(() => reject(new Error(`after ${timeoutMs} ms: ${message()}`)), timeoutMs);
+    timer = setTimeout(
+      () => reject(new Error(`Timed out after ${timeoutMs} ms: ${message()}`)),
+      timeoutMs,
+    );
   });
   try {
     return await Promise.race([promise, timeout]);

@@ -1,4 +1,7 @@
-/** A Python program in a process of its own, which answers requests in order: JSON lines, {"op": …} and {"ok": …} or {"error": "…"}. */
+/**
+ * Runs a Python program that handles requests in order over stdin and stdout. Each request is a JSON line `{"op": …}`,
+ * and each response is `{"ok": …}` or `{"error": "…"}`.
+ */
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 import { once } from "node:events";
 import process from "node:process";
@@ -21,17 +24,31 @@ export class PythonProgram {
 
   private constructor(private readonly child: ChildProcessWithoutNullStreams) {
     running.add(child);
-    child.stdin.on("error", () => {/* told by "close" */});
-    child.stderr.setEncoding("utf8").on("data", (text: string) => this.#errors += text);
-    createInterface({ input: child.stdout }).on("line", (line) => this.#answer(line));
+    child.stdin.on(
+      "error",
+      () => {/* The "close" handler reports the failure. */},
+    );
+    child.stderr.setEncoding("utf8").on(
+      "data",
+      (text: string) => this.#errors += text,
+    );
+    createInterface({ input: child.stdout }).on(
+      "line",
+      (line) => this.#answer(line),
+    );
     child.once("close", () => {
       running.delete(child);
       this.#ended = true;
-      for (const waiting of this.#waiting.splice(0)) waiting.reject(this.#gone());
+      for (const waiting of this.#waiting.splice(0)) {
+        waiting.reject(this.#gone());
+      }
     });
   }
 
-  static async start(program: string, args: readonly string[]): Promise<PythonProgram> {
+  static async start(
+    program: string,
+    args: readonly string[],
+  ): Promise<PythonProgram> {
     const child = spawn("python3", [program, ...args], { stdio: "pipe" });
     await once(child, "spawn");
     return new PythonProgram(child);
@@ -41,20 +58,22 @@ export class PythonProgram {
     return this.child.pid ?? 0;
   }
 
-  /** Rejects with what Python raised, or with what it said when it ended. */
+  /** Sends a request. Rejects with the Python exception, or with the program's stderr if it exits. */
   ask(request: Readonly<Record<string, unknown>>): Promise<unknown> {
     if (this.#ended) return Promise.reject(this.#gone());
-    const answer = new Promise<unknown>((resolve, reject) => this.#waiting.push({ resolve, reject }));
+    const answer = new Promise<unknown>((resolve, reject) =>
+      this.#waiting.push({ resolve, reject })
+    );
     this.child.stdin.write(`${JSON.stringify(request)}\n`);
     return answer;
   }
 
-  /** Lets it end by itself. */
+  /** Closes stdin and waits for the program to exit. */
   end(): Promise<void> {
     return this.#closed(() => this.child.stdin.end());
   }
 
-  /** SIGKILL: whatever it was doing is rolled back. */
+  /** Kills the program with SIGKILL, which rolls back any open transaction. */
   kill(): Promise<void> {
     return this.#closed(() => this.child.kill("SIGKILL"));
   }
@@ -74,6 +93,6 @@ export class PythonProgram {
   }
 
   #gone(): Error {
-    return new Error(`the application ended: ${this.#errors}`);
+    return new Error(`The Python program exited: ${this.#errors}`);
   }
 }

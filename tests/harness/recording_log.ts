@@ -1,4 +1,4 @@
-/** A log for tests, which keeps what it is told. */
+/** Records log entries in memory so that tests can assert on them. */
 import { Problems } from "../../src/core/problems.ts";
 import type { Log, LogFields } from "../../src/core/runtime_interface.ts";
 
@@ -14,13 +14,21 @@ export interface KeptLog extends Log {
 
 export function keptLog(): KeptLog {
   const entries: LogEntry[] = [];
-  const at = (level: LogEntry["level"]) => (message: string, fields: LogFields = {}): void => {
-    entries.push({ level, message, fields });
+  const at =
+    (level: LogEntry["level"]) =>
+    (message: string, fields: LogFields = {}): void => {
+      entries.push({ level, message, fields });
+    };
+  return {
+    entries,
+    debug: at("debug"),
+    info: at("info"),
+    warn: at("warn"),
+    error: at("error"),
   };
-  return { entries, debug: at("debug"), info: at("info"), warn: at("warn"), error: at("error") };
 }
 
-/** A registry of its own, which tells this log. */
+/** Creates a problem tracker that writes to `log`. */
 export function problemsIn(log: Log): Problems {
   return new Problems({ log, clock: performance });
 }

@@ -1,4 +1,4 @@
-/** A real server of S3 for a test, which checks signatures: OpenStack Swift, as Debian has it, on loopback. */
+/** Runs a real S3 server that verifies signatures: Debian's OpenStack Swift, on the loopback interface. */
 import { mkdirSync, writeFileSync } from "node:fs";
 import { userInfo } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -11,7 +11,7 @@ export const S3_KEY = { keyId: "test:tester", secret: "testing" };
 export const S3_REGION = "us-east-1";
 export const S3_PROGRAM = ["swift-ring-builder"];
 
-/** names that it lists at once: Amazon's lists 1,000 */
+/** The maximum number of keys in one listing response. Amazon S3 returns up to 1,000. */
 export const S3_LISTED = 50;
 
 const BUCKET = "bucket";
@@ -21,11 +21,11 @@ const PARTS = ["account", "container", "object"] as const;
 
 export interface S3Server extends AsyncDisposable {
   readonly port: number;
-  /** address of a store in a bucket that is there; `port` is that of something between */
+  /** Returns the store URL for a prefix in an existing bucket. Pass `port` to connect through a proxy. */
   store(prefix: string, port?: number): string;
 }
 
-/** `await using s3 = await startS3();` */
+/** Starts an S3 server that stops when it is disposed of. */
 export async function startS3(): Promise<S3Server> {
   const folder = await tempFolder();
   const programs: Program[] = [];
@@ -37,8 +37,18 @@ export async function startS3(): Promise<S3Server> {
     mkdirSync(folder.file("disks", "one"), { recursive: true });
     const ports = await Promise.all([...PARTS, "proxy"].map(() => freePort()));
     for (const [place, part] of PARTS.entries()) {
-      await makeRing(folder.file(`${part}.builder`), `r1z1-127.0.0.1:${ports[place]}/one`);
-      programs.push(await start(folder.path, part, ports[place]!, partLines(folder.path, part)));
+      await makeRing(
+        folder.file(`${part}.builder`),
+        `r1z1-127.0.0.1:${ports[place]}/one`,
+      );
+      programs.push(
+        await start(
+          folder.path,
+          part,
+          ports[place]!,
+          partLines(folder.path, part),
+        ),
+      );
     }
     const port = ports[PARTS.length]!;
     programs.push(await start(folder.path, "proxy", port, PROXY_LINES));
@@ -53,9 +63,21 @@ export async function startS3(): Promise<S3Server> {
 }
 
 async function makeRing(file: string, device: string): Promise<void> {
-  for (const args of [["create", "4", "1", "0"], ["add", device, "1"], ["rebalance"]]) {
-    const { code, stdout, stderr } = await runProgram(["swift-ring-builder", file, ...args]);
-    if (code !== 0) throw new Error(`swift-ring-builder ${args.join(" ")}: ${stdout}${stderr}`);
+  for (
+    const args of [["create", "4", "1", "0"], ["add", device, "1"], [
+      "rebalance",
+    ]]
+  ) {
+    const { code, stdout, stderr } = await runProgram([
+      "swift-ring-builder",
+      file,
+      ...args,
+    ]);
+    if (code !== 0) {
+      throw new Error(
+        `swift-ring-builder ${args.join(" ")}: ${stdout}${stderr}`,
+      );
+    }
   }
 }
 
@@ -89,15 +111,32 @@ const PROXY_LINES = [
   "use = egg:swift#catch_errors",
 ];
 
-async function start(folder: string, part: string, port: number, lines: readonly string[]): Promise<Program> {
-  const common = ["[DEFAULT]", "bind_ip = 127.0.0.1", `bind_port = ${port}`, "workers = 0", `swift_dir = ${folder}`];
+async function start(
+  folder: string,
+  part: string,
+  port: number,
+  lines: readonly string[],
+): Promise<Program> {
+  const common = [
+    "[DEFAULT]",
+    "bind_ip = 127.0.0.1",
+    `bind_port = ${port}`,
+    "workers = 0",
+    `swift_dir = ${folder}`,
+  ];
   const file = `${folder}/${part}.conf`;
-  writeFileSync(file, [...common, `user = ${userInfo().username}`, ...lines, ""].join("\n"));
+  writeFileSync(
+    file,
+    [...common, `user = ${userInfo().username}`, ...lines, ""].join("\n"),
+  );
   return await startProgram([`swift-${part}-server`, file]);
 }
 
-/** The first request that succeeds shows that all parts run. */
-async function makeBucket(port: number, programs: readonly Program[]): Promise<void> {
+/** Creates the bucket, retrying until all Swift services are ready. */
+async function makeBucket(
+  port: number,
+  programs: readonly Program[],
+): Promise<void> {
   const client = new AwsClient({
     accessKeyId: S3_KEY.keyId,
     secretAccessKey: S3_KEY.secret,
@@ -105,11 +144,20 @@ async function makeBucket(port: number, programs: readonly Program[]): Promise<v
     region: S3_REGION,
     retries: 0,
   });
-  for (const end = performance.now() + READY_TIMEOUT_MS; performance.now() < end;) {
-    const answer = await client.fetch(`http://127.0.0.1:${port}/${BUCKET}`, { method: "PUT" }).catch(() => undefined);
+  for (
+    const end = performance.now() + READY_TIMEOUT_MS;
+    performance.now() < end;
+  ) {
+    const answer = await client.fetch(`http://127.0.0.1:${port}/${BUCKET}`, {
+      method: "PUT",
+    }).catch(() => undefined);
     await answer?.body?.cancel();
     if (answer?.ok) return;
     await sleep(POLL_MS);
   }
-  throw new Error(`the S3 server is not ready in time:\n${programs.map(({ output }) => output).join("\n")}`);
+  throw new Error(
+    `Timed out waiting for the S3 server to start:\n${
+      programs.map(({ output }) => output).join("\n")
+    }`,
+  );
 }

@@ -1,38 +1,51 @@
-/** Tests that need an application this machine may not have. */
+/** Skips tests that need a program which is not installed. */
 import { appendFileSync } from "node:fs";
 import process from "node:process";
 import { runProgram } from "./process.ts";
 import { RUNTIME } from "./runtime.ts";
 
-/** What a skip needs of node:test's TestContext. */
+/** The part of node:test's TestContext that is needed to skip a test. */
 export interface SkippableTest {
   readonly name: string;
   skip(reason?: string): void;
 }
 
 /**
- * Counts this test as skipped, with the reason; the test has to return after it. With MARMOT_REQUIRE_ALL=1, which CI
- * sets, it throws instead: there everything must be tried.
+ * Marks a test as skipped. The caller must then return from the test. Throws instead if MARMOT_REQUIRE_ALL=1, which CI
+ * sets so that every test runs.
  */
 export function skipTest(context: SkippableTest, reason: string): void {
-  if (process.env.MARMOT_REQUIRE_ALL === "1") throw new Error(`Cannot skip with MARMOT_REQUIRE_ALL=1: ${reason}`);
-  // Deno reports a test that was skipped while it ran as passed, so the test script counts from this file.
+  if (process.env.MARMOT_REQUIRE_ALL === "1") {
+    throw new Error(`Cannot skip with MARMOT_REQUIRE_ALL=1: ${reason}`);
+  }
+  // Deno reports a test that calls skip() at run time as passed, so the test runner counts skips from this file.
   const record = process.env.MARMOT_TEST_SKIPS;
   if (record !== undefined) {
-    appendFileSync(record, `${JSON.stringify({ runtime: RUNTIME, test: context.name, reason })}\n`);
+    appendFileSync(
+      record,
+      `${JSON.stringify({ runtime: RUNTIME, test: context.name, reason })}\n`,
+    );
   }
   context.skip(reason);
 }
 
 /**
- * Whether `command` (such as `["sqlite3", "--version"]`) runs here and succeeds; if not, the test is skipped:
+ * Returns true if `command` succeeds. Otherwise, skips the test and returns false:
  * `if (!await haveProgram(context, ["sqlite3", "--version"])) return;`
  */
-export async function haveProgram(context: SkippableTest, command: readonly string[]): Promise<boolean> {
+export async function haveProgram(
+  context: SkippableTest,
+  command: readonly string[],
+): Promise<boolean> {
   const failure = await runProgram(command).then(
-    (result) => result.code === 0 ? undefined : `exit code ${result.code}: ${result.stderr.trim()}`,
+    (result) =>
+      result.code === 0
+        ? undefined
+        : `exit code ${result.code}: ${result.stderr.trim()}`,
     (error: unknown) => error instanceof Error ? error.message : String(error),
   );
-  if (failure !== undefined) skipTest(context, `${command.join(" ")} does not run here (${failure})`);
+  if (failure !== undefined) {
+    skipTest(context, `Cannot run ${command.join(" ")}: ${failure}`);
+  }
   return failure === undefined;
 }

@@ -1,4 +1,4 @@
-/** A network link of so many bytes a second each way: a TCP proxy in front of a program on this machine. */
+/** Simulates a slow network with a TCP proxy that limits the bandwidth to a local port in each direction. */
 import { connect, createServer, type Socket } from "node:net";
 
 const TICK_MS = 20;
@@ -6,14 +6,21 @@ const HELD_BYTES = 64 * 1024;
 
 export class SlowLink implements AsyncDisposable {
   readonly #sockets = new Set<Socket>();
-  readonly #server = createServer((opened) => this.#join(opened, connect(this.target, "127.0.0.1")));
+  readonly #server = createServer((opened) =>
+    this.#join(opened, connect(this.target, "127.0.0.1"))
+  );
   #dead = new Set<Socket>();
 
-  private constructor(private readonly target: number, private readonly bytesPerSecond: number) {}
+  private constructor(
+    private readonly target: number,
+    private readonly bytesPerSecond: number,
+  ) {}
 
   static async to(target: number, bytesPerSecond: number): Promise<SlowLink> {
     const link = new SlowLink(target, bytesPerSecond);
-    await new Promise<void>((resolve) => link.#server.listen(0, "127.0.0.1", resolve));
+    await new Promise<void>((resolve) =>
+      link.#server.listen(0, "127.0.0.1", resolve)
+    );
     return link;
   }
 
@@ -26,12 +33,12 @@ export class SlowLink implements AsyncDisposable {
     return `nats://127.0.0.1:${this.port}`;
   }
 
-  /** Ends the connections that are there. */
+  /** Closes all current connections. */
   cut(): void {
     for (const socket of this.#sockets) socket.destroy();
   }
 
-  /** Connections that are there take and give nothing any more, and don't end; new ones do as before. */
+  /** Stops forwarding on all current connections without closing them. New connections are not affected. */
   goDead(): void {
     this.#dead = new Set(this.#sockets);
   }
@@ -57,7 +64,7 @@ export class SlowLink implements AsyncDisposable {
         if (part.length > 0) to.write(part);
         if (held.length < HELD_BYTES) from.resume();
       }, TICK_MS);
-      from.on("error", () => {/* the end follows */});
+      from.on("error", () => {/* A "close" event follows. */});
       from.on("close", () => {
         clearInterval(timer);
         this.#sockets.delete(from);

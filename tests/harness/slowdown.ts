@@ -1,10 +1,10 @@
-/** What a promise about time is measured with on a machine that does other things too. */
+/** Corrects time measurements for the load that other processes put on the machine. */
 import process from "node:process";
 
-/** of processor time, to see how much of it others take away */
+/** The CPU time to spend on one measurement. */
 const SPIN_MS = 60;
 
-/** How many times longer everything takes at the moment because the machine does other things too; 1 on an idle one. */
+/** Returns the ratio of elapsed time to CPU time for a busy loop. The ratio is 1 on an idle machine. */
 export function slowdown(): number {
   const started = performance.now();
   const before = process.cpuUsage();
@@ -16,8 +16,10 @@ export function slowdown(): number {
   return Math.max(1, (performance.now() - started) / used);
 }
 
-/** @returns ms that `action` would take on an idle machine: the clock's, divided by how slow the machine is around it */
-export async function unhurried(action: () => Promise<unknown>): Promise<number> {
+/** Estimates how many milliseconds `action` would take on an idle machine, using the slowdown before and after it. */
+export async function unhurried(
+  action: () => Promise<unknown>,
+): Promise<number> {
   const before = slowdown();
   const started = performance.now();
   await action();

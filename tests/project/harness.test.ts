@@ -29,7 +29,7 @@ test("a test's nats-server takes more configuration, and says why it ends at sta
   await assert.rejects(connect({ servers: server.url }), /Authorization/i);
   const connection = await connect({ servers: server.url, user: "u", pass: "p" });
   await connection.close();
-  await assert.rejects(startNatsServer({ config: "no such thing" }), /nats-server ended at start/);
+  await assert.rejects(startNatsServer({ config: "no such thing" }), /nats-server exited during startup/);
 });
 
 test("a folder of a test is gone after it", async () => {
@@ -49,7 +49,7 @@ test("output of a program is awaited, and its end is told", async () => {
   assert.equal(match[1], "3");
   const exit = await program.kill();
   assert.equal(exit.signal, "SIGKILL");
-  await assert.rejects(program.waitFor("never"), /ended before it printed/);
+  await assert.rejects(program.waitFor("never"), /exited before printing/);
   await assert.rejects(startProgram(["/no/such/program"]));
 });
 

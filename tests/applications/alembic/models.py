@@ -1,4 +1,4 @@
-"""The shop's tables, in the version of the code that the test has deployed."""
+"""The shop's SQLAlchemy models. SHOP_VERSION selects the deployed version of the application."""
 
 import os
 

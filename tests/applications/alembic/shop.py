@@ -1,4 +1,4 @@
-"""Runs the Python code that it reads, with the models and a session at hand."""
+"""Runs Python code from stdin with the models and `session` in scope, then commits."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""The project with Django's own settings: transactions begin deferred, locks are waited for 5 s, the database gives ids."""
+"""Settings that keep Django's defaults: deferred transactions, a 5-second busy timeout and IDs assigned by SQLite."""
 
 from settings import *  # noqa: F403
 

@@ -1,4 +1,4 @@
-"""The usual manage.py of a Django project."""
+"""Django's standard command-line entry point."""
 
 import os
 import sys

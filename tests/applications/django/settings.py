@@ -1,4 +1,4 @@
-"""A project that runs once on each node, beside its own database. The variables SHOP_… are the test's."""
+"""Settings for a Django project that runs on each node with a local database. The test sets the SHOP_* variables."""
 
 import os
 
@@ -19,13 +19,13 @@ DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": os.environ["SHOP_DATABASE"],
-        # Marmot writes too: so wait for its locks, and take one's own at the start of a transaction.
+        # Marmot also writes to the database, so wait for locks and take the write lock when a transaction begins.
         "OPTIONS": {"timeout": 60, "transaction_mode": "IMMEDIATE"},
     }
 }
 
-# The state of the code: which migrations the models below stand for.
+# The deployed version of the application, which determines the migrations that the models correspond to.
 SHOP_VERSION = int(os.environ.get("SHOP_VERSION", "1"))
-# Ids that a node gives out begin here, so that two nodes never give out the same one.
+# Each node assigns IDs from its own range of SHOP_IDS values, so that IDs never collide.
 SHOP_FIRST_ID = int(os.environ.get("SHOP_FIRST_ID", "1000"))
 SHOP_IDS = 1_000_000

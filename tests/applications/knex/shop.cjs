@@ -1,27 +1,34 @@
 /**
- * Runs JavaScript from stdin, with `knex` at hand, on the database that the variable SHOP_DATABASE names, in the state
- * of the code that SHOP_VERSION says: which migrations there are. Prints what the code returns as JSON.
+ * Runs JavaScript from stdin with `knex` in scope, and prints its return value as JSON. SHOP_DATABASE is the database
+ * path, and SHOP_VERSION is the number of the last available migration.
  */
 const { readdirSync, readFileSync } = require("node:fs");
 const { join } = require("node:path");
 const process = require("node:process");
-const knexOf = require("knex");
+const createKnex = require("knex");
 
 const FOLDER = join(__dirname, "migrations");
 
-/** The migrations of this version; Knex asks such an object instead of reading a folder. */
+/** A custom Knex migration source that hides the migrations after SHOP_VERSION. */
 const migrationSource = {
   getMigrations: () => {
     const names = readdirSync(FOLDER).sort();
-    return Promise.resolve(names.filter((name) => Number(name.slice(0, 4)) <= Number(process.env.SHOP_VERSION)));
+    return Promise.resolve(
+      names.filter((name) =>
+        Number(name.slice(0, 4)) <= Number(process.env.SHOP_VERSION)
+      ),
+    );
   },
   getMigrationName: (name) => name,
   getMigration: (name) => Promise.resolve(require(join(FOLDER, name))),
 };
 
-const knex = knexOf({
+const knex = createKnex({
   client: "better-sqlite3",
-  connection: { filename: process.env.SHOP_DATABASE, options: { timeout: 60_000 } },
+  connection: {
+    filename: process.env.SHOP_DATABASE,
+    options: { timeout: 60_000 },
+  },
   useNullAsDefault: true,
   migrations: { migrationSource },
 });

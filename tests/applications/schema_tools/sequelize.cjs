@@ -1,9 +1,9 @@
-// Runs the JavaScript that it reads, with Sequelize's models at hand, and prints what that returns as JSON.
+// Runs JavaScript from stdin with `sequelize` and `Customer` in scope, and prints its return value as JSON.
 const { readFileSync } = require("node:fs");
 const Sqlite = require("better-sqlite3");
 const { DataTypes, Sequelize } = require("sequelize");
 
-/** What Sequelize asks of the package sqlite3, which has no program for this Node in its registry. */
+/** Adapts better-sqlite3 to the API that Sequelize expects from `sqlite3`, which has no prebuilt binary on npm. */
 class Database {
   constructor(path, _mode, opened) {
     this.db = new Sqlite(path, { timeout: 60_000 });
@@ -17,26 +17,30 @@ class Database {
     setImmediate(closed, null);
   }
   run(sql, params, done = () => {}) {
-    this.ask(sql, params, done);
+    this.execute(sql, params, done);
   }
   all(sql, params, done = params) {
-    this.ask(sql, params, done);
+    this.execute(sql, params, done);
   }
-  ask(sql, params, done) {
-    let [error, rows, told] = [null, [], {}];
+  execute(sql, params, done) {
+    let [error, rows, result] = [null, [], {}];
     try {
       const statement = this.db.prepare(sql);
-      const named = Object.entries(params ?? {}).map(([name, value]) => [name.replace(/^[$:@]/, ""), value]);
-      const bound = Array.isArray(params) || named.length === 0 ? [] : [Object.fromEntries(named)];
+      const named = Object.entries(params ?? {}).map((
+        [name, value],
+      ) => [name.replace(/^[$:@]/, ""), value]);
+      const bound = Array.isArray(params) || named.length === 0
+        ? []
+        : [Object.fromEntries(named)];
       if (statement.reader) rows = statement.all(...bound);
       else {
         const { changes, lastInsertRowid } = statement.run(...bound);
-        told = { changes, lastID: lastInsertRowid };
+        result = { changes, lastID: lastInsertRowid };
       }
     } catch (cause) {
       error = cause;
     }
-    setImmediate(() => done.call(told, error, rows));
+    setImmediate(() => done.call(result, error, rows));
   }
 }
 
@@ -46,11 +50,14 @@ const sequelize = new Sequelize({
   storage: process.env.SHOP_DATABASE,
   logging: false,
 });
-const isSecond = process.env.SHOP_VERSION === "2";
+const isVersion2 = process.env.SHOP_VERSION === "2";
 const Customer = sequelize.define("customer", {
   email: { type: DataTypes.STRING, primaryKey: true },
-  name: { type: isSecond ? DataTypes.TEXT : DataTypes.STRING, allowNull: isSecond },
-  ...(isSecond ? { plan: DataTypes.STRING } : {}),
+  name: {
+    type: isVersion2 ? DataTypes.TEXT : DataTypes.STRING,
+    allowNull: isVersion2,
+  },
+  ...(isVersion2 ? { plan: DataTypes.STRING } : {}),
 });
 
 const body = `return (async () => { ${readFileSync(0, "utf8")} })()`;

@@ -1,8 +1,8 @@
-"""An application of the torture test, as a process of its own. The first argument says what it does, the second how:
+"""Runs the workload of the torture test. Usage: application.py MODE OPTIONS_JSON
 
-write  random transactions until it is killed, each told to a journal before and after its COMMIT
-read   the laws that hold at every moment, checked in read transactions until it is killed
-tell   prints, as JSON, what each key of the workload holds
+write  Runs random transactions until killed, and records each in a journal before and after COMMIT.
+read   Checks the invariants in read transactions until killed.
+state  Prints the value of every workload key as JSON.
 """
 
 import hashlib
@@ -15,16 +15,16 @@ import sys
 import time
 
 BUSY_TIMEOUT_S = 60
-TOLD_CHARS = 60
+MAX_VALUE_CHARS = 60
 LARGE_BYTES = 150_000
 MANY_ROWS = 600
 REGISTERS = 20
 SEATS = 12
 PLACES = 8
 REPORT_EVERY = 20
-FULL = ("database or disk is full", "disk I/O error", "unable to open database file")
+DISK_FULL_ERRORS = ("database or disk is full", "disk I/O error", "unable to open database file")
 
-"""Table: columns of the key. What the other columns hold is the value."""
+# The key columns of each table. The remaining columns form the value.
 KEYS = {
     "list": ("id",),
     "task": ("id",),
@@ -37,12 +37,13 @@ KEYS = {
 }
 
 
-def told(values):
+def encode_value(values):
+    """Returns the representation of a row's value for comparisons. Long values are hashed."""
     text = repr(tuple(values))
-    return text if len(text) <= TOLD_CHARS else "sha256 " + hashlib.sha256(text.encode()).hexdigest()[:24]
+    return text if len(text) <= MAX_VALUE_CHARS else "sha256 " + hashlib.sha256(text.encode()).hexdigest()[:24]
 
 
-def key_of(table, *key):
+def format_key(table, *key):
     return "/".join([table, *map(str, key)])
 
 
@@ -56,17 +57,17 @@ def report(**fields):
 
 
 class Journal:
-    """Lines that outlive the process: what it is about to commit, and what was committed."""
+    """Records transactions in a file that survives a kill. journal.ts reads it and describes the format."""
 
     def __init__(self, path):
         self.file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
-    def tell(self, **line):
+    def append(self, **line):
         data = (json.dumps(line) + "\n").encode()
         while data:
             data = data[os.write(self.file, data) :]
 
-    def keep(self):
+    def sync(self):
         os.fsync(self.file)
 
 
@@ -74,7 +75,7 @@ class Writer:
     def __init__(self, options):
         self.options = options
         self.name = options["name"]
-        self.random = random.Random(f"{options['seed']} {self.name} {options['life']}")
+        self.random = random.Random(f"{options['seed']} {self.name} {options['generation']}")
         self.journal = Journal(options["journal"])
         self.db = connect(options["path"])
         self.count = 0
@@ -86,7 +87,7 @@ class Writer:
         while True:
             self.count += 1
             if self.random.random() < 0.02:
-                self.through_shell()
+                self.shell_transaction()
             else:
                 self.transaction()
             if self.random.random() < 0.8:
@@ -94,19 +95,19 @@ class Writer:
 
     @property
     def tx(self):
-        return f"{self.name}-{self.options['life']}-{self.count}"
+        return f"{self.name}-{self.options['generation']}-{self.count}"
 
     @property
     def number(self):
-        """Grows over all lives of this application."""
-        return self.options["life"] * 10_000_000 + self.count
+        """A sequence number that keeps increasing when the writer is restarted."""
+        return self.options["generation"] * 10_000_000 + self.count
 
     def transaction(self):
         self.writes = {}
         steps = [self.lists, self.tasks, self.counters, self.registers, self.pulses, self.shared_bank, self.seats]
-        if self.options["bank"]:
+        if self.options["transfers"]:
             steps.append(self.own_bank)
-        self.journal.tell(begin=self.tx)
+        self.journal.append(begin=self.tx)
         stage = "before"
         try:
             self.db.execute("BEGIN IMMEDIATE")
@@ -116,54 +117,54 @@ class Writer:
                     time.sleep(self.random.random() * 0.01)
             if self.random.random() < 0.05:
                 self.db.execute("ROLLBACK")
-                self.journal.tell(no=self.tx, sure=True)
+                self.journal.append(no=self.tx, sure=True)
                 return
-            self.journal.tell(tx=self.tx, do=self.writes)
+            self.journal.append(tx=self.tx, do=self.writes)
             stage = "commit"
             self.db.execute("COMMIT")
         except sqlite3.Error as error:
-            self.failed(error, sure=stage == "before")
+            self.record_failure(error, sure=stage == "before")
             return
-        self.committed()
+        self.record_commit()
 
-    def committed(self):
-        self.journal.tell(ok=self.tx)
-        self.journal.keep()
+    def record_commit(self):
+        self.journal.append(ok=self.tx)
+        self.journal.sync()
         self.commits += 1
         if self.commits % REPORT_EVERY == 0:
             report(commits=self.commits)
 
-    def failed(self, error, sure):
+    def record_failure(self, error, sure):
         if self.db.in_transaction:
             self.db.execute("ROLLBACK")
-        self.journal.tell(no=self.tx, sure=sure, error=str(error))
-        if any(text in str(error) for text in FULL):
+        self.journal.append(no=self.tx, sure=sure, error=str(error))
+        if any(text in str(error) for text in DISK_FULL_ERRORS):
             report(full=str(error))
             time.sleep(0.1)
         else:
             report(violation=f"a write failed: {error}")
 
-    def through_shell(self):
-        """The same by the sqlite3 shell, a process of its own."""
+    def shell_transaction(self):
+        """Runs a transaction through the sqlite3 shell, in a separate process."""
         row = f"{self.tx}-shell", self.name, self.number, "shell's"
-        self.writes = {key_of("list", row[0]): told(row[1:])}
+        self.writes = {format_key("list", row[0]): encode_value(row[1:])}
         register = self.random.randrange(REGISTERS)
-        self.writes[key_of("register", register)] = told([self.tx])
-        self.journal.tell(begin=self.tx)
-        self.journal.tell(tx=self.tx, do=self.writes)
+        self.writes[format_key("register", register)] = encode_value([self.tx])
+        self.journal.append(begin=self.tx)
+        self.journal.append(tx=self.tx, do=self.writes)
         sql = f"""BEGIN IMMEDIATE;
             INSERT INTO list VALUES ('{row[0]}', '{row[1]}', {row[2]}, 'shell''s');
             INSERT OR REPLACE INTO register VALUES ({register}, '{self.tx}');
             COMMIT; SELECT 'committed';"""
         command = ["sqlite3", "-bail", "-cmd", f".timeout {BUSY_TIMEOUT_S * 1000}", self.options["path"]]
-        done = subprocess.run(command, input=sql, capture_output=True, text=True)
-        if "committed" in done.stdout:
-            self.committed()
+        result = subprocess.run(command, input=sql, capture_output=True, text=True)
+        if "committed" in result.stdout:
+            self.record_commit()
         else:
-            self.failed(sqlite3.Error(done.stderr), sure=False)
+            self.record_failure(sqlite3.Error(result.stderr), sure=False)
 
-    def wrote(self, table, key, values):
-        self.writes[key_of(table, *key)] = None if values is None else told(values)
+    def record_write(self, table, key, values):
+        self.writes[format_key(table, *key)] = None if values is None else encode_value(values)
 
     def payload(self):
         kind = self.random.randrange(7)
@@ -177,46 +178,46 @@ class Writer:
         for i in range(rows):
             row = f"{self.tx}-{i}", self.name, self.number, self.payload()
             self.db.execute("INSERT INTO list VALUES (?, ?, ?, ?)", row)
-            self.wrote("list", row[:1], row[1:])
+            self.record_write("list", row[:1], row[1:])
 
     def tasks(self):
-        """Own rows that come, change and go."""
+        """Inserts, updates and deletes rows that only this node writes."""
         for i in range(self.random.choice([1, 3])):
             row = f"{self.tx}-{i}", "new"
             self.db.execute("INSERT INTO task VALUES (?, ?)", row)
-            self.wrote("task", row[:1], row[1:])
+            self.record_write("task", row[:1], row[1:])
         sql = "SELECT id FROM task WHERE id >= ? AND id < ? ORDER BY random() LIMIT 3"
-        for place, (key,) in enumerate(self.db.execute(sql, (f"{self.name}-", f"{self.name}.")).fetchall()):
-            if place == 0:
+        for index, (key,) in enumerate(self.db.execute(sql, (f"{self.name}-", f"{self.name}.")).fetchall()):
+            if index == 0:
                 self.db.execute("UPDATE task SET state = ? WHERE id = ?", (self.tx, key))
-                self.wrote("task", (key,), (self.tx,))
+                self.record_write("task", (key,), (self.tx,))
             else:
                 self.db.execute("DELETE FROM task WHERE id = ?", (key,))
-                self.wrote("task", (key,), None)
+                self.record_write("task", (key,), None)
 
     def counters(self):
         sql = "UPDATE counter SET n = ?, increments = increments + 1 WHERE node = ? RETURNING n, increments"
-        self.wrote("counter", (self.name,), self.db.execute(sql, (self.number, self.name)).fetchall()[0])
+        self.record_write("counter", (self.name,), self.db.execute(sql, (self.number, self.name)).fetchall()[0])
 
     def registers(self):
-        """Keys that all nodes write."""
+        """Writes and deletes keys that all nodes share."""
         for _ in range(self.random.choice([1, 3])):
             register = self.random.randrange(REGISTERS)
             if self.random.random() < 0.15:
                 self.db.execute("DELETE FROM register WHERE k = ?", (register,))
-                self.wrote("register", (register,), None)
+                self.record_write("register", (register,), None)
             else:
                 self.db.execute("INSERT OR REPLACE INTO register VALUES (?, ?)", (register, self.tx))
-                self.wrote("register", (register,), (self.tx,))
+                self.record_write("register", (register,), (self.tx,))
 
     def pulses(self):
-        """Rows that have to be seen equal everywhere."""
+        """Sets all of this node's pulse rows to one value. Readers must never see them differ."""
         sql = "UPDATE pulse SET n = ? WHERE node = ? RETURNING place"
         for (place,) in self.db.execute(sql, (self.number, self.name)).fetchall():
-            self.wrote("pulse", (self.name, place), (self.number,))
+            self.record_write("pulse", (self.name, place), (self.number,))
 
     def own_bank(self):
-        """A transfer between two accounts that only this node writes."""
+        """Transfers an amount between two accounts that only this node writes."""
         sql = "SELECT account, balance FROM own_bank WHERE node = ?"
         balances = dict(self.db.execute(sql, (self.name,)).fetchall())
         source, target = self.random.sample(sorted(balances), 2)
@@ -224,35 +225,35 @@ class Writer:
         sql = "UPDATE own_bank SET balance = balance + ? WHERE node = ? AND account = ?"
         for account, change in ((source, -amount), (target, amount)):
             self.db.execute(sql, (change, self.name, account))
-            self.wrote("own_bank", (self.name, account), (balances[account] + change,))
+            self.record_write("own_bank", (self.name, account), (balances[account] + change,))
 
     def shared_bank(self):
-        """All accounts anew, by any node: whichever transaction is the last, the sum holds."""
+        """Rewrites all shared accounts, so that the total is correct whichever node's transaction wins."""
         accounts = [account for (account,) in self.db.execute("SELECT account FROM shared_bank ORDER BY 1").fetchall()]
         balances = [self.random.randint(-500, 500) for _ in accounts]
         balances[0] += self.options["sharedSum"] - sum(balances)
         for account, balance in zip(accounts, balances):
             self.db.execute("UPDATE shared_bank SET balance = ? WHERE account = ?", (balance, account))
-            self.wrote("shared_bank", (account,), (balance,))
+            self.record_write("shared_bank", (account,), (balance,))
 
     def seats(self):
-        """Rows that displace each other by a UNIQUE value."""
+        """Writes rows that displace each other through a UNIQUE column."""
         seat, place = self.random.randrange(SEATS), self.random.choice([None, *range(PLACES)])
         kind = self.random.randrange(4)
         if kind == 0:
             self.db.execute("DELETE FROM seat WHERE id = ?", (seat,))
-            self.wrote("seat", (seat,), None)
+            self.record_write("seat", (seat,), None)
         elif kind == 1:
             sql = "UPDATE OR REPLACE seat SET place = ?, holder = ? WHERE id = ?"
             if self.db.execute(sql, (place, self.tx, seat)).rowcount > 0:
-                self.wrote("seat", (seat,), (place, self.tx))
+                self.record_write("seat", (seat,), (place, self.tx))
         else:
             self.db.execute("INSERT OR REPLACE INTO seat VALUES (?, ?, ?)", (seat, place, self.tx))
-            self.wrote("seat", (seat,), (place, self.tx))
+            self.record_write("seat", (seat,), (place, self.tx))
 
 
 class Reader:
-    """Each law holds in every read transaction, on every node, whatever happens."""
+    """Checks the invariants that must hold in every read transaction on every node, even during faults."""
 
     def __init__(self, options):
         self.options = options
@@ -266,7 +267,7 @@ class Reader:
             try:
                 self.check(db)
             except sqlite3.Error as error:
-                if not any(text in str(error) for text in FULL):
+                if not any(text in str(error) for text in DISK_FULL_ERRORS):
                     raise
                 report(full=str(error))
             self.reads += 1
@@ -288,38 +289,38 @@ class Reader:
             if db.in_transaction:
                 db.execute("ROLLBACK")
         for node, balance in own:
-            self.same(f"own bank of {node}", balance, self.options["ownSum"])
-        self.same("shared bank", shared[0][0], self.options["sharedSum"])
+            self.expect_equal(f"own bank of {node}", balance, self.options["ownSum"])
+        self.expect_equal("shared bank", shared[0][0], self.options["sharedSum"])
         for node, low, high, count in pulses:
-            self.same(f"pulses of {node}", (low, count), (high, self.options["pulses"]))
-        for what, node, n in [("pulse", row[0], row[1]) for row in pulses] + [("counter", *row) for row in counters]:
-            before = self.seen.get((what, node), n)
+            self.expect_equal(f"pulses of {node}", (low, count), (high, self.options["pulses"]))
+        for label, node, n in [("pulse", row[0], row[1]) for row in pulses] + [("counter", *row) for row in counters]:
+            before = self.seen.get((label, node), n)
             if n < before:
-                report(violation=f"the {what} of {node} went from {before} to {n}")
-            self.seen[what, node] = n
+                report(violation=f"the {label} of {node} decreased from {before} to {n}")
+            self.seen[label, node] = n
 
-    def same(self, what, found, wanted):
-        if found != wanted:
-            report(violation=f"{what}: {found} instead of {wanted}")
+    def expect_equal(self, label, found, expected):
+        if found != expected:
+            report(violation=f"{label}: {found} instead of {expected}")
 
 
-def tell(path):
+def print_state(path):
     db = connect(path)
     state = {}
     db.execute("BEGIN")
     for table, key in KEYS.items():
         cursor = db.execute(f"SELECT * FROM {table}")
         names = [column[0] for column in cursor.description]
-        places = [names.index(name) for name in key]
+        key_indexes = [names.index(name) for name in key]
         for row in cursor:
-            values = [value for place, value in enumerate(row) if place not in places]
-            state[key_of(table, *(row[place] for place in places))] = told(values)
+            values = [value for index, value in enumerate(row) if index not in key_indexes]
+            state[format_key(table, *(row[index] for index in key_indexes))] = encode_value(values)
     problems = [text for (text,) in db.execute("PRAGMA integrity_check").fetchall() if text != "ok"]
     print(json.dumps({"state": state, "problems": problems}))
 
 
 def main():
-    # A group of its own, so that a shell which it runs dies with it.
+    # Start a new process group, so that signals also reach any sqlite3 shell that this process starts.
     os.setsid()
     mode, options = sys.argv[1], json.loads(sys.argv[2])
     if mode == "write":
@@ -327,7 +328,7 @@ def main():
     elif mode == "read":
         Reader(options).run()
     else:
-        tell(options["path"])
+        print_state(options["path"])
 
 
 main()

@@ -1,4 +1,4 @@
-/** The brokers that the first three nodes run themselves, as a cluster that made itself. */
+/** Injects faults into the embedded brokers that the first three nodes run in an automatically formed cluster. */
 import { readFile } from "node:fs/promises";
 import process from "node:process";
 import { BROKERS, type HurtBrokers } from "./brokers.ts";
@@ -14,7 +14,7 @@ export class OwnBrokers implements HurtBrokers {
     signal(await this.#pidOf(place), "SIGKILL");
   }
 
-  /** Marmot starts it again. */
+  /** Does nothing, because Marmot restarts its own broker. */
   restart(): Promise<void> {
     return Promise.resolve();
   }
@@ -31,16 +31,25 @@ export class OwnBrokers implements HurtBrokers {
   }
 
   logs(): Promise<string[]> {
-    const files = this.nodes.slice(0, BROKERS).map(({ brokerFolder }) => `${brokerFolder}/nats-server.log`);
-    return Promise.all(files.map((file) => readFile(file, "utf8").catch((error) => String(error))));
+    const files = this.nodes.slice(0, BROKERS).map(({ brokerFolder }) =>
+      `${brokerFolder}/nats-server.log`
+    );
+    return Promise.all(
+      files.map((file) =>
+        readFile(file, "utf8").catch((error) => String(error))
+      ),
+    );
   }
 
-  /** They end with their nodes. */
+  /** Does nothing, because each broker exits with its node. */
   async [Symbol.asyncDispose](): Promise<void> {}
 
-  /** @returns undefined while it does not run */
+  /** Returns the broker's process ID, or undefined if it has no PID file. */
   async #pidOf(place: number): Promise<number | undefined> {
-    const text = await readFile(`${this.nodes[place]!.brokerFolder}/nats-server.pid`, "utf8").catch(() => "");
+    const text = await readFile(
+      `${this.nodes[place]!.brokerFolder}/nats-server.pid`,
+      "utf8",
+    ).catch(() => "");
     return Number(text) || undefined;
   }
 }
@@ -50,7 +59,9 @@ function signal(pid: number | undefined, signal: NodeJS.Signals): void {
   try {
     process.kill(pid, signal);
   } catch (error) {
-    // it has ended since
-    if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
+    // ESRCH means that the process has already exited.
+    if (
+      !(error instanceof Error && "code" in error && error.code === "ESRCH")
+    ) throw error;
   }
 }

@@ -1,11 +1,11 @@
-/** What is done to nodes, brokers and the network between them. */
+/** Defines the faults that the torture test injects into nodes, brokers and network links. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
 import { BROKERS, type HurtBrokers } from "./brokers.ts";
 import type { Link, Way } from "./link.ts";
 import type { Restore, TortureNode } from "./node.ts";
 
-/** What may be hurt, and a wait that ends early when all has to come back. */
+/** The components that faults can target. `pause` returns early when the fault phase ends. */
 export interface Victims {
   readonly nodes: readonly TortureNode[];
   readonly brokers: HurtBrokers;
@@ -13,10 +13,11 @@ export interface Victims {
 }
 
 export interface Fault {
+  /** The name under which the fault is counted. It is a key in docs/proof/torture.json. */
   readonly kind: string;
-  /** what no other fault may hurt at the same time */
+  /** The resources that the fault needs exclusively. */
   readonly needs: readonly string[];
-  /** Does it, waits, and makes it good again. */
+  /** Injects the fault, waits, and reverts it. */
   run(): Promise<void>;
 }
 
@@ -40,21 +41,34 @@ function drawNode({ nodes }: Victims, random: Random): TortureNode {
   return random.pick(nodes);
 }
 
-/** Links that fail together: a node from all brokers, a broker from the others, or from everything. */
+/**
+ * Picks links that fail together: a node's links to one or all brokers, a broker's routes, or all of a broker's links.
+ */
 function drawLinks({ nodes, brokers }: Victims, random: Random): Link[] {
   const broker = random.below(BROKERS);
-  const routes = brokers.routes.filter(({ name }) => name.includes(`n${broker + 1}`));
+  const routes = brokers.routes.filter(({ name }) =>
+    name.includes(`n${broker + 1}`)
+  );
   const clients = nodes.map(({ setup }) => setup.links[broker]!);
   const node = random.pick(nodes);
-  return random.pick([[...node.setup.links], [...node.setup.links], [node.setup.links[broker]!], routes, [
-    ...routes,
-    ...clients,
-  ]]);
+  return random.pick([
+    [...node.setup.links],
+    [...node.setup.links],
+    [node.setup.links[broker]!],
+    routes,
+    [
+      ...routes,
+      ...clients,
+    ],
+  ]);
 }
 
 function killMarmot(victims: Victims, random: Random): Fault {
   const node = drawNode(victims, random);
-  const [ms, how] = [random.below(SHORT_MS), random.pick(["kill", "kill", "kill", "stop"] as const)];
+  const [ms, how] = [
+    random.below(SHORT_MS),
+    random.pick(["kill", "kill", "kill", "stop"] as const),
+  ];
   return {
     kind: how === "kill" ? "Marmot killed" : "Marmot stopped",
     needs: [`marmot ${node.name}`],
@@ -93,7 +107,7 @@ function killApplications(victims: Victims, random: Random): Fault {
   };
 }
 
-/** In mid-transaction, too: then nobody else can write until it goes on. */
+/** The freeze may happen inside a transaction, which blocks all other writers until it ends. */
 function freezeApplications(victims: Victims, random: Random): Fault {
   const [node, ms] = [drawNode(victims, random), between(random, 200, LONG_MS)];
   return {
@@ -108,19 +122,31 @@ function freezeApplications(victims: Victims, random: Random): Fault {
 }
 
 function restore(victims: Victims, random: Random): Fault {
-  const [node, choice, ms] = [drawNode(victims, random), random.below(100), random.below(SHORT_MS)];
+  const [node, choice, ms] = [
+    drawNode(victims, random),
+    random.below(100),
+    random.below(SHORT_MS),
+  ];
   const how = random.pick<Restore>(["down", "file", "backup"]);
-  const everything = [`marmot ${node.name}`, `applications ${node.name}`, `database ${node.name}`];
+  const everything = [
+    `marmot ${node.name}`,
+    `applications ${node.name}`,
+    `database ${node.name}`,
+  ];
   if (!node.hasCopy) return copy(victims, random);
   return {
-    kind: how === "down" ? "older copy put back" : `older copy put back under Marmot (${how})`,
+    kind: how === "down"
+      ? "older copy put back"
+      : `older copy put back under Marmot (${how})`,
     needs: everything,
     async run() {
-      if (how === "down") await node.endMarmot(choice % 2 === 0 ? "kill" : "stop");
+      if (how === "down") {
+        await node.endMarmot(choice % 2 === 0 ? "kill" : "stop");
+      }
       await node.killApplications();
       await node.restore(how, choice);
       await victims.pause(ms);
-      // Marmot and the applications begin in either order.
+      // Start Marmot and the applications in either order.
       if (how === "down" && choice % 3 === 0) await node.startMarmot();
       await node.startApplications();
       if (how === "down" && choice % 3 !== 0) await node.startMarmot();
@@ -128,12 +154,17 @@ function restore(victims: Victims, random: Random): Fault {
   };
 }
 
-/** One at a time: somebody must have the database. */
+/** Replaces a node with a fresh clone. Only one replacement runs at a time, so that a source for the clone remains. */
 function replace(victims: Victims, random: Random): Fault {
   const [node, ms] = [drawNode(victims, random), random.below(SHORT_MS)];
   return {
     kind: "thrown away and replaced",
-    needs: ["replacement", `marmot ${node.name}`, `applications ${node.name}`, `database ${node.name}`],
+    needs: [
+      "replacement",
+      `marmot ${node.name}`,
+      `applications ${node.name}`,
+      `database ${node.name}`,
+    ],
     async run() {
       await node.share();
       await victims.pause(ms);
@@ -145,10 +176,14 @@ function replace(victims: Victims, random: Random): Fault {
 
 function copy(victims: Victims, random: Random): Fault {
   const node = drawNode(victims, random);
-  return { kind: "copy taken", needs: [`database ${node.name}`], run: () => node.copy() };
+  return {
+    kind: "copy taken",
+    needs: [`database ${node.name}`],
+    run: () => node.copy(),
+  };
 }
 
-/** One of them, or two: then there is no quorum. */
+/** Creates a fault that takes down one broker, or two, which loses the quorum. */
 function brokersAway(
   how: "killed" | "frozen",
   count: 1 | 2,
@@ -158,7 +193,10 @@ function brokersAway(
   return (victims, random) => {
     const { brokers } = victims;
     const first = random.below(BROKERS);
-    const places = Array.from({ length: count }, (_, i) => (first + i) % BROKERS);
+    const places = Array.from(
+      { length: count },
+      (_, i) => (first + i) % BROKERS,
+    );
     const ms = between(random, 500, LONG_MS);
     return {
       kind: `${count === 1 ? "broker" : "two brokers"} ${how}`,
@@ -190,14 +228,20 @@ const freezeBrokers = (count: 1 | 2): Draw =>
 
 function partition(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const [ms, stalls, cuts] = [between(random, 500, LONG_MS), random.below(2) === 0, random.below(2) === 0];
+  const [ms, stalls, cuts] = [
+    between(random, 500, LONG_MS),
+    random.below(2) === 0,
+    random.below(2) === 0,
+  ];
   return {
     kind: "partition",
     needs: linkNeeds(links),
     async run() {
       for (const link of links) {
         if (!stalls) link.refuse();
-        else for (const way of ["there", "back"] as const) link.stall(way);
+        else {for (const way of ["forward", "backward"] as const) {
+            link.stall(way);
+          }}
       }
       await victims.pause(ms);
       heal(links, cuts);
@@ -207,7 +251,10 @@ function partition(victims: Victims, random: Random): Fault {
 
 function oneWay(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const [ms, way] = [between(random, 500, LONG_MS), random.pick<Way>(["there", "back"])];
+  const [ms, way] = [
+    between(random, 500, LONG_MS),
+    random.pick<Way>(["forward", "backward"]),
+  ];
   const cuts = random.below(2) === 0;
   return {
     kind: "one-way partition",
@@ -222,7 +269,10 @@ function oneWay(victims: Victims, random: Random): Fault {
 
 function delay(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const [ms, most] = [between(random, 1_000, LONG_MS), between(random, 20, 400)];
+  const [ms, most] = [
+    between(random, 1_000, LONG_MS),
+    between(random, 20, 400),
+  ];
   return {
     kind: "delay",
     needs: linkNeeds(links),
@@ -234,19 +284,24 @@ function delay(victims: Victims, random: Random): Fault {
   };
 }
 
-/** What TCP makes of lost packets: bytes that come late, and connections that end. */
+/** Simulates packet loss as TCP exposes it: delayed data and dropped connections. */
 function loss(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const steps = Array.from({ length: LOSS_STEPS }, () => ({ ms: random.below(600), what: random.below(4) }));
+  const steps = Array.from(
+    { length: LOSS_STEPS },
+    () => ({ ms: random.below(600), what: random.below(4) }),
+  );
   return {
     kind: "loss",
     needs: linkNeeds(links),
     async run() {
       for (const { ms, what } of steps) {
         if (what === 0) { for (const link of links) link.cut(); }
-        else if (what === 1) { for (const link of links) link.stall("there"); }
-        else if (what === 2) { for (const link of links) link.stall("back"); }
-        else heal(links, false);
+        else if (what === 1) {
+          for (const link of links) link.stall("forward");
+        } else if (what === 2) {
+          for (const link of links) link.stall("backward");
+        } else heal(links, false);
         await victims.pause(ms);
       }
       heal(links, false);
@@ -256,15 +311,15 @@ function loss(victims: Victims, random: Random): Fault {
 
 function heal(links: readonly Link[], cuts: boolean): void {
   for (const link of links) {
-    // What waited is lost with its connection, or arrives late.
+    // Buffered data is either lost with its connection or delivered late.
     if (cuts) link.cut();
     link.heal();
   }
 }
 
 /**
- * A machine is thrown away, once the cluster has all that it wrote, and a new one takes its place. For brokers of nodes, while all
- * else is well.
+ * Destroys a node once it has published all of its changes, and joins a new node to replace it. Use this fault only
+ * with embedded brokers and while no other fault is active.
  */
 export function replaceMember(victims: Victims, random: Random): Fault {
   const node = drawNode(victims, random);
@@ -273,15 +328,21 @@ export function replaceMember(victims: Victims, random: Random): Fault {
     needs: [`node ${node.name}`],
     async run() {
       const others = victims.nodes.filter((other) => other !== node);
-      // one without a broker knows nothing of them
-      const isWhole = async () => (await Promise.all(others.map((other) => other.hasBrokers(BROKERS)))).includes(true);
+      // Query all other nodes, because a node without a broker does not report the brokers.
+      const isWhole = async () =>
+        (await Promise.all(others.map((other) => other.hasBrokers(BROKERS))))
+          .includes(true);
       await node.killApplications();
-      // as long as a broker has no successor, no other may be lost
+      // Do not remove another broker until the previous one has been replaced.
       const started = performance.now();
       while (!await node.caughtUp() || !await isWhole()) {
         if (performance.now() - started > WHOLE_MS) {
           const nodes = await Promise.all(others.map((other) => other.nodes()));
-          throw new Error(`nothing disturbs the cluster, and it is not whole:\n${nodes.join("\n")}`);
+          throw new Error(
+            `The broker cluster did not recover although no fault is active:\n${
+              nodes.join("\n")
+            }`,
+          );
         }
         await sleep(LOOK_MS);
       }
@@ -295,7 +356,13 @@ export function replaceMember(victims: Victims, random: Random): Fault {
 function fullDisk(victims: Victims, random: Random): Fault {
   const ms = between(random, 500, LONG_MS);
   const node = victims.nodes.find(({ setup }) => setup.disk !== undefined);
-  if (node === undefined) return { kind: "disk full: skipped", needs: [], run: () => Promise.resolve() };
+  if (node === undefined) {
+    return {
+      kind: "disk full: skipped",
+      needs: [],
+      run: () => Promise.resolve(),
+    };
+  }
   const { disk } = node.setup;
   return {
     kind: "disk full",
@@ -309,19 +376,44 @@ function fullDisk(victims: Victims, random: Random): Fault {
   };
 }
 
-/** More often named, more often drawn. Those for which there must be links, to NATS servers beside the nodes */
-const LINKED_DRAWS: readonly Draw[] = [replace, partition, partition, oneWay, oneWay, delay, loss];
+/** The faults that require external brokers. In these lists, repeating a fault increases its probability. */
+const LINKED_DRAWS: readonly Draw[] = [
+  replace,
+  partition,
+  partition,
+  oneWay,
+  oneWay,
+  delay,
+  loss,
+];
 const DRAWS: readonly Draw[] = [
   ...[killMarmot, killMarmot, killMarmot, freezeMarmot, freezeMarmot],
-  ...[killApplications, killApplications, killApplications, freezeApplications, freezeApplications],
+  ...[
+    killApplications,
+    killApplications,
+    killApplications,
+    freezeApplications,
+    freezeApplications,
+  ],
   ...[copy, copy, restore, restore],
-  ...[killBrokers(1), killBrokers(1), killBrokers(2), freezeBrokers(1), freezeBrokers(2)],
+  ...[
+    killBrokers(1),
+    killBrokers(1),
+    killBrokers(2),
+    freezeBrokers(1),
+    freezeBrokers(2),
+  ],
   ...LINKED_DRAWS,
   fullDisk,
 ];
-/** Brokers of nodes find each other by addresses of their own: no link can be put between them */
-const OWN_DRAWS: readonly Draw[] = DRAWS.filter((draw) => !LINKED_DRAWS.includes(draw));
+/** Embedded brokers discover each other's addresses, so their connections cannot be routed through links. */
+const OWN_DRAWS: readonly Draw[] = DRAWS.filter((draw) =>
+  !LINKED_DRAWS.includes(draw)
+);
 
 export function drawFault(victims: Victims, random: Random): Fault {
-  return random.pick(victims.brokers.routes.length > 0 ? DRAWS : OWN_DRAWS)(victims, random);
+  return random.pick(victims.brokers.routes.length > 0 ? DRAWS : OWN_DRAWS)(
+    victims,
+    random,
+  );
 }

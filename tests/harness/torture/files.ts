@@ -1,4 +1,4 @@
-/** What is done to the files of a node beside SQLite. */
+/** File system helpers for the torture test. */
 import { existsSync } from "node:fs";
 import { rm, stat } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -6,11 +6,12 @@ import { setTimeout as sleep } from "node:timers/promises";
 const LOOK_MS = 200;
 const REMOVE_ATTEMPTS = 50;
 
+/** Returns the size of a file in bytes, or 0 if it does not exist. */
 export async function sizeOf(path: string): Promise<number> {
   return await stat(path).then(({ size }) => size, () => 0);
 }
 
-/** The broker of a node that was killed writes on for a moment. */
+/** Deletes a path recursively. Retries because the broker of a killed node may briefly continue to write. */
 export async function removeAll(path: string): Promise<void> {
   for (let left = REMOVE_ATTEMPTS; existsSync(path); left--) {
     await rm(path, { recursive: true, force: true }).catch((error) => {

@@ -1,23 +1,26 @@
-/** What the applications of a node say they wrote, and which of it may be gone. */
+/**
+ * Reads the journals in which a node's writer records its transactions, and determines which writes must survive. Each
+ * start of the writer is a new generation with its own journal.
+ */
 import { readFile } from "node:fs/promises";
 
-/** What a key may hold, as far as this node's writes go: null is "no row". */
+/** The values that a key may have according to one node's writes. Null means that the row was deleted. */
 export interface LastWrites {
   readonly values: readonly (string | null)[];
-  /** one of the values is that of a write which must have reached all nodes */
+  /** True if one of these writes must have reached all nodes, which rules out the initial value. */
   readonly sure: boolean;
 }
 
-/** A moment of the journals: a file, and how much of it was there. */
+/** A position in a node's journals: a generation and a byte offset in its file. */
 export interface Mark {
   readonly life: number;
   readonly bytes: number;
 }
 
-/** What was committed between a copy of the database and the moment it was put back. */
+/** The transactions between a copy of the database and the restore of that copy. The restore may have lost them. */
 export interface Lapse {
   readonly copied: Mark;
-  /** the first life of the application on the older copy */
+  /** The first generation that ran on the restored copy. */
   readonly life: number;
 }
 
@@ -25,37 +28,58 @@ export interface JournalCounts {
   commits: number;
   rows: number;
   rolledBack: number;
-  /** the application died between its BEGIN and its COMMIT */
+  /** Transactions whose writer was killed between BEGIN and COMMIT. */
   interrupted: number;
-  /** COMMIT was called, and its end is not known */
+  /** Transactions that called COMMIT with an unknown outcome. */
   unanswered: number;
-  /** committed, and perhaps lost when the node's database went back to an older copy */
+  /** Transactions that fall into a loss window. */
   lapsed: number;
 }
 
+/**
+ * A line written by application.py. `begin` starts a transaction, `do` lists its writes just before COMMIT, `ok`
+ * confirms the commit, and `no` reports a failure, with `sure` set if the transaction was certainly rolled back.
+ */
 type Line =
   | { readonly begin: string }
-  | { readonly tx: string; readonly do: Readonly<Record<string, string | null>> }
+  | {
+    readonly tx: string;
+    readonly do: Readonly<Record<string, string | null>>;
+  }
   | { readonly ok: string }
   | { readonly no: string; readonly sure: boolean };
 
 interface Transaction {
   readonly writes: Readonly<Record<string, string | null>>;
   state: "unanswered" | "committed" | "rolled back";
-  /** of its answer */
+  /** The journal offset after the commit confirmation, or Infinity if there is none. */
   bytes: number;
 }
 
-/** All journals of one node. */
+/** The combined journals of one node. */
 export class Journal {
-  readonly counts: JournalCounts = { commits: 0, rows: 0, rolledBack: 0, interrupted: 0, unanswered: 0, lapsed: 0 };
+  readonly counts: JournalCounts = {
+    commits: 0,
+    rows: 0,
+    rolledBack: 0,
+    interrupted: 0,
+    unanswered: 0,
+    lapsed: 0,
+  };
   readonly last = new Map<string, LastWrites>();
 
-  /** @param files journals of the application's lives, the first is life 1 */
-  static async read(files: readonly string[], lapses: readonly Lapse[]): Promise<Journal> {
+  /** Reads the journal files, which must be in generation order starting with generation 1. */
+  static async read(
+    files: readonly string[],
+    lapses: readonly Lapse[],
+  ): Promise<Journal> {
     const journal = new Journal();
     for (const [place, file] of files.entries()) {
-      journal.#life(place + 1, await readFile(file, "utf8").catch(() => ""), lapses);
+      journal.#life(
+        place + 1,
+        await readFile(file, "utf8").catch(() => ""),
+        lapses,
+      );
     }
     return journal;
   }
@@ -64,13 +88,16 @@ export class Journal {
     for (const { writes, state, bytes } of this.#transactions(text)) {
       if (state === "rolled back") continue;
       const lapsed = lapses.some(({ copied, life: until }) =>
-        life < until && (life > copied.life || (life === copied.life && bytes > copied.bytes))
+        life < until &&
+        (life > copied.life || (life === copied.life && bytes > copied.bytes))
       );
       if (state === "unanswered") this.counts.unanswered++;
       else this.counts.commits++;
       if (lapsed) this.counts.lapsed++;
       this.counts.rows += Object.keys(writes).length;
-      for (const [key, value] of Object.entries(writes)) this.#write(key, value, state === "committed" && !lapsed);
+      for (const [key, value] of Object.entries(writes)) {
+        this.#write(key, value, state === "committed" && !lapsed);
+      }
     }
   }
 
@@ -78,7 +105,10 @@ export class Journal {
     if (sure) this.last.set(key, { values: [value], sure });
     else {
       const before = this.last.get(key) ?? { values: [], sure: false };
-      this.last.set(key, { values: [...before.values, value], sure: before.sure });
+      this.last.set(key, {
+        values: [...before.values, value],
+        sure: before.sure,
+      });
     }
   }
 
@@ -86,13 +116,18 @@ export class Journal {
     const all = new Map<string, Transaction>();
     let bytes = 0;
     let open: string | undefined;
-    // What has no end of line was being written when the application was killed: its COMMIT was not called.
+    // Ignore an unterminated last line. The writer was killed while writing it, so the commit is unconfirmed.
     for (const line of text.split("\n").slice(0, -1)) {
       bytes += line.length + 1;
       const told: Line = JSON.parse(line);
       if ("begin" in told) open = told.begin;
-      else if ("tx" in told) all.set(told.tx, { writes: told.do, state: "unanswered", bytes: Infinity });
-      else if ("ok" in told) {
+      else if ("tx" in told) {
+        all.set(told.tx, {
+          writes: told.do,
+          state: "unanswered",
+          bytes: Infinity,
+        });
+      } else if ("ok" in told) {
         open = undefined;
         Object.assign(all.get(told.ok)!, { state: "committed", bytes });
       } else {

@@ -1,4 +1,4 @@
-/** Hurts what it is given for a while, several things at once, and lets all come back. */
+/** Schedules random, overlapping faults for the torture test. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
 import type { HurtBrokers } from "./brokers.ts";
@@ -7,7 +7,7 @@ import type { TortureNode } from "./node.ts";
 
 const AT_ONCE = 4;
 const NEXT_MS = 1_300;
-/** faults, and then none for a while, in which a node that was put back can catch up */
+/** Each round of faults is followed by a quiet period in which restored nodes can catch up. */
 const ROUND_FAULTS = 12;
 const CALM_MS = 5_000;
 
@@ -19,7 +19,7 @@ export interface NemesisOptions {
 }
 
 export class Nemesis {
-  /** how often each kind was done */
+  /** The number of injected faults of each kind. */
   readonly counts: Record<string, number> = {};
   readonly #active = new Map<Promise<void>, Fault>();
   #failure: unknown;
@@ -27,21 +27,27 @@ export class Nemesis {
 
   constructor(private readonly options: NemesisOptions) {}
 
-  /** Until the signal. Resolves when every fault is over; rejects when one could not be done. */
+  /** Injects faults until `signal` aborts, then waits until all are reverted. Rejects if a fault fails to run. */
   async run(signal: AbortSignal): Promise<void> {
     const end = () => this.#ended.abort();
     signal.addEventListener("abort", end, { once: true });
     const { nodes, brokers, random } = this.options;
     const pause = (ms: number) => this.#pause(ms);
     while (!this.#ended.signal.aborted) {
-      for (let drawn = 0; drawn < ROUND_FAULTS && !this.#ended.signal.aborted; drawn++) {
+      for (
+        let drawn = 0;
+        drawn < ROUND_FAULTS && !this.#ended.signal.aborted;
+        drawn++
+      ) {
         const fault = drawFault({ nodes, brokers, pause }, random);
         const ms = random.below(NEXT_MS);
         if (this.#isFree(fault)) this.#begin(fault);
         await this.#pause(ms);
       }
       await this.#over();
-      if (brokers.routes.length === 0) this.#begin(replaceMember({ nodes, brokers, pause }, random));
+      if (brokers.routes.length === 0) {
+        this.#begin(replaceMember({ nodes, brokers, pause }, random));
+      }
       await this.#over();
       await this.#pause(CALM_MS);
     }
@@ -52,7 +58,8 @@ export class Nemesis {
 
   #isFree({ needs }: Fault): boolean {
     const taken = [...this.#active.values()].flatMap((fault) => fault.needs);
-    return this.#active.size < AT_ONCE && !needs.some((need) => taken.includes(need));
+    return this.#active.size < AT_ONCE &&
+      !needs.some((need) => taken.includes(need));
   }
 
   #begin(fault: Fault): void {
@@ -60,11 +67,14 @@ export class Nemesis {
     this.counts[kind] = (this.counts[kind] ?? 0) + 1;
     this.options.say(`${kind}: ${needs.join(", ")}`);
     const done: Promise<void> = fault.run().catch((error) => {
-      this.#failure ??= new Error(`Cannot do "${kind}" to ${needs.join(", ")}`, { cause: error });
+      this.#failure ??= new Error(
+        `Cannot inject the fault "${kind}" into ${needs.join(", ")}`,
+        { cause: error },
+      );
       this.#ended.abort();
     }).finally(() => {
       this.#active.delete(done);
-      this.options.say(`over: ${kind}: ${needs.join(", ")}`);
+      this.options.say(`reverted: ${kind}: ${needs.join(", ")}`);
     });
     this.#active.set(done, fault);
   }
@@ -74,6 +84,8 @@ export class Nemesis {
   }
 
   #pause(ms: number): Promise<void> {
-    return sleep(ms, undefined, { signal: this.#ended.signal }).catch(() => {/* all has to come back now */});
+    return sleep(ms, undefined, { signal: this.#ended.signal }).catch(
+      () => {/* The fault phase has ended, so stop waiting. */},
+    );
   }
 }

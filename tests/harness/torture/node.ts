@@ -1,4 +1,4 @@
-/** A node under torture: a database, a Marmot, a writing and a reading application, each a process that may be killed. */
+/** Controls one node of the torture test: its database and its Marmot, writer and reader processes. */
 import assert from "node:assert/strict";
 import { copyFile, rename, rm } from "node:fs/promises";
 import process from "node:process";
@@ -25,26 +25,26 @@ const SHARE_TIMEOUT = "5s";
 const CLONE_TIMEOUT_MS = 180_000;
 const LOOK_MS = 200;
 const JOINED_TIMEOUT_MS = 180_000;
-/** older copies that are kept; another takes the place of the oldest */
+/** The number of database copies to retain. A new copy replaces the oldest. */
 const COPIES = 2;
 
 export interface NodeSetup {
   readonly name: string;
-  /** for its database */
+  /** The directory for the database. */
   readonly folder: string;
-  /** for journals and copies */
+  /** The directory for journals and database copies. */
   readonly keep: string;
   readonly seed: number;
-  /** the command line that starts Marmot, without arguments */
+  /** The command that starts Marmot, without arguments. */
   readonly command: readonly string[];
   readonly runtime: string;
   readonly args: readonly string[];
-  /** to each broker */
+  /** One link to each external broker. */
   readonly links: readonly Link[];
   readonly disk: LimitedDisk | undefined;
-  /** HOST:PORT at which others join it, if it runs a broker of its own */
+  /** The HOST:PORT through which other nodes join this one. Set only with embedded brokers. */
   readonly door?: string | undefined;
-  /** more arguments, of the one that the others join; a new machine in its place joins them */
+  /** Additional flags for the seed node. Its replacement joins as an ordinary node and does not use them. */
   readonly founder?: readonly string[] | undefined;
 }
 
@@ -53,23 +53,26 @@ interface Copy {
   readonly mark: Mark;
 }
 
-/** How an older copy gets into the place of the database. */
+/**
+ * How a copy is restored: by replacing the file while Marmot is stopped ("down") or running ("file"), or through
+ * SQLite's backup API while Marmot is running ("backup").
+ */
 export type Restore = "down" | "file" | "backup";
 
 export class TortureNode {
-  /** lives of the writing application so far; each has a journal */
+  /** The number of times that the writer has been started. Each generation has its own journal. */
   life = 0;
   readonly lapses: Lapse[] = [];
-  /** what its programs said that must never be */
+  /** Invariant violations reported by this node's processes, and unexpected exits. */
   readonly violations: string[] = [];
   reads = 0;
   writesWithoutRoom = 0;
   #commits = 0;
   #copies: Copy[] = [];
   #copied = 0;
-  /** what was committed by then is on the brokers */
+  /** The journal position up to which all commits are known to be on the brokers. */
   #shared: Mark = { life: 0, bytes: 0 };
-  /** transfers between its own accounts wait until an older copy has caught up */
+  /** False after a restore, until the node has caught up. Transfers based on stale balances would break the total. */
   #bank = true;
   #marmot: Program | undefined;
   #formerly = "";
@@ -88,7 +91,7 @@ export class TortureNode {
     return `${this.setup.folder}/${this.name}.db`;
   }
 
-  /** of a node that has a part in a cluster which made itself */
+  /** The embedded broker's directory in an automatically formed cluster. */
   get brokerFolder(): string {
     return `${this.path}-marmot/cluster/nats`;
   }
@@ -101,19 +104,23 @@ export class TortureNode {
     return this.#formerly + (this.#marmot?.output ?? "");
   }
 
-  /** about how many transactions its application has committed */
+  /** The approximate number of transactions that the writer has committed. */
   get commits(): number {
-    const last = (output: string) => reports(output).findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
-    return this.#commits + this.#applications.reduce((sum, { output }) => sum + last(output), 0);
+    const last = (output: string) =>
+      reports(output).findLast(({ commits }) => commits !== undefined)
+        ?.commits ?? 0;
+    return this.#commits +
+      this.#applications.reduce((sum, { output }) => sum + last(output), 0);
   }
 
   get hasCopy(): boolean {
     return this.#copies.length > 0;
   }
 
-  /** Something was said that must never be. */
+  /** Whether any violation has been reported, including by applications that are still running. */
   get isViolated(): boolean {
-    return this.violations.length > 0 || this.#applications.some(({ output }) => output.includes('"violation"'));
+    return this.violations.length > 0 ||
+      this.#applications.some(({ output }) => output.includes('"violation"'));
   }
 
   async prepare(nodes: readonly string[]): Promise<void> {
@@ -122,13 +129,25 @@ export class TortureNode {
   }
 
   async startMarmot(): Promise<void> {
-    this.#watch(await startProgram([...this.setup.command, "--db-path", this.path, ...this.#args]));
+    this.#watch(
+      await startProgram([
+        ...this.setup.command,
+        "--db-path",
+        this.path,
+        ...this.#args,
+      ]),
+    );
   }
 
-  /** The first start, which ends when the brokers' cluster can't make streams yet: tried until it does not. */
+  /** Starts Marmot for the first time. Retries because Marmot exits if the brokers cannot create streams yet. */
   async setUp(): Promise<void> {
     for (let attempt = 1;; attempt++) {
-      const marmot = await startProgram([...this.setup.command, "--db-path", this.path, ...this.#args]);
+      const marmot = await startProgram([
+        ...this.setup.command,
+        "--db-path",
+        this.path,
+        ...this.#args,
+      ]);
       try {
         await marmot.waitFor(/connected/, { timeoutMs: SET_UP_TIMEOUT_MS });
         return this.#watch(marmot);
@@ -139,13 +158,28 @@ export class TortureNode {
     }
   }
 
-  /** Starts it for the first time on a machine that has nothing, and gets the database from the cluster. */
+  /** Starts Marmot without any files, using an invitation from `host`, and waits until it has caught up. */
   async join(host: TortureNode): Promise<void> {
     const door = host.setup.door!;
     this.#args = this.setup.args;
-    const invite = ["invite", "--db-path", host.path, "--address", door, "--broker-addr", door];
-    const { code, stdout: invitation, stderr } = await runProgram([...host.setup.command, ...invite]);
-    if (code !== EXIT.ok) throw new Error(`${host.name} can't invite ${this.name}: ${stderr}`);
+    const invite = [
+      "invite",
+      "--db-path",
+      host.path,
+      "--address",
+      door,
+      "--broker-addr",
+      door,
+    ];
+    const { code, stdout: invitation, stderr } = await runProgram([
+      ...host.setup.command,
+      ...invite,
+    ]);
+    if (code !== EXIT.ok) {
+      throw new Error(
+        `Cannot create an invitation for ${this.name} on ${host.name}: ${stderr}`,
+      );
+    }
     this.#watch(
       await startProgram([
         ...this.setup.command,
@@ -153,41 +187,57 @@ export class TortureNode {
         ...this.#args,
       ]),
     );
-    await this.#marmot!.waitFor(/ connected /, { timeoutMs: JOINED_TIMEOUT_MS });
+    await this.#marmot!.waitFor(/ connected /, {
+      timeoutMs: JOINED_TIMEOUT_MS,
+    });
     await this.#catchUp();
   }
 
-  /** Until a new node is as new as the others, rows of its copy may be older again for a moment. */
+  /** Waits until all cursors reach the current stream ends. Until then, rows may briefly revert to older values. */
   async #catchUp(): Promise<void> {
     const shardsNow = async () => (await this.status()).shards;
     let ends = await shardsNow();
-    // the streams' ends are known with their sizes
-    for (; ends.length === 0 || ends.some(({ bytes }) => bytes === undefined); ends = await shardsNow()) {
+    // The end of a stream is valid only once the status includes its size.
+    for (
+      ;
+      ends.length === 0 || ends.some(({ bytes }) => bytes === undefined);
+      ends = await shardsNow()
+    ) {
       await sleep(LOOK_MS);
     }
-    while ((await shardsNow()).some(({ cursor }, shard) => cursor < ends[shard]!.end)) await sleep(LOOK_MS);
+    while (
+      (await shardsNow()).some(({ cursor }, shard) => cursor < ends[shard]!.end)
+    ) await sleep(LOOK_MS);
   }
 
-  /** Nothing of it is left, as when its machine is lost. */
+  /** Simulates the loss of the machine by killing Marmot and deleting its database and data directory. */
   async throwAway(): Promise<void> {
     await this.endMarmot();
     this.#copies = [];
-    for (const suffix of ["", "-wal", "-shm", "-journal", "-marmot"]) await removeAll(this.path + suffix);
+    for (const suffix of ["", "-wal", "-shm", "-journal", "-marmot"]) {
+      await removeAll(this.path + suffix);
+    }
   }
 
-  /** Whether the cluster has so many brokers, and each of them everything. */
+  /** Checks whether the cluster has exactly `count` brokers and all of them are up to date. */
   async hasBrokers(count: number): Promise<boolean> {
     const brokers = (await this.nodes()).match(/^marmot-.*$/gm) ?? [];
-    return brokers.length === count && brokers.every((line) => line.endsWith(" complete"));
+    return brokers.length === count &&
+      brokers.every((line) => line.endsWith(" complete"));
   }
 
-  /** What `marmot nodes` prints, or why it can't. */
+  /** Returns the output of `marmot nodes`, including any error message. */
   async nodes(): Promise<string> {
-    const { stdout, stderr } = await runProgram([...this.setup.command, "nodes", "--db-path", this.path]);
+    const { stdout, stderr } = await runProgram([
+      ...this.setup.command,
+      "nodes",
+      "--db-path",
+      this.path,
+    ]);
     return stdout + stderr;
   }
 
-  /** SIGKILL, or SIGTERM */
+  /** Terminates Marmot with SIGKILL ("kill") or SIGTERM ("stop"). */
   async endMarmot(how: "kill" | "stop" = "kill"): Promise<void> {
     const marmot = this.#marmot;
     this.#marmot = undefined;
@@ -210,15 +260,19 @@ export class TortureNode {
       ...common,
       name: this.name,
       seed: this.setup.seed,
-      life: this.life,
+      generation: this.life,
       journal: this.#journal(this.life),
-      bank: this.#bank,
+      transfers: this.#bank,
       pauseS: WRITE_PAUSE_S,
     });
-    await this.#application("read", { ...common, pulses: PULSES, pauseS: READ_PAUSE_S });
+    await this.#application("read", {
+      ...common,
+      pulses: PULSES,
+      pauseS: READ_PAUSE_S,
+    });
   }
 
-  /** SIGKILL, in the middle of whatever they do. */
+  /** Kills the writer and the reader with SIGKILL and collects their reports. */
   async killApplications(): Promise<void> {
     const applications = this.#applications;
     this.#applications = [];
@@ -227,12 +281,12 @@ export class TortureNode {
     for (const { output } of applications) this.#count(output);
   }
 
-  /** To them and the shells they run. */
+  /** Signals the applications' process groups, which include any sqlite3 shells that they started. */
   signalApplications(signal: NodeJS.Signals): void {
     for (const { pid } of this.#applications) process.kill(-pid, signal);
   }
 
-  /** Waits until the cluster has what was committed by now, unless that takes too long. */
+  /** Waits up to five seconds for the commits so far to be published, and records the journal position on success. */
   async share(): Promise<void> {
     const mark = await this.#mark();
     const { code } = await runProgram([
@@ -246,28 +300,45 @@ export class TortureNode {
     if (code === 0) this.#shared = mark;
   }
 
-  /** The machine is gone, with all that was only there; another one gets the database from the cluster. */
+  /** Destroys the node, including any unpublished changes, and recreates it with `marmot clone`. */
   async replace(): Promise<void> {
     await this.killApplications();
     await this.throwAway();
     this.lapses.push({ copied: this.#shared, life: this.life + 1 });
     this.#bank = false;
-    const command = [...this.setup.command, "clone", "--to", this.path, ...this.setup.args];
-    // while the brokers elect a leader, each attempt ends at once
+    const command = [
+      ...this.setup.command,
+      "clone",
+      "--to",
+      this.path,
+      ...this.setup.args,
+    ];
+    // Cloning fails immediately during a broker leader election, so retry until the deadline.
     for (const end = Date.now() + CLONE_TIMEOUT_MS;;) {
-      const { code, stdout, stderr } = await runProgram(command, { timeoutMs: CLONE_TIMEOUT_MS });
+      const { code, stdout, stderr } = await runProgram(command, {
+        timeoutMs: CLONE_TIMEOUT_MS,
+      });
       this.#formerly += stdout + stderr;
       if (code === 0) break;
-      if (Date.now() >= end) throw new Error(`${this.name} gets no database: ${stderr}`);
+      if (Date.now() >= end) {
+        throw new Error(
+          `Cannot clone the database for ${this.name}: ${stderr}`,
+        );
+      }
     }
     await this.setUp();
     await this.#catchUp();
   }
 
-  /** Keeps a copy: page by page, in WAL mode as the database is, or rewritten, which gives it a rollback journal. */
+  /**
+   * Copies the database. Alternates between VACUUM INTO, whose copy uses a rollback journal, and the backup API, whose
+   * copy stays in WAL mode.
+   */
   async copy(): Promise<void> {
     const mark = await this.#mark();
-    const path = `${this.setup.keep}/${this.name}.copy${this.#copied % (COPIES + 1)}`;
+    const path = `${this.setup.keep}/${this.name}.copy${
+      this.#copied % (COPIES + 1)
+    }`;
     await rm(path, { force: true });
     await using app = await App.start(this.path);
     if (this.#copied++ % 2 === 0) await app.run("VACUUM INTO ?", path);
@@ -280,11 +351,12 @@ target.close()`);
     this.#copies = [{ path, mark }, ...this.#copies].slice(0, COPIES);
   }
 
-  /** Puts a copy in the place of the database; no application may run. */
+  /** Replaces the database with one of its copies. The applications must be stopped. */
   async restore(how: Restore, choice: number): Promise<void> {
     const place = choice % this.#copies.length;
     const copy = this.#copies[place]!;
-    // Newer ones are of a past that no longer is: what they hold as pending would be older than what is written now.
+    // Discard newer copies. They belong to an abandoned history, and their pending changes would overwrite later
+    // writes.
     this.#copies = this.#copies.slice(place);
     const pending = await this.#pending();
     if (how === "backup") {
@@ -295,59 +367,82 @@ source.backup(db)
 source.close()`);
     } else {
       await copyFile(copy.path, `${this.path}.restored`);
-      for (const suffix of ["-wal", "-shm", "-journal"]) await rm(this.path + suffix, { force: true });
+      for (const suffix of ["-wal", "-shm", "-journal"]) {
+        await rm(this.path + suffix, { force: true });
+      }
       await rename(`${this.path}.restored`, this.path);
     }
-    // With nothing pending all of it is in the stream, and nothing may be lost.
+    // Without pending changes, every commit is in the stream and none may be lost.
     if (pending) this.lapses.push({ copied: copy.mark, life: this.life + 1 });
     this.#bank = false;
   }
 
-  /** Makes the WAL file empty, so that the next commit needs room; not while somebody reads or writes for long. */
+  /** Truncates the WAL so that the next commit needs disk space. Has no effect if a long transaction blocks it. */
   async emptyWal(): Promise<void> {
     await using app = await App.start(this.path);
     await app.run(`PRAGMA busy_timeout = ${EMPTY_WAL_MS}`);
     await app.run("PRAGMA wal_checkpoint(TRUNCATE)");
   }
 
-  /** Whether an older copy has to catch up before the application may rely on what it reads. */
+  /** Whether the database was restored or replaced and has not been confirmed to be up to date. */
   get isBehind(): boolean {
     return !this.#bank;
   }
 
   async caughtUp(): Promise<boolean> {
     const status = await this.#askStatus();
-    // somebody who is frozen may hold the lock
+    // A frozen process may hold the database lock.
     if (status === undefined) return false;
     const { pending, shards } = status;
-    return pending.length === 0 && shards.every(({ publisher }) => publisher === "ready");
+    return pending.length === 0 &&
+      shards.every(({ publisher }) => publisher === "ready");
   }
 
-  /** The application's next life may transfer again. */
+  /** Lets the next generation of the writer transfer between this node's accounts again. */
   trust(): void {
     this.#bank = true;
   }
 
-  /** What `marmot status` says. */
+  /** Returns the result of `marmot status`. Fails if the database is locked. */
   async status(): Promise<Status> {
-    return await this.#askStatus() ?? assert.fail(`the database of ${this.name} is locked`);
+    return await this.#askStatus() ??
+      assert.fail(
+        `Cannot read the status of ${this.name}: the database is locked.`,
+      );
   }
 
-  /** @returns undefined when the database is locked */
+  /** Returns the result of `marmot status`, or undefined if the database is locked. */
   async #askStatus(): Promise<Status | undefined> {
-    const command = [...this.setup.command, "status", "--json", "--db-path", this.path];
+    const command = [
+      ...this.setup.command,
+      "status",
+      "--json",
+      "--db-path",
+      this.path,
+    ];
     const { code, stdout, stderr } = await runProgram(command);
-    if (code === EXIT.database && stderr.includes("holds its lock")) return undefined;
-    if (code !== 0) throw new Error(`marmot status failed on ${this.name}: ${stderr}`);
+    if (code === EXIT.database && stderr.includes("holds its lock")) {
+      return undefined;
+    }
+    if (code !== 0) {
+      throw new Error(`marmot status failed on ${this.name}: ${stderr}`);
+    }
     return JSON.parse(stdout);
   }
 
-  /** What each key holds, and what SQLite finds wrong with the file. */
+  /** Returns the value of every workload key, and any errors from `PRAGMA integrity_check`. */
   async tell(): Promise<{ state: Record<string, string>; problems: string[] }> {
     const options = { timeoutMs: TELL_TIMEOUT_MS };
-    const command = ["python3", APPLICATION, "tell", JSON.stringify({ path: this.path })];
+    const command = [
+      "python3",
+      APPLICATION,
+      "state",
+      JSON.stringify({ path: this.path }),
+    ];
     const { code, stdout, stderr } = await runProgram(command, options);
-    if (code !== 0) throw new Error(`cannot read ${this.name}: ${stderr}`);
+    if (code !== 0) {
+      throw new Error(`Cannot read the database of ${this.name}: ${stderr}`);
+    }
     return JSON.parse(stdout);
   }
 
@@ -359,7 +454,11 @@ source.close()`);
   #watch(marmot: Program): void {
     this.#marmot = marmot;
     void marmot.exited.then((exit) => {
-      if (this.#marmot === marmot) this.violations.push(`Marmot ended by itself: ${JSON.stringify(exit)}`);
+      if (this.#marmot === marmot) {
+        this.violations.push(
+          `Marmot exited unexpectedly: ${JSON.stringify(exit)}`,
+        );
+      }
     });
   }
 
@@ -376,12 +475,22 @@ source.close()`);
     return `${this.setup.keep}/${this.name}-${life}.journal`;
   }
 
-  async #application(mode: string, options: Record<string, unknown>): Promise<void> {
-    const application = await startProgram(["python3", APPLICATION, mode, JSON.stringify(options)]);
+  async #application(
+    mode: string,
+    options: Record<string, unknown>,
+  ): Promise<void> {
+    const application = await startProgram([
+      "python3",
+      APPLICATION,
+      mode,
+      JSON.stringify(options),
+    ]);
     this.#applications.push(application);
     void application.exited.then(({ code }) => {
       if (this.#applications.includes(application)) {
-        this.violations.push(`the application that ${mode}s ended with ${code}: ${application.stderr}`);
+        this.violations.push(
+          `the ${mode} application exited unexpectedly with code ${code}: ${application.stderr}`,
+        );
       }
     });
     await application.waitFor("started");
@@ -390,8 +499,12 @@ source.close()`);
   #count(output: string): void {
     const told = reports(output);
     this.reads += told.findLast(({ reads }) => reads !== undefined)?.reads ?? 0;
-    this.#commits += told.findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
-    this.writesWithoutRoom += told.filter(({ full }) => full !== undefined).length;
-    this.violations.push(...new Set(told.flatMap(({ violation }) => violation ?? [])));
+    this.#commits +=
+      told.findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
+    this.writesWithoutRoom +=
+      told.filter(({ full }) => full !== undefined).length;
+    this.violations.push(
+      ...new Set(told.flatMap(({ violation }) => violation ?? [])),
+    );
   }
 }

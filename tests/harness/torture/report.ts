@@ -1,4 +1,4 @@
-/** What came out of a run, as a table for people. */
+/** Formats the result of a torture run as a text table. */
 import type { TortureResult } from "./run.ts";
 
 export function describeTorture(result: TortureResult): string {
@@ -9,22 +9,25 @@ export function describeTorture(result: TortureResult): string {
     ["nodes", result.nodes.join(", ")],
     ["shards", result.shards],
     ["transactions committed", result.commits],
-    ["rows written in them", result.rows],
-    ["rolled back", result.rolledBack],
-    ["application killed before its COMMIT", result.interrupted],
-    ["application killed in its COMMIT", result.unanswered],
-    ["went back in time with their database", result.lapsed],
-    ["writes that found the disk full", result.writesWithoutRoom],
-    ["reads that checked the laws", result.reads],
+    ["rows written", result.rows],
+    ["transactions rolled back", result.rolledBack],
+    ["writers killed before COMMIT", result.interrupted],
+    ["commits with unknown outcome", result.unanswered],
+    ["commits at risk from a restore", result.lapsed],
+    ["writes failed on a full disk", result.writesWithoutRoom],
+    ["invariant checks by readers", result.reads],
     ...Object.entries(faults).sort(),
     ["keys compared on each node", result.keys],
-    ["converged after the last fault, ms", result.convergedMs],
+    ["time to converge (ms)", result.convergedMs],
     ["committed rows lost", result.lost],
-    ["rows that hold a wrong value", result.differences],
+    ["rows with a wrong value", result.differences],
     ["violations", violations.length],
   ];
   const width = Math.max(...rows.map(([name]) => name.length));
   const table = rows.map(([name, value]) => `${name.padEnd(width)}  ${value}`);
-  const kept = result.kept === undefined ? [] : [`databases, journals and logs: ${result.kept}`];
-  return [...table, ...violations.map((text) => `VIOLATION ${text}`), ...kept].join("\n");
+  const kept = result.kept === undefined
+    ? []
+    : [`databases, journals and logs: ${result.kept}`];
+  return [...table, ...violations.map((text) => `VIOLATION ${text}`), ...kept]
+    .join("\n");
 }

@@ -1,4 +1,4 @@
-/** What a node's programs print as JSON: Marmot when it is asked, and applications a line each time. */
+/** Describes the JSON output of `marmot status` and application.py. */
 export interface Status {
   readonly running: boolean;
   readonly connected: boolean;
@@ -14,7 +14,7 @@ export interface Status {
   }[];
 }
 
-/** of an application, a line each time */
+/** One line of output from application.py. */
 export interface Report {
   readonly reads?: number;
   readonly commits?: number;
@@ -22,8 +22,10 @@ export interface Report {
   readonly violation?: string;
 }
 
-/** What an application has printed; a last line that is not whole is left out. */
+/** Parses the output of application.py, ignoring an incomplete last line. */
 export function reports(output: string): Report[] {
-  const lines = output.split("\n").slice(0, -1).filter((line) => line.startsWith("{"));
+  const lines = output.split("\n").slice(0, -1).filter((line) =>
+    line.startsWith("{")
+  );
   return lines.map((line) => JSON.parse(line));
 }

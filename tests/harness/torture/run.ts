@@ -1,4 +1,4 @@
-/** One run: a cluster is built, written to and tortured for a while, comes back, and is compared with what was written. */
+/** Runs one torture test: builds a cluster, injects faults under a workload, waits for recovery and checks the data. */
 import { copyFile, writeFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "../app.ts";
@@ -19,33 +19,37 @@ const MOST_NODES = 5;
 const LEAST_NODES = 3;
 const MOST_SHARDS = 3;
 const REPLICAS = 3;
-/** how long a broker may be away before another one takes its place */
+/** How long a broker may be unreachable before it is replaced. */
 const REPLACE_AFTER = "15s";
-/** after the last fault all nodes must be equal within this */
+/** All nodes must converge within this time after the last fault. */
 const CONVERGED_TIMEOUT_MS = 120_000;
 const POLL_MS = 200;
 const TICK_MS = 5_000;
 const LAST_WRITES = 20;
-/** Of the last node, for its database and an older copy of it: it is all written when the disk is to be full */
+/**
+ * The size of the last node's disk, which must hold its database and a restored copy. A full-disk fault writes all of
+ * the free space, so the disk should be no larger than necessary.
+ */
 const DISK_BYTES = 256 * 1024 * 1024;
 const DISK_BYTES_A_MINUTE = 20 * 1024 * 1024;
 
 export interface TortureOptions {
   readonly seconds: number;
   readonly seed: number;
-  /** default: 3 to 5, by the seed */
+  /** Defaults to between 3 and 5, depending on the seed. */
   readonly nodes?: number | undefined;
-  /** the first three nodes run the brokers, as a cluster that made itself, and nodes are thrown away and replaced */
+  /** Uses an automatically formed cluster of embedded brokers, whose nodes are also destroyed and replaced. */
   readonly embedded?: boolean | undefined;
-  /** leave databases, journals and logs behind in any case */
+  /** Preserves the databases, journals and logs even if the run passes. */
   readonly keep?: boolean | undefined;
   readonly say: (line: string) => void;
 }
 
+/** The outcome of a run. Its keys are stored in docs/proof/torture.json. See also `JournalCounts` and `Verdict`. */
 export interface TortureResult {
   readonly seed: number;
   readonly seconds: number;
-  /** name, and what it runs on */
+  /** The name and runtime of each node. */
   readonly nodes: readonly string[];
   readonly shards: number;
   readonly commits: number;
@@ -55,15 +59,16 @@ export interface TortureResult {
   readonly interrupted: number;
   readonly unanswered: number;
   readonly lapsed: number;
+  /** The number of operations that failed because the disk was full. */
   readonly writesWithoutRoom: number;
   readonly faults: Readonly<Record<string, number>>;
   readonly convergedMs: number;
   readonly keys: number;
   readonly lost: number;
   readonly differences: number;
-  /** in words; empty when all promises were kept */
+  /** Descriptions of the violated invariants. Empty if the run passed. */
   readonly violations: readonly string[];
-  /** where databases, journals and logs are, if they are */
+  /** The directory with the databases, journals and logs, if they were preserved. */
   readonly kept: string | undefined;
 }
 
@@ -80,7 +85,7 @@ class TortureRun {
   readonly violations: string[] = [];
   #closing: AsyncDisposable[] = [];
   #kept = false;
-  /** nodes that have not heard of everything can't be compared */
+  /** Set if replication did not settle in time. The final state cannot be checked in that case. */
   #late = false;
 
   private constructor(
@@ -94,14 +99,25 @@ class TortureRun {
 
   static async build(options: TortureOptions): Promise<TortureRun> {
     const random = new Random(options.seed);
-    const count = options.nodes ?? LEAST_NODES + random.below(MOST_NODES - LEAST_NODES + 1);
+    const count = options.nodes ??
+      LEAST_NODES + random.below(MOST_NODES - LEAST_NODES + 1);
     const shards = 1 + random.below(MOST_SHARDS);
     const folder = await tempFolder();
     const nodes: TortureNode[] = [];
-    const brokers = options.embedded ? new OwnBrokers(nodes) : await Brokers.start();
-    const run = new TortureRun(options, random, folder.path, brokers, nodes, shards);
+    const brokers = options.embedded
+      ? new OwnBrokers(nodes)
+      : await Brokers.start();
+    const run = new TortureRun(
+      options,
+      random,
+      folder.path,
+      brokers,
+      nodes,
+      shards,
+    );
     run.#closing = [brokers];
-    const bytes = DISK_BYTES + Math.ceil(options.seconds / 60) * DISK_BYTES_A_MINUTE;
+    const bytes = DISK_BYTES +
+      Math.ceil(options.seconds / 60) * DISK_BYTES_A_MINUTE;
     const disk = await LimitedDisk.mount(folder.file("disk"), bytes);
     const runtimes = await nodeRuntimes();
     for (let place = 0; place < count; place++) {
@@ -142,7 +158,11 @@ class TortureRun {
 
   async go(): Promise<TortureResult> {
     const { nodes, options: { say, embedded } } = this;
-    say(`nodes ${this.#nodeNames().join(", ")}; shards ${this.shards}; files in ${this.folder}`);
+    say(
+      `nodes ${
+        this.#nodeNames().join(", ")
+      }; shards ${this.shards}; files in ${this.folder}`,
+    );
     const names = nodes.map(({ name }) => name);
     const prepared = embedded ? nodes.slice(0, 1) : nodes;
     await Promise.all(prepared.map((node) => node.prepare(names)));
@@ -155,15 +175,23 @@ class TortureRun {
     const healedAt = performance.now();
     const settled = await this.#settled();
     const convergedMs = Math.round(performance.now() - healedAt);
-    say(`${settled ? "settled" : "NOT settled"} ${convergedMs} ms after the last fault`);
+    say(
+      `${
+        settled ? "settled" : "NOT settled"
+      } ${convergedMs} ms after the last fault`,
+    );
     const verdict = await this.#judge(initial);
     if (this.violations.length === 0) await this.#lastWrites();
     await this.#statuses();
-    for (const node of nodes) this.violations.push(...node.violations.map((text) => `${node.name}: ${text}`));
+    for (const node of nodes) {
+      this.violations.push(
+        ...node.violations.map((text) => `${node.name}: ${text}`),
+      );
+    }
     return await this.#result(faults, convergedMs, verdict);
   }
 
-  /** All others join the first one, whose broker becomes three. */
+  /** Joins all other nodes to the seed node and waits until the cluster has three brokers. */
   async #grow(): Promise<void> {
     const [first, ...others] = this.nodes;
     for (const node of others) await node.join(first!);
@@ -186,13 +214,20 @@ class TortureRun {
     const elapsed = () => (performance.now() - started) / 1_000;
     const timer = setTimeout(() => end.abort(), seconds * 1_000);
     const ticker = setInterval(() => {
-      const sum = (of: (node: TortureNode) => number) => nodes.reduce((total, node) => total + of(node), 0);
-      say(`after ${elapsed().toFixed(0)} s: ${sum(({ commits }) => commits)} commits`);
+      const sum = (of: (node: TortureNode) => number) =>
+        nodes.reduce((total, node) => total + of(node), 0);
+      say(
+        `after ${elapsed().toFixed(0)} s: ${
+          sum(({ commits }) => commits)
+        } commits`,
+      );
       if (nodes.some((node) => node.isViolated)) end.abort();
     }, TICK_MS);
     try {
-      // what it could not do tells of the cluster, too
-      await nemesis.run(end.signal).catch((error) => this.violations.push(`${error}: ${error.cause}`));
+      // A fault that fails to run also indicates a problem in the cluster.
+      await nemesis.run(end.signal).catch((error) =>
+        this.violations.push(`${error}: ${error.cause}`)
+      );
     } finally {
       clearTimeout(timer);
       clearInterval(ticker);
@@ -200,20 +235,27 @@ class TortureRun {
     return nemesis.counts;
   }
 
-  /** Everything was published and applied everywhere, and the tables are equal by storage class and bytes. */
+  /** Waits until all changes are published and applied, then compares the tables by storage class and bytes. */
   async #settled(): Promise<boolean> {
-    const apps = await Promise.all(this.nodes.map(({ path }) => App.start(path)));
+    const apps = await Promise.all(
+      this.nodes.map(({ path }) => App.start(path)),
+    );
     try {
       const limit = performance.now() + CONVERGED_TIMEOUT_MS;
       for (;;) {
         const facts = await Promise.all(apps.map((app) => app.facts()));
         const cursors = JSON.stringify(facts[0]?.cursors);
         const done = facts.every(({ pending, parked, cursors: own }) =>
-          Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(own) === cursors
+          Object.keys(pending).length === 0 && parked === 0 &&
+          JSON.stringify(own) === cursors
         );
         if (done) break;
         if (performance.now() > limit) {
-          this.violations.push(`not settled within ${CONVERGED_TIMEOUT_MS} ms: ${JSON.stringify(facts)}`);
+          this.violations.push(
+            `replication did not settle within ${CONVERGED_TIMEOUT_MS} ms: ${
+              JSON.stringify(facts)
+            }`,
+          );
           this.#late = true;
           return false;
         }
@@ -223,7 +265,11 @@ class TortureRun {
       for (const [place, dump] of dumps.entries()) {
         if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
         const [here, there] = [this.nodes[0]!.name, this.nodes[place]!.name];
-        this.violations.push(`${here} and ${there} differ: ${JSON.stringify(dumps[0])} ${JSON.stringify(dump)}`);
+        this.violations.push(
+          `${here} and ${there} differ: ${JSON.stringify(dumps[0])} ${
+            JSON.stringify(dump)
+          }`,
+        );
       }
       return this.violations.length === 0;
     } finally {
@@ -233,23 +279,35 @@ class TortureRun {
 
   async #judge(initial: Record<string, string>): Promise<Judged> {
     const journals = new Map<string, Journal>();
-    for (const node of this.nodes) journals.set(node.name, await Journal.read(node.journals, node.lapses));
+    for (const node of this.nodes) {
+      journals.set(node.name, await Journal.read(node.journals, node.lapses));
+    }
     const verdicts: Verdict[] = [];
     for (const node of this.#late ? [] : this.nodes) {
       const { state, problems } = await node.tell();
       const verdict = judge(state, initial, journals);
       verdicts.push(verdict);
-      this.violations.push(...[...problems, ...verdict.problems].map((text) => `${node.name}: ${text}`));
+      this.violations.push(
+        ...[...problems, ...verdict.problems].map((text) =>
+          `${node.name}: ${text}`
+        ),
+      );
     }
     return { journals: [...journals.values()], verdicts };
   }
 
-  /** After all of it a cluster must be as good as new: one write after the other, each the last of its row. */
+  /** Checks that the recovered cluster still replicates, by writing each register once more on a random node. */
   async #lastWrites(): Promise<void> {
-    const apps = await Promise.all(this.nodes.map(({ path }) => App.start(path)));
+    const apps = await Promise.all(
+      this.nodes.map(({ path }) => App.start(path)),
+    );
     try {
       for (let k = 0; k < LAST_WRITES; k++) {
-        await this.random.pick(apps).run("INSERT OR REPLACE INTO register VALUES (?, ?)", k, `last ${k}`);
+        await this.random.pick(apps).run(
+          "INSERT OR REPLACE INTO register VALUES (?, ?)",
+          k,
+          `last ${k}`,
+        );
       }
     } finally {
       await Promise.all(apps.map((app) => app[Symbol.asyncDispose]()));
@@ -258,7 +316,11 @@ class TortureRun {
     const { state } = await this.nodes[0]!.tell();
     for (let k = 0; k < LAST_WRITES; k++) {
       const found = state[`register/${k}`];
-      if (found !== `('last ${k}',)`) this.violations.push(`register ${k} holds ${found} after its last write`);
+      if (found !== `('last ${k}',)`) {
+        this.violations.push(
+          `register ${k} has the value ${found} after its final write`,
+        );
+      }
     }
   }
 
@@ -266,9 +328,14 @@ class TortureRun {
     for (const node of this.nodes) {
       const { running, connected, parked, stops, shards } = await node.status();
       const stopped = shards.flatMap((shard) => shard.stopped ?? []);
-      if (running && connected && parked.length + stops.length + stopped.length === 0) continue;
+      if (
+        running && connected &&
+        parked.length + stops.length + stopped.length === 0
+      ) continue;
       this.violations.push(
-        `${node.name}: status says ${JSON.stringify({ running, connected, parked, stops, stopped })}`,
+        `${node.name}: unhealthy status: ${
+          JSON.stringify({ running, connected, parked, stops, stopped })
+        }`,
       );
     }
   }
@@ -279,8 +346,10 @@ class TortureRun {
     { journals, verdicts }: Judged,
   ): Promise<TortureResult> {
     const { nodes, violations, options: { seed, seconds } } = this;
-    const sum = <T>(some: readonly T[], of: (one: T) => number) => some.reduce((total, one) => total + of(one), 0);
-    const counts = (name: keyof Journal["counts"]) => sum(journals, (journal) => journal.counts[name]);
+    const sum = <T>(some: readonly T[], of: (one: T) => number) =>
+      some.reduce((total, one) => total + of(one), 0);
+    const counts = (name: keyof Journal["counts"]) =>
+      sum(journals, (journal) => journal.counts[name]);
     if (violations.length > 0 || this.options.keep) await this.#keep();
     return {
       seed,
@@ -305,7 +374,7 @@ class TortureRun {
     };
   }
 
-  /** Leaves everything for whoever looks into it. */
+  /** Preserves the databases and journals, and writes all logs to the same directory for debugging. */
   async #keep(): Promise<void> {
     this.#kept = true;
     for (const node of this.nodes) {
@@ -313,7 +382,11 @@ class TortureRun {
       await writeFile(`${this.folder}/${node.name}.log`, node.log);
       if (node.setup.disk === undefined) continue;
       const files = ["", "-wal"].map((suffix) => `${node.path}${suffix}`);
-      for (const file of files) await copyFile(file, `${this.folder}/${file.split("/").at(-1)}`).catch(() => {});
+      for (const file of files) {
+        await copyFile(file, `${this.folder}/${file.split("/").at(-1)}`).catch(
+          () => {},
+        );
+      }
     }
     for (const [place, log] of (await this.brokers.logs()).entries()) {
       await writeFile(`${this.folder}/n${place + 1}.log`, log);
@@ -337,17 +410,31 @@ interface Surroundings {
   readonly founder?: readonly string[];
 }
 
-/** A node's links to all brokers. */
-async function linksOf(node: string, { ports }: Brokers): Promise<Surroundings> {
+/** Creates a link from a node to each external broker, and the flags that use these links. */
+async function linksOf(
+  node: string,
+  { ports }: Brokers,
+): Promise<Surroundings> {
   const links = ports.map((_, place) => new Link(`${node}~n${place + 1}`));
-  const opened = await Promise.all(links.map((link, place) => link.open(ports[place]!)));
-  const urls = opened.flatMap((port) => ["--nats-url", `nats://127.0.0.1:${port}`]);
+  const opened = await Promise.all(
+    links.map((link, place) => link.open(ports[place]!)),
+  );
+  const urls = opened.flatMap((
+    port,
+  ) => ["--nats-url", `nats://127.0.0.1:${port}`]);
   return { links, args: ["--replicas", String(REPLICAS), ...urls] };
 }
 
-/** What a node needs that runs a broker itself. */
+/** Returns the addresses and flags for a node with an embedded broker. */
 async function doorOf(place: number): Promise<Surroundings> {
   const door = `127.0.0.1:${await freePort()}`;
-  const founder = place === 0 ? ["--listen", `127.0.0.1:${await freePort()}`] : [];
-  return { links: [], args: ["--broker-addr", door, "--replace-after", REPLACE_AFTER], door, founder };
+  const founder = place === 0
+    ? ["--listen", `127.0.0.1:${await freePort()}`]
+    : [];
+  return {
+    links: [],
+    args: ["--broker-addr", door, "--replace-after", REPLACE_AFTER],
+    door,
+    founder,
+  };
 }

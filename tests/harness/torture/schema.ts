@@ -1,14 +1,14 @@
-/** The tables of the workload, and what they hold before anything begins. */
+/** Defines the tables and initial rows of the torture workload. */
 
 const ACCOUNTS = 4;
 const BALANCE = 1_000;
 export const OWN_SUM = ACCOUNTS * BALANCE;
 const SHARED_ACCOUNTS = 6;
 export const SHARED_SUM = SHARED_ACCOUNTS * BALANCE;
-/** rows of a node that are always written together */
+/** The number of `pulse` rows per node. They are always updated in one transaction. */
 export const PULSES = 5;
 
-/** Tables whose transactions must be seen whole have a key that ignores case: however many shards, each is on one. */
+/** Tables whose transactions must be applied atomically have a case-insensitive key, which keeps each on one shard. */
 const TABLES = `
   PRAGMA journal_mode = WAL;
   CREATE TABLE list(id TEXT PRIMARY KEY, node TEXT NOT NULL, place INTEGER NOT NULL, payload);
@@ -24,13 +24,19 @@ function numbers(count: number): number[] {
   return Array.from({ length: count }, (_, i) => i + 1);
 }
 
-/** SQL that makes the database of each node. */
+/** Returns the SQL that initializes a node's database. */
 export function prepareSql(nodes: readonly string[]): string {
   const rows = nodes.flatMap((node) => [
     `INSERT INTO counter VALUES ('${node}', 0, 0);`,
-    ...numbers(PULSES).map((place) => `INSERT INTO pulse VALUES ('${node}', ${place}, 0);`),
-    ...numbers(ACCOUNTS).map((account) => `INSERT INTO own_bank VALUES ('${node}', ${account}, ${BALANCE});`),
+    ...numbers(PULSES).map((place) =>
+      `INSERT INTO pulse VALUES ('${node}', ${place}, 0);`
+    ),
+    ...numbers(ACCOUNTS).map((account) =>
+      `INSERT INTO own_bank VALUES ('${node}', ${account}, ${BALANCE});`
+    ),
   ]);
-  const shared = numbers(SHARED_ACCOUNTS).map((account) => `INSERT INTO shared_bank VALUES (${account}, ${BALANCE});`);
+  const shared = numbers(SHARED_ACCOUNTS).map((account) =>
+    `INSERT INTO shared_bank VALUES (${account}, ${BALANCE});`
+  );
   return `${TABLES}\nBEGIN;\n${[...rows, ...shared].join("\n")}\nCOMMIT;`;
 }

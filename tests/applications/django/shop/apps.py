@@ -5,4 +5,4 @@ class ShopConfig(AppConfig):
     name = "shop"
 
     def ready(self):
-        from shop import ids  # noqa: F401 (it registers itself)
+        from shop import ids  # noqa: F401 (the import registers a signal handler)

@@ -1,4 +1,4 @@
-"""The shop as each version of its code has it: version 2 adds, 3 alters and renames, 4 removes."""
+"""The shop's models. Version 2 adds fields and a model, version 3 alters and renames fields, and version 4 removes one."""
 
 import uuid
 

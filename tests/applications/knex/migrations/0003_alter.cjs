@@ -1,5 +1,5 @@
-// A table is dropped on the way, and what its foreign keys would delete with it must stay; SQLite can turn them off only
-// outside of a transaction.
+// Knex rebuilds the table by dropping it, which must not trigger cascading deletes. SQLite can disable foreign keys only
+// outside a transaction.
 exports.config = { transaction: false };
 
 exports.up = async (knex) => {
@@ -15,4 +15,5 @@ exports.up = async (knex) => {
   });
 };
 
-exports.down = () => Promise.reject(new Error("Cannot go back: the names are gone"));
+exports.down = () =>
+  Promise.reject(new Error("Cannot roll back: null names were overwritten."));
