@@ -1,13 +1,13 @@
-/** Who holds locks on a file: by fcntl, or by /proc where a runtime calls no functions of the C library, as Node. */
+/** Queries file locks through fcntl, or through /proc on Node, which cannot call the C library. */
 import process from "node:process";
 import { type CLibrary, cLibrary } from "./libc.ts";
 import { listedLocks } from "./proc_locks.ts";
 import type { FileLocks, Range } from "./file_locks_interface.ts";
 
-/** Of fcntl.h and struct flock, on 64-bit Linux */
+/** Constants from fcntl.h and the layout of struct flock on 64-bit Linux. */
 const O_CLOEXEC = 0o2000000;
 const F_GETLK = 5;
-/** as F_GETLK, but this process's own locks count, too */
+/** Like F_GETLK, but also reports this process's own locks. */
 const F_OFD_GETLK = 36;
 const F_WRLCK = 1;
 const F_UNLCK = 2;
@@ -15,11 +15,11 @@ const FLOCK_BYTES = 32;
 const FLOCK_START = 8;
 const FLOCK_LENGTH = 16;
 
-/** Undefined where the system can't tell. */
+/** Returns the lock query implementation for this system, or undefined if there is none. */
 export function fileLocks(): FileLocks | undefined {
   const functions = cLibrary();
   if (functions !== undefined) return new SystemLocks(functions);
-  // Deno would ask the user whether it may read it
+  // On Deno, reading /proc would prompt the user for permission.
   const isNode = process.versions.deno === undefined && process.versions.bun === undefined;
   return isNode ? listedLocks() : undefined;
 }
@@ -43,7 +43,7 @@ class SystemLocks implements FileLocks {
     return this.c.pread(descriptor, buffer, BigInt(buffer.length), 0n) === buffer.length;
   }
 
-  /** Where the system does not answer, the file counts as locked by anybody, and by nobody else. */
+  /** If fcntl fails, this returns true for the scope "anybody" and false for "others". */
   isLocked(descriptor: number, { start, length }: Range, who: "others" | "anybody"): boolean {
     const { lock } = this;
     this.lockBytes.fill(0);

@@ -1,17 +1,16 @@
-/** How the locks of a file are asked about, whatever answers. */
+/** Defines the interface for querying POSIX locks on a file. */
 
-/** A range of bytes. */
 export interface Range {
   readonly start: number;
   readonly length: number;
 }
 
 export interface FileLocks {
-  /** @returns a descriptor, undefined when the file can't be opened */
+  /** Opens a file and returns its descriptor, or undefined if it cannot be opened. */
   open(path: string): number | undefined;
   close(descriptor: number): void;
-  /** Reads from the beginning of the file. @returns whether it filled the buffer */
+  /** Reads from the start of the file and returns true if the buffer was filled. */
   read(descriptor: number, buffer: Uint8Array): boolean;
-  /** @param who with "anybody", this process's own locks count, too */
+  /** Returns true if any byte of the range is locked. The scope "anybody" includes this process's own locks. */
   isLocked(descriptor: number, range: Range, who: "others" | "anybody"): boolean;
 }

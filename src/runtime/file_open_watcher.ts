@@ -1,24 +1,24 @@
 /**
- * Tells whether anybody has opened a file, in other containers of this machine too, by Linux's inotify. The file itself is
- * not opened for that, which could cost SQLite its locks (see file_watcher.ts).
+ * Uses Linux inotify to detect when any process opens a file, including processes in other containers. The file itself
+ * is never opened, because closing it would release SQLite's locks (see file_watcher.ts).
  */
 import type { Openings } from "../core/runtime_interface.ts";
 import { type CLibrary, cLibrary } from "./libc.ts";
 
-/** Of sys/inotify.h */
+/** Constants from sys/inotify.h. */
 const IN_NONBLOCK = 0o4000;
 const IN_CLOEXEC = 0o2000000;
 const IN_CLOSE_WRITE = 0x8;
 const IN_CLOSE_NOWRITE = 0x10;
 const IN_CLOSE = IN_CLOSE_WRITE | IN_CLOSE_NOWRITE;
 const IN_OPEN = 0x20;
-/** An event of a watched file has no name; its mask is behind the number of the watch */
+/** Events for a watched file have a fixed size because they carry no name. The mask follows the watch descriptor. */
 const EVENT_BYTES = 16;
 const MASK_AT = 4;
-/** Some hundred events */
+/** Room for 512 events. */
 const BUFFER_BYTES = 8_192;
 
-/** Undefined where the system can't tell: not Linux, on Node, or without a watch to give. */
+/** Starts watching a file. Returns undefined on Node, on systems other than Linux, and if no watch is available. */
 export function openings(path: string): Openings | undefined {
   const c = cLibrary();
   if (c === undefined) return undefined;
@@ -58,7 +58,7 @@ class InotifyOpenings implements Openings {
       if (bytes <= 0) return;
       for (let at = 0; at < bytes; at += EVENT_BYTES) {
         const mask = this.events.getUint32(at + MASK_AT, true);
-        // who came before it was watched may close it, too
+        // The count can underflow when a process closes a file that it opened before the watch began.
         if ((mask & IN_CLOSE) !== 0) this.left = Math.max(0, this.left - 1);
         else this.left++;
         this.wasOpened ||= (mask & IN_CLOSE) === 0;

@@ -1,19 +1,22 @@
 /**
- * File-system events that hint at a commit. Which files may be watched is a question of life and death: Deno opens and
- * closes each file that it reports, and when a process closes any descriptor of a file, POSIX drops all locks it has on
- * it. Marmot would lose SQLite's locks on the database, and the next application that closes it would take the WAL away
- * (seen: a node that reads an old snapshot for ever, or dies of SIGBUS). So on Deno only the -wal file is watched, on
- * which SQLite holds no locks; Bun and Node open nothing, and a watch of the directory also shows a -wal file that is made
- * anew.
+ * Watches for file system events that suggest a commit.
+ *
+ * Watching the wrong file is unsafe. Deno opens and closes each file that it reports, and closing any descriptor of a
+ * file releases all of the process's POSIX locks on it. Marmot would lose SQLite's locks, and the next application to
+ * close the database would delete the WAL. This has caused nodes to read a stale snapshot indefinitely or crash with
+ * SIGBUS.
+ *
+ * On Deno, therefore, only the -wal file is watched, because SQLite holds no locks on it. Bun and Node do not open
+ * reported files, so they watch the directory, which also detects a recreated -wal file.
  */
 import { existsSync, type FSWatcher, watch } from "node:fs";
 import { basename, dirname } from "node:path";
 import process from "node:process";
 import type { Watcher } from "../core/runtime_interface.ts";
 
-/** Without events to wait for (a rollback journal on Deno), look this often, ms */
+/** Polling interval when there is no watch, for example with a rollback journal on Deno. */
 const BLIND_MS = 15;
-/** A system that has no more watches to give is asked again this often, ms */
+/** Delay before retrying after a watch could not be created. */
 const ARM_AGAIN_MS = 10_000;
 
 /** Watches for writes to a database. */
@@ -29,7 +32,7 @@ class FileWatcher implements Watcher {
   private waiting: (() => void) | undefined;
   private armAfter = -Infinity;
 
-  /** @param names of the files in a folder that matter begin so: its others may be written to all the time */
+  /** @param namePrefix Selects the relevant files of a watched directory. Other files may be written constantly. */
   constructor(private readonly path: string, private readonly names: string) {
     this.arm();
   }
@@ -64,7 +67,7 @@ class FileWatcher implements Watcher {
     this.events?.close();
   }
 
-  /** The -wal file may not be there yet, or be there no more. */
+  /** Starts the watch if the path exists. The -wal file may not have been created yet, or may have been deleted. */
   private arm(): void {
     if (performance.now() < this.armAfter || !existsSync(this.path)) return;
     try {
@@ -77,14 +80,14 @@ class FileWatcher implements Watcher {
       this.refused();
       return;
     }
-    // Deno tells only here that it has no watch
+    // Deno reports a failure to create the watch only through this event.
     this.events.on("error", () => {
       this.refused();
       this.notice();
     });
   }
 
-  /** Gone in between, or the system has no more watches to give: it is looked at instead, see wait. */
+  /** Falls back to polling in `wait` because the file was just deleted or the system has no watches left. */
   private refused(): void {
     this.disarm();
     this.armAfter = performance.now() + ARM_AGAIN_MS;

@@ -1,22 +1,22 @@
 /**
- * Functions of the system's C library, for what `node:` does not have. Deno and Bun call them in different ways: this is the
- * only file that asks a runtime by its name.
+ * Loads the C library functions that have no equivalent in the `node:` modules. Deno and Bun have different foreign
+ * function interfaces, and this is the only file that calls their runtime-specific APIs.
  */
 import process from "node:process";
 
-/** glibc's name; musl takes it for its own, whatever stands behind "libc." */
+/** The name of glibc. The musl loader resolves any name that starts with "libc." to itself. */
 const LIBRARY = "libc.so.6";
 
-/** As C has them, for 64-bit systems: -1 is a refusal. */
+/** The C signatures on 64-bit systems. Each function returns -1 on failure. */
 export interface CLibrary {
-  /** @param path ends with a zero byte */
+  /** @param path Must be NUL-terminated. */
   open(path: Uint8Array, flags: number): number;
   close(descriptor: number): number;
   fcntl(descriptor: number, command: number, argument: Uint8Array): number;
   pread(descriptor: number, buffer: Uint8Array, length: bigint, offset: bigint): number;
   read(descriptor: number, buffer: Uint8Array, length: bigint): number;
   inotify_init1(flags: number): number;
-  /** @param path ends with a zero byte */
+  /** @param path Must be NUL-terminated. */
   inotify_add_watch(descriptor: number, path: Uint8Array, mask: number): number;
 }
 
@@ -24,7 +24,10 @@ interface BunFfi {
   dlopen(name: string, symbols: Record<string, { args: string[]; returns: string }>): { symbols: CLibrary };
 }
 
-/** Undefined on Node, on other systems than Linux, and where the program may not call foreign functions: it never asks to be allowed. */
+/**
+ * Loads the C library. Returns undefined on Node, on systems other than 64-bit Linux, and without permission to call
+ * foreign functions. It never prompts for that permission.
+ */
 export function cLibrary(): CLibrary | undefined {
   if (process.platform !== "linux" || !["x64", "arm64"].includes(process.arch)) return undefined;
   try {

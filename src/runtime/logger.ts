@@ -1,4 +1,4 @@
-/** A `Log` made of LogTape's levels and formatters. */
+/** Implements `Log` with LogTape's levels and formatters. */
 import {
   compareLogLevel,
   type FormattedValues,
@@ -15,11 +15,11 @@ export type LogLevel = "debug" | "info" | "warn" | "error";
 
 export interface LogOptions {
   readonly format: LogFormat;
-  /** this level, and what is graver */
+  /** The lowest level to log. */
   readonly level: LogLevel;
-  /** text with colours, for a terminal */
+  /** Whether text output uses terminal colors. */
   readonly colors: boolean;
-  /** takes whole lines, with their line break, and has written them when it returns */
+  /** Synchronously writes one complete line, including its line break. */
   readonly write: (line: string) => void;
 }
 
@@ -31,7 +31,7 @@ const SHOWN_LEVELS: Partial<Record<TapeLevel, string>> = {
   error: "ERROR",
 };
 
-/** Each log stands alone: LogTape's global configuration is not touched. */
+/** Creates an independent logger without using or modifying LogTape's global configuration. */
 export function createLog(options: LogOptions): Log {
   const format = formatter(options);
   const lowest = TAPE_LEVELS[options.level];
@@ -67,7 +67,7 @@ function fields(properties: Record<string, unknown>): string[] {
   return Object.entries(properties).map(([key, value]) => `${key}=${fieldValue(String(value))}`);
 }
 
-/** Quoted when a reader, or a program that splits at blanks, could take it for something else. */
+/** Quotes a value if it would be ambiguous to a reader or to a program that splits lines at spaces. */
 function fieldValue(text: string): string {
   return /^[\x21\x23-\x3c\x3e-\x7e\u00a1-\uffff]+$/u.test(text) ? text : JSON.stringify(text);
 }

@@ -1,30 +1,33 @@
 /**
- * Tells whether other processes, in other containers too, are inside a transaction on a database in WAL mode, by SQLite's
- * own locks on its -shm file. sqlite.org/walformat.html describes what is read here.
+ * Detects other processes' open transactions on a WAL database by inspecting SQLite's locks on the -shm file. This also
+ * works across containers. See sqlite.org/walformat.html for the file format.
  */
 import { statSync } from "node:fs";
 import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { fileLocks } from "./file_locks.ts";
 import type { FileLocks, Range } from "./file_locks_interface.ts";
 
-/** In the -shm file, by byte: number and last frame of the last commit, frames that are in the database, what readers see */
+/**
+ * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
+ * the read marks.
+ */
 const COMMITS = 8;
 const LAST_FRAME = 16;
 const BACKFILLED = 96;
 const READ_MARKS = 100;
 const HEADER_BYTES = 120;
-/** Locks: of the writer, one for each read mark, and one that every connection holds */
+/** The write lock, the read locks (one per read mark) and the lock that every open connection holds. */
 const WRITER: Range = { start: 120, length: 1 };
 const READERS: Range = { start: 123, length: 5 };
 const CONNECTIONS: Range = { start: 128, length: 1 };
 
-/** The path is looked up this often, ms: the file is made anew when nobody had the database open */
+/** How often the path is resolved again. The -shm file is recreated after all connections have closed. */
 const LOOK_UP_MS = 250;
 
-/** Undefined where the system can't tell. */
+/** Returns a transaction detector for a database, or undefined if the system cannot query locks. */
 export type TellsTransactions = (dbPath: string) => OpenTransactions | undefined;
 
-/** One for all nodes of a process. */
+/** Creates a detector factory, which all nodes in a process must share. */
 export function transactionsBy(locks: FileLocks | undefined): TellsTransactions {
   if (locks === undefined) return () => undefined;
   const files = new SharedFiles(locks);
@@ -36,16 +39,16 @@ let ofSystem: TellsTransactions | undefined;
 export const openTransactions: TellsTransactions = (dbPath) => (ofSystem ??= transactionsBy(fileLocks()))(dbPath);
 
 /**
- * Descriptors of -shm files. A process that closes any descriptor of a file loses all its locks on it, SQLite's included:
- * they stay open until nobody has the file open any more.
+ * Caches descriptors of -shm files. Closing any descriptor of a file releases all of the process's locks on it,
+ * including SQLite's, so a descriptor stays open until no connection uses the file.
  */
 class SharedFiles {
-  /** by device and inode */
+  /** Keyed by device and inode. */
   private readonly descriptors = new Map<string, number>();
 
   constructor(readonly locks: FileLocks) {}
 
-  /** @returns undefined when there is no such file, or it can't be opened */
+  /** Returns undefined if the file does not exist or cannot be opened. */
   descriptorOf(path: string): number | undefined {
     const found = statSync(path, { bigint: true, throwIfNoEntry: false });
     if (found === undefined) return undefined;
@@ -88,7 +91,9 @@ class WalReaders implements OpenTransactions {
     return this.descriptor !== undefined && this.files.locks.isLocked(this.descriptor, WRITER, "others");
   }
 
-  /** Does whoever holds this lock see the last commit? The first one is for readers that need nothing of the WAL. */
+  /**
+   * Returns true if the holder of a read lock sees the latest commit. Lock 0 is for readers that do not use the WAL.
+   */
   private seesLastCommit(reader: number): boolean {
     const mark = this.header.getUint32(reader === 0 ? BACKFILLED : READ_MARKS + 4 * reader, true);
     return mark === this.header.getUint32(LAST_FRAME, true);

@@ -1,18 +1,20 @@
 /**
- * Locks as Linux lists them in /proc. /proc/locks has those of all processes, but the system stops whoever locks a file while it
- * makes that list: some 50 µs, and 10 ms and more where much else runs. What a single process has locked is in its own folder,
- * and takes some µs. So the long list only shows which processes have the file open.
+ * Queries file locks through Linux's /proc file system.
+ *
+ * /proc/locks lists the locks of all processes, but reading it blocks all file locking for about 50 µs, or for 10 ms
+ * and more on a busy system. Reading one descriptor's fdinfo file takes a few microseconds. /proc/locks is therefore
+ * used only to discover which processes have the file open.
  */
 import { closeSync, fstatSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import process from "node:process";
 import type { FileLocks, Range } from "./file_locks_interface.ts";
 
 const ALL = "/proc/locks";
-/** The long list is made again after so many times as long as it took */
+/** The pause between two reads of /proc/locks, as a multiple of the time that the last read took. */
 const REST_TIMES = 4;
-/** Questions that come at once are answered from one, ms */
+/** Queries within this interval share one read of /proc/locks. */
 const SAME_MOMENT_MS = 0.2;
-/** "1: POSIX  ADVISORY  READ 4711 08:01:131 124 124"; "1: -> POSIX …" waits for a lock */
+/** Matches "1: POSIX  ADVISORY  READ 4711 08:01:131 124 124", but not a waiting request ("1: -> POSIX …"). */
 const LOCK = /\d+: POSIX +\w+ +\w+ (\d+) \w+:\w+:(\d+) (\d+) (\d+|EOF)$/gm;
 
 interface Lock {
@@ -23,8 +25,8 @@ interface Lock {
 }
 
 /**
- * It does not show processes of other containers, and a process that has just opened the file only with the next long list.
- * @returns undefined where there is no such list
+ * Returns a lock query implementation, or undefined if /proc/locks is unreadable. It cannot see processes in other
+ * containers, and sees a process that has just opened the file only after the next read of /proc/locks.
  */
 export function listedLocks(): FileLocks | undefined {
   try {
@@ -36,7 +38,10 @@ export function listedLocks(): FileLocks | undefined {
 }
 
 class ListedLocks implements FileLocks {
-  /** By inode and process: its own list. None for a process of another user, whose folder is closed: the long one has to do */
+  /**
+   * The fdinfo path of each lock holder, by inode and process ID. The path is undefined for another user's process,
+   * whose /proc directory is unreadable. Its locks are read from /proc/locks instead.
+   */
   private readonly holders = new Map<string, Map<string, string | undefined>>();
   private all: readonly Lock[] = [];
   private listedAt = -Infinity;
@@ -72,7 +77,7 @@ class ListedLocks implements FileLocks {
       return needsAll && this.isHeld(holders, concerns, inode);
     }
     this.list();
-    // by now, since that may have taken long
+    // Read the fdinfo files again, because reading /proc/locks may have been slow.
     return this.isHeld(holders, concerns, inode);
   }
 
@@ -80,7 +85,7 @@ class ListedLocks implements FileLocks {
     for (const [pid, path] of holders) {
       const locks = path === undefined ? this.all.filter((lock) => lock.pid === pid) : locksIn(path);
       if (locks?.some(concerns)) return true;
-      // it has closed the file, or ended
+      // The process has closed the file or exited.
       if (!locks?.some((lock) => lock.inode === inode)) holders.delete(pid);
     }
     return false;
@@ -99,7 +104,7 @@ class ListedLocks implements FileLocks {
   }
 }
 
-/** @returns undefined where there is no such list any more */
+/** Parses the locks in a /proc file. Returns undefined if the file no longer exists. */
 function locksIn(path: string): Lock[] | undefined {
   try {
     return [...readFileSync(path, "latin1").matchAll(LOCK)].map(([, pid = "", inode = "", start, end]) => ({
@@ -113,7 +118,7 @@ function locksIn(path: string): Lock[] | undefined {
   }
 }
 
-/** @returns undefined for a process that may not be looked at */
+/** Returns the fdinfo path of a process's descriptor for an inode, or undefined if it cannot be determined. */
 function listOf(pid: string, inode: string): string | undefined {
   try {
     const descriptor = readdirSync(`/proc/${pid}/fd`).find((name) => {

@@ -1,14 +1,14 @@
-/** Writing to a terminal, file or pipe before the call returns, so that nothing is lost when the process ends. */
+/** Writes synchronously to standard output or standard error, so that no output is lost when the process exits. */
 import { writeSync } from "node:fs";
 
 export const STDOUT = 1;
 export const STDERR = 2;
 
-/** How often a full pipe is tried again before its reader is taken for dead; each try waits PIPE_WAIT_MS. */
+/** Number of attempts to write to a full pipe, `PIPE_WAIT_MS` apart, before its reader is considered dead. */
 const PIPE_TRIES = 200;
 const PIPE_WAIT_MS = 5;
 
-/** Gives up silently when nobody reads any more: a closed pipe must not end the replication. */
+/** Writes `text` before returning. Errors are ignored because a closed pipe must not stop replication. */
 export function writeNow(target: typeof STDOUT | typeof STDERR, text: string): void {
   let rest: Uint8Array = new TextEncoder().encode(text);
   for (let tries = 0; rest.length > 0 && tries < PIPE_TRIES; tries++) {

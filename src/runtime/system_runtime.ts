@@ -1,10 +1,11 @@
-/** The Runtime of a real process: wall clock, system randomness, file-system events. */
+/** Implements `Runtime` with the system's monotonic clock, random number generator and file system events. */
 import { randomBytes } from "node:crypto";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { watchDatabase } from "./file_watcher.ts";
 import { openings } from "./file_open_watcher.ts";
 import { openTransactions } from "./open_transactions.ts";
 
+/** Returns the runtime for a real process, which logs to `log`. */
 export function systemRuntime(log: Log): Runtime {
   return {
     log,
@@ -16,7 +17,7 @@ export function systemRuntime(log: Log): Runtime {
   };
 }
 
-/** `ms` ≤ 0 lets other events pass, without the millisecond that a timer takes at least. */
+/** Sleeps for `ms`. If `ms` is zero or less, it yields to the event loop without a timer's minimum delay of 1 ms. */
 function sleep(ms: number, signal: AbortSignal): Promise<void> {
   if (signal.aborted) return Promise.reject(signal.reason);
   const { promise, resolve, reject } = Promise.withResolvers<void>();

@@ -1,6 +1,6 @@
 /**
- * Tells systemd how the service is doing. Neither runtime can send to a Unix datagram socket, so systemd's own program does
- * it; a unit needs NotifyAccess=all for that.
+ * Reports the service's state to systemd. Neither Deno nor Bun can send to a Unix datagram socket, so this runs
+ * `systemd-notify`, which requires `NotifyAccess=all` in the unit.
  */
 import { execFile } from "node:child_process";
 import { env } from "node:process";
@@ -10,12 +10,12 @@ import type { Log } from "../core/runtime_interface.ts";
 const NOTIFY_TIMEOUT_MS = 10_000;
 
 export interface ServiceManager {
-  /** The node captures; `status` is one line for `systemctl status`. */
+  /** Reports that the node is capturing changes. `status` is one line for `systemctl status`. */
   ready(status: string): void;
   stopping(): void;
 }
 
-/** Does nothing where no service manager waits to be told (NOTIFY_SOCKET). */
+/** Returns a notifier that does nothing unless NOTIFY_SOCKET is set. */
 export function serviceManager(log: Log): ServiceManager {
   const socket = env.NOTIFY_SOCKET;
   const tell = (...assignments: string[]) => {
@@ -29,7 +29,7 @@ export function serviceManager(log: Log): ServiceManager {
 
 function notify(socket: string, assignments: readonly string[], log: Log): void {
   const failed = (error: unknown) => {
-    log.warn("systemd could not be told; it needs its program systemd-notify in PATH for that", {
+    log.warn("cannot notify systemd; check that systemd-notify is in PATH", {
       reason: errorMessage(error),
     });
   };

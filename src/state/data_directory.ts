@@ -1,4 +1,4 @@
-/** Where a node lives: its database file, and the folder beside it. */
+/** Locates, locks and opens a node's database file and its data directory, `<db>-marmot`. */
 import {
   chmodSync,
   chownSync,
@@ -32,22 +32,24 @@ import {
 const FOLDER_MODE = 0o700;
 const FILE_MODE = 0o600;
 const GROUP_WRITES = 0o020;
-/** So much of a large file is freed at a time, and commits have their turn for so long, ms */
+/** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
 const CUT_BYTES = 32 * 1024 * 1024;
 const CUT_PAUSE_MS = 10;
 const NOT_SHARED =
-  "who may write to the database by its group can't while Marmot has it open: make Marmot's user a member of that group";
+  "cannot set the WAL file's group, so users with group access cannot write to the database while Marmot has " +
+  "it open; add Marmot's user to the database file's group";
 
+/** The location of a node's database and data directory. */
 export interface NodePlace {
-  /** real path of the database file */
+  /** The real path of the database file, with symbolic links resolved. */
   readonly dbPath: string;
-  /** `<db>-marmot`, 0700 */
+  /** The data directory, `<db>-marmot`, which has mode 0700. */
   readonly folder: string;
-  /** the file was not there before */
+  /** True if the database file did not exist and was just created. */
   readonly created: boolean;
 }
 
-/** A database, and what SQLite takes for a part of it when it lies there, also if another one left it */
+/** Suffixes of a database's files. SQLite uses these files even if another database left them behind. */
 export const DATABASE_FILES: readonly string[] = ["", "-wal", "-shm", "-journal"];
 
 export function removeDatabase(path: string): void {
@@ -55,9 +57,10 @@ export function removeDatabase(path: string): void {
 }
 
 /**
- * Removes a database that may be large, beside one that is in use. Where a file system frees gigabytes at one go, commits wait for
- * that, for half a second with ext4 and 4 GB: so the file is cut shorter first. It has lost its name by then: nothing of it stays if
- * Marmot is killed, and what somebody else puts there meanwhile is not cut.
+ * Removes a possibly large database without stalling writers on the same file system.
+ *
+ * Freeing gigabytes at once blocks commits, for half a second with 4 GB on ext4, so the file is truncated in steps. It
+ * is unlinked first, so nothing remains if Marmot is killed and a new file at the same path is not affected.
  */
 export async function removeBesideWriters(path: string, clock: Clock, signal: AbortSignal): Promise<void> {
   const never = new AbortController().signal;
@@ -76,38 +79,47 @@ export async function removeBesideWriters(path: string, clock: Clock, signal: Ab
   }
 }
 
-/** Names the place for the lease: no other process can be at it while its lock is held. */
+/** Returns the holder name for the node's lease. It is unique for as long as the node lock is held. */
 export function holderOf({ dbPath }: NodePlace): string {
   return `${hostname()}:${dbPath}`;
 }
 
 /**
- * Finds the database file (makes an empty one with `create`).
- * @throws MarmotError (database) when there is none, or it is something else
+ * Resolves the path of a database. If the file is missing and `create` is true, it creates an empty one.
+ * @throws MarmotError (database) if the path does not exist or is not a regular file.
  */
 export function findDatabase(path: string, create: boolean): NodePlace {
   const created = !existsSync(path);
   if (created) {
     if (!create) {
       throw new MarmotError(
-        `Cannot open ${path}: there is no such file. --create starts with an empty database.`,
+        `Cannot open ${path}: the file does not exist. Use --create to start with an empty database.`,
         EXIT.database,
       );
     }
     if (!existsSync(dirname(join(path)))) {
-      throw new MarmotError(`Cannot create ${path}: its folder does not exist.`, EXIT.database);
+      throw new MarmotError(
+        `Cannot create ${path}: its directory does not exist. Create the directory first.`,
+        EXIT.database,
+      );
     }
     attempt(`Cannot create ${path}`, () => openDatabase(path).close());
     attempt(`Cannot create ${path}`, () => writeFileSync(path, "", { flag: "a" }));
   }
   const dbPath = realpathSync(path);
   if (!statSync(dbPath).isFile()) {
-    throw new MarmotError(`Cannot open ${path}: it is not a file. Give the path of a SQLite database.`, EXIT.database);
+    throw new MarmotError(
+      `Cannot open ${path}: it is not a regular file. Specify the path of a SQLite database.`,
+      EXIT.database,
+    );
   }
   return { dbPath, folder: `${dbPath}-marmot`, created };
 }
 
-/** Before anything is made beside it. @throws MarmotError (database) for a file that is none of SQLite's, or is encrypted */
+/**
+ * Checks that the file is a SQLite database. Call this before creating the data directory.
+ * @throws MarmotError (database) if the file is encrypted or is not a SQLite database.
+ */
 export function requireSqlite({ dbPath }: NodePlace): void {
   try {
     const db = openDatabase(dbPath, { readOnly: true });
@@ -117,31 +129,31 @@ export function requireSqlite({ dbPath }: NodePlace): void {
       db.close();
     }
   } catch (error) {
-    // whatever else is wrong with it may pass
+    // Other errors may be transient.
     if (sqliteProblem(error) === "not a database") throw databaseProblem(dbPath, error);
   }
 }
 
-/** A start that failed leaves no database behind that it made. */
+/** Removes the database file if it is empty, so that a failed start does not leave a newly created file behind. */
 export function removeIfEmpty({ dbPath }: NodePlace): void {
   if (statSync(dbPath, { throwIfNoEntry: false })?.size === 0) rmSync(dbPath);
 }
 
 export function makeFolder({ folder }: NodePlace): void {
-  attempt(`Cannot use the folder ${folder}, where Marmot keeps its lock and the broker's files`, () => {
+  attempt(`Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`, () => {
     mkdirSync(folder, { recursive: true, mode: FOLDER_MODE });
     chmodSync(folder, FOLDER_MODE);
   });
 }
 
-/** Held by the one Marmot that works on a database. The operating system lets go of it when the process ends. */
+/** Ensures that only one Marmot process runs on a database. The operating system releases it when the process exits. */
 export interface PlaceLock {
   release(): void;
 }
 
 /**
- * @param waitMs for a process that only asks whether a Marmot runs, and holds the lock for a moment to find out
- * @returns undefined when another process holds it
+ * Acquires the node lock, or returns undefined if another process holds it.
+ * @param waitMs How long to wait for the lock. `isRunning` in another process may hold it briefly.
  */
 export function lockPlace({ folder }: NodePlace, waitMs = 0): PlaceLock | undefined {
   const path = join(folder, "lock");
@@ -157,11 +169,14 @@ export function lockPlace({ folder }: NodePlace, waitMs = 0): PlaceLock | undefi
   }
 }
 
-/** Is a Marmot at work on this database? @throws MarmotError (database) for who may not look into its folder */
+/**
+ * Returns true if Marmot is running on this database.
+ * @throws MarmotError (database) if the data directory is not accessible.
+ */
 export function isRunning(place: NodePlace): boolean {
   const path = join(place.folder, "lock");
   const found = attempt(
-    `Cannot tell whether a Marmot runs on ${place.dbPath}`,
+    `Cannot determine whether Marmot is running on ${place.dbPath}`,
     () => statSync(path, { throwIfNoEntry: false }),
   );
   if (found === undefined) return false;
@@ -171,18 +186,20 @@ export function isRunning(place: NodePlace): boolean {
 }
 
 const PROBLEMS: Partial<Record<ReturnType<typeof sqliteProblem>, string>> = {
-  "not a database": "it is not a SQLite database, or it is encrypted. Marmot needs a plain SQLite file.",
-  "corrupt":
-    "it is damaged. Check it with `PRAGMA integrity_check` and restore a backup. A node of a cluster gets the " +
-    "database of the others if the file is moved away, with its -wal.",
-  "read-only":
-    "it can't be written to. Marmot adds its tables and triggers to it: check the owner and mode of the file and its folder.",
-  "cannot open": "it can't be opened. Check the owner and mode of the file and its folder.",
+  "not a database": "it is not a SQLite database, or it is encrypted. Marmot requires an unencrypted SQLite file.",
+  "corrupt": "it is corrupt. Check it with `PRAGMA integrity_check` and restore a backup. In a cluster, you can " +
+    "instead move the file and its -wal file aside, and the node will fetch the database from the other nodes.",
+  "read-only": "it is not writable, and Marmot must add its tables and triggers to it. Check the owner and " +
+    "permissions of the file and its directory.",
+  "cannot open": "it cannot be opened. Check the owner and permissions of the file and its directory.",
   "full": "the disk is full.",
-  "input/output": "the disk gave an error.",
+  "input/output": "a disk I/O error occurred.",
 };
 
-/** The user's words for what SQLite says of a database file; undefined for a lock, which passes. */
+/**
+ * Converts a SQLite error about a database file to a user-facing error. Returns undefined for other errors, including
+ * lock conflicts, which are transient.
+ */
 export function databaseProblem(path: string, error: unknown): MarmotError | undefined {
   if (error instanceof MarmotError) return error;
   const problem = PROBLEMS[sqliteProblem(error)];
@@ -191,14 +208,15 @@ export function databaseProblem(path: string, error: unknown): MarmotError | und
     : new MarmotError(`Cannot use ${path}: ${problem}`, EXIT.database, { cause: error });
 }
 
-/** The same for a command that does not wait for long, to which a lock is a problem as well. */
+/** Like `toDatabaseError`, but also converts lock conflicts, because commands wait only briefly for a lock. */
 export function commandProblem(path: string, error: unknown): unknown {
   if (sqliteProblem(error) !== "busy") return databaseProblem(path, error) ?? error;
-  const reason = "another process holds its lock. Try again once that lets go, or end it.";
+  const reason =
+    "the database is locked by another process. Try again after the lock is released, or stop that process.";
   return new MarmotError(`Cannot use ${path}: ${reason}`, EXIT.database, { cause: error });
 }
 
-/** Opens a database that Marmot will write to, after a look at whether it is one. */
+/** Opens a database for applying changes, with CHECK constraints disabled. */
 export function openReplicated({ dbPath }: NodePlace): Database {
   let db: Database | undefined;
   try {
@@ -212,11 +230,13 @@ export function openReplicated({ dbPath }: NodePlace): Database {
 }
 
 /**
- * SQLite gives -wal and -shm the database's mode, but its owner and group only where root makes them. Made by anybody else
- * they have that user's own group, and whoever may write to the database by its group could write no more.
+ * Gives the -wal and -shm files the same group as the database file.
+ *
+ * SQLite copies the database's mode to these files, but copies its owner and group only when running as root. Otherwise
+ * they get the creating user's group, and users who write to the database through its group would lose access.
  */
 export function shareWithGroup(db: Database, log: Log): void {
-  // reads the database: that makes them
+  // Querying the journal mode reads the database, which creates the two files.
   if (journalMode(db) !== "wal") return;
   const { gid, mode } = statSync(db.path);
   for (const path of [`${db.path}-wal`, `${db.path}-shm`]) {
@@ -225,25 +245,28 @@ export function shareWithGroup(db: Database, log: Log): void {
     try {
       chownSync(path, made.uid, gid);
     } catch {
-      // only a member of a group may give it a file
+      // Only a member of a group can assign a file to it.
       if ((mode & GROUP_WRITES) !== 0) log.warn(NOT_SHARED, { file: path });
     }
   }
 }
 
-/** @param wal switch the database to WAL: nobody is asked about one that Marmot has made */
+/**
+ * Configures the connection for the database's journal mode, and warns if it uses a rollback journal.
+ * @param wal Whether to switch the database to WAL mode. Always true for a database that Marmot created.
+ */
 export function useJournal(db: Database, wal: boolean, log: Log): void {
   const mode = journalMode(db);
   if (mode !== "wal" && !wal) {
     log.warn(
-      "the database uses a rollback journal: readers and writers wait for each other; --wal switches it to WAL",
+      "database uses a rollback journal, so readers and writers block each other; use --wal to switch to WAL mode",
       { mode },
     );
     return;
   }
   if (mode !== "wal") {
     switchToWal(db);
-    log.info("switched the database to WAL", { before: mode });
+    log.info("switched the database to WAL mode", { before: mode });
   }
   syncAtCheckpoints(db);
   checkpointByHand(db);
@@ -269,7 +292,7 @@ function attempt<T>(what: string, action: () => T): T {
     return action();
   } catch (error) {
     const detail = errorMessage(error);
-    throw new MarmotError(`${what}: ${detail}. Check the owner and mode of the folder.`, EXIT.database, {
+    throw new MarmotError(`${what}: ${detail}. Check the owner and permissions of the directory.`, EXIT.database, {
       cause: error,
     });
   }

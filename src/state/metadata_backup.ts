@@ -1,6 +1,6 @@
 /**
- * What a node keeps beside its database, for the case that somebody drops Marmot's tables: schema tools take them for tables
- * that the application's model has no more.
+ * Backs up Marmot's internal tables to the data directory and restores them if they are dropped. Schema tools drop them
+ * because they are not in the application's model.
  */
 import { closeSync, existsSync, openSync, writeSync } from "node:fs";
 import { join } from "node:path";
@@ -19,23 +19,23 @@ import { copyOwnTables } from "../sqlite/install/copy_internal_tables.ts";
 import type { Seen } from "../wire/acceptance.ts";
 import { hex } from "../wire/bytes.ts";
 
-/** The copy is brought up to date after so long when cursors moved, and at once when the schema was taken up, ms */
+/** Minimum interval between backups while cursors advance. A schema change causes an immediate backup. */
 const COPY_MS = 10_000;
-/** … but takes no more than one part in so many of the time */
+/** The interval is at least this multiple of the last backup's duration, which limits backups to 1% of the time. */
 const COPY_SHARE = 100;
 
-/** Whoever starts waits for these to pass */
+/** Errors that the caller retries at startup. */
 const PASSING: readonly SqliteProblem[] = ["busy", "full", "input/output"];
 
 const RESTORED =
-  "a tool had dropped Marmot's tables: they are made again, and each table is compared with another node's. Tell the tool " +
-  "to leave alone what begins with __marmot__ (docs/FRAMEWORKS.md says how)";
+  "restored Marmot's internal tables after a tool dropped them; each table will be compared with another node's. " +
+  "Configure the tool to ignore tables whose names start with __marmot__ (see docs/guides/frameworks.md)";
 
 function keptPath({ folder }: NodePlace): string {
   return join(folder, "tables.db");
 }
 
-/** Where the node stood after its last commit; the copy of the tables is older. */
+/** Returns the path of the shard positions as of the last commit, which are newer than the table backup. */
 function positionsPath({ folder }: NodePlace): string {
   return join(folder, "positions.json");
 }
@@ -48,44 +48,50 @@ function readPositions(place: NodePlace, nodeId: string): Remembered["shards"] {
       return { cursor, seen: new Map(seen) };
     });
   } catch {
-    // a power cut left half of it
+    // The file may be incomplete after a power failure.
     return undefined;
   }
 }
 
+/** Keeps the backup of the internal tables and the positions file up to date. */
 export class KeptTables {
-  /** of the positions; open, since they are written after each commit */
+  /** The descriptor of positions.json, which stays open because the file is written after every commit. */
   private positions: number | undefined;
-  /** length of what was written to them last; it is not made shorter, so that no kill leaves it empty */
+  /** The length of positions.json. The file is padded instead of truncated, so that a crash cannot leave it empty. */
   private written = 0;
   private after = 0;
-  /** the schema, and the last commit of this node, that the copy is of */
+  /** The schema version and commit time that the backup reflects. */
   private copied = "";
   private failing = false;
 
   constructor(private readonly db: Database, private readonly place: NodePlace, private readonly runtime: Runtime) {}
 
-  /** Called after each commit that moved a cursor: one short write, which nobody waits for. */
+  /** Saves the shard positions after a commit that advanced a cursor. This is one short write without a sync. */
   moved(id: string, shards: Remembered["shards"]): void {
     const text = JSON.stringify({ id, shards: shards?.map(({ cursor, seen }) => ({ cursor, seen: [...seen] })) });
     try {
       this.positions ??= openSync(positionsPath(this.place), "w", 0o600);
-      // as bytes: Deno appends a string, wherever it is to go
+      // Write bytes, because Deno ignores the position and appends when given a string.
       const bytes = Buffer.from(text.padEnd(this.written));
       writeSync(this.positions, bytes, 0, bytes.length, 0);
       this.written = Math.max(this.written, text.length);
     } catch {
-      // a full disk: then the copy tells where it stood, somewhat earlier
+      // The disk is probably full. A restore then uses older positions.
     }
   }
 
   private close(): void {
     if (this.positions !== undefined) closeSync(this.positions);
-    // it may be called again, and the number may be another file's by then
+    // This method may be called again after the descriptor number has been reused for another file.
     this.positions = undefined;
   }
 
-  /** @param version of the schema @param committedAt when this node moved a cursor last */
+  /**
+   * Updates the backup if it is out of date and an update is due.
+   * @param version The schema version.
+   * @param committedAt The time at which this node last advanced a cursor.
+   * @param isFinal True at shutdown, when the update is not deferred.
+   */
   write(version: number, committedAt: number, isEnd = false): void {
     const { clock, log } = this.runtime;
     if (isEnd) this.close();
@@ -99,9 +105,9 @@ export class KeptTables {
       this.copied = `${version} ${committedAt}`;
       this.failing = false;
     } catch (error) {
-      // a lock, a full disk, or the tables are gone just now: the copy from before stays
+      // The database is locked, the disk is full, or the tables were just dropped. The previous backup is kept.
       if (!this.failing) {
-        log.debug("the copy of Marmot's tables can't be written for now", { error: String(error) });
+        log.debug("cannot back up internal tables; will retry", { error: String(error) });
       }
       this.failing = true;
     }
@@ -110,9 +116,9 @@ export class KeptTables {
 }
 
 /**
- * Makes Marmot's tables again where a tool has dropped them and left the triggers.
- * @param remembered by the process that ran when it happened
- * @throws MarmotError (refused) when what was in them is not known
+ * Restores the internal tables if a tool has dropped them and left the triggers in place.
+ * @param recentState The in-memory state of the node, if it was running when the tables were dropped.
+ * @throws MarmotError (refused) if there is no usable backup.
  */
 export function restoreTables(
   db: Database,
@@ -124,7 +130,7 @@ export function restoreTables(
   const path = keptPath(place);
   const newId = (digits: number) => hex(random.bytes(digits / 2));
   const known = (id: string) => remembered ?? { shards: readPositions(place, id), sent: [] };
-  let reason = "is not there";
+  let reason = "file is missing or empty";
   try {
     if (existsSync(path) && restoreOwnTables(db, path, newId, known)) {
       log.warn(RESTORED, { db: place.dbPath });
@@ -135,9 +141,10 @@ export function restoreTables(
     reason = errorMessage(error);
   }
   throw new MarmotError(
-    `Cannot replicate ${place.dbPath}: a tool has dropped Marmot's tables in it, and their copy ${path} can't be used ` +
-      `(${reason}). The application's rows are all there, but which of them other nodes have is not known. ` +
-      "`marmot --cleanup` lets the application write again; to replicate it again, begin with a `marmot clone` of another node.",
+    `Cannot replicate ${place.dbPath}: a tool dropped Marmot's internal tables, and their backup ${path} is unusable ` +
+      `(${reason}). The application's rows are intact, but Marmot cannot determine which of them were replicated. ` +
+      "Run `marmot --cleanup` so that the application can write again. To resume replication, start from a " +
+      "`marmot clone` of another node.",
     EXIT.refused,
   );
 }

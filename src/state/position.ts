@@ -1,6 +1,7 @@
 /**
- * How far a node has come in the streams of its cluster, as a short text. Whoever has written on one node gets it there, and
- * waits on another one until that is as far: then it reads its own writes.
+ * Formats, reads and waits for replication positions. A position is a short token for a node's progress in the
+ * cluster's streams. To read its own writes, a client gets a position from the node it wrote to and waits for another
+ * node to reach it.
  */
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -13,26 +14,29 @@ import { hasOwnTables, readFact } from "../sqlite/catalog/internal_tables.ts";
 import { readParked } from "../sqlite/metadata/parked_changes.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 
-/** Of the cluster's id, as many digits as tell two clusters apart */
+/** Number of leading digits of the cluster ID in a position, which is enough to distinguish clusters. */
 const CLUSTER_DIGITS = 8;
-/** A cluster that a program with a registry of its own made has no id */
+/** Used for clusters that have no ID because they were created with a custom registry. */
 const NO_CLUSTER = "0".repeat(CLUSTER_DIGITS);
 const LOOK_MS = 50;
-/** How often a waiting command looks whether the node runs at all, ms */
+/** How often a waiting command checks that the node is running. */
 const RUNNING_MS = 1_000;
 
 export interface Position {
   readonly cluster: string;
-  /** by shard, the last sequence of its stream that was applied */
+  /** The last applied stream sequence of each shard. */
   readonly sequences: readonly number[];
 }
 
-/** It goes into an address and a cookie as it is, and nobody takes it for a file. */
+/** Formats a position so that it needs no escaping in a URL or cookie and cannot be mistaken for a file name. */
 export function formatPosition({ cluster, sequences }: Position): string {
   return [cluster, ...sequences].join("-");
 }
 
-/** @throws MarmotError (usage) for any other text */
+/**
+ * Parses the output of `formatPosition`.
+ * @throws MarmotError (usage) if the text is not a position.
+ */
 export function parsePosition(text: string): Position {
   const [, cluster, sequences] = /^([0-9a-f]{8})((?:-\d{1,15})+)$/.exec(text) ?? [];
   if (cluster !== undefined && sequences !== undefined) {
@@ -40,26 +44,27 @@ export function parsePosition(text: string): Position {
   }
   const shown = text.length > 60 ? `${text.slice(0, 60)}…` : text;
   throw new MarmotError(
-    `Cannot wait for ${
-      JSON.stringify(shown)
-    }: it is no position, such as 3fa94c21-1042. \`marmot wait\` without one, ` +
-      "`marmot status` and GET /position print it.",
+    `Cannot wait for ${JSON.stringify(shown)}: expected a position such as 3fa94c21-1042. ` +
+      "Get one from `marmot wait` without a position, `marmot status` or GET /position.",
     EXIT.usage,
   );
 }
 
-/** @throws MarmotError (usage) when the two are not of one cluster */
+/**
+ * Returns true if a position is at or past `wanted` in every shard.
+ * @throws MarmotError (usage) if the positions belong to different clusters.
+ */
 export function isReached({ cluster, sequences }: Position, wanted: Position): boolean {
   if (wanted.cluster !== cluster || wanted.sequences.length !== sequences.length) {
     throw new MarmotError(
-      `Cannot wait for ${formatPosition(wanted)}: it is a position of another cluster than this node's.`,
+      `Cannot wait for ${formatPosition(wanted)}: the position belongs to a different cluster.`,
       EXIT.usage,
     );
   }
   return wanted.sequences.every((sequence, shard) => sequence <= sequences[shard]!);
 }
 
-/** Where a database stands. */
+/** Reads the current position from an open database. */
 export function readPosition(db: Database): Position {
   const positions = readPositions(db);
   const shards = Number(readFact(db, "shards") ?? positions.size);
@@ -69,7 +74,10 @@ export function readPosition(db: Database): Position {
   };
 }
 
-/** @throws MarmotError when the database can't be read */
+/**
+ * Reads the current position from a database file.
+ * @throws MarmotError if the database cannot be read.
+ */
 export function positionOf(dbPath: string): Position {
   const position = lookOnce(dbPath, readPosition);
   if (typeof position === "string") throw inVain(position);
@@ -78,39 +86,45 @@ export function positionOf(dbPath: string): Position {
 
 export interface Waiting {
   readonly clock: Clock;
-  /** ends it with an error that says what is missing */
+  /** After this time, the wait fails with an error that describes the unmet condition. */
   readonly timeoutMs: number;
   readonly signal: AbortSignal;
 }
 
 /**
- * For another process than the node's: waits until the cluster has all that was committed here before.
- * @returns where the node is then
- * @throws MarmotError (failure) when that takes too long, or no Marmot runs here
+ * Waits, from outside the node's process, until all previously committed changes have been published.
+ * @returns The node's position at that point.
+ * @throws MarmotError (failure) on timeout or if Marmot is not running.
  */
 export async function published(dbPath: string, waiting: Waiting): Promise<Position> {
   let marks: PendingMarks | undefined;
   return await looking(dbPath, waiting, (db) => {
-    // a table that was just made has no triggers yet
-    if (readFact(db, "schema") !== String(schemaVersion(db))) return "its schema has changed, and is not taken up yet";
+    // A newly created table has no capture triggers until the node loads the new schema.
+    if (readFact(db, "schema") !== String(schemaVersion(db))) return "the node has not loaded the new schema yet";
     marks ??= pendingMarks(db);
     const tables = stillPending(db, marks);
-    return tables === 0 ? readPosition(db) : `changes of ${tables} of its tables are not published yet`;
+    return tables === 0 ? readPosition(db) : `changes to ${tables} table(s) are not published yet`;
   });
 }
 
-/** Waits until a node has applied all up to a position. @throws MarmotError as `published`, and (usage) for another cluster */
+/**
+ * Waits until a node has applied all changes up to a position.
+ * @throws MarmotError (failure) on timeout or if Marmot is not running, or (usage) for a position of another cluster.
+ */
 export async function arrived(dbPath: string, wanted: Position, waiting: Waiting): Promise<void> {
   await looking(dbPath, waiting, (db) => {
     const [waits] = readParked(db);
-    if (waits !== undefined) return `changes of the table ${waits.table} wait there: ${waits.reason}`;
+    if (waits !== undefined) return `changes to table ${waits.table} are parked: ${waits.reason}`;
     const here = readPosition(db);
     if (isReached(here, wanted) && readHalfApplied(db).length === 0) return here;
-    return `it is at ${formatPosition(here)}`;
+    return `the node is at ${formatPosition(here)}`;
   });
 }
 
-/** @param look what is waited for, or why it is not there */
+/**
+ * Polls the database until `check` succeeds.
+ * @param check Returns the result, or a string that describes the unmet condition.
+ */
 async function looking<T extends object>(
   dbPath: string,
   { clock, timeoutMs, signal }: Waiting,
@@ -124,27 +138,33 @@ async function looking<T extends object>(
     const now = clock.now();
     if (now - runningAt >= RUNNING_MS) {
       runningAt = now;
-      if (!isRunning(place)) throw inVain(`${found}, and no Marmot runs on ${place.dbPath}. Start it`);
+      if (!isRunning(place)) {
+        throw inVain(`${found}, and Marmot is not running on ${place.dbPath}. Start Marmot and try again`);
+      }
     }
-    if (now - start >= timeoutMs) throw inVain(`${place.dbPath} is not so far after ${timeoutMs / 1_000} s: ${found}`);
+    if (now - start >= timeoutMs) throw inVain(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${found}`);
   }
 }
 
-/** The file may be replaced at any time, and a connection that is closed then would do harm: none is kept. */
+/**
+ * Runs `check` on a new connection. The connection is not kept because the file can be replaced at any time, and
+ * closing a connection to the old file could damage the new one.
+ */
 function lookOnce<T extends object>(path: string, look: (db: Database) => T | string): T | string {
   try {
     const db = openDatabase(path, { readOnly: true });
     try {
-      return hasOwnTables(db) ? look(db) : "Marmot never ran on it";
+      return hasOwnTables(db) ? look(db) : "the database has never been replicated";
     } finally {
       db.close();
     }
   } catch (error) {
-    if (sqliteProblem(error) === "busy") return "another process holds its lock";
+    if (sqliteProblem(error) === "busy") return "the database is locked by another process";
     throw commandProblem(path, error);
   }
 }
 
+/** Returns the error for a wait that ended before its condition was met. */
 export function inVain(reason: string): MarmotError {
-  return new MarmotError(`Waited in vain: ${reason}.`, EXIT.failure);
+  return new MarmotError(`Gave up waiting: ${reason}.`, EXIT.failure);
 }

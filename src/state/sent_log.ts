@@ -1,28 +1,29 @@
 /**
- * What a node has sent of its change logs, and may not have read back: one file for each shard, beside the database. A node that
- * the streams have left behind can't read any more which of its entries the cluster has accepted: this tells.
+ * Records which change log entries a node has sent, in one file per shard in the data directory. A node that has fallen
+ * behind the stream's retention window can no longer read its messages back, and uses this record to determine which
+ * entries the cluster accepted.
  */
 import { closeSync, openSync, renameSync, rmSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import { readBytesIfThere } from "./data_directory.ts";
 import { entriesOnly } from "../wire/message_codec.ts";
 
-/** Above this the file gives way to a new one, and stays until that one is as large, bytes */
+/** The file is rotated at this size. The previous file is kept until the next rotation. */
 const FILE_BYTES = 8 * 1024 * 1024;
 const LENGTH_BYTES = 4;
 
-/** A part of a batch. */
+/** Identifies one part of a batch. Stored as the JSON header of a record. */
 export interface SentPart {
   readonly nonce: string;
   readonly epoch: number;
-  /** of its last message */
+  /** The number of the part's last message. */
   readonly number: number;
-  /** the batch ends with it, and takes effect */
+  /** True if this part completes the batch, which then takes effect. */
   readonly last: boolean;
 }
 
 export interface SentFrame extends SentPart {
-  /** its tables and entries, without values */
+  /** The frame's tables and entries, without row values. */
   readonly frame: Uint8Array;
 }
 
@@ -33,7 +34,10 @@ export class SentLog {
 
   constructor(private readonly folder: string, private readonly shard: number) {}
 
-  /** Called before a part is sent. A full disk is no reason not to send it: then it may be sent a second time one day. */
+  /**
+   * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. An unrecorded
+   * part may later be sent twice.
+   */
   note(part: SentPart, frame: Uint8Array): void {
     try {
       this.begin(part.epoch);
@@ -50,12 +54,15 @@ export class SentLog {
     this.file = undefined;
   }
 
-  /** All that is known of what was sent, in order; what a power cut has left by half is not. */
+  /** Returns all recorded parts in order, omitting a record left incomplete by a power failure. */
   read(): SentFrame[] {
     return [this.path("old"), this.path("log")].flatMap((path) => recordsOf(readBytesIfThere(path)));
   }
 
-  /** An epoch begins when all that was sent before is settled: what had been accepted was read back. */
+  /**
+   * Opens or rotates the file. A new epoch discards the old records, because it begins only after every accepted
+   * message has been read back.
+   */
   private begin(epoch: number): void {
     const isNew = epoch !== this.epoch;
     if (this.file !== undefined && !isNew && this.size < FILE_BYTES) return;
@@ -90,7 +97,7 @@ function recordsOf(bytes: Uint8Array | undefined): SentFrame[] {
     const [head, frame] = [view.getUint32(at), view.getUint32(at + LENGTH_BYTES)];
     const from = at + 2 * LENGTH_BYTES;
     at = from + head + frame;
-    // zeros of a power cut, or an end that is missing
+    // A power failure can leave zeros or a truncated record.
     if (head === 0 || at > bytes.length) break;
     const part: SentPart = JSON.parse(new TextDecoder().decode(bytes.subarray(from, from + head)));
     records.push({ ...part, frame: bytes.subarray(from + head, at) });

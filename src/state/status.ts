@@ -1,4 +1,4 @@
-/** What a node says of itself: while it runs, and from outside. */
+/** Writes a running node's status file, and reads and formats the report that `marmot status` prints. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
 import { commandProblem, findDatabase, isRunning, type NodePlace, readIfThere } from "./data_directory.ts";
@@ -19,114 +19,120 @@ import { formatPosition, readPosition } from "./position.ts";
 import { type LastVerified, readVerified } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
+/** The replication progress of one shard. */
 export interface ShardStatus {
   readonly stream: string;
-  /** last applied stream sequence */
+  /** The last applied stream sequence. */
   readonly cursor: number;
-  /** last sequence of the stream, as far as this node knows: it asks each minute */
+  /** The last stream sequence known to this node, which queries the stream every minute. */
   readonly end: number;
   readonly publisher: string;
-  /** why the shard does not go on */
+  /** The reason the shard has stopped, or null if it has not. */
   readonly stopped: string | null;
-  /** how old the first message is that this node has received and not applied; 0 when there is none */
+  /** The age of the oldest message that this node has received but not applied, or 0 if there is none. */
   readonly behindSeconds?: number;
-  /** of the stream, and what it may have at most (-1: anything), bytes, as this node knows: it asks each minute */
+  /** The size of the stream as of the last query. */
   readonly bytes?: number;
+  /** The size limit of the stream, or -1 if it is unlimited. */
   readonly maxBytes?: number;
 }
 
-/** As the running node knows it; also written to status.json beside the database. */
+/** The status of a running node. It is also written to status.json in the data directory. */
 export interface NodeStatus {
   readonly id: string;
   readonly pid: number;
   readonly connected: boolean;
   readonly broker: string | null;
   readonly shards: readonly ShardStatus[];
-  /** why the node as a whole does not go on, such as a full disk */
+  /** The reasons the whole node has stopped replicating, such as a full disk. */
   readonly stops: readonly string[];
   readonly parked: readonly ParkedTable[];
   readonly excluded: readonly { readonly name: string; readonly reason: string }[];
-  /** all that is in the way, or may soon be */
+  /** Active problems, including warnings that do not block replication yet. */
   readonly problems?: readonly Problem[];
-  /** what happened since this Marmot started, such as tables that were captured again */
+  /** Event counts since the node started, such as how often capture was resumed for a table. */
   readonly events?: readonly EventCount[];
-  /** of tables that had any, since this Marmot started */
+  /** Row counts since the node started. Tables without traffic are omitted. */
   readonly rows?: readonly TableTraffic[];
-  /** since then, how often another process's lock was in the way, and for how long it was waited, ms */
+  /** How often the node has waited for another process's database lock since it started, and the total wait time. */
   readonly locks?: { readonly waits: number; readonly ms: number };
-  /** whoever runs now has not written its own yet */
+  /** True if the node that wrote this status has stopped. A newly started process has not yet replaced the status. */
   readonly ended?: boolean;
 }
 
 export interface TableTraffic {
   readonly table: string;
-  /** rows of other nodes that were applied here */
+  /** The number of rows from other nodes that were applied on this node. */
   readonly in: number;
-  /** rows of this node that the cluster has */
+  /** The number of rows from this node that the cluster has accepted. */
   readonly out: number;
 }
 
+/** The status of a database, combined from the database and its status file. `marmot status --json` prints it. */
 export interface StatusReport {
   readonly db: string;
   readonly running: boolean;
-  /** undefined: this database was never replicated */
+  /** The node ID, or undefined if the database has never been replicated. */
   readonly node: string | undefined;
   readonly connected: boolean;
   readonly broker: string | null;
   readonly shards: readonly ShardStatus[];
-  /** entries that have not come back through the stream, by table */
+  /** The number of entries per table that have not been read back from the stream. */
   readonly pending: readonly { readonly table: string; readonly entries: number }[];
   readonly parked: readonly ParkedTable[];
   readonly stops: readonly string[];
   readonly excluded: readonly { readonly name: string; readonly reason: string }[];
-  /** tables whose next id is so large that clients with 32-bit integers have half of theirs left, or less */
+  /** Tables whose next ID has reached at least half of the signed 32-bit integer range. */
   readonly largeIds?: readonly { readonly table: string; readonly next: number }[];
   readonly conflicts?: ConflictCounts;
-  /** the last time that a restore was tried, and had what was written just before; ISO 8601 */
+  /** The time of the last restore test that recovered all writes made before it, in ISO 8601 format. */
   readonly restored?: string | undefined;
-  /** when all nodes' tables were compared last, and what came of it */
+  /** The time and result of the last completed verification. */
   readonly verified?: LastVerified | undefined;
-  /** see NodeStatus; none while no Marmot runs */
+  /** Active problems, as in `NodeStatus`. Empty while Marmot is not running. */
   readonly problems?: readonly Problem[];
   readonly events?: readonly EventCount[];
   readonly rows?: readonly TableTraffic[];
   readonly locks?: NonNullable<NodeStatus["locks"]>;
-  /** what `marmot wait` takes on another node; null while something is pending, since that has no place in the streams yet */
+  /**
+   * The position to pass to `marmot wait` on another node. It is null while changes are pending, because they have no
+   * stream sequence yet.
+   */
   readonly position?: string | null;
-  /** for how long a running Marmot has not written its status; it does so every 20 seconds */
+  /** The time since the running node last wrote its status file, which it does at least every 20 seconds. */
   readonly silentMs?: number;
   /** Describes the problem while the disk is full. The node cannot update the rest of its status in that state. */
   readonly diskFull?: string | undefined;
 }
 
-/** Changes that lost against others, as far back as they are kept. */
+/** Counts of the changes in the conflict log, each of which lost to another change. */
 export interface ConflictCounts {
   readonly all: number;
-  /** of these, rows that two nodes inserted with the same id */
+  /** The conflicts in which two nodes inserted a row with the same ID. Included in `all`. */
   readonly sameId: number;
   /** Conflicts that are missing from the log because of its limits. Not included in `all`. */
   readonly dropped?: number;
 }
 
-/** Of 32-bit integers, one half */
+/** Half of the positive range of a signed 32-bit integer. */
 const LARGE_ID = 2 ** 30;
 
-/** How long another process's lock is waited for, ms */
+/** The default time to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 5_000;
-/** By path, of the databases that this process replicates */
+/** Cached pending counts for the databases that this process replicates, by path. */
 const counted = new Map<string, PendingCounts>();
 
 export function statusFile({ folder }: NodePlace): string {
   return join(folder, "status.json");
 }
 
-/** status.json is written at most this often, ms */
+/** Minimum interval between writes of status.json. */
 const WRITE_MS = 500;
 
-/** … and at least as often, which shows that it is alive, ms */
+/** Maximum interval between writes of status.json. Rewriting an unchanged status shows that the node is alive. */
 const ALIVE_MS = 20_000;
 
-/** Writes what a running node says of itself, when it changed. */
+/** Writes a running node's status to status.json. */
 export class StatusFile {
   private after = 0;
   private text = "";
@@ -134,11 +140,14 @@ export class StatusFile {
   private readonly failing: Cause;
 
   constructor(private readonly place: NodePlace, problems: Problems) {
-    const says = "the status can't be written for now";
+    const says = "cannot write the status file; will retry";
     this.failing = problems.cause({ subject: "node", says, level: "warn", warnsOnly: true });
   }
 
-  /** Never throws: a full disk must not keep the node from what it can still do. Tried again until it is written. */
+  /**
+   * Writes the status if it has changed or a heartbeat is due. A failed write is retried by a later call and does not
+   * throw, because a full disk must not stop the node's other work.
+   */
   write(now: number, status: () => NodeStatus): void {
     if (now < this.after) return;
     const text = `${JSON.stringify(status())}\n`;
@@ -155,19 +164,19 @@ export class StatusFile {
 }
 
 /**
- * Reads the database and, while a Marmot runs, what it last wrote.
- * @param busyTimeoutMs how long another process's lock is waited for: this thread does nothing else meanwhile
- * @throws MarmotError when the database is not there, can't be read, or is locked
+ * Reads the status of a database from the database itself and from the node's status file.
+ * @param busyTimeoutMs How long to wait for another process's lock. The thread is blocked during the wait.
+ * @throws MarmotError if the database is missing, unreadable or locked.
  */
 export function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_MS): Promise<StatusReport> {
   return Promise.resolve(readWhole(dbPath, busyTimeoutMs, countRows, () => {})[0]);
 }
 
 /**
- * As `readStatus`, for the process of the node itself: it is asked again and again, and keeps what it has counted.
- * @param now the node's status
- * @param more reads what else is wanted of a replicated database: each connection reads its whole schema at first. It gets the
- * shards as the node last wrote them
+ * Like `readStatus`, but for frequent calls from the node's own process. It caches the pending counts.
+ * @param current The node's current in-memory status.
+ * @param readExtra Reads additional data from a replicated database on the same connection, because each new connection
+ * must parse the whole schema. It receives the shards from the status file.
  */
 export function readOwnStatus<T>(
   dbPath: string,
@@ -182,7 +191,7 @@ export function readOwnStatus<T>(
   return readWhole(dbPath, busyTimeoutMs, (db) => ({ pending: counts.read(db, sent), parked }), more);
 }
 
-/** Reads all rows that are pending, and all that wait. */
+/** Counts pending and parked changes by scanning all of them. */
 function countRows(db: Database): Pick<StatusReport, "pending" | "parked"> {
   return { pending: countPending(db), parked: readParked(db) };
 }
@@ -225,14 +234,17 @@ function readWhole<T>(
   }, besides];
 }
 
-/** Whether the node had come further in some stream than its database is now: that is an older copy. */
+/** Returns true if a cursor in the database is behind the last status, which means the file is an older copy. */
 export function wentBack(last: NodeStatus | undefined, db: Database): boolean {
   if (last === undefined || last.id !== readFact(db, "id")) return false;
   const cursors = readCursors(db);
   return last.shards.some(({ cursor }, shard) => cursor > (cursors[shard] ?? 0));
 }
 
-/** @returns undefined when there is none, or a power cut left half of it: what counts is in the database */
+/**
+ * Reads status.json. Returns undefined if it is missing or was left incomplete by a power failure, which is harmless
+ * because the database is authoritative.
+ */
 export function lastStatus(place: NodePlace): NodeStatus | undefined {
   const written = readIfThere(statusFile(place));
   if (written === undefined) return undefined;
@@ -258,7 +270,7 @@ const NEVER_REPLICATED: Held = {
   conflicts: { all: 0, sameId: 0, dropped: 0 },
 };
 
-/** What the database itself says. */
+/** Reads the part of the status that is stored in the database. */
 function readHeld<T>(
   place: NodePlace,
   busyTimeoutMs: number,
@@ -278,7 +290,7 @@ function readHeld<T>(
         sameId: countConflicts(db, "insert/insert"),
         dropped: countDroppedConflicts(db),
       };
-      // read behind what is pending: what was before is in it
+      // Read the position after the pending counts, so that it covers every change that is no longer pending.
       const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
       const [node, restored] = [readFact(db, "id"), readFact(db, RESTORED)];
       const held = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
@@ -309,12 +321,13 @@ export function describeDroppedConflicts(count: number): string {
   return `${count} dropped from the conflict log, which is limited by --conflict-limit, --conflict-bytes and an age of 30 days`;
 }
 
+/** Formats a report as the text that `marmot status` prints. */
 export function formatStatus(report: StatusReport): string {
   const { problems = [], events = [], conflicts } = report;
   const left = new Set(problems);
   const since = (of: Problem["subject"], called: string, why: string) => {
     const found = [...left].find(({ subject, name, reason }) =>
-      // of a table that waits the database may have an older reason, and its name in lower case
+      // For a parked table, the database may hold an older reason and a lowercase name.
       subject === of && (name ?? "").toLowerCase() === called.toLowerCase() && (of === "table" || reason === why)
     );
     if (found === undefined) return "";
@@ -325,7 +338,9 @@ export function formatStatus(report: StatusReport): string {
     `database   ${report.db}`,
     `node       ${report.node ?? "never replicated"}`,
     `marmot     ${report.running ? "running" : "not running"}`,
-    `broker     ${report.broker ?? "unknown"}${report.running ? (report.connected ? " (connected)" : " (away)") : ""}`,
+    `broker     ${report.broker ?? "unknown"}${
+      report.running ? (report.connected ? " (connected)" : " (unreachable)") : ""
+    }`,
   ];
   for (const { stream, cursor, end, publisher, stopped, behindSeconds = 0 } of report.shards) {
     const behind = behindSeconds === 0 ? "" : ` (${behindSeconds} s behind)`;
@@ -346,7 +361,9 @@ export function formatStatus(report: StatusReport): string {
     lines.push(`parked     ${table}: ${changes} changes${since("table", table, reason)}: ${reason}`);
   }
   for (const { table, next } of report.largeIds ?? []) {
-    lines.push(`ids        ${table}: the next is ${next}; clients with 32-bit integers know none above ${2 ** 31 - 1}`);
+    lines.push(
+      `ids        ${table}: next ID is ${next}; clients that use 32-bit integers cannot read IDs above ${2 ** 31 - 1}`,
+    );
   }
   if (report.diskFull !== undefined) lines.push(`problem    ${report.diskFull}`);
   for (const reason of report.stops) lines.push(`stopped    ${reason}${since("node", "", reason)}`);
@@ -355,22 +372,26 @@ export function formatStatus(report: StatusReport): string {
   }
   if (conflicts !== undefined && conflicts.all > 0) {
     const { sameId } = conflicts;
-    const lost = "two nodes inserted a row with the same id, and one of two records is gone from its table";
+    const lost = "two nodes inserted a row with the same ID, and one of the two rows was overwritten";
     lines.push(
-      `conflicts  ${conflicts.all} (marmot conflicts lists them)${
-        sameId === 0 ? "" : `; in ${sameId} of them ${lost}`
+      `conflicts  ${conflicts.all} (run marmot conflicts to list them)${
+        sameId === 0 ? "" : `; in ${sameId} of them, ${lost}`
       }`,
     );
   }
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
-  if (report.restored !== undefined) lines.push(`restore    tried at ${report.restored}: it had all that was written`);
+  if (report.restored !== undefined) {
+    lines.push(`restore    last tested at ${report.restored}: all writes were recovered`);
+  }
   if (report.verified !== undefined) {
     const { finished, rows, differences, silent = 0 } = report.verified;
-    const where = silent === 0 ? "all nodes" : `the nodes that answered, ${silent} did not`;
-    const found = differences === 0 ? `the same on ${where}` : `${differences} differ (marmot verify names them)`;
+    const where = silent === 0 ? "all nodes" : `the nodes that responded (${silent} did not respond)`;
+    const found = differences === 0
+      ? `identical on ${where}`
+      : `${differences} differ (run marmot verify to list them)`;
     lines.push(`compared   ${rows} rows at ${finished}: ${found}`);
   }
-  for (const { event, times, last } of events) lines.push(`event      ${event}: ${times}, the last at ${last}`);
+  for (const { event, times, last } of events) lines.push(`event      ${event}: ${times}, most recently at ${last}`);
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
   return lines.join("\n");
 }

@@ -1,23 +1,23 @@
-/** What the last comparison of all nodes' tables found, as a node keeps it beside its database. */
+/** Defines verification reports and stores the latest ones in verify.json in the data directory. */
 import { join } from "node:path";
 import { type NodePlace, readIfThere } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
-/** Of the last one that came to its end, on whichever node it began. */
+/** A summary of the last completed verification, regardless of which node started it. */
 export interface LastVerified {
-  /** ISO 8601 */
+  /** The completion time in ISO 8601 format. */
   readonly finished: string;
   readonly rows: number;
   readonly differences: number;
-  /** nodes that did not answer; older ones don't say */
+  /** The number of nodes that did not respond. Absent in summaries from older versions. */
   readonly silent?: number;
 }
 
 export interface DifferingRow {
   readonly table: string;
-  /** column → value */
+  /** The primary key values by column name. */
   readonly key: Readonly<Record<string, unknown>>;
-  /** by node id: nodes with the same text have the same row; "missing" where there is none */
+  /** The row's digest by node ID, or "missing" if the node lacks the row. Equal digests mean equal rows. */
   readonly nodes: Readonly<Record<string, string>>;
 }
 
@@ -26,40 +26,41 @@ export interface UncomparedTable {
   readonly reason: string;
 }
 
-/** What `marmot verify --json` prints. */
+/** The output of `marmot verify --json`. */
 export interface VerifyReport {
-  /** whether all was compared, with all nodes, and is equal */
+  /** True if verification finished, every node responded and no differences were found. */
   readonly isEqual: boolean;
-  /** ISO 8601; null while it goes on */
+  /** The completion time in ISO 8601 format, or null while verification is running. */
   readonly finished: string | null;
-  /** why it did not come to its end */
+  /** The reason if verification failed to complete. */
   readonly failure: string | null;
-  /** those that there are, and their place: machine and file */
+  /** The cluster's nodes. Each name consists of the host and the database path. */
   readonly nodes: readonly { readonly id: string; readonly name: string }[];
-  /** ids of those that did not answer */
+  /** The IDs of the nodes that did not respond. */
   readonly silent: readonly string[];
-  /** the table that is compared now */
+  /** The table that is currently being compared. */
   readonly table: string | null;
   readonly tables: number;
   readonly rows: number;
   readonly differences: number;
-  /** the first 1,000 of them */
+  /** The first 1,000 differing rows. */
   readonly differing: readonly DifferingRow[];
-  /** tables in which so many rows differ that the rest was not compared */
+  /** Tables whose comparison was stopped early because too many rows differ. */
   readonly unfinished: readonly string[];
-  /** rows that were published again by the node that decides */
+  /** The number of rows that the authoritative node republished during a repair. */
   readonly published: number;
-  /** where a table could not be compared, which is no difference */
+  /** Tables that could not be compared on a node. They do not count as differences. */
   readonly skipped: readonly { readonly table: string; readonly node: string; readonly reason: string }[];
   /** Every table that was not compared completely with another node. Absent in reports of older nodes. */
   readonly notCompared?: readonly UncomparedTable[];
-  /** tables in which one node alone has other rows, which no trigger saw, or which are damaged */
+  /** Tables that differ on only one node, because of writes that bypassed the triggers or because of corruption. */
   readonly settled: readonly { readonly table: string; readonly node: string }[];
 }
 
+/** The contents of verify.json. */
 export interface KeptVerified {
   readonly last?: LastVerified | undefined;
-  /** of the request that came last */
+  /** The most recent verification request and its report. */
   readonly asked?: { readonly request: string; readonly report: VerifyReport } | undefined;
 }
 
@@ -70,7 +71,7 @@ export function readVerified(place: Pick<NodePlace, "folder">): KeptVerified {
   try {
     return text === undefined ? {} : JSON.parse(text) as KeptVerified;
   } catch {
-    // a power cut left half of it: the next one writes it again
+    // The file may be incomplete after a power failure. The next verification rewrites it.
     return {};
   }
 }

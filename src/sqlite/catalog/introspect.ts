@@ -1,4 +1,4 @@
-/** Reads the schema of the application's database: what can be captured, and why the rest can't. */
+/** Reads the application's schema, describes the tables that can be captured, and explains why others cannot. */
 import { createHash } from "node:crypto";
 import { NO_AFFINITY } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
@@ -8,60 +8,69 @@ import { generatedExpressions, readIndexSql, withoutComments } from "./sql_scann
 import { fold, id, text } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
 
-/** Everything that Marmot adds to a database has a name that begins so. */
+/** The name prefix of every object that Marmot adds to a database. */
 export const PREFIX = "__marmot__";
 
-/** SQLite's tables and results have 2,000 at most: in the change log, and where an entry is read, there are some besides */
+/** SQLite allows 2,000 columns in a table or result. Change logs and the queries that read them need extra columns. */
 const MAX_COLUMNS = 1_900;
 
 export interface UniqueTerm {
-  /** SQL over the table's own columns */
+  /** A column or an expression over the table's columns. */
   readonly sql: string;
   readonly collation: string;
 }
 
-/** A UNIQUE constraint or index besides the primary key. */
+/** A UNIQUE constraint or index other than the primary key. */
 export interface Unique {
   readonly name: string;
   readonly terms: readonly UniqueTerm[];
-  /** the condition of a partial index */
+  /** The condition of a partial index. */
   readonly where: string | null;
 }
 
+/** A table that can be captured. */
 export interface Table {
   readonly name: string;
-  /** columns that travel, in declared order: not the generated ones */
+  /** The replicated columns in declaration order. Generated columns are omitted. */
   readonly columns: readonly string[];
-  /** one of AFFINITIES for each of `columns` */
+  /** One affinity character for each of `columns`. */
   readonly affinities: string;
   readonly generated: readonly string[];
-  /** SQL of each column's DEFAULT, "NULL" where it has none, or only the application can compute it */
+  /** SQL for each column's default. It is "NULL" if there is no default or it calls an application-defined function. */
   readonly defaults: readonly string[];
-  /** SQL of the zero of each column's type, NULL where it may be that; null where none may be made up: see zeroOf */
+  /** SQL for each column's substitute value, or null if the column must not be given one. See `zeroValueSql`. */
   readonly zeros: readonly (string | null)[];
-  /** primary key columns in key order; ["rowid"] for a table without one (--rowid-tables) */
+  /** The primary key columns in key order, or the rowid for a table without a primary key (--rowid-tables). */
   readonly key: readonly string[];
-  /** COLLATE for each key column, with a space before it, where the key compares otherwise than its column; "" as a rule */
+  /**
+   * A COLLATE clause with a leading space for each key column if the PRIMARY KEY clause specifies a collation.
+   * Otherwise empty strings.
+   */
   readonly keyCollates: readonly string[];
-  /** indexes of `key` in `columns` */
+  /** The indexes of the key columns in `columns`. */
   readonly keyIndexes: readonly number[];
   readonly collations: readonly string[];
-  /** what the rowid is called; undefined if there is none, or columns have taken all its names */
+  /** The name that refers to the rowid. Undefined if the table has no rowid or columns hide all of its names. */
   readonly rowid: string | undefined;
-  /** the key can hold NULL, as SQLite lets any key but that of WITHOUT ROWID and INTEGER PRIMARY KEY */
+  /** True if the key can contain NULL. SQLite allows this except for WITHOUT ROWID tables and INTEGER PRIMARY KEY. */
   readonly nullableKey: boolean;
   readonly uniques: readonly Unique[];
-  /** columns of UNIQUE constraints, which stay as long as the table; those of indexes are not among them */
+  /** The columns of UNIQUE constraints, which cannot be dropped. Columns of separately created indexes are omitted. */
   readonly constrained: readonly string[];
-  /** INTEGER PRIMARY KEY: the database assigns it */
+  /** True for an INTEGER PRIMARY KEY, whose values SQLite can assign. */
   readonly assignedKey: boolean;
-  /** which UPDATEs may run an action of a foreign key on this table: then NEW may be stale in our trigger */
+  /**
+   * Which updates of this table can run a foreign key action, which may make NEW stale in the capture trigger: none,
+   * only updates of the primary key, or any update.
+   */
   readonly cascadesOnUpdate: "none" | "of the key" | "any";
-  /** foreign keys with ON DELETE CASCADE lead back to this table: a row that displaces another may go with it */
+  /**
+   * True if the table is in a cycle of ON DELETE CASCADE keys, so displacing a row can delete the displacing row too.
+   */
   readonly cascadesToItself: boolean;
-  /** some constraint says ON CONFLICT: Marmot's own statements have to overrule it */
+  /** True if a constraint has an ON CONFLICT clause, which Marmot's statements must override. */
   readonly conflictClause: boolean;
-  /** CREATE TABLE as written */
+  /** The original CREATE TABLE statement. */
   readonly sql: string;
   readonly fingerprint: string;
 }
@@ -77,25 +86,28 @@ export interface Trigger {
   readonly name: string;
   readonly table: string;
   readonly sql: string;
-  /** place in sqlite_schema; SQLite fires the highest first */
+  /** The position in sqlite_schema. SQLite fires the trigger with the highest position first. */
   readonly order: number;
 }
 
 export interface Schema {
   readonly encoding: TextEncoding;
-  /** by folded name; Marmot's own are left out */
+  /** The tables that can be captured, by case-folded name. Internal tables are omitted. */
   readonly tables: ReadonlyMap<string, Table>;
   readonly skipped: readonly SkippedTable[];
   readonly triggers: readonly Trigger[];
-  /** folded names */
+  /** Case-folded view names. */
   readonly views: ReadonlySet<string>;
-  /** Marmot's own tables: folded name → columns */
+  /** The columns of Marmot's internal tables, by case-folded table name. */
   readonly own: ReadonlyMap<string, readonly string[]>;
 }
 
 const versions = new WeakMap<Database, Statement>();
 
-/** PRAGMA schema_version: counts every change of the schema, by anyone. Read in every transaction, so it is compiled once. */
+/**
+ * Returns `PRAGMA schema_version`, which increases with every schema change by any connection. The statement is cached
+ * because it runs in every transaction.
+ */
 export function schemaVersion(db: Database): number {
   let statement = versions.get(db);
   if (statement === undefined) versions.set(db, statement = db.prepare("PRAGMA main.schema_version"));
@@ -118,7 +130,7 @@ interface TableRow {
   strict: boolean;
   columns: ColumnRow[];
   indexes: IndexRow[];
-  /** what foreign keys with an action for UPDATE refer to in it: columns, or null for its primary key */
+  /** The columns of this table referenced by foreign keys with an ON UPDATE action. Null means the primary key. */
   cascades: (string | null)[];
   cascadesToItself: boolean;
 }
@@ -129,7 +141,7 @@ interface IndexRow {
   terms: { column: string | null; cid: number; collation: string }[];
 }
 
-/** Reads the whole schema; a few queries, whatever the number of tables. */
+/** Reads the whole schema with a few queries that each cover all tables. */
 export function readSchema(db: Database, rowidTables: boolean): Schema {
   const sqlOf = new Map<string, string>();
   const triggers: Trigger[] = [];
@@ -165,24 +177,27 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
 
 function whyNotCaptured(row: TableRow, rowidTables: boolean, strange: readonly TableRow[]): string | undefined {
   if (row.type === "virtual") {
-    return "it is a virtual table: its content is rebuilt on each node by triggers or by the application";
+    return "it is a virtual table; triggers or the application must maintain its content on each node";
   }
-  if (row.type === "shadow") return "it belongs to a virtual table";
+  if (row.type === "shadow") return "it is a shadow table of a virtual table";
   const owner = strange.find(({ name }) => fold(row.name).startsWith(`${fold(name)}_`));
-  if (owner !== undefined) return `it may belong to the virtual table ${owner.name}, whose module is not known here`;
+  if (owner !== undefined) return `it may be a shadow table of ${owner.name}, a virtual table with an unknown module`;
   const key = row.indexes.find(({ origin }) => origin === "pk")?.terms.map(({ cid }) => cid) ?? [];
-  if (new Set(key).size < key.length) return "its primary key has a column twice";
+  if (new Set(key).size < key.length) return "its primary key contains the same column twice";
   if (row.columns.length > MAX_COLUMNS) return `it has more than ${MAX_COLUMNS} columns`;
   if (row.columns.some((column) => column.keyPlace > 0)) return undefined;
-  if (rowidTables && rowidName(row) === undefined) return "its columns have taken all names of its rowid";
+  if (rowidTables && rowidName(row) === undefined) {
+    return "it has no primary key, and its column names hide all rowid aliases";
+  }
   if (rowidTables) return undefined;
-  return "it has no primary key (--rowid-tables captures it by rowid: rows that two nodes add take each other's place)";
+  return "it has no primary key (--rowid-tables captures it by rowid, but rows inserted on different nodes " +
+    "can then overwrite each other)";
 }
 
 const MODULE =
   /^CREATE\s+VIRTUAL\s+TABLE\s+(?:(["'`])(?:(?!\1).|\1\1)*\1|\[[^\]]*\]|[^\s"'`[]+)\s+USING\s+["'`[]?([^\s"'`\](,;]+)/is;
 
-/** Virtual tables whose module only the application has: SQLite can't tell here which tables they keep their content in. */
+/** Finds virtual tables whose module only the application has. SQLite cannot identify their shadow tables. */
 function strangeTables(db: Database, rows: readonly TableRow[], sqlOf: Map<string, string>): TableRow[] {
   const virtual = rows.filter(({ type }) => type === "virtual");
   if (virtual.length === 0) return [];
@@ -248,15 +263,18 @@ function readTables(db: Database): TableRow[] {
   return [...rows.values()];
 }
 
-/** @param children of a table: those whose rows go with its rows */
+/**
+ * Returns true if deleting a row of `table` can cascade back to the same table.
+ * @param children Maps each table to the tables that reference it with ON DELETE CASCADE.
+ */
 function isInCircle(table: string, children: ReadonlyMap<string, readonly string[]>): boolean {
-  // a Set that grows while it is walked through is walked to its end
+  // Iteration over a Set also visits the elements that are added during the iteration.
   const reached = new Set(children.get(table));
   for (const from of reached) for (const to of children.get(from) ?? []) reached.add(to);
   return reached.has(table);
 }
 
-/** PRIMARY KEY (name COLLATE …): the key's collation may be another than its column's. */
+/** Matches a COLLATE inside a PRIMARY KEY clause, which can differ from the column's own collation. */
 const KEY_COLLATION = /\bPRIMARY\s+KEY\s*\((?:"(?:[^"]|"")*"|[^()])*\bCOLLATE\b/i;
 
 function describe(db: Database, row: TableRow, sqlOf: Map<string, string>): Table {
@@ -310,7 +328,10 @@ function cascadesOnUpdate({ cascades }: TableRow, key: readonly string[], sql: s
   return isOfKey ? "of the key" : "any";
 }
 
-/** A name that stands alone is a string to DEFAULT, quoted or not; anywhere else it would be a column. */
+/**
+ * Converts a DEFAULT clause to an expression. In a DEFAULT, a lone identifier is a string whether or not it is quoted.
+ * Anywhere else it would refer to a column.
+ */
 function defaultOf(sql: string | null): string {
   if (sql === null) return "NULL";
   const name = /^(?:"((?:[^"]|"")*)"|`((?:[^`]|``)*)`|\[([^\]]*)\]|([A-Za-z_]\w*))$/.exec(sql);
@@ -318,7 +339,7 @@ function defaultOf(sql: string | null): string {
   return text(name[1]?.replaceAll('""', '"') ?? name[2]?.replaceAll("``", "`") ?? name[3] ?? name[4]!);
 }
 
-/** An expression may call functions of the application. */
+/** Returns the expression, or "NULL" if it does not compile because it calls an application-defined function. */
 function knownHere(db: Database, sql: string): string {
   if (!sql.includes("(")) return sql;
   try {
@@ -333,8 +354,8 @@ function knownHere(db: Database, sql: string): string {
 const DEFAULT_WORDS = /^(NULL|TRUE|FALSE|CURRENT_TIME|CURRENT_DATE|CURRENT_TIMESTAMP)$/i;
 
 /**
- * Does a UNIQUE value hang on a column, itself or in an expression? One whose name is part of another that stands there is
- * taken for it.
+ * Returns a predicate that tests whether a UNIQUE value depends on a column, directly or through an expression.
+ * Expressions are searched by substring, so the predicate can return false positives.
  */
 function uniqueColumns(
   uniques: readonly Unique[],
@@ -349,7 +370,11 @@ function uniqueColumns(
     terms.includes(id(column)) || [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)));
 }
 
-/** None where it has a DEFAULT, or is in the key or in a UNIQUE value: rows would take each other's place. */
+/**
+ * Returns SQL for a column's substitute value: NULL if the column allows it, otherwise the zero of its type. Returns
+ * null if the column has a default or is part of the primary key. Key and UNIQUE columns get no substitute because rows
+ * with the same value would displace each other.
+ */
 function zeroOf({ notNull, defaultSql, keyPlace }: ColumnRow, affinity: string): string | null {
   if (defaultSql !== null || keyPlace > 0) return null;
   if (!notNull) return "NULL";
@@ -357,7 +382,7 @@ function zeroOf({ notNull, defaultSql, keyPlace }: ColumnRow, affinity: string):
   return affinity === NO_AFFINITY ? "x''" : "0";
 }
 
-/** A name for the rowid that no column of the table hides. */
+/** Returns a name for the rowid that no column hides. */
 function rowidName(row: TableRow): string | undefined {
   const taken = new Set(row.columns.map((column) => fold(column.name)));
   return ["rowid", "_rowid_", "oid"].find((name) => !taken.has(name));
@@ -373,7 +398,7 @@ function describeUnique(index: IndexRow, sqlOf: Map<string, string>): Unique {
   return { name: index.name, terms, where: parts.where };
 }
 
-/** Are rows that are equal in these terms one row, since the key is among them? Then none displaces another. */
+/** Returns true if a UNIQUE constraint includes the whole primary key, so it can never displace a different row. */
 function holdsKey({ terms }: Unique, key: readonly string[], collations: readonly string[]): boolean {
   return key.every((column, place) =>
     terms.some(({ sql, collation }) =>
@@ -383,8 +408,8 @@ function holdsKey({ terms }: Unique, key: readonly string[], collations: readonl
 }
 
 /**
- * Two nodes whose tables have the same fingerprint agree about which rows are the same and which displace each other.
- * 16 hex digits of sha256.
+ * Hashes the primary key and UNIQUE constraints to 16 hexadecimal digits of SHA-256. Nodes with the same fingerprint
+ * agree on which rows are identical and which rows displace each other.
  */
 function fingerprint(key: readonly string[], collations: readonly string[], uniques: readonly Unique[]): string {
   const ordered = uniques.map(constraintName).sort();
@@ -392,7 +417,7 @@ function fingerprint(key: readonly string[], collations: readonly string[], uniq
   return createHash("sha256").update(all).digest("hex").slice(0, 16);
 }
 
-/** What a UNIQUE constraint demands, whatever it is called: the same text on all nodes that have it. */
+/** Returns a canonical form of a UNIQUE constraint that does not depend on its name and is the same on every node. */
 export function constraintName({ terms, where }: Unique): string {
   const plain = (sql: string) => fold(sql).replace(/\s+/g, " ");
   const set = terms.map((term) => [plain(term.sql), fold(term.collation)]);

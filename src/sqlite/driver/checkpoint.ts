@@ -1,8 +1,11 @@
 /**
- * Marmot's part of the checkpoints. While the application rests the WAL is kept empty: a backup that is put into the place
- * of the database has the same -wal, and whoever opens it would get a mixture of both. SQLite's automatic checkpoint is off
- * on this connection, since it would not look whether the file is still in its place: it would write what was committed to
- * the new file into the old one.
+ * Schedules Marmot's WAL checkpoints.
+ *
+ * The WAL is kept empty while the application is idle. A backup that replaces the database file would inherit the -wal
+ * file, and readers would see a mixture of the two databases.
+ *
+ * SQLite's automatic checkpoints are disabled on this connection because they do not check whether the file was
+ * replaced. They would write the new file's commits into the old file.
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
@@ -10,54 +13,64 @@ import { isReplaced, ReplacedError, sqliteProblem, sqliteVersion } from "./conne
 import { checkpoint } from "./pragmas.ts";
 import { hasWalResetBug } from "./wal_guard.ts";
 
-/** Pages in the WAL that are to be copied at once, whoever writes: as many as SQLite's automatic checkpoint takes */
+/** A checkpoint runs at this many uncheckpointed pages even during writes. This matches SQLite's default threshold. */
 const MOST_PAGES = 1_000;
-/** The WAL is looked at this often, ms, and less often while it can't be emptied yet: only its size counts then */
+/** How often the WAL is polled. While it cannot be truncated, only its size matters and the longer interval applies. */
 const LOOK_MS = 5;
 const SIZE_MS = 50;
 /**
- * The application rests when it has not committed for this long, ms: whoever stops it may put back a backup at once. What
- * acknowledges its last changes mostly comes within the second time, and one checkpoint does for both.
+ * The application is considered idle this long after its last commit, because an operator may replace the file right
+ * after stopping it. Marmot's acknowledgement of that commit usually follows within `ACK_WAIT_MS`, and waiting for it
+ * lets one checkpoint cover both commits.
  */
 const QUIET_MS = 3;
 const ACKNOWLEDGED_MS = 20;
-/** A commit of Marmot's this soon after one of the application's acknowledges it, for which it waits 50 ms itself. */
+/**
+ * A commit by Marmot this soon after an application commit is treated as its acknowledgement, which Marmot delays by up
+ * to 50 ms.
+ */
 const FOLLOWS_MS = 100;
-/** What comes from other nodes, and follows no commit of the application, comes to rest later, ms. */
+/** The longer idle delay after a commit that applied remote changes and did not follow an application commit. */
 const APPLIED_MS = 50;
 /**
- * The first commit into an empty WAL waits for the disk, also where the application has chosen that none does. So the WAL is
- * emptied once in so long, ms, where somebody commits now and then all the time, and so many times more often before that. Where
- * others keep the disk busy, copying tells so, and it happens less often.
+ * The first commit into an empty WAL waits for the disk, even if the application normally avoids syncing. Truncation is
+ * therefore limited to once per interval, after an initial burst of `TRUNCATE_BURST`. Slow checkpoints indicate a busy
+ * disk and lengthen the interval.
  */
 const EMPTY_MS = 1_000;
 const SPARE = 30;
-/** Who has not committed for this long, ms, may have been stopped for a backup to be put back: no busy disk puts it off then. */
+/**
+ * After this long without a commit, the application may have been stopped for a restore, so the rate limit is lifted.
+ */
 const STOPPED_MS = 5_000;
-/** Copying that could not get on is tried again after so many times as long. */
+/** The pause after a slow or blocked checkpoint, as a multiple of its duration. */
 const REST_TIMES = 20;
-/** Somebody who reads is in the way. It is tried again after this part of the time he was, up to the limit, ms: Litestream always is. */
+/**
+ * When a reader blocks truncation, the retry delay is this fraction of the time it has been blocked, up to
+ * `MAX_RETRY_DELAY_MS`. Litestream blocks it permanently.
+ */
 const RETRY_PART = 0.25;
 const RETRY_LIMIT_MS = 60_000;
 /**
- * A transaction that has only read so far can't write any more once the WAL was emptied. Where nobody can tell whether there
- * is one, the application must not have committed for this long, ms.
+ * Truncating the WAL prevents an open read transaction from upgrading to a write. If open transactions cannot be
+ * detected, truncation waits until the application has not committed for this long.
  */
 const IDLE_MS = 1_000;
 
 /**
- * Litestream copies the WAL, and begins with the whole database again where somebody else has emptied it. It reads all the
- * time, which keeps the WAL as it is, but for moments: so nobody must have committed for this long, ms.
+ * The idle time required before truncation if Litestream is in use. Litestream copies the whole database again when
+ * another process truncates the WAL. Its read transaction normally prevents that, but has brief gaps.
  */
 const LITESTREAM_MS = 10_000;
 const LITESTREAM = "SELECT 1 FROM main.sqlite_schema WHERE name = '_litestream_seq'";
 
-/** When somebody committed last, ms. */
+/** The clock times of the latest commits by other connections and by Marmot. */
 export interface LastCommits {
   readonly ofOthers: number;
   readonly own: number;
 }
 
+/** Checkpoints a large WAL and truncates the WAL when the database is idle. */
 export class WalUpkeep {
   private readonly look: Statement;
   private readonly copy: Statement;
@@ -65,17 +78,17 @@ export class WalUpkeep {
   private readonly litestream: Statement;
   private lookAfter = -Infinity;
   private sizeAfter = -Infinity;
-  /** the last commit then */
+  /** The time of the latest commit as of the last poll. */
   private lookedFor = -Infinity;
   private copyAfter = -Infinity;
   private retryAfter = -Infinity;
   private refusedAt: number | undefined;
-  /** pages in the WAL when it was looked at last */
+  /** The number of pages in the WAL at the last poll. */
   private pages = 0;
-  /** as if it had been tried at each EMPTY_MS until then */
+  /** The rate limit defers truncation until this time. Each attempt advances it by at least `TRUNCATE_INTERVAL_MS`. */
   private triedUntil = -Infinity;
   private readonly clock: Clock;
-  /** undefined where nobody can tell */
+  /** Detects other processes' transactions. Undefined if the system does not support that. */
   private readonly others: OpenTransactions | undefined;
   /** If Marmot's own SQLite has the bug, its checkpoints need protection. Before 3.51, NOOP runs a checkpoint too. */
   private readonly needsGuard: boolean;
@@ -91,17 +104,17 @@ export class WalUpkeep {
   }
 
   /**
-   * Does what is due.
-   * @param busy there is something else to do
-   * @returns when to call it again, ms
-   * @throws ReplacedError
+   * Runs a checkpoint or truncates the WAL if either is due.
+   * @param busy True if the caller has other work, which defers truncation.
+   * @returns The delay in milliseconds until the next call.
+   * @throws ReplacedError if the database file was replaced.
    */
   step(last: LastCommits, busy: boolean): number {
     const now = this.clock.now();
     const commit = Math.max(last.ofOthers, last.own);
     const mayTry = Math.max(this.spacedUntil(commit), restsAt(last));
     const due = Math.min(this.sizeAfter, mayTry);
-    // the first look after a commit waits for nothing else: a backup may be put back right now
+    // Skip the poll interval for the first check after a commit, because the file may be replaced at any time.
     const soonest = commit === this.lookedFor ? Math.max(this.lookAfter, due) : due;
     if (now < soonest) return soonest - now;
     if (busy && now < this.sizeAfter) return LOOK_MS;
@@ -122,35 +135,35 @@ export class WalUpkeep {
     return this.tryToEmpty(now, commit, pages === copied);
   }
 
-  /** Is it emptied as soon as the application rests, and nothing else is to be written? */
+  /** Returns true if the rate limit allows truncating the WAL as soon as the database is idle. */
   isWatched(now: number): boolean {
     return now >= this.triedUntil;
   }
 
   /**
-   * The file lost its place, and nobody has committed since: what is left in the WAL is the old file's, and must not be read
-   * together with the new one.
+   * Truncates the WAL after the database file was replaced, so that the old file's pages are not read with the new
+   * file. Call this only if nothing has been committed since the replacement.
    */
   leave(): void {
     if (this.db.walGuard?.isWalDeleted()) return;
     try {
       if (this.run(this.look)[0] > 0) this.run(this.empty);
     } catch {
-      // whatever is wrong with the old file, the new one is what counts
+      // Errors on the old file do not affect the new one.
     }
   }
 
   private copyMuch(start: number): number {
     const [pages, copied] = this.copyPages();
     const end = this.clock.now();
-    // a reader is in the way: it takes ever longer to find that out
+    // A reader blocked the checkpoint. Back off, because each attempt takes longer as the WAL grows.
     if (pages - copied >= MOST_PAGES) this.copyAfter = end + REST_TIMES * (end - start);
     return LOOK_MS;
   }
 
   private tryToEmpty(start: number, commit: number, isCopied: boolean): number {
     if (!isCopied) {
-      // what takes long comes first, without a lock that writers wait for
+      // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
       const busyDisk = Math.min(RETRY_LIMIT_MS, REST_TIMES * (this.clock.now() - start));
       this.triedUntil = Math.max(this.triedUntil, start - SPARE * EMPTY_MS) + EMPTY_MS + busyDisk;
@@ -167,13 +180,16 @@ export class WalUpkeep {
     return Math.min(this.triedUntil, commit + STOPPED_MS);
   }
 
-  /** Copying does not tell of what was committed meanwhile, which would be copied under the lock when the WAL is emptied. */
+  /**
+   * Returns true if every page is checkpointed. A checkpoint's own result omits concurrent commits, whose pages
+   * truncation would have to copy while holding the write lock.
+   */
   private isCopied(): boolean {
     const [pages, copied] = this.run(this.look);
     return pages === copied;
   }
 
-  /** Copies what is in the WAL into the file, if that is still in its place. */
+  /** Copies the WAL's pages into the database file after checking that the file was not replaced. */
   private copyPages(): readonly [pages: number, copied: number] {
     // A checkpoint syncs the WAL before it copies. Syncing first shortens the time between the check and the writes.
     this.db.walGuard?.syncWal();
@@ -185,7 +201,7 @@ export class WalUpkeep {
     if (isReplaced(this.db)) throw new ReplacedError("the database file was replaced");
   }
 
-  /** @returns how many pages are in the WAL, and how many of them are copied */
+  /** Runs a checkpoint statement and returns the number of pages in the WAL and the number that are checkpointed. */
   private run(statement: Statement): readonly [pages: number, copied: number] {
     let release: (() => void) | undefined;
     try {
@@ -193,7 +209,7 @@ export class WalUpkeep {
       const [, pages, copied] = statement.get()!;
       return [Number(pages), Number(copied)];
     } catch (error) {
-      // somebody else makes one
+      // Another connection is running a checkpoint.
       if (sqliteProblem(error) === "busy") return [1, 0];
       throw error;
     } finally {
@@ -202,6 +218,7 @@ export class WalUpkeep {
   }
 }
 
+/** Returns the time from which the database counts as idle. */
 function restsAt({ ofOthers, own }: LastCommits): number {
   if (own < ofOthers) return ofOthers + ACKNOWLEDGED_MS;
   return own < ofOthers + FOLLOWS_MS ? Math.max(own, ofOthers + QUIET_MS) : own + APPLIED_MS;

@@ -1,4 +1,4 @@
-/** The Database contract over node:sqlite, which Deno and Bun both have. */
+/** Implements `Database` with node:sqlite, and provides transaction helpers and SQLite error classification. */
 import { statSync } from "node:fs";
 import { DatabaseSync, type SQLInputValue, type StatementSync } from "node:sqlite";
 import type {
@@ -11,14 +11,14 @@ import type {
 } from "../../core/database_interface.ts";
 import { ReaderWalGuard } from "./wal_guard.ts";
 
-/** Codes of sqlite.org/rescode.html that callers tell apart. */
+/** The result codes from sqlite.org/rescode.html that callers distinguish. */
 const SQLITE_BUSY = 5;
 const SQLITE_LOCKED = 6;
 const SQLITE_NOMEM = 7;
 const SQLITE_IOERR = 10;
 const SQLITE_CORRUPT = 11;
 const SQLITE_FULL = 13;
-/** A virtual table says so of what it keeps: an FTS5 table that lacks rows of the table it indexes, for one. The file is whole. */
+/** A virtual table's content is inconsistent, for example an FTS5 index that lacks rows. The file itself is intact. */
 const SQLITE_CORRUPT_VTAB = 267;
 const SQLITE_NOTADB = 26;
 const SQLITE_READONLY = 8;
@@ -27,26 +27,26 @@ const SQLITE_SCHEMA = 17;
 
 export interface ConnectionOptions {
   /**
-   * Nothing is changed through it. The file is opened for writing all the same, where it may be: what a killed process left
-   * half done in a rollback journal can only be taken back so.
+   * Prevents writes through this connection. The file is still opened for writing if permissions allow, because rolling
+   * back the journal of a crashed process requires it.
    */
   readOnly?: boolean;
-  /** how long SQLite waits for a lock, blocking the thread; ms */
+  /** How long SQLite waits for a lock. The thread is blocked during the wait. */
   busyTimeoutMs?: number;
-  /** it may edit the text of tables: SQLite refuses that as a rule */
+  /** Disables SQLite's defensive mode so that the connection can edit table definitions directly. */
   editsSchema?: boolean;
 }
 
 /**
- * Opens a database file. Foreign keys are not enforced on it, CHECK constraints neither: the origin of a change did.
- * Throws what node:sqlite throws (see sqliteProblem).
+ * Opens a database file. Foreign keys are not enforced, because the origin of a change has already enforced them.
+ * Errors from node:sqlite are passed through; classify them with `sqliteProblem`.
  */
 export function openDatabase(path: string, options: ConnectionOptions = {}): Database {
-  // before, not after: where the file is replaced in between, this tells of the old one, and is seen to differ
+  // Read the inode before opening. If the file is replaced in between, the stale inode reveals the replacement.
   const inode = inodeOf(path);
   const db = new DatabaseSync(path, {
     enableForeignKeyConstraints: false,
-    // as SQLite's default build has it, in which the application's triggers and CHECKs were made
+    // The application's triggers and CHECK constraints may rely on this default of standard SQLite builds.
     enableDoubleQuotedStringLiterals: true,
     timeout: options.busyTimeoutMs ?? 0,
     ...(options.editsSchema ? { defensive: false } : {}),
@@ -55,12 +55,12 @@ export function openDatabase(path: string, options: ConnectionOptions = {}): Dat
   return new NodeSqlite(path, inode, db);
 }
 
-/** For whoever waits until locks are gone: something else is in the way that passes as they do. */
+/** A transient condition that callers should retry in the same way as a locked database. */
 export class BusyError extends Error {
   readonly errcode = SQLITE_BUSY;
 }
 
-/** The file is not the one that was opened, or not as this process left it. */
+/** The database file was replaced or overwritten after this process opened it. */
 export class ReplacedError extends Error {}
 
 /** Returns true if the path no longer refers to the open file, or if its WAL was deleted. */
@@ -68,12 +68,12 @@ export function isReplaced(db: Database): boolean {
   return inodeOf(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;
 }
 
-/** Which file a path leads to: 0 when there is none. */
+/** Returns the inode of a path, or 0 if it does not exist. */
 function inodeOf(path: string): bigint {
   return statSync(path, { bigint: true, throwIfNoEntry: false })?.ino ?? 0n;
 }
 
-/** Of the library itself: what Deno says in process.versions is another one. */
+/** Queries the SQLite library for its version. Deno reports a different version in `process.versions`. */
 export function sqliteVersion(): string {
   const db = openDatabase(":memory:");
   try {
@@ -85,7 +85,10 @@ export function sqliteVersion(): string {
 
 type Implementation = (...args: DriverValue[]) => DriverValue;
 
-/** Deno keeps a function that SQLite calls for ever, and all that it holds: so it holds a map that is emptied. */
+/**
+ * Returns a callback that looks up its implementation in a map. Deno never frees a function registered with SQLite or
+ * anything it references, so the callback references only the map, which is cleared on close.
+ */
 function calling(
   implementations: ReadonlyMap<string, Implementation>,
   name: string,
@@ -165,7 +168,7 @@ export type SqliteProblem =
   | "out of memory"
   | "other";
 
-/** By message too, because older Deno versions give no code. */
+/** Fallback for older Deno versions, whose errors have no result code. */
 const BY_MESSAGE: readonly [RegExp, SqliteProblem][] = [
   [/database (table )?is locked|database schema is locked/, "busy"],
   [/database or disk is full/, "full"],
@@ -191,7 +194,7 @@ const BY_CODE = new Map<number, SqliteProblem>([
   [SQLITE_SCHEMA, "schema changed"],
 ]);
 
-/** What kind of SQLite error this is; "other" for anything else, errors of our own included. */
+/** Classifies an error. Returns "other" for any error that matches no category, including non-SQLite errors. */
 export function sqliteProblem(error: unknown): SqliteProblem {
   if (!(error instanceof Error)) return "other";
   const code = (error as { errcode?: unknown }).errcode;
@@ -200,17 +203,18 @@ export function sqliteProblem(error: unknown): SqliteProblem {
   return BY_MESSAGE.find(([pattern]) => pattern.test(error.message))?.[1] ?? "other";
 }
 
-/** Why a row can't be written, for people. */
+/** Returns a user-facing explanation of why a row could not be written. */
 export function refusalOf(error: Error): string {
   if ((error as { errcode?: unknown }).errcode !== SQLITE_CORRUPT_VTAB) return error.message;
-  return "a search table that its triggers write to lacks rows: fill it anew, INSERT INTO it(it) VALUES ('rebuild') for FTS5";
+  return "a trigger writes to a full-text index that is missing rows; rebuild the index " +
+    "(for FTS5: INSERT INTO <index>(<index>) VALUES ('rebuild'))";
 }
 
 /**
- * Runs `body` between BEGIN and COMMIT; any error rolls back and is thrown on. Nothing is written to a file that has lost
- * its place: the new one has the same -wal, and would get a mixture of both.
- * @param tries how often BEGIN is tried while another connection holds the lock, without a pause: a writer that never
- * rests lets go of it for some microseconds only, which a sleep would miss
+ * Runs `body` in a transaction. On error, it rolls back and rethrows. A write transaction fails if the file was
+ * replaced, because the new file shares the -wal file and would become a mixture of both databases.
+ * @param attempts How many times to try BEGIN while another connection holds the lock. There is no pause between
+ * attempts, because a continuous writer releases the lock for only microseconds.
  */
 export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, tries = 1): T {
   begin(db, kind, tries);
@@ -218,7 +222,7 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
   try {
     if (kind === "IMMEDIATE") release = db.walGuard?.protect();
     const result = body();
-    // pages reach the WAL with the commit; where nothing was before, the database is new
+    // Pages reach the WAL at commit, so check now. An inode of 0 means that this connection created the file.
     if (kind === "IMMEDIATE" && db.inode !== 0n && isReplaced(db)) {
       throw new ReplacedError("the database file was replaced");
     }
@@ -233,7 +237,7 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
   }
 }
 
-/** As `transaction`, for what has to wait for others while nobody else writes: so it must not wait for long. */
+/** Like an IMMEDIATE `transaction`, but with an asynchronous body. The body must be brief because it blocks writers. */
 export async function holdingLock<T>(db: Database, body: () => Promise<T>): Promise<T> {
   begin(db, "IMMEDIATE", 1);
   let release: (() => void) | undefined;
@@ -252,8 +256,9 @@ export async function holdingLock<T>(db: Database, body: () => Promise<T>): Prom
 }
 
 /**
- * Runs `body` inside of a transaction.
- * @returns what SQLite refused in it for what it is: nothing of it is done then. Any other error is thrown on
+ * Runs `body` in a savepoint of the current transaction.
+ * @returns The error if SQLite rejected a statement, after rolling back the savepoint. All other errors, such as lock
+ * conflicts and I/O errors, are thrown.
  */
 export function refusal(db: Database, body: () => void): Error | undefined {
   db.exec("SAVEPOINT refusal");
@@ -284,7 +289,7 @@ function rollback(db: Database): void {
   try {
     db.exec("ROLLBACK");
   } catch (error) {
-    // SQLite has rolled back by itself after some errors (full disk, I/O): nothing is left to undo
+    // SQLite rolls back automatically after some errors, such as a full disk or an I/O error.
     if (!/no transaction is active/.test(String(error))) throw error;
   }
 }

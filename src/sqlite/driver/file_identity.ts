@@ -1,6 +1,6 @@
 /**
- * The file behind a connection. Users put backups into its place, or copy them over it, and SQLite notices neither: it
- * would go on with the old file, or with pages that it remembers.
+ * Detects when the file behind a connection is overwritten, for example by copying a backup over it. SQLite does not
+ * notice this and would continue to use its cached pages.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase } from "./connection.ts";
@@ -14,8 +14,9 @@ export class DatabaseFile {
   }
 
   /**
-   * Whether somebody wrote to the file itself since the last call. In WAL mode only a checkpoint does, and `cp`: then nothing
-   * is remembered of it any more. With a rollback journal every commit does, and SQLite looks for itself.
+   * Returns true, and clears the page cache, if a WAL database's main file was modified since the last call. Only a
+   * checkpoint or an external write such as `cp` modifies it. With a rollback journal this returns false, because every
+   * commit modifies the file and SQLite detects changes itself.
    */
   isRewritten(): boolean {
     const writtenAt = this.db.writtenAt?.();
@@ -27,8 +28,9 @@ export class DatabaseFile {
   }
 
   /**
-   * Whether who opens the file now finds something else in it than this connection, which goes on in WAL mode: a database
-   * with a rollback journal, as VACUUM INTO makes it, or half of one. Nobody can write to it before this connection is closed.
+   * Returns true if this connection is in WAL mode but a new connection does not find a WAL database. The file may be
+   * incomplete, or may use a rollback journal like the output of VACUUM INTO. It cannot be written until this
+   * connection is closed.
    */
   isOtherwise(): boolean {
     if (!this.hadWal()) return false;
@@ -40,12 +42,12 @@ export class DatabaseFile {
         another.close();
       }
     } catch {
-      // half of a file, or somebody waits for this connection's lock: in WAL mode nobody who reads has to
+      // The file is incomplete, or this connection's lock blocked the read, which cannot happen in WAL mode.
       return true;
     }
   }
 
-  /** Whether this connection goes by a WAL. It reads the file first, which may be half of one by now. */
+  /** Returns true if this connection is in WAL mode, or if the check fails because the file is incomplete. */
   private hadWal(): boolean {
     try {
       return journalMode(this.db) === "wal";

@@ -1,4 +1,4 @@
-/** A statement that is compiled at its first use: most of a database's tables see no change for a long time. */
+/** Defers preparing a statement until its first use, because most tables go unchanged for long periods. */
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
 
 export class LazyStatement implements Statement {

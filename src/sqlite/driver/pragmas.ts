@@ -1,60 +1,66 @@
-/** Settings of a connection and of a file. */
+/** Wraps the PRAGMA statements that configure and inspect connections and database files. */
 import type { Database, Statement } from "../../core/database_interface.ts";
 
 export function journalMode(db: Database): string {
   return String(db.prepare("PRAGMA main.journal_mode").get()![0]);
 }
 
-/** Stays with the file, for everyone who opens it. Throws when another connection is in the way. */
+/** Switches the file to WAL mode, which persists for all connections. Throws if another connection holds a lock. */
 export function switchToWal(db: Database): void {
   db.prepare("PRAGMA main.journal_mode = WAL").get();
 }
 
-/** In WAL mode a commit need not wait for the disk: a power cut may take the last ones back, which invariant I8 covers. */
+/**
+ * Syncs only at checkpoints in WAL mode. A power failure may undo the latest commits, which replication tolerates
+ * (invariant I8 in docs/internals/replication.md).
+ */
 export function syncAtCheckpoints(db: Database): void {
   db.exec("PRAGMA synchronous = NORMAL");
 }
 
 /**
- * What is deleted from a copy leaves no content behind, and a power cut may take the copy. If it were synced, applications would wait
- * at their next commit until all of it is on the disk.
+ * Configures a temporary copy to overwrite deleted content and never sync. The copy may be lost in a power failure, but
+ * syncing it would make the application's next commit wait until the whole copy is on disk.
  */
 export function overwriteDeleted(db: Database): void {
   db.exec("PRAGMA secure_delete = ON; PRAGMA synchronous = OFF");
 }
 
-/** CHECK constraints were held where a change was made, perhaps by functions that only the application knows. */
+/** Disables CHECK constraints. The origin of a change enforced them, possibly with application-defined functions. */
 export function skipChecks(db: Database): void {
   db.exec("PRAGMA ignore_check_constraints = ON");
 }
 
-/** Reads a number that changes with every commit of another connection. */
+/** Prepares a statement that returns a number that changes whenever another connection commits. */
 export function dataVersion(db: Database): Statement {
   return db.prepare("PRAGMA main.data_version");
 }
 
-/** Takes the file's lock until the connection is closed. Throws "busy" when another process has it. */
+/** Locks the file exclusively until the connection is closed. Throws a busy error if another process holds the lock. */
 export function lockFile(db: Database): void {
   db.exec("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY");
   db.exec("BEGIN EXCLUSIVE");
 }
 
 /**
- * PASSIVE copies what it can from the WAL into the database, without a lock that keeps anybody from writing. TRUNCATE then
- * empties the WAL, unless somebody reads from it. NOOP only tells.
- * @returns a statement: whether something was in the way, how many pages are in the WAL (-1 without one), how many of them
- * are copied
+ * Prepares a checkpoint statement:
+ * - PASSIVE copies as many pages as possible into the database without blocking writers.
+ * - TRUNCATE also empties the WAL unless a reader is using it.
+ * - NOOP only reports the state of the WAL.
+ *
+ * The result row contains a busy flag, the number of pages in the WAL (-1 without a WAL) and the number of checkpointed
+ * pages.
  */
 export function checkpoint(db: Database, kind: "NOOP" | "PASSIVE" | "TRUNCATE"): Statement {
   return db.prepare(`PRAGMA main.wal_checkpoint(${kind})`);
 }
 
-/** No checkpoint by itself after a commit: see WalUpkeep. */
+/** Disables automatic checkpoints on this connection. See `WalCheckpointer`. */
 export function checkpointByHand(db: Database): void {
   db.exec("PRAGMA wal_autocheckpoint = 0");
 }
 
-/** What is read next is read from the file. */
+/** Clears the page cache, so that the next read comes from the file. */
 export function forgetPages(db: Database): void {
   db.exec("PRAGMA shrink_memory");
 }

@@ -1,11 +1,11 @@
-/** How names and constants stand in SQL text. */
+/** Quotes identifiers and literals for use in SQL text. */
 
-/** An identifier, always quoted: reserved words, spaces and quotes are names too. */
+/** Quotes an identifier. Names can be reserved words or contain spaces and quotes, so quoting is unconditional. */
 export function id(name: string): string {
   return `"${name.replaceAll('"', '""')}"`;
 }
 
-/** The name that an identifier stands for, quoted in any of SQLite's ways or not at all. */
+/** Removes any of SQLite's identifier quoting styles. An unquoted name is returned unchanged. */
 export function unquote(name: string): string {
   const quote = name[0]!;
   if (!['"', "`", "["].includes(quote)) return name;
@@ -13,23 +13,23 @@ export function unquote(name: string): string {
   return quote === "[" ? inner : inner.replaceAll(quote + quote, quote);
 }
 
-/** A string constant. */
+/** Quotes a string literal. */
 export function text(value: string): string {
   return `'${value.replaceAll("'", "''")}'`;
 }
 
-/** COLLATE as SQLite itself knows it: to the byte where only the application knows how. */
+/** Returns a COLLATE clause for a built-in collation. Application-defined collations are replaced by BINARY. */
 export function knownCollate(collation: string): string {
   return ` COLLATE ${/^(BINARY|NOCASE|RTRIM)$/i.test(collation) ? collation : "BINARY"}`;
 }
 
-/** SQLite compares names without regard to the case of ASCII letters; maps are keyed by this. */
+/** Converts ASCII letters to lowercase, as SQLite does to compare names. Maps of names use the result as their key. */
 export function fold(name: string): string {
   return name.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
 }
 
 /**
- * The end of a SELECT that takes the limit as its last parameter. SQLite compiles a statement anew whenever another value is
- * bound to a plain `LIMIT ?`: that takes ten times as long as it does to read a row.
+ * A LIMIT clause that takes the limit as a parameter. With a plain `LIMIT ?`, SQLite recompiles the statement whenever
+ * the bound value changes, which takes ten times as long as reading a row.
  */
 export const LIMIT = "LIMIT ? + 0";

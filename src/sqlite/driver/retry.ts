@@ -13,9 +13,9 @@ const WARNING_INTERVAL_MS = 10_000;
 export const BATCH_PAUSE_MS = 120;
 
 const TRANSIENT_PROBLEMS: Partial<Record<SqliteProblem, string>> = {
-  busy: "another process holds the database's lock",
-  full: "the disk is full",
-  "input/output": "the disk gave an error",
+  busy: "database is locked by another process",
+  full: "disk is full",
+  "input/output": "disk I/O error",
 };
 
 /** Retries `action` for as long as the database is locked, the disk is full or I/O fails. */
@@ -31,7 +31,7 @@ export function retryDatabase<T>(
     const reason = TRANSIENT_PROBLEMS[problem];
     if (reason === undefined) return undefined;
     if (clock.now() - warnedAt >= WARNING_INTERVAL_MS) {
-      log.warn(`${reason}: waiting`, { db: dbPath });
+      log.warn(`${reason}; retrying`, { db: dbPath });
       warnedAt = clock.now();
     }
     return problem === "busy" ? BUSY_RETRY_MS : RETRY_MS;

@@ -1,17 +1,18 @@
 /**
- * Values between SQLite and SqlValue, to the byte. The drivers cut TEXT at NUL and replace invalid UTF-8, so TEXT is
- * read as CAST(x AS BLOB) beside a mask that tells which columns were TEXT, and written as CAST(? AS TEXT).
+ * Converts values between SQLite and `SqlValue` without changing any byte.
+ * Drivers truncate TEXT at NUL and replace invalid UTF-8. TEXT is therefore read with CAST(x AS BLOB), along with a bit
+ * mask of the columns that were TEXT, and written with CAST(? AS TEXT).
  */
 import { SqlText, type SqlValue } from "../../wire/change.ts";
 import type { DriverValue, Row } from "../../core/database_interface.ts";
 
-/** columns of one mask: it stays a small integer */
+/** Number of columns per mask, chosen so that a mask remains a small integer. */
 const MASK_BITS = 30;
 
-/** The stored encoding of TEXT: PRAGMA encoding. On the wire it is always UTF-8. */
+/** The database's text encoding, from `PRAGMA encoding`. Messages always use UTF-8. */
 export type TextEncoding = "UTF-8" | "UTF-16le" | "UTF-16be";
 
-/** Result columns that read `expressions` to the byte: first the masks, then the values. */
+/** Returns the result columns that read `expressions` exactly: first the masks, then the values. */
 export function exactColumns(expressions: readonly string[]): string {
   const masks: string[] = [];
   for (let from = 0; from < expressions.length; from += MASK_BITS) {
@@ -22,12 +23,12 @@ export function exactColumns(expressions: readonly string[]): string {
   return [...masks, ...values].join(",");
 }
 
-/** How many result columns exactColumns gives for `count` expressions, before the first value. */
+/** Returns the number of mask columns that `exactColumns` produces for `count` expressions. */
 export function maskCount(count: number): number {
   return Math.ceil(count / MASK_BITS);
 }
 
-/** The `count` values that exactColumns put into `row`, whose first mask is at `offset`. */
+/** Decodes `count` values selected with `exactColumns`. The first mask is at `offset` in the row. */
 export function readExact(row: Row, offset: number, count: number, encoding: TextEncoding): SqlValue[] {
   const masks = maskCount(count);
   const values = new Array<SqlValue>(count);
@@ -47,23 +48,25 @@ function fromStored(bytes: Uint8Array, encoding: TextEncoding): SqlText {
   return new SqlText(encoding === "UTF-8" ? bytes : utf16ToUtf8(bytes, encoding === "UTF-16be"));
 }
 
-/** What to bind for a value where the statement has `placeholder(value, encoding)`. */
+/** Returns the value to bind to the parameter produced by `placeholder`. */
 export function toDriver(value: SqlValue, encoding: TextEncoding): DriverValue {
   if (!(value instanceof SqlText)) return value;
   return encoding === "UTF-8" ? value.bytes : utf8ToUtf16(value.bytes, encoding === "UTF-16be");
 }
 
 /**
- * The text of a parameter. The + keeps CAST's affinity away from comparisons: in a column without a type 1 and '1' are
- * two keys. SQLite 3.50 takes a bound BLOB that is cast for UTF-8 in every database; what substr() returns has the
- * database's own encoding, and is NULL for no bytes.
+ * Returns the SQL parameter expression for a value.
+ *
+ * The unary plus removes the affinity of CAST from comparisons, because 1 and '1' are different keys in an untyped
+ * column. SQLite 3.50 interprets a bound BLOB as UTF-8 when casting it, regardless of the database's encoding. The
+ * result of substr() has the database's encoding, but is NULL for an empty BLOB.
  */
 export function placeholder(value: SqlValue, encoding: TextEncoding): string {
   if (!(value instanceof SqlText)) return "?";
   return encoding === "UTF-8" ? "+CAST(? AS TEXT)" : "+CAST(coalesce(substr(?, 1), x'') AS TEXT)";
 }
 
-/** Bytes of UTF-16 as UTF-8; lone surrogates become three bytes each, as SQLite itself does it. */
+/** Converts UTF-16 to UTF-8. Like SQLite, it encodes each lone surrogate as three bytes. */
 export function utf16ToUtf8(bytes: Uint8Array, bigEndian: boolean): Uint8Array {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   const out = new Uint8Array(bytes.length * 2);
@@ -101,7 +104,7 @@ function putUtf8(out: Uint8Array, end: number, point: number): number {
   return end;
 }
 
-/** UTF-8 as UTF-16 bytes; a byte that begins no valid sequence becomes U+FFFD, since UTF-16 can't hold it. */
+/** Converts UTF-8 to UTF-16. A byte that starts no valid sequence becomes U+FFFD because UTF-16 cannot represent it. */
 export function utf8ToUtf16(bytes: Uint8Array, bigEndian: boolean): Uint8Array {
   const out = new DataView(new ArrayBuffer(bytes.length * 2));
   let end = 0;
@@ -122,7 +125,7 @@ export function utf8ToUtf16(bytes: Uint8Array, bigEndian: boolean): Uint8Array {
 
 const REPLACEMENT = 0xfffd;
 
-/** @returns the code point at `i` (surrogates included) and how many bytes it took */
+/** Decodes the code point at `i`, which may be a surrogate, and returns it with its length in bytes. */
 function readUtf8(bytes: Uint8Array, i: number): [point: number, length: number] {
   const first = bytes[i]!;
   if (first < 0x80) return [first, 1];

@@ -1,20 +1,20 @@
 /**
- * Runs long work in threads: that of SQLite, which answers no signal meanwhile, and that which would keep Marmot's own thread from
- * everything else.
+ * Runs long operations in worker threads. On the main thread, they would block replication, and SQLite calls would also
+ * delay signal handling.
  */
 import { Worker } from "node:worker_threads";
 
-/** Of such work, as `nice` counts: applications come first, and Marmot's own thread */
+/** The default `nice` value of a worker, which gives priority to applications and to Marmot's main thread. */
 const NICENESS = 10;
 
-/** What a thread answers with. An Error would lose its code on the way. */
+/** A worker's response. Errors are sent as plain objects because cloning an Error loses its codes. */
 type Answer<Result> =
   | { readonly result: Result }
   | { readonly failure: { readonly message: string; readonly errcode: unknown; readonly code: unknown } };
 
 /**
- * A thread that does one kind of work, one piece after the other. The text of `work` is the thread's program, so that an
- * executable needs no second file: it may use nothing from outside itself.
+ * A worker thread that runs one function on a sequence of inputs. The source text of `work` becomes the worker's
+ * program, so that a compiled executable needs no second file. The function must not reference anything outside itself.
  */
 export class Thread<Data, Result> implements AsyncDisposable {
   private readonly worker: Worker;
@@ -46,9 +46,12 @@ export class Thread<Data, Result> implements AsyncDisposable {
   }
 
   /**
-   * @param data its `data`, if that is an ArrayBuffer, moves to the thread, and that of the result comes back so
-   * @param signal left out for what is to be done in any case
-   * @returns what the work returns. Rejects with what it throws, or, at once, with the signal's reason
+   * Runs the function on `data` in the worker.
+   * @param data The input. If its `data` property is an ArrayBuffer, the buffer is transferred instead of copied. The
+   * same applies to the result.
+   * @param signal Omit this for work that must not be abandoned.
+   * @returns The function's result. Rejects with the function's error, or immediately with the signal's reason on
+   * abort.
    */
   async run(data: Data, signal?: AbortSignal): Promise<Result> {
     signal?.throwIfAborted();
@@ -70,7 +73,7 @@ export class Thread<Data, Result> implements AsyncDisposable {
   }
 }
 
-/** Runs `work` on `data` in a thread that ends with it: see Thread. */
+/** Runs `work` on `data` in a new `WorkerThread`, and then terminates the thread. */
 export async function inThread<Data, Result>(
   work: (data: Data) => Result | Promise<Result>,
   data: Data,

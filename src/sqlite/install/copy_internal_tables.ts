@@ -1,6 +1,7 @@
 /**
- * Writes the copy of Marmot's own tables, and in it only what has changed since the last time: changes that wait for a migration
- * may be millions. SQLite does it in one transaction of the copy, so whoever dies meanwhile leaves it as it was.
+ * Maintains a backup of Marmot's internal tables in a separate database file.
+ * Updates are incremental because there may be millions of parked changes. Each update is one transaction on the
+ * backup, so a crash leaves the previous backup intact.
  */
 import { closeSync, existsSync, fsyncSync, openSync, renameSync, rmSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
@@ -9,32 +10,37 @@ import { ARRIVED, CORE_TABLES, createOwnTables, OWN_TABLES, PARKED, PARTS } from
 import { id } from "../driver/quote.ts";
 
 /**
- * Rows of these hold whole messages. New ones have higher ids, and of all rows that share a value of this column, the oldest go
- * first.
+ * Maps the tables that store whole messages to their grouping column. New rows have higher IDs, and within a group the
+ * oldest rows are deleted first.
  */
 const APPENDED = new Map([[PARKED, "table_name"], [PARTS, "origin"]]);
-/** Columns of conflicts, up to 64 MB. A note that says something else has another time, so they need not be read to compare it */
+/**
+ * Conflict log columns that can hold up to 64 MB. Incremental updates compare only their length, because a conflict
+ * with different content also has a different timestamp.
+ */
 const SIDES = ["winner", "loser"].map(id);
-/** Messages that `copyRows` reads at once */
+/** Number of messages that `copyRows` reads at a time. */
 const PIECE_ROWS = 64;
-/** Fewer are removed one by one */
+/** A backup with at most this many messages is always updated in place. */
 const MANY_ROWS = 1_000;
 const MOST_ROWS = 2n ** 63n - 1n;
 
-/** Those that are there: a copy may be from before an update. */
+/** Lists the internal tables that exist. A backup written by an older version may lack some. */
 export function ownTables(db: Database): string[] {
   const there = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().flat();
   return OWN_TABLES.filter((name) => there.includes(name));
 }
 
-/** Without what arrives: whoever follows that is told to begin anew. */
+/** Lists the tables to back up. The change feed is omitted, so its consumers are told to start over after a restore. */
 function copiedTables(db: Database): string[] {
   return ownTables(db).filter((name) => id(name) !== ARRIVED);
 }
 
 /**
- * Brings the copy to what the tables say. A missing, damaged or older one is made anew, and takes its place once it is whole.
- * @param isFollowed this process has written it before: then all that came since is newer than what it has
+ * Updates the backup at `path`. A missing, damaged or incompatible backup is rebuilt in a temporary file and then
+ * replaced atomically.
+ * @param isIncremental True if this process has written the backup before, so all rows added since are newer than the
+ * rows in the backup.
  */
 export function copyOwnTables(db: Database, path: string, isFollowed: boolean): void {
   const attaches = mayAttach(db);
@@ -42,7 +48,7 @@ export function copyOwnTables(db: Database, path: string, isFollowed: boolean): 
     const isUsed = attaches && existsSync(path) && (isFollowed || fits(db, path));
     if (isUsed && withCopy(db, path, () => !isMostlyGone(db) && follow(db, isFollowed))) return;
   } catch (error) {
-    // an I/O error may be the copy's, and last
+    // Rebuild after an I/O error too, because it may be a permanent fault of the backup file.
     if (["busy", "full"].includes(sqliteProblem(error))) throw error;
   }
   const draft = `${path}.new`;
@@ -54,12 +60,12 @@ export function copyOwnTables(db: Database, path: string, isFollowed: boolean): 
     });
   }
   flush(draft);
-  // of a damaged one: SQLite would take it for the new one's
+  // SQLite would apply a journal left by the damaged backup to the new file.
   rmSync(`${path}-journal`, { force: true });
   renameSync(draft, path);
 }
 
-/** Now, that nobody waits for a lock: the next copy would have to do it in its transaction. */
+/** Syncs a file while no lock is held. Otherwise the next update would have to sync it inside its transaction. */
 function flush(path: string): void {
   const file = openSync(path, "r+");
   try {
@@ -69,12 +75,14 @@ function flush(path: string): void {
   }
 }
 
-/** A tool may just have dropped them: then the copy from before is needed. */
+/** Throws if a schema tool has just dropped the internal tables, so that the previous backup is not overwritten. */
 function requireTables(db: Database): void {
-  if (CORE_TABLES.some((name) => !ownTables(db).includes(name))) throw new Error("there are no tables of Marmot");
+  if (CORE_TABLES.some((name) => !ownTables(db).includes(name))) {
+    throw new Error("Marmot's internal tables are missing");
+  }
 }
 
-/** Deno allows it only to programs that may do everything. */
+/** Returns true if ATTACH is available. Deno allows it only in programs that have all permissions. */
 function mayAttach(db: Database): boolean {
   try {
     return withCopy(db, ":memory:", () => true);
@@ -84,7 +92,7 @@ function mayAttach(db: Database): boolean {
   }
 }
 
-/** @param withRows otherwise the tables are empty */
+/** Creates a database file with the internal tables, which are left empty unless `withRows` is true. */
 function makeDraft(db: Database, path: string, withRows: boolean): void {
   rmSync(path, { force: true });
   const copy = openDatabase(path);
@@ -99,7 +107,7 @@ function makeDraft(db: Database, path: string, withRows: boolean): void {
   }
 }
 
-/** One by one, which takes ten times as long as SQLite does. */
+/** Copies the internal tables row by row, which is ten times slower than copying within SQLite. */
 export function copyRows(from: Database, to: Database): void {
   requireTables(from);
   for (const table of copiedTables(from)) {
@@ -119,8 +127,8 @@ export function copyRows(from: Database, to: Database): void {
 }
 
 /**
- * Runs `body` while the copy is open beside the database, as `kept`. Not the other way round: whoever opens the database is taken
- * for an application.
+ * Runs `body` with the backup attached as the schema `kept`. Attaching the database to the backup instead would open
+ * the database file again, which Marmot would mistake for application activity.
  */
 function withCopy<T>(db: Database, path: string, body: () => T): T {
   db.prepare("ATTACH ? AS kept").run(path);
@@ -131,7 +139,7 @@ function withCopy<T>(db: Database, path: string, body: () => T): T {
   }
 }
 
-/** Has the copy all columns of today? And SQLite opens only files of one encoding beside each other. */
+/** Returns true if the backup has all current columns and the same text encoding, which ATTACH requires. */
 function fits(db: Database, path: string): boolean {
   const copy = openDatabase(path, { readOnly: true });
   try {
@@ -152,20 +160,24 @@ function columnsOf(db: Database, table: string): string[] {
   return db.prepare("SELECT name FROM pragma_table_info(?, 'main')").all(table).map(([name]) => id(String(name)));
 }
 
-/** SQLite counts the rows of a whole table by its pages. */
+/** Counts a table's rows in the database and in the backup. This is fast because SQLite counts whole tables by page. */
 function countRows(db: Database, table: string): [here: number, there: number] {
   const count = (schema: string) => `(SELECT count(*) FROM ${schema}.${table})`;
   const [here, there] = db.prepare(`SELECT ${count("main")}, ${count("kept")}`).get()!;
   return [Number(here), Number(there)];
 }
 
-/** Were most messages laid since? To write the rest anew takes less than to remove them, and the file gets shorter. */
+/**
+ * Returns true if most messages in the backup have since been applied. Rebuilding the backup is then faster than
+ * deleting them, and shrinks the file.
+ */
 function isMostlyGone(db: Database): boolean {
   const counts = [...APPENDED.keys()].map((table) => countRows(db, table));
   const [here, there] = [0, 1].map((side) => counts.reduce((sum, count) => sum + count[side]!, 0));
   return there! > MANY_ROWS && 2 * here! < there!;
 }
 
+/** Updates all tables of the attached backup in one transaction. */
 function follow(db: Database, isFollowed: boolean): true {
   return transaction(db, "DEFERRED", () => {
     requireTables(db);
@@ -177,7 +189,7 @@ function follow(db: Database, isFollowed: boolean): true {
   });
 }
 
-/** Compares all rows, which takes a tenth of the time that writing them does. */
+/** Updates a table by comparing all rows, which takes a tenth of the time needed to rewrite them. */
 function followAll(db: Database, table: string, isFollowed: boolean): void {
   const columns = columnsOf(db, table);
   const hasRowid = Number(db.prepare("SELECT wr FROM pragma_table_list(?) WHERE schema = 'main'").get(table)![0]) === 0;
@@ -195,12 +207,12 @@ function followAll(db: Database, table: string, isFollowed: boolean): void {
 }
 
 /**
- * Reads no more than what is new, or gone.
- * @returns whether that was all: a table may have been renamed, for one
+ * Updates a message table by reading only the added and deleted rows.
+ * @returns False if a full comparison is still needed, for example because an application table was renamed.
  */
 function followAppended(db: Database, table: string, group: string): boolean {
   const [here, there] = [`main.${id(table)}`, `kept.${id(table)}`];
-  // when the newest rows go, their ids are given again
+  // Find the newest row that is the same on both sides, because IDs are reused after the newest rows are deleted.
   const [last] = db.prepare(
     `SELECT here.id FROM ${here} AS here CROSS JOIN ${there} AS there ON there.id = here.id
     WHERE (here.origin, here.frame) IS (there.origin, there.frame) ORDER BY here.id DESC LIMIT 1`,

@@ -1,6 +1,6 @@
 /**
- * Puts change logs and triggers right, in one transaction or in batches: at the start, and whenever the schema changed.
- * Run again without a change of the schema it writes nothing.
+ * Reconciles change logs and capture triggers with the application's schema, in one transaction or in batches.
+ * Installation runs at startup and after every schema change. It writes nothing if the schema has not changed.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -40,23 +40,25 @@ import {
   triggerTexts,
 } from "../changelog/triggers.ts";
 
-/** Of a node's id, and of a gap's */
+/** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const ID_DIGITS = 32;
 const GAP_DIGITS = 16;
 
 export interface InstallRequest {
   readonly patterns: TablePatterns;
   readonly rowidTables: boolean;
-  /** at a first start: publish the rows that are there */
+  /** Whether the first installation queues the existing rows for publishing. */
   readonly backfill: boolean;
   readonly shards: number;
-  /** random hex digits */
+  /** Returns the given number of random hexadecimal digits. */
   readonly newId: (digits: number) => string;
-  /** highest seq of a table's log that a scan under the former schema saw; 0 at the start */
+  /**
+   * Returns the highest sequence number of a table's log that was scanned under the previous schema, or 0 at startup.
+   */
   readonly scanned: (table: string) => number;
-  /** keeps the ids that the database assigns apart from those of other nodes */
+  /** Keeps database-assigned IDs from colliding with those of other nodes. */
   readonly ids?: IdLanes;
-  /** what another node did to the schema: it is done here in the same transaction */
+  /** A schema change from another node, to be applied in the same transaction. */
   readonly change?: SchemaChange | undefined;
 }
 
@@ -70,12 +72,15 @@ export interface PartialInstall {
   readonly notes: readonly Note[];
 }
 
-/** Rejects, by throwing what SQLite throws, when the lock can't be had: nothing has changed then. */
+/**
+ * Installs or updates all change logs and capture triggers in one transaction.
+ * @throws SQLite's busy error if the write lock is unavailable. The database is then unchanged.
+ */
 export function install(db: Database, request: InstallRequest): Installed;
 /** Commits after about `maxStatements` DDL statements. The next call continues from there, even in another process. */
 export function install(db: Database, request: InstallRequest, maxStatements: number): Installed | PartialInstall;
 export function install(db: Database, request: InstallRequest, maxStatements = Infinity): Installed | PartialInstall {
-  // half of the work is reading, for which nobody has to wait
+  // Reading the schema is half of the work, so do it before taking the write lock.
   const read = () => ({ schema: readSchema(db, request.rowidTables), version: schemaVersion(db) });
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
@@ -85,22 +90,29 @@ export function install(db: Database, request: InstallRequest, maxStatements = I
   });
 }
 
+/** Holds the state of one installation transaction. */
 class Installation {
   private readonly notes: Note[] = [];
-  /** by folded table, in the order of sqlite_schema */
+  /** Triggers by case-folded table name, in the order of sqlite_schema. */
   private triggers: ReadonlyMap<string, TableTriggers>;
   private names!: Names;
   private readonly logs: LogUpkeep;
-  /** folded name of a table → the name its new copy had, while that was logged, and what its log is called now */
+  /**
+   * Staging copies that replaced a table, by the table's case-folded name. Each value holds the name under which the
+   * copy was captured and the temporary name that now identifies its log.
+   */
   private readonly copies = new Map<string, { readonly then: string; readonly log: string }>();
   private readonly moved = new Set<string>();
   private readonly renames = new Map<string, string>();
   private readonly renamedColumns: { readonly table: string; readonly renamed: readonly ColumnRename[] }[] = [];
-  /** folded names that tables took with a rename, and what they had before: their triggers were there until this transaction */
+  /**
+   * Maps the case-folded new name of each renamed table to its old name. These tables had capture triggers until this
+   * transaction, so they have no capture gap.
+   */
   private readonly renamed = new Map<string, string>();
-  /** folded names of those among them, and of copies that took a name, whose triggers were not the last */
+  /** Case-folded names of renamed tables and staging copies that had a trigger newer than their capture triggers. */
   private readonly overtaken = new Set<string>();
-  /** the schema is another than the last install left */
+  /** True if the schema has changed since the previous installation. */
   private isChanged = true;
   /** Approximate number of DDL statements executed for change logs and capture triggers. */
   private statements = 0;
@@ -169,7 +181,7 @@ class Installation {
     return { isPartial: true, notes: this.notes };
   }
 
-  /** Tables that this transaction itself has made anew: nobody wrote to them without triggers. */
+  /** Tables that this transaction rebuilt. No write to them can have bypassed the capture triggers. */
   private get rebuilt(): SchemaPlan["rebuilt"] {
     return this.request.change?.rebuilt ?? new Map();
   }
@@ -180,11 +192,13 @@ class Installation {
     return this.db.prepare(sql).all().map(([name]) => String(name));
   }
 
+  /** Checks and updates the format version, and returns the node ID. The first installation generates the ID. */
   private identity(): string {
     const format = readFact(this.db, "format");
     if (format !== undefined && Number(format) > FORMAT) {
-      const formats = `its Marmot tables have format ${format}, this Marmot knows ${FORMAT}`;
-      throw new MarmotError(`Cannot use this database: ${formats}. Use a newer Marmot.`, EXIT.refused);
+      const formats =
+        `its internal tables have format version ${format}, but this version of Marmot supports only up to ${FORMAT}`;
+      throw new MarmotError(`Cannot use this database: ${formats}. Upgrade Marmot.`, EXIT.refused);
     }
     if (Number(format) !== FORMAT) writeFact(this.db, "format", String(FORMAT));
     const known = readFact(this.db, "id");
@@ -194,7 +208,10 @@ class Installation {
     return made;
   }
 
-  /** A table renamed under us keeps our triggers; SQLite has rewritten their table. */
+  /**
+   * Moves the change logs and metadata of renamed tables to their new names. A renamed table keeps its capture
+   * triggers, whose names still contain the old table name.
+   */
   private followRenames(): void {
     const found = this.schema.triggers.flatMap((trigger) => {
       const made = tableOfTrigger(trigger.name);
@@ -209,7 +226,7 @@ class Installation {
     }
     if (found.length === 0) return;
     const triggers = new Set(found.map(({ then }) => fold(then)));
-    // one that is not replicated under its new name leaves its log behind, as if it were dropped
+    // A table that is excluded under its new name is treated as dropped, and its log keeps the old name.
     const moved = found.filter(({ now }) => whyExcluded(now, this.request.patterns) === undefined);
     for (const { now } of moved) {
       if (isOvertaken(this.triggersOf(now))) this.overtaken.add(fold(now));
@@ -245,10 +262,13 @@ class Installation {
     this.triggers = triggersByTable(this.schema);
   }
 
-  /** The new copy of a rebuilt table took the old one's name: what was written to it since then is in the copy's log. */
+  /**
+   * Handles a staging copy that was renamed to replace the original table. Writes since the rename are in the copy's
+   * log, which is set aside here and merged by `captureTable`.
+   */
   private followSwap(then: string, now: string): void {
     if (this.logs.has(then)) {
-      // another table may have taken the copy's name
+      // Use a temporary name, because another table may now have the copy's name.
       const log = `${PREFIX}copy_${this.copies.size}`;
       this.logs.rename([[then, log]]);
       this.copies.set(fold(now), { then, log });
@@ -259,8 +279,8 @@ class Installation {
   }
 
   /**
-   * Reads from a trigger what became of the columns that the table had when it was made.
-   * @returns those that were dropped, and added again under the same name: to the log they are new
+   * Applies column renames and drops to a table's log, based on the text of its existing insert trigger.
+   * @returns The columns that were dropped and added again under the same name. The log treats them as new columns.
    */
   private followColumns(table: Table, trigger: string | undefined, since: number): readonly string[] {
     const columns = trigger === undefined ? [] : columnsOfTrigger(trigger);
@@ -277,10 +297,13 @@ class Installation {
     this.logs.renameColumns(table, renamed);
     this.names.renameColumns(table, renamed);
     this.renamedColumns.push({ table, renamed });
-    for (const [then, now] of renamed) this.note("columnRenamed", table, `${then} is now ${now}`);
+    for (const [then, now] of renamed) this.note("columnRenamed", table, `renamed from ${then} to ${now}`);
   }
 
-  /** @returns why SQLite refuses a change log or triggers for the table, if so: it is as it was then */
+  /**
+   * Captures a table inside a savepoint.
+   * @returns The reason if SQLite rejected the change log or triggers, in which case the savepoint is rolled back.
+   */
   private tryCapture(table: Table, first: boolean): string | undefined {
     const said = this.notes.length;
     const { statements } = this;
@@ -288,12 +311,12 @@ class Installation {
     if (refused === undefined) return undefined;
     this.notes.length = said;
     this.statements = statements;
-    // it remembered what is in the file no more
+    // The cached history may include changes that were just rolled back.
     this.names = Names.read(this.db);
-    return `SQLite refuses to capture it: ${refused.message}`;
+    return `SQLite rejected its change log or capture triggers: ${refused.message}`;
   }
 
-  /** Tables that can't be captured are as those that are not captured for what they are. */
+  /** Moves rejected tables to the schema's skipped list, so that they are treated like unsupported tables. */
   private skip(refused: readonly SkippedTable[]): void {
     if (refused.length === 0) return;
     const names = new Set(refused.map(({ name }) => fold(name)));
@@ -301,6 +324,7 @@ class Installation {
     this.schema = { ...this.schema, tables, skipped: [...this.schema.skipped, ...refused] };
   }
 
+  /** Creates or updates one table's change log and triggers, and repairs entries affected by a schema change. */
   private capture(table: Table, first: boolean): void {
     const triggers = this.triggersOf(table.name);
     const { ours } = triggers;
@@ -333,14 +357,14 @@ class Installation {
     if (copy !== undefined) this.logs.takeOver(table, copy.log, this.request.scanned(copy.then));
     if (overtaken) {
       this.logs.refresh(table, since);
-      this.note("triggersReordered", table.name, "a trigger was added after them");
+      this.note("triggersReordered", table.name, "an application trigger was created after the capture triggers");
     }
     const before = known?.shape?.fingerprint ?? table.fingerprint;
     if (hasLog && before !== table.fingerprint) {
       this.logs.keepDisplaced(table, this.names.constraintsAt(table.name, before) ?? []);
     }
     const untriggered = ours.length === 0 && !this.renamed.has(fold(table.name)) && rebuilt === undefined;
-    // one that has the name of a table that is gone is another one
+    // A table that reuses the name of a renamed or dropped table is a different table.
     const isNew = known === undefined || known.state === "renamed" || known.state === "dropped";
     if (first ? this.request.backfill && isNew : isNew && untriggered) this.logAllRows(table, first);
     if (isRebuilt && untriggered) this.logs.refreshAfterGap(table);
@@ -352,7 +376,10 @@ class Installation {
     }
   }
 
-  /** @returns the columns that are new */
+  /**
+   * Makes the log's columns match the table's, and discards entries that lack the current primary key.
+   * @returns The added columns.
+   */
   private fitColumns(table: Table, known: KnownTable | undefined): readonly string[] {
     const shape = known?.shape;
     const added = this.logs.fitColumns(table, shape?.key.map((place) => shape.columns[place]!) ?? []);
@@ -362,7 +389,7 @@ class Installation {
       const name = fold(table.name);
       this.moved.add(name);
       for (const [then, now] of this.renames) if (now === name) this.renames.delete(then);
-      const reason = "its primary key is another now, and these changes have only the old one";
+      const reason = "the primary key has changed, and these changes contain only the old key";
       this.note("pendingChangesDiscarded", table.name, `${keyless} changes: ${reason}`);
     }
     return added;
@@ -373,18 +400,21 @@ class Installation {
     this.note(first ? "backfillQueued" : "tableAdded", table.name, `${rows} rows`);
   }
 
-  /** The table was without triggers: what was written to it meanwhile is found by comparing it with another node's. */
+  /**
+   * Handles a table that had no capture triggers for some time. Unless the table was excluded, this records a capture
+   * gap, which is repaired by comparing the table with another node's.
+   */
   private endGap(table: string, wasExcluded: boolean): void {
     if (wasExcluded) {
-      const reason =
-        "it was excluded before: the rows it has are not published, and what other nodes wrote meanwhile is not here";
+      const reason = "the table was previously excluded; its existing rows are not published, and changes that other " +
+        "nodes made while it was excluded are missing on this node";
       this.note("tableIncluded", table, reason);
       return;
     }
     const gap = { table, id: this.request.newId(GAP_DIGITS), logged: this.logs.highest(table) };
     rememberGap(this.db, gap, this.request.shards);
-    const reason =
-      "it was rebuilt, or its triggers were dropped: it is compared with another node's, and what differs is brought";
+    const reason = "the table was rebuilt or its capture triggers were dropped; it will be compared with another " +
+      "node's table, and any differences will be repaired";
     this.note("captureResumed", table, reason);
   }
 
@@ -396,14 +426,14 @@ class Installation {
     return this.triggers.get(fold(table)) ?? { ours: [], theirs: [] };
   }
 
-  /** A table that is excluded now: its triggers go; its log stays until it is empty. */
+  /** Stops capturing an excluded table. Its log is kept until it has no pending entries. */
   private release(name: string): void {
     this.dropTriggers(name);
     if (this.logs.has(name) && this.logs.isEmpty(name)) this.logs.drop(name);
     this.names.rememberState(name, "excluded");
   }
 
-  /** The log of a dropped table goes once its entries were read back. */
+  /** Records dropped tables, and drops their logs once all entries have been read back from the stream. */
   private forgetDropped(captured: ReadonlyMap<string, Table>): void {
     const skipped = new Set(this.schema.skipped.map(({ name }) => fold(name)));
     for (const known of [...this.names.tables.values()]) {
@@ -427,6 +457,7 @@ class Installation {
     }
   }
 
+  /** Drops the displacement tables of tables that are no longer captured or no longer in a cascade cycle. */
   private dropMarks(captured: ReadonlyMap<string, Table>): void {
     for (const folded of this.schema.own.keys()) {
       const table = tableOfMarks(folded);

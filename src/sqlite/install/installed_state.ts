@@ -1,4 +1,4 @@
-/** What install left in the database, and whether it is still there. */
+/** Describes the result of an installation, and checks whether the database still matches it. */
 import type { Database } from "../../core/database_interface.ts";
 import type { EventCode } from "../../core/events.ts";
 import { type IdLanes, readCaptured } from "../metadata/id_partitions.ts";
@@ -19,27 +19,28 @@ export interface Note {
   readonly reason?: string;
 }
 
+/** The schema and capture state after a completed installation. */
 export interface Installed {
   readonly nodeId: string;
   readonly schema: Schema;
-  /** PRAGMA schema_version after it, and after triggers for another lane of ids */
+  /** `PRAGMA schema_version` after the installation. Updated when triggers are recreated for a new ID partition. */
   version: number;
-  /** by folded name */
+  /** Captured tables by case-folded name. */
   readonly captured: ReadonlyMap<string, Table>;
   readonly excluded: readonly { name: string; reason: string }[];
   readonly names: Names;
-  /** folded names of tables that have a change log, dropped ones with entries left included */
+  /** Case-folded names of the tables that have a change log, including dropped tables with pending entries. */
   readonly logs: ReadonlySet<string>;
-  /** folded names, old and new, of logs that this install gave another name, or took entries from */
+  /** Case-folded old and new names of the tables whose logs this installation renamed or removed entries from. */
   readonly moved: ReadonlySet<string>;
-  /** of these, folded then → now: logs that hold what they held, under another name */
+  /** Maps the case-folded old name to the new name for the logs in `moved` whose entries are unchanged. */
   readonly renames: ReadonlyMap<string, string>;
   readonly notes: readonly Note[];
-  /** as in the request */
+  /** The ID allocator from the installation request. */
   readonly ids?: IdLanes;
 }
 
-/** What a running node's install left, for who writes to its tables beside it. */
+/** Reads the state installed by a running node, for commands that write to its tables concurrently. */
 export function readInstalled(db: Database): Installed {
   const { names, tables } = readCaptured(db);
   return {
@@ -74,9 +75,10 @@ export function isPartlyInstalled(db: Database): boolean {
 }
 
 /**
- * Has a table that was captured no triggers, because it was rebuilt or they were dropped? What is written to it meanwhile
- * is lost to the other nodes, so it can't wait. Nor can triggers that know a column by the name it had when they were made:
- * SQLite refuses to drop it until they are made anew, and the next migration may do that.
+ * Returns true if capture must be reinstalled without delay. There are two cases:
+ * - A captured table has no triggers because it was rebuilt or they were dropped, so writes to it are not replicated.
+ * - A trigger still uses a column's old name. SQLite rejects dropping that column until the trigger is recreated, and
+ *   the next migration may try to drop it.
  */
 export function missesCapture(db: Database, { names, schema }: Installed): boolean {
   if (hasRenamedColumn(db)) return true;

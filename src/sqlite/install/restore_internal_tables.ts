@@ -1,6 +1,6 @@
 /**
- * Schema tools drop every table that the application's model does not have, Marmot's own too: from their copy, and from what the
- * running process remembers, they are made again.
+ * Restores Marmot's internal tables from their backup and from the node's more recent state.
+ * Schema tools drop every table that is not in the application's model, including Marmot's.
  */
 import type { Seen } from "../../wire/acceptance.ts";
 import { OP_DELETE, type TableChanges } from "../../wire/change.ts";
@@ -27,21 +27,27 @@ import { copyRows, ownTables } from "./copy_internal_tables.ts";
 import { logName, logSql, tableOfTrigger, valueColumn } from "../changelog/triggers.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
 
-/** Where a shard stands. */
+/** A shard's cursor and the last accepted message of each origin. */
 export interface Position {
   readonly cursor: Cursor;
   readonly seen: ReadonlyMap<string, Seen>;
 }
 
-/** What a process remembers of the tables, newer than their copy. */
+/** Replication state that is newer than the backup. */
 export interface Remembered {
-  /** by shard; undefined when more belongs to them than can be told: then all is taken from the copy */
+  /**
+   * Positions by shard. Undefined if they are unknown or depend on other rows, such as parked changes. All state is
+   * then taken from the backup.
+   */
   readonly shards: readonly Position[] | undefined;
-  /** entries that were published and have not come back */
+  /** Entries that were published but have not been read back. */
   readonly sent: readonly TableChanges[];
 }
 
-/** Are Marmot's triggers there, and of its tables some or all are not? Then every write of the application fails. */
+/**
+ * Returns true if a core internal table is missing while Marmot's triggers or other tables remain. Application writes
+ * fail while a trigger's change log is missing.
+ */
 export function hasLostTables(db: Database): boolean {
   const sql = "SELECT type, name FROM main.sqlite_schema WHERE name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
   const objects = db.prepare(sql).all().map(([type, name]) => [String(type), fold(String(name))] as const);
@@ -50,17 +56,18 @@ export function hasLostTables(db: Database): boolean {
   return isMissing && (tables.size > 0 || objects.some(([, name]) => tableOfTrigger(name) !== undefined));
 }
 
-/** Did a statement fail because a table of Marmot is gone? */
+/** Returns true if a statement failed because an internal table does not exist. */
 export function namesLostTable(error: unknown): boolean {
   return error instanceof Error && /no such table: (main\.)?__marmot__/.test(error.message);
 }
 
 /**
- * Makes the tables again, with empty change logs for what was captured: what was in them is found by comparing the tables
- * with another node's. Reads the copy only; throws what SQLite throws when it is damaged.
- * @param newId random hex digits
- * @param known what is newer than the copy, of the node with this id
- * @returns false when there is no copy in the file
+ * Recreates the internal tables from the backup at `path`, along with the change logs of captured tables. Lost entries
+ * are recovered by comparing each table with another node's. The backup is not modified.
+ * @param newId Returns the given number of random hexadecimal digits.
+ * @param getRecentState Returns the state that is newer than the backup, for the given node ID.
+ * @returns False if the file contains no backup.
+ * @throws SQLite's error if the backup is damaged.
  */
 export function restoreOwnTables(
   db: Database,
@@ -87,7 +94,7 @@ export function restoreOwnTables(
 }
 
 function putShards(db: Database, shards: readonly Position[]): void {
-  // what waited when the copy was made was laid on since
+  // Messages and requests that were outstanding at the time of the backup have since been processed.
   for (const table of [CURSORS, ORIGINS, PARTS, PARKED, QUESTIONS, WORDS]) db.exec(`DELETE FROM ${table}`);
   const cursors = new Cursors(db);
   for (const [shard, { cursor, seen }] of shards.entries()) {
@@ -107,7 +114,7 @@ class Logs {
     this.upkeep = new LogUpkeep(db);
   }
 
-  /** As they were when the schema was taken up last, so that the next install finds what it left. */
+  /** Recreates the logs for the most recently installed schema, which is what the next installation expects to find. */
   make(sent: readonly TableChanges[]): void {
     const shards = Number(readFact(this.db, "shards") ?? 1);
     for (const { name, state, shape } of this.names.tables.values()) {
@@ -120,7 +127,10 @@ class Logs {
     }
   }
 
-  /** With the numbers and stamps under which they come back: until then they are laid over what others say. */
+  /**
+   * Reinserts published entries with their original sequence numbers and stamps, so that they are recognized when read
+   * back. Until then they take precedence over changes from other nodes.
+   */
   private put(table: string, { columns, key, changes }: TableChanges): void {
     const log = logName(table);
     const there = new Set(this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => name));
@@ -136,10 +146,13 @@ class Logs {
     }
   }
 
-  /** Rows that were written again since then, and not published: their entries are lost, and the rows say what was in them. */
+  /**
+   * Logs the current values of rows that were modified again after publishing, because the entries for those
+   * modifications were lost.
+   */
   private refresh(name: string, shape: NonNullable<KnownTable["shape"]>): void {
     const table = this.schema.tables.get(fold(name));
-    // of a table that has other columns now, the comparison brings them
+    // If the table's columns have changed, capture gap repair recovers these rows instead.
     if (table === undefined || table.columns.join("\n") !== shape.columns.join("\n")) return;
     this.upkeep.refresh(table, 0);
   }

@@ -1,16 +1,16 @@
-/** Who has which triggers on a table, and in which order SQLite fires them. */
+/** Separates capture triggers from application triggers and checks the order in which SQLite fires them. */
 import { isLaneTrigger } from "../metadata/id_partitions.ts";
 import { fold } from "../driver/quote.ts";
 import type { Schema, Trigger } from "../catalog/introspect.ts";
 import { tableOfTrigger } from "../changelog/triggers.ts";
 
-/** Triggers of one table: Marmot's, and the application's. */
+/** The triggers of one table. */
 export interface TableTriggers {
   readonly ours: Trigger[];
   readonly theirs: Trigger[];
 }
 
-/** By folded table, in the order of sqlite_schema */
+/** Groups triggers by case-folded table name, in the order of sqlite_schema. ID partition triggers are omitted. */
 export function triggersByTable({ triggers }: Schema): Map<string, TableTriggers> {
   const tables = new Map<string, TableTriggers>();
   for (const trigger of triggers) {
@@ -22,7 +22,10 @@ export function triggersByTable({ triggers }: Schema): Map<string, TableTriggers
   return tables;
 }
 
-/** SQLite fires the newest trigger first, and ours must see the row before another trigger's write to it is captured. */
+/**
+ * Returns true if an application trigger is newer than a capture trigger. SQLite fires the newest trigger first, and a
+ * row must be captured before another trigger modifies it.
+ */
 export function isOvertaken({ ours, theirs }: TableTriggers): boolean {
   const oldest = Math.min(...ours.map(({ order }) => order));
   return theirs.some(({ order }) => order > oldest);
