@@ -1,7 +1,8 @@
 /**
- * Who has which lane of ids. The registry holds the lane of each node, and one on offer: a newcomer takes it, and then a
- * node that runs halves its own, in its own database first, and offers the other half. A lane is never taken back from a
- * node that is gone. See sqlite/id_lanes.ts for what a lane is.
+ * Assigns each node a partition of the row IDs. See docs/internals/ids.md.
+ *
+ * The registry lists every node's partition and keeps one unassigned. After a new node claims that partition, a running
+ * node splits its own and releases one half. The partition of a lost node is never reclaimed.
  */
 import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -22,55 +23,64 @@ import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts
 
 const KEY = jsonKey<Lanes | undefined>("lanes", undefined);
 export const DEFAULT_ID_BLOCK = 64;
-/** How often a node looks whether a lane is on offer, while there is none or the registry does not tell of changes, ms */
+/** Poll interval while no partition is unassigned, or if the registry cannot be watched. */
 const LOOK_MS = 1_000;
-/** The same while one is: a change that was made while the broker was away was not heard of, and newcomers wait, ms */
+/** Poll interval otherwise. Polling is still needed because a watcher misses writes made during a broker outage. */
 const LOOK_AGAIN_MS = 10_000;
-/** The node with the widest lane halves it at once, the next one after this, and so on, ms */
+/** The node with the largest partition splits it immediately. Each further node waits this much longer. */
 const NEXT_GIVER_MS = 3_000;
-/** How long a newcomer waits for an offer before it goes on without a lane, ms */
+/** How long a new node waits for an unassigned partition before it continues without one. */
 const OFFER_WAIT_MS = 15_000;
-/** Begins the name under which the lane of a clone is held until its first start */
+/** A clone's partition is registered under a name with this prefix until the clone first starts. */
 const CLONE = "clone-";
 
+/** A partition as stored in the registry. Of every `of` consecutive ID blocks, it contains the one at index `place`. */
 interface Grant {
   readonly place: number;
   readonly of: number;
-  /** ids that were given in this lane before */
+  /** The highest IDs that may have been used in this partition before it was assigned. */
   readonly floor: Highest;
 }
 
+/** The registry entry that lists all partitions. */
 interface Lanes {
+  /** The number of IDs in a block. */
   readonly block: number;
   readonly nodes: Readonly<Record<string, Grant>>;
+  /** The unassigned partition, or null if it has been claimed and not yet replaced. */
   readonly offer: Grant | null;
 }
 
-/** A node as far as its ids go. */
+/** The operations that the allocator needs from the local node. */
 export interface LaneHolder {
   readonly nodeId: string;
   readonly ids: IdLanes;
-  /** Runs what makes one transaction. @throws BusyError while the application is inside of another one */
+  /**
+   * Runs `action`, which makes one transaction.
+   * @throws BusyError if the application has a transaction open
+   */
   between<T>(action: () => T): T;
   /**
-   * Puts triggers and counters right for a lane.
-   * @returns false if only a batch of the triggers was replaced, so that another call is needed
-   * @throws BusyError while the application is inside a transaction, or changes the schema: nothing has changed then
+   * Updates the ID triggers and counters for a partition.
+   * @returns false if only one batch of triggers was replaced, so that another call is needed
+   * @throws BusyError if the application has a transaction open or is changing the schema. The database is unchanged.
    */
   useLane(lane: Lane, floor: Highest): boolean;
 }
 
+/** A node's partition, and the highest IDs that may already have been used in it. */
 export interface Taken {
   readonly lane: Lane;
   readonly floor: Highest;
 }
 
+/** Acquires the local node's partition and helps to keep one partition unassigned for the next new node. */
 export class LaneKeeper {
   private holder: LaneHolder | undefined;
   private running: Promise<void> | undefined;
   private missingSince: number | undefined;
 
-  /** @param possible runs an action on the database once no lock is in its way */
+  /** @param retryDatabase runs a database operation, retrying while the database is locked */
   constructor(
     private readonly block: number | undefined,
     private readonly runtime: Runtime,
@@ -79,13 +89,16 @@ export class LaneKeeper {
   ) {}
 
   /**
-   * Gives the node its lane, and sees to it from then on that one is on offer. What the registry says counts: the file may
-   * be an older copy, with a lane of which half was given away since.
+   * Acquires this node's partition and starts maintaining an unassigned one in the background. The registry takes
+   * precedence over the database, which may be an older copy from before its partition was split.
    */
   async take(registry: Registry, holder: LaneHolder): Promise<void> {
     if (!supportsKeys(registry)) return;
     if (this.block !== undefined && (this.block < 2 || this.block % 2 !== 0)) {
-      throw new MarmotError(`Cannot use blocks of ${this.block} ids: it must be an even number.`, EXIT.usage);
+      throw new MarmotError(
+        `Cannot use an ID block size of ${this.block}: --id-block must be an even number of at least 2.`,
+        EXIT.usage,
+      );
     }
     this.holder = holder;
     const { ids, nodeId } = holder;
@@ -98,7 +111,10 @@ export class LaneKeeper {
       signal: this.signal,
     });
     if (taken === undefined) {
-      this.runtime.log.warn("no node offers a lane of ids: until one does, other nodes may give the same ids", {});
+      this.runtime.log.warn(
+        "no ID partition available; row IDs may collide with other nodes until one is assigned",
+        {},
+      );
     } else await this.adopt(holder, taken);
     this.running ??= this.keep(registry);
   }
@@ -110,7 +126,7 @@ export class LaneKeeper {
       return holder.useLane(lane, floor);
     };
     await pollUntil(() => this.possible(installBatch), BATCH_PAUSE_MS, this.runtime.clock, this.signal);
-    this.runtime.log.debug("ids have a lane", { place: lane.place, of: lane.of, block: lane.block });
+    this.runtime.log.debug("ID partition assigned", { place: lane.place, of: lane.of, block: lane.block });
   }
 
   private async keep(registry: Registry): Promise<void> {
@@ -126,12 +142,13 @@ export class LaneKeeper {
         await this.see(registry, this.holder!);
         if (supportsWatch(registry) && this.missingSince === undefined) pause = LOOK_AGAIN_MS;
       } catch (error) {
-        if (!this.signal.aborted) log.debug("the lanes of ids are not known for now", { error: String(error) });
+        if (!this.signal.aborted) log.debug("ID partition check failed; will retry", { error: String(error) });
       }
     }
     end();
   }
 
+  /** Adopts the partition that the registry lists for this node, and splits it if this node is due to release half. */
   private async see(registry: Registry, holder: LaneHolder): Promise<void> {
     const lanes = await KEY.get(registry);
     const own = lanes?.nodes[holder.nodeId];
@@ -148,7 +165,7 @@ export class LaneKeeper {
     }
   }
 
-  /** In the own database first: from then on the other half is nobody's. */
+  /** Splits this node's partition. The database is updated first, so the released half is no longer in use. */
   private async halve(registry: Registry, holder: LaneHolder, own: Grant): Promise<void> {
     const { nodeId, ids } = holder;
     const of = 2 * own.of;
@@ -161,23 +178,23 @@ export class LaneKeeper {
       const nodes = { ...lanes.nodes, [nodeId]: { ...own, of } };
       return { ...lanes, nodes, offer: { place: own.place + own.of, of, floor } };
     });
-    // another node may have been faster
+    // If another node released a partition first, this restores the unsplit partition.
     await this.adopt(holder, takenOf(stored!, nodeId));
   }
 }
 
 interface Asking {
   readonly name: string;
-  /** under which the database's lane was held before */
+  /** The name under which the database's current partition is registered. */
   readonly formerly: string | undefined;
   readonly block: number | undefined;
-  /** what the first node gave before there were lanes */
+  /** Returns the highest IDs used before partitioning began. Only called on the first node. */
   readonly floor: () => Highest;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
 }
 
-/** @returns undefined when no lane is on offer, and none comes */
+/** Claims a partition in the registry. Returns undefined if none becomes available before the timeout. */
 async function takeLane(registry: Registry, asking: Asking): Promise<Taken | undefined> {
   const { name, runtime, signal } = asking;
   for (const end = runtime.clock.now() + OFFER_WAIT_MS;;) {
@@ -189,7 +206,7 @@ async function takeLane(registry: Registry, asking: Asking): Promise<Taken | und
   }
 }
 
-/** @returns undefined when nothing changes */
+/** Returns the registry entry with a partition assigned to the requester, or undefined to leave it unchanged. */
 function claimed(lanes: Lanes | undefined, asking: Asking): Lanes | undefined {
   const { name, formerly } = asking;
   if (lanes === undefined) {
@@ -211,8 +228,8 @@ function claimed(lanes: Lanes | undefined, asking: Asking): Lanes | undefined {
 }
 
 /**
- * A lane for a clone, so that its application may write before its Marmot has started. It is the clone's first start that
- * makes it a node's; another copy of the same clone gets a lane of its own then.
+ * Reserves a partition for a clone, so that its application can write before Marmot starts. The first start transfers
+ * the partition to the new node. Any further copy of the same clone gets a different partition when it starts.
  */
 export function laneForClone(
   registry: Registry,
@@ -225,7 +242,7 @@ export function laneForClone(
   return takeLane(registry, { name, formerly: undefined, block: undefined, floor: () => ({}), runtime, signal });
 }
 
-/** For a database that no Marmot runs on yet. */
+/** Installs a partition in a database on which Marmot is not yet running. Does nothing without AUTOINCREMENT tables. */
 export async function giveLane(path: string, ask: () => Promise<Taken | undefined>, log: Log): Promise<void> {
   const db = openDatabase(path);
   try {
@@ -233,7 +250,7 @@ export async function giveLane(path: string, ask: () => Promise<Taken | undefine
     if (!tables.some(isAutoincrement)) return;
     const taken = await ask();
     if (taken === undefined) {
-      log.warn("the clone gets ids of its own when its Marmot starts: let no application write there before", {});
+      log.warn("no ID partition reserved for the clone; do not write to it until Marmot has started on it", {});
       return;
     }
     const ids = new IdLanes(db);
@@ -251,7 +268,7 @@ function takenOf({ nodes, block }: Lanes, name: string): Taken {
   return { lane: { place, of, block, holder: name }, floor };
 }
 
-/** How many nodes are to halve their lane before this one: those whose is wider. */
+/** Returns the number of nodes that should split before this one: larger partitions first, then lower node IDs. */
 function rankOf({ nodes }: Lanes, name: string): number {
   const width = (id: string) => nodes[id]!.of;
   const others = Object.keys(nodes).filter((id) => !id.startsWith(CLONE));
@@ -260,7 +277,7 @@ function rankOf({ nodes }: Lanes, name: string): number {
 
 function otherBlock(wanted: number, agreed: number): MarmotError {
   return new MarmotError(
-    `Cannot start with blocks of ${wanted} ids: the cluster has ${agreed}, for as long as it lives. Give --id-block ${agreed}.`,
+    `Cannot start with an ID block size of ${wanted}: the cluster's block size is permanently ${agreed}. Use --id-block ${agreed}.`,
     EXIT.refused,
   );
 }

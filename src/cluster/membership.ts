@@ -1,7 +1,9 @@
 /**
- * The cluster's id. It is kept in the registry and in every database, so that two databases that happen to use one broker
- * don't mix their rows, and so that no node runs with a part of the rows: a database joins as a clone, with the rows that
- * the cluster began with, or empty where the streams contain all rows.
+ * Decides whether a database may join a cluster.
+ *
+ * The cluster ID is stored in the registry and in every database, so that unrelated databases on one broker cannot mix
+ * their rows. A node must also have all of the cluster's rows. A database can therefore join only if it is a clone, has
+ * the cluster's initial rows, or is empty while the streams contain every row.
  */
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
@@ -21,43 +23,43 @@ import { hex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
 const CLUSTER_KEY = jsonKey<Known | undefined>("cluster", undefined);
-/** Metadata key of the cluster ID in a database */
+/** Metadata key of the cluster ID in a database. */
 const KEY = "cluster";
-/** Among the facts of a database that is captured before it was in a cluster: its rows of then, until it is in one */
+/** Metadata key of the table digests that a database had when capture began, if the cluster had not yet formed. */
 const BEGAN = "began";
-/** If the first node's rows can't be read within this time, only clones can join, ms */
+/** If the first node's rows cannot be read within this time, only clones can join. */
 const FIRST_READ_MS = 10_000;
-/** How long a broker that answered at first may say nothing before the start of a new node ends, ms */
+/** A new node fails to start if a broker that it has reached then stays unreachable for this long. */
 const SILENT_MS = 60_000;
-/** Bytes of messages looked at in one go */
+/** Maximum number of message bytes to read at a time. */
 const TAKE_BYTES = 64 * 1024;
-/** Tables named in a refusal */
+/** Maximum number of differing tables to list in an error. */
 const TABLES_NAMED = 5;
 
-const CLONE = "Make its database from a member's, with `marmot clone`";
-const CLEAN_UP = "`marmot cleanup --force` takes out of this one what Marmot has put into it.";
-const OTHER_CLUSTER = "give another --stream-prefix and --subject-prefix, if this is to be a cluster of its own";
+const CLONE = "Create this node's database from a member's with `marmot clone`";
+const CLEAN_UP = "To remove Marmot's tables and triggers from this database, run `marmot cleanup --force`.";
+const OTHER_CLUSTER = "use a different --stream-prefix and --subject-prefix to start a separate cluster";
 
-/** A database that waited for its cluster, and can't be a part of it. */
+/** The database began capturing before its cluster formed, and was then found to be incompatible with it. */
 class StrangerError extends MarmotError {}
 
-/** Whether a node that was taken by no cluster until now never will be. */
+/** Returns true if retrying cannot help a node whose attempt to join failed with this error. */
 export function isFinal(error: MarmotError): boolean {
   return error.exitCode === EXIT.conflict || error instanceof StrangerError;
 }
 
-/** What the registry says of the cluster. */
+/** The registry entry that identifies the cluster. */
 interface Known {
   readonly id: string;
-  /** what the first node had before its first change; null when that is not known */
+  /** Digests of the first node's rows before its first captured change, or null if unknown. */
   readonly rows: Contents | null;
-  /** the streams contain those rows too, so an empty database gets all of them */
+  /** True if the streams also contain the initial rows, so that an empty database will receive them. */
   readonly inStreams: boolean;
-  /** as the first node was told */
+  /** The schema mode that the first node was started with. */
   readonly schema?: SchemaMode | undefined;
 }
 
-/** What of a node's options counts for what it replicates. */
+/** The node options that determine what is replicated. */
 export interface Replicated extends TablePatterns {
   readonly rowidTables: boolean;
   readonly backfill: boolean;
@@ -65,12 +67,12 @@ export interface Replicated extends TablePatterns {
   readonly schema?: SchemaMode | undefined;
 }
 
-/** @returns undefined before the first node, and where the registry knows no facts */
+/** Returns the cluster ID in the registry, or undefined if no node has joined or the registry cannot store keys. */
 export async function clusterIn(registry: Registry): Promise<string | undefined> {
   return (await CLUSTER_KEY.get(registry))?.id;
 }
 
-/** @returns undefined where the database has been in none */
+/** Returns the cluster ID in a database, or undefined if it has never joined a cluster. */
 export function clusterOf(dbPath: string): string | undefined {
   const db = openDatabase(dbPath, { readOnly: true });
   try {
@@ -80,18 +82,22 @@ export function clusterOf(dbPath: string): string | undefined {
   }
 }
 
+/** Checks that a node's database belongs to the cluster, and creates the cluster if there is none. */
 export class Membership {
   private reader: ContentsReader | undefined;
-  /** this node made the cluster, and what it said of its rows may not be so */
+  /** True if this node created the cluster. The initial digests that it stored may need correcting. */
   private isFirst = false;
-  /** the cluster that this node would make: the same at each attempt, since an earlier one may still arrive */
+  /**
+   * The entry with which this node would create the cluster. Retries reuse it, because a failed write may still
+   * succeed.
+   */
   private own: Known | undefined;
   private isOutdated = false;
-  /** what a database has that is captured before its cluster is there; null when that can't be read in time */
+  /** The initial digests of a database whose cluster has not formed, or null if reading them timed out. */
   private began: Contents | null | undefined;
   private readonly lanes: LaneKeeper;
 
-  /** @param possible runs an action on the database once no lock is in its way */
+  /** @param retryDatabase runs a database operation, retrying while the database is locked */
   constructor(
     private readonly tables: Replicated,
     private readonly runtime: Runtime,
@@ -102,8 +108,8 @@ export class Membership {
   }
 
   /**
-   * Decides whether a database that was never replicated may be a node's. Nothing is written to it.
-   * @throws MarmotError (refused) when it lacks rows of the cluster, or has others
+   * Checks that a database that has never been replicated may join. Does not write to the database.
+   * @throws MarmotError (refused) if its rows differ from the cluster's initial rows
    */
   async enter(db: Database, broker: Broker): Promise<void> {
     const reader = this.reader = await this.newReader(db);
@@ -112,9 +118,9 @@ export class Membership {
   }
 
   /**
-   * The same while the cluster is still to form: the database is captured from now on, and judged by the rows that it has now
-   * once it can be. Resolves when they are known.
-   * @param error why the broker can't be used; thrown unless it is that
+   * Defers the admission check until the cluster has formed. Reads the table digests now, so that capture can begin and
+   * the check can later use the database's initial state.
+   * @param error the connection error, which is rethrown unless it is a ClusterAwaitedError
    */
   async enterLater(db: Database, error: unknown): Promise<undefined> {
     if (!(error instanceof ClusterAwaitedError)) throw error;
@@ -122,14 +128,19 @@ export class Membership {
     this.began = await this.readInTime(await this.newReader(db));
   }
 
-  /** Right after a first install. */
+  /** Stores the digests read by `deferAdmission`. Call it immediately after the first installation. */
   captured(db: Database): void {
     if (this.began === undefined) return;
     writeFact(db, BEGAN, JSON.stringify(this.began));
     this.began = undefined;
   }
 
-  /** @param first the rows of a cluster that this node makes; @param own those of one that is there, null if not known */
+  /**
+   * Creates the cluster, or compares this database with the cluster's initial rows. Both callbacks return null if the
+   * digests are unknown.
+   * @param readSeedDigests called if this node creates the cluster
+   * @param readOwnDigests called if the cluster exists
+   */
   private async judge(
     { registry, streams }: Broker,
     first: () => Promise<Contents | null>,
@@ -146,11 +157,13 @@ export class Membership {
     const rows = await own();
     const isIncluded = known.inStreams && isEmpty(rows);
     const reasons = isIncluded || isUnused ? [] : differences(rows, known.rows, tables);
-    if (!isWhole) reasons.push("the streams no longer contain all changes since the cluster began");
+    if (!isWhole) reasons.push("the streams no longer contain all changes since the cluster was created");
     if (reasons.length > 0) throw refusal(reasons, known.inStreams);
   }
 
-  /** Called right before the triggers are there: until then, what the application writes is in no stream. */
+  /**
+   * Detects writes since the digests were read, which no stream will contain. Call it just before installing triggers.
+   */
   beforeCapture(db: Database): void {
     if (this.isFirst && this.reader?.db === db) this.isOutdated = this.reader.isOutdated;
     // The seed node was interrupted during its first installation, and the application may have written since.
@@ -166,8 +179,9 @@ export class Membership {
   }
 
   /**
-   * Compares the ids of database and cluster; whichever has none gets the other's. Then the node gets its lane of row ids.
-   * @throws MarmotError (refused) when they differ
+   * Compares the cluster IDs in the database and the registry, and copies the ID to whichever has none. Then acquires
+   * the node's ID partition.
+   * @throws MarmotError (refused) if the cluster IDs differ
    */
   async belong(db: Database, broker: Broker, node: LaneHolder): Promise<void> {
     const { possible } = this;
@@ -186,7 +200,10 @@ export class Membership {
     await this.lanes.take(registry, node);
   }
 
-  /** @throws StrangerError when it may not join: what was captured meanwhile is of no use to the cluster */
+  /**
+   * Runs a deferred admission check.
+   * @throws AdmissionError if the database may not join. The changes that it has captured are then of no use.
+   */
   private async enterAtLast(rows: Contents | null, broker: Broker): Promise<void> {
     const known = () => Promise.resolve(rows);
     await this.judge(broker, known, known).catch((error) => {
@@ -195,14 +212,14 @@ export class Membership {
     });
   }
 
-  /** @returns what the registry says after it: another node may have been faster */
+  /** Creates the cluster and returns its registry entry, which is another node's if that node wrote first. */
   private async found(
     registry: Registry,
     ends: readonly { readonly lastSequence: number }[],
     first: () => Promise<Contents | null>,
   ): Promise<Known> {
     if (ends.some(({ lastSequence }) => lastSequence > 0)) {
-      throw refusal(["the cluster is older than its id, and does not say which rows it began with"], false);
+      throw refusal(["the cluster predates cluster IDs and has no record of its initial rows"], false);
     }
     const own = this.own ??= await this.begin(first);
     return (await CLUSTER_KEY.setIfAbsent(registry, own))!;
@@ -214,22 +231,25 @@ export class Membership {
     return { id: this.newId(), rows, inStreams: backfill || isEmpty(rows), schema };
   }
 
-  /** The first node decides; `marmot schema` changes it. */
+  /**
+   * Stores the first node's schema mode if none is set, and warns if --schema differs. `marmot schema` changes the
+   * mode.
+   */
   private async agreeSchemaMode(registry: Registry, first: SchemaMode | undefined): Promise<void> {
     const agreed = first === undefined
       ? await SCHEMA_MODE_KEY.get(registry)
       : await SCHEMA_MODE_KEY.setIfAbsent(registry, first);
     const { schema } = this.tables;
     if (schema === undefined || schema === agreed) return;
-    this.runtime.log.warn(`--schema ${schema} changes nothing: the cluster has another agreement`, {
+    this.runtime.log.warn(`ignoring --schema ${schema}; the cluster uses a different schema mode`, {
       schema: agreed,
       change: `marmot schema ${schema}`,
     });
   }
 
   /**
-   * The application wrote between the first look at its rows and the first trigger. What it writes from now on is in the
-   * streams, and does no harm to what is read meanwhile.
+   * Recomputes the cluster's initial digests after the application wrote between the first read and trigger
+   * installation. Writes during this second read are harmless, because they are captured and reach the streams.
    */
   private async correct(db: Database, registry: Registry): Promise<void> {
     const { tables } = this;
@@ -248,7 +268,7 @@ export class Membership {
     return this.possible(() => new ContentsReader(db, this.tables, this.tables.rowidTables));
   }
 
-  /** The application may be making its tables just now. */
+  /** Rereads the digests until no write occurs during a read. The application may still be creating its tables. */
   private async readAtRest(reader: ContentsReader): Promise<Contents> {
     for (;;) {
       const rows = await this.read(reader);
@@ -263,10 +283,11 @@ export class Membership {
     });
   }
 
+  /** Reads the digests, or returns null on timeout. */
   private async readInTime(reader: ContentsReader): Promise<Contents | null> {
     const { clock } = this.runtime;
     const end = clock.now() + FIRST_READ_MS;
-    const late = new Error("there are too many rows");
+    const late = new Error("reading the table digests timed out");
     try {
       return await this.read(reader, () => {
         if (clock.now() > end) throw late;
@@ -278,22 +299,22 @@ export class Membership {
   }
 }
 
-/** The change logs' shards are baked into what was published. */
+/** Rejects a change in the number of shards, because published changes are already assigned to shards. */
 export function requireShards(db: Database, shards: number): void {
   const known = hasOwnTables(db) ? readFact(db, "shards") : undefined;
   if (known === undefined || Number(known) === shards) return;
   throw new MarmotError(
-    `Cannot start with ${shards} shards: this database was replicated with ${known}. Give --shards ${known}.`,
+    `Cannot start with ${shards} shards: this database was replicated with ${known}. Use --shards ${known}.`,
     EXIT.refused,
   );
 }
 
-/** A shard without a stream would never be published. Closes a broker that has another number of them. */
+/** Closes the broker and throws unless it has one stream per shard. A shard without a stream could never publish. */
 export async function requireStreams(broker: Broker, shards: number): Promise<Broker> {
   if (broker.streams.length === shards) return broker;
   await broker.close();
   throw new MarmotError(
-    `Cannot start with ${shards} shards: the broker was given ${broker.streams.length}. Give both the same.`,
+    `Cannot start with ${shards} shards: the broker is configured with ${broker.streams.length}. Use the same number for both.`,
     EXIT.usage,
   );
 }
@@ -302,15 +323,17 @@ function isEmpty(rows: Contents | null): boolean {
   return rows !== null && Object.keys(rows).length === 0;
 }
 
-/** What differs, table by table. A table that is not replicated here is not asked for. */
+/** Describes how two sets of digests differ, ignoring tables that this node excludes. */
 function differences(here: Contents | null, there: Contents | null, patterns: TablePatterns): string[] {
-  if (here === null) return ["which rows this database began with is not known"];
-  if (there === null) return ["which rows the cluster began with is not known"];
+  if (here === null) return ["the initial rows of this database are unknown"];
+  if (there === null) return ["the initial rows of the cluster are unknown"];
   const tables = new Set([...Object.keys(here), ...Object.keys(there)]);
   const found = [...tables].filter((table) => whyExcluded(table, patterns) === undefined).flatMap((table) => {
     const [own, others] = [here[table] ?? [0, 0], there[table] ?? [0, 0]];
-    if (own[0] !== others[0]) return [`${table} has ${own[0]} rows here, and had ${others[0]} there`];
-    return own[1] === others[1] ? [] : [`the ${own[0]} rows of ${table} are not the same`];
+    if (own[0] !== others[0]) {
+      return [`${table} has ${own[0]} rows in this database but initially had ${others[0]} in the cluster`];
+    }
+    return own[1] === others[1] ? [] : [`the ${own[0]} rows of ${table} have different contents`];
   });
   if (found.length <= TABLES_NAMED) return found;
   return [...found.slice(0, TABLES_NAMED), `${found.length - TABLES_NAMED} more tables differ`];
@@ -318,10 +341,10 @@ function differences(here: Contents | null, there: Contents | null, patterns: Ta
 
 function refusal(reasons: readonly string[], emptyWillDo: boolean): MarmotError {
   const empty = emptyWillDo
-    ? "or start with an empty database, which gets all rows"
-    : "or begin that new cluster with --backfill on its first node: then the others may start with an empty database";
+    ? "or start with an empty database, which will receive all rows"
+    : "or create a new cluster with --backfill on its first node, so that other nodes can start with an empty database";
   return new MarmotError(
-    `Cannot join the cluster on this broker: this database does not contain the rows that the cluster began with ` +
+    "Cannot join the cluster on this broker: this database does not match the cluster's initial rows " +
       `(${reasons.join("; ")}). ${CLONE}; ${OTHER_CLUSTER}; ${empty}.`,
     EXIT.refused,
   );
@@ -329,15 +352,15 @@ function refusal(reasons: readonly string[], emptyWillDo: boolean): MarmotError 
 
 function otherCluster(): MarmotError {
   return new MarmotError(
-    "Cannot join the cluster on this broker: this database belongs to another one, and their rows would mix. " +
-      `Give the address of its own broker, or the prefixes that it had; or ${OTHER_CLUSTER}. If its own cluster is gone for ` +
-      "good, keep a copy of the database, remove the file, and start again in the same way: the node gets the database of this " +
-      "cluster (docs/BACKUP.md, When something dies).",
+    "Cannot join the cluster on this broker: this database belongs to a different cluster. " +
+      `Use the broker address and prefixes of its own cluster, or ${OTHER_CLUSTER}. If its cluster is permanently lost, ` +
+      "keep a copy of the database, delete the file, and start the node again with the same options. It will then fetch " +
+      'this cluster\'s database (see "Recover from a failure" in docs/guides/backup.md).',
     EXIT.refused,
   );
 }
 
-/** Was anything published but the markers, with which every publisher begins? */
+/** Returns true if a stream contains any message other than the marker that each publisher sends first. */
 async function hasChanges(streams: readonly ChangeStream[]): Promise<boolean> {
   for (const stream of streams) {
     const { firstSequence, lastSequence } = await asked(() => stream.state());
@@ -356,13 +379,13 @@ async function hasChanges(streams: readonly ChangeStream[]): Promise<boolean> {
   return false;
 }
 
-/** A stream that gives no answer may give one later. */
+/** Runs a stream request, and converts unclassified failures to BrokerUnreachableError so that they are retried. */
 async function asked<T>(question: () => Promise<T>): Promise<T> {
   try {
     return await question();
   } catch (error) {
     if (error instanceof MarmotError) throw error;
-    throw new BrokerUnreachableError(`Cannot ask the streams: ${errorMessage(error)}`, {
+    throw new BrokerUnreachableError(`Cannot query the streams: ${errorMessage(error)}`, {
       cause: error,
     });
   }

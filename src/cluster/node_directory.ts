@@ -1,6 +1,6 @@
 /**
- * Which nodes a cluster has, and how each of them is doing. The registry has one fact about all of them, into which a node writes
- * when it connects, when it stops, and when somebody calls the roll.
+ * Lists the nodes of a cluster and their status. One registry entry holds a report from every node. A node updates its
+ * report when it connects, when it stops, and when any process starts a status poll by writing a new poll ID.
  */
 import { type Accepted, acceptedBy } from "./version_vector.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
@@ -19,44 +19,44 @@ import { hex } from "../wire/bytes.ts";
 const NODES = jsonKey<readonly NodeReport[]>("nodes", []);
 const CALL = textKey("roll-call");
 const FOUND = jsonKey<Found>("roll-found", { call: "", nodes: [] });
-/** Calls that begin so are followed by what came of them, for all */
+/** The result of a poll whose ID has this prefix is stored in the registry for other nodes to reuse. */
 const TOLD = "told-";
-/** A node that runs answers within this time, ms */
+/** A running node is expected to respond to a poll within this time. */
 const ANSWER_MS = 3_000;
 const LOOK_MS = 100;
-/** Then it is told, and others look for it so often, ms */
+/** How long to wait for the result of a shared poll that another node started. */
 const FOUND_MS = ANSWER_MS + 1_000;
 const FOUND_LOOK_MS = 100;
-/** What was found so long ago is told again to those who ask all the time, ms */
+/** `listNodesCached` reuses a shared result up to this age. */
 const RECENT_MS = 10_000;
-/** By node */
+/** Caches the schema digest of each node in this process. */
 const digests = new WeakMap<NodePlace, SchemaDigest>();
 
-/** A node, as it was when it last said something. */
+/** A node's status at the time of its last report, as stored in the registry. */
 export interface NodeReport {
   readonly id: string;
-  /** public key of one that came by an invitation */
+  /** The node's public key, if it joined by invitation. */
   readonly key?: string | undefined;
-  /** machine and database file */
+  /** The host name and database path. */
   readonly name: string;
-  /** name of the broker that it runs */
+  /** The server name of the node's embedded broker. */
   readonly server?: string | undefined;
   readonly version: string;
-  /** ISO 8601, by the clock of its machine */
+  /** The time of the report by the node's clock, in ISO 8601 format. */
   readonly time: string;
-  /** the call that it answered last; null when it has stopped */
+  /** The ID of the last poll that the node responded to, or null if the node has stopped. */
   readonly call: string | null;
-  /** last applied sequence of each shard */
+  /** The last applied sequence of each shard. */
   readonly cursors: readonly number[];
-  /** what it has accepted of the shards that stand still, by their number; older nodes don't say */
+  /** The version vector of each stopped shard, keyed by shard number. Older versions omit it. */
   readonly accepted?: Readonly<Record<string, Accepted>> | undefined;
-  /** changes that no other node has yet */
+  /** The number of local changes that have not been replicated. */
   readonly pending: number;
-  /** the same on nodes whose replicated tables are the same */
+  /** A digest that is equal on nodes whose replicated tables have the same schema. */
   readonly schema: string;
-  /** what it has of the schema that the cluster has agreed on; older nodes don't say */
+  /** How the node's schema relates to the cluster schema. Older versions omit it. */
   readonly agreed?: SchemaReport | undefined;
-  /** why it, or a part of it, does not go on */
+  /** The reasons why the node, or one of its shards or tables, is not replicating. */
   readonly stops: readonly string[];
 }
 
@@ -65,12 +65,12 @@ interface Answering {
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
   readonly server?: (() => string | undefined) | undefined;
-  /** id of the node that was at this place before this process: another one where the database was lost, and came from the cluster */
+  /** The node ID that last used this data directory. It differs if the database was lost and fetched from a peer. */
   readonly before?: string | undefined;
   status(): Pick<NodeStatus, "id" | "rows" | "parked">;
 }
 
-/** Until the signal is aborted. */
+/** Writes this node's report now and after every status poll, until the signal is aborted. */
 export async function answerRollCalls(registry: Registry, node: Answering): Promise<void> {
   const { runtime: { log }, signal } = node;
   if (!supportsWatch(registry)) return;
@@ -83,11 +83,11 @@ export async function answerRollCalls(registry: Registry, node: Answering): Prom
       await tell(registry, report, former);
       former.add(report.id);
     },
-    onError: (error) => log.debug("the roll call is not answered", { error: String(error) }),
+    onError: (error) => log.debug("failed to respond to node status poll", { error: String(error) }),
   });
 }
 
-/** Says that this node stops: until it is back, nobody waits for it. */
+/** Marks this node as stopped, so that polls do not wait for it. */
 export async function sayGoodbye(registry: Registry, node: Omit<Answering, "signal">): Promise<void> {
   if (supportsWatch(registry)) await tell(registry, reportOf(node, null));
 }
@@ -106,7 +106,7 @@ function reportOf(
     schema: digest.read(db),
     agreed: reportSchema(db),
   }));
-  if (held === undefined) throw new Error("the database is not replicated any more");
+  if (held === undefined) throw new Error("Cannot report node status: the database is no longer replicated.");
   return {
     id: now.id,
     key: readMember(place.folder)?.key,
@@ -126,27 +126,31 @@ function reportOf(
   };
 }
 
-/** @param former ids of nodes that were at its place: they are gone, unless their database was moved, and has another name now */
+/**
+ * Stores a report in the registry, replacing the node's previous one.
+ * @param formerIds IDs that this node had earlier. Their reports are removed too, unless they have a different name,
+ * which means that the database was moved and may be running elsewhere.
+ */
 async function tell(registry: Registry, report: NodeReport, former: ReadonlySet<unknown> = new Set()): Promise<void> {
   const isReplaced = ({ id, name }: NodeReport) => id === report.id || (former.has(id) && name === report.name);
   await NODES.update(registry, (nodes) => [...nodes.filter((node) => !isReplaced(node)), report]);
 }
 
-/** A node, and how far behind the cluster it is. */
+/** A node's report, with its state and replication lag. */
 export interface ListedNode extends Omit<NodeReport, "call"> {
-  /** silent: it runs no more, or can't be reached */
+  /** "silent" means that the node did not respond: it has crashed or cannot reach the broker. */
   readonly state: "runs" | "stopped" | "silent";
-  /** messages of the streams that it has not applied, and how old the first of them is */
+  /** The number of stream messages that the node has not applied, and the age of the oldest. */
   readonly behind: { readonly messages: number; readonly seconds: number };
 }
 
-/** What came of a call. */
+/** The result of a status poll, as stored in the registry. `call` is the poll ID. */
 interface Found {
   readonly call: string;
   readonly nodes: readonly ListedNode[];
 }
 
-/** Calls the roll. */
+/** Polls all nodes and returns them sorted by name. */
 export async function listNodes(
   broker: Pick<Broker, "registry" | "streams">,
   runtime: Pick<Runtime, "clock" | "random">,
@@ -173,8 +177,9 @@ async function find(
 }
 
 /**
- * For those who ask all the time: what was found lately will do, whoever has called. Each call keeps all nodes at work.
- * @param own id of the node that asks. Its own answer tells how old the others are: clocks of machines differ
+ * Like `listNodes`, but reuses the result of a recent poll by any node. Frequent callers should use this function,
+ * because each poll causes work on every node.
+ * @param ownId the calling node. A result's age is taken from this node's report, because other clocks may differ.
  */
 export async function recentNodes(
   broker: Pick<Broker, "registry" | "streams">,
@@ -188,10 +193,10 @@ export async function recentNodes(
   for (const end = clock.now() + FOUND_MS; clock.now() < end; await clock.sleep(FOUND_LOOK_MS, signal)) {
     const last = await FOUND.get(registry);
     const before = last.nodes.find(({ id }) => id === own);
-    // one that was stopped then has been started since
+    // This node is running, so a result that says otherwise is outdated.
     if (before?.state === "runs" && isYoung(before, RECENT_MS)) return last.nodes;
     const answer = (await NODES.get(registry)).find(({ id }) => id === own);
-    // somebody may have called just now, and tells soon
+    // Another node may have just started a shared poll. If so, wait for its result.
     const isAsked = answer?.call?.startsWith(TOLD) && answer.call !== last.call && isYoung(answer, FOUND_MS);
     if (!isAsked) break;
   }
@@ -200,7 +205,7 @@ export async function recentNodes(
   return found.nodes;
 }
 
-/** How far nodes are behind the streams: each stream is asked once, and once about each place where some node stands. */
+/** Computes replication lag. Nodes with the same cursor share one request to the stream. */
 class Lag {
   private readonly next = new Map<string, Promise<MessageIdentity | undefined>>();
 
@@ -222,7 +227,7 @@ class Lag {
     const place = `${shard} ${sequence}`;
     const asked = this.next.get(place) ?? this.streams[shard]!.identity(sequence);
     this.next.set(place, asked);
-    // the broker's clock may be ahead of this machine's
+    // The broker's clock may be ahead of the local clock.
     const ms = Math.max(0, Date.now() - ((await asked)?.time ?? Infinity));
     return { messages: lastSequence - cursor, seconds: Math.round(ms / 1_000) };
   }
@@ -232,7 +237,7 @@ function newCall({ random }: Pick<Runtime, "random">): string {
   return hex(random.bytes(8));
 }
 
-/** @returns all nodes, those that answer in time as they are now, and with this call */
+/** Starts a poll and returns every node's latest report. Reports that arrived in time have `call` set to `pollId`. */
 async function callRoll(
   registry: Registry,
   call: string,
@@ -242,7 +247,7 @@ async function callRoll(
   if (!supportsKeys(registry)) return [];
   const before = new Map((await NODES.get(registry)).map((node) => [node.id, node.call]));
   await CALL.set(registry, call);
-  // if others call at the same time, a node answers the last of them only
+  // Any new response counts, because a node responds only to the latest of several concurrent polls.
   const isAnswer = (node: NodeReport) => node.call !== null && node.call !== before.get(node.id);
   for (const end = clock.now() + ANSWER_MS;;) {
     const nodes = (await NODES.get(registry)).map((node) => isAnswer(node) ? { ...node, call } : node);
@@ -252,7 +257,7 @@ async function callRoll(
   }
 }
 
-/** @returns the nodes that have not applied all up to these sequences, and why; those that have stopped are among them */
+/** Returns a description of each node that is stopped, unresponsive, blocked, or has not reached `sequences`. */
 export async function nodesBehind(
   { registry }: Pick<Broker, "registry">,
   sequences: readonly number[],
@@ -262,20 +267,22 @@ export async function nodesBehind(
   const call = newCall(runtime);
   const nodes = await callRoll(registry, call, runtime.clock, signal);
   return nodes.flatMap(({ name, call: answered, cursors, stops, time }) => {
-    if (answered !== call) return [`${name} ${answered === null ? "has stopped" : "does not answer"} since ${time}`];
-    if (stops.length > 0) return [`${name} stands still: ${stops[0]}`];
+    if (answered !== call) {
+      return [`${name} ${answered === null ? "has been stopped" : "has not responded"} since ${time}`];
+    }
+    if (stops.length > 0) return [`${name} is blocked: ${stops[0]}`];
     const isThere = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
     return isThere ? [] : [`${name} is behind`];
   });
 }
 
-/** Names of the nodes that the cluster has besides one. */
+/** Returns the names of all nodes except the one named `ownName`. */
 export async function othersOnRoll(registry: Registry, own: string): Promise<string[]> {
   const nodes = await NODES.get(registry);
   return nodes.map(({ name }) => name).filter((name) => name !== own);
 }
 
-/** Forgets nodes. */
+/** Removes nodes from the directory. */
 export async function removeFromRoll(registry: Registry, ids: readonly string[]): Promise<void> {
   await NODES.update(registry, (nodes) => nodes.filter(({ id }) => !ids.includes(id)));
 }
