@@ -1,4 +1,4 @@
-/** What can be said of a node's schema, and decided about it, from outside of its process. */
+/** Reports a node's schema state and implements the operator actions of `marmot schema`. */
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
@@ -15,11 +15,11 @@ import { type LocalSchema, proposal, unagreed } from "./reconcile.ts";
 
 const ID_BYTES = 6;
 
-/** What a node has of the cluster's schema. */
+/** How a node's schema relates to the cluster schema. */
 export interface SchemaReport {
-  /** of the agreement that it has taken up; 0 for none */
+  /** The cluster schema version that the node has applied, or 0 for none. */
   readonly version: number;
-  /** in what it differs from that, such as "table notes" */
+  /** The objects that differ from that version, such as "table notes". */
   readonly differs: readonly string[];
 }
 
@@ -53,15 +53,18 @@ export async function setSchemaMode(registry: Registry, mode: SchemaMode): Promi
   await SCHEMA_MODE_KEY.set(registry, mode);
 }
 
-/** A table that a node has dropped goes on all others. @throws MarmotError (usage) when no node has */
+/**
+ * Confirms that a table dropped on one node should be dropped on all nodes.
+ * @throws MarmotError (usage) if the table has no unconfirmed drop
+ */
 export async function confirmDrop(registry: Registry, table: string): Promise<void> {
   const isMeant = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
   await SCHEMA_KEY.update(registry, (agreed) => {
     if (!agreed.dropped.some(isMeant)) {
       const waiting = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
       throw new MarmotError(
-        `Cannot drop ${table} on all nodes: first drop it on one, with DROP TABLE. ` +
-          (waiting === "" ? "No dropped table waits." : `These wait: ${waiting}.`),
+        `Cannot drop ${table} on all nodes: it has no unconfirmed drop. Run DROP TABLE on one node first. ` +
+          (waiting === "" ? "No tables are awaiting confirmation." : `Tables awaiting confirmation: ${waiting}.`),
         EXIT.usage,
       );
     }
@@ -70,18 +73,20 @@ export async function confirmDrop(registry: Registry, table: string): Promise<vo
   });
 }
 
-/** Where nodes have changed the same in two ways, all get it as this one has it. */
+/** Resolves conflicting schema changes by making this node's schema the cluster schema. */
 export async function decideSchema(
   registry: Registry,
   db: Database,
   bytes: (length: number) => Uint8Array,
 ): Promise<void> {
-  if (!hasOwnTables(db)) throw new MarmotError("Cannot decide: this database is not replicated.", EXIT.usage);
+  if (!hasOwnTables(db)) {
+    throw new MarmotError("Cannot make this schema the cluster schema: the database is not replicated.", EXIT.usage);
+  }
   const [here, taken] = [readLocal(db, bytes), readTaken(db)];
   const known = new Set(Object.values(taken.names).map(({ id }) => id));
   await SCHEMA_KEY.update(registry, (agreed) => {
     const names = joinNames(here.names, agreed.names, taken.names);
-    // what others have made since is not here yet
+    // Keep tables that other nodes have created and this node has not yet received.
     const isNew = (table: string) => !known.has(agreed.names[table]?.id ?? "") && names[table] === undefined;
     const added = Object.entries(agreed.names).filter(([table]) => isNew(table));
     const objects = [...here.objects, ...agreed.objects.filter(({ table }) => isNew(fold(table)))];

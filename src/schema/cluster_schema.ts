@@ -1,4 +1,6 @@
-/** The schema that a cluster has agreed on: a fact of the registry, changed by compare-and-set, and what a node has of it. */
+/**
+ * Defines the cluster schema, which nodes update in the registry by compare-and-set, and each node's stored copy of it.
+ */
 import { Buffer } from "node:buffer";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../core/database_interface.ts";
@@ -8,7 +10,7 @@ import { readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
 import type { Ledgers } from "../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 
-/** In the database: what its node has taken up */
+/** Metadata key of the cluster schema that this node last applied. */
 const TAKEN = "schema_agreed";
 export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", unpack, pack);
 export const SCHEMA_MODE_KEY: RegistryKey<SchemaMode> = new RegistryKey<SchemaMode>(
@@ -19,36 +21,41 @@ export const SCHEMA_MODE_KEY: RegistryKey<SchemaMode> = new RegistryKey<SchemaMo
 
 export type SchemaMode = "local" | "replicated";
 
-/** A table that a node has dropped. The others keep it until somebody says that it may go: they may have newer rows. */
+/** A table that one node has dropped. Other nodes may have newer rows, so they keep it until an operator confirms. */
 export interface DroppedTable {
   readonly id: string;
   readonly name: string;
   readonly isConfirmed: boolean;
 }
 
+/** One version of the cluster schema, as stored in the registry. */
 export interface AgreedSchema extends SchemaState {
-  /** counts the changes; 0 before the first */
+  /** Increases with each change. It is 0 until a node proposes a schema. */
   readonly version: number;
-  /** by id of a column, SQL of what the migration that made it gave to rows */
+  /** The SQL value that a migration gave to existing rows when it added a column, keyed by column ID. */
   readonly fills: Readonly<Record<string, string>>;
   readonly dropped: readonly DroppedTable[];
+  /** The contents of the migration history tables. */
   readonly ledgers: Ledgers;
   /** `PRAGMA user_version`. Absent if the schema was proposed by a release that does not replicate it. */
   readonly userVersion?: number | undefined;
   /** The last schema version in which an application lowered `user_version`, as when it reverts a migration. */
   readonly userVersionLowered?: number | undefined;
-  /** what rows in the streams may speak of, and a node that makes several changes at once never had */
+  /**
+   * Past tables, columns and constraints. Stream messages may refer to them, but a node that skips versions never had
+   * them.
+   */
   readonly formerly?: Formerly | undefined;
   /**
-   * Somebody decided for the schema of one node in this version: what others have changed in the same tables before they take
-   * it up does not count.
+   * The version in which an operator ran `marmot schema --decide`. Nodes that apply it discard their own changes to the
+   * same tables.
    */
   readonly decided?: number | undefined;
 }
 
 export const NOTHING_AGREED: AgreedSchema = { version: 0, objects: [], names: {}, fills: {}, dropped: [], ledgers: {} };
 
-/** A schema of 500 tables has some 300 kB, and a message as a rule 1 MB at most. */
+/** Serializes and compresses a schema. 500 tables take about 300 kB, and brokers usually limit messages to 1 MB. */
 export function pack(schema: AgreedSchema): string {
   return zstdCompressSync(JSON.stringify(schema)).toString("base64");
 }
@@ -63,6 +70,7 @@ interface StoredSchema extends AgreedSchema {
   readonly userVersionApplied?: true;
 }
 
+/** Returns the cluster schema that this node last applied. */
 export function readTaken(db: Database): AgreedSchema {
   const { userVersionApplied, userVersion, ...schema }: StoredSchema = unpack(readFact(db, TAKEN));
   return userVersionApplied ? { ...schema, userVersion } : schema;

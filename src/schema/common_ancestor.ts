@@ -1,6 +1,6 @@
 /**
- * A node that has never agreed to a schema has nothing to compare the cluster's with: it was away, or each node has migrated its
- * own so far. What tables and columns were called before tells which of the two is older, table by table.
+ * Infers a merge base for a node that has never applied a cluster schema, because it was offline or the cluster used
+ * local schemas. The past names of tables and columns show which side has the older version of each table.
  */
 import type { Formerly } from "../sqlite/metadata/schema_history_sync.ts";
 import type { Names, TableNames } from "../sqlite/ddl/stable_ids.ts";
@@ -9,20 +9,23 @@ import { fold } from "../sqlite/driver/quote.ts";
 import { type AgreedSchema, NOTHING_AGREED } from "./cluster_schema.ts";
 import type { LocalSchema } from "./reconcile.ts";
 
-/** One of two schemas, and what was there before it. */
+/** The local or cluster schema, with its history. */
 interface Side {
   readonly names: Names;
   readonly formerly: Formerly;
 }
 
 export interface Ancestor {
-  /** the node's schema, with the ids of the cluster where something is the same */
+  /** The local schema, using the cluster's IDs for matching tables and columns. */
   readonly here: LocalSchema;
-  /** what one of them has changed, and the other has not; tables that each has changed are not in it */
+  /** The older version of each table. Tables that both sides have changed are omitted. */
   readonly base: AgreedSchema;
 }
 
-/** @param formerly what this node had before */
+/**
+ * Matches local tables with the cluster's and builds the base for a three-way merge.
+ * @param formerly the local node's past tables and columns
+ */
 export function ancestorOf(here: LocalSchema, agreed: AgreedSchema, formerly: Formerly): Ancestor {
   const mine: Side = { names: here.names, formerly };
   const theirs: Side = {
@@ -61,7 +64,7 @@ export function ancestorOf(here: LocalSchema, agreed: AgreedSchema, formerly: Fo
   return { here: { ...here, names }, base: { ...NOTHING_AGREED, objects, names: common } };
 }
 
-/** What a table is called on a side that had it; undefined when it is not there. */
+/** Follows renames to a table's current name on one side. Returns undefined if that side does not have the table. */
 function tableNow(table: string, { names, formerly }: Side): string | undefined {
   const renamed = new Map(formerly.tables.map(([name, , now]) => [fold(name!), now]));
   const passed = new Set<string>();
@@ -75,8 +78,8 @@ function tableNow(table: string, { names, formerly }: Side): string | undefined 
 }
 
 /**
- * What the columns of a table are called on a side that had all of them, null for those that are gone.
- * @returns undefined when it never had one of them, or has made one of two
+ * Maps the columns of a table to their current names on one side, or to null if that side has dropped them.
+ * @returns undefined if that side never had one of the columns, or if two columns map to the same name
  */
 function columnsNow(
   { columns }: TableNames,

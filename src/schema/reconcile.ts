@@ -1,4 +1,6 @@
-/** What follows from the schema that a node has, the one it had agreed to, and the one that the cluster has agreed on since. */
+/**
+ * Compares and merges three schemas: the local schema, the cluster schema last applied, and the current cluster schema.
+ */
 import { type LedgerChange, ledgerChanges, type Ledgers, sameLedgers } from "../sqlite/ddl/migration_tables.ts";
 import { mergeSchemas, type SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 import { joinNames, type Names, originsOf } from "../sqlite/ddl/stable_ids.ts";
@@ -7,29 +9,30 @@ import { planSchema, type SchemaPlan } from "../sqlite/ddl/migration_planner.ts"
 import { fold } from "../sqlite/driver/quote.ts";
 import type { AgreedSchema, DroppedTable } from "./cluster_schema.ts";
 
-/** Among what differs, for all of them */
+/** Stands for all migration history tables in a list of differences. It appears in node reports. */
 export const LEDGERS = "migration ledgers";
 
-/** The schema of a node. */
+/** The schema of the local database. */
 export interface LocalSchema extends SchemaState {
   readonly ledgers: Ledgers;
   readonly userVersion: number;
 }
 
+/** A migration plan, and the state to store with it. */
 export interface NextSchema extends SchemaPlan {
   readonly names: Names;
   readonly ledgers: readonly LedgerChange[];
   readonly userVersion: number;
 }
 
-/** The tables that another node has dropped, and this one keeps. */
+/** Returns the tables that another node has dropped and this node keeps until the drop is confirmed. */
 export function keptTables(here: SchemaState, agreed: AgreedSchema): DroppedTable[] {
   const ids = new Set(Object.values(here.names).map(({ id }) => id));
   const there = new Set(Object.values(agreed.names).map(({ id }) => id));
   return agreed.dropped.filter(({ id, isConfirmed }) => !isConfirmed && ids.has(id) && !there.has(id));
 }
 
-/** The schema without these tables, and what belongs to them. */
+/** Removes the given tables, and the objects that belong to them, from a schema. */
 function without({ objects, names }: SchemaState, dropped: readonly DroppedTable[]): SchemaState {
   if (dropped.length === 0) return { objects, names };
   const ids = new Set(dropped.map(({ id }) => id));
@@ -40,7 +43,7 @@ function without({ objects, names }: SchemaState, dropped: readonly DroppedTable
   };
 }
 
-/** What a node has that is not agreed: names of objects, and of ledgers. */
+/** Lists the objects that differ from a cluster schema. The list also covers `user_version` and migration history. */
 export function unagreed(here: LocalSchema, agreed: AgreedSchema): string[] {
   const own = without(here, keptTables(here, agreed));
   const found = differences(meaningsOf(own.objects), meaningsOf(agreed.objects));
@@ -49,9 +52,9 @@ export function unagreed(here: LocalSchema, agreed: AgreedSchema): string[] {
 }
 
 /**
- * How a node comes to what the cluster has agreed on, and keeps what it has changed itself since.
- * @param base what it had agreed to before
- * @throws Error where both can't be had together
+ * Plans the migration to the current cluster schema, preserving local changes made since `base`.
+ * @param base the cluster schema that this node last applied
+ * @throws Error if the local and remote changes cannot be combined
  */
 export function follow(given: LocalSchema, base: AgreedSchema, agreed: AgreedSchema): NextSchema {
   const here = { ...given, names: joinNames(given.names, agreed.names, base.names) };
@@ -92,7 +95,7 @@ function mergeUserVersion(local: number, base: AgreedSchema, agreed: AgreedSchem
   return isLowered && local === before ? remote : Math.max(local, remote);
 }
 
-/** Where a person has decided, only tables that the others don't have are this node's own change. */
+/** Returns the merge base after `marmot schema --decide`: only tables that the cluster lacks count as local changes. */
 function decidedBase({ objects, names }: SchemaState, agreed: AgreedSchema): SchemaState {
   const isOwn = (table: string) => agreed.names[fold(table)] === undefined && names[fold(table)] !== undefined;
   return {
@@ -101,7 +104,7 @@ function decidedBase({ objects, names }: SchemaState, agreed: AgreedSchema): Sch
   };
 }
 
-/** What the cluster is to agree on next: the schema of this node. */
+/** Builds the next version of the cluster schema from the local schema. */
 export function proposal(
   here: LocalSchema,
   agreed: AgreedSchema,

@@ -1,6 +1,6 @@
 /**
- * Lets changes of the schema travel. The registry has the schema that the cluster agreed on last. A node that has changed its
- * own proposes that as the next one, once it is quiet; a node that finds a newer one makes it here.
+ * Replicates schema changes through the registry. When a local migration ends, the node proposes its schema as the next
+ * cluster schema. When the registry has a newer version, the node applies it. See docs/internals/schema.md.
  */
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
@@ -31,102 +31,119 @@ import {
 import { ancestorOf } from "./common_ancestor.ts";
 import { follow, keptTables, LEDGERS, type LocalSchema, type NextSchema, proposal, unagreed } from "./reconcile.ts";
 
-/** A migration takes many steps, and tells of them when it is over: after so long without another one, ms */
+/** A migration has many steps. It is proposed after this long without a further step. */
 const QUIET_MS = 1_000;
 /**
- * … or all the same after so long, ms. Until then rows wait that were written under it; if they came first, other nodes would
- * keep them waiting, and say so
+ * Maximum time to hold back rows for a schema change. After it, a local change is proposed even if the migration
+ * continues. Rows that arrived before their schema would be parked and reported as a problem.
  */
 const HELD_MS = 10_000;
 /**
- * A framework reads which migrations have run, and then makes those that are missing. If they came from another node in
- * between, it would fail. So where there is a ledger, changes of others wait until nobody has opened the database for so
- * long, or changed its schema, ms
+ * A framework reads its migration history and then runs the missing migrations, which fails if they arrive from another
+ * node in between. With a history table, remote changes therefore wait until no process has opened the database or
+ * changed its schema for this long.
  */
 const MIGRATING_MS = 5_000;
-/** … or all the same after so long, ms: some applications open it for each request, and some schemas change all the time */
+/** Limits the delay caused by opens, because some applications open the database for every request. */
 const OPENED_LIMIT_MS = 10_000;
+/** Limits the delay caused by local schema changes, because some schemas change continuously. */
 const MIGRATING_LIMIT_MS = 60_000;
-/** An answer of the registry may be so late that a newer schema was heard of before it, ms */
+/** For this long after a schema arrives, a lower version is treated as a delayed registry response and ignored. */
 const LATE_MS = 10_000;
-/** Ledgers have no triggers: they are looked at this often while somebody writes, ms */
+/** Migration history tables have no triggers, so they are polled at this interval while the application writes. */
 const LEDGERS_MS = 1_000;
-/** The registry is asked again this often: a message that tells of a change may be lost, ms */
+/** The registry is polled as well as watched, because a notification can be lost. */
 const ASK_MS = 30_000;
-/** What was refused is tried again after this, ms, and each time twice as long, up to the limit */
+/** The delay before retrying a failed change. It doubles after each failure, up to the maximum. */
 const RETRY_MS = 1_000;
 const RETRY_LIMIT_MS = 60_000;
-/** A schema that is just being changed is looked at again after this, ms */
+/** The delay before rechecking a schema that is being changed. */
 const CHANGING_MS = 100;
 const ID_BYTES = 6;
 
-const DROPPED = { says: "table was dropped on another node, and stays here", level: "warn", warnsOnly: true } as const;
-const KEPT = "it may have newer rows: `marmot schema --drop TABLE` drops it on all nodes";
-const ONCE =
-  "somebody has just opened the database: a migration that had begun by then may fail, and does not when it is " +
-  "run again. `marmot run --once -- COMMAND` runs one on a single node, and lets the others wait";
-const DECIDE = "Change that here, or run `marmot schema --decide` on the node whose schema is right";
+const DROPPED = {
+  says: "table was dropped on another node; keeping it on this node",
+  level: "warn",
+  warnsOnly: true,
+} as const;
+const KEPT = "it may have newer rows; run `marmot schema --drop TABLE` to drop it on all nodes";
+const ONCE = "a process opened the database recently; if a migration was in progress and fails, run it again. " +
+  "Use `marmot run --once -- COMMAND` to run migrations on one node while the others wait";
+const DECIDE = "Fix the schema on this node, or run `marmot schema --decide` on the node that has the correct schema";
 
 export interface TravelOptions {
   readonly db: Database;
   readonly runtime: Pick<Runtime, "clock" | "log" | "random" | "openings">;
   readonly problems: Problems;
   readonly installed: () => Installed;
-  /** Puts triggers right after a change, in its transaction. @throws BusyError, and what SQLite throws */
+  /**
+   * Makes a schema change and updates the triggers in one transaction.
+   * @throws BusyError or a SQLite error
+   */
   readonly install: (change: SchemaChange) => void;
-  /** Runs what makes one transaction. @throws BusyError while the application is inside of another one */
+  /**
+   * Runs `action`, which makes one transaction.
+   * @throws BusyError if the application has a transaction open
+   */
   readonly between: (action: () => void) => void;
   readonly wake: () => void;
   readonly signal: AbortSignal;
 }
 
+/** Keeps the local schema and the cluster schema in sync. The replication loop drives it by calling `step`. */
 export class TravellingSchema {
-  /** as the registry says; false before it was asked */
+  /** True if the cluster's schema mode is "replicated". False until the registry has been read. */
   isReplicated = false;
-  /** by the registry; undefined before it was asked */
+  /** The current cluster schema. Undefined until the registry has been read. */
   private agreed: AgreedSchema | undefined;
-  /** what this node has taken up of it */
+  /** The cluster schema that this node last applied. */
   private base: AgreedSchema = NOTHING_AGREED;
-  /** the highest number of an agreement that it ever took up: one that lost its registry goes on behind it */
+  /** The highest version ever applied. Proposals continue from it if the registry is lost. */
   private highest = 0;
   private here: LocalSchema | undefined;
-  /** what it has that is not in `base`, and since when */
+  /** The local differences from `base`. */
   private own: readonly string[] = [];
   private ownSince = -Infinity;
+  /** The normalized local schema, used to detect changes made by the application. */
   private meaning = "";
+  /** The `PRAGMA schema_version` at which `local` was read. */
   private version = -1;
   private changedAt = -Infinity;
-  /** the first change of those that have followed each other since */
+  /** The time of the first change in the current series of local schema changes. */
   private migratingSince = -Infinity;
   private arrivedAt = -Infinity;
   private ledgersAfter = -Infinity;
-  /** it knows what came and went before `base` */
+  /** True once the past tables and columns listed in `base` have been added to the local schema history. */
   private hasLearned = false;
-  /** somebody has written since ledgers were looked at */
+  /** True if the application has written since the migration history was last read. */
   private isWritten = false;
   private retryAfter = -Infinity;
   private retryMs = RETRY_MS;
   private isProposing = false;
-  /** what it proposed last, as JSON */
+  /** The last proposal, as JSON. */
   private told = "";
   private registry: Registry | undefined;
   private askAfter = Infinity;
   private readonly failing: Cause;
-  /** undefined where nobody can tell: then somebody may have opened the database when the schema arrived */
+  /**
+   * Undefined if the platform cannot report opens. The database is then assumed to be opened whenever a schema arrives.
+   */
   private openings: Openings | undefined;
   private openedAt = -Infinity;
-  /** has it all that the cluster has agreed on? undefined before somebody has looked */
+  /** True if the local schema already matches the cluster schema. Undefined until they have been compared. */
   private isMade: boolean | undefined;
 
   constructor(private readonly options: TravelOptions) {
     this.failing = options.problems.cause({
       subject: "node",
-      says: "the schema differs from the cluster's",
+      says: "local schema differs from the cluster schema",
       warnsOnly: true,
     });
   }
 
-  /** The registry is there from now on, also for a node that heals: it needs the schema of the others. */
+  /**
+   * Starts watching the registry. A resyncing node must also call this, because it needs the same schema as its peers.
+   */
   connect(registry: Registry): void {
     if (!supportsWatch(registry) || this.registry === registry) return;
     this.registry = registry;
@@ -142,15 +159,15 @@ export class TravellingSchema {
     this.options.wake();
   }
 
-  /** Are rows to wait that were written under a schema which the others are just told of? */
+  /** Returns true if publishing should wait until a local schema change has been sent to the cluster. */
   holdsRows(now: number): boolean {
     const isOwn = this.own.some((name) => name !== LEDGERS);
     return this.isReplicated && isOwn && now < this.ownSince + HELD_MS && this.failing.reason === undefined;
   }
 
   /**
-   * How long rows of other nodes are to wait, ms: a schema that they may need is on its way into the database, or a framework
-   * migrates here, which looks for what is there before it adds what is missing.
+   * Returns how long to delay applying remote rows, in milliseconds. They wait while a schema that they may need is
+   * being applied, and during a local migration, because frameworks check for rows before inserting them.
    */
   holdsArrivals(now: number): number {
     if (!this.isReplicated || this.failing.reason !== undefined) return 0;
@@ -159,9 +176,9 @@ export class TravellingSchema {
   }
 
   /**
-   * Goes on.
-   * @returns how long there is nothing to do, ms
-   * @throws what passes by itself: a lock, a full disk
+   * Applies or proposes a schema change if one is due.
+   * @returns the time until the next step is needed, in milliseconds
+   * @throws transient errors, such as a locked database or a full disk
    */
   step(now: number, isWritten: boolean): number {
     if (now >= this.askAfter) this.ask(now);
@@ -179,7 +196,7 @@ export class TravellingSchema {
     return pause;
   }
 
-  /** When a migration of this node's application will be over, if nothing more comes of it. */
+  /** Returns the time at which the local migration counts as finished, if it makes no further changes. */
   private migratingUntil(now: number): number {
     if (now >= this.changedAt + MIGRATING_MS || !this.hasLedger) return -Infinity;
     return Math.min(this.changedAt + MIGRATING_MS, this.migratingSince + MIGRATING_LIMIT_MS);
@@ -199,7 +216,7 @@ export class TravellingSchema {
     return this.agreed !== undefined && (this.agreed.version !== this.base.version || this.hasNewUserVersion);
   }
 
-  /** When migrations of others may come: whoever begins to migrate here now would not know of them. */
+  /** Returns the earliest time at which remote changes can be applied without disrupting a local migration. */
   private migratedAt(now: number): number {
     const { agreed, here, arrivedAt, openings, changedAt } = this;
     if (openings?.any()) this.openedAt = now;
@@ -208,7 +225,7 @@ export class TravellingSchema {
     if (this.isMade) return -Infinity;
     const openedAt = openings === undefined ? arrivedAt : this.openedAt;
     const opened = Math.min(openedAt + MIGRATING_MS, arrivedAt + OPENED_LIMIT_MS);
-    // some frameworks have no ledger, and compare their models with the tables as soon as they have opened the database
+    // Some frameworks have no history table. They compare their models with the tables just after opening the database.
     if (!this.hasLedger) return openings?.areLeft() === true ? opened : -Infinity;
     return Math.max(
       opened,
@@ -224,14 +241,14 @@ export class TravellingSchema {
       if (this.isReplicated) this.watchOpenings(clock.now());
       this.heard(agreed, clock.now());
       wake();
-    }).catch((error) => log.debug("the schema of the cluster is not known for now", { error: String(error) }));
+    }).catch((error) => log.debug("failed to read the cluster schema; will retry", { error: String(error) }));
   }
 
   private watchOpenings(now: number): void {
     const { db, runtime, signal } = this.options;
     if (this.openings !== undefined || signal.aborted) return;
     this.openings = runtime.openings?.(db.path);
-    // who came before is not known
+    // Earlier opens were not observed, so assume that one just happened.
     this.openedAt = now;
     signal.addEventListener("abort", () => this.openings?.close(), { once: true });
   }
@@ -245,7 +262,10 @@ export class TravellingSchema {
     [this.retryAfter, this.retryMs] = [-Infinity, RETRY_MS];
   }
 
-  /** Reads what the database has. @returns false while it has not been taken up: what was renamed is not known then */
+  /**
+   * Rereads the local schema if it may have changed.
+   * @returns false if triggers are not yet installed for the current schema, in which case renames are still unknown
+   */
   private look(now: number): boolean {
     const { db, problems, runtime: { random }, installed } = this.options;
     const { version, captured } = installed();
@@ -282,10 +302,11 @@ export class TravellingSchema {
     return true;
   }
 
-  /** Makes here what the cluster has agreed on. */
+  /** Applies the cluster schema locally. Returns the time until the next step is needed, in milliseconds. */
   private take(now: number): number {
     const { agreed, options: { db, runtime: { clock, log } } } = this;
-    // what this node has told itself is where it has gone on from; a registry that has lost its store takes nothing away
+    // This node's own proposal is the base for its later changes. A lower version means that the registry was lost, so
+    // merge against an empty base, which drops nothing.
     const isOwn = JSON.stringify(agreed) === this.told;
     const known = isOwn ? agreed! : agreed!.version < this.base.version ? NOTHING_AGREED : this.base;
     try {
@@ -296,10 +317,10 @@ export class TravellingSchema {
       const next = follow(here, base, agreed!);
       this.make(next, agreed!);
       if (next.statements.length > 0 || next.userVersion !== here.userVersion) {
-        // it was no migration of the application
+        // Do not mistake this change for a migration by the application.
         this.meaning = "";
         const hint = this.hasLedger && clock.now() < this.openedAt + MIGRATING_MS ? { hint: ONCE } : {};
-        log.info("the schema was changed as on another node", { version: agreed!.version, ...hint });
+        log.info("applied schema change from another node", { version: agreed!.version, ...hint });
       }
     } catch (error) {
       if (error instanceof ReplacedError || sqliteProblem(error) !== "other") throw error;
@@ -331,9 +352,9 @@ export class TravellingSchema {
   }
 
   /**
-   * Runs what makes one transaction. The last look is right before its commit, since a rebuild may take long: a framework that
-   * has read its ledger by then would make the same again.
-   * @throws BusyError when the application may be about to migrate: nothing was changed then
+   * Runs `action`, which makes one transaction, and checks for a local migration just before the commit. A table
+   * rebuild can take long, and a framework that read its history during the rebuild would repeat the migration.
+   * @throws BusyError if the application may be about to migrate. The transaction is rolled back.
    */
   private whileNobodyMigrates(action: () => void): void {
     const { db, between, runtime: { clock } } = this.options;
@@ -352,7 +373,7 @@ export class TravellingSchema {
     });
   }
 
-  /** What others had before the schema was as it is here, rows in the streams may still speak of. */
+  /** Imports the cluster's past tables and columns, because stream messages may still refer to them. */
   private learn(): void {
     const { base, options: { db, between, install } } = this;
     const missing = missed(db, base.formerly, fillsByName(this.here!.names, base.fills));
@@ -363,7 +384,7 @@ export class TravellingSchema {
   private propose(now: number): void {
     if (this.isProposing) return;
     const { options: { db, between, runtime: { clock, log }, wake }, agreed, registry } = this;
-    // whoever renames something from now on renames what others know by its id
+    // Store the stable IDs first, so that a later rename keeps the ID that other nodes know.
     const keep = () => {
       if (schemaVersion(db) !== this.version) throw new BusyError("the schema is changing");
       writeNames(db, this.here!.names);
@@ -378,7 +399,7 @@ export class TravellingSchema {
     SCHEMA_KEY.update(registry!, ({ version }) => version === agreed!.version ? next : undefined).then((stored) => {
       const isAccepted = JSON.stringify(stored) === told;
       this.heard(stored, clock.now());
-      if (isAccepted) log.info("the schema is told to the other nodes", { version: next.version });
+      if (isAccepted) log.info("published schema change to the cluster", { version: next.version });
     }).catch((error) => {
       if (error instanceof BrokerUnreachableError) this.retryAfter = now + RETRY_MS;
       else this.refused(error, now);
@@ -389,7 +410,7 @@ export class TravellingSchema {
   }
 
   private refused(error: unknown, now: number): void {
-    // some runtimes add the whole statement
+    // Some runtimes append the whole SQL statement to the message.
     const reason = (errorMessage(error)).replace(/ in [A-Z].* at offset \d+$/s, "");
     this.failing.met(`${reason}. ${DECIDE}`);
     this.retryAfter = now + this.retryMs;
