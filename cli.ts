@@ -1,7 +1,8 @@
 #!/usr/bin/env -S deno run --allow-all
 /**
- * The command line: argv → configuration → adapters → one command. Only this file prints or ends the process. Each command loads
- * its own modules: loading all of them takes several times as long as `marmot status`.
+ * The command-line entry point: parses the arguments, loads the configuration, runs one command and prints its result.
+ * Only this file exits the process. Commands import their modules on demand, because loading all modules takes several
+ * times as long as running `marmot status`.
  */
 import { existsSync } from "node:fs";
 import process from "node:process";
@@ -24,9 +25,12 @@ import { createLog } from "./src/runtime/logger.ts";
 import type { Log } from "./src/core/runtime_interface.ts";
 import { systemRuntime } from "./src/runtime/system_runtime.ts";
 
-/** A stop that takes longer is ended by force. */
+/** The process is forced to exit if a graceful shutdown takes longer than this. */
 const STOP_TIMEOUT_MS = 2_000;
-/** A signal to a process group comes twice, from the group and from `deno task`; a person is slower. */
+/**
+ * Signals within this window count as one. A signal sent to the process group arrives twice, directly and through `deno
+ * task`, faster than a person can repeat it.
+ */
 const SAME_STOP_MS = 500;
 
 const WATCH_MS = 2_000;
@@ -66,11 +70,12 @@ async function perform(invocation: Configured, read: ReadConfig): Promise<number
     await ofDatabase(invocation, read, log);
 }
 
+/** Returns the JSON formatter if --json was given, or undefined for text output. */
 function textOf(invocation: Configured): ((value: unknown) => string) | undefined {
   return "json" in invocation && invocation.json ? toJson : undefined;
 }
 
-/** Commands that need no database on this machine. @returns undefined for any other one */
+/** Runs a command that needs no local database. Returns undefined for all other commands. */
 async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Promise<ExitCode | undefined> {
   switch (invocation.command) {
     case "snapshots": {
@@ -92,9 +97,13 @@ async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Prom
       return exitCode;
     }
     case "clone": {
-      // without a database here, the cluster is asked for its own
+      // Without a source database, the clone is downloaded from the cluster.
       if (read.config.natsUrl.length === 0) {
-        requireDatabaseBesides(read, invocation.to, "two databases, as in `marmot clone my.db other.db`");
+        requireDatabaseBesides(
+          read,
+          invocation.to,
+          "a source and a destination database, as in `marmot clone my.db other.db`",
+        );
       }
       if (read.config.dbPath !== undefined) return undefined;
       const signal = stopSignal(log);
@@ -105,7 +114,7 @@ async function ofStore(invocation: Configured, read: ReadConfig, log: Log): Prom
   }
 }
 
-/** Commands that are about other nodes. @returns undefined for any other one */
+/** Runs a command that involves other nodes. Returns undefined for all other commands. */
 async function ofCluster(invocation: Configured, read: ReadConfig, log: Log): Promise<ExitCode | undefined> {
   const asking = () => ({
     effective: read,
@@ -187,6 +196,7 @@ async function restoreRunningCluster(
   return exitCode;
 }
 
+/** Runs a command that operates on the local database. */
 async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): Promise<ExitCode> {
   const dbPath = requireDatabase(read);
   switch (invocation.command) {
@@ -235,7 +245,9 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
       if (table === undefined) print(formatIds(ids.readIds(dbPath), dbPath));
       else {
         ids.makeAutoincrement(dbPath, table);
-        print(`Each node that has had this command gives ids of its own in ${table}.`);
+        print(
+          `Table ${table} now uses AUTOINCREMENT. Run this command on every node so that their IDs cannot collide.`,
+        );
       }
       break;
     }
@@ -253,12 +265,12 @@ async function ofDatabase(invocation: Configured, read: ReadConfig, log: Log): P
   return EXIT.ok;
 }
 
-/** Until it is stopped. On a terminal each time takes the place of the last one. */
+/** Calls `show` periodically until `stop` is aborted. On a terminal, each output replaces the previous one. */
 async function repeat(show: () => Promise<void>, stop: AbortSignal): Promise<void> {
   while (!stop.aborted) {
     if (process.stdout.isTTY) writeNow(STDOUT, CLEAR_SCREEN);
     await show();
-    await sleep(WATCH_MS, undefined, { signal: stop }).catch(() => {/* it ends */});
+    await sleep(WATCH_MS, undefined, { signal: stop }).catch(() => {/* An abort ends the loop. */});
   }
 }
 
@@ -266,16 +278,18 @@ async function storeAndSignal(read: ReadConfig, log: Log) {
   return { store: await storeOf(read, SURROUNDINGS), log, signal: stopSignal(log) };
 }
 
+/** Implements `marmot status --check`. */
 async function check(dbPath: string, json: boolean, log: Log): Promise<ExitCode> {
   const { checkHealth } = await import("./src/state/health_check.ts");
   const { report, wrong } = await checkHealth(dbPath, systemRuntime(log).clock, new AbortController().signal);
   if (json) {
     print(toJson(report));
     if (wrong !== undefined) complain(wrong);
-  } else print(wrong ?? `${report.db} is replicated.`);
+  } else print(wrong ?? `${report.db} is replicating.`);
   return wrong === undefined ? EXIT.ok : EXIT.failure;
 }
 
+/** Runs a node and, if configured, its HTTP server and application. Returns the process exit code. */
 async function run(
   { flags, program = [], once = false }: Invocation & { command: "run" },
   given: ReadConfig,
@@ -317,22 +331,25 @@ async function applicationOf(program: readonly string[], log: Log): Promise<Appl
   return new Application(program, log);
 }
 
-/** Aborted by SIGTERM or SIGINT. A second signal, or too long a stop, ends the process; an embedded broker ends with it. */
+/**
+ * Returns a signal that SIGTERM or SIGINT aborts. A second signal or a shutdown timeout exits the process immediately,
+ * which also terminates the embedded broker.
+ */
 function stopSignal(log: Log): AbortSignal {
   const stop = new AbortController();
   let stoppedAt = 0;
   const force = (reason: string) => {
-    log.warn("Ended by force", { reason });
+    log.warn("forcing exit", { reason });
     process.exit(EXIT.failure);
   };
   for (const name of ["SIGTERM", "SIGINT"] as const) {
     process.on(name, () => {
       const now = performance.now();
       if (stop.signal.aborted && now - stoppedAt < SAME_STOP_MS) return;
-      if (stop.signal.aborted) return force(`a second signal (${name})`);
+      if (stop.signal.aborted) return force(`received a second signal (${name})`);
       stoppedAt = now;
-      log.info("Stopping", { signal: name });
-      setTimeout(() => force(`stopping took more than ${STOP_TIMEOUT_MS} ms`), STOP_TIMEOUT_MS);
+      log.info("stopping", { signal: name });
+      setTimeout(() => force(`shutdown took more than ${STOP_TIMEOUT_MS} ms`), STOP_TIMEOUT_MS);
       stop.abort(new MarmotError(`Stopped by ${name}.`, EXIT.failure));
     });
   }
@@ -349,7 +366,7 @@ function makeLog({ config }: ReadConfig): Log {
   });
 }
 
-/** What is not known is null: each key is there in every report. */
+/** Serializes a report. Bigints become strings, and undefined becomes null so that its key is not omitted. */
 function toJson(value: unknown): string {
   return JSON.stringify(value, (_, element) => typeof element === "bigint" ? String(element) : element ?? null, 2);
 }

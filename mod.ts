@@ -1,5 +1,5 @@
 /**
- * Marmot as a library: replicates a SQLite file from inside a program of Node, Bun or Deno.
+ * Marmot as a library: replicates an SQLite database from within a Node, Bun or Deno program.
  *
  * ```ts
  * import { DatabaseSync } from "node:sqlite";
@@ -8,24 +8,26 @@
  * const node = await startNode({ dbPath: "app.db" });
  * const db = new DatabaseSync("app.db", { timeout: 5000 });
  * db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'hello')");
- * await node.settled({ on: "all nodes" }); // every node has what was written so far
+ * await node.settled({ on: "all nodes" }); // wait until every node has applied the writes
  * console.log(node.status().shards);
  * await node.stop();
  * ```
  *
- * Without more it runs a broker of its own. `startNode({ dbPath: "app.db", join: LINE })`, on another machine, joins its
- * cluster with the line that `marmot invite app.db` prints, and gets the database first; `natsUrl` is for a NATS server of your
- * own.
+ * By default, the node runs an embedded broker. To add a node on another machine, create an invitation with
+ * `marmot invite app.db` and call `startNode({ dbPath: "app.db", join: INVITATION })` there. The new node downloads
+ * the database before it starts. To use an external NATS server instead, set `natsUrl`.
  *
- * `for await (const { changes } of node.changes())` returns what arrives from other nodes. With `http: "127.0.0.1:9180"` the
- * node answers health checks and Prometheus there, and shows a page (docs/MONITORING.md).
+ * `for await (const { changes } of node.changes())` iterates over the changes received from other nodes. With
+ * `http: "127.0.0.1:9180"`, the node serves health checks, Prometheus metrics and a dashboard at that address (see
+ * docs/guides/monitoring.md).
  *
- * `node.failed` resolves when the node can't go on by itself, because another process has its identity. A broker that is
- * away, a full disk, or a table that changes can't be applied to do not end a node: `status` tells of them.
+ * `node.failed` resolves if the node cannot continue because another process has taken its identity. An unreachable
+ * broker, a full disk or a table that rejects changes does not stop the node; `node.status()` reports these problems.
  *
- * Other processes may write to the file with any SQLite library. This one must use node:sqlite, and open the file in no
- * other way: a second copy of the SQLite library, or a file descriptor that is closed, would drop the locks of the first. A
- * program with better-sqlite3 or bun:sqlite is run beside its node instead: `marmot run app.db -- node server.js`.
+ * Other processes may write to the database with any SQLite library. The process that runs the node must use
+ * node:sqlite and must not open the file in any other way, because using a second copy of SQLite or closing another
+ * descriptor of the file releases SQLite's locks. If your program uses better-sqlite3 or bun:sqlite, run the node in a
+ * separate process instead: `marmot run app.db -- node server.js`.
  */
 export type { ArrivedChange, ArrivedTransaction, ChangesOptions, ColumnValue } from "./src/node/change_feed.ts";
 export type { Broker, Lease, Placement, Registry } from "./src/core/broker_interface.ts";

@@ -1,4 +1,7 @@
-/** Where a node's broker comes from: a NATS server of the user's, or the embedded one, which starts when it is needed. */
+/**
+ * Provides a node's broker connection: to an external NATS server, to a gateway, or to an embedded broker started on
+ * demand.
+ */
 import { hostname } from "node:os";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Config } from "../config/options.ts";
@@ -20,12 +23,15 @@ import { OwnServer, type OwnServerOptions } from "./embedded_broker.ts";
 import { natsAuth } from "./resolve_config.ts";
 
 export interface BrokerSource {
-  /** Rejects with BrokerUnreachableError when the same call may succeed later, with another MarmotError when it won't. */
+  /**
+   * Connects to the broker. Rejects with BrokerUnreachableError if a retry may succeed, or another MarmotError if not.
+   */
   readonly connect: (place: NodePlace, signal: AbortSignal) => Promise<Broker>;
-  /** Stops the embedded broker, if it runs. */
+  /** Stops the embedded broker if it is running. */
   readonly close: () => Promise<void>;
 }
 
+/** Returns the provider that the configuration selects. */
 export function brokerSource(effective: EffectiveConfig, log: Log): BrokerSource {
   const announce = announcement(log);
   if (effective.config.natsUrl.length === 0) {
@@ -52,26 +58,26 @@ function isDoor(url: string): boolean {
 
 type Announce = (place: NodePlace, info: JoinInfo) => void;
 
-/** Says, once, how another node joins, and remembers it for `marmot join-command`. */
+/** Returns a function that saves the join information for `marmot join-command` and, on its first call, logs it. */
 function announcement(log: Log): Announce {
   let done = false;
   return ({ dbPath, folder }, info) => {
     try {
       rememberJoin(folder, info);
     } catch (error) {
-      // a full disk must not keep the node from its broker
-      log.warn("`marmot join-command` will not know how to join this node: it can't be written", {
+      // A full disk must not prevent the node from connecting.
+      log.warn("cannot save the join information for `marmot join-command`", {
         error: String(error),
       });
     }
-    // the next ones are invited where the broker runs
+    // Members log no join commands, because further nodes join by invitation from a node that runs a broker.
     const isMember = info.flags.some(isDoor);
-    if (!done && !isMember) log.info(`Another node joins this one with\n${joinCommands(dbPath, info)}`);
+    if (!done && !isMember) log.info(`to add another node, run:\n${joinCommands(dbPath, info)}`);
     done = true;
   };
 }
 
-/** Connects to the NATS server of nats_url. */
+/** Connects to the NATS servers listed in `nats_url`. */
 export async function connectServer(effective: EffectiveConfig, log: Log, signal: AbortSignal): Promise<NatsBroker> {
   const { config } = effective;
   const auth = await natsAuth(effective);
@@ -79,6 +85,7 @@ export async function connectServer(effective: EffectiveConfig, log: Log, signal
   return await connectUnlessAborted(options, log, signal);
 }
 
+/** Starts the embedded broker on demand and connects to it. */
 class EmbeddedSource {
   readonly #own: OwnServer;
 
@@ -88,7 +95,7 @@ class EmbeddedSource {
     private readonly announce: Announce,
   ) {
     const { config } = effective;
-    // leaf nodes reach a JetStream by its domain, which a cluster that grows by itself has none of
+    // Leaf nodes address JetStream by its domain, and an automatically formed cluster has no domain.
     const grows = config.broker === "auto" && config.clusterAddr === undefined && config.leafUrl.length === 0 &&
       config.leafAddr === undefined && !(config.tlsCert !== undefined && config.listen !== undefined);
     const { flags } = joinInfo(effective);
@@ -137,7 +144,8 @@ function brokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions
     streamPrefix,
     subjectPrefix,
     shards,
-    // a cluster that has grown has more than it began with: nobody who doesn't ask for fewer wants them
+    // Pass the replica count only if it was set explicitly, so that the default does not shrink a grown cluster's
+    // streams.
     ...(origins.has("replicas") ? { replicas } : {}),
     retentionAgeMs: retentionAge,
     ...(origins.has("retentionBytes") ? { retentionBytes } : {}),
@@ -174,18 +182,24 @@ function ownCertificate({ tlsCert, tlsKey, tlsCa }: Config): OwnServerOptions["s
   return { certFile: tlsCert, keyFile: tlsKey, caFile: tlsCa };
 }
 
-/** Brokers that found each other have certificates of their own making, and clients on their own machines only. */
+/**
+ * Rejects --tls-cert for an automatically formed cluster, whose brokers generate their own certificates and accept only
+ * local clients.
+ */
 function requireOwnCluster({ tlsCert }: Config, { folder }: NodePlace): void {
   const plan = tlsCert === undefined ? undefined : new PlanFolder(folder).read();
   if (plan?.ready !== true || plan.members.length < 2) return;
   throw new MarmotError(
-    "Cannot use --tls-cert: this node's broker is one of a cluster that came about by invitations, and all that it sends " +
-      "to other machines is encrypted already. Leave --tls-cert, --tls-key and --tls-ca out.",
+    "Cannot use --tls-cert: this node's broker belongs to a cluster formed by invitation, which already encrypts all " +
+      "traffic between machines. Remove --tls-cert, --tls-key and --tls-ca.",
     EXIT.usage,
   );
 }
 
-/** A broker that listens on every address is reached by the name of this machine, or one that its certificate is for. */
+/**
+ * Returns the URL for other nodes. A wildcard address is replaced by the host name, or by a name that the certificate
+ * covers.
+ */
 function urlForOthers({ url, tls, certificate }: EmbeddedServer, { listen }: Config): string {
   const asked = listen === undefined ? undefined : parseHostPort(listen);
   if (asked === undefined) return url;
@@ -201,7 +215,9 @@ function connectUnlessAborted(options: BrokerOptions, log: Log, signal: AbortSig
   return unlessAborted(signal, connectBroker(options, log), (late) => void late.close());
 }
 
-/** Rejects with the signal's reason when it is aborted first; `discard` then gets what came too late. */
+/**
+ * Waits for `work`, or rejects with the signal's reason if it is aborted first. A late result is passed to `discard`.
+ */
 function unlessAborted<T>(signal: AbortSignal, work: Promise<T>, discard: (late: T) => void): Promise<T> {
   return new Promise((resolve, reject) => {
     const abort = () => {

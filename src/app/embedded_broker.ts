@@ -1,4 +1,6 @@
-/** The embedded broker of a node, which runs alone, or as one of a cluster: by the user's flags, or since it has grown into one. */
+/**
+ * Manages a node's embedded broker, which runs standalone, in a static cluster or in an automatically formed cluster.
+ */
 import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
@@ -21,33 +23,37 @@ const RETRY_MS = 1_000;
 
 export interface RunningServer {
   readonly server: EmbeddedServer;
-  /** of one that is in a cluster */
+  /** The cluster monitor, if the broker is part of a cluster. */
   readonly caretaker?: Caretaker | undefined;
   stop(): Promise<void>;
 }
 
 export interface OwnServerOptions {
   readonly server: Omit<ServerOptions, "folder" | "signal">;
-  /** whether it may become one of three */
+  /** Whether the broker may form a cluster automatically with invited nodes. */
   readonly grows: boolean;
-  /** see Founding */
+  /** How long a broker of an automatic cluster may be offline before it is replaced. */
   readonly replaceAfterMs: number;
-  /** for the command line of a node that joins */
+  /** The command-line flags that the gateway passes to joining nodes. */
   readonly flags: readonly string[];
 }
 
+/** Owns the broker process, the gateway and the seed node's role in forming a cluster. */
 export class OwnServer {
   readonly trouble = new Trouble();
   #running: RunningServer | undefined;
   #starting: Promise<RunningServer> | undefined;
   #door: Door | undefined;
   #founder: Founder | undefined;
-  /** ends a start: the server may have gigabytes to read */
+  /** Aborts a startup, which can be slow if the server has gigabytes of streams to read. */
   #giveUp = new AbortController();
 
   constructor(private readonly options: OwnServerOptions, private readonly log: Log) {}
 
-  /** Once; a start that failed may be tried again. */
+  /**
+   * Starts the broker and the gateway. Concurrent and repeated calls share one broker, and a failed start can be
+   * retried.
+   */
   async start({ folder }: NodePlace): Promise<RunningServer> {
     if (this.#running !== undefined) return this.#running;
     if (this.#starting === undefined) {
@@ -78,9 +84,9 @@ export class OwnServer {
     this.#door?.revocations.follow({ registry, key, name: nameOfHere(dbPath), isSeed: true });
   }
 
-  /** Once the node is connected: from now on it looks for two others to make a cluster with. */
+  /** Starts watching for two other nodes with which to form a cluster. Call this once the node is connected. */
   found({ folder, dbPath }: NodePlace, registry: Registry): void {
-    // one that has grown goes on telling the others whom it lets in
+    // Even if growth is disabled, the seed of an existing cluster must keep publishing the members that it admits.
     if (!this.options.grows && new PlanFolder(folder).read()?.ready !== true) return;
     if (!supportsKeys(registry)) return;
     this.#founder ??= new Founder({
@@ -96,7 +102,7 @@ export class OwnServer {
     }, this.log);
   }
 
-  /** of the broker, which has another one once it is in a cluster */
+  /** The broker's server name, which changes when it joins a cluster. */
   get name(): string | undefined {
     return this.#running?.server.name;
   }
@@ -107,12 +113,15 @@ export class OwnServer {
     const running = this.#running ?? await this.#starting?.catch(() => undefined);
     const door = this.#door;
     this.#running = this.#door = this.#founder = undefined;
-    // other brokers come through the door: this one hands over its streams before
+    // Close the gateway last, because the other brokers connect through it while this broker hands over its streams.
     await running?.stop();
     await door?.close();
   }
 
-  /** @param address where it listened before, for clients that know it */
+  /**
+   * Starts the server process, standalone or clustered according to the saved plan.
+   * @param address The previous listen address, reused on a restart so that clients can reconnect.
+   */
   async #launch(folder: string, address?: HostPort): Promise<RunningServer> {
     const { server: given } = this.options;
     const plan = given.cluster === undefined ? await planOf(folder, this.log) : undefined;
@@ -140,7 +149,7 @@ export class OwnServer {
     return { server, caretaker, stop };
   }
 
-  /** Whatever becomes of the move, a broker serves at the same address afterwards. */
+  /** Stops the broker, runs `move` and restarts the broker at the same address, even if `move` fails. */
   async #exchange(folder: string, move: () => Promise<void>): Promise<void> {
     const { signal } = this.#giveUp;
     const before = this.#running!;
@@ -154,12 +163,12 @@ export class OwnServer {
         try {
           this.#running = await this.#launch(folder, address);
           if (signal.aborted) await this.#running.stop();
-          this.log.info("The embedded broker serves again", { pausedMs: Math.round(performance.now() - started) });
+          this.log.info("embedded broker restarted", { pausedMs: Math.round(performance.now() - started) });
           break;
         } catch (error) {
           const reason = String(error);
           if (reason !== failure) {
-            this.log.error("The embedded broker can't be started again; another try follows", { reason });
+            this.log.error("cannot restart the embedded broker; retrying", { reason });
           }
           failure = reason;
           await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
@@ -169,7 +178,7 @@ export class OwnServer {
   }
 }
 
-/** @returns that of a broker which is one of several */
+/** Reads the cluster plan. If the cluster has shrunk to this broker, moves its store back and returns undefined. */
 async function planOf(folder: string, log: Log): Promise<ClusterPlan | undefined> {
   const plan = new PlanFolder(folder).read();
   if (plan?.ready !== true || plan.members.length > 1) return plan;
@@ -178,25 +187,26 @@ async function planOf(folder: string, log: Log): Promise<ClusterPlan | undefined
 }
 
 /**
- * A broker from before its cluster would take changes that the others never see.
- * @throws MarmotError where it can't become a part of it by itself
+ * Checks for a data directory that predates the current cluster, and rejoins the cluster if possible. A stale broker
+ * would accept changes that the other nodes never receive.
+ * @throws MarmotError if the broker cannot rejoin automatically
  */
 async function refuseOld(folder: string, log: Log): Promise<void> {
   const plan = new PlanFolder(folder).read();
   if (plan?.ready !== true) {
     const { by, part } = await findForgotten(folder) ?? {};
-    if (part === "too old") throw fromBefore(folder, by!, "three brokers became a cluster");
+    if (part === "too old") throw fromBefore(folder, by!, "the brokers formed a cluster");
     if (part !== undefined) await comeBack(folder, part, log);
   } else if (plan.members.length > 1) {
     const taker = await findTaker(plan, await publicKeyOf(brokerFiles(folder).credentials));
-    if (taker !== undefined) throw fromBefore(folder, taker.name, `${taker.name} took over its cluster`);
+    if (taker !== undefined) throw fromBefore(folder, taker.name, `${taker.name} took over the cluster`);
   }
 }
 
 function fromBefore(folder: string, successor: string, before: string): MarmotError {
   return new MarmotError(
-    `Cannot start the embedded broker: ${folder} is from before ${before}, which has gone on since. ` +
-      `Remove that folder, run \`marmot invite\` on ${successor}, and start here with --join.`,
+    `Cannot start the embedded broker: ${folder} is out of date, because it dates from before ${before}. ` +
+      `Remove that directory, run \`marmot invite\` on ${successor}, and start this node with --join.`,
     EXIT.refused,
   );
 }

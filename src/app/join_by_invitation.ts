@@ -1,4 +1,4 @@
-/** A node that joined by an invitation: how it does, and what it remembers, so that its later starts need no flags. */
+/** Joins a cluster by invitation and saves the membership, so that later starts need no flags. */
 import { createHash } from "node:crypto";
 import { existsSync, lstatSync, mkdirSync, readFileSync, readlinkSync, realpathSync, rmSync, statSync } from "node:fs";
 import { basename, dirname, join, resolve } from "node:path";
@@ -20,23 +20,27 @@ import { connectServer } from "./broker_provider.ts";
 import { AUTHORITY_FILE, rememberInvitation } from "./known_gateways.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
-/** in the folder beside the database */
+/** The file in the data directory that contains the member's private key. */
 export const KEY_FILE = "member.nkey";
 const FOLDER_MODE = 0o700;
 const STANDARD_INPUT = 0;
-/** The broker needs a moment to know a new member: it refuses it until then, ms */
+/** How long to retry a rejected connection. The broker rejects a new member until it has loaded the member's key. */
 const KNOWN_AFTER_MS = 10_000;
-/** … and to read its streams when it has just been started: one that is away for longer is named, and again after a while, ms */
+/**
+ * How long to wait before warning of an unreachable broker. A broker that has just started needs time to read its
+ * streams.
+ */
 const READY_AFTER_MS = 3_000;
 const SAY_AGAIN_MS = 60_000;
 const RETRY_MS = 250;
 
-/** Beside the database, which may not be there yet. */
+/** The paths of a database, which may not exist yet, and of its data directory. */
 interface Place {
   readonly dbPath: string;
   readonly folder: string;
 }
 
+/** Resolves the paths of a database and its data directory, following symbolic links. The database need not exist. */
 export function placeOf(dbPath: string): Place {
   const full = realPath(dbPath);
   return { dbPath: full, folder: `${full}-marmot` };
@@ -45,7 +49,7 @@ export function placeOf(dbPath: string): Place {
 function realPath(dbPath: string): string {
   if (existsSync(dbPath)) return realpathSync(dbPath);
   const full = join(realFolder(dbPath), basename(dbPath));
-  // SQLite makes the file to which a link leads
+  // SQLite creates the target of a dangling symbolic link.
   const isLink = lstatSync(full, { throwIfNoEntry: false })?.isSymbolicLink() === true;
   return isLink ? realPath(resolve(dirname(full), readlinkSync(full))) : full;
 }
@@ -53,20 +57,20 @@ function realPath(dbPath: string): string {
 function realFolder(dbPath: string): string {
   const folder = dirname(resolve(dbPath));
   if (existsSync(folder)) return realpathSync(folder);
-  throw new MarmotError(`Cannot create ${dbPath}: its folder does not exist.`, EXIT.database);
+  throw new MarmotError(`Cannot create ${dbPath}: its directory does not exist.`, EXIT.database);
 }
 
-/** How a member reaches its broker. */
+/** The connection settings of a cluster member. */
 export interface Joined {
-  /** for the command line */
+  /** The command-line flags for connecting to the cluster's broker. */
   readonly flags: readonly string[];
-  /** Makes this node what it was before: the cluster does not take it. Nothing to do for one that was a member already. */
+  /** Reverts the join if the cluster rejects the node. Does nothing if no invitation was redeemed. */
   readonly undo: () => void;
 }
 
 /**
- * A node is a member once it has shown an invitation, which it does now if it has a new one.
- * @returns undefined for a node that never joined in this way, or is told of its broker in another one
+ * Redeems the configured invitation if it is new, or else loads the saved membership.
+ * @returns undefined if the node is not a member by invitation, or if `nats_url` is set explicitly
  */
 export async function joinedBy(
   effective: EffectiveConfig,
@@ -86,7 +90,7 @@ export async function joinedBy(
   const former = formerInvitation(folder);
   const invitation = invitationOf(config.join, remembered !== undefined || former !== undefined);
   const mark = createHash("sha256").update(invitation?.secret ?? "").digest("hex");
-  // it runs the broker itself by now, whatever its command line still says
+  // The node has since become the only broker, so a leftover --join flag is ignored.
   if (before === undefined && former !== undefined && (invitation === undefined || former === mark)) return undefined;
   requireNoBrokerOptions(effective);
   if (invitation === undefined || before?.invitation === mark) return remembered;
@@ -96,11 +100,11 @@ export async function joinedBy(
   try {
     const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
     const undo = rememberInvitation(folder, invitation, { key, invitation: mark, addresses, flags });
-    log.info("This node is a member of the cluster now", { broker: addresses[0] });
+    log.info("joined the cluster", { broker: addresses[0] });
     return { flags: flagsOf(folder, readMember(folder)!), undo };
   } catch (error) {
     if (remembered === undefined || !(error instanceof BrokerUnreachableError)) throw error;
-    log.warn("The new invitation can't be used for now: this node goes on as a member by its old one", {
+    log.warn("cannot redeem the new invitation; continuing with the existing membership", {
       reason: error.message,
     });
     return remembered;
@@ -121,20 +125,20 @@ async function redeemInvitation(
       return { key, ...await enter(invitation, key, dbPath, signal) };
     } catch (error) {
       if (error instanceof RevokedKeyError && !isKeyReplaced) {
-        log.info("This node's key was revoked; joining with a new key");
+        log.info("this node's key was revoked; joining with a new key");
         // A broker role that the node had belongs to the old key.
         new PlanFolder(folder).retire();
         rmSync(keyFile);
         isKeyReplaced = true;
       } else if (error instanceof GatewayUnavailableError && readMember(folder) === undefined) {
         // The gateway waits several seconds before it sends this response, which paces the retries.
-        log.warn("Cannot join yet; retrying", { reason: error.message });
+        log.warn("cannot join yet; retrying", { reason: error.message });
       } else throw error;
     }
   }
 }
 
-/** for the command line of a member */
+/** Returns the command-line flags with which a member connects to its cluster. */
 export function flagsOf(folder: string, { addresses, flags }: MemberFile): readonly string[] {
   return [
     ...addresses.flatMap((address) => ["--nats-url", `marmot://${address}`]),
@@ -143,23 +147,28 @@ export function flagsOf(folder: string, { addresses, flags }: MemberFile): reado
   ];
 }
 
-/** A member uses the broker of its cluster. */
+/** Rejects options for a standalone embedded broker, because a member uses its cluster's broker. */
 function requireNoBrokerOptions(effective: EffectiveConfig): void {
   const names = embeddedOnly(effective).map((key) => nameAsGiven(effective, key)).join(" and ");
   if (names === "") return;
   const why = effective.config.join === undefined
-    ? ": this node has joined a cluster by an invitation, and uses"
-    : ` together with ${nameAsGiven(effective, "join")}: a node that joins uses`;
-  throw new MarmotError(`Cannot use ${names}${why} the broker of its cluster. Leave ${names} out.`, EXIT.usage);
+    ? ": this node joined by invitation and uses"
+    : ` with ${nameAsGiven(effective, "join")}: a joining node uses`;
+  throw new MarmotError(`Cannot use ${names}${why} its cluster's broker. Remove ${names}.`, EXIT.usage);
 }
 
-/** A node whose broker has the changes of a cluster would leave all others behind. */
+/**
+ * Rejects a node that is running or hosts its own cluster's broker. Joining would cut off that cluster's other nodes.
+ */
 function requireNoBroker({ dbPath, folder }: Place): void {
   const cannot = (state: string, exitCode: ExitCode) =>
     new MarmotError(`Cannot join with ${dbPath}: ${state}`, exitCode);
   if (!existsSync(dbPath)) return;
   if (isRunning({ dbPath, folder, created: false })) {
-    throw cannot("another Marmot runs on it. An invitation is for a node on another machine.", EXIT.conflict);
+    throw cannot(
+      "Marmot is already running on it. Use the invitation for a new node on another machine.",
+      EXIT.conflict,
+    );
   }
   if (!existsSync(join(folder, "nats")) || isEmpty(dbPath)) return;
   const db = openDatabase(dbPath, { readOnly: true });
@@ -169,26 +178,26 @@ function requireNoBroker({ dbPath, folder }: Place): void {
     db.close();
   }
   throw cannot(
-    "this node runs the broker of a cluster itself. Start it without --join, or take it out of its cluster before, with " +
-      "`marmot --cleanup`.",
+    "this node already runs its own cluster's broker. Start it without --join, or first remove it from that cluster " +
+      "with `marmot --cleanup`.",
     EXIT.refused,
   );
 }
 
-/** One that has joined may run one of three brokers: those of its cluster need it. */
+/** Rejects an invitation from another cluster if this node runs a broker on which its current cluster depends. */
 function requireNoOtherCluster({ dbPath, folder }: Place, { authority }: Invitation): void {
   const plan = new PlanFolder(folder).read();
   if (plan?.ready !== true || plan.members.some((member) => member.authority === authority)) return;
   throw new MarmotError(
-    `Cannot join with ${dbPath}: this node runs one of the three brokers of another cluster. Join with another file, or ` +
-      `stop this one and remove ${folder}, which leaves that cluster with two.`,
+    `Cannot join with ${dbPath}: this node runs one of another cluster's brokers. Join with a different file, or ` +
+      `stop this node and remove ${folder}, which leaves that cluster with one broker fewer.`,
     EXIT.refused,
   );
 }
 
 /**
- * The line itself, a file that holds it, or - for standard input.
- * @returns undefined for a member whose invitation can't be read any more: it does not need it
+ * Reads an invitation from the value of --join: the invitation itself, a file path, or "-" for standard input.
+ * @returns undefined if the invitation is unreadable but the node is already a member and no longer needs it
  */
 function invitationOf(given: string, isMember: boolean): Invitation | undefined {
   try {
@@ -204,7 +213,10 @@ function textOf(given: string): string {
   return existsSync(given) && statSync(given).isFile() ? readFileSync(given, "utf8") : given;
 }
 
-/** Of the key that this node has from its first attempt on: an invitation counts once for it, however often it tries. */
+/**
+ * Returns the node's public key, creating the key file on first use. Because retries reuse the key, they count as a
+ * single use of the invitation.
+ */
 function publicKeyOf(file: string): string {
   const known = readIfThere(file)?.trim();
   const pair = known === undefined ? nkeys.createUser() : nkeys.fromSeed(new TextEncoder().encode(known));
@@ -212,7 +224,7 @@ function publicKeyOf(file: string): string {
   return pair.getPublicKey();
 }
 
-/** A member without a database gets that of the cluster: the first time, and when its file was lost. */
+/** Downloads the database from the cluster if a member's file is missing or empty, as on its first start. */
 export async function bringDatabaseOfMember(
   effective: EffectiveConfig,
   runtime: Runtime,
@@ -220,7 +232,7 @@ export async function bringDatabaseOfMember(
 ): Promise<void> {
   const { dbPath } = placeOf(effective.config.dbPath!);
   if (existsSync(dbPath) && !isEmpty(dbPath)) return;
-  // as SQLite does: without their database, its WAL and journal are of no use
+  // Remove any leftover WAL or journal, as SQLite does when the database is missing.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   const broker = await connectNewMember(effective, runtime, signal);
   try {
@@ -230,7 +242,10 @@ export async function bringDatabaseOfMember(
   }
 }
 
-/** A broker that is away is waited for, as by a node that has its database. @throws MarmotError when it refuses this node */
+/**
+ * Connects to the broker, waiting indefinitely while it is unreachable, as a running node does.
+ * @throws MarmotError if the broker rejects this node
+ */
 async function connectNewMember(
   effective: EffectiveConfig,
   { clock, log }: Runtime,
@@ -245,7 +260,7 @@ async function connectNewMember(
       const mayPass = error instanceof MarmotError && error.exitCode === EXIT.broker;
       if (!isAway && !(mayPass && clock.now() - start <= KNOWN_AFTER_MS)) throw error;
       if (isAway && clock.now() >= sayAt) {
-        log.warn("the database is still to come from the cluster: waiting for a broker", { reason: error.message });
+        log.warn("waiting for a broker to download the database from", { reason: error.message });
         sayAt = clock.now() + SAY_AGAIN_MS;
       }
       await clock.sleep(RETRY_MS, signal);

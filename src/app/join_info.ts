@@ -1,4 +1,4 @@
-/** How another node joins this one: two commands, remembered beside the database while Marmot runs. */
+/** Builds the commands that add another node, and saves the settings that they need in the data directory. */
 import { existsSync } from "node:fs";
 import { join, parse } from "node:path";
 import * as v from "valibot";
@@ -9,24 +9,27 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import { findDatabase, readIfThere } from "../state/data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
-/** in the folder beside the database */
+/** The file in the data directory that contains the join information. */
 const JOIN_FILE = "join.json";
 
 const joinSchema = v.object({
-  /** for the command line of the other node */
+  /** The command-line flags for the new node. */
   flags: v.array(v.string()),
-  /** variables that it needs as well: secrets, which are named and never shown */
+  /** The names of the environment variables in which the new node needs secrets. Their values are never stored. */
   variables: v.array(v.string()),
-  /** where this node was told to let others in */
+  /** The configured gateway address (--broker-addr). */
   door: v.optional(v.string()),
-  /** whether the broker is the embedded one of this node; older versions did not say */
+  /** Whether the broker is this node's embedded broker. Absent in files written by older versions. */
   isOwn: v.optional(v.boolean()),
 });
 
-/** What the other node needs to know. Holds no secret. */
+/** The settings that another node needs in order to join. They contain no secrets. */
 export type JoinInfo = v.InferOutput<typeof joinSchema>;
 
-/** @param embedded how the embedded broker is reached, when it runs; with its authority if it speaks TLS */
+/**
+ * Derives the join information from the configuration.
+ * @param embedded The connection settings of the embedded broker, if it is running. `caFile` is set if it uses TLS.
+ */
 export function joinInfo(
   { config, origins }: EffectiveConfig,
   embedded?: { readonly url: string; readonly credentialsFile: string; readonly caFile?: string | undefined },
@@ -43,11 +46,15 @@ export function joinInfo(
   };
 }
 
-/** Those of the node itself are for its hub. */
+/**
+ * Returns the embedded broker's TLS settings. They replace the node's own client settings, which are for its leaf node
+ * hub.
+ */
 function tlsOf({ caFile }: { readonly caFile?: string | undefined }): Pick<Config, "natsCa" | "natsCert" | "natsKey"> {
   return { natsCa: caFile, natsCert: undefined, natsKey: undefined };
 }
 
+/** Converts an option's value to command-line flags. A default value produces no flags. */
 function flagsOf(option: ConfigOption, value: unknown): string[] {
   const name = `--${option.flag}`;
   const written = writtenValue(option, value);
@@ -60,12 +67,15 @@ export function rememberJoin(folder: string, info: JoinInfo): void {
   writeFileAtomic(join(folder, JOIN_FILE), `${JSON.stringify(info)}\n`);
 }
 
-/** Whether a node beside whose database this folder is has been connected to its broker. */
+/** Returns true if a node with this data directory has ever connected to its broker. */
 export function hasRun(folder: string): boolean {
   return existsSync(join(folder, JOIN_FILE));
 }
 
-/** @returns undefined when no Marmot has run on this database yet @throws MarmotError (database) when there is none */
+/**
+ * Reads the saved join information, or returns undefined if Marmot has never run on the database.
+ * @throws MarmotError if the database does not exist or the saved file is corrupt
+ */
 export function recallJoin(dbPath: string): JoinInfo | undefined {
   const { folder } = findDatabase(dbPath, false);
   const text = readIfThere(join(folder, JOIN_FILE));
@@ -74,14 +84,18 @@ export function recallJoin(dbPath: string): JoinInfo | undefined {
     return v.parse(joinSchema, JSON.parse(text));
   } catch (cause) {
     throw new MarmotError(
-      `Cannot read ${join(folder, JOIN_FILE)}: it is damaged. Start Marmot on the database, which writes it again.`,
+      `Cannot read ${join(folder, JOIN_FILE)}: the file is corrupt. Start Marmot on the database to recreate it.`,
       EXIT.failure,
       { cause },
     );
   }
 }
 
-/** @returns the two commands, and what to know about them @throws MarmotError (usage) when Marmot has not run here yet */
+/**
+ * `marmot join-command`: returns the commands that clone the database and start a new node, with notes for the
+ * operator.
+ * @throws MarmotError (usage) if no server is configured and Marmot has never run on the database
+ */
 export function joinCommand(
   effective: EffectiveConfig,
   dbPath: string,
@@ -89,13 +103,13 @@ export function joinCommand(
   const info = effective.config.natsUrl.length > 0 ? joinInfo(effective) : recallJoin(dbPath);
   if (info !== undefined) return { commands: joinCommands(dbPath, info), notes: joinNotes(info) };
   throw new MarmotError(
-    `Cannot tell how to join ${dbPath}: no Marmot has run on it yet. ` +
+    `Cannot print the join commands: Marmot has never run on ${dbPath}. ` +
       `Start it first: marmot ${["--db-path", dbPath].map(shellQuoted).join(" ")}`,
     EXIT.usage,
   );
 }
 
-/** Ready to be pasted into a shell; the new database is a suggestion. */
+/** Formats the clone and start commands for pasting into a shell, with a suggested name for the new database. */
 export function joinCommands(dbPath: string, { flags }: JoinInfo): string {
   const { dir, name, ext } = parse(dbPath);
   const other = join(dir, `${name}-2${ext}`);
@@ -104,17 +118,17 @@ export function joinCommands(dbPath: string, { flags }: JoinInfo): string {
 }
 
 function joinNotes({ flags, variables }: JoinInfo): string[] {
-  const notes = variables.map((variable) => `Set ${variable} there to the same secret as here.`);
+  const notes = variables.map((variable) => `Set ${variable} on the new node to the same secret as on this node.`);
   if (flags.some((flag) => /^(nats|tls):\/\/(127\.|localhost|\[::1\])/.test(flag))) {
     notes.push(
-      "That is for this machine. Elsewhere a node joins with what `marmot invite` prints or, where the NATS server is your " +
-        "own, by its address there.",
+      "These commands work only on this machine. For another machine, use `marmot invite` or, with an external NATS " +
+        "server, an address that is reachable from that machine.",
     );
     return notes;
   }
   const files = OPTIONS.filter(({ path }) => path).map(({ flag }) => flags.indexOf(`--${flag}`));
   for (const index of files.filter((index) => index >= 0)) {
-    notes.push(`On another machine, copy ${flags[index + 1]} there and name that copy.`);
+    notes.push(`For another machine, copy ${flags[index + 1]} to it and use the path of the copy.`);
   }
   return notes;
 }

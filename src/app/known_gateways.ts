@@ -1,4 +1,4 @@
-/** How a member reaches its cluster, beside its database: the doors, and the certificates that they are known by. */
+/** Stores the addresses and CA certificates of a member's gateways in its data directory. */
 import { join } from "node:path";
 import { type MemberFile, readMember, writeMember } from "../state/membership_file.ts";
 import type { Invitation } from "../broker/gateway/invitation.ts";
@@ -6,21 +6,22 @@ import type { KnownDoors } from "../broker/autocluster/peer.ts";
 import { readIfThere } from "../state/data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
-/** in the folder beside the database */
+/** The file in the data directory that contains the trusted CA certificates. */
 export const AUTHORITY_FILE = "member-ca.pem";
-/** Of addresses that may lead to a broker one day, or again, so many are kept */
+/** The maximum number of fallback addresses, which belong to former brokers or broker candidates. */
 const POSSIBLE_ADDRESSES = 16;
 
 /**
- * Nothing that it has been reached by is forgotten: the doors know the addresses of their machines, and not that of a router.
- * @param current HOST:PORT that this node is connected to
- * @returns the addresses: of this node's own door, the current one, those of the other doors, and what may be of use
+ * Saves the current gateways and their certificates. The addresses used to join are always kept, because a gateway
+ * knows only its machine's addresses and not those of a router in front of it.
+ * @param current The HOST:PORT to which this node is connected.
+ * @returns the addresses in order of preference: this node's gateway, the current one, other gateways, then fallbacks
  */
 export function rememberDoors(folder: string, { running = [], offered = [] }: KnownDoors, current: string): string[] {
   const file = join(folder, AUTHORITY_FILE);
   const before = readMember(folder)!;
   const { joined = before.addresses } = before;
-  // the first node's broker may be the only one again
+  // No gateways are listed if the cluster has shrunk back to the seed node's broker.
   const authority = running[0]?.authority ?? before.authority ?? readIfThere(file) ?? "";
   const own = running.filter(({ key }) => key === before.key);
   const doors = [...own, ...running.filter((door) => !own.includes(door))];
@@ -30,7 +31,7 @@ export function rememberDoors(folder: string, { running = [], offered = [] }: Kn
   for (const address of [...doors.flatMap((door) => door.addresses), ...joined]) surely.add(address);
   const possibly = new Set([...others.flatMap((door) => door.addresses), ...before.addresses]).difference(surely);
   const addresses = [...surely, ...[...possibly].slice(0, POSSIBLE_ADDRESSES)];
-  // a node that was forgotten has a certificate, too: only those of now count
+  // Trust only the current certificates, because a forgotten node still has its own.
   const authorities = running.length > 0 ? doors.map((door) => door.authority) : [authority];
   writeFileAtomic(file, [...authorities, ...others.map((door) => door.authority)].join(""));
   writeMember(folder, { ...before, joined, authority, addresses });
@@ -38,8 +39,8 @@ export function rememberDoors(folder: string, { running = [], offered = [] }: Kn
 }
 
 /**
- * Remembers the door that let this node in. Those that it knew before stay if they are of the same cluster.
- * @returns a function that takes it back
+ * Saves the gateway that admitted this node. Previously known gateways are kept if they belong to the same cluster.
+ * @returns a function that restores the previous state
  */
 export function rememberInvitation(folder: string, { authority }: Invitation, member: MemberFile): () => void {
   const file = join(folder, AUTHORITY_FILE);

@@ -1,4 +1,7 @@
-/** The broker of a node that joined by an invitation: that of the cluster, of which this node may run a part. */
+/**
+ * Connects a node that joined by invitation to its cluster, and runs one of the cluster's brokers if the node is
+ * selected.
+ */
 import { readFileSync } from "node:fs";
 import type { Broker } from "../core/broker_interface.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
@@ -16,7 +19,7 @@ import { addressesOf, doorAddress, nameOfHere } from "./local_addresses.ts";
 import { rememberDoors } from "./known_gateways.ts";
 
 const ASK_MS = 10_000;
-/** in front of the address of a door */
+/** The URL prefix of a gateway address. */
 const DOOR = "marmot://";
 
 export class MemberSource {
@@ -47,7 +50,10 @@ export class MemberSource {
     };
   }
 
-  /** A door that leads to a broker without a majority is of no use: others may have one. */
+  /**
+   * Connects through a reachable gateway. Skips this node's gateway while its broker lacks a majority, which other
+   * brokers may have.
+   */
   async #connectDoor(companion: Companion, place: NodePlace, signal: AbortSignal): Promise<NatsBroker> {
     const { natsUrl, natsCa } = this.effective.config;
     const addresses = natsUrl.map((url) => url.slice(DOOR.length));
@@ -64,7 +70,10 @@ export class MemberSource {
     }
   }
 
-  /** The first machine may have been put back to before the cluster, and its broker serves until it hears of that. */
+  /**
+   * Connects to one of the gateways, skipping a stale broker. If the seed machine was restored to a state from before
+   * the cluster formed, its broker keeps serving until it discovers the cluster.
+   */
   async #connectAny(doors: readonly string[], place: NodePlace, signal: AbortSignal): Promise<NatsBroker> {
     const broker = await this.connectServer(place, signal, doors.map((address) => DOOR + address));
     const others = await findOthers(new PlanFolder(place.folder), broker.registry, broker.address());
@@ -73,8 +82,8 @@ export class MemberSource {
     const left = doors.filter((address) => others.includes(address));
     if (left.length > 0) return await this.#connectAny(left, place, signal);
     throw new ClusterAwaitedError(
-      `The broker at ${broker.address()} is from before the cluster, and no other one can be reached. What is written here ` +
-        "is captured meanwhile.",
+      `The broker at ${broker.address()} has state from before the cluster formed, and no other broker is reachable. ` +
+        "Local changes are still being captured.",
     );
   }
 
@@ -82,7 +91,10 @@ export class MemberSource {
     await this.#companion?.close();
   }
 
-  /** @returns undefined for one that was given the address of a door by hand */
+  /**
+   * Creates the node's broker peer. Returns undefined if the gateway address was configured manually, without an
+   * invitation.
+   */
   #companionOf({ folder, dbPath }: NodePlace): Companion | undefined {
     const member = readMember(folder);
     if (member === undefined) return undefined;

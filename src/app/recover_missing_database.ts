@@ -1,4 +1,6 @@
-/** A node whose database file is gone, while the folder beside it says that it ran here, gets the database of its cluster again. */
+/**
+ * Downloads the database from the cluster when the file is missing but its data directory shows that a node ran here.
+ */
 import { existsSync } from "node:fs";
 import type { Broker } from "../core/broker_interface.ts";
 import { clusterIn } from "../cluster/membership.ts";
@@ -12,9 +14,9 @@ import type { BrokerSource } from "./broker_provider.ts";
 import { hasRun } from "./join_info.ts";
 import { placeOf } from "./join_by_invitation.ts";
 
-const LOST = "the database is gone, though a node ran on it: it gets that of its cluster";
+const LOST = "database file is missing; downloading it from the cluster";
 
-/** Does nothing where --create or --no-heal is given, or nobody could have the database. */
+/** Recovers a missing database. Does nothing with --create or --no-heal, or if the cluster has no other copy. */
 export async function bringLostDatabase(
   { dbPath, create, heal }: Pick<Config, "dbPath" | "create" | "heal">,
   source: BrokerSource,
@@ -27,7 +29,7 @@ export async function bringLostDatabase(
   try {
     if (!await isElsewhere(broker, holderOf(place), signal)) return;
     runtime.log.warn(LOST, { db: place.dbPath });
-    // as SQLite does: without their database, its WAL and journal are of no use
+    // Remove any leftover WAL or journal, as SQLite does when the database is missing.
     removeDatabase(place.dbPath);
     await cloneFromCluster(broker, place.dbPath, runtime, signal);
   } finally {
@@ -35,7 +37,10 @@ export async function bringLostDatabase(
   }
 }
 
-/** Other nodes may be away just now: they are waited for. */
+/**
+ * Returns true if another node or a snapshot in the broker has the database. Offline nodes count, since the download
+ * waits for them.
+ */
 async function isElsewhere(broker: Broker, own: string, signal: AbortSignal): Promise<boolean> {
   const cluster = await clusterIn(broker.registry);
   if (cluster === undefined) return false;

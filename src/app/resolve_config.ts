@@ -1,4 +1,4 @@
-/** The configuration of a command: reads what the flags and the environment name. */
+/** Loads a command's configuration and resolves the files, secrets and store that it refers to. */
 import { readFile, stat } from "node:fs/promises";
 import { resolve } from "node:path";
 import { platform } from "node:process";
@@ -11,20 +11,24 @@ import type { HttpOptions } from "../http/server.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
 import type { Store } from "../core/store_interface.ts";
 
-/** of a file that its group or others may read */
+/** The permission bits that let the group or other users read a file. */
 const READABLE_BY_OTHERS = 0o044;
 
+/** The environment variables and working directory against which the configuration is resolved. */
 export interface Surroundings {
   readonly variables: Readonly<Record<string, string | undefined>>;
   readonly directory: string;
 }
 
 export interface ReadConfig extends EffectiveConfig {
-  /** what is allowed but careless */
+  /** Warnings about settings that are valid but insecure. */
   readonly warnings: readonly string[];
 }
 
-/** @throws MarmotError (usage) */
+/**
+ * Loads the configuration from the flags, the environment and the configuration file, if one is named.
+ * @throws MarmotError (usage) if the file is unreadable or a setting is invalid
+ */
 export async function readConfig(flags: Flags, { variables, directory }: Surroundings): Promise<ReadConfig> {
   const path = typeof flags.config === "string" ? flags.config : variables.MARMOT_CONFIG;
   if (path === undefined || path === "") {
@@ -39,31 +43,35 @@ export async function readConfig(flags: Flags, { variables, directory }: Surroun
   return { ...effective, warnings: await careless(effective, directory) };
 }
 
-/** @throws MarmotError (usage) when there is none */
+/** Returns the database path. Throws a usage error if none is configured. */
 export function requireDatabase({ config }: EffectiveConfig): string {
   if (config.dbPath !== undefined) return config.dbPath;
   throw new MarmotError(
-    "Cannot go on: no database is given, as in `marmot my.db` or `marmot status my.db`. Give --db-path FILE, the variable " +
-      "MARMOT_DB_PATH, or db_path in the file of --config.",
+    "Cannot run the command: no database was specified. Name it as in `marmot my.db` or `marmot status my.db`, or use " +
+      "--db-path FILE, the variable MARMOT_DB_PATH, or db_path in the --config file.",
     EXIT.usage,
   );
 }
 
 /**
- * For commands that take two things. Without the one, the other is taken for it.
- * @param given what stands there
- * @param wanted what the command takes, with an example
- * @throws MarmotError (usage) when there is no database besides
+ * Checks that a command that takes a database and another operand received both. A lone operand is parsed as the
+ * latter.
+ * @param operand The operand that was provided.
+ * @param expected A description of the command's operands, with an example.
+ * @throws MarmotError (usage) if no database is configured
  */
 export function requireDatabaseBesides({ config }: EffectiveConfig, given: string, wanted: string): void {
   if (config.dbPath !== undefined) return;
   throw new MarmotError(
-    `Cannot go on with ${JSON.stringify(given)} alone: the command takes ${wanted}.`,
+    `Cannot run the command with only ${JSON.stringify(given)}: it requires ${wanted}.`,
     EXIT.usage,
   );
 }
 
-/** How to authenticate at a NATS server of the user's. @throws MarmotError (usage) when a file can't be read */
+/**
+ * Returns the credentials for an external NATS server, if any are configured.
+ * @throws MarmotError (usage) if a secret file cannot be read
+ */
 export async function natsAuth(effective: EffectiveConfig): Promise<NatsAuth | undefined> {
   const { config } = effective;
   const secretOf = async (key: "natsPasswordFile" | "natsTokenFile", value: string | undefined) =>
@@ -80,12 +88,15 @@ export async function natsAuth(effective: EffectiveConfig): Promise<NatsAuth | u
   return { kind: "token", token: await secretOf("natsTokenFile", config.natsToken) };
 }
 
-/** @throws MarmotError (usage) when none is given, or it can't be right */
+/**
+ * Opens the configured backup store.
+ * @throws MarmotError (usage) if no store is configured or its settings are invalid
+ */
 export async function storeOf(effective: EffectiveConfig, { variables }: Surroundings): Promise<Store> {
   const { store, storeKeyId: keyId, storeSecret, storeSecretFile } = effective.config;
   if (store === undefined) {
     throw new MarmotError(
-      "Cannot find snapshots: no store is given. Give --store with a folder or an address.",
+      "Cannot access snapshots: no store is configured. Use --store with a directory or URL.",
       EXIT.usage,
     );
   }
@@ -99,7 +110,10 @@ export async function storeOf(effective: EffectiveConfig, { variables }: Surroun
   return openStore(store, { keyId, secret, passphrase, variables });
 }
 
-/** What --http asks for. @throws MarmotError (usage) for an address that others reach without a token */
+/**
+ * Returns the HTTP server's options, or undefined if --http is not set.
+ * @throws MarmotError (usage) if the address is not a loopback address and no token is configured
+ */
 export async function httpOf(effective: EffectiveConfig): Promise<HttpOptions | undefined> {
   const { http, httpTokenFile } = effective.config;
   const listen = http === undefined ? undefined : parseHostPort(http);
@@ -109,8 +123,8 @@ export async function httpOf(effective: EffectiveConfig): Promise<HttpOptions | 
   }
   if (isLoopback(listen)) return { listen };
   throw new MarmotError(
-    `Cannot use --http ${http} without a token: other machines reach that address, and rows are shown there. Give ` +
-      "--http-token-file, or 127.0.0.1.",
+    `Cannot use --http ${http} without a token: the server exposes row data, and other machines can reach that ` +
+      "address. Use --http-token-file, or listen on 127.0.0.1.",
     EXIT.usage,
   );
 }
@@ -128,15 +142,15 @@ async function readText(path: string, name: string): Promise<string> {
   } catch (cause) {
     const code = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
     const states: Record<string, string> = {
-      ENOENT: "there is no such file",
-      EISDIR: "it is a folder",
-      EACCES: "this user may not read it",
+      ENOENT: "no such file",
+      EISDIR: "it is a directory",
+      EACCES: "permission denied",
     };
     const state = states[code] ?? code;
     throw new MarmotError(`Cannot read ${path}: ${state}. Check the path given with ${name}.`, EXIT.usage, { cause });
   }
   const [first, second] = bytes;
-  // as Windows saves it
+  // Some Windows tools save text as UTF-16 with a byte order mark.
   const encoding = first === 0xff && second === 0xfe ? "utf-16le" : "utf-8";
   try {
     return new TextDecoder(encoding, { fatal: true }).decode(bytes).replaceAll("\r\n", "\n");
@@ -150,24 +164,24 @@ async function readText(path: string, name: string): Promise<string> {
 async function careless(effective: EffectiveConfig, directory: string): Promise<string[]> {
   const origins = secretOrigins(effective);
   const warnings = new Set<string>();
-  // an invitation is good for one node and one hour
+  // --join is exempt, because by default an invitation is valid for only one node and one hour.
   const flags = origins.filter((origin) => origin.kind === "flag" && origin.name !== "--join");
   for (const origin of flags.filter((origin) => origin.kind === "flag")) {
     warnings.add(
-      `A password in ${origin.name} can be read by every process of this machine. ` +
-        "Give it in a file, in a variable, or in the configuration file.",
+      `A password in ${origin.name} is visible to every process on this machine. ` +
+        "Put it in a file, an environment variable or the configuration file instead.",
     );
   }
   const store = URL.parse(effective.config.store ?? "");
   if (store?.protocol === "webdav:" && !isLoopback({ host: store.hostname.replace(/[[\]]/g, ""), port: 0 })) {
-    warnings.add("Rows and the password go to the store unencrypted. Use webdavs:// if its server has a certificate.");
+    warnings.add("Rows and the password are sent to the store unencrypted. Use webdavs:// if the server supports TLS.");
   }
   const files = origins.filter((origin): origin is Origin & { kind: "file" } => origin.kind === "file");
   const { natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile } = effective.config;
   const named = [natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile];
   for (const path of [...files.map((origin) => origin.path), ...named]) {
     if (path === undefined || !await othersCanRead(resolve(directory, path))) continue;
-    warnings.add(`The file ${path} holds a secret, and other users can read it. Make it yours alone: chmod 600 it.`);
+    warnings.add(`The file ${path} contains a secret and is readable by other users. Restrict it with chmod 600.`);
   }
   return [...warnings];
 }

@@ -28,6 +28,7 @@ interface RestoreContext extends Pick<NodeOptions, "connect"> {
 }
 
 /**
+ * Restores a missing or empty database from the store if `create` is set and a backup exists.
  * @returns whether the database was restored
  * @throws MarmotError if the store cannot be read, or has a backup that cannot be restored
  */
@@ -38,7 +39,10 @@ export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
   makeFolder(place);
   const lock = lockPlace(place, LOCK_TIMEOUT_MS);
   if (lock === undefined) {
-    throw new MarmotError(`Cannot start on ${dbPath}: another Marmot runs on it. Stop that one first.`, EXIT.conflict);
+    throw new MarmotError(
+      `Cannot start on ${dbPath}: another Marmot process is using it. Stop that process first.`,
+      EXIT.conflict,
+    );
   }
   const fetched = `${place.dbPath}.marmot-fetched`;
   try {
@@ -59,7 +63,7 @@ export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
   }
 }
 
-/** @returns false if the store has no backup for this node */
+/** Writes the node's backup to the path `to`. Returns false if the store has no backup for this node. */
 async function fetchBackup(to: string, context: RestoreContext): Promise<boolean> {
   const { store, runtime, signal } = context;
   const { manifests, unreadable } = await readManifests(store, signal);

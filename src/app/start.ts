@@ -17,6 +17,7 @@ import { requireDatabase, storeOf } from "./resolve_config.ts";
 import { restoreOnStart } from "./restore_on_start.ts";
 
 export interface StartRequest {
+  /** The configuration as the caller specified it, without the flags of a saved membership. */
   readonly given: EffectiveConfig;
   /** Loads the configuration again, adding the flags that a member received from its cluster. */
   readonly reconfigure: (memberFlags: Flags) => EffectiveConfig | Promise<EffectiveConfig>;

@@ -1,72 +1,103 @@
-/** What a program may say of the node that it starts. */
+/** Defines the options of the library's `startNode`. */
 import type { NodeOptions } from "../../node/options.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 
-/** Where the cluster is, as on the command line. With none of it the node runs a broker of its own. */
+/**
+ * Broker and backup options, equivalent to the command-line flags with the same names. Unless `join` or `natsUrl` is
+ * set, the node runs an embedded broker.
+ */
 export interface ClusterOptions {
-  /** join a cluster: the line that `marmot invite` prints, or a file that holds it */
+  /**
+   * Joins a cluster with an invitation from `marmot invite`. The value is the invitation or the path of a file that
+   * contains it.
+   */
   readonly join?: string;
-  /** NATS servers of your own */
+  /** The URLs of external NATS servers to use instead of the embedded broker. */
   readonly natsUrl?: string | readonly string[];
+  /** The user name for the NATS server. */
   readonly natsUser?: string;
+  /** The password for `natsUser`. */
   readonly natsPassword?: string;
+  /** The path of a file that contains the password for `natsUser`. */
   readonly natsPasswordFile?: string;
+  /** The authentication token for the NATS server, as an alternative to a user and password. */
   readonly natsToken?: string;
+  /** The path of a file that contains the authentication token. */
   readonly natsTokenFile?: string;
-  /** file: NATS .creds, or the nkey seed that the embedded broker of another node made */
+  /** The path of a NATS .creds file, or of an nkey seed file such as the one that an embedded broker generates. */
   readonly natsCredentials?: string;
-  /** PEM files */
+  /** The path of the CA certificate (PEM) that signed the NATS servers' certificates. */
   readonly natsCa?: string;
+  /** The path of the client certificate (PEM). Requires `natsKey`. */
   readonly natsCert?: string;
+  /** The path of the private key (PEM) for `natsCert`. */
   readonly natsKey?: string;
-  /** the nats-server program for the embedded broker */
+  /** The path of the nats-server executable for the embedded broker. */
   readonly natsServer?: string;
-  /** HOST:PORT of the embedded broker; 127.0.0.1:4222 when left out, or a free port */
+  /**
+   * The HOST:PORT on which the embedded broker listens. Defaults to 127.0.0.1:4222, or a free port if that is in use.
+   */
   readonly listen?: string;
-  /** of embedded brokers that form a cluster: HOST:PORT, and the addresses of the others */
+  /** The HOST:PORT on which the embedded broker accepts routes from the other brokers of a static cluster. */
   readonly clusterAddr?: string;
+  /** The cluster addresses of the other brokers, such as "nats://node-b:6222". */
   readonly clusterPeers?: string | readonly string[];
+  /** The name of the NATS cluster that the embedded brokers form. Defaults to "marmot". */
   readonly clusterName?: string;
-  /** of embedded brokers as leaf nodes: HOST:PORT where they connect, or the address of their hub */
+  /** The HOST:PORT on which the embedded broker accepts leaf nodes. */
   readonly leafAddr?: string;
+  /** Runs the embedded broker as a leaf node of the NATS server at this URL. */
   readonly leafUrl?: string | readonly string[];
-  /** PEM files of the embedded broker, for what `listen`, `clusterAddr` and `leafAddr` open */
+  /** The path of the embedded broker's TLS certificate (PEM) for `listen`, `clusterAddr` and `leafAddr`. */
   readonly tlsCert?: string;
+  /** The path of the private key (PEM) for `tlsCert`. */
   readonly tlsKey?: string;
+  /** The path of the CA certificate (PEM) that signed the certificates of all brokers in the cluster. */
   readonly tlsCa?: string;
+  /** The prefix of the stream names. It must match on all nodes. Defaults to "marmot-changes". */
   readonly streamPrefix?: string;
+  /** The prefix of the subject names. It must match on all nodes. Defaults to "marmot.changes". */
   readonly subjectPrefix?: string;
+  /** The number of NATS servers that store each stream. */
   readonly replicas?: number;
-  /** such as "7d" */
+  /** How long streams keep changes. A node that is offline for longer needs a resync. Defaults to "7d". */
   readonly retentionAge?: string;
-  /** such as "4GiB" */
+  /** The total size limit of the streams, such as "4GiB". A full stream drops its oldest changes. */
   readonly retentionBytes?: string;
+  /** Updates existing streams to match these settings instead of only reporting differences. */
   readonly updateStreams?: boolean;
-  /** where the cluster keeps snapshots: a folder, s3://BUCKET/PREFIX, webdavs://HOST/PATH or sftp://USER@HOST/PATH */
+  /** The backup store: a directory, s3://BUCKET/PREFIX, webdavs://HOST/PATH or sftp://USER@HOST/PATH. */
   readonly store?: string;
+  /** The S3 access key ID or WebDAV user name. */
   readonly storeKeyId?: string;
+  /** The S3 secret access key or WebDAV password. */
   readonly storeSecret?: string;
+  /** The path of a file that contains the store's secret. */
   readonly storeSecretFile?: string;
+  /** The path of a file with a passphrase that encrypts backups. They cannot be restored without it. */
   readonly storePassphraseFile?: string;
-  /** such as "1h" */
+  /** The interval between snapshots, such as "1h". */
   readonly snapshotEvery?: string;
+  /** The number of snapshots to keep. */
   readonly snapshotKeep?: number;
+  /** The age after which snapshots are deleted, such as "30d". The newest snapshot is always kept. */
   readonly snapshotMaxAge?: string;
 }
 
-/** `dbPath` is enough. What is left out is as on the command line, but for `create`. */
+/** The options of `startNode`. Only `dbPath` is required. Defaults match the command line, except for `create`. */
 export interface StartOptions extends Omit<NodeOptions, "connect" | "runtime">, ClusterOptions {
-  /** restore a missing database from the store, or create it; true when left out, unless `connect` is given */
+  /** Restores a missing database from the store, or creates it. Defaults to true unless `connect` is set. */
   readonly create?: boolean;
-  /** with `create`: create an empty database even if the store has a backup */
+  /** With `create`, creates an empty database even if the store has a backup. */
   readonly startOver?: boolean;
-  /** a broker of your own making, in the place of ClusterOptions */
+  /** Connects to a broker that the caller provides. It cannot be combined with ClusterOptions. */
   readonly connect?: NodeOptions["connect"];
+  /** Replaces the system clock, random source and logger. If it is set, `log` is ignored. */
   readonly runtime?: Runtime;
-  /** HOST:PORT that answers health checks, metrics and applications, and shows a page, as `--http` of the command */
+  /** The HOST:PORT on which to serve health checks, metrics, the HTTP API and the dashboard, like `--http`. */
   readonly http?: string;
-  /** file with the token that `http` demands; needed on addresses that other machines reach */
+  /** The path of a file with the token that HTTP clients must present. Required unless `http` is a loopback address. */
   readonly httpTokenFile?: string;
-  /** such as console; warnings and errors go to stderr when left out */
+  /** The logger, such as `console`. By default, warnings and errors are written to stderr. */
   readonly log?: Log;
 }

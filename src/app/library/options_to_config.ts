@@ -1,4 +1,4 @@
-/** The configuration that options come to, and errors in the words of options. */
+/** Converts library options to a configuration, and rewrites flag names in messages as option names. */
 import process from "node:process";
 import { OPTIONS } from "../../config/options.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
@@ -8,7 +8,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log, LogFields } from "../../core/runtime_interface.ts";
 import type { StartOptions } from "./options.ts";
 
-/** Of the configuration: the rest of it is for a process of its own. */
+/** Matches the configuration keys that are in ClusterOptions. Keys in neither list apply only to the CLI. */
 const OF_CLUSTER =
   /^(join|nats|listen$|cluster|leaf|tls|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
 const OF_NODE = [
@@ -17,10 +17,16 @@ const OF_NODE = [
   ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs"],
 ];
 
-/** @throws MarmotError (usage) that names all that can't be right */
+/**
+ * Checks that `dbPath` is set and that all options are known and compatible.
+ * @throws MarmotError (usage) that lists every invalid option
+ */
 export function checkNames(options: StartOptions): void {
   if (typeof options.dbPath !== "string" || options.dbPath === "") {
-    throw new MarmotError("Cannot start: no database is given. Give its file as dbPath.", EXIT.usage);
+    throw new MarmotError(
+      "Cannot start the node: no database was specified. Set dbPath to the database file.",
+      EXIT.usage,
+    );
   }
   const ofCluster = OPTIONS.map(({ key }) => key).filter((key) => OF_CLUSTER.test(key));
   const given = Object.entries(options).filter(([, value]) => value !== undefined).map(([name]) => name);
@@ -29,11 +35,14 @@ export function checkNames(options: StartOptions): void {
     `Cannot use ${name}: there is no such option.${didYouMean(name, known)}`
   );
   const idle = options.connect === undefined ? [] : given.filter((name) => !OF_NODE.includes(name));
-  wrong.push(...idle.map((name) => `Cannot use ${name} together with connect: the one says what the other does.`));
+  wrong.push(...idle.map((name) => `Cannot use ${name} with connect: these options are mutually exclusive.`));
   if (wrong.length > 0) throw new MarmotError(wrong.join("\n"), EXIT.usage);
 }
 
-/** @param more as on a command line; options win over them */
+/**
+ * Builds the configuration from the options. Environment variables are ignored.
+ * @param baseFlags Additional flag values, which the options override.
+ */
 export function configured(options: StartOptions, more: Readonly<Record<string, FlagValue>> = {}): EffectiveConfig {
   const given = Object.entries(options).filter(([key, value]) =>
     value !== undefined && OPTIONS.some((option) => option.key === key)
@@ -42,10 +51,10 @@ export function configured(options: StartOptions, more: Readonly<Record<string, 
   return loadConfig({ flags: { ...more, ...Object.fromEntries(flags) }, variables: {}, directory: process.cwd() });
 }
 
-/** Commands stay as they are typed. */
+/** Matches flags and variables. Whole `marmot` commands match first, so that their flags are left unchanged. */
 const NAMES = /`marmot [^`]*`|^marmot .*$|the variable MARMOT_(\w+)|--(no-)?([a-z][a-z-]*)/gm;
 
-/** A text of Marmot that names flags and variables, for whoever gives options. */
+/** Replaces the flags and environment variables in a message with the corresponding library options. */
 export function inOptions(text: string): string {
   return text.replace(
     NAMES,
@@ -57,6 +66,7 @@ export function inOptions(text: string): string {
   );
 }
 
+/** Rewrites a MarmotError's message and stack in place to use option names. */
 export function errorInOptions(error: unknown): unknown {
   if (!(error instanceof MarmotError)) return error;
   const { message, stack } = error;
@@ -65,6 +75,7 @@ export function errorInOptions(error: unknown): unknown {
   return error;
 }
 
+/** Wraps a logger so that its messages and string fields use option names. */
 export function logInOptions(log: Log): Log {
   const line = (level: keyof Log) => (message: string, fields?: LogFields) => {
     const said = Object.entries(fields ?? {}).map(([name, value]) => [

@@ -1,4 +1,4 @@
-/** `startNode` of the library: what the command line does, for a program that has the node inside itself. */
+/** Implements the library's `startNode`, which runs a node inside the calling process. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { STDERR, writeNow } from "../../runtime/stdio.ts";
 import { httpOf } from "../resolve_config.ts";
@@ -13,29 +13,34 @@ import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { checkNames, configured, errorInOptions, logInOptions } from "./options_to_config.ts";
 import type { StartOptions } from "./options.ts";
 
-/** Each look asks every node, ms */
+/** Each poll queries every node. */
 const LOOK_MS = 100;
 
+/** The options of `Node.settled`. */
 export interface Settling {
-  /** "this node": the cluster has put it in order, which is enough to read it everywhere later */
+  /**
+   * What to wait for. With "this node", the default, the writes have been ordered in the stream, so every node will
+   * eventually apply them. With "all nodes", every node has applied them.
+   */
   readonly on?: "this node" | "all nodes";
-  /** ends the wait, with an error that says what is missing */
+  /** Aborts the wait. The promise then rejects with an error that describes what is still outstanding. */
   readonly signal?: AbortSignal;
 }
 
 /** A running node. */
 export interface Node extends Omit<PlainNode, "settled"> {
   /**
-   * Resolves when all that was committed before the call was read back from the stream; with `{ on: "all nodes" }`, when every
-   * node of the cluster has it, so it waits for one that has stopped until that is back.
+   * Resolves once all transactions committed before the call have been published and read back from the stream.
+   * With `{ on: "all nodes" }`, it also waits until every node has applied them. This includes stopped nodes, so the
+   * wait lasts until they return.
    */
   settled(until?: AbortSignal | Settling): Promise<void>;
 }
 
 /**
- * Starts a node: `await startNode({ dbPath: "app.db" })` is enough. A program starts one for each database, and stops it before
- * it ends.
- * @throws MarmotError that says what to do
+ * Starts a node that replicates a database, as in `await startNode({ dbPath: "app.db" })`. Start one node per database,
+ * and stop it before the program exits.
+ * @throws MarmotError if the options are invalid or the node cannot start
  */
 export async function startNode(options: StartOptions): Promise<Node> {
   let http: HttpServer | undefined;
@@ -52,7 +57,7 @@ export async function startNode(options: StartOptions): Promise<Node> {
   }
 }
 
-/** As the command does, it answers before the node has started. */
+/** Starts the HTTP server if one is configured. As with the CLI, it responds while the node is still starting. */
 async function listening({ dbPath, http, httpTokenFile }: StartOptions): Promise<HttpServer | undefined> {
   if (http === undefined) return undefined;
   const address = await httpOf(configured({ dbPath, http, httpTokenFile }));
@@ -104,6 +109,7 @@ function publicNode({ node, broker, close }: StartedNode, runtime: Runtime, http
   };
 }
 
+/** Waits until every node has applied each shard up to the given sequence number. */
 async function onAllNodes(
   broker: () => Broker,
   sequences: readonly number[],
@@ -118,6 +124,6 @@ async function onAllNodes(
     } while (behind.length > 0);
   } catch (cause) {
     if (!signal.aborted || behind.length === 0) throw cause;
-    throw new MarmotError(`Not all nodes have it: ${behind.join("; ")}.`, EXIT.failure, { cause });
+    throw new MarmotError(`Not all nodes have applied the changes: ${behind.join("; ")}.`, EXIT.failure, { cause });
   }
 }

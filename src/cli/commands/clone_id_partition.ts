@@ -1,4 +1,4 @@
-/** A clone's lane of ids, from the broker that its source uses. */
+/** Reserves an ID partition for `marmot clone` through the source database's broker. */
 import { errorMessage } from "../../core/errors.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { laneForClone, type Taken } from "../../cluster/id_allocator.ts";
@@ -9,7 +9,7 @@ import { connectOwnBroker, QUIET } from "./connect.ts";
 
 const TOKEN_BYTES = 8;
 
-/** @returns undefined when the broker can't be asked, which is said */
+/** Returns the reserved partition, or undefined if no broker is known or the request fails. A failure is logged. */
 export async function laneOfClone(
   given: EffectiveConfig,
   dbPath: string,
@@ -27,7 +27,7 @@ export async function laneOfClone(
     }
   } catch (error) {
     signal.throwIfAborted();
-    log.warn("the cluster can't be asked for ids of the clone's own", {
+    log.warn("cannot reserve an ID partition for the clone", {
       reason: errorMessage(error),
     });
     return undefined;

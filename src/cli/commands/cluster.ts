@@ -1,4 +1,4 @@
-/** `marmot cluster`: how many brokers a cluster has that makes itself. */
+/** `marmot cluster`: changes the number of brokers in an automatically formed cluster. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { readMember } from "../../state/membership_file.ts";
@@ -11,10 +11,13 @@ import type { ClusterRequest } from "../args/requests.ts";
 
 const LOOK_MS = 500;
 const PATIENCE_MS = 60_000;
-/** Brokers that elect a leader answer after this, ms */
+/** How long to keep trying to connect, which must cover a leader election. */
 const ELECTION_MS = 20_000;
 
-/** @throws MarmotError */
+/**
+ * Runs `shrink`, `grow` or `take-over` and returns the text to print.
+ * @throws MarmotError if the action is not possible for this cluster
+ */
 export async function cluster(
   asking: Asking,
   { action, force, brokers }: ClusterRequest,
@@ -24,7 +27,7 @@ export async function cluster(
   const size = brokers === undefined ? undefined : sizeOf(brokers);
   const { folder } = findDatabase(asking.dbPath, false);
   return await withBroker(asking, async ({ registry }) => {
-    // brokers may elect a leader, or start again
+    // Retry, because the brokers may be electing a leader or restarting.
     const change = (wanted: Change) => {
       return retryBroker(() => changeFact(registry, wanted), asking.runtime.clock, asking.signal, PATIENCE_MS);
     };
@@ -35,32 +38,35 @@ export async function cluster(
     if (!single) return GROWS[wanted];
     const isFirst = readMember(folder) === undefined;
     const first = isFirst ? "this node" : cluster?.members[0]?.name ?? "the first node";
-    if (cluster?.ready !== true) return `The broker of ${first} stays the only one.`;
-    // the broker that this command speaks with is one of those that end
-    if (!isFirst) return `All streams move to the broker of ${first} as soon as that runs, and the others end.`;
-    say("All streams move to the broker of this node; applications go on.");
+    if (cluster?.ready !== true) return `The cluster will keep a single broker, on ${first}.`;
+    // This node cannot wait for completion, because it is connected to one of the brokers that will stop.
+    if (!isFirst) {
+      return `All streams will move to the broker on ${first} as soon as it is running. The other brokers will then stop.`;
+    }
+    say("Moving all streams to this node's broker. Applications can keep running.");
     for (let fact = await change(asIs); fact.cluster !== undefined; fact = await change(asIs)) {
-      if (!fact.single) return "The cluster is to have several brokers again: `marmot cluster grow` was run meanwhile.";
+      if (!fact.single) return "The shrink was canceled by a concurrent `marmot cluster grow`.";
       await asking.runtime.clock.sleep(LOOK_MS, asking.signal);
     }
-    return "The broker of this node is the only one now. `marmot cluster grow` takes that back.";
+    return "This node now runs the only broker. To undo this, run `marmot cluster grow`.";
   }, ELECTION_MS);
 }
 
 const GROWS: Readonly<Record<ClusterSize, string>> = {
-  3: "Three nodes become a cluster by themselves, as soon as they reach each other: any one of them may be lost then.",
-  5: "Once five nodes reach each other, each of them stores everything: any two of them may be lost then.",
+  3: "A three-broker cluster will form as soon as three nodes can reach each other. It tolerates the loss of any one.",
+  5: "A five-broker cluster will form as soon as five nodes can reach each other. Each stores all streams, " +
+    "so it tolerates the loss of any two.",
 };
 
-/** @throws MarmotError */
+/** Parses the value of --brokers. Throws a usage error for an unsupported size. */
 function sizeOf(brokers: string): ClusterSize {
   const size = CLUSTER_SIZES.find((size) => String(size) === brokers);
   if (size !== undefined) return size;
   const text = JSON.stringify(brokers);
   throw new MarmotError(
-    `Cannot give the cluster ${text} brokers: it has ${
+    `Cannot grow the cluster to ${text} brokers: the size must be ${
       CLUSTER_SIZES.join(" or ")
-    }, or one by \`marmot cluster shrink\`.`,
+    }. For a single broker, run \`marmot cluster shrink\`.`,
     EXIT.usage,
   );
 }
@@ -71,8 +77,8 @@ const asIs: Change = (fact) => fact;
 
 function byHand(action: ClusterRequest["action"]): MarmotError {
   return new MarmotError(
-    `Cannot ${action} the cluster: its brokers are those that --cluster-peers names. docs/TOPOLOGIES.md says how it goes back ` +
-      "to one of them.",
+    `Cannot ${action} the cluster: its brokers are configured statically with --cluster-peers. ` +
+      "To return to a single broker, see docs/guides/topologies.md.",
     EXIT.refused,
   );
 }

@@ -1,4 +1,4 @@
-/** `marmot cluster take-over`: a node goes on with the cluster alone, when most of the brokers are gone for good. */
+/** `marmot cluster take-over`: continues with only this node's broker after the permanent loss of a majority. */
 import { join } from "node:path";
 import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import { readMember } from "../../state/membership_file.ts";
@@ -6,45 +6,46 @@ import { othersOf } from "../../broker/autocluster/forced_takeover.ts";
 import { findDatabase, lockPlace, makeFolder } from "../../state/data_directory.ts";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
 
-/** `marmot status` holds the place's lock for a moment, ms */
+/** How long to wait for the data directory's lock, which `marmot status` holds briefly. */
 const LOCK_WAIT_MS = 500;
 
-/** @throws MarmotError */
+/**
+ * Converts this node's broker into a standalone broker and returns the text to print.
+ * @throws MarmotError if another broker is reachable, Marmot is running on the database, or `force` is not set
+ */
 export async function takeOver(dbPath: string, force: boolean): Promise<string> {
   const place = findDatabase(dbPath, false);
   const { folder } = place;
   const isMember = readMember(folder) !== undefined;
   const others = await othersOf(folder, isMember ? join(folder, KEY_FILE) : undefined);
   if (others === undefined) {
-    throw refused("this node runs no broker of a cluster. docs/TOPOLOGIES.md says what to do here");
+    throw refused(
+      "this node does not run one of a cluster's brokers. See docs/guides/topologies.md for other ways to recover",
+    );
   }
   const reached = await others.reached();
   if (reached.length > 0) {
     throw refused(
-      `${
-        reached.join(" and ")
-      } can be reached. Start Marmot here and there: then the cluster has a majority, and goes on ` +
-        "with all that it stored",
+      `${reached.join(" and ")} can still be reached. Start Marmot there and on this node: the cluster ` +
+        "will regain its majority and keep all of its data",
     );
   }
   makeFolder(place);
   const lock = lockPlace(place, LOCK_WAIT_MS);
-  if (lock === undefined) throw refused(`Marmot runs on ${dbPath}. Stop it first`, EXIT.conflict);
+  if (lock === undefined) throw refused(`Marmot is running on ${dbPath}. Stop it first`, EXIT.conflict);
   try {
     if (!force) {
       throw refused(
-        `what only ${
-          others.names.join(" and ")
-        } had stored is lost by it, and these machines can't go on as they were if ` +
-          "they come back. If they are gone for good, give --force",
+        `changes stored only on ${others.names.join(" and ")} would be lost, and those machines could not rejoin ` +
+          "with their current state. If they are permanently lost, use --force",
       );
     }
     await others.leave();
   } finally {
     lock.release();
   }
-  return `The broker of this node goes on alone, with all that it has stored. Start Marmot on ${dbPath} again. Nodes that ` +
-    "knew this one come back by themselves; `marmot invite` lets new ones in.";
+  return `This node's broker is now standalone and has kept its data. Restart Marmot on ${dbPath}. Nodes that know ` +
+    "this node will reconnect automatically. Use `marmot invite` to add new nodes.";
 }
 
 function refused(state: string, exitCode: ExitCode = EXIT.refused): MarmotError {

@@ -1,11 +1,14 @@
-/** `marmot conflicts`: what its options mean, and what it prints. */
+/** `marmot conflicts`: lists or restores changes that lost a conflict. */
 import { droppedConflicts, formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
 import { STDERR, writeNow } from "../../runtime/stdio.ts";
 import { describeDroppedConflicts } from "../../state/status.ts";
 import { timeOf } from "../args/timestamps.ts";
 import type { ConflictsRequest } from "../args/requests.ts";
 
-/** @returns what to print. @throws MarmotError */
+/**
+ * Runs the command and returns the text to print.
+ * @throws MarmotError
+ */
 export async function conflicts(
   dbPath: string,
   { json, table, since, restore }: ConflictsRequest,

@@ -1,4 +1,4 @@
-/** The broker of a database, for a command that is run beside its Marmot. */
+/** Connects a command to the broker that a database's node uses. */
 import process from "node:process";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
@@ -12,9 +12,13 @@ import { recallJoin } from "../../app/join_info.ts";
 import { flagsOf } from "../../app/join_by_invitation.ts";
 import { readConfig } from "../../app/resolve_config.ts";
 
+/** A logger that discards all messages. */
 export const QUIET: Log = { debug() {}, info() {}, warn() {}, error() {} };
 
-/** @returns undefined when no Marmot has run on the database yet, and no broker is named */
+/**
+ * Connects to the configured NATS server or, by default, to the broker that the node last used.
+ * @returns undefined if no server is configured and Marmot has never run on the database
+ */
 export async function connectOwnBroker(
   given: EffectiveConfig,
   dbPath: string,
@@ -30,17 +34,17 @@ export async function connectOwnBroker(
   }
 }
 
-/** Who let Marmot run the broker has given no address that could be checked. */
+/** Rewords the error for an embedded broker, where the operator has configured no address that could be checked. */
 function inOwnWords(error: BrokerUnreachableError, dbPath: string): BrokerUnreachableError {
   const place = findDatabase(dbPath, false);
   if (readMember(place.folder) !== undefined || recallJoin(dbPath)?.isOwn !== true) return error;
   const state = isRunning(place)
-    ? "the broker of this node does not answer. Try again in a moment, or see the log of its Marmot"
-    : `no Marmot runs on ${dbPath}, and the broker of this node runs only with it. Start it first`;
-  return new BrokerUnreachableError(`Cannot ask the cluster: ${state}.`, { cause: error.cause });
+    ? "this node's broker is not responding. Try again shortly, or check the node's log"
+    : `Marmot is not running on ${dbPath}, so its embedded broker is down. Start Marmot first`;
+  return new BrokerUnreachableError(`Cannot query the cluster: ${state}.`, { cause: error.cause });
 }
 
-/** How the Marmot of this database reaches its broker, which it may run itself. */
+/** Loads the connection settings that the node saved in its data directory, for an embedded or remote broker. */
 async function remembered(dbPath: string): Promise<EffectiveConfig | undefined> {
   const { folder } = findDatabase(dbPath, false);
   const member = readMember(folder);

@@ -1,4 +1,4 @@
-/** `marmot diagnose`: all that a bug report needs, in one file. No rows, and no secrets. */
+/** `marmot diagnose`: writes a diagnostics file for bug reports. The file contains no rows or secrets. */
 import { statSync, writeFileSync } from "node:fs";
 import { arch, availableParallelism, freemem, platform, release, totalmem } from "node:os";
 import { dirname, resolve } from "node:path";
@@ -17,12 +17,15 @@ import { versionText } from "./version.ts";
 
 const NAME = "marmot-diagnosis.json";
 const BUSY_TIMEOUT_MS = 5_000;
-/** The end of the embedded broker's log, lines */
+/** The number of lines to include from the end of the embedded broker's log. */
 const LOG_LINES = 200;
-/** For its owner: names of tables and machines are in it */
+/** Only the owner may read the file, because it contains table and host names. */
 const FILE_MODE = 0o600;
 
-/** @returns what to do with it. @throws MarmotError when the database is not there, or the file can't be written */
+/**
+ * Writes the diagnostics file and returns instructions for the operator.
+ * @throws MarmotError if the database does not exist or the file cannot be written
+ */
 export async function diagnose(asking: Asking, to: string | undefined, toJson: (value: unknown) => string) {
   const { effective, dbPath } = asking;
   const place = findDatabase(dbPath, false);
@@ -62,13 +65,13 @@ export async function diagnose(asking: Asking, to: string | undefined, toJson: (
     writeFileSync(path, `${toJson(report)}\n`, { mode: FILE_MODE, flag: to === undefined ? "w" : "wx" });
   } catch (cause) {
     const reason = errorMessage(cause);
-    throw new MarmotError(`Cannot write ${path}: ${reason}. Give another path with --to.`, EXIT.failure, { cause });
+    throw new MarmotError(`Cannot write ${path}: ${reason}. Choose another path with --to.`, EXIT.failure, { cause });
   }
-  return `Wrote ${path}. It has no rows and no secrets, but names of tables, columns and machines: look through it, and add it ` +
-    "to your report together with what Marmot has logged.";
+  return `Wrote ${path}. It contains table, column and host names, but no rows or secrets. Review it, then attach ` +
+    "it to your bug report along with Marmot's log.";
 }
 
-/** What is broken is the reason for the report: it must not end it. */
+/** Collects one section of the report. A failure is recorded in the section, since it may be the bug being reported. */
 async function found(look: () => unknown): Promise<unknown> {
   try {
     return await look();

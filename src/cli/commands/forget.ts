@@ -12,10 +12,11 @@ import { awaitConfirmation } from "./invitations.ts";
 import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
-const SEE_MANUAL = 'See "Revoking access" in docs/SECURITY.md';
+const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
 
 /**
- * @param name a prefix of the node's ID, or its machine and file
+ * Forgets a node and returns the text to print.
+ * @param name A prefix of the node's ID, or its host and database path.
  * @throws MarmotError if the node cannot be locked out, or if a gateway does not confirm the revocation
  */
 export async function forget(asking: Asking, name: string, force: boolean): Promise<string> {
@@ -45,7 +46,7 @@ export async function forget(asking: Asking, name: string, force: boolean): Prom
     }
     await removeFromRoll(registry, [node.id]);
     if (node.pending > 0) {
-      lines.push(`${node.pending} changes that were on no other node at ${node.time} are lost with it.`);
+      lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
     }
     return lines.join("\n");
   });
@@ -71,6 +72,7 @@ function knowsClusterSecret({ key, name, server }: NodeIdentity, { cluster, serv
   return seed.name === name || (server !== undefined && servers[seed.key] === server);
 }
 
+/** Returns why forgetting the node would be ineffective or unsafe, or undefined if it can be forgotten. */
 function nodeObstacle(
   node: ListedNode,
   nodes: readonly ListedNode[],
@@ -88,8 +90,8 @@ function nodeObstacle(
     if (other !== undefined) return `${other.name} is running with the same key. Use --force to lock out both nodes`;
   }
   if (node.pending === 0 || force) return undefined;
-  return `${node.pending} changes were on no other node at ${node.time}, and are lost without it. ` +
-    "Start it until it has published them, or give --force";
+  return `${node.pending} changes existed only on that node at ${node.time} and would be lost. ` +
+    "Run the node until it has published them, or use --force";
 }
 
 /** Returns the lines to print, once every running gateway has confirmed the revocation. */

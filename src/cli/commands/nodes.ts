@@ -1,4 +1,6 @@
-/** `marmot nodes`: lists the nodes of a cluster and their state. */
+/**
+ * `marmot nodes`: lists the cluster's nodes and their state. Also has helpers for other commands that use the broker.
+ */
 import { errors } from "@nats-io/transport-node";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
@@ -11,11 +13,12 @@ import { readManifests } from "../../backup/snapshot/manifest.ts";
 import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
 import { connectOwnBroker } from "./connect.ts";
 
-/** Digits of an id that are enough to name a node */
+/** The number of leading digits of an ID that are displayed, which is enough to identify a node. */
 export const SHOWN_ID = 8;
-/** Where nodes without a store have their snapshots */
+/** The location reported for snapshots that are kept in the broker. It is part of the JSON output. */
 const KEPT_IN = "the cluster's broker";
 
+/** The dependencies of a command that operates on a node's cluster. */
 export interface Asking {
   readonly effective: EffectiveConfig;
   readonly dbPath: string;
@@ -23,7 +26,10 @@ export interface Asking {
   readonly signal: AbortSignal;
 }
 
-/** @throws MarmotError */
+/**
+ * Returns the nodes, brokers and latest snapshot as text, or the nodes as JSON if `toJson` is given.
+ * @throws MarmotError if the broker cannot be queried
+ */
 export async function nodes(asking: Asking, toJson: ((value: unknown) => string) | undefined): Promise<string> {
   const [listed, made] = await withBroker(asking, (broker) =>
     Promise.all([
@@ -46,26 +52,27 @@ export async function nodes(asking: Asking, toJson: ((value: unknown) => string)
 
 function newestIn(made: readonly Made[]): string {
   const newest = made.at(-1);
-  if (newest === undefined) return "There is no snapshot yet.";
-  return `The newest snapshot is of ${newest.time}, in ${newest.store}.`;
+  if (newest === undefined) return "No snapshot has been taken yet.";
+  return `The latest snapshot was taken at ${newest.time} and is stored in ${newest.store}.`;
 }
 
 /**
- * @param name the beginning of a node's id, or its machine and file
- * @param what can't be done without it
- * @throws MarmotError (usage)
+ * Finds the node that an operator named.
+ * @param name A prefix of the node's ID, or its host and database path.
+ * @param operation The operation to name in the error message.
+ * @throws MarmotError (usage) unless exactly one node matches
  */
 export function nodeCalled(name: string, nodes: readonly ListedNode[], what: string): ListedNode {
   const found = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
   const [node] = found;
   if (node !== undefined && found.length === 1) return node;
-  const state = node === undefined ? "there is no such node" : "several nodes begin so";
-  throw new MarmotError(`Cannot ${what}: ${state}. \`marmot nodes\` lists them.`, EXIT.usage);
+  const state = node === undefined ? "there is no such node" : "more than one node matches";
+  throw new MarmotError(`Cannot ${what}: ${state}. Run \`marmot nodes\` to list the nodes.`, EXIT.usage);
 }
 
 /**
- * The broker that a node's Marmot uses, for a command beside it.
- * @param patienceMs it may take so long until it can be used, as while brokers elect a leader
+ * Connects to the node's broker, runs `action` and closes the connection.
+ * @param connectTimeoutMs How long to retry an unreachable broker, for example during a leader election.
  */
 export async function withBroker<T>(
   { effective, dbPath, runtime: { clock }, signal }: Asking,
@@ -73,14 +80,14 @@ export async function withBroker<T>(
   patienceMs = 0,
 ): Promise<T> {
   const connect = () => connectOwnBroker(effective, dbPath, signal);
-  // one that reads its configuration anew on a busy machine answers late, and the next time at once
+  // Retry once after a timeout. On a busy machine, a broker that is reloading its configuration responds late.
   const broker = await retryBroker(connect, clock, signal, patienceMs).catch((error) =>
     error instanceof BrokerUnreachableError && error.cause instanceof errors.TimeoutError
       ? connect()
       : Promise.reject(error)
   );
   if (broker === undefined) {
-    throw new MarmotError(`Cannot ask the cluster: no Marmot has run on ${dbPath} yet. Start it first.`, EXIT.usage);
+    throw new MarmotError(`Cannot query the cluster: Marmot has never run on ${dbPath}. Start it first.`, EXIT.usage);
   }
   try {
     return await action(broker);
@@ -89,7 +96,7 @@ export async function withBroker<T>(
   }
 }
 
-/** Those that the nodes' store has, as far as the registry says, and those that the broker keeps; the oldest first. */
+/** Lists the snapshots kept in the broker and the latest one that the registry records for the store, oldest first. */
 async function madeSnapshots({ registry, newest }: Broker, signal: AbortSignal): Promise<readonly Made[]> {
   const { manifests } = newest === undefined ? { manifests: [] } : await readManifests(newest, signal);
   const kept = manifests.map(({ node, time }) => ({ node, time, store: KEPT_IN }));
@@ -97,11 +104,11 @@ async function madeSnapshots({ registry, newest }: Broker, signal: AbortSignal):
   return [...kept, ...stored === undefined ? [] : [stored]].sort((one, other) => one.time < other.time ? -1 : 1);
 }
 
-/** A node, when it made its last snapshot that is still there, and where that is. */
+/** A node with the time and location of its latest available snapshot. */
 type ShownNode = ListedNode & { readonly snapshot?: string; readonly snapshotStore?: string };
 
 function nodeTable(nodes: readonly ShownNode[]): string {
-  if (nodes.length === 0) return "No node has connected yet.";
+  if (nodes.length === 0) return "No node has joined the cluster yet.";
   const most = nodes.map(({ schema }) => schema).toSorted((a, b) => countOf(nodes, b) - countOf(nodes, a))[0];
   const rows = nodes.map((
     { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot },
@@ -115,10 +122,10 @@ function nodeTable(nodes: readonly ShownNode[]): string {
     schema === most ? "same" : "differs",
     snapshot ?? "",
   ]);
-  const head = ["node", "where", "version", "state", "behind", "pending", "schema", "snapshot"];
+  const head = ["node", "location", "version", "state", "behind", "pending", "schema", "snapshot"];
   const lines = aligned([head, ...rows]);
   const stops = nodes.flatMap(({ id, stops }) =>
-    stops.map((reason) => `${id.slice(0, SHOWN_ID)} stands still: ${reason}`)
+    stops.map((reason) => `${id.slice(0, SHOWN_ID)} is stalled: ${reason}`)
   );
   return [...lines, ...stops].join("\n");
 }
@@ -131,9 +138,10 @@ function brokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNod
     const node = nodes.find(({ server }) => server === name);
     return [name, node?.id.slice(0, SHOWN_ID) ?? "", state, String(leads.length), String(states.length), copies];
   });
-  return aligned([["broker", "node", "state", "leads", "streams", "copies"], ...rows]).join("\n");
+  return aligned([["broker", "node", "state", "leads", "streams", "replicas"], ...rows]).join("\n");
 }
 
+/** Pads the cells so that the columns line up, and returns one line per row. */
 export function aligned(rows: readonly (readonly string[])[]): string[] {
   const widths = rows[0]!.map((_, column) => Math.max(...rows.map((row) => row[column]!.length)));
   return rows.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());

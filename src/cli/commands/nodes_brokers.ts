@@ -1,4 +1,4 @@
-/** The embedded brokers of a cluster, for `marmot nodes`: who runs, who leads how many streams, and whose copies are complete. */
+/** Lists a cluster's embedded brokers for `marmot nodes`, with the streams that each one leads and stores. */
 import { existsSync } from "node:fs";
 import { brokerFolder, PlanFolder } from "../../broker/server/cluster_topology.ts";
 import { hostPort } from "../../broker/server/server_config.ts";
@@ -7,16 +7,17 @@ import { type Asked, type ClusterView, Overview, type ReplicaState } from "../..
 import { findDatabase } from "../../state/data_directory.ts";
 import { recallJoin } from "../../app/join_info.ts";
 
+/** A broker as it appears in `marmot nodes --json`. The state "away" means that it is unreachable. */
 export interface ListedBroker {
   readonly name: string;
   readonly state: "runs" | "away";
-  /** streams whose messages it orders */
+  /** The names of the streams for which this broker is the leader. */
   readonly leads: readonly string[];
-  /** streams that it stores */
+  /** The state of each stream replica on this broker, by stream name. */
   readonly replicas: Readonly<Record<string, ReplicaState>>;
 }
 
-/** @returns undefined where this node runs no broker of a cluster, or that can't be asked */
+/** Lists the brokers. Returns undefined if this node does not run a clustered broker or the query fails. */
 export async function listBrokers(dbPath: string): Promise<readonly ListedBroker[] | undefined> {
   const asked = await ownBroker(dbPath);
   if (asked === undefined || !existsSync(asked.overseerFile)) return undefined;
@@ -24,13 +25,14 @@ export async function listBrokers(dbPath: string): Promise<readonly ListedBroker
   try {
     return brokersIn(await overview.look(true));
   } catch {
-    // the table of nodes says more than why this one can't be had
+    // The node list is still useful without the broker list.
     return undefined;
   } finally {
     await overview.close();
   }
 }
 
+/** Returns the settings for querying this node's broker, based on the saved join information. */
 async function ownBroker(dbPath: string): Promise<Asked | undefined> {
   const { folder } = findDatabase(dbPath, false);
   const flags = recallJoin(dbPath)?.flags ?? [];

@@ -1,4 +1,4 @@
-/** `marmot restore --cluster`: brings the tables of a running cluster back to what they were. */
+/** `marmot restore --cluster`: rolls the tables of a running cluster back to a recovery point. */
 import { join } from "node:path";
 import { BringingBack } from "../../backup/restore/cluster_restore.ts";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -32,29 +32,32 @@ import type { RestoreRequest } from "../args/restore.ts";
 import { timeOf } from "../args/timestamps.ts";
 
 const BUSY_TIMEOUT_MS = 10_000;
-/** So long nodes that run have to apply it */
+/** How long to wait for the running nodes to apply the restore. */
 const REACHED_MS = 60_000;
 const LOOK_MS = 100;
 const ID_BYTES = 8;
 
 const NOT_STORED =
-  "the store does not get the latest changes. Start a node with --store, or name a snapshot with --snapshot";
+  "the latest changes are not reaching the store. Start a node with --store, or select a snapshot with --snapshot";
 
 interface Outcome {
   readonly text: string;
   readonly exitCode: ExitCode;
 }
 
-/** @throws MarmotError; nothing has changed then, unless it says so */
+/**
+ * Restores the cluster and returns the text to print and the exit code.
+ * @throws MarmotError. The cluster is unchanged unless the message states otherwise.
+ */
 export async function restoreCluster(asking: Asking, store: Store, request: RestoreRequest): Promise<Outcome> {
   const { dbPath, runtime, signal } = asking;
   const place = findDatabase(dbPath, false);
-  if (!isRunning(place)) throw refused(`no Marmot runs on ${place.dbPath}. Start it first`);
+  if (!isRunning(place)) throw refused(`Marmot is not running on ${place.dbPath}. Start it first`);
   const { at, snapshot: id, dryRun } = request;
   const wanted = { id, at: at === undefined ? undefined : timeOf("--at", at), cluster: clusterOf(place.dbPath) };
   let moment = await findMoment(store, wanted, signal);
   if (moment.isLast) {
-    // what was written in front of that time may be on its way
+    // Changes written before the requested time may not have been archived yet.
     if (!await untilStored(store, place.dbPath, runtime.clock, signal)) throw refused(NOT_STORED);
     moment = await findMoment(store, wanted, signal);
   }
@@ -65,12 +68,12 @@ export async function restoreCluster(asking: Asking, store: Store, request: Rest
     const away = (await listNodes(broker, runtime, signal)).filter(({ state }) => state !== "runs");
     if (away.length > 0) {
       const names = away.map(({ id, name }) => `${name} (${id.slice(0, SHOWN_ID)})`).join(", ");
-      runtime.log.info("some nodes do not run: what they have not sent yet goes under the restored rows later", {
+      runtime.log.info("some nodes are offline; the restore will override their unpublished changes", {
         names,
       });
     }
     if (dryRun) {
-      return { text: `Would bring the cluster back to ${moment.time} (${moment.snapshot.id}).`, exitCode: EXIT.ok };
+      return { text: `Would restore the cluster to ${moment.time} (${moment.snapshot.id}).`, exitCode: EXIT.ok };
     }
     const path = join(place.folder, `restored-${moment.snapshot.id}.db`);
     removeDatabase(path);
@@ -99,12 +102,14 @@ interface Laying {
   readonly broker: Broker;
   readonly store: Store;
   readonly moment: Moment;
-  /** the database as it was then */
+  /** The path of a temporary database that contains the state at the recovery point. */
   readonly path: string;
   readonly stale: readonly IncompleteTable[];
+  /** The tables to restore. An empty list selects all tables. */
   readonly only: readonly string[];
 }
 
+/** Takes a snapshot of the current state, writes the restored rows and waits for them to replicate. */
 async function lay(
   { dbPath, runtime, signal }: Asking,
   { broker, store, moment, path, stale, only }: Laying,
@@ -123,22 +128,24 @@ async function lay(
     });
     const before = await makeSnapshot({ dbPath, store, runtime, signal });
     const changed = await back.run();
-    runtime.log.info("the rows are as they were: waiting until all nodes have them");
+    runtime.log.info("rows restored; waiting for the other nodes to apply them");
     const rows = [...changed].map(([table, count]) => `${table} ${count}`).join(", ");
     const late = await back.settle(() => reached(broker, runtime, signal));
     const lines = [
       rows === ""
-        ? `Nothing differed from ${moment.time}.`
-        : `Brought the cluster back to ${moment.time}. Rows that were changed: ${rows}.`,
+        ? `No rows differed from the state at ${moment.time}.`
+        : `Restored the cluster to ${moment.time}. Rows changed per table: ${rows}.`,
     ];
     if (late > 0) {
-      lines.push(`Other nodes had written ${late} changes before they had it: \`marmot conflicts\` lists them.`);
+      lines.push(
+        `The restore overrode ${late} changes that other nodes wrote before applying it. \`marmot conflicts\` lists them.`,
+      );
     }
     const skipped = only.length > 0 ? [] : findSkipped(moment.snapshot, before, stale);
     if (skipped.length > 0) {
       lines.push(`NOT restored, because they are not replicated: ${skipped.join(", ")}. Use --to and copy their rows.`);
     }
-    lines.push(`The state before is kept: --snapshot ${before.id}`);
+    lines.push(`The previous state was saved. To return to it, use --snapshot ${before.id}`);
     return { text: lines.join("\n"), exitCode: skipped.length === 0 ? EXIT.ok : EXIT.incomplete };
   } finally {
     past.close();
@@ -146,7 +153,7 @@ async function lay(
   }
 }
 
-/** Resolves once all nodes that run have applied what the streams hold now. */
+/** Waits until all running nodes have applied the current contents of the streams. Logs a warning on timeout. */
 async function reached(broker: Broker, runtime: Runtime, signal: AbortSignal): Promise<void> {
   const { clock, log } = runtime;
   const ends = await Promise.all(broker.streams.map(async (stream) => (await stream.state()).lastSequence));
@@ -158,7 +165,7 @@ async function reached(broker: Broker, runtime: Runtime, signal: AbortSignal): P
     return behind.length === 0;
   };
   if (await pollUntil(haveAllApplied, LOOK_MS, clock, signal, REACHED_MS)) return;
-  log.warn("some nodes have not applied it yet", { nodes: behind.map(({ name }) => name).join(", ") });
+  log.warn("some nodes have not applied the restore yet", { nodes: behind.map(({ name }) => name).join(", ") });
 }
 
 /** Refuses to overwrite live rows with an incomplete copy. Unreplicated tables are never written, so they are ignored. */
@@ -186,9 +193,9 @@ function findSkipped(past: Manifest, { tables = [] }: Manifest, stale: readonly 
 
 function requireSameCluster(dbPath: string, { snapshot }: Moment, { description }: Store): void {
   if (clusterOf(dbPath) === snapshot.cluster) return;
-  throw refused(`the snapshots in ${description} are of another cluster. Restore one to a file, with --to`);
+  throw refused(`the snapshots in ${description} belong to another cluster. Use --to to restore one to a file`);
 }
 
 function refused(state: string): MarmotError {
-  return new MarmotError(`Cannot bring the cluster back: ${state}.`, EXIT.refused);
+  return new MarmotError(`Cannot restore the cluster: ${state}.`, EXIT.refused);
 }

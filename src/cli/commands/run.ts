@@ -1,4 +1,4 @@
-/** `marmot --db-path FILE`: runs a node until it is told to stop, or until the application beside it has ended. */
+/** `marmot --db-path FILE` and `marmot run`: runs a node until it is stopped or its application exits. */
 import { EXIT } from "../../core/errors.ts";
 import type { Node } from "../../node/node.ts";
 import type { HttpServer } from "../../http/server.ts";
@@ -12,10 +12,14 @@ import type { Application } from "./run_child.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
 import { caughtUp, Turns } from "./run_once.ts";
 
-/** How long the last changes may take, ms: after a signal, as with `docker stop`, all is killed after ten seconds */
+/**
+ * How long to wait for the final changes to be published after a signal. `docker stop` kills the process after ten
+ * seconds.
+ */
 const STOPPED_MS = 6_000;
-/** How long an application waits until a new database has what the others have, ms */
+/** How long the application's start is delayed while a new database catches up. */
 const UP_TO_DATE_MS = 60_000;
+/** How long to wait for the final changes to be published after the application exits without a signal. */
 const ENDED_MS = 60_000;
 const LOOK_MS = 100;
 
@@ -23,24 +27,24 @@ interface Run extends Pick<StartRequest, "given" | "reconfigure"> {
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
-  /** run beside the node, which ends with it */
+  /** The application to run as a child process. The node stops when it exits. */
   readonly application: Application | undefined;
-  /** of the nodes that are told to at one time, one runs it */
+  /** Run the application on only one of the nodes that start it concurrently. */
   readonly once: boolean;
-  /** the database has just come from the cluster */
+  /** The database did not exist at startup, so it is fetched from the cluster. */
   readonly isNew: boolean;
   readonly http: HttpServer | undefined;
 }
 
 /**
- * Resolves once the node has stopped: because `stop` was aborted, or because it had to.
- * @throws MarmotError when it can't start
+ * Starts a node and returns the exit code once it has stopped, whether on request or after a fatal error.
+ * @throws MarmotError if the node cannot start
  */
 export async function runNode(run: Run): Promise<number> {
   const { given, reconfigure, log, stop, once } = run;
   if (stop.aborted) return EXIT.ok;
   const runtime = systemRuntime(log);
-  // Only a start is cut short; a running node is asked to stop, since it has something to publish before.
+  // `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes.
   const starting = new AbortController();
   const cutShort = () => starting.abort(stop.reason);
   stop.addEventListener("abort", cutShort, { once: true });
@@ -84,11 +88,14 @@ async function runUntilStopped(
   service.stopping();
   if (failure !== undefined) log.error(failure.message);
   await node.stop();
-  log.info("Stopped", { db: dbPath });
+  log.info("stopped", { db: dbPath });
   return failure?.exitCode ?? EXIT.ok;
 }
 
-/** What the source of a copy had not read back by then is older here for a moment: no application is to see that. */
+/**
+ * Waits for a new copy of the database to catch up. Until then, rows that the source node had not yet read back from
+ * the stream can briefly revert to older values, which the application must not see.
+ */
 async function upToDate(node: Node, broker: () => Broker | undefined, { clock, log }: Runtime, stop: AbortSignal) {
   const signal = AbortSignal.any([stop, AbortSignal.timeout(UP_TO_DATE_MS)]);
   try {
@@ -96,16 +103,16 @@ async function upToDate(node: Node, broker: () => Broker | undefined, { clock, l
     await caughtUp(node, broker()!, { clock, signal });
   } catch (error) {
     if (!stop.aborted) {
-      log.warn("The application starts on a database that is behind the others", { reason: String(error) });
+      log.warn("starting the application before the database has caught up", { reason: String(error) });
     }
   }
 }
 
-/** The application comes first: it goes on if the node can't, and what it writes last is published. */
+/** Runs the application and then publishes its final changes. The application keeps running even if the node fails. */
 async function runBeside(application: Application, node: Node, log: Log): Promise<number> {
   void node.failed.then((failure) => log.error(failure.message));
   const code = await application.run();
-  log.info("The application has ended", { code });
+  log.info("application exited", { code });
   await publishRest(application, node, log);
   await node.stop();
   return code;
@@ -114,12 +121,12 @@ async function runBeside(application: Application, node: Node, log: Log): Promis
 interface Once {
   readonly application: Application;
   readonly node: Node;
-  /** undefined before the first connection */
+  /** Returns undefined until the node has connected for the first time. */
   readonly broker: () => Broker | undefined;
   readonly runtime: Runtime;
 }
 
-/** The others wait until what it changed has arrived, and end as if they had run it. */
+/** Runs the application on one node. The other nodes wait until they have applied its changes and then exit with 0. */
 async function runOnce({ application, node, broker, runtime }: Once): Promise<number> {
   const { stop } = application;
   const { clock, log } = runtime;
@@ -127,11 +134,11 @@ async function runOnce({ application, node, broker, runtime }: Once): Promise<nu
     await pollUntil(() => broker() !== undefined, LOOK_MS, clock, stop);
     const turns = new Turns(broker()!.registry, application.title, runtime);
     if (!await turns.take(stop)) {
-      log.info("Another node has run the command", { command: application.title });
+      log.info("another node ran the command", { command: application.title });
       await caughtUp(node, broker()!, { clock, signal: stop });
       return EXIT.ok;
     }
-    // what another one did before is not done again
+    // Catch up first, so that the command does not repeat work that another node has already done.
     await caughtUp(node, broker()!, { clock, signal: stop });
     const code = await turns.hold(async () => {
       const code = await application.run();
@@ -140,18 +147,18 @@ async function runOnce({ application, node, broker, runtime }: Once): Promise<nu
       await caughtUp(node, broker()!, { clock, signal });
       return code;
     });
-    log.info("The application has ended", { code });
+    log.info("application exited", { code });
     return code;
   } catch (error) {
     if (stop.aborted) return EXIT.ok;
-    log.error("The command was not run to its end for all nodes", { reason: String(error) });
+    log.error("cannot complete the command for all nodes", { reason: String(error) });
     return EXIT.failure;
   } finally {
     await node.stop();
   }
 }
 
-/** The disk may not outlast this process: what the application wrote last is to be on another node before. */
+/** Waits until the application's final changes are published, because the disk may not outlive this process. */
 async function publishRest(application: Application, node: Node, log: Log): Promise<void> {
   const limit = AbortSignal.timeout(application.isStopped ? STOPPED_MS : ENDED_MS);
   try {
@@ -159,7 +166,11 @@ async function publishRest(application: Application, node: Node, log: Log): Prom
   } catch {
     const { pending } = await readStatus(node.dbPath);
     const changes = pending.reduce((sum, { entries }) => sum + entries, 0);
-    if (changes > 0) log.error("Changes are on no other node yet: keep the database, and start it again", { changes });
+    if (changes > 0) {
+      log.error("some changes exist only on this node; keep the database and restart Marmot to publish them", {
+        changes,
+      });
+    }
   }
 }
 

@@ -1,6 +1,7 @@
 /**
- * `marmot run --once`: who of several nodes runs a command. The first one that asks does, and the registry says so; whoever
- * comes meanwhile waits until it is done, and one that comes later runs it itself.
+ * `marmot run --once`: selects one of several nodes to run a command, using a lease in the registry.
+ * The first node to acquire the lease runs the command, and nodes that arrive while it runs wait for the result. A node
+ * that arrives after the command has finished runs it again.
  */
 import { createHash } from "node:crypto";
 import type { Broker, Registry } from "../../core/broker_interface.ts";
@@ -15,8 +16,8 @@ import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { hex } from "../../wire/bytes.ts";
 
 const LOOK_MS = 500;
-/** Whoever runs it says this often that it lives, ms; after so long without a word its turn is over */
 const BEAT_MS = 3_000;
+/** Another node may take over the lease after this long without a heartbeat. */
 const SILENT_MS = 15_000;
 
 interface Waiting {
@@ -24,14 +25,16 @@ interface Waiting {
   readonly signal: AbortSignal;
 }
 
+/** The lease as stored in the registry. */
 interface Turn {
-  /** of one process */
+  /** A random ID of the process that holds the lease. */
   readonly holder: string;
   readonly state: "runs" | "done" | "failed";
-  /** another one at each sign of life */
+  /** Incremented by each heartbeat. */
   readonly beat: number;
 }
 
+/** The cluster-wide lease for running one command line. */
 export class Turns {
   private readonly key: RegistryKey<Turn | undefined>;
   private readonly holder: string;
@@ -42,7 +45,10 @@ export class Turns {
     this.holder = hex(runtime.random.bytes(8));
   }
 
-  /** @returns whether this process is to run it; if not, another one has, while this one waited */
+  /**
+   * Waits for the lease, taking it over if its holder fails or stops sending heartbeats.
+   * @returns true if this process must run the command, or false if another process completed it during the wait
+   */
   async take(signal: AbortSignal): Promise<boolean> {
     const { clock } = this.runtime;
     let waitedFor: Turn | undefined;
@@ -63,14 +69,14 @@ export class Turns {
     }
   }
 
-  /** Says that it runs until `command` has ended, and then how. */
+  /** Runs `command` while sending heartbeats, then records whether it succeeded. Returns its exit code. */
   async hold(command: () => Promise<number>): Promise<number> {
     const { clock, log } = this.runtime;
     const heartbeat: Heartbeat = {
       clock,
       intervalMs: BEAT_MS,
       send: () => this.change((turn) => turn?.holder === this.holder ? { ...turn, beat: turn.beat + 1 } : undefined),
-      onError: (error) => log.debug("the others don't hear of the command for now", { error: String(error) }),
+      onError: (error) => log.debug("cannot renew the command's lease", { error: String(error) }),
     };
     let state: Turn["state"] = "failed";
     try {
@@ -85,11 +91,11 @@ export class Turns {
   private async change(change: (turn: Turn | undefined) => Turn | undefined): Promise<Turn> {
     const turn = await this.key.update(this.registry, change);
     if (turn !== undefined) return turn;
-    throw new MarmotError("Cannot run a command once: the broker has no registry of the cluster.", EXIT.refused);
+    throw new MarmotError("Cannot use --once: the broker has no cluster registry.", EXIT.refused);
   }
 }
 
-/** Waits until a node has what the others had before the call, and they have its schema. */
+/** Waits until the node has applied everything published before the call, including replicated schema changes. */
 export async function caughtUp(node: Node, { streams, registry }: Broker, waiting: Waiting): Promise<void> {
   const { clock, signal } = waiting;
   const ends = await Promise.all(streams.map((stream) => stream.state()));

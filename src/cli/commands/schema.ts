@@ -1,4 +1,4 @@
-/** `marmot schema`: whether all nodes have the same schema, how it comes to that, and who decides where it does not. */
+/** `marmot schema`: compares the nodes' schemas, sets the schema mode and resolves differences. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { textKey } from "../../core/registry_client.ts";
@@ -12,11 +12,14 @@ import { type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
 import type { SchemaRequest } from "../args/schema.ts";
 
 const MODES: Readonly<Record<SchemaMode, string>> = {
-  replicated: "replicated: a change that is made on one node travels to all",
-  local: "local: each node migrates its own. `marmot schema replicated` lets changes travel",
+  replicated: "replicated: a schema change on one node is applied on all nodes",
+  local: "local: each node runs its own migrations. To replicate schema changes, run `marmot schema replicated`",
 };
 
-/** @throws MarmotError */
+/**
+ * Performs the requested action, or reports each node's schema state. Returns the text to print.
+ * @throws MarmotError if the action is not possible in the cluster's current state
+ */
 export async function schema(
   asking: Asking,
   { mode, drop, decide }: SchemaRequest,
@@ -31,8 +34,8 @@ export async function schema(
     if (decide) {
       await withDatabase(asking, (db) => decideSchema(registry, db, (size) => asking.runtime.random.bytes(size)));
     }
-    if (drop !== undefined) return `All nodes drop ${drop}.`;
-    if (decide) return "All nodes get the schema as it is here. `marmot schema` shows how far they are.";
+    if (drop !== undefined) return `All nodes will drop ${drop}.`;
+    if (decide) return "All nodes will adopt this node's schema. Run `marmot schema` to see their progress.";
     const state = await readClusterSchema(registry);
     if (mode !== undefined) return `The schema is ${MODES[mode]}.`;
     const nodes = await listNodes(broker, asking.runtime, asking.signal);
@@ -43,7 +46,8 @@ export async function schema(
 async function requireReplicated({ registry }: Broker): Promise<void> {
   if ((await readClusterSchema(registry)).mode === "replicated") return;
   throw new MarmotError(
-    "Cannot decide for all nodes: the schema is local, so change it on each of them, or run `marmot schema replicated`.",
+    "Cannot change the schema on all nodes: the schema mode is local. Make the change on each node, or run " +
+      "`marmot schema replicated`.",
     EXIT.refused,
   );
 }
@@ -57,15 +61,19 @@ async function withDatabase<T>({ dbPath }: Asking, action: (db: ReturnType<typeo
   }
 }
 
-/** A node of an older version would keep its schema, and let rows wait. It holds a lease, and says nothing of its schema. */
+/**
+ * Checks that schema replication can be enabled. A node that runs an older version would keep its schema and park
+ * incoming rows. Such a node holds a lease but does not report an agreed schema version.
+ */
 async function requireNewNodes(asking: Asking, { registry, ...broker }: Broker): Promise<void> {
   const nodes = await listNodes({ registry, ...broker }, asking.runtime, asking.signal);
   const isAgreed = (await readClusterSchema(registry)).agreed.version > 0;
   if (!isAgreed && new Set(nodes.map(({ schema }) => schema)).size > 1) {
-    // nobody knows yet whether a column was added on one node or dropped on the other: it would come back, and fail writes
+    // Without a common version, an added column is indistinguishable from one that the other node dropped. Restoring a
+    // dropped column could make writes fail.
     throw new MarmotError(
-      "Cannot let the schema travel: the nodes have different ones, as `marmot schema` shows. Run the migrations of one " +
-        "on the others first.",
+      "Cannot enable schema replication: the nodes have different schemas (see `marmot schema`). Run the same " +
+        "migrations on all nodes first.",
       EXIT.refused,
     );
   }
@@ -75,13 +83,14 @@ async function requireNewNodes(asking: Asking, { registry, ...broker }: Broker):
     const lease = await textKey(`lease.${id}`).get(registry);
     if (lease === undefined) continue;
     throw new MarmotError(
-      `Cannot let the schema travel: the node ${id.slice(0, SHOWN_ID)} has an older Marmot, which would not follow. ` +
-        "Update it first.",
+      `Cannot enable schema replication: node ${id.slice(0, SHOWN_ID)} runs an older version of Marmot that does not ` +
+        "support it. Upgrade that node first.",
       EXIT.refused,
     );
   }
 }
 
+/** Describes a node's schema relative to the cluster's. These strings are also values in the JSON output. */
 function stateOf({ agreed }: ClusterSchema, node: ListedNode): string {
   if (node.agreed === undefined) return "not known: its Marmot is older";
   const behind = agreed.version - node.agreed.version;
@@ -92,7 +101,7 @@ function stateOf({ agreed }: ClusterSchema, node: ListedNode): string {
   return states.length === 0 ? "equal" : states.join("; ");
 }
 
-/** Where each node migrates its own schema, what most of them have is taken for right. */
+/** In local mode there is no agreed schema, so each node is compared with the most common one. */
 function localStates(nodes: readonly ListedNode[]): string[] {
   const count = (schema: string) => nodes.filter((node) => node.schema === schema).length;
   const most = nodes.map(({ schema }) => schema).toSorted((a, b) => count(b) - count(a))[0];
@@ -118,12 +127,12 @@ function report(state: ClusterSchema, nodes: readonly ListedNode[]) {
 function table(state: ClusterSchema, nodes: readonly ListedNode[]): string {
   const states = statesOf(state, nodes);
   const rows = nodes.map(({ id, name, state }, place) => [id.slice(0, SHOWN_ID), name, state, states[place]!]);
-  const all = [["node", "where", "state", "schema"], ...rows];
+  const all = [["node", "location", "state", "schema"], ...rows];
   const widths = all[0]!.map((_, column) => Math.max(...all.map((row) => row[column]!.length)));
   const lines = all.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
   const dropped = state.mode === "local" ? [] : state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed);
   const waiting = dropped.map(({ name }) =>
-    `${name} was dropped on one node: \`marmot schema --drop ${name}\` drops it on all`
+    `${name} was dropped on one node. To drop it on all nodes, run \`marmot schema --drop ${name}\`.`
   );
   return [`The schema is ${MODES[state.mode]}.`, "", ...lines, ...waiting].join("\n");
 }

@@ -1,4 +1,4 @@
-/** `marmot snapshot`, `snapshots` and `restore`: what their options mean, and what they print. */
+/** Implements `marmot snapshot`, `snapshots`, `restore` to a file, and `clone` from a cluster. */
 import type { EffectiveConfig } from "../../config/effective.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
@@ -26,6 +26,7 @@ export interface Surroundings {
   readonly signal: AbortSignal;
 }
 
+/** `marmot snapshot`: takes a snapshot and returns the text to print. */
 export async function snapshot(
   dbPath: string,
   { store, log, signal }: Surroundings,
@@ -33,10 +34,12 @@ export async function snapshot(
 ): Promise<string> {
   const made = await makeSnapshot({ dbPath, store, runtime: systemRuntime(log), signal });
   if (toJson !== undefined) return toJson(made);
-  return [`Stored the snapshot ${made.id} in ${store.description}: ${sizesOf(made)}.`, ...notesOf(made)].join("\n");
+  return [`Stored snapshot ${made.id} in ${store.description}: ${sizesOf(made)}.`, ...notesOf(made)].join("\n");
 }
 
-/** What the broker of the cluster keeps, for those that have no store. @returns undefined where no broker is known */
+/**
+ * `marmot snapshots` without a store: lists the snapshots kept in the broker. Returns undefined if no broker is known.
+ */
 export async function snapshotsOfBroker(
   effective: EffectiveConfig,
   log: Log,
@@ -54,13 +57,15 @@ export async function snapshotsOfBroker(
     const kept = await snapshots({ store: broker.newest, log, signal }, toJson);
     const made = toJson === undefined ? await lastMade(broker.registry) : undefined;
     if (made === undefined) return kept;
-    const elsewhere = `The nodes store snapshots in ${made.store}, the newest at ${made.time}: --store lists them.`;
+    const elsewhere =
+      `The nodes store snapshots in ${made.store}, most recently at ${made.time}. Use --store to list them.`;
     return kept === NONE ? elsewhere : `${kept}\n${elsewhere}`;
   } finally {
     await broker.close();
   }
 }
 
+/** `marmot snapshots`: lists the snapshots in a store, followed by any unreadable manifests. */
 export async function snapshots(
   { store, signal }: Surroundings,
   toJson: ((value: unknown) => string) | undefined,
@@ -75,6 +80,7 @@ export async function snapshots(
   return [...lines.length === 0 ? [NONE] : lines, ...unreadable].join("\n");
 }
 
+/** `marmot restore --to FILE`: restores a backup and returns the text to print and the exit code. */
 export async function restore(
   { store, log, signal }: Surroundings,
   request: RestoreRequest,
@@ -113,12 +119,12 @@ export async function restore(
 }
 
 function cutOff(time: string, until: string): string {
-  return `the store lacks changes: what was written between ${time} and ${until} is NOT in the restored database, though ` +
-    "some of it is stored. If a node still runs, start it with --store: it adds what the streams still have. Then restore " +
-    "once more";
+  return `the archive has a gap: changes written between ${time} and ${until} are NOT in the restored database, ` +
+    "although some of them are in the store. If a node is still available, start it with --store to archive the changes " +
+    "that remain in the streams, then restore again";
 }
 
-/** `marmot restore --list` */
+/** `marmot restore --list`: lists the recovery points in a store. */
 export async function moments({ store, signal }: Surroundings): Promise<string> {
   const spans = await listMoments(store, signal);
   const clusters = new Set(spans.map(({ cluster }) => cluster));
@@ -129,7 +135,7 @@ export async function moments({ store, signal }: Surroundings): Promise<string> 
   return lines.length === 0 ? NONE : lines.join("\n");
 }
 
-/** Makes the database of a new node, which joins this cluster, on a machine that has none. */
+/** `marmot clone` without a source database: downloads the database for a new node from the cluster. */
 export async function cloneOfCluster(
   effective: EffectiveConfig,
   to: string,
@@ -141,7 +147,7 @@ export async function cloneOfCluster(
   const broker = await connectServer(effective, log, signal);
   try {
     const manifest = await cloneFromCluster(broker, dbPath, systemRuntime(log), signal);
-    return [`Made ${to}: ${shortSize(manifest.bytes)}.`, ...notesOf(manifest)].join("\n");
+    return [`Created ${to}: ${shortSize(manifest.bytes)}.`, ...notesOf(manifest)].join("\n");
   } finally {
     await broker.close();
   }
@@ -154,7 +160,7 @@ function sizesOf({ bytes, stored }: Manifest): string {
 const STEP = 1_000;
 const UNITS = ["B", "KB", "MB", "GB", "TB"];
 
-/** Such as 1.4 MB. */
+/** Formats a size with three significant digits and a decimal unit, such as "1.4 MB". */
 function shortSize(bytes: number): string {
   const power = Math.min(UNITS.length - 1, Math.floor(Math.log(Math.max(1, bytes)) / Math.log(STEP)));
   return `${Number((bytes / STEP ** power).toPrecision(3))} ${UNITS[power]}`;
@@ -162,9 +168,11 @@ function shortSize(bytes: number): string {
 
 function notesOf({ emptied, behind }: Manifest): string[] {
   const notes: string[] = [];
-  if (emptied.length > 0) notes.push(`Empty in it, since they are not replicated: ${emptied.join(", ")}`);
+  if (emptied.length > 0) {
+    notes.push(`These tables are not replicated and are empty in the snapshot: ${emptied.join(", ")}`);
+  }
   if (behind.length > 0) {
-    notes.push(`Without changes of other nodes that waited for a migration: ${behind.join(", ")}`);
+    notes.push(`These tables lack changes from other nodes that were waiting for a migration: ${behind.join(", ")}`);
   }
   return notes;
 }

@@ -17,7 +17,8 @@ import { connectOwnBroker } from "./connect.ts";
 import type { Asking } from "./nodes.ts";
 
 /**
- * @param takeOver make this copy of the cluster the writer instead of failing
+ * Checks that this copy of the cluster may write to the store.
+ * @param takeOver Make this copy the writer instead of failing.
  * @throws MarmotError (conflict) if another copy of the cluster is the store's writer
  */
 export async function requireStoreWriter(context: Asking, store: Store, takeOver: boolean): Promise<void> {

@@ -1,4 +1,4 @@
-/** `marmot verify`: asks the node that runs on a database to compare all tables with those of the other nodes, and tells what it finds. */
+/** `marmot verify`: requests a comparison of all nodes' tables from the local node and reports the result. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
@@ -12,15 +12,17 @@ import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
 import type { VerifyOptions } from "../args/verify.ts";
 
 const LOOK_MS = 100;
-/** A node that was away from its broker may not have heard of it: it is asked again, ms; and given up after this */
+/** The request is repeated at this interval, because a node that was disconnected may have missed it. */
 const ASK_AGAIN_MS = 2_000;
+/** How long the node has to accept the request. */
 const TAKEN_UP_MS = 30_000;
 const PROGRESS_MS = 2_000;
 const SHOWN = 20;
 
 /**
- * @param tell gets a line now and then while it goes on
- * @throws MarmotError when it can't be asked, or does not come to its end
+ * Requests a verification and waits for its report.
+ * @param reportProgress Called periodically with a progress message.
+ * @throws MarmotError if the request cannot be made or the verification does not finish
  */
 export async function verify(
   asking: Asking,
@@ -32,11 +34,14 @@ export async function verify(
   return await withBroker(asking, async (broker) => {
     const { node, running } = await readStatus(place.dbPath);
     if (!running || node === undefined) {
-      throw new MarmotError(`Cannot compare tables: no Marmot runs on ${place.dbPath}. Start it first.`, EXIT.usage);
+      throw new MarmotError(
+        `Cannot compare tables: Marmot is not running on ${place.dbPath}. Start it first.`,
+        EXIT.usage,
+      );
     }
     const deciding = from === undefined
       ? undefined
-      : nodeCalled(from, await listNodes(broker, runtime, signal), `take the rows of ${from}`);
+      : nodeCalled(from, await listNodes(broker, runtime, signal), `repair from ${from}`);
     const request = { id: hex(runtime.random.bytes(8)), node, table, from: deciding?.id };
     try {
       return await follow(asking, broker, place, request, tell);
@@ -46,6 +51,7 @@ export async function verify(
   });
 }
 
+/** Sends the request until the node accepts it, then polls the node's report file until the verification finishes. */
 async function follow(
   { runtime: { clock }, signal }: Asking,
   { registry }: Broker,
@@ -61,7 +67,9 @@ async function follow(
     const { asked } = readVerified(place);
     const report = asked?.request === request.id ? asked.report : undefined;
     if (report === undefined) {
-      if (now - start > TAKEN_UP_MS) throw cannot("the Marmot that runs here does not answer. Is its broker there?");
+      if (now - start > TAKEN_UP_MS) {
+        throw cannot("the local node is not responding. Check that it can reach its broker");
+      }
       if (now - askedAt > ASK_AGAIN_MS) {
         await requestVerify(registry, request);
         askedAt = now;
@@ -73,7 +81,7 @@ async function follow(
       toldAt = now;
     }
     if (now - lookedAt > ASK_AGAIN_MS) {
-      if (!isRunning(place)) throw cannot("the Marmot that runs here has ended");
+      if (!isRunning(place)) throw cannot("the local node has stopped");
       lookedAt = now;
     }
     await clock.sleep(LOOK_MS, signal);
@@ -84,50 +92,55 @@ export function exitCodeOf(report: VerifyReport): ExitCode {
   return report.isEqual ? EXIT.ok : EXIT.failure;
 }
 
-/** @param dbPath as it was given */
+/**
+ * Formats the report as text.
+ * @param dbPath The database path to use in suggested commands.
+ */
 export function formatReport(report: VerifyReport, dbPath: string): string {
   const { nodes, silent, differing, differences, rows, tables, unfinished, published, skipped, settled } = report;
   const names = new Map(nodes.map(({ id, name }) => [id, name]));
   const nameOf = (id: string) => names.get(id) ?? id;
   const answered = nodes.length - silent.length;
   const lines = differing.slice(0, SHOWN).map((row) => lineOf(row, nameOf));
-  if (differences > SHOWN) lines.push(`… and ${differences - SHOWN} more; --json names 1,000`);
-  for (const table of unfinished) lines.push(`${table}: too many rows differ; the rest of it was not compared`);
+  if (differences > SHOWN) lines.push(`… and ${differences - SHOWN} more; --json lists up to 1,000`);
+  for (const table of unfinished) lines.push(`${table}: too many rows differ; the rest of the table was not compared`);
   for (const { table, node, reason } of skipped) lines.push(`${table} was not compared on ${nameOf(node)}: ${reason}`);
   const { notCompared = [] } = report;
   const listed = new Set([...unfinished, ...skipped.map(({ table }) => table)].map(fold));
   for (const { table, reason } of notCompared) {
     if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${reason}`);
   }
-  for (const node of silent) lines.push(`${nameOf(node)} did not answer${adviceOn(node, nameOf(node), dbPath)}`);
-  if (published > 0) lines.push(`${count(published, "row")} of the node that decides went to all`);
+  for (const node of silent) lines.push(`${nameOf(node)} did not respond${adviceOn(node, nameOf(node), dbPath)}`);
+  if (published > 0) lines.push(`Published ${count(published, "row")} from the source node to all nodes.`);
   for (const { table, node } of settled) {
     lines.push(
-      `${table}: only ${nameOf(node)} has other rows: written without triggers, or damaged on its disk.`,
+      `${table}: only ${nameOf(node)} has different rows. They were written without triggers or corrupted on its disk.`,
     );
   }
   const compared = `${count(rows, "row")} of ${count(tables, "table")} on ${count(answered, "node")}`;
   const found = differences === 0 ? "no difference" : `${count(differences, "row")} differ`;
-  lines.push(answered < 2 ? "Nothing was compared: no other node answered." : `Compared ${compared}: ${found}.`);
+  lines.push(answered < 2 ? "Nothing was compared: no other node responded." : `Compared ${compared}: ${found}.`);
   if (answered >= 2 && notCompared.length > 0) {
     lines.push(`Not compared: ${count(notCompared.length, "table")}, listed above.`);
   }
   if (differences > 0) {
     lines.push(
-      "Marmot can't know which node is right. To give all nodes the rows of one: " +
+      "Marmot cannot determine which node is correct. To copy one node's rows to all nodes, run: " +
         `marmot verify --db-path ${dbPath} --repair --from NODE`,
     );
   }
   return lines.join("\n");
 }
 
-/** One of version 0.1 is called by its id, and is on no list. */
+/**
+ * Suggests `marmot forget`, except for a version 0.1 node, which is named by its ID and is not in the node directory.
+ */
 function adviceOn(node: string, name: string, dbPath: string): string {
   if (name.startsWith(node)) return "";
-  return `. If it is gone for good: marmot forget --db-path ${dbPath} ${node.slice(0, SHOWN_ID)}`;
+  return `. If it is permanently lost, run: marmot forget --db-path ${dbPath} ${node.slice(0, SHOWN_ID)}`;
 }
 
-/** Nodes with the same row are named together. */
+/** Formats a differing row, grouping the nodes that have the same version of it. */
 function lineOf({ table, key, nodes }: DifferingRow, nameOf: (id: string) => string): string {
   const groups = Map.groupBy(Object.entries(nodes), ([, row]) => row);
   const said = [...groups].map(([row, nodes]) => {

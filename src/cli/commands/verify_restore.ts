@@ -1,4 +1,4 @@
-/** `marmot verify --restore`: writes a row, restores the newest state into a temporary file, and looks for the row there. */
+/** `marmot verify --restore`: tests the backup by writing a test row and checking that a trial restore contains it. */
 import { join } from "node:path";
 import { clusterOf } from "../../cluster/membership.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -21,7 +21,7 @@ import { hex } from "../../wire/bytes.ts";
 
 const BUSY_TIMEOUT_MS = 10_000;
 const LOOK_MS = 50;
-/** So long the cluster has to take the row */
+/** How long to wait for the test row to be read back from the stream. */
 const TAKEN_MS = 60_000;
 const ID_BYTES = 8;
 
@@ -32,22 +32,28 @@ interface Verifying {
   readonly signal: AbortSignal;
 }
 
-/** How long each step took, s. */
+/** The result of a restore test, as printed by --json. */
 export interface VerifiedRestore {
-  /** ISO 8601: when the row was written */
+  /** When the test row was written, in ISO 8601 format. */
   readonly time: string;
+  /** Seconds until the row was read back from the stream. */
   readonly taken: number;
+  /** Further seconds until the row was archived in the store. */
   readonly stored: number;
+  /** Seconds that the restore took. */
   readonly restored: number;
-  /** lines that name the tables that are backed up only by snapshots */
+  /** Messages that list the tables backed up only by snapshots. */
   readonly notes: readonly string[];
 }
 
-/** @throws MarmotError (failure) when the restored database lacks the row, has incomplete tables, or there is none */
+/**
+ * Runs the restore test in a temporary file and records the time of a successful test in the database.
+ * @throws MarmotError (failure) if nothing can be restored, or the result lacks the test row or has incomplete tables
+ */
 export async function verifyRestore({ dbPath, store, runtime, signal }: Verifying): Promise<VerifiedRestore> {
   const place = findDatabase(dbPath, false);
   const { clock } = runtime;
-  if (!isRunning(place)) throw failed(`no Marmot runs on ${place.dbPath}. Start it first`);
+  if (!isRunning(place)) throw failed(`Marmot is not running on ${place.dbPath}. Start it first`);
   const id = `check-${hex(runtime.random.bytes(ID_BYTES))}`;
   const to = join(place.folder, `${id}.db`);
   const db = openDatabase(place.dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
@@ -56,11 +62,11 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
     writeCheck(db, id, now.getTime());
     const isReadBack = () => readCheck(db, id) === "came back";
     if (!await pollUntil(isReadBack, LOOK_MS, clock, signal, started + TAKEN_MS - clock.now())) {
-      throw failed("the cluster does not take a row. `marmot status` may say why");
+      throw failed("the test row was not replicated. Run `marmot status` to check for problems");
     }
     const taken = clock.now();
     if (!await untilStored(store, place.dbPath, clock, signal)) {
-      throw failed(`${store.description} does not get what is written. Start a node with --store`);
+      throw failed(`changes are not being archived in ${store.description}. Start a node with --store`);
     }
     const stored = clock.now();
     let isThere = false;
@@ -75,7 +81,9 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
       signal,
     });
     if (!isThere) {
-      throw failed("the restored database lacks what was written just before. Keep the other nodes, and report this");
+      throw failed(
+        "the restored database lacks the test row. Keep the other nodes' databases and report this as a bug",
+      );
     }
     await requireComplete(result, db, runtime, signal);
     const seconds = (from: number, to: number) => Math.round((to - from) / 100) / 10;
@@ -92,17 +100,20 @@ export async function verifyRestore({ dbPath, store, runtime, signal }: Verifyin
     throw commandProblem(place.dbPath, error);
   } finally {
     db.close();
-    // nobody goes on with what was fetched: the next time it has another name
+    // Also remove a partial download. It cannot be resumed, because each test uses a new file name.
     for (const path of [to, draftOf(to)]) await removeBesideWriters(path, clock, signal);
   }
 }
 
 export function formatVerified({ taken, stored, restored, notes }: VerifiedRestore, { description }: Store): string {
-  return `A row came into ${description} and out again: taken by the cluster after ${taken} s, stored after another ` +
+  return `Restored a test row from ${description}: replicated in ${taken} s, archived after another ` +
     `${stored} s, and restored in ${restored} s.` + notes.map((note) => `\n${note}`).join("");
 }
 
-/** Also checks the live database, because the node's reports may lag behind it. */
+/**
+ * Throws if any restored table is incomplete. Also checks the live database, because the node's reports may lag behind
+ * it.
+ */
 async function requireComplete(
   { snapshot, incomplete }: Restored,
   db: Database,
@@ -129,5 +140,5 @@ function hasRow(path: string, id: string): boolean {
 }
 
 function failed(state: string): MarmotError {
-  return new MarmotError(`Cannot vouch for a restore: ${state}.`, EXIT.failure);
+  return new MarmotError(`Cannot verify the backup: ${state}.`, EXIT.failure);
 }

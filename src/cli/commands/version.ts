@@ -1,4 +1,4 @@
-/** What `marmot --version` says. */
+/** Formats the output of `marmot --version`, which `marmot diagnose` also includes in its report. */
 import { versions } from "node:process";
 import { NATS_SERVER_VERSION } from "../../broker/server/find_binary.ts";
 import { embeddedNatsServer } from "../../broker/server/bundled_binary.ts";
@@ -6,7 +6,7 @@ import { sqliteVersion } from "../../sqlite/driver/connection.ts";
 import { VERSION } from "../../core/version.ts";
 
 export function versionText(): string {
-  // Deno and Bun name a Node, too: the one they are like
+  // Check Node last, because Deno and Bun also report the Node version that they are compatible with.
   const runtime = (["deno", "bun", "node"] as const).find((name) => versions[name] !== undefined) ?? "node";
   const embedded = embeddedNatsServer();
   return [

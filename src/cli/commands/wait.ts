@@ -1,4 +1,4 @@
-/** `marmot wait`: until what was written on one node can be read on another one, or on all. */
+/** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { arrived, formatPosition, inVain, parsePosition, published, type Waiting } from "../../state/position.ts";
@@ -7,17 +7,22 @@ import { type Asking, withBroker } from "./nodes.ts";
 import type { WaitRequest } from "../args/requests.ts";
 
 const TIMEOUT_MS = 30_000;
-/** Each look asks every node, ms */
+/** Each poll queries every node. */
 const LOOK_MS = 100;
 
-/** @returns the position that was reached. @throws MarmotError */
+/**
+ * Waits for the requested position and returns it in printable form.
+ * @throws MarmotError if an option is invalid or the wait times out
+ */
 export async function wait(asking: Asking, { position, nodes, timeout }: WaitRequest): Promise<string> {
   const { dbPath, runtime: { clock }, signal } = asking;
   if (nodes !== undefined && nodes !== "all") {
-    throw usage(`--nodes ${nodes}: it can only be all. Another single node is waited for with its own --db-path`);
+    throw usage(
+      `--nodes ${nodes}: the only supported value is all. To wait for a single node, run the command with its --db-path`,
+    );
   }
   const timeoutMs = timeout === undefined ? TIMEOUT_MS : parseDuration(timeout);
-  if (timeoutMs === undefined) throw usage(`--timeout ${timeout}: it is no duration, such as 30s or 5m`);
+  if (timeoutMs === undefined) throw usage(`--timeout ${timeout}: expected a duration such as 30s or 5m`);
   const end = clock.now() + timeoutMs;
   const waiting: Waiting = { clock, timeoutMs, signal };
   const wanted = position === undefined ? await published(dbPath, waiting) : parsePosition(position);
