@@ -1,10 +1,11 @@
 /**
- * The acceptance rule. As in Kafka's idempotent producer, a message counts only if it is the next of its origin's
- * process and epoch, or the first of a higher epoch. It depends on nothing but the stream's prefix, so all nodes agree.
+ * Implements the acceptance rule, which filters duplicate and out-of-order messages. As in Kafka's idempotent producer,
+ * a message is accepted only if it is the next one from its origin's process and epoch, or the first one of a higher
+ * epoch. The decision depends only on earlier messages in the stream, so all nodes reach the same result.
  */
 import type { Message, MessageHeader } from "./change.ts";
 
-/** The last message accepted from an origin. */
+/** Identifies the last message accepted from an origin. Stored as JSON. */
 export interface Seen {
   readonly nonce: string;
   readonly epoch: number;
@@ -13,13 +14,13 @@ export interface Seen {
 
 export interface Verdict {
   readonly accepted: boolean;
-  /** a higher epoch began: parts of the origin's unfinished batch are void */
+  /** True if the message starts a higher epoch. Parts of the origin's unfinished batch must then be discarded. */
   readonly newEpoch: boolean;
-  /** what has been accepted from the origin, this message included */
+  /** The last message accepted from the origin, which is this message if it was accepted. */
   readonly seen: Seen | undefined;
 }
 
-/** What a shard has accepted so far, by origin. Given messages in stream order. */
+/** Tracks the last accepted message of each origin on one shard. Messages must be passed in stream order. */
 export class Acceptance {
   private readonly seen: Map<string, Seen>;
 
@@ -31,6 +32,7 @@ export class Acceptance {
     return this.seen.get(origin);
   }
 
+  /** Applies the acceptance rule to a message and records the message if it is accepted. */
   accept(message: MessageHeader): Verdict {
     const last = this.seen.get(message.origin);
     const newEpoch = message.epoch > (last?.epoch ?? 0) && message.number === 1;
@@ -43,10 +45,10 @@ export class Acceptance {
   }
 }
 
-/** A message of the stream, decoded and judged, on its way to apply. */
+/** A decoded stream message and its acceptance verdict, queued for apply. */
 export interface Delivery {
   readonly sequence: number;
-  /** when the stream stored it, ms since 1970 */
+  /** The time at which the stream stored the message, in Unix milliseconds. */
   readonly time: number;
   readonly data: Uint8Array;
   readonly message: Message;

@@ -1,18 +1,18 @@
-/** A growing byte buffer and a bounds-checked reader: what the codecs stand on. All numbers are little-endian. */
+/** Provides the growable buffer and bounds-checked reader that the codecs use. All numbers are little-endian. */
 import { MessageFormatError } from "../core/errors.ts";
 
-/** capacity of a fresh writer, bytes */
 const INITIAL_BYTES = 16 * 1024;
-/** a writer that grew larger than this gives its memory back when it is cleared, bytes */
+/** `clear` releases the buffer if it has grown beyond this size. */
 const KEPT_BYTES = 4 * 1024 * 1024;
-/** above this capacity a writer grows by this much instead of doubling, bytes */
+/** A buffer doubles when it is full, but grows by at most this much unless a single write needs more. */
 const GROWTH_BYTES = 256 * 1024 * 1024;
-/** below this a loop copies faster than TypedArray.set, bytes */
+/** Up to this size, a loop copies faster than `TypedArray.set`. */
 const LOOP_COPY_BYTES = 48;
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
+/** Appends binary values to a buffer that grows up to `maxBytes`. */
 export class ByteWriter {
   bytes: Uint8Array<ArrayBuffer>;
   view: DataView;
@@ -23,7 +23,7 @@ export class ByteWriter {
     this.view = new DataView(this.bytes.buffer);
   }
 
-  /** Makes room for `count` more bytes. Throws RangeError above `maxBytes`. */
+  /** Ensures capacity for `count` more bytes. Throws RangeError if the total would exceed `maxBytes`. */
   reserve(count: number): void {
     if (this.length + count > this.bytes.length) this.grow(this.length + count);
   }
@@ -44,7 +44,7 @@ export class ByteWriter {
     this.view = new DataView(this.bytes.buffer);
   }
 
-  /** A view of what was written, good until the next write. */
+  /** A view of the bytes written so far. It is valid until the next write. */
   get written(): Uint8Array {
     return this.bytes.subarray(0, this.length);
   }
@@ -54,7 +54,7 @@ export class ByteWriter {
     this.bytes[this.length++] = value;
   }
 
-  /** @param value 0 … 2^53 - 1 */
+  /** Writes an unsigned LEB128 integer in the range 0 to 2^53 - 1. */
   varint(value: number): void {
     this.reserve(8);
     let rest = value;
@@ -81,7 +81,10 @@ export class ByteWriter {
     this.length = at + size;
   }
 
-  /** Names, as the length of each in UTF-16 units and then all of them as one text: one call of the encoder. */
+  /**
+   * Writes a list of names: their count, the length of each in UTF-16 code units, and their concatenation as UTF-8.
+   * Concatenating them saves one encoder call per name.
+   */
   names(names: readonly string[]): void {
     this.varint(names.length);
     for (const name of names) this.varint(name.length);
@@ -91,7 +94,7 @@ export class ByteWriter {
   }
 }
 
-/** Reads forward between two bounds; every read past the end throws MessageFormatError. */
+/** Reads binary values sequentially from a byte range. Reading past the end throws MessageFormatError. */
 export class ByteReader {
   readonly view: DataView;
   at: number;
@@ -107,10 +110,10 @@ export class ByteReader {
     return this.end - this.at;
   }
 
-  /** Claims the next `count` bytes. @returns where they start */
+  /** Advances by `count` bytes and returns the offset at which they start. */
   take(count: number): number {
     const at = this.at;
-    if (count > this.end - at) throw malformed("it is cut off");
+    if (count > this.end - at) throw malformed("the data is truncated");
     this.at = at + count;
     return at;
   }
@@ -138,11 +141,12 @@ export class ByteReader {
     return this.view.getBigInt64(this.take(8), true);
   }
 
-  /** A view of the next `count` bytes, not a copy. */
+  /** Returns the next `count` bytes as a view, without copying them. */
   raw(count: number): Uint8Array {
     return new Uint8Array(this.bytes.buffer, this.bytes.byteOffset + this.take(count), count);
   }
 
+  /** Reads a list written by `ByteWriter.names`. */
   names(maxCount: number, maxLength: number): string[] {
     const count = this.varint();
     if (count > maxCount) throw malformed("it has too many names");
@@ -152,8 +156,10 @@ export class ByteReader {
     const text = decodeText(encoded);
     let at = 0;
     const names = lengths.map((length) => text.slice(at, at += length));
-    if (at !== text.length) throw malformed("its names don't have their lengths");
-    if (!names.every((name) => name.length <= maxLength && name.isWellFormed())) throw malformed("a name is none");
+    if (at !== text.length) throw malformed("the name lengths do not match the encoded text");
+    if (!names.every((name) => name.length <= maxLength && name.isWellFormed())) {
+      throw malformed("a name is too long or is not valid Unicode");
+    }
     return names;
   }
 }
@@ -162,11 +168,11 @@ function decodeText(encoded: Uint8Array): string {
   try {
     return decoder.decode(encoded);
   } catch (cause) {
-    throw malformed("a name is not UTF-8", { cause });
+    throw malformed("a name is not valid UTF-8", { cause });
   }
 }
 
-/** One array of many; the only one is given back as it is. */
+/** Concatenates byte arrays. A single array is returned without being copied. */
 export function joined(pieces: readonly Uint8Array[]): Uint8Array {
   if (pieces.length === 1) return pieces[0]!;
   const whole = new Uint8Array(pieces.reduce((sum, piece) => sum + piece.length, 0));
@@ -178,6 +184,7 @@ export function joined(pieces: readonly Uint8Array[]): Uint8Array {
   return whole;
 }
 
+/** Creates the error for a message that cannot be decoded. */
 export function malformed(state: string, options?: ErrorOptions): MessageFormatError {
   return new MessageFormatError(`Cannot read a message: ${state}`, options);
 }

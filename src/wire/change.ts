@@ -1,23 +1,26 @@
-/** What travels: changes of rows, grouped by table, in parts of a batch. */
+/** Defines the replicated data model: SQL values, row changes, table shapes and messages. */
 
 /**
- * A TEXT value, as the bytes SQLite stores (UTF-8 on the wire). They may hold NUL or be no valid UTF-8, so they are
- * never decoded on the way.
+ * A TEXT value, held as raw bytes (UTF-8 on the wire). Replication never decodes it, because SQLite allows text that
+ * contains NUL or invalid UTF-8.
  */
 export class SqlText {
   constructor(readonly bytes: Uint8Array) {}
 }
 
-/** INTEGER is bigint, REAL is number, TEXT is SqlText, BLOB is Uint8Array. Storage classes survive to the bit. */
+/** An exact SQLite value: INTEGER is bigint, REAL is number, TEXT is SqlText and BLOB is Uint8Array. */
 export type SqlValue = null | bigint | number | SqlText | Uint8Array;
 
-/** A value of a message holds all of its frame: this one does not. */
+/** Copies a value. Decoded text and blobs are views that keep their whole frame in memory; a copy does not. */
 export function copyOf(value: SqlValue): SqlValue {
   if (value instanceof SqlText) return new SqlText(value.bytes.slice());
   return value instanceof Uint8Array ? value.slice() : value;
 }
 
-/** A value as JSON tells it to people: a blob is {"hex": …}, and an integer beyond 2^53 stays a bigint. */
+/**
+ * Converts a value for human-readable JSON output. A blob becomes `{"hex": …}`. An integer outside the safe range of a
+ * number remains a bigint.
+ */
 export function plainValue(value: SqlValue): unknown {
   if (value instanceof SqlText) return new TextDecoder().decode(value.bytes);
   if (value instanceof Uint8Array) {
@@ -26,7 +29,7 @@ export function plainValue(value: SqlValue): unknown {
   return typeof value === "bigint" && Number.isSafeInteger(Number(value)) ? Number(value) : value;
 }
 
-/** About the memory that values take, bytes */
+/** Estimates the memory used by the values, in bytes. */
 export function bytesOf(values: readonly SqlValue[]): number {
   let bytes = 8 * values.length;
   for (const value of values) {
@@ -36,76 +39,80 @@ export function bytesOf(values: readonly SqlValue[]): number {
   return bytes;
 }
 
-/** The `op` of an entry: what the trigger saw. The numbers are stored in change logs and messages. */
+/** The operation that a trigger recorded. These numbers are stored in change logs and messages. */
 export const OP_INSERT = 1;
 export const OP_UPDATE = 2;
 export const OP_DELETE = 3;
 export type Op = typeof OP_INSERT | typeof OP_UPDATE | typeof OP_DELETE;
 
-/** One change: the entry it came from, and the row. */
+/** A change to one row, identified by the change log entry that recorded it. */
 export interface Change {
   readonly op: Op;
-  /** `seq` of the entry in its change log, 1 … 2^53 */
+  /** The entry's sequence number in its change log, from 1 to 2^53. */
   readonly seq: number;
-  /** random mark of the entry, signed 64 bits */
+  /** The entry's random signed 64-bit tag. It distinguishes entries that reuse a `seq`. */
   readonly stamp: bigint;
-  /** one value for each of the table's `columns`; for OP_DELETE one for each key column, in that order */
+  /** One value per entry of the shape's `columns`. For OP_DELETE, one value per key column, in key order. */
   readonly values: readonly SqlValue[];
 }
 
-/** What the type of a column does to the values that it is given; in messages each is its place here. */
+/**
+ * The column affinity codes: B is BLOB, T is TEXT, N is NUMERIC or INTEGER, and R is REAL. Messages encode an affinity
+ * as its index in this string.
+ */
 export const AFFINITIES = "BTNR";
-/** BLOB, or no type: stores every value as it is. T is TEXT, N is NUMERIC and INTEGER, R is REAL. */
+/** The affinity of a BLOB or untyped column, which stores values without conversion. */
 export const NO_AFFINITY = "B";
 
-/** The shape of a table as its origin had it. Names are UTF-8 strings as declared there. */
+/** The schema of a table on the node where a change originated. Names are spelled as they were declared there. */
 export interface TableShape {
   readonly table: string;
-  /** columns of OP_INSERT and OP_UPDATE values, in order */
+  /** The column names, in the order of the values of an insert or update. */
   readonly columns: readonly string[];
-  /** indexes into `columns`: the primary key, in key order */
+  /** The primary key, as indexes into `columns` in key order. */
   readonly key: readonly number[];
-  /** schema fingerprint: key columns, collations, UNIQUE set; 16 hex digits */
+  /** A hash of the key columns, collations and UNIQUE constraints, as 16 hex digits. */
   readonly fingerprint: string;
-  /** for each of `columns` those of AFFINITIES that it had at the origin, one after the other; "" if they are not known */
+  /** For each column, the AFFINITIES codes it has had at the origin, oldest first. Empty if unknown. */
   readonly affinities: readonly string[];
 }
 
-/** Changes of one table, in the order of their entries. */
+/** The changes to one table, in change log order. */
 export interface TableChanges extends TableShape {
   readonly changes: readonly Change[];
 }
 
 /**
- * What a message is about. Besides changes, those that settle what no trigger saw: a node asks what the stream says of a
- * table, another one answers, and the first one sends the rows that differ. Their places here are stored in messages.
+ * The message types. All but "changes" belong to capture gap repair: a node publishes a repair request ("question"),
+ * another node responds ("answer"), and the first node publishes the rows that differ ("range"). Messages encode a type
+ * as its index in this array.
  */
 export const MESSAGE_KINDS = ["changes", "question", "answer", "range"] as const;
 export type MessageKind = typeof MESSAGE_KINDS[number];
 
-/** What every message says of itself, besides its changes. */
+/** The metadata that precedes the frame in every message. */
 export interface MessageHeader {
   readonly kind: MessageKind;
-  /** id of the node the changes were made on, 32 hex digits */
+  /** The ID of the node that published the message, as 32 hex digits. */
   readonly origin: string;
-  /** the process of it, 16 hex digits */
+  /** Identifies the publishing process, as 16 hex digits. */
   readonly nonce: string;
   readonly epoch: number;
-  /** number of this message in its epoch, from 1; 1 is the marker */
+  /** The message's number within its epoch. Message 1 is the epoch marker. */
   readonly number: number;
-  /** the shard's cursor when the batch was read; of a range, the sequence of the question that it belongs to */
+  /** The shard's cursor when the batch was read. For a range, the stream sequence of its repair request. */
   readonly base: number;
-  /** place of this part in its batch, from 1 */
+  /** The message's position within its batch, starting at 1. */
   readonly part: number;
-  /** the batch ends here and takes effect */
+  /** True for the final part of a batch. The batch takes effect at this message. */
   readonly last: boolean;
-  /** the payload goes on in the next part: a piece of a frame that is larger than a message may be */
+  /** True if the frame exceeded the message size limit and its next fragment is in the next part. */
   readonly continues: boolean;
 }
 
 /**
- * A message: its header and a frame (or, when `continues` was set here or in the part before, a piece of one).
- * A frame is whole entries, encoded and perhaps compressed: see change_codec.ts. A marker has an empty frame.
+ * A header and a frame (see frame_codec.ts). If `continues` is set on this message or the previous part, `frame` is
+ * only a fragment. An epoch marker has an empty frame.
  */
 export interface Message extends MessageHeader {
   readonly frame: Uint8Array;

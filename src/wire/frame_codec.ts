@@ -1,14 +1,15 @@
 /**
- * A frame is whole entries of one or more tables:
+ * Encodes and decodes frames. A frame holds complete change log entries for one or more tables:
  *
- *     kind (1: values as they are, 2: values in zstd) · bytes of the entries section · bytes of the values section ·
- *     with zstd only: bytes of its compressed form · entries section · values section
+ *     kind (1: raw values, 2: zstd values) · entries size · values size · compressed values size (zstd only) ·
+ *     entries section · values section
  *
- * The entries section holds for each table its shape (shape_codec.ts), how many changes it has (4 bytes), and
- * for each change op and seq (as the difference from the one before, 1 byte as a rule) and stamp (8 bytes). It is apart
- * from the values, and never compressed (stamps are random), so that an acknowledgement reads nothing else.
- * The values section holds the values of all changes in the same order (value_codec.ts). Row-wise: with zstd behind it, columns
- * side by side save little, and rows are what both ends have.
+ * For each table, the entries section holds its shape (table_shape_codec.ts) and number of changes (4 bytes). For each
+ * change, it holds the op and the seq delta (usually 1 byte together) and the stamp (8 bytes). This section is separate
+ * so that acknowledgements need not read the values. It is never compressed, because stamps are random.
+ *
+ * The values section holds the values of all changes in the same order (value_codec.ts). The layout is row-oriented
+ * because both ends work with rows, and a columnar layout saves little after zstd compression.
  */
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import { ByteReader, ByteWriter, malformed } from "./bytes.ts";
@@ -25,32 +26,38 @@ import {
 import { readShape, writeShape } from "./table_shape_codec.ts";
 import { readValue, writeValue } from "./value_codec.ts";
 
-/** Largest section of a frame, and so the largest row, bytes. SQLite's own rows end at 10^9, or 2^31 - 1 if compiled so. */
+/**
+ * The maximum size of a frame section, and therefore of a row. SQLite limits rows to 10^9 bytes by default and to 2^31
+ * - 1 bytes in custom builds.
+ */
 export const MAX_SECTION_BYTES = 0x7fffffff;
-/** Values below this are not worth a compressor's start, bytes. */
+/** A smaller values section is not worth the compressor's startup cost. */
 export const COMPRESS_MIN_BYTES = 2048;
-/** Values above this travel as they are: it bounds what a small frame can unfold to, and how long one call blocks, bytes. */
+/**
+ * A larger values section is sent uncompressed. This limits how far a small frame can expand and how long one zstd call
+ * blocks.
+ */
 export const COMPRESS_MAX_BYTES = 64 * 1024 * 1024;
-/** Compressed form is used if it is at most this part of the values. */
+/** The compressed form is used only if it is at most this fraction of the original size. */
 const COMPRESS_MAX_RATIO = 0.9;
-/** unit in which output grows while decompressing, bytes */
+/** The increment by which the output buffer grows during decompression. */
 const DECOMPRESS_CHUNK_BYTES = 1024 * 1024;
 
-/** most bytes in front of the entries: kind and three varints of 8 */
+/** The maximum size of the frame header: the kind and three varints of up to 8 bytes. */
 const MAX_HEAD_BYTES = 25;
 const KIND_RAW = 1;
 const KIND_ZSTD = 2;
-/** as version 1 of a message has it: without affinities */
+/** Starts a table in a version 1 message, which has no affinities. */
 const TABLE_WITHOUT_AFFINITIES = 1;
 const TABLE_FOLLOWS = 2;
 const TABLES_END = 0;
-/** least bytes of a change in the entries section: op with seq, stamp */
+/** The minimum size of a change in the entries section: 1 byte for op and seq, and 8 for the stamp. */
 const MIN_ENTRY_BYTES = 9;
 const COMPRESSION = {
   params: { [constants.ZSTD_c_compressionLevel]: 1, [constants.ZSTD_c_checksumFlag]: 1 },
 };
 
-/** What an acknowledgement needs to know of one table of a frame. `seqs` and `stamps` have the same length. */
+/** Identifies the entries of one table in a frame, for acknowledgement. `seqs` and `stamps` are parallel arrays. */
 export interface TableSeqs {
   readonly table: string;
   readonly fingerprint: string;
@@ -59,26 +66,28 @@ export interface TableSeqs {
 }
 
 /**
- * Builds frames, one after the other, in buffers it keeps. Every method throws RangeError on what the limits above, or
- * SQLite, exclude; the frame is then void: `finish` throws too, and it or `reset` makes the encoder usable again.
+ * Builds frames one at a time in reusable buffers.
+ *
+ * Methods throw RangeError for input that exceeds the limits of the format or of SQLite. The current frame is then
+ * invalid and `finish` also throws. Calling `finish` or `reset` makes the encoder usable again.
  */
 export class FrameEncoder {
   private readonly entries = new ByteWriter(MAX_SECTION_BYTES);
   private readonly values = new ByteWriter(MAX_SECTION_BYTES);
   private readonly head = new ByteWriter(MAX_HEAD_BYTES);
   private shape: TableShape | undefined;
-  /** false while something is half written, and for good when that threw */
+  /** False during a write. It remains false until `reset` if the write throws. */
   private whole = true;
   private count = 0;
   private countAt = 0;
   private previousSeq = 0;
 
-  /** Bytes so far, before compression; a few bytes less than the frame will have. */
+  /** The uncompressed size so far, in bytes. It excludes a few bytes of framing. */
   get size(): number {
     return this.entries.length + this.values.length;
   }
 
-  /** Changes added from here on are of this table. A table without changes, or one that comes twice, is legal. */
+  /** Starts the table that subsequent changes belong to. A table may have no changes and may appear more than once. */
   begin(shape: TableShape): void {
     this.endTable();
     const whole = this.whole;
@@ -95,17 +104,19 @@ export class FrameEncoder {
     this.whole = whole;
   }
 
-  /** @param values as in Change; they are copied */
+  /** Appends a change to the current table. `values` is laid out as in Change and is copied. */
   add(op: Op, seq: number, stamp: bigint, values: readonly SqlValue[]): void {
     const { shape } = this;
     const whole = this.whole;
     this.whole = false;
-    if (shape === undefined) throw new RangeError("Cannot add a change: no table has begun");
+    if (shape === undefined) throw new RangeError("Cannot add a change: no table has been started");
     const width = valueCount(shape, op);
     if (values.length !== width) {
       throw new RangeError(`Cannot encode a change of ${shape.table}: ${values.length} values, expected ${width}`);
     }
-    if (!(seq >= 0 && Number.isSafeInteger(seq))) throw new RangeError(`Cannot encode seq ${seq}: not 0 … 2^53 - 1`);
+    if (!(seq >= 0 && Number.isSafeInteger(seq))) {
+      throw new RangeError(`Cannot encode seq ${seq}: not an integer from 0 to 2^53 - 1`);
+    }
     if (BigInt.asIntN(64, stamp) !== stamp) throw new RangeError(`Cannot encode stamp ${stamp}: more than 64 bits`);
     writeEntry(this.entries, op, seq - this.previousSeq, stamp);
     this.previousSeq = seq;
@@ -115,12 +126,12 @@ export class FrameEncoder {
   }
 
   /**
-   * @param mayCompress false where the values hold frames themselves
-   * @returns the frame (empty when no table has begun); the encoder is ready for the next one
+   * Returns the frame, which is empty if no table was started, and resets the encoder.
+   * @param mayCompress Pass false if the values are themselves frames.
    */
   finish(mayCompress = true): Uint8Array {
     try {
-      if (!this.whole) throw new RangeError("Cannot finish a frame: something in it was refused");
+      if (!this.whole) throw new RangeError("Cannot finish a frame: an earlier table or change could not be encoded");
       if (this.shape === undefined) return new Uint8Array(0);
       this.endTable();
       this.entries.byte(TABLES_END);
@@ -130,7 +141,7 @@ export class FrameEncoder {
     }
   }
 
-  /** Forgets what was added. */
+  /** Discards the current frame. */
   reset(): void {
     this.shape = undefined;
     this.whole = true;
@@ -147,7 +158,10 @@ function valueCount(shape: TableShape, op: Op): number {
   return op === OP_DELETE ? shape.key.length : shape.columns.length;
 }
 
-/** First byte: 1 bit more bytes follow, 1 bit sign, 2 bits op, 4 bits of the difference; the rest of it as a varint. */
+/**
+ * Writes a change's op, seq delta and stamp. From the high bit down, the first byte holds a continuation flag, the
+ * delta's sign, the op (2 bits) and the low 4 bits of the delta's magnitude. Any higher bits follow as a varint.
+ */
 function writeEntry(out: ByteWriter, op: Op, difference: number, stamp: bigint): void {
   const magnitude = Math.abs(difference);
   const head = (op << 4) | (difference < 0 ? 0x40 : 0);
@@ -175,14 +189,17 @@ function assemble(head: ByteWriter, entries: ByteWriter, values: ByteWriter, may
   return frame;
 }
 
-/** @returns undefined when it doesn't pay */
+/** Compresses a values section. Returns undefined if it is outside the size limits or compresses poorly. */
 function compress(rows: Uint8Array): Uint8Array | undefined {
   if (rows.length < COMPRESS_MIN_BYTES || rows.length > COMPRESS_MAX_BYTES) return undefined;
   const packed = zstdCompressSync(rows, COMPRESSION);
   return packed.length <= rows.length * COMPRESS_MAX_RATIO ? packed : undefined;
 }
 
-/** A frame of whole tables; of none, the empty frame of a marker. Throws RangeError as FrameEncoder does. */
+/**
+ * Encodes tables as one frame. An empty list gives the empty frame of an epoch marker. Throws RangeError like
+ * FrameEncoder.
+ */
 export function encodeFrame(tables: readonly TableChanges[]): Uint8Array {
   const encoder = new FrameEncoder();
   for (const table of tables) {
@@ -193,9 +210,9 @@ export function encodeFrame(tables: readonly TableChanges[]): Uint8Array {
 }
 
 /**
- * The tables of a frame, in the order they were encoded; none for an empty frame. Text and blob values may be views of
- * `frame`: it must not be written to, and a kept value keeps all of it.
- * Throws MessageFormatError for anything but a whole frame.
+ * Decodes the tables of a frame in their original order. Text and blob values may be views of `frame`, so the caller
+ * must not modify it, and retaining one value keeps the whole frame in memory.
+ * @throws MessageFormatError if the frame is incomplete or malformed.
  */
 export function decodeFrame(frame: Uint8Array): TableChanges[] {
   if (frame.length === 0) return [];
@@ -210,13 +227,13 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
     }));
     return { ...shape, changes };
   });
-  if (from.left > 0) throw malformed("values are left over");
+  if (from.left > 0) throw malformed("the values section has trailing bytes");
   return tables;
 }
 
 /**
- * Entries of a frame, for an acknowledgement: its values are neither decompressed nor looked at. One element for each
- * table section, so a table may come twice. Throws MessageFormatError like decodeFrame.
+ * Reads the entry identifiers needed for acknowledgement, without decompressing or decoding values. A table that
+ * appears more than once in the frame is returned more than once. Throws MessageFormatError like decodeFrame.
  */
 export function readFrameSeqs(frame: Uint8Array): TableSeqs[] {
   if (frame.length === 0) return [];
@@ -225,7 +242,7 @@ export function readFrameSeqs(frame: Uint8Array): TableSeqs[] {
   });
 }
 
-/** The frame without its values: enough for readFrameSeqs. */
+/** Returns the frame without its values section. The result is sufficient for readFrameSeqs. */
 export function entriesOnly(frame: Uint8Array): Uint8Array {
   if (frame.length === 0) return frame;
   const { entries } = open(frame);
@@ -240,18 +257,20 @@ export function entriesOnly(frame: Uint8Array): Uint8Array {
   return short;
 }
 
-/** Its tables, and how many changes each has, without their values. Throws MessageFormatError like decodeFrame. */
+/**
+ * Reads each table's shape and number of changes without decoding values. Throws MessageFormatError like decodeFrame.
+ */
 export function readFrameShapes(frame: Uint8Array): (TableShape & { readonly changes: ArrayLike<unknown> })[] {
   if (frame.length === 0) return [];
   return readTables(open(frame).entries, (shape, ops) => ({ ...shape, changes: ops }));
 }
 
-/** Bytes of a frame's values once it is decoded. Throws MessageFormatError like decodeFrame. */
+/** Returns the uncompressed size of a frame's values, in bytes. Throws MessageFormatError like decodeFrame. */
 export function unpackedSize(frame: Uint8Array): number {
   return frame.length === 0 ? 0 : open(frame).values.size;
 }
 
-/** The sections of a frame: where the entries are, and the values, still packed. */
+/** The two sections of a frame. The values have not been decompressed. */
 interface Sections {
   readonly entries: ByteReader;
   readonly values: PackedValues;
@@ -259,7 +278,7 @@ interface Sections {
 
 interface PackedValues {
   readonly kind: number;
-  /** bytes of the values once unpacked */
+  /** The uncompressed size, in bytes. */
   readonly size: number;
   readonly packed: Uint8Array;
 }
@@ -267,28 +286,30 @@ interface PackedValues {
 function open(frame: Uint8Array): Sections {
   const from = new ByteReader(frame);
   const kind = from.byte();
-  if (kind !== KIND_RAW && kind !== KIND_ZSTD) throw malformed(`unknown kind of frame ${kind}. Upgrade this node.`);
+  if (kind !== KIND_RAW && kind !== KIND_ZSTD) throw malformed(`unknown frame kind ${kind}. Upgrade this node.`);
   const entriesSize = from.varint();
   const size = from.varint();
-  if (size > (kind === KIND_RAW ? MAX_SECTION_BYTES : COMPRESS_MAX_BYTES)) throw malformed("it is too large");
+  if (size > (kind === KIND_RAW ? MAX_SECTION_BYTES : COMPRESS_MAX_BYTES)) {
+    throw malformed("the values section is too large");
+  }
   const packedSize = kind === KIND_RAW ? size : from.varint();
   const start = from.take(entriesSize);
   const packed = from.raw(packedSize);
-  if (from.left > 0) throw malformed("bytes are left over");
+  if (from.left > 0) throw malformed("the frame has trailing bytes");
   return { entries: new ByteReader(frame, start, start + entriesSize), values: { kind, size, packed } };
 }
 
 function unpack({ kind, size, packed }: PackedValues): Uint8Array {
   if (kind === KIND_RAW) return packed;
-  // The output is bounded, and its length compared: a cut-off zstd frame decodes without an error.
+  // Limit the output and check its length, because a truncated zstd frame decompresses without an error.
   const options = { maxOutputLength: size, chunkSize: Math.max(64, Math.min(size, DECOMPRESS_CHUNK_BYTES)) };
   let values: Uint8Array;
   try {
     values = zstdDecompressSync(packed, options);
   } catch (cause) {
-    throw malformed("its values can't be decompressed", { cause });
+    throw malformed("the values section cannot be decompressed", { cause });
   }
-  if (values.length !== size) throw malformed("its values can't be decompressed");
+  if (values.length !== size) throw malformed("the values section has the wrong size after decompression");
   return values;
 }
 
@@ -299,10 +320,12 @@ function readTables<T>(from: ByteReader, readTable: TableReader<T>): T[] {
   for (;;) {
     const mark = from.byte();
     if (mark === TABLES_END && from.left === 0) return tables;
-    if (mark !== TABLE_FOLLOWS && mark !== TABLE_WITHOUT_AFFINITIES) throw malformed("tables are not in order");
+    if (mark !== TABLE_FOLLOWS && mark !== TABLE_WITHOUT_AFFINITIES) {
+      throw malformed("the entries section has an invalid table marker");
+    }
     const shape = readShape(from, mark === TABLE_FOLLOWS);
     const count = from.view.getUint32(from.take(4), true);
-    if (count * MIN_ENTRY_BYTES > from.left) throw malformed("it is cut off");
+    if (count * MIN_ENTRY_BYTES > from.left) throw malformed("the data is truncated");
     const ops: Op[] = [];
     const seqs: number[] = [];
     const stamps: bigint[] = [];

@@ -1,6 +1,8 @@
 /**
- * What the messages hold by which nodes compare a table: a head in JSON, with its length in front (4 bytes), and then bytes:
- * the digests of a question, 8 bytes each, or the frame of an answer or of a range.
+ * Encodes the payloads of capture gap repair messages. A payload is a 4-byte header length, a JSON header and a body.
+ * The body of a request is a list of 8-byte bucket digests; the body of a response or range is a frame.
+ *
+ * The header properties are part of the wire format and must not be renamed.
  */
 import { malformed } from "./bytes.ts";
 import type { TableShape } from "./change.ts";
@@ -8,51 +10,58 @@ import type { TableShape } from "./change.ts";
 const LENGTH_BYTES = 4;
 const DIGEST_BYTES = 8;
 
-/** Instead of the id of a gap: a node changes rows that it knows, and wants nothing but to hear what is said of them */
+/**
+ * Replaces the gap ID when a node repairs rows that it has already identified. Such a request needs no response. It
+ * only makes nodes track later changes to the table.
+ */
 export const NO_GAP = "";
-/** The id of such a question begins with it */
+/** The prefix of the ID of a request that uses NO_GAP. */
 export const OF_NO_GAP = "rows-";
 
-/** How often a table is asked about, and by whom: a node that has written to it without triggers. */
+/** Starts the comparison of a table. It is sent by a node on which the table was written without triggers. */
 export interface Question {
   readonly id: string;
-  /** the time without triggers: there may be another one since */
+  /** The ID of the capture gap. The table may have had a newer gap since. */
   readonly gap: string;
   readonly shape: TableShape;
-  /** what the table was called before, the last name first: some nodes still have it under that. Older nodes don't say */
+  /** The table's former names, newest first, for nodes that have not renamed it yet. Older versions omit this. */
   readonly formerly?: readonly string[];
-  /** rows are divided by the hash of their key into so many buckets, a power of two */
+  /** The number of buckets that rows are divided into by key hash. It is a power of two. */
   readonly buckets: number;
-  /** those in front of it were settled before */
+  /** The first bucket to compare. Earlier buckets have already been repaired. */
   readonly from: number;
-  /** nobody has answered who knows for sure: nodes that ask themselves may answer, too */
+  /** True if no authoritative response has arrived, so nodes that have a gap of their own may also respond. */
   readonly isForAll: boolean;
 }
 
-/** Digest of a row of an answer of which a change speaks that waits on that node: whoever asks sends the row as it is there. */
+/**
+ * The digest that a response reports for a row with a parked change on the responding node. It makes the requesting
+ * node publish its own version of the row.
+ */
 export const WAITS = 1n;
 
-/** What the stream says of the rows in those buckets in which the asking node's differ. */
+/** Reports the keys and digests of the rows in the buckets that differ from the requesting node's. */
 export interface Answer {
-  /** of the question */
+  /** The ID of the request. */
   readonly id: string;
-  /** the buckets that it is about */
+  /** The buckets that this response covers. */
   readonly buckets: readonly number[];
-  /** the first bucket that was not looked at: there were too many rows */
+  /** The first bucket that was left out because the response had reached its row limit. */
   readonly until: number;
+  /** True if the response is authoritative, because the responding node has no gap of its own in the table. */
   readonly isSure: boolean;
 }
 
-/** Rows that no trigger saw. */
+/** The header of a message that publishes repaired rows, which no trigger captured. */
 export interface Range {
-  /** of the question */
+  /** The ID of the request. */
   readonly id: string;
   readonly gap: string;
-  /** nothing more belongs to this gap */
+  /** True if this range completes the repair of the gap. */
   readonly isLast: boolean;
 }
 
-/** The body of a question. */
+/** Encodes bucket digests as the body of a request. */
 export function writeDigests(digests: BigUint64Array): Uint8Array {
   const view = new DataView(new ArrayBuffer(DIGEST_BYTES * digests.length));
   digests.forEach((digest, place) => view.setBigUint64(DIGEST_BYTES * place, digest, true));
@@ -60,7 +69,7 @@ export function writeDigests(digests: BigUint64Array): Uint8Array {
 }
 
 export function readDigests(body: Uint8Array): BigUint64Array {
-  if (body.length % DIGEST_BYTES !== 0) throw malformed("its digests are cut off");
+  if (body.length % DIGEST_BYTES !== 0) throw malformed("the digest list is truncated");
   const view = new DataView(body.buffer, body.byteOffset, body.byteLength);
   return BigUint64Array.from(
     { length: body.length / DIGEST_BYTES },
@@ -68,6 +77,7 @@ export function readDigests(body: Uint8Array): BigUint64Array {
   );
 }
 
+/** Combines a JSON header and a body into a payload. */
 export function pack(head: object, body: Uint8Array): Uint8Array {
   const text = new TextEncoder().encode(JSON.stringify(head));
   const bytes = new Uint8Array(LENGTH_BYTES + text.length + body.length);
@@ -77,23 +87,23 @@ export function pack(head: object, body: Uint8Array): Uint8Array {
   return bytes;
 }
 
-/** Throws MessageFormatError for anything that `pack` did not make of such a head. */
+/** Splits a payload into header and body. Throws MessageFormatError if it is malformed or the header is invalid. */
 export function unpack<T>(
   bytes: Uint8Array,
   isHead: (head: unknown) => head is T,
 ): { head: T; body: Uint8Array } {
-  if (bytes.length < LENGTH_BYTES) throw malformed("it is cut off");
+  if (bytes.length < LENGTH_BYTES) throw malformed("the data is truncated");
   const length = new DataView(bytes.buffer, bytes.byteOffset).getUint32(0, true);
-  if (LENGTH_BYTES + length > bytes.length) throw malformed("it is cut off");
+  if (LENGTH_BYTES + length > bytes.length) throw malformed("the data is truncated");
   let head: unknown;
   try {
     head = JSON.parse(
       new TextDecoder("utf-8", { fatal: true }).decode(bytes.subarray(LENGTH_BYTES, LENGTH_BYTES + length)),
     );
   } catch (cause) {
-    throw malformed("its head can't be read", { cause });
+    throw malformed("the header is not valid JSON", { cause });
   }
-  if (!isHead(head)) throw malformed("its head has another form");
+  if (!isHead(head)) throw malformed("the header has missing or invalid fields");
   return { head, body: bytes.subarray(LENGTH_BYTES + length) };
 }
 

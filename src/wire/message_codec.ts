@@ -1,11 +1,11 @@
 /**
- * A message on the wire, version 2, or 3 where it holds something else than changes:
+ * Encodes and decodes stream messages. Row changes use version 2, and all other message types use version 3:
  *
- *     version (1 byte) · CRC-32 of all that follows (4 bytes) · flags (1 byte) · origin (16) · nonce (8) ·
- *     epoch, number, base, part (varints) · the frame, or a piece of one
+ *     version (1 byte) · CRC-32 of all following bytes (4) · flags (1) · origin (16) · nonce (8) ·
+ *     epoch, number, base, part (varints) · frame or frame fragment
  *
- * Limits of this version: numbers below 2^53; in a frame (frame_codec.ts, shape_codec.ts) names of 1,000,000 UTF-16
- * units, 32,767 columns, and 2^31 - 1 bytes of values or of entries, so that any row SQLite holds fits.
+ * Numbers must be below 2^53. A frame (frame_codec.ts, table_shape_codec.ts) allows names of 1,000,000 UTF-16 code
+ * units, 32,767 columns, and 2^31 - 1 bytes per section, which is enough for any SQLite row.
  */
 import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";
@@ -24,12 +24,15 @@ export {
   unpackedSize,
 } from "./frame_codec.ts";
 
-/** The version of messages that hold changes. Version 1 is read, too: its frames say no affinities. */
+/** The version of messages that contain row changes. Version 1, whose frames lack affinities, is still readable. */
 export const CHANGES_VERSION = 2;
-/** The version of all others. An older Marmot refuses them by name, and stops there until it is upgraded. */
+/**
+ * The version of all other message types. An older node reports a version error at such a message and stops there until
+ * it is upgraded.
+ */
 export const MESSAGE_VERSION = 3;
 const FIRST_VERSION = 1;
-/** Most bytes that a message has besides its frame. */
+/** The maximum size of a message, excluding its frame. */
 export const MAX_HEADER_BYTES = 62;
 
 const CRC_AT = 1;
@@ -38,10 +41,10 @@ const ORIGIN_BYTES = 16;
 const NONCE_BYTES = 8;
 const FLAG_LAST = 1;
 const FLAG_CONTINUES = 2;
-/** The flags from here on are the kind's place in MESSAGE_KINDS. */
+/** The bits above the two flags hold the index into MESSAGE_KINDS, so the index is multiplied by this value. */
 const KIND_FROM = 4;
 
-/** Throws RangeError when the header is not as MessageHeader says. */
+/** Encodes a message. Throws RangeError if a header field is invalid. */
 export function encodeMessage(message: Message): Uint8Array {
   const head = new ByteWriter(MAX_HEADER_BYTES);
   const kind = MESSAGE_KINDS.indexOf(message.kind);
@@ -51,7 +54,9 @@ export function encodeMessage(message: Message): Uint8Array {
   head.raw(fromHex(message.origin, ORIGIN_BYTES));
   head.raw(fromHex(message.nonce, NONCE_BYTES));
   for (const value of [message.epoch, message.number, message.base, message.part]) {
-    if (!Number.isSafeInteger(value) || value < 0) throw new RangeError(`Cannot encode a message: number ${value}`);
+    if (!Number.isSafeInteger(value) || value < 0) {
+      throw new RangeError(`Cannot encode a message: header value ${value} is not an integer from 0 to 2^53 - 1`);
+    }
     head.varint(value);
   }
   const bytes = new Uint8Array(head.length + message.frame.length);
@@ -61,7 +66,7 @@ export function encodeMessage(message: Message): Uint8Array {
   return bytes;
 }
 
-/** Whether the bytes are those of a message, of whatever version. */
+/** Returns true if the bytes have a valid message checksum, regardless of the message version. */
 export function isWhole(bytes: Uint8Array): boolean {
   if (bytes.length < CHECKED_AT) return false;
   const crc = new DataView(bytes.buffer, bytes.byteOffset).getUint32(CRC_AT, true);
@@ -69,8 +74,8 @@ export function isWhole(bytes: Uint8Array): boolean {
 }
 
 /**
- * The message in `bytes`; its frame is a view of them, not a copy. Throws MessageFormatError for a message of another
- * version, naming both, and for bytes that are not exactly what encodeMessage returned.
+ * Decodes a message. The returned frame is a view of `bytes`.
+ * @throws MessageFormatError if the version is unsupported or the message is corrupt.
  */
 export function decodeMessage(bytes: Uint8Array): Message {
   const from = new ByteReader(bytes);
@@ -82,7 +87,7 @@ export function decodeMessage(bytes: Uint8Array): Message {
     );
   }
   const crc = from.view.getUint32(from.take(CHECKED_AT - CRC_AT), true);
-  if (crc !== crc32(bytes.subarray(CHECKED_AT))) throw malformed("it is damaged (its checksum differs)");
+  if (crc !== crc32(bytes.subarray(CHECKED_AT))) throw malformed("the data is corrupt (checksum mismatch)");
   const flags = from.byte();
   const kind = MESSAGE_KINDS[Math.floor(flags / KIND_FROM)];
   if (kind === undefined || (kind === "changes") !== (version < MESSAGE_VERSION)) {

@@ -1,17 +1,17 @@
-/** Tells by 64 bits whether two nodes have the same row, to the byte. */
+/** Computes the 64-bit row digests that nodes compare to detect byte-level differences. */
 import { ByteWriter } from "./bytes.ts";
 import { SqlText, type SqlValue } from "./change.ts";
 import { MAX_SECTION_BYTES } from "./frame_codec.ts";
 import { hashBytes, hashKey } from "./row_key.ts";
 import { writeValue } from "./value_codec.ts";
 
-/** What is larger is not copied to be hashed, but hashed where it is, bytes */
+/** Larger values are hashed in place instead of being copied into the row buffer. */
 const LARGE_BYTES = 64 * 1024;
 const SEEDS = [1, 2] as const;
 
 const row = new ByteWriter(MAX_SECTION_BYTES);
 
-/** @returns 64 signed bits */
+/** Returns the digest of a row as a signed 64-bit integer. */
 export function rowDigest(values: readonly SqlValue[]): bigint {
   row.clear();
   for (const value of values) writeValue(row, shortened(value));
@@ -19,6 +19,7 @@ export function rowDigest(values: readonly SqlValue[]): bigint {
   return BigInt.asIntN(64, BigInt(hashKey("row", bytes, [])) << 32n | BigInt(hashKey("digest", bytes, [])));
 }
 
+/** Replaces large text or a large blob with its length and hashes. Returns other values unchanged. */
 function shortened(value: SqlValue): SqlValue {
   const bytes = value instanceof SqlText ? value.bytes : value;
   if (!(bytes instanceof Uint8Array) || bytes.length <= LARGE_BYTES) return value;

@@ -1,12 +1,15 @@
-/** Which shard a row belongs to, and when two keys are the same to SQLite: equal on every node and runtime. */
+/**
+ * Hashes and canonicalizes primary keys according to SQLite's equality rules. The results determine a row's shard, so
+ * they must be identical on every node and runtime.
+ */
 import { Buffer } from "node:buffer";
 import { SqlText, type SqlValue } from "./change.ts";
 
-/** table names whose hash is remembered; above this all are forgotten */
+/** The cache of table name hashes is cleared when it reaches this size. */
 const REMEMBERED_TABLES = 10_000;
-/** a scratch buffer larger than this is not kept, bytes */
+/** The scratch buffer shrinks back to this size after a larger key. */
 const KEPT_SCRATCH_BYTES = 1024 * 1024;
-/** up to this size a loop is faster than the engine's own way to copy or convert, bytes */
+/** Up to this size, a loop is faster than the built-in copy and conversion functions. */
 const LOOP_BYTES = 24;
 
 const FORM_NULL = 0;
@@ -14,7 +17,7 @@ const FORM_INTEGER = 1;
 const FORM_REAL = 2;
 const FORM_TEXT = 3;
 const FORM_BLOB = 4;
-/** largest canonical form of a value besides the bytes of a text or blob: the tag and 8 bytes */
+/** The maximum size of a canonical form, excluding text or blob content: a tag and 8 bytes. */
 const FORM_BYTES = 9;
 
 const TWO_32 = 2 ** 32;
@@ -29,9 +32,9 @@ let scratch = new Uint8Array(1024);
 let scratchView = new DataView(scratch.buffer);
 
 /**
- * Hash of a row's key, unsigned 32 bits: murmur3 (x86, 32) over a canonical form of the key, seeded with that of the
- * table's name. Names that differ in ASCII case only, and keys that SQLite compares equal, hash alike; NULL equals NULL.
- * @param collations one for each key column; a missing one, or one that isn't SQLite's own, is taken as BINARY
+ * Returns the unsigned 32-bit MurmurHash3 of a key's canonical form, seeded with the hash of the table name. Table
+ * names are ASCII case-insensitive. Keys that SQLite considers equal have the same hash, and NULL equals NULL.
+ * @param collations One per key column. A missing or application-defined collation is treated as BINARY.
  */
 export function hashKey(table: string, key: readonly SqlValue[], collations: readonly string[]): number {
   let size = key.length * FORM_BYTES;
@@ -47,14 +50,14 @@ export function hashKey(table: string, key: readonly SqlValue[], collations: rea
   return hash;
 }
 
-/** Shard of a hash, from 0. @param shards 1 or more */
+/** Maps a key hash to a zero-based shard number. `shards` must be at least 1. */
 export function shardOf(hash: number, shards: number): number {
   return hash % shards;
 }
 
 /**
- * The key as a string: two are equal exactly when SQLite compares the keys equal (NULL equals NULL here). For use in a
- * Map of one table; collations as in hashKey.
+ * Converts a key to a string for use in a per-table Map. Two strings are equal exactly when SQLite considers the keys
+ * equal, except that NULL equals NULL. Collations are handled as in hashKey.
  */
 export function canonicalKey(key: readonly SqlValue[], collations: readonly string[]): string {
   if (key.length === 1) return canonicalValue(key[0] as SqlValue, collations[0] ?? "BINARY");
@@ -79,8 +82,8 @@ function hashTable(table: string): number {
 }
 
 /**
- * Writes the canonical form of a value into `scratch`: the form's byte, and the integer (8 bytes), the real (8), or the size
- * (4) and bytes of the text or blob. @returns where it ends
+ * Writes a value's canonical form to `scratch` and returns the end offset. The form is a tag byte followed by an 8-byte
+ * integer, an 8-byte real, or a 4-byte length and the content of a text or blob.
  */
 function writeForm(at: number, value: SqlValue, collation: string): number {
   if (value === null) {
@@ -101,7 +104,10 @@ function writeForm(at: number, value: SqlValue, collation: string): number {
   return at + 5 + value.length;
 }
 
-/** SQLite compares integers and reals exactly, so a real that is one of its integers is that integer; -0.0 is 0. */
+/**
+ * Returns true if a real equals a 64-bit integer. SQLite compares integers and reals exactly, so such a real is
+ * canonicalized as that integer, and -0.0 as 0.
+ */
 function isInteger64(value: number): boolean {
   return Number.isInteger(value) && value >= -TWO_63 && value < TWO_63;
 }
@@ -132,7 +138,10 @@ function writeText(at: number, bytes: Uint8Array, collation: string): number {
   return start + form.compared;
 }
 
-/** How a collation sees a text: as its `compared` first bytes, folded or not, and a size that must be the same. */
+/**
+ * Describes how a collation compares a text: the first `compared` bytes must match, ignoring ASCII case if `fold` is
+ * set, and `size` must be equal.
+ */
 interface TextForm {
   readonly compared: number;
   readonly size: number;
@@ -149,7 +158,7 @@ function textForm(bytes: Uint8Array, collation: string): TextForm {
     return { compared: end, size: end, fold: false };
   }
   if (name === "NOCASE") {
-    // SQLite's NOCASE stops at a NUL in both texts, and then compares the lengths.
+    // NOCASE stops comparing at a NUL that both texts share and then compares their lengths.
     const nul = bytes.indexOf(0);
     return { compared: nul < 0 ? size : nul + 1, size, fold: true };
   }
@@ -170,13 +179,13 @@ function canonicalValue(value: SqlValue, collation: string): string {
   return `t${size}:${latin1(compared === bytes.length ? bytes : bytes.subarray(0, compared), fold)}`;
 }
 
-/** Digits only; through a number where that is exact, since its digits come faster. */
+/** Formats an integer in decimal. Safe integers are formatted as numbers, which is faster than as bigints. */
 function canonicalInteger(value: bigint): string {
   const near = Number(value);
   return Number.isSafeInteger(near) ? `${near}` : `${value}`;
 }
 
-/** One character for each byte: exact, where decoding as UTF-8 would make different texts equal. */
+/** Maps each byte to one character. Unlike UTF-8 decoding, this keeps distinct invalid byte sequences distinct. */
 function latin1(bytes: Uint8Array, fold: boolean): string {
   if (bytes.length > LOOP_BYTES) {
     const seen = fold ? foldedCopy(bytes) : bytes;
@@ -196,12 +205,12 @@ function foldedCopy(bytes: Uint8Array): Uint8Array {
   return folded;
 }
 
-/** Unsigned 32 bits. */
+/** Returns the unsigned 32-bit MurmurHash3 of the bytes. */
 export function hashBytes(bytes: Uint8Array, seed: number): number {
   return murmur3(bytes, bytes.length, seed);
 }
 
-/** MurmurHash3_x86_32 of the first `size` bytes. */
+/** Computes MurmurHash3_x86_32 over the first `size` bytes. */
 function murmur3(bytes: Uint8Array, size: number, seed: number): number {
   let hash = seed | 0;
   const blocks = size & ~3;
@@ -226,7 +235,7 @@ function mixWord(word: number): number {
   return Math.imul(mixed << 15 | mixed >>> 17, 0x1b873593);
 }
 
-/** The key as text that any driver stores whole: see canonicalKey. */
+/** Returns the canonical key escaped as a JSON string, so that every driver can store it without truncation. */
 export function rowName(key: readonly SqlValue[], collations: readonly string[]): string {
   return JSON.stringify(canonicalKey(key, collations));
 }

@@ -1,14 +1,14 @@
 /**
- * One SQLite value as a tag byte and its bytes, exact to the bit:
+ * Encodes and decodes a SQLite value losslessly, as a tag byte followed by a payload:
  *
- * | tag | value |
+ * | Tag | Value |
  * |---|---|
  * | 0x00 | NULL |
- * | 0x01 … 0x08 | INTEGER, as that many bytes of two's complement (1, 2, 4, 6 and 8 are written and read) |
- * | 0x09 | REAL, 8 bytes |
- * | 0x0a, 0x0b | TEXT, BLOB, with a varint length |
- * | 0x40 … 0x7f | TEXT of 0 … 63 bytes |
- * | 0x80 … 0xff | the INTEGER -16 … 111 |
+ * | 0x01 … 0x08 | INTEGER in that many bytes of two's complement (only 1, 2, 4, 6 and 8 are valid) |
+ * | 0x09 | REAL in 8 bytes |
+ * | 0x0a, 0x0b | TEXT or BLOB with a varint length |
+ * | 0x40 … 0x7f | TEXT of 0 to 63 bytes |
+ * | 0x80 … 0xff | INTEGER from -16 to 111, without a payload |
  */
 import { type ByteReader, type ByteWriter, malformed } from "./bytes.ts";
 import { SqlText, type SqlValue } from "./change.ts";
@@ -28,10 +28,10 @@ const INT32_MAX = 0x7fffffff;
 const INT48_MAX = 0x7fffffffffff;
 const TWO_32 = 0x100000000;
 
-/** Making a bigint costs an allocation; the most frequent ones exist already. Indexed by tag - TAG_SMALL_INTEGER. */
+/** Preallocated bigints for the most common values, indexed by `tag - TAG_SMALL_INTEGER`. */
 const SMALL_INTEGERS = Array.from({ length: 128 }, (_, index) => BigInt(index + SMALL_INTEGER_MIN));
 
-/** Throws RangeError for what SQLite can't hold: NaN, an integer of more than 64 bits. */
+/** Writes a value. Throws RangeError for NaN and for integers wider than 64 bits, which SQLite cannot store. */
 export function writeValue(out: ByteWriter, value: SqlValue): void {
   if (value === null) out.byte(TAG_NULL);
   else if (typeof value === "bigint") writeInteger(out, value);
@@ -54,7 +54,7 @@ function writeText(out: ByteWriter, bytes: Uint8Array): void {
 }
 
 function writeReal(out: ByteWriter, value: number): void {
-  if (Number.isNaN(value)) throw new RangeError("Cannot encode NaN: SQLite has no such value");
+  if (Number.isNaN(value)) throw new RangeError("Cannot encode NaN: SQLite cannot store it");
   out.reserve(9);
   out.bytes[out.length] = TAG_REAL;
   out.view.setFloat64(out.length + 1, value, true);
@@ -87,7 +87,10 @@ function writeInteger(out: ByteWriter, value: bigint): void {
   out.length = at + 1 + size;
 }
 
-/** Text and blobs are views of the reader's bytes. Throws MessageFormatError on an unknown tag or a cut-off value. */
+/**
+ * Reads a value. Text and blobs are views of the reader's bytes. Throws MessageFormatError for an unknown tag or a
+ * truncated value.
+ */
 export function readValue(from: ByteReader): SqlValue {
   const tag = from.byte();
   if (tag >= TAG_SMALL_INTEGER) return SMALL_INTEGERS[tag - TAG_SMALL_INTEGER] as bigint;
@@ -120,6 +123,6 @@ export function readValue(from: ByteReader): SqlValue {
 
 function readReal(from: ByteReader): number {
   const value = from.view.getFloat64(from.take(8), true);
-  if (Number.isNaN(value)) throw malformed("a value is NaN, which SQLite doesn't have");
+  if (Number.isNaN(value)) throw malformed("a value is NaN, which SQLite cannot store");
   return value;
 }

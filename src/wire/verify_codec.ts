@@ -1,12 +1,15 @@
 /**
- * What nodes say when they compare all their tables: a piece of a table, at the place that the message has in its stream. It
- * travels like a change of a table that no node has, under a name by which nodes that don't know it skip it.
+ * Encodes the messages that nodes exchange to verify tables chunk by chunk, and the barrier that ends a cluster
+ * restore. Every node reads a chunk at the request's stream position. Each message is sent as an insert into a
+ * pseudo-table, whose name makes older nodes skip it.
+ *
+ * Properties other than `rows` are sent as JSON and must not be renamed.
  */
 import { type Change, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue, type TableShape } from "./change.ts";
 import { isShape, pack, unpack } from "./gap_repair_codec.ts";
 import { decodeFrame, encodeFrame } from "./frame_codec.ts";
 
-/** Version 0.1 takes it for the temporary copy of a migration */
+/** The pseudo-table. Version 0.1 skips it because the name looks like a migration's temporary table. */
 export const PIECES_SHAPE: TableShape = {
   table: "__temp__marmot_pieces",
   columns: ["said"],
@@ -15,7 +18,7 @@ export const PIECES_SHAPE: TableShape = {
   affinities: [NO_AFFINITY],
 };
 
-/** A key of a table, and a digest of its row where one belongs to it. */
+/** A primary key and the digest of its row. The digest is 0 if only the key matters. */
 export interface RowKey {
   readonly key: readonly SqlValue[];
   readonly digest: bigint;
@@ -23,58 +26,68 @@ export interface RowKey {
 
 interface About {
   readonly id: string;
-  /** of the node that asks: what is compared are its columns */
+  /** The table's shape on the requesting node. Only these columns are compared. */
   readonly shape: TableShape;
   readonly rows: readonly RowKey[];
 }
 
-/** Asks all nodes about a piece of a table. */
+/** Requests information about a table chunk from all nodes. */
 export interface PieceQuestion extends About {
-  /** digests of the piece's rows, added up by buckets; the keys of some buckets; or what becomes of the rows that are named */
+  /**
+   * Selects the response: per-bucket sums of row digests ("sums"), the keys and digests in `buckets` ("keys"), or the
+   * current state of each key in `rows` ("rows").
+   */
   readonly kind: "sums" | "keys" | "rows";
-  /** sums and keys: how many of `rows` are in front of the piece (0 or 1); another one is the last key that belongs to it */
+  /**
+   * For "sums" and "keys", `rows` holds the chunk's bounds. If this is 1, the first key is the exclusive lower bound;
+   * if 0, there is no lower bound. The next key, if present, is the inclusive upper bound.
+   */
   readonly before: number;
   readonly buckets: readonly number[];
 }
 
+/** One node's response to a ChunkRequest. */
 export interface PieceAnswer extends Omit<About, "shape"> {
   readonly kind: "answer";
-  /** why this node can't compare the table */
+  /** The reason why the responding node cannot compare the table, or null. */
   readonly cannot: string | null;
-  /** 16 hex digits for each bucket */
+  /** The digest sum of each bucket, as 16 hex digits. */
   readonly sums: readonly string[];
   readonly count: number;
-  /** for each row that was asked about: its digest, or one of the words below */
+  /** The state of each requested row: its digest, ROW_MISSING or ROW_PENDING. */
   readonly states: readonly string[];
   /**
-   * Where rows displace others: the oldest entry of the table's log that is pending, 0 if none is, and the newest that there was.
-   * A row that is missing may have been displaced by what is pending.
+   * The change log's oldest pending `seq` and the newest `seq` it has assigned. The oldest is 0 if nothing is pending
+   * or the table has no UNIQUE constraints. A missing row may have been displaced by one of these pending changes.
    */
   readonly owed: readonly [oldest: number, newest: number];
-  /** the piece was too large: the answer is about its rows up to the last one of `rows` */
+  /** True if the chunk was too large. The response then covers rows only up to the last key in `rows`. */
   readonly isCut: boolean;
 }
 
-/** Rows that are not there, and those about which something is pending. */
+/** The states reported for a row that does not exist and for a row that has a pending change. */
 export const MISSING = "missing";
 export const PENDING = "pending";
 
-/** Tells one node to publish its rows as they are. */
+/** Instructs one node to publish its current version of the listed rows. */
 export interface PieceOrder extends About {
   readonly kind: "publish";
   readonly node: string;
-  /** as in an answer: rows that are others by now stay as they are */
+  /** The expected state of each row, as in ChunkResponse. Rows that have changed since are skipped. */
   readonly states: readonly string[];
 }
 
 export type PieceNote = PieceQuestion | PieceAnswer | PieceOrder;
 
-/** Behind the rows of a restore of the cluster: what a node had written before it passes this goes under them. */
+/**
+ * Follows the rows of a cluster restore. These rows supersede any change that a node made before it reached this
+ * message.
+ */
 export interface RestoreNote extends Omit<About, "shape"> {
   readonly kind: "restored";
 }
 
-/** The frame of a message. */
+/** Encodes a verification message or restore barrier as a frame. */
 export function encodePieceNote({ rows, ...head }: PieceNote | RestoreNote): Uint8Array {
   const columns = rows[0]?.key.map((_, place) => `${place}`) ?? [];
   const shape = { ...PIECES_SHAPE, columns, key: columns.map((_, place) => place), affinities: columns.map(() => "") };
@@ -83,7 +96,11 @@ export function encodePieceNote({ rows, ...head }: PieceNote | RestoreNote): Uin
   return encodeFrame([{ ...PIECES_SHAPE, changes: [{ op: OP_INSERT, seq: 0, stamp: 0n, values: [said] }] }]);
 }
 
-/** @returns undefined for what only a newer Marmot understands. Throws MessageFormatError for what none has written. */
+/**
+ * Decodes a change to the pseudo-table.
+ * @returns undefined for a message type from a newer version of Marmot.
+ * @throws MessageFormatError if the payload is malformed.
+ */
 export function decodePieceNote({ values: [said] }: Change): PieceNote | RestoreNote | undefined {
   if (!(said instanceof Uint8Array)) return undefined;
   const { head, body } = unpack(said, isHead);

@@ -1,4 +1,7 @@
-/** Metadata that trigger installation records for backups: the table filter and each table's capture generation. */
+/**
+ * Stores the metadata that trigger installation records for backups: the table filter and each table's capture
+ * generation.
+ */
 import type { Database } from "../../core/database_interface.ts";
 import type { TablePatterns } from "../../core/table_filter.ts";
 import { readFact, writeFact } from "../catalog/internal_tables.ts";
@@ -12,13 +15,13 @@ export function writeTableFilter(db: Database, { include, exclude }: TablePatter
   if (readFact(db, FILTER_KEY) !== text) writeFact(db, FILTER_KEY, text);
 }
 
-/** Returns undefined if only older versions of Marmot have run on the database. */
+/** Returns the saved table filter, or undefined if only older versions of Marmot have run on the database. */
 export function readTableFilter(db: Database): TablePatterns | undefined {
   const text = readFact(db, FILTER_KEY);
   return text === undefined ? undefined : JSON.parse(text);
 }
 
-/** Counts how often the table's triggers were created. Within one generation, every write was captured. */
+/** Returns how many times the table's triggers have been created. Within one generation, every write was captured. */
 export function readCaptureGeneration(db: Database, table: string): number {
   return Number(readFact(db, `generation of ${fold(table)}`) ?? 0);
 }

@@ -1,24 +1,28 @@
 /**
- * Gaps: times in which a table was written to without triggers, because it was rebuilt, replaced by an import, or had lost
- * them. Each is settled by comparing the table with another node's; it is kept here until that is done.
+ * Stores capture gaps until they are repaired. A capture gap is a period in which a table could be written without
+ * triggers, because it was rebuilt, was replaced by an import or lost its triggers. It is repaired by comparing the
+ * table with another node's copy.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { GAPS, QUESTIONS, WORDS } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 
 export interface Gap {
-  /** folded */
+  /** The case-folded table name. */
   readonly table: string;
   readonly shard: number;
-  /** begins with that of the gap that it goes on, and a dot */
+  /** If this gap extends an unrepaired one, the ID starts with the first gap's ID and a dot. */
   readonly id: string;
-  /** entries of the table's log up to here were made before it ended */
+  /** Change log entries up to this `seq` were written before the gap ended. */
   readonly logged: number;
-  /** the table had no rows when it ended: more likely it was made anew than that all nodes should lose theirs */
+  /**
+   * True if the table was empty when the gap ended. It was then probably recreated, and the other nodes should not lose
+   * their rows.
+   */
   readonly isEmptied: boolean;
 }
 
-/** A gap of a table ended. One that was not settled yet goes on in it. */
+/** Records on every shard that a table's capture gap has ended. An unrepaired earlier gap is merged into it. */
 export function rememberGap(db: Database, gap: Omit<Gap, "shard" | "isEmptied">, shards: number): void {
   const isEmptied = db.prepare(`SELECT 1 FROM main.${id(gap.table)} LIMIT 1`).get() === undefined;
   const find = db.prepare(`SELECT id FROM ${GAPS} WHERE table_name = ? AND shard = ?`);
@@ -30,12 +34,15 @@ export function rememberGap(db: Database, gap: Omit<Gap, "shard" | "isEmptied">,
   }
 }
 
-/** The same for a node and for a copy of its database that was made before the gap was settled. */
+/**
+ * Returns the ID of the first of a series of merged gaps. A node shares it with any copy of its database that was made
+ * before the gap was repaired.
+ */
 export function originOf(gap: string): string {
   return gap.split(".", 1)[0]!;
 }
 
-/** @returns whether it was still there: another one may have come since */
+/** Deletes a repaired gap. Returns false if it no longer exists, for example because a newer gap replaced it. */
 export function forgetGap(db: Database, shard: number, id: string): boolean {
   return db.prepare(`DELETE FROM ${GAPS} WHERE shard = ? AND id = ?`).run(BigInt(shard), id) > 0;
 }
@@ -54,15 +61,15 @@ export function readGaps(db: Database): Gap[] {
   });
 }
 
-/** A table is gone: there is nothing to compare, and another one that gets its name has no gap. */
+/** Deletes the gaps of a dropped table, so that a new table with the same name does not inherit them. */
 export function forgetGapsOf(db: Database, table: string): void {
   db.prepare(`DELETE FROM ${GAPS} WHERE table_name = ?`).run(fold(table));
 }
 
-/** The gaps of a renamed table are those of its new name, and so are the questions about it. Tables may have taken each other's. */
+/** Moves gaps and repair requests to the new names of renamed tables. The tables may have swapped names. */
 export function renameCompared(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
   for (const compared of [GAPS, QUESTIONS, WORDS]) {
-    // what is left of a table that had the name before goes
+    // OR REPLACE discards rows left over from an earlier table with the new name.
     const update = db.prepare(`UPDATE OR REPLACE ${compared} SET table_name = ? WHERE table_name = ?`);
     tables.forEach(([then], place) => update.run(`${place}`, fold(then)));
     tables.forEach(([, now], place) => update.run(fold(now), `${place}`));

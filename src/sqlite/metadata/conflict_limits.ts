@@ -1,4 +1,4 @@
-/** The size limits of the conflict log. They are stored in the database so that a restore applies the same limits. */
+/** Stores the size limits of the conflict log in the database, so that a restore applies the same limits. */
 import type { Database } from "../../core/database_interface.ts";
 import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../../core/defaults.ts";
 import { readFact, writeFact } from "../catalog/internal_tables.ts";

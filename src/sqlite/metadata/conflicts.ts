@@ -1,6 +1,7 @@
 /**
- * Conflicts: two nodes changed a row, and neither had seen the other's change. The later one in the stream stays, and what the
- * other one said is kept here, the same on every node. The node whose change stays notes it, and publishes that.
+ * Stores the conflict log. A conflict occurs when two nodes change a row without having seen each other's change. The
+ * change that is later in the stream wins, and the losing change is kept here. The winning node records the entry and
+ * publishes it, so every node has the same log.
  */
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import {
@@ -33,28 +34,28 @@ const TRIMMED_KEY = "conflicts trimmed";
 const COUNTER = "dropped";
 const IS_COUNTER = `(id >= '${COUNTER}-' AND id < '${COUNTER}.')`;
 
-/** Kind of a row that is no conflict, and begins its id: see writeCheck */
+/** The kind and ID prefix of a restore check row, which is not a conflict. See writeRestoreCheck. */
 const CHECK = "check";
 
 export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced";
 
 export interface Conflict {
   readonly id: string;
-  /** when the stream stored the change that lost, ms since 1970 */
+  /** The time at which the stream stored the losing change, in Unix milliseconds. */
   readonly time: number;
   readonly table: string;
   readonly kind: ConflictKind;
-  /** ids of the nodes */
+  /** The IDs of the nodes that made the two changes. */
   readonly winnerNode: string;
   readonly loserNode: string;
-  /** the row that stayed, and the change that lost, each as a table with one change; none for a deleted row */
+  /** The winning and losing rows, each as a table with one change. Undefined for a deleted row. */
   readonly winner: TableChanges | undefined;
   readonly loser: TableChanges | undefined;
 }
 
 const COLUMNS = ["id", "time", "table_name", "kind", "winner_node", "loser_node", "winner", "loser"];
 
-/** As notes travel: like rows of a table, which a node that does not know them yet keeps waiting. */
+/** The pseudo-table under which entries are replicated. Versions that have no conflict log park these changes. */
 export const CONFLICT_SHAPE: TableShape = {
   table: `${PREFIX}conflicts`,
   columns: COLUMNS,
@@ -68,17 +69,19 @@ const textOf = (value: SqlValue | undefined) => value instanceof SqlText ? new T
 const packed = (row: TableChanges | undefined) => row === undefined ? null : encodeFrame([row]);
 const unpacked = (row: unknown) => row instanceof Uint8Array ? decodeFrame(row)[0] : undefined;
 
+/** Records conflicts, supplies unpublished entries to the publisher and stores entries received from the stream. */
 export class Conflicts {
   private readonly put: Statement;
   private readonly putSent: Statement;
   private readonly waiting: Statement;
   private readonly checks: Statement;
-  /** Received since the log was last trimmed. */
+  /** The volume received since the log was last trimmed. */
   private received = { entries: 0, bytes: 0 };
 
   constructor(private readonly db: Database) {
     const places = COLUMNS.map(() => "?").join(", ");
-    // a row that was inserted is often changed at once, and that loses against the same change: it is no other record then
+    // An insert is often followed by an update that loses to the same change. The entry must remain insert/insert,
+    // because the losing row is still a separate record.
     const kind =
       `iif(?4 = 'update/update' AND (SELECT kind FROM ${CONFLICTS} WHERE id = ?1) = 'insert/insert', 'insert/insert', ?4)`;
     this.put = new LazyStatement(
@@ -86,7 +89,7 @@ export class Conflicts {
       () => `INSERT OR REPLACE INTO ${CONFLICTS} VALUES (?1, ?2, ?3, ${kind}, ?5, ?6, ?7, ?8, ?9)`,
     );
     const [all, excluded] = [COLUMNS.join(", "), COLUMNS.map((column) => `excluded.${column}`).join(", ")];
-    // another change may have lost against the same one since: that note is still to be sent
+    // Another change may since have lost to the same winner. Keep that newer entry, which is still unpublished.
     const isNewer = "NOT sent AND (winner, loser) IS NOT (excluded.winner, excluded.loser)";
     this.putSent = new LazyStatement(
       db,
@@ -98,17 +101,20 @@ export class Conflicts {
       db,
       () => `SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS} WHERE NOT sent ORDER BY time ${LIMIT}`,
     );
-    // by their ids, since the rows before them may be large
+    // Filter by ID to use the index and avoid scanning conflict rows, which can be large.
     const isCheck = `id >= '${CHECK}-' AND id < '${CHECK}.'`;
     this.checks = new LazyStatement(db, () => `SELECT 1 FROM ${CONFLICTS} WHERE ${isCheck} AND NOT sent LIMIT 1`);
   }
 
-  /** Has a command left a row that is to be sent? */
+  /** Returns true if a command has written a restore check row that has not been published yet. */
   hasCheck(): boolean {
     return this.checks.get() !== undefined;
   }
 
-  /** Records a conflict that this node has seen. @returns its size in bytes, or undefined if that exceeds `maxBytes` */
+  /**
+   * Records a conflict that this node detected.
+   * @returns The entry's size in bytes, or undefined if it exceeds `maxBytes` and was not recorded.
+   */
   note(conflict: Conflict, maxBytes: number = Infinity): number | undefined {
     const { id, time, table, kind, winnerNode, loserNode } = conflict;
     const [winner, loser] = [packed(conflict.winner), packed(conflict.loser)];
@@ -132,7 +138,7 @@ export class Conflicts {
     ).run(`${COUNTER}-${nodeId}`, BigInt(time), BigInt(count));
   }
 
-  /** Notes that were not read back from the stream, the oldest first. */
+  /** Returns entries that have not been read back from the stream, oldest first. */
   unsent(limit: number): Change[] {
     return this.waiting.all(BigInt(limit)).map((row): Change => {
       const values = row.map((value) => typeof value === "string" ? text(value) : value as SqlValue);
@@ -140,7 +146,7 @@ export class Conflicts {
     });
   }
 
-  /** Takes notes from the stream, this node's own included. */
+  /** Stores entries received from the stream, including this node's own, and trims the log periodically. */
   take({ changes }: TableChanges): void {
     for (const { values } of changes) {
       const bound = values.map((value) => value instanceof SqlText ? textOf(value) : value);
@@ -191,14 +197,17 @@ export function countDroppedConflicts(db: Database): number {
 }
 
 /**
- * Writes a row that travels as notes do, from this node to all others and into the store: a restored database must have it.
- * Nobody else is shown it, and it goes as old notes go.
+ * Writes a marker row for testing a restore. It is replicated and backed up like a conflict entry, so a restored
+ * database must contain it. The row is hidden from conflict listings and expires like other entries.
  */
 export function writeCheck(db: Database, id: string, time: number): void {
   db.prepare(`INSERT INTO ${CONFLICTS} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`).run(id, BigInt(time));
 }
 
-/** @returns undefined when it is not there, or whether it has come back through the stream */
+/**
+ * Returns "came back" if a restore check row has been read back from the stream, "waits" if it has not, or undefined if
+ * the row does not exist.
+ */
 export function readCheck(db: Database, id: string): "waits" | "came back" | undefined {
   const row = db.prepare(`SELECT sent FROM ${CONFLICTS} WHERE id = ? AND kind = '${CHECK}'`).get(id);
   return row === undefined ? undefined : Number(row[0]) === 1 ? "came back" : "waits";
@@ -206,12 +215,12 @@ export function readCheck(db: Database, id: string): "waits" | "came back" | und
 
 export interface ConflictFilter {
   readonly table?: string | undefined;
-  /** ms since 1970 */
+  /** The earliest time to include, in Unix milliseconds. */
   readonly since?: number | undefined;
   readonly id?: string | undefined;
 }
 
-/** The newest last. */
+/** Returns the conflicts that match the filter, oldest first. */
 export function readConflicts(db: Database, { table, since, id }: ConflictFilter): Conflict[] {
   if (!isThere(db)) return [];
   const where =
@@ -235,8 +244,8 @@ function conflictOf([id, time, table, kind, winnerNode, loserNode, winner, loser
 }
 
 /**
- * Rows that were displaced by a UNIQUE value, in the order in which this node heard of them.
- * @param from the end of those that are known; the last of them comes again, since its place may be another one's by now
+ * Returns the conflicts in which a row was displaced through a UNIQUE constraint, in the order this node stored them.
+ * @param from The `end` of the previous call. That rowid is read again, because another entry may have reused it.
  */
 export function readDisplaced(db: Database, from: number): { readonly conflicts: Conflict[]; readonly end: number } {
   const where = "kind = 'displaced' AND rowid >= ? ORDER BY rowid";
@@ -244,7 +253,10 @@ export function readDisplaced(db: Database, from: number): { readonly conflicts:
   return { conflicts: rows.map(conflictOf), end: Number(rows.at(-1)?.at(-1) ?? from) };
 }
 
-/** Where those begin, for `readDisplaced`, that lost since a time, or that other nodes don't have yet. @param since ms since 1970 */
+/**
+ * Returns the rowid from which `readDisplacements` finds all entries that are unpublished or no older than `since`.
+ * @param since A time in Unix milliseconds.
+ */
 export function endOfOldNotes(db: Database, since: number): number {
   const [first, last] = db.prepare(
     `SELECT (SELECT min(rowid) FROM ${CONFLICTS} WHERE time >= ? OR NOT sent), (SELECT max(rowid) FROM ${CONFLICTS})`,
@@ -252,18 +264,18 @@ export function endOfOldNotes(db: Database, since: number): number {
   return Number(first ?? last ?? 0);
 }
 
-/** Are there some of rows that were displaced among notes as they travel? */
+/** Returns true if any of the replicated entries describes a displaced row. */
 export function hasDisplaced({ changes }: TableChanges): boolean {
   const place = COLUMNS.indexOf("kind");
   return changes.some(({ values }) => textOf(values[place]) === "displaced");
 }
 
-/** A database that only an older Marmot ran on has no place for them. */
+/** Returns true if the conflict log exists. Databases used only by older versions do not have one. */
 function isThere(db: Database): boolean {
   return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}conflicts`) !== undefined;
 }
 
-/** @param kind only those; all when left out */
+/** Counts the conflicts of one kind, or all conflicts if `kind` is omitted. */
 export function countConflicts(db: Database, kind?: ConflictKind): number {
   const sql = `SELECT count(*) FROM ${CONFLICTS} WHERE kind <> '${CHECK}' AND (?1 IS NULL OR kind = ?1)`;
   return !isThere(db) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);

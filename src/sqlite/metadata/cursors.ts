@@ -1,11 +1,17 @@
-/** What moves in the same transaction as the rows: cursors, accepted numbers, stored parts. */
+/**
+ * Stores the replication progress that is committed in the same transaction as the applied rows: shard cursors, the
+ * last accepted message of each origin, and the parts of incomplete batches.
+ */
 import type { Seen } from "../../wire/acceptance.ts";
 import { joined } from "../../wire/bytes.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { Message } from "../../wire/change.ts";
 import { CURSORS, NODE_TABLE, ORIGINS, PARTS, writeFact } from "../catalog/internal_tables.ts";
 
-/** Where a shard stands, and the identity of the message there; no identity before the first message. */
+/**
+ * A shard's stream position. `digest` and `time` identify the message at that position; `digest` is null before the
+ * first message. Also stored as JSON.
+ */
 export interface Cursor {
   readonly sequence: number;
   readonly digest: string | null;
@@ -17,7 +23,10 @@ export interface StoredPart {
   readonly continues: boolean;
 }
 
-/** A frame of a batch, and the last of the stored parts that it was made of: none for that of the last message. */
+/**
+ * A reassembled frame of a batch. `part` is the ID of its last stored part, or undefined for the frame that ends with
+ * the batch's final message.
+ */
 export interface BatchFrame {
   readonly payload: Uint8Array;
   readonly part: bigint | undefined;
@@ -26,10 +35,13 @@ export interface BatchFrame {
 const ALL = `SELECT shard, cursor, digest, time FROM ${CURSORS}`;
 const MOST_PARTS = 2n ** 63n - 1n;
 const AHEAD = "ahead ";
-/** By shard, that a part of a batch is in the tables, and the rest still among the stored parts */
+/** The metadata key prefix that marks a shard's batch as partially applied. The rest is still in the stored parts. */
 const HALF = "half ";
 
-/** By shard, where a clone's source stood when it was handed out: it may have rows of up to there. */
+/**
+ * Returns, for each shard, the furthest position whose changes the tables may already contain. It can be ahead of the
+ * cursor, for example at the position of a clone's source when the clone was made.
+ */
 export function readAhead(db: Database): Map<number, Cursor> {
   const facts = db.prepare(
     `SELECT substr(name, ${AHEAD.length + 1}), value FROM ${NODE_TABLE} WHERE name GLOB '${AHEAD}*'`,
@@ -37,7 +49,10 @@ export function readAhead(db: Database): Map<number, Cursor> {
   return new Map(facts.all().map(([shard, cursor]) => [Number(shard), JSON.parse(String(cursor))]));
 }
 
-/** The clone must find the messages that its source stands at. What the source had to find itself came with the copy. */
+/**
+ * Records positions that the database must later find in the streams, such as those of a clone's source. A higher
+ * position that is already recorded, perhaps inherited from the source, is kept.
+ */
 export function writeAhead(clone: Database, source: ReadonlyMap<number, Cursor>): void {
   const ahead = readAhead(clone);
   for (const [shard, cursor] of source) {
@@ -46,13 +61,13 @@ export function writeAhead(clone: Database, source: ReadonlyMap<number, Cursor>)
   }
 }
 
-/** The shards of which a batch is in the tables by half. */
+/** Returns the shards that have a partially applied batch. */
 export function readHalfApplied(db: Database): number[] {
   const facts = db.prepare(`SELECT substr(name, ${HALF.length + 1}) FROM ${NODE_TABLE} WHERE name GLOB '${HALF}*'`);
   return facts.all().map(([shard]) => Number(shard));
 }
 
-/** By shard. */
+/** Returns the cursor of each shard, keyed by shard. */
 export function readPositions(db: Database): Map<number, Cursor> {
   const rows = db.prepare(ALL).all();
   return new Map(rows.map(([shard, sequence, digest, time]) => {
@@ -61,8 +76,9 @@ export function readPositions(db: Database): Map<number, Cursor> {
   }));
 }
 
+/** Reads and writes replication progress through prepared statements. */
 export class Cursors {
-  /** messages that the file may have rows of, by shard, passed or not */
+  /** The result of `readAheadPositions` at construction. The cursors may already have passed these positions. */
   readonly ahead: ReadonlyMap<number, Cursor>;
   private readonly writeCursor: Statement;
   private readonly writeOrigin: Statement;
@@ -72,7 +88,7 @@ export class Cursors {
   private readonly deleteHalf: Statement;
   private readonly hasParts: Statement;
   private readonly all: Statement;
-  /** may some be there? */
+  /** False only if the parts table is known to be empty. */
   private mayHaveParts: boolean;
 
   constructor(private readonly db: Database) {
@@ -94,12 +110,12 @@ export class Cursors {
     this.mayHaveParts = this.hasParts.get() !== undefined;
   }
 
-  /** Sequence 0 for a shard that has no cursor yet. */
+  /** Returns a shard's cursor, with sequence 0 if it has none yet. */
   read(shard: number): Cursor {
     return readPositions(this.db).get(shard) ?? { sequence: 0, digest: null, time: 0 };
   }
 
-  /** Does each shard stand where `cursors` says, in order? */
+  /** Returns true if the stored sequences equal those in `cursors`, which is indexed by shard. */
   standAt(cursors: readonly { readonly cursor: Cursor }[]): boolean {
     const rows = this.all.all();
     return cursors.every(({ cursor }, shard) => {
@@ -125,7 +141,7 @@ export class Cursors {
     this.writeOrigin.run(BigInt(shard), origin, seen.nonce, BigInt(seen.epoch), BigInt(seen.number));
   }
 
-  /** Is no batch stored by halves, as far as this process knows? */
+  /** True if, as far as this process knows, no parts of an incomplete batch are stored. */
   get isBetweenBatches(): boolean {
     return !this.mayHaveParts;
   }
@@ -135,13 +151,16 @@ export class Cursors {
     this.writePart.run(BigInt(shard), origin, part.continues ? 1n : 0n, part.frame);
   }
 
-  /** Nodes that have sent a part of a batch, and not all of it. */
+  /** Returns the IDs of the nodes that have an incomplete batch on a shard. */
   cutBatches(shard: number): string[] {
     const rows = this.db.prepare(`SELECT DISTINCT origin FROM ${PARTS} WHERE shard = ?`).all(BigInt(shard));
     return rows.map(([origin]) => String(origin));
   }
 
-  /** The frames of a batch that its last message completes. One at a time: a batch of any size needs the memory of one. */
+  /**
+   * Yields the frames of the batch that a final message completes. Frames are read one at a time, so a batch of any
+   * size needs memory for only one.
+   */
   *frames(shard: number, { origin, part, frame: last }: Message): Generator<BatchFrame> {
     let pieces: Uint8Array[] = [];
     for (let at = 0n; part > 1;) {
@@ -163,8 +182,9 @@ export class Cursors {
   }
 
   /**
-   * A batch is in the tables up to one of its parts, and the rest comes with the next transaction, perhaps of another process.
-   * @param end its last message, which must still be there then
+   * Records that a batch has been applied up to `part`. A later transaction, possibly in another process, applies the
+   * rest.
+   * @param end The position of the batch's final message, which must still be in the stream at that time.
    */
   writeHalf(shard: number, origin: string, part: bigint, end: Cursor): void {
     this.deleteParts.run(part, BigInt(shard), origin);
@@ -172,25 +192,25 @@ export class Cursors {
     writeFact(this.db, `${HALF}${shard}`, String(end.sequence));
   }
 
-  /** All of it is there now. */
+  /** Clears the mark of a partially applied batch after the rest has been applied. */
   dropHalf(shard: number): void {
     this.deleteHalf.run(`${HALF}${shard}`);
   }
 }
 
-/** A shard whose stream begins anew: what is there of batches that were not whole never will be. */
+/** Sets the cursor of a shard whose stream was recreated. Discards incomplete batches, which can no longer complete. */
 export function moveCursor(db: Database, shard: number, cursor: Cursor): void {
   new Cursors(db).write(shard, cursor);
   db.prepare(`DELETE FROM ${PARTS} WHERE shard = ?`).run(BigInt(shard));
   db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name IN (?, ?)`).run(`${AHEAD}${shard}`, `${HALF}${shard}`);
 }
 
-/** Cursors of all shards, in order. */
+/** Returns the cursor sequences of all shards, in shard order. */
 export function readCursors(db: Database): number[] {
   return db.prepare(`SELECT cursor FROM ${CURSORS} ORDER BY shard`).all().map(([cursor]) => Number(cursor));
 }
 
-/** Ids of all nodes that have published anything that this one has applied. */
+/** Returns the IDs of all nodes from which this node has applied a message. */
 export function readOrigins(db: Database): string[] {
   return db.prepare(`SELECT DISTINCT origin FROM ${ORIGINS}`).all().map(([origin]) => String(origin));
 }

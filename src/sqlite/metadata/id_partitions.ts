@@ -1,10 +1,12 @@
 /**
- * Ids that SQLite assigns in tables with AUTOINCREMENT never collide, because each node has a lane of its own. The number
- * line is cut into blocks, and a lane owns every second, fourth, … of them. SQLite gives the number behind the largest in
- * `sqlite_sequence`, so that is steered: whenever rows of other nodes are applied, and soon after each commit of the
- * application. In between a trigger keeps SQLite in the lane: when less than half a block is left, it puts a second row
- * in front of the table's own into `sqlite_sequence`. SQLite takes the first row it finds, from the next statement on. No
- * table of the application is touched for it, and none of its triggers runs.
+ * Keeps the IDs that SQLite assigns in AUTOINCREMENT tables within this node's ID partition, so that nodes never assign
+ * the same ID. The ID range is divided into blocks, and a partition owns every second, fourth, … block.
+ *
+ * SQLite assigns the ID that follows the counter in `sqlite_sequence`. Marmot adjusts that counter whenever it applies
+ * rows from other nodes and shortly after each application commit. Between adjustments, a trigger keeps the counter in
+ * the partition: when less than half a block remains, it inserts a second `sqlite_sequence` row ahead of the table's
+ * existing one. From the next statement on, SQLite uses the first row it finds. This does not modify application tables
+ * or fire application triggers.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { OP_DELETE, type TableChanges } from "../../wire/change.ts";
@@ -17,17 +19,17 @@ import { fold, id, text } from "../driver/quote.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 
-/** Whoever gives ids near the end of all numbers is left alone */
+/** IDs from this value up are close to the end of the 64-bit range and are not managed. */
 const LARGEST = 1n << 62n;
 const FACT = "lane";
 
-/** Owns the blocks whose number leaves `place` when divided by `of`, a power of two. */
+/** An ID partition. It owns the blocks whose number modulo `of`, a power of two, equals `place`. Stored as JSON. */
 export interface Lane {
   readonly place: number;
   readonly of: number;
-  /** ids in a block, an even number */
+  /** The number of IDs in a block. It is always even. */
   readonly block: number;
-  /** who has it, in the registry */
+  /** The partition's owner in the registry. */
   readonly holder: string;
 }
 
@@ -35,10 +37,10 @@ export function sameLane(a: Lane, b: Lane): boolean {
   return a.place === b.place && a.of === b.of && a.block === b.block && a.holder === b.holder;
 }
 
-/** By folded name of a table, the highest id that was ever given there, or heard of. */
+/** Maps a case-folded table name to the highest ID ever assigned or observed in that table, in decimal. */
 export type Highest = Readonly<Record<string, string>>;
 
-/** Does SQLite never give an id of this table twice, as AUTOINCREMENT promises? */
+/** Returns true if the table's key is declared AUTOINCREMENT, so that SQLite never reuses an ID. */
 export function isAutoincrement({ assignedKey, sql }: Table): boolean {
   if (!assignedKey || !/AUTOINCREMENT/i.test(sql)) return false;
   const plain = withoutComments(sql);
@@ -48,19 +50,19 @@ export function isAutoincrement({ assignedKey, sql }: Table): boolean {
   return false;
 }
 
-/** The tables that are captured, for who does not put triggers right himself. */
+/** Reads the captured tables, for callers that do not install triggers themselves. */
 export function readCaptured(db: Database): { readonly names: Names; readonly tables: readonly Table[] } {
   const names = Names.read(db);
   const tables = [...readSchema(db, true).tables].filter(([name]) => names.tables.get(name)?.state === "captured");
   return { names, tables: tables.map(([, table]) => table) };
 }
 
-/** By name as SQLite writes it, the next id of each table with AUTOINCREMENT that has had a row. */
+/** Returns the next ID of each AUTOINCREMENT table that has had a row, keyed by its name in `sqlite_sequence`. */
 export function nextIds(db: Database): Map<string, bigint> {
   const counts = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
   if (!counts) return new Map();
   const rows = db.prepare("SELECT name, seq FROM main.sqlite_sequence ORDER BY rowid DESC").all();
-  // of several rows of one table the first counts, which comes last here
+  // SQLite uses a table's first row. In descending order that row comes last and overwrites the others.
   return new Map(rows.map(([name, seq]) => [String(name), typeof seq === "bigint" ? seq + 1n : 1n]));
 }
 
@@ -75,12 +77,12 @@ function raise(db: Database, table: string, highest: bigint): void {
   ).run(table, highest);
 }
 
-/** How many blocks behind that of `n` the lane's next block is; 0 if it is the lane's own. */
+/** Returns the number of blocks from the block of `n` to the partition's next block, or 0 if the partition owns `n`. */
 function blocksAway(n: bigint, { place, of, block }: Lane): bigint {
   return (BigInt(place) - n / BigInt(block)) & BigInt(of - 1);
 }
 
-/** The first id of the lane from `n` on that leaves half a block to what follows it. */
+/** Returns the partition's first ID at or above `n` that leaves at least half of its block unused. */
 export function nextOfLane(n: bigint, lane: Lane): bigint {
   const size = BigInt(lane.block);
   const half = size / 2n;
@@ -88,7 +90,7 @@ export function nextOfLane(n: bigint, lane: Lane): bigint {
   return ((n + half) / size + blocksAway(n + half, lane)) * size;
 }
 
-/** Is this the name of a trigger that keeps SQLite in the lane? */
+/** Returns true if the name belongs to a trigger that keeps IDs within the partition. */
 export function isLaneTrigger(name: string): boolean {
   return fold(name).startsWith(PREFIX) && /_(ids|moved)$/.test(name);
 }
@@ -100,11 +102,12 @@ function laneTriggers(table: Table, lane: Lane): { readonly name: string; readon
   const next = `${key} + 1`;
   const end = `((${next}) / ${block} + 1 + ${away(`${next} + ${block}`)}) * ${block} - 1`;
   const own = `FROM sqlite_sequence WHERE name = ${text(table.name)}`;
-  // computed for every row: in halves of blocks one comparison tells whether the next id leaves half a block of the lane
+  // This is evaluated for every row. Counting in half blocks lets one comparison detect that the next ID is outside the
+  // first half of a block that the partition owns.
   const when = `((${next}) / ${block / 2} & ${2 * of - 1}) <> ${
     2 * place
   } AND ${key} > (SELECT max(seq) ${own}) AND ${key} < ${LARGEST}`;
-  // the first row may be in use by this very statement; those behind it are of no use any more
+  // Keep the first row, which the current statement may be using. Later rows are obsolete.
   const forget = `DELETE ${own} AND rowid > (SELECT min(rowid) ${own})`;
   const front = `SELECT min(rowid) - 1, ${text(table.name)}, ${end} FROM sqlite_sequence`;
   const body = `BEGIN ${forget}; INSERT INTO sqlite_sequence(rowid, name, seq) ${front}; END`;
@@ -115,22 +118,23 @@ function laneTriggers(table: Table, lane: Lane): { readonly name: string; readon
   return [trigger("ids", "INSERT"), trigger("moved", `UPDATE OF ${id(table.key[0]!)}`)];
 }
 
-/** A table's rows in sqlite_sequence, in SQLite's order: it goes on behind the first. */
+/** A table's rows in `sqlite_sequence`, in rowid order. SQLite continues from the first. */
 type Sequence = readonly { readonly rowid: bigint; readonly seq: bigint }[];
 
 interface Steered {
   readonly table: Table;
   readonly largest: LazyStatement;
-  /** highest id that this process has seen, also of rows that are gone */
+  /** The highest ID that this process has observed, including IDs of deleted rows. */
   seen: bigint;
 }
 
+/** Maintains the ID triggers and `sqlite_sequence` counters of the captured AUTOINCREMENT tables. */
 export class IdLanes {
   lane: Lane | undefined;
   /** The partition whose triggers are being installed in batches. It is adopted with the last batch. */
   nextLane: Lane | undefined;
   private names: Names | undefined;
-  /** by folded name */
+  /** Keyed by case-folded table name. */
   private tables = new Map<string, Steered>();
   private readonly sequences: LazyStatement;
   private readonly highest: LazyStatement;
@@ -140,13 +144,18 @@ export class IdLanes {
     this.highest = new LazyStatement(db, () => `SELECT name, highest FROM ${IDS}`);
   }
 
-  /** Takes effect with the next install. @param floor ids that others gave in this lane before */
+  /**
+   * Stores a partition, which takes effect at the next `install`.
+   * @param floor The highest IDs that other nodes previously assigned in this partition.
+   */
   adopt(lane: Lane, floor: Highest): void {
     for (const [table, highest] of Object.entries(floor)) raise(this.db, table, BigInt(highest));
     writeFact(this.db, FACT, JSON.stringify(lane));
   }
 
-  /** Takes up lane and tables, and puts triggers and counters right. Called inside of a transaction. */
+  /**
+   * Loads the partition and tables, and reconciles their triggers and counters. Must be called inside a transaction.
+   */
   install(captured: Iterable<Table>, names: Names): void {
     this.names = names;
     this.lane = this.readLane();
@@ -195,7 +204,7 @@ export class IdLanes {
     return known === undefined ? undefined : JSON.parse(known) as Lane;
   }
 
-  /** Notes the ids of changes that arrive, also of rows that are deleted, or wait for their table. */
+  /** Tracks the highest ID in incoming changes, including deletes and parked changes. */
   saw({ table, key, changes }: TableChanges): void {
     if (this.tables.size === 0) return;
     const steered = this.tables.get(fold(this.names?.current(table)?.name ?? table));
@@ -206,15 +215,19 @@ export class IdLanes {
     }
   }
 
-  /** At the end of each transaction that writes rows of other nodes: the next id is the lane's, and above all there was. */
+  /**
+   * Moves each counter so that the next ID is in the partition and above all known IDs. Call this at the end of every
+   * transaction that writes rows from other nodes.
+   */
   steer(): void {
     this.steerAll(false);
   }
 
   /**
-   * After the application committed: an upsert uses up ids, and runs no trigger for them.
-   * @param between runs what writes, if nobody is in its way
-   * @returns false when a lock is in the way: then it is to be called again
+   * Checks the counters after an application commit and adjusts them if necessary. Triggers alone are not sufficient,
+   * because an upsert can consume IDs without firing them.
+   * @param runWrite Runs the adjusting write when it would not conflict with another writer.
+   * @returns false if the database is locked. The caller must then retry.
    */
   look(between: (write: () => void) => void = (write) => write()): boolean {
     if (this.lane === undefined || this.tables.size === 0) return true;
@@ -234,7 +247,7 @@ export class IdLanes {
     }
   }
 
-  /** What a newcomer must stay above that gets half of this lane. */
+  /** Returns the highest known IDs. A node that receives half of this partition must assign IDs above them. */
   floor(): Highest {
     return Object.fromEntries(
       [...this.tables].map(([name, { seen }]) => [name, String(seen)]),
@@ -245,7 +258,10 @@ export class IdLanes {
     return seq >= seen && nextOfLane(seq + 1n, this.lane!) === seq + 1n;
   }
 
-  /** @param anew triggers were missing: rows may have any id */
+  /**
+   * Adjusts the counter of every table.
+   * @param rescan True if triggers may have been missing, in which case rows can have any ID.
+   */
   private steerAll(anew: boolean): void {
     if (this.lane === undefined || this.tables.size === 0) return;
     const sequences = this.readSequences();
@@ -260,7 +276,10 @@ export class IdLanes {
     }
   }
 
-  /** @param looksEverywhere the counter may be lower than it was: what is pending tells of ids, too */
+  /**
+   * Sets a table's counter so that the next ID is in the partition and above all known IDs.
+   * @param scanChangeLog True if the counter may have decreased, so IDs in pending changes must be considered too.
+   */
   private move(steered: Steered, own: Sequence, looksEverywhere: boolean): void {
     const { table, largest } = steered;
     const ids = [largest.get()![0]];
@@ -286,7 +305,7 @@ export class IdLanes {
   private readSequences(): Map<string, { rowid: bigint; seq: bigint }[]> {
     const found = new Map<string, { rowid: bigint; seq: bigint }[]>();
     for (const [rowid, name, seq] of this.sequences.all()) {
-      // an application may have written anything there
+      // The application can write values of any type to this table.
       const row = { rowid: rowid as bigint, seq: typeof seq === "bigint" ? seq : 0n };
       const rows = found.get(String(name));
       if (rows === undefined) found.set(String(name), [row]);

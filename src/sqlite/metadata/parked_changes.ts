@@ -1,4 +1,4 @@
-/** Changes that wait for this node's schema, in order. */
+/** Stores parked changes in stream order. A change is parked when it cannot be applied under this node's schema yet. */
 import type { TableChanges } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
@@ -12,19 +12,19 @@ export interface ParkedTable {
   reason: string;
 }
 
-/** Changes of one table in one batch. */
+/** The parked changes to one table from one batch. */
 export interface ParkedPiece {
   readonly id: bigint;
   readonly origin: string;
-  /** its origin has had a schema that is known here since */
+  /** True if the origin sent this batch or a later one under a schema that this node knows. */
   readonly outlived: boolean;
-  /** of this node, whose application had written it without having seen what waited */
+  /** True for this node's own changes if the application made them without having seen the earlier parked changes. */
   readonly wasPending: boolean;
   readonly tables: readonly TableChanges[];
 }
 
 export class Parked {
-  /** by folded name of the table they wait for */
+  /** The tables that have parked changes, keyed by case-folded name. */
   readonly tables = new Map<string, ParkedTable>();
   private readonly insert: Statement;
   private readonly first: Statement;
@@ -32,7 +32,7 @@ export class Parked {
   private readonly last: Statement;
   private readonly one: Statement;
   private readonly remove: Statement;
-  /** table and origin → the last piece under a schema that is known here */
+  /** Maps table and origin to the ID of the last batch that was sent under a schema that this node knows. */
   private readonly fitting = new Map<string, bigint>();
 
   constructor(private readonly db: Database) {
@@ -48,9 +48,9 @@ export class Parked {
     this.load();
   }
 
-  /** Takes what the database says. */
+  /** Reloads the in-memory state from the database. */
   load(): void {
-    // read first, since a lock may be in its way
+    // Query before clearing anything, because a query can fail on a lock.
     const found = readParked(this.db);
     const fitting = this.db.prepare(
       `SELECT table_name, origin, max(id) FROM ${PARKED} WHERE outlived GROUP BY table_name, origin`,
@@ -63,7 +63,7 @@ export class Parked {
     }
   }
 
-  /** @returns what takes back all that is said here from now on, for a transaction that is undone: without the database */
+  /** Returns a function that restores the current in-memory state after a rollback, without querying the database. */
   undo(): () => void {
     const before = [...this.tables].map(([name, parked]) => [name, { ...parked }] as const);
     const fitting = [...this.fitting];
@@ -75,6 +75,7 @@ export class Parked {
     };
   }
 
+  /** Parks changes. `fits` is true if they were sent under a schema that this node knows. */
   add(
     table: string,
     reason: string,
@@ -91,35 +92,35 @@ export class Parked {
     else parked.changes += changes.changes.length;
   }
 
-  /** The oldest of a table, at most `limit` pieces. */
+  /** Returns up to `limit` of a table's oldest batches. */
   oldest(table: string, limit: number): ParkedPiece[] {
     return this.first.all(fold(table), BigInt(limit)).map((row) => this.pieceOf(table, row));
   }
 
-  /** What came to a table behind a piece, one at a time. @param origin of one node only */
+  /** Yields a table's batches after the given ID, one at a time, optionally from only one origin. */
   *after(id: bigint, table: string, origin?: string): Iterable<ParkedPiece> {
     for (const row of this.behind.iterate(fold(table), id, origin ?? null)) yield this.pieceOf(table, row);
   }
 
-  /** The number of a table's newest piece; 0 when none is left. */
+  /** Returns the ID of a table's newest batch, or 0 if it has none. */
   newest(table: string): bigint {
     return (this.last.get(fold(table))![0] ?? 0n) as bigint;
   }
 
-  /** undefined when it was laid */
+  /** Returns a batch, or undefined if it has already been applied. */
   read(id: bigint, table: string): ParkedPiece | undefined {
     const row = this.one.get(id);
     return row && this.pieceOf(table, row);
   }
 
-  /** The number of the last piece that the origin sent under a schema of this table that is known here; 0 when none waits. */
+  /** Returns the ID of the origin's last parked batch for the table under a schema that this node knows, or 0. */
   lastFitting(table: string, origin: string): bigint {
     return this.fitting.get(fittingName(table, origin)) ?? 0n;
   }
 
   /**
-   * Once an origin has a schema that is known here, what it sent before, under one that this node never had, is not waited for
-   * any more.
+   * Decodes a stored batch. Once an origin uses a schema that this node knows, its earlier batches stop waiting for a
+   * schema that this node never had.
    */
   private pieceOf(table: string, [id, origin, outlived, frame, pending]: Row): ParkedPiece {
     const fitting = this.fitting.get(fittingName(table, String(origin)));
@@ -132,13 +133,13 @@ export class Parked {
     };
   }
 
-  /** Takes the first pieces away, which `oldest` gave. */
+  /** Deletes batches returned by `readOldest`. */
   removeFirst(table: string, pieces: readonly ParkedPiece[]): void {
     const last = pieces.at(-1)!.id;
     this.remove.run(fold(table), last);
     for (const { origin } of pieces) {
       const name = fittingName(table, origin);
-      // numbers begin anew when none is left
+      // SQLite reuses IDs once the table is empty, so a stale ID must not be kept.
       if ((this.fitting.get(name) ?? Infinity) <= last) this.fitting.delete(name);
     }
     const parked = this.tables.get(fold(table));
@@ -149,6 +150,7 @@ export class Parked {
 
 const fittingName = (table: string, origin: string) => `${fold(table)}\n${origin}`;
 
+/** Returns the number of parked changes for each table and the reason why its oldest batch was parked. */
 export function readParked(db: Database): ParkedTable[] {
   const sql =
     `SELECT table_name, sum(changes), (SELECT reason FROM ${PARKED} AS f WHERE f.table_name = p.table_name ORDER BY id LIMIT 1) FROM ${PARKED} AS p GROUP BY table_name`;
@@ -159,7 +161,7 @@ export function readParked(db: Database): ParkedTable[] {
   }));
 }
 
-/** What waits for a table waits for it under its new name. Tables may have taken each other's. */
+/** Moves parked changes to the new names of renamed tables. The tables may have swapped names. */
 export function renameParked(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
   const update = db.prepare(`UPDATE ${PARKED} SET table_name = ? WHERE table_name = ?`);
   tables.forEach(([then], place) => update.run(`${PREFIX}${place}`, fold(then)));

@@ -1,6 +1,7 @@
 /**
- * Questions that nodes have asked about their gaps, and what has been said since of the rows in question. A range goes under
- * that, on every node alike; so it moves in the same transaction as the rows.
+ * Stores open gap repair requests and the rows that have changed since each request. Those changes supersede the rows
+ * in a repair range. Every node must reach the same result, so this state is committed in the same transaction as the
+ * rows.
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
@@ -8,26 +9,28 @@ import { QUESTIONS, WORDS } from "../catalog/internal_tables.ts";
 
 export interface OpenQuestion {
   readonly shard: number;
-  /** the node that asked */
+  /** The ID of the requesting node. */
   readonly origin: string;
-  /** folded name here */
+  /** The table's case-folded local name. */
   readonly table: string;
   readonly id: string;
   readonly sequence: number;
 }
 
-/** The last word on a row. */
+/** The most recent change to a row since a repair request. */
 export interface Word {
-  /** its key: see canonicalKey */
+  /** The row's key in canonical form (see canonicalKey). */
   readonly row: string;
   readonly origin: string;
-  /** names of its UNIQUE values; none for a deleted one */
+  /** The row's UNIQUE values in canonical form. Empty for a deleted row. */
   readonly uniques: readonly string[];
 }
 
 export class Questions {
   private open: OpenQuestion[] = [];
-  /** by id of a question whose ranges come, what others than its node said since: there may be a range every few ms */
+  /**
+   * Caches, by request ID, the changes from nodes other than the requester. Ranges can arrive every few milliseconds.
+   */
   private readonly heard = new Map<string, Map<string, Word>>();
   private readonly addQuestion: Statement;
   private readonly removeQuestion: Statement;
@@ -48,7 +51,7 @@ export class Questions {
     this.load();
   }
 
-  /** Takes what the database says: at the start, when a transaction was undone, and when tables have other names. */
+  /** Reloads the open requests from the database. Call this after a rollback or a table rename. */
   load(): void {
     this.heard.clear();
     const rows = this.db.prepare(`SELECT shard, origin, table_name, id, sequence FROM ${QUESTIONS}`).all();
@@ -61,12 +64,12 @@ export class Questions {
     }));
   }
 
-  /** Those that were asked on a shard. */
+  /** Returns the open requests on a shard. */
   onShard(shard: number): OpenQuestion[] {
     return this.open.filter((question) => question.shard === shard);
   }
 
-  /** Those about a table that is called so here, or by others: with both names, if a question has two. */
+  /** Returns the open requests for a table. A request stored under two table names is returned under both. */
   about(shard: number, table: string): OpenQuestion[] {
     const open = this.onShard(shard);
     const ids = open.filter((question) => question.table === table).map(({ id }) => id);
@@ -74,9 +77,9 @@ export class Questions {
   }
 
   /**
-   * A node has one question about a table: a later one takes the place of the one before.
-   * @param here the table's name here, if it is not renamed yet: the question has both names until then, since others speak of
-   * its rows under the one or the other
+   * Opens a request, replacing any earlier request from the same node for the same table.
+   * @param localName The table's name on this node, if it has not been renamed here yet. The request is stored under
+   * both names until then, because other nodes may use either.
    */
   ask(question: OpenQuestion, here = question.table): void {
     for (const table of new Set([question.table, here])) {
@@ -97,6 +100,7 @@ export class Questions {
     this.heard.delete(id);
   }
 
+  /** Records the latest change to a row of the request's table. */
   say(question: OpenQuestion, word: Word): void {
     const { row, origin, uniques } = word;
     this.addWord.run(BigInt(question.shard), question.origin, question.table, row, origin, JSON.stringify(uniques));
@@ -105,12 +109,12 @@ export class Questions {
     else heard?.set(row, word);
   }
 
-  /** Has anybody said something of a row since the question? */
+  /** Returns true if any node has changed the row since the request. */
   isSpoken({ shard, origin, table }: OpenQuestion, row: string): boolean {
     return this.wordOn.get(BigInt(shard), origin, table, row) !== undefined;
   }
 
-  /** The last words of others than the node that asked, by row. */
+  /** Returns the latest changes from nodes other than the requester, keyed by row. */
   wordsOfOthers({ id, shard, origin, table }: OpenQuestion): ReadonlyMap<string, Word> {
     let heard = this.heard.get(id);
     if (heard === undefined) {

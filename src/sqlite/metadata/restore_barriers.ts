@@ -1,6 +1,9 @@
 /**
- * A restore of the running cluster is an ordinary change of the node that it begins on. What the other nodes had written before
- * they passed it goes under it: this keeps its place in the streams, and which entries are older than it.
+ * Stores the barriers of cluster restores. A restore of a running cluster is published as ordinary changes by the node
+ * that starts it, followed by a barrier. It supersedes changes that other nodes made before they reached the barrier.
+ * This module records each barrier's stream position and the local change log entries that predate it.
+ *
+ * The records are stored as JSON, so their properties must not be renamed.
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { countPending } from "../changelog/change_log.ts";
@@ -9,27 +12,27 @@ import { BEFORE_RESTORES, NODE_TABLE, PASSED_RESTORES, RESTORES, writeFact } fro
 import { fold, id as quoted } from "../driver/quote.ts";
 import { logName } from "../changelog/triggers.ts";
 
-/** The newest are kept: no node is away for longer than that, and still has something to send */
+/** The number of restores to retain. A node with unpublished changes is not expected to miss more than this. */
 const KEPT = 20;
 
-/** One that began on this node. */
+/** A restore that this node started. */
 export interface Restore {
   readonly id: string;
-  /** by folded name of the tables that it brought back, the last entry that it made; 0 where it made none */
+  /** Maps each restored table's case-folded name to the last `seq` that the restore wrote, or to 0 if it wrote none. */
   readonly tables: Readonly<Record<string, number>>;
-  /** by shard, the place in the stream behind its rows; null until it has come back */
+  /** The barrier's stream sequence on each shard, or null until the barrier has been read back. */
   readonly places: readonly (number | null)[];
 }
 
-/** One that began on another node. */
+/** Another node's barrier, at stream sequence `place`, which this node reached while it had pending changes. */
 interface Passed {
   readonly shard: number;
   readonly place: number;
-  /** by folded name of a table, the last entry that this node had made by then */
+  /** Maps each case-folded table name to the last `seq` in its change log at that time. */
   readonly ends: Readonly<Record<string, number>>;
 }
 
-/** Where one that began on any node stands in a stream. */
+/** The stream sequence (`place`) of a barrier from any node. */
 interface Place {
   readonly id: string;
   readonly shard: number;
@@ -45,30 +48,30 @@ export class Restores {
     this.fact = new LazyStatement(db, () => `SELECT value FROM ${NODE_TABLE} WHERE name = ?`);
   }
 
-  /** Those that began on this node. */
+  /** The restores that this node started. */
   get own(): readonly Restore[] {
     const text = this.read(RESTORES);
     if (text !== this.text) [this.text, this.restores] = [text, text === undefined ? [] : JSON.parse(text)];
     return this.restores;
   }
 
-  /** Has none begun since they were read? */
+  /** True if the stored list of this node's restores has not changed since `localRestores` was last read. */
   get isCurrent(): boolean {
     return this.read(RESTORES) === this.text;
   }
 
-  /** In the transaction that brings the rows back. */
+  /** Records a restore that this node starts. Call this in the transaction that restores the rows. */
   begin(restore: Restore): void {
     writeFact(this.db, RESTORES, JSON.stringify([...this.own, restore].slice(-KEPT)));
   }
 
-  /** A restore is passed, in the transaction that moves the cursor. */
+  /** Records that this node has reached a barrier. Call this in the transaction that advances the cursor. */
   pass(shard: number, place: number, id: string, isOwn: boolean): void {
     this.remember({ id, shard, place });
     if (isOwn) {
       const placed = (places: Restore["places"]) => places.map((known, at) => at === shard ? known ?? place : known);
       const own = this.own.map((one) => one.id === id ? { ...one, places: placed(one.places) } : one);
-      // an older copy of the file may know of none
+      // An older copy of the database file may have no record of the restore.
       if (own.length > 0) writeFact(this.db, RESTORES, JSON.stringify(own));
       return;
     }
@@ -82,9 +85,11 @@ export class Restores {
   }
 
   /**
-   * A batch in which entries of before a restore come first is cut behind them, and says that it is older.
-   * @param ends of the batch, by table
-   * @param position by table, up to where entries were read
+   * Limits a batch that starts with entries that predate a restore to those entries, and gives it a `base` before the
+   * barrier so that receivers recognize it as older.
+   * @param ends The batch's last `seq` for each table.
+   * @param position The last `seq` already read for each table.
+   * @returns undefined if the batch has no such entries.
    */
   olderIn(
     shard: number,
@@ -101,8 +106,8 @@ export class Restores {
   }
 
   /**
-   * Passes what a copy of another node's database has passed, and this one has not: the streams did not lead through it.
-   * @param cursor by shard, up to where they did
+   * Records the barriers that another node's snapshot has reached and this node has not. A resync skips those messages.
+   * @param cursor Returns this node's stream sequence on a shard before the resync.
    */
   passAll(copy: Database, cursor: (shard: number) => number): void {
     const own = new Set(this.own.map(({ id }) => id));

@@ -1,4 +1,4 @@
-/** What a node takes from the copy of another one besides its rows: where the streams stand there, and what belongs to that. */
+/** Tracks a resync in progress and copies replication metadata, such as cursors, from another node's snapshot. */
 import type { Database } from "../../core/database_interface.ts";
 import { readHalfApplied, readPositions } from "./cursors.ts";
 import { readGaps } from "./capture_gaps.ts";
@@ -17,13 +17,16 @@ import {
 import { readParked } from "./parked_changes.ts";
 import { Restores } from "./restore_barriers.ts";
 
-/** All that the accepted messages up to the cursors say, besides the rows */
+/** The internal tables whose content is derived from the stream messages up to the cursors. */
 const OF_THE_STREAMS = [CURSORS, ORIGINS, PARTS, QUESTIONS, WORDS];
-/** Stands among the shards of which a batch is in the tables by half: nobody copies such tables, or compares them */
+/**
+ * A pseudo-shard that is marked as partially applied during a resync. The mark prevents the tables from being copied or
+ * compared.
+ */
 const ALL_SHARDS = -1;
 const HALF = `half ${ALL_SHARDS}`;
 
-/** Whether the tables have a part of the rows of another node, and the rest their own. */
+/** Returns true if a resync is incomplete, so the tables hold a mix of local rows and snapshot rows. */
 export function isHealing(db: Database): boolean {
   return readHalfApplied(db).includes(ALL_SHARDS);
 }
@@ -32,18 +35,18 @@ export function beginHealing(db: Database): void {
   db.prepare(`INSERT OR REPLACE INTO ${NODE_TABLE} VALUES (?, 1)`).run(HALF);
 }
 
-/** @returns why a copy is not the state of the streams at its cursors */
+/** Returns the reason why a snapshot may not match the streams at its cursors, or undefined if it matches. */
 export function whyUnsettled(copy: Database): string | undefined {
   const [parked] = readParked(copy);
-  if (parked !== undefined) return `the other node lacks changes of ${parked.table}: ${parked.reason}`;
-  if (readGaps(copy).length > 0) return "the other node compares tables that were written to without triggers";
-  return readHalfApplied(copy).length > 0 ? "the other node is getting its state from elsewhere" : undefined;
+  if (parked !== undefined) return `the source node has parked changes for table ${parked.table}: ${parked.reason}`;
+  if (readGaps(copy).length > 0) return "the source node is repairing tables that were written without triggers";
+  return readHalfApplied(copy).length > 0 ? "the source node is resyncing or has a partially applied batch" : undefined;
 }
 
-/** The last step of healing: its rows are in the tables already. */
+/** Completes a resync by adopting the snapshot's replication metadata. The rows must already have been copied. */
 export function takeOver(db: Database, copy: Database): void {
   const before = readPositions(db);
-  // what is still pending here was written before them
+  // Local pending changes predate any cluster restore that the resync skips over.
   new Restores(db).passAll(copy, (shard) => before.get(shard)?.sequence ?? 0);
   for (const table of OF_THE_STREAMS) {
     db.exec(`DELETE FROM ${table}`);
@@ -60,7 +63,7 @@ export function takeOver(db: Database, copy: Database): void {
   }
 }
 
-/** Rows that are there stay as they are. */
+/** Copies the rows of an internal table from the snapshot. Existing rows are kept. */
 function insertAll(db: Database, copy: Database, table: string, where: string): void {
   const columns = db.prepare(`SELECT name FROM pragma_table_info(${table.replaceAll('"', "'")})`).all().flat().join(
     ", ",

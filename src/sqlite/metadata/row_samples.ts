@@ -1,6 +1,6 @@
 /**
- * Some rows of each table, as they were. A rebuild says nothing of columns that it renamed: one that is gone has the name of the
- * new one in which its values are now.
+ * Stores sample rows of each table to detect columns that a table rebuild renamed. A rebuild leaves no record of
+ * renames, so a removed column is matched to the added column that now holds its sampled values.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { OP_UPDATE, SqlText, type SqlValue, type TableChanges, type TableShape } from "../../wire/change.ts";
@@ -14,10 +14,13 @@ import { TableReader } from "../catalog/table_reader.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
 const ROWS = 20;
-/** Larger values are not kept, bytes: they would make the file larger, and other columns tell as much */
+/** Larger non-key values are sampled as NULL. They would enlarge the file, and the other columns are sufficient. */
 const LARGEST_VALUE = 16 * 1024;
 
-/** Keeps rows of a table as it is now, if it has more than are kept. @returns whether it has enough */
+/**
+ * Samples a table if its columns have changed or it now has more rows than the incomplete stored sample.
+ * @returns true if the sample is complete.
+ */
 export function takeSample(db: Database, table: Table, encoding: TextEncoding): boolean {
   const before = readSample(db, table.name);
   const isSame = before !== undefined && before.columns.join("\n") === table.columns.join("\n");
@@ -48,7 +51,7 @@ function isLarge(value: SqlValue): boolean {
   return bytes instanceof Uint8Array && bytes.length > LARGEST_VALUE;
 }
 
-/** The columns that a rebuild of the table renamed: [then, now]. */
+/** Returns the columns that a rebuild of the table renamed, as [old name, new name] pairs. */
 export function renamedInRebuild(db: Database, table: Table, encoding: TextEncoding): ColumnRename[] {
   const sample = readSample(db, table.name);
   if (sample === undefined || sample.key.length !== table.key.length) return [];
@@ -65,19 +68,23 @@ export function renamedInRebuild(db: Database, table: Table, encoding: TextEncod
     const found = added.filter((now, i) =>
       !renamed.some(([, taken]) => taken === now) && isMoved(rows.map(([before, after]) => [before[place]!, after[i]!]))
     );
-    // of several with the same values nobody can tell
+    // The rename is ambiguous if several added columns hold the same values.
     if (found.length === 1) renamed.push([then, found[0]!]);
   }
   return renamed;
 }
 
-/** Most rows have the value there now, and it is one that not all rows have. */
+/**
+ * Returns true if most non-NULL sampled values appear in the new column. At least two distinct values must match, so
+ * that a constant column does not count.
+ */
 function isMoved(pairs: readonly (readonly [then: SqlValue, now: SqlValue])[]): boolean {
   const names = pairs.filter(([then]) => then !== null).map((pair) => pair.map((value) => canonicalKey([value], [])));
   const same = names.filter(([then, now]) => then === now);
   return new Set(same.map(([then]) => then)).size > 1 && 2 * same.length > names.length;
 }
 
+/** Pairs each sampled row that still exists with its current values in `columns`. */
 function rowsNow(
   db: Database,
   table: Table,

@@ -1,4 +1,7 @@
-/** Remembers every table, column, affinity and fingerprint this node ever had: a change for a name it once had is no mystery. */
+/**
+ * Records every table, column, affinity and fingerprint that this node has had, so that changes made under an earlier
+ * schema can be mapped to the current one.
+ */
 import type { TableShape } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { typeOf } from "../catalog/affinity.ts";
@@ -8,7 +11,7 @@ import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 
-/** Rows that tell what a migration gave to a new column: looked at under the write lock, so not all of a large table */
+/** The number of rows sampled to infer a new column's fill value. It is limited because the write lock is held. */
 const FILL_SAMPLE_ROWS = 1_000;
 const STORED = "temp.marmot_stored";
 
@@ -18,21 +21,25 @@ export interface KnownTable {
   readonly name: string;
   readonly state: TableState;
   readonly renamedTo: string | null;
-  /** of its change log, as long as there is one */
+  /** The shape of the table's change log, or null if it has none. Stored as JSON. */
   readonly shape: (Omit<TableShape, "affinities"> & { collations: string[] }) | null;
-  /** its name before any rename */
+  /** The table's original name, before any rename. Its rows are assigned to shards under this name. */
   readonly home: string;
 }
 
+/**
+ * An in-memory view of the schema history that writes updates through to the database. Map keys are case-folded table
+ * and column names.
+ */
 export class Names {
   readonly tables = new Map<string, KnownTable>();
-  /** folded table → folded column → what it is called now, null while it keeps its name */
+  /** Maps table and column to the column's new name, or to null if it has not been renamed. */
   private readonly columns = new Map<string, Map<string, string | null>>();
-  /** folded table → fingerprint → its UNIQUE constraints; null where an older Marmot remembered it without them */
+  /** Maps table and fingerprint to the UNIQUE constraints, or to null if an older version did not record them. */
   private readonly fingerprints = new Map<string, Map<string, readonly string[] | null>>();
-  /** folded table → folded column → the last of the entries that were made without it, while some are there */
+  /** Maps table and column to the `seq` of the last change log entry that predates the column, while any remain. */
   private readonly filled = new Map<string, Map<string, number>>();
-  /** folded table → folded column → those that a column of this name had, one after the other */
+  /** Maps table and column to the affinities that a column of that name has had, oldest first. */
   private readonly affinitiesByTable = new Map<string, Map<string, string>>();
 
   private readonly insertTable: Statement;
@@ -67,7 +74,7 @@ export class Names {
         state: String(state) as TableState,
         renamedTo: renamedTo === null ? null : String(renamedTo),
         shape: shape === null ? null : JSON.parse(String(shape)),
-        // a database that an older Marmot wrote has none
+        // Databases written by older versions have no home name.
         home: String(home ?? name),
       });
     }
@@ -85,7 +92,7 @@ export class Names {
     return names;
   }
 
-  /** Follows renames of a table to what it is called now. */
+  /** Follows a table's renames and returns its current record. */
   current(table: string): KnownTable | undefined {
     let known = this.tables.get(fold(table));
     for (let hops = 0; known?.state === "renamed" && hops < this.tables.size; hops++) {
@@ -94,7 +101,7 @@ export class Names {
     return known;
   }
 
-  /** What a table was called before, the last name first; without names that other tables have taken since. */
+  /** Returns a table's former names, newest first, excluding names that other tables have since reused. */
   formerNames(table: string): string[] {
     const before = [...this.tables.values()].filter(({ state, renamedTo }) =>
       state === "renamed" && fold(renamedTo!) === fold(table)
@@ -102,20 +109,26 @@ export class Names {
     return before.flatMap(({ name }) => [name, ...this.formerNames(name)]);
   }
 
-  /** What rows of a table are hashed under: a rename must not move them to other shards, away from what was said of them. */
+  /**
+   * Returns the name under which a table's rows are hashed. It survives renames, so that a row stays on the same shard
+   * as its earlier changes.
+   */
   homeOf(table: string): string {
     return this.tables.get(fold(table))?.home ?? table;
   }
 
   /**
-   * A table that takes the name of a dropped one is a rebuild: a node that looked only when it was over saw one table, which
-   * stayed where it was.
+   * Returns the home name that a table has after a rename. Taking the name of a dropped table counts as a rebuild and
+   * keeps that table's home name, because a node that sees only the finished rebuild observes no rename.
    */
   homeAfterRename(then: string, now: string): string {
     return this.homeOf(this.tables.get(fold(now))?.state === "dropped" ? now : then);
   }
 
-  /** What a column is called now: undefined if the table never had it, null if it is gone without a successor. */
+  /**
+   * Follows a column's renames and returns its current case-folded name.
+   * @returns null if the column was dropped, or undefined if the table never had it.
+   */
   currentColumn(table: string, column: string, present: ReadonlySet<string>): string | null | undefined {
     const columns = this.columnsOf(table);
     let name = fold(column);
@@ -133,12 +146,12 @@ export class Names {
     return this.fingerprintsOf(table).has(fingerprint);
   }
 
-  /** Those that a column of this name had, one after the other. */
+  /** Returns the affinities that a column of this name has had, oldest first. */
   affinities(table: string, column: string): string {
     return this.affinitiesOf(table).get(fold(column)) ?? "";
   }
 
-  /** Remembers a captured table as it is now; writes only what is new. */
+  /** Records the current schema of a captured table. Only differences are written. */
   rememberCaptured(table: Table): void {
     const shape = {
       table: table.name,
@@ -169,12 +182,14 @@ export class Names {
     this.insertFingerprint.run(fold(table), fingerprint, uniques && JSON.stringify(uniques));
   }
 
-  /** The UNIQUE constraints that a table had with a fingerprint: see constraintName. Undefined if they are not known. */
+  /**
+   * Returns the UNIQUE constraints (see constraintName) that a table had under a fingerprint, or undefined if unknown.
+   */
   constraintsAt(table: string, fingerprint: string): readonly string[] | undefined {
     return this.fingerprintsOf(table).get(fingerprint) ?? undefined;
   }
 
-  /** A column of this name comes to `more`, one after the other. */
+  /** Appends affinities to a column's history, skipping consecutive duplicates. */
   private rememberAffinities(table: string, column: string, more: string): void {
     const before = this.affinities(table, column);
     let had = before;
@@ -185,9 +200,9 @@ export class Names {
   }
 
   /**
-   * Entries that were made before a table had these columns were given their values from the rows. They may be on their way
-   * without them: what others say of these columns meanwhile must stay when those entries are laid over it.
-   * @param highest number that an entry of the table's log was given, 0 if there was none
+   * Records that existing change log entries were backfilled with values for newly added columns. Those entries may
+   * already have been published without the columns, so they must not override what other nodes write to them.
+   * @param highest The highest `seq` assigned in the table's change log, or 0 if there is none.
    */
   rememberFilled(table: string, added: readonly string[], highest: number): void {
     const filled = this.filledOf(table);
@@ -211,7 +226,7 @@ export class Names {
     });
   }
 
-  /** Columns that are renamed at once; they may have taken each other's names. */
+  /** Records simultaneous column renames. The columns may have swapped names. */
   renameColumns(table: string, renamed: readonly (readonly [then: string, now: string])[]): void {
     const had = renamed.map(([then]) => this.affinities(table, then));
     for (const [then, now] of renamed) {
@@ -229,8 +244,9 @@ export class Names {
   }
 
   /**
-   * The new name of a table inherits the columns, fingerprints and home of the old one.
-   * @param had the affinities of its columns before tables that were renamed at once took each other's names
+   * Records a table rename. The new name inherits the columns, fingerprints and home name of the old one.
+   * @param affinitiesBefore The columns' affinities, read before any of the simultaneous renames, which may swap table
+   * names.
    */
   renameTable(then: string, now: string, home: string, had: ReadonlyMap<string, string>): void {
     for (const [column, renamedTo] of this.columnsOf(then)) {
@@ -242,7 +258,10 @@ export class Names {
     this.put({ name: now, state: "captured", renamedTo: null, shape: this.tables.get(fold(now))?.shape ?? null, home });
   }
 
-  /** What was pending is still in the log of a renamed table, and may be published without capturing the table again. */
+  /**
+   * Records the shape of a renamed table's change log. The log still holds pending entries, which may be published even
+   * if the table is not captured again.
+   */
   rememberLog(
     table: string,
     before: KnownTable["shape"],
@@ -254,7 +273,10 @@ export class Names {
     this.put({ name: table, state: "captured", renamedTo: null, shape, home: this.homeOf(table) });
   }
 
-  /** The log of a table that is not captured any more has entries from after these columns were dropped. */
+  /**
+   * Removes dropped columns from the log shape of a table that is no longer captured, because its log has entries that
+   * were written after the columns were dropped.
+   */
   leaveOut(table: string, shape: NonNullable<KnownTable["shape"]>, gone: readonly string[]): void {
     const columns = shape.columns.filter((column) => !gone.includes(column));
     const key = shape.key.map((place) => columns.indexOf(shape.columns[place]!));
@@ -277,7 +299,7 @@ export class Names {
     this.insertColumn.run(fold(table), fold(column), renamedTo);
   }
 
-  /** Under another name, a column is filled as before. */
+  /** Copies a column's fill value and backfill limit to a new [table, column] name. */
   private inheritColumn(then: readonly string[], now: readonly string[], renamedTo: string | null): void {
     this.putColumn(now[0]!, now[1]!, renamedTo);
     const fill = `SELECT fill, filled_to FROM ${COLUMNS} WHERE table_name = ? AND name = ?`;
@@ -288,12 +310,16 @@ export class Names {
   }
 
   /**
-   * A migration gave its rows some value in a new column: rows from a node without it get the same, even if the column has
-   * no DEFAULT, or loses it in a rebuild. Values that differ, or that of a single row, may be made of something else: only
-   * a column that must have a value gets the most frequent one then. What the application wrote since has entries.
+   * Records the fill value of a new column: the value that the migration gave to existing rows. Rows from nodes that
+   * lack the column receive it, even if the column has no DEFAULT or loses it in a rebuild.
+   *
+   * Without a DEFAULT, the value is inferred from the rows. A required column uses its most frequent value. Any other
+   * column gets a fill value only if several rows all share it, because differing values, or the value of a single row,
+   * may have been computed from other data. That check skips rows with change log entries, which the application wrote
+   * after the migration.
    */
   private rememberFill({ name, columns, key, collations, zeros, defaults, affinities }: Table, place: number): void {
-    // as values only: a collation may be known to the application alone
+    // Compare as BINARY, because the column's collation may be defined only in the application.
     const column = `${id(columns[place]!)} COLLATE BINARY AS v`;
     const keyOfRow = key.map((part, i) => id(part) + knownCollate(collations[i]!));
     const required = zeros[place] !== null && zeros[place] !== "NULL";
@@ -310,16 +336,19 @@ export class Names {
     else this.stored(defaults[place]!, affinities[place]!, put);
   }
 
-  /** A value as a column stores it: under the type of a later migration it would become something else. */
+  /**
+   * Evaluates an expression under a column affinity and passes a query for the result to `save`. The value is converted
+   * now because a later migration may give the column a type that would convert it differently.
+   */
   private stored(sql: string, affinity: string, put: (stored: string) => void): void {
     this.db.exec(`CREATE TEMP TABLE ${STORED}(v ${typeOf(affinity)})`);
-    // not by exec, whose errors have no code on Deno: the application's SQL may fail
+    // The application's expression may fail, and errors from `exec` have no error code on Deno.
     this.db.prepare(`INSERT INTO ${STORED} VALUES (${sql})`).run();
     put(`SELECT v FROM ${STORED}`);
     this.db.exec(`DROP TABLE ${STORED}`);
   }
 
-  /** Folded column → the last entry that was made without it. */
+  /** Maps each case-folded column name to the `seq` of the last change log entry that predates the column. */
   filledOf(table: string): Map<string, number> {
     return entryOf(this.filled, fold(table), () => new Map<string, number>());
   }
@@ -328,7 +357,7 @@ export class Names {
     return entryOf(this.columns, fold(table), () => new Map<string, string | null>());
   }
 
-  /** Folded column → as `affinities` gives them. */
+  /** Maps each case-folded column name to its affinity history, oldest first. */
   affinitiesOf(table: string): Map<string, string> {
     return entryOf(this.affinitiesByTable, fold(table), () => new Map<string, string>());
   }

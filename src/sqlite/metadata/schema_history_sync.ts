@@ -1,6 +1,6 @@
 /**
- * What tables and columns were called, and were like, before the schema is as it is: a node that takes up several changes of
- * the schema at once never had what came and went between them, and would wait for it when rows speak of it.
+ * Exports and imports schema history for schema replication. A node that applies several schema changes at once never
+ * sees the intermediate tables, columns and types. Without their history, it would park changes that refer to them.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { COLUMNS, FINGERPRINTS, TABLES_TABLE } from "../catalog/internal_tables.ts";
@@ -8,12 +8,13 @@ import { fold } from "../driver/quote.ts";
 
 type Row = readonly (string | null)[];
 
+/** The part of the schema history that the current schema does not show. Stored as JSON in the registry. */
 export interface Formerly {
-  /** name, state, new name, home of tables that are gone */
+  /** Renamed and dropped tables, as [name, state, new name, home name]. */
   readonly tables: readonly Row[];
-  /** table, name, new name, affinities of columns that are gone, or had another type */
+  /** Columns that were renamed, dropped or changed type, as [table, name, new name, affinities]. */
   readonly columns: readonly Row[];
-  /** table, fingerprint, UNIQUE constraints */
+  /** Former fingerprints, as [table, fingerprint, UNIQUE constraints]. */
   readonly fingerprints: readonly Row[];
 }
 
@@ -21,7 +22,7 @@ const text = (value: unknown) => value === null ? null : String(value);
 const rows = (db: Database, sql: string): Row[] => db.prepare(sql).all().map((row) => row.map(text));
 const nameOf = ([table, name]: Row) => JSON.stringify([table, name]);
 
-/** Folded names of the tables that are captured, each with its columns and its fingerprint. */
+/** Returns the case-folded columns and the fingerprint of each captured table, keyed by case-folded table name. */
 function capturedTables(db: Database): Map<string, { readonly columns: ReadonlySet<string>; readonly now: string }> {
   const captured = rows(db, `SELECT name, shape FROM ${TABLES_TABLE} WHERE state = 'captured' AND shape IS NOT NULL`);
   return new Map(captured.map(([name, shape]) => {
@@ -47,13 +48,16 @@ export function readFormerly(db: Database): Formerly {
   };
 }
 
-/** What a node does not know of that, and would have to know. */
+/** The history that this node needs and does not have yet. */
 export interface Missing extends Formerly {
-  /** table, column, and as SQL what the migration gave to rows: those that come from before it get the same */
+  /**
+   * The values that migrations gave to existing rows, as [table, column, SQL expression]. Rows written before such a
+   * migration receive the same value.
+   */
   readonly fills: readonly Row[];
 }
 
-/** @returns undefined when nothing is missing */
+/** Returns the history and fill values that this node lacks, or undefined if it lacks none. */
 export function missed(db: Database, formerly: Formerly | undefined, fills: readonly Row[]): Missing | undefined {
   const unfilled = new Set(rows(db, `SELECT table_name, name FROM ${COLUMNS} WHERE fill IS NULL`).map(nameOf));
   const missing = {
@@ -76,7 +80,7 @@ function unknownOf(db: Database, formerly: Formerly): Formerly {
       const [table, name, , affinities] = row;
       const known = columns.get(nameOf(row));
       if (!captured.has(table!) || known === undefined) return captured.has(table!);
-      // one that is there may have another type here
+      // If the column exists here, import its history only if that ends with the local type.
       const isSame = !captured.get(table!)!.columns.has(name!) || affinities?.endsWith(known.slice(-1)) === true;
       return isSame && (affinities?.length ?? 0) > known.length;
     }),
@@ -84,7 +88,7 @@ function unknownOf(db: Database, formerly: Formerly): Formerly {
   };
 }
 
-/** Remembers it as if it had been here. */
+/** Adds the missing history as if this node had gone through those schemas itself. */
 export function learn(db: Database, { tables, columns, fingerprints, fills }: Missing): void {
   const put = (into: string, many: readonly Row[]) => {
     for (const row of many) db.prepare(into).run(...row);

@@ -1,7 +1,7 @@
 /**
- * What arrived from other nodes, for whoever asks: each transaction of apply notes the keys of the rows that it has written, in
- * the same transaction. So nothing is missed by a crash, a row that was displaced is there as well, and the rows are read when
- * they are asked for, as they are then. Nothing is noted while nobody asks.
+ * Stores the change feed, which lists the rows that replication has written. Each apply transaction records the keys it
+ * wrote, including those of displaced rows, in that same transaction, so a crash cannot lose an entry. Row values are
+ * read when a consumer requests the entry. Nothing is recorded unless the feed has a consumer.
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { NO_AFFINITY, OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
@@ -15,33 +15,37 @@ import { fold } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { RowFinder } from "../catalog/table_reader.ts";
 
-/** What is older goes, and so does the oldest above this size; if nobody has asked for that long, all of it */
+/**
+ * Older entries are deleted, as are the oldest entries beyond MAX_FEED_BYTES. The feed is disabled and emptied if no
+ * consumer has read it for this long.
+ */
 const KEPT_MS = 24 * 3_600_000;
 const MOST_BYTES = 64 * 1024 * 1024;
-/** Of a transaction with more rows only the tables are noted */
+/** For a transaction with more rows, only the table names are recorded. */
 const MOST_ROWS = 100_000;
-/** Transactions between two looks at what is old; each look takes some more than that */
+/** The number of entries between prunes. A prune can delete more entries than this, so that it keeps up. */
 const LOOK_NOTES = 16;
 const OLD_AT_ONCE = 64;
-/** Ids are the time in µs, so that those of a file that was put back are higher than all it has ever given */
+/** Entry IDs are timestamps in microseconds, so a restored database never reuses an ID that it issued earlier. */
 const MS = 1_000;
 
-/** A row that another node has changed. */
+/** A row that replication has changed. */
 export interface ArrivedRow {
   readonly table: string;
-  /** its columns that are the key, and their values; undefined for a table that changed as a whole */
+  /** The key's column names and values. Undefined if only the table name was recorded. */
   readonly key: readonly (readonly [string, SqlValue])[] | undefined;
-  /** as it is now; undefined when it is gone */
+  /** The row's current column names and values. Undefined if the row no longer exists. */
   readonly row: readonly (readonly [string, SqlValue])[] | undefined;
 }
 
+/** The rows that one apply transaction changed. */
 export interface Arrival {
   readonly id: number;
   readonly rows: readonly ArrivedRow[];
 }
 
 export class Arrivals {
-  /** what the transaction has written: by table, the keys by their canonical text */
+  /** The keys written by the current transaction, by table and canonical key. */
   private readonly written = new Map<Table, Map<string, readonly SqlValue[]>>();
   private rows = 0;
   private notes = 0;
@@ -71,25 +75,25 @@ export class Arrivals {
     this.finders = new Map();
   }
 
-  /** Whether rows of such a table can arrive. */
+  /** Returns true if the table, under its current or a former name, is captured and can appear in the feed. */
   has(name: string): boolean {
     const { names, captured } = this.installed!;
     return captured.has(fold(names.current(name)?.name ?? name));
   }
 
-  /** The connection is about to be closed. */
+  /** Stops reads and wakes the listeners. Call this before closing the connection. */
   close(): void {
     this.closed = true;
     this.tell();
   }
 
-  /** Calls `listener` when there may be more. @returns a function that ends it */
+  /** Calls `listener` whenever new entries may be available. Returns a function that unsubscribes. */
   onMore(listener: () => void): () => void {
     this.listeners.add(listener);
     return () => this.listeners.delete(listener);
   }
 
-  /** A transaction's body, after which the rows that it has written are noted. */
+  /** Wraps a transaction body so that the rows it writes are recorded as one feed entry. */
   noting<T>(body: () => T): () => T {
     return () => {
       this.forget();
@@ -99,6 +103,7 @@ export class Arrivals {
     };
   }
 
+  /** Adds keys to the current transaction's entry if the feed is enabled. */
   wrote(table: Table, keys: readonly (readonly SqlValue[])[]): void {
     if (!this.isKept()) return;
     const known = this.written.get(table) ?? new Map<string, readonly SqlValue[]>();
@@ -109,8 +114,7 @@ export class Arrivals {
   }
 
   /**
-   * Notes from now on what arrives, if that is not done already. Throws what SQLite throws, such as for a lock.
-   * @returns the newest id, behind which the next one comes
+   * Enables the feed if necessary and returns the newest entry ID. SQLite errors, such as a locked database, propagate.
    */
   keep(): number {
     this.askedAt = Date.now();
@@ -122,8 +126,8 @@ export class Arrivals {
   }
 
   /**
-   * The first transaction behind an id, with its rows as they are now; undefined when there is none. Throws what SQLite throws.
-   * @returns "gone" when some that came behind the id are no longer kept
+   * Reads the first entry after an ID, with the current values of its rows. SQLite errors propagate.
+   * @returns undefined if there is no such entry, or "gone" if entries after the ID have been pruned.
    */
   after(id: number): Arrival | "gone" | undefined {
     if (this.closed) return undefined;
@@ -136,7 +140,7 @@ export class Arrivals {
     });
   }
 
-  /** Whether all that came behind an id is still kept. */
+  /** Returns true if all entries after the ID are still retained. */
   isWholeSince(id: number): boolean {
     const [from] = this.oldest.get() ?? [];
     return from !== undefined && id >= Number(from);
@@ -145,7 +149,7 @@ export class Arrivals {
   private read({ table: name, changes }: TableChanges): ArrivedRow[] {
     const { names, captured, schema } = this.installed!;
     const table = captured.get(fold(names.current(name)?.name ?? name));
-    // dropped since
+    // The table has been dropped since the entry was recorded.
     if (table === undefined) return [];
     if (changes.length === 0) return [{ table: table.name, key: undefined, row: undefined }];
     const finder = this.finders.get(table) ?? new RowFinder(this.db, table, schema.encoding);
@@ -157,7 +161,7 @@ export class Arrivals {
     }));
   }
 
-  /** Whether it is noted what arrives. */
+  /** Returns true if the feed is recording. */
   isKept(): boolean {
     if (this.kept === undefined) {
       const [newest, bytes] = this.db.prepare(`SELECT max(id), sum(length(frame)) FROM ${ARRIVED}`).get()!;
@@ -184,7 +188,7 @@ export class Arrivals {
     this.bytes += frame.length;
     if (++this.notes % LOOK_NOTES === 0) this.dropOld();
     this.forget();
-    // by then it is committed
+    // The transaction is synchronous, so it has ended by the time the microtask runs.
     queueMicrotask(() => this.tell());
   }
 
@@ -199,7 +203,9 @@ export class Arrivals {
     };
   }
 
-  /** The last one that goes stays as a mark, without what it said: from there on all is kept. */
+  /**
+   * Deletes old entries. The newest pruned entry remains without its frame, to mark where the retained entries begin.
+   */
   private dropOld(): void {
     const now = Date.now();
     if (now - this.askedAt > KEPT_MS) {

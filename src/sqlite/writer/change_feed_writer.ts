@@ -1,4 +1,4 @@
-/** A writer that tells which rows it has written. */
+/** Extends RowWriter to report the key of every written row to the change feed. */
 import type { Change, SqlValue } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Arrivals } from "./change_feed_table.ts";
@@ -41,7 +41,7 @@ export class NotingWriter extends RowWriter {
     this.arrivals.wrote(this.table, [key]);
   }
 
-  /** Rows that are displaced go by it, too. */
+  /** Also records displaced rows, which RowWriter deletes through this method. */
   override remove(key: Key): boolean {
     const wasThere = super.remove(key);
     if (wasThere) this.arrivals.wrote(this.table, [key]);

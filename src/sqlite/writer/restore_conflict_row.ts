@@ -1,4 +1,7 @@
-/** Writes a row as an application would: through its triggers and constraints, and captured by Marmot. */
+/**
+ * Restores the losing row of a conflict as an ordinary application write, which fires triggers, checks constraints and
+ * is captured for replication.
+ */
 import type { Database } from "../../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { SqlValue, TableChanges } from "../../wire/change.ts";
@@ -8,22 +11,23 @@ import { fold, id } from "../driver/quote.ts";
 import { readSchema, type Schema, type Table } from "../catalog/introspect.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
 
-/** Columns as they are called now, with their values. */
+/** Pairs of current column name and value. */
 type Row = readonly (readonly [column: string, value: SqlValue])[];
 
 /**
- * @param row a table with one change
- * @param lostBy a row that lost by an update is written over what stayed; any other one is gone from the table, and must not
- * take the place of whatever has its key now. Where the database gives ids, one that was inserted beside another gets a new one
- * @returns what was done
- * @throws MarmotError (refused) when the table can't take it
+ * Writes a losing row back to its table. The loser of an update/update conflict overwrites the winner. Any other loser
+ * is inserted and never replaces a row that now has its key. The loser of an insert/insert conflict gets a new ID if
+ * SQLite assigns the table's IDs.
+ * @param row A table with one change.
+ * @returns A description of the result for the user.
+ * @throws MarmotError with `EXIT.refused` if the row cannot be written.
  */
 export function restoreRow(db: Database, row: TableChanges, lostBy: ConflictKind): string {
   const schema = readSchema(db, true);
   const names = Names.read(db);
   const table = schema.tables.get(fold(names.current(row.table)?.name ?? row.table));
   if (table === undefined) {
-    throw new MarmotError(`Cannot restore the row: there is no table ${row.table} here.`, EXIT.refused);
+    throw new MarmotError(`Cannot restore the row: table ${row.table} does not exist on this node.`, EXIT.refused);
   }
   const isIdGiven = table.assignedKey || table.key[0] === table.rowid;
   const getsId = lostBy === "insert/insert" && isIdGiven;
@@ -33,10 +37,12 @@ export function restoreRow(db: Database, row: TableChanges, lostBy: ConflictKind
   if (!replaces && !getsId) refuseTaken(db, schema, table, whole);
   write(db, schema, table, given, replaces);
   if (!getsId) return `Restored the row in ${table.name}.`;
-  return `Restored it as a new row of ${table.name}, with id ${db.prepare("SELECT last_insert_rowid()").get()![0]}.`;
+  return `Restored the row in ${table.name} as a new row with ID ${
+    db.prepare("SELECT last_insert_rowid()").get()![0]
+  }.`;
 }
 
-/** What is gone without a successor is left out. */
+/** Maps the row's values to the table's current column names, omitting dropped columns. */
 function rowNow({ columns, changes }: TableChanges, table: Table, names: Names): Row {
   const present = new Map(table.columns.map((column) => [fold(column), column]));
   return columns.flatMap((column, place) => {
@@ -51,15 +57,19 @@ function write(db: Database, { encoding }: Schema, table: Table, given: Row, rep
   const set = given.map(([column]) => `${id(column)} = excluded.${id(column)}`).join(", ");
   const key = table.key.map((column, i) => id(column) + table.keyCollates[i]!).join(", ");
   const onConflict = replaces ? ` ON CONFLICT (${key}) DO UPDATE SET ${set}` : "";
-  // a constraint that ignores or replaces rows would leave out this one, or delete another, without a word
+  // Without OR ABORT, an IGNORE or REPLACE constraint would silently skip this row or delete another.
   const sql = `INSERT OR ABORT INTO main.${id(table.name)}(${list}) VALUES (${marks})${onConflict}`;
   try {
     db.prepare(sql).run(...given.map(([, value]) => toDriver(value, encoding)));
   } catch (cause) {
     const reason = errorMessage(cause);
-    throw new MarmotError(`Cannot restore the row: ${reason}. Change or delete what is in its way.`, EXIT.refused, {
-      cause,
-    });
+    throw new MarmotError(
+      `Cannot restore the row: ${reason}. Change or delete the conflicting data and try again.`,
+      EXIT.refused,
+      {
+        cause,
+      },
+    );
   }
 }
 
@@ -70,8 +80,9 @@ function refuseTaken(db: Database, { encoding }: Schema, { name, key, keyCollate
     .get(...values.map((value) => toDriver(value, encoding)));
   if (found === undefined) return;
   throw new MarmotError(
-    `Cannot restore the row: another one has its key in ${name} (${key.join(", ")}) now. ` +
-      "Insert it under another key, or change that one; `marmot conflicts --json` shows its values.",
+    `Cannot restore the row: another row in ${name} now has the same key (${key.join(", ")}). ` +
+      "Insert the row under a different key, or change the key of the existing row. " +
+      "`marmot conflicts --json` shows the values to restore.",
     EXIT.refused,
   );
 }

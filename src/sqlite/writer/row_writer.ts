@@ -1,4 +1,6 @@
-/** Writes rows of one table as the stream orders them: upsert, delete, and the rows that a UNIQUE value displaces. */
+/**
+ * Writes replicated rows to one table: upserts, deletes, and the removal of rows displaced through a UNIQUE constraint.
+ */
 import { type Change, OP_DELETE, SqlText, type SqlValue } from "../../wire/change.ts";
 import type { Database, DriverValue, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
@@ -9,37 +11,37 @@ import type { TriggerPolicy } from "./trigger_policy.ts";
 import { fillings, Twin } from "./unique_probe.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
-/** statements kept for a table; kinds × types of values that rows really have stay far below */
+/** The limit of the per-table statement cache. Real combinations of operation and value types stay far below it. */
 const STATEMENT_LIMIT = 256;
 
 /**
- * Rows that one statement writes: a call of the driver costs as much as the rest of a row's insert (on Deno 300,000 rows/s
- * one by one, 550,000 with 8, 1,000,000 with 32). Runs are cut into these sizes, so that few statements are compiled.
+ * The row counts of multi-row statements. A driver call costs as much as inserting a row: Deno writes 300,000 rows/s
+ * singly, 550,000 in groups of 8 and 1,000,000 in groups of 32. Fixed sizes keep the number of statements small.
  */
 const BULK_ROWS = [32, 8, 2] as const;
-/** … and the values that it binds; a table of many columns gains little */
+/** The maximum number of values bound by a multi-row insert. Wide tables gain little from batching. */
 const BULK_VALUES = 512;
-/** Rows that are deleted at once, where their keys are integers */
+/** The maximum length of a run of deletes. A run of integer keys is deleted with a single statement. */
 const BULK_DELETES = 512;
 
-/** The columns of a table that a message carries. */
+/** Maps the values in a message to the columns of the local table. */
 export interface Carried {
-  /** indexes into the table's columns */
+  /** Indexes into the local table's columns. */
   readonly columns: readonly number[];
-  /** for each of `columns`, and in the same order, its place in the message's values */
+  /** For each entry of `columns`, the index of its value in the change. */
   readonly places: readonly number[];
 }
 
 /**
- * Of a row that something newer speaks of, the columns that it leaves open; undefined for any other row. One that it speaks
- * of is not displaced.
+ * If a newer change affects the row, returns the columns that this change does not set. Returns undefined for any other
+ * row. A row with a newer change is never displaced.
  */
 export type OpenColumns = (key: readonly SqlValue[]) => readonly number[] | undefined;
 
-/** How a row that is written displaces others. */
+/** Determines which existing rows a written row may displace. */
 export interface Displacing {
   readonly newer: OpenColumns;
-  /** by which of the table's UNIQUE constraints: those that the node which wrote it has, too */
+  /** For each UNIQUE constraint of the table, true if it may displace rows because the origin also has it. */
   readonly by: readonly boolean[];
 }
 
@@ -59,13 +61,13 @@ export class RowWriter {
   ) {
     this.name = `main.${id(table.name)}`;
     this.keyTerms = table.key.map((column, i) => id(column) + table.keyCollates[i]!);
-    // also what a trigger's own OR says is overruled then, which is why it is not always said
+    // OR ABORT also overrides the conflict clauses inside triggers, so use it only if the table declares its own.
     this.orAbort = table.conflictClause ? " OR ABORT" : "";
     this.allColumns = exactColumns(table.columns.map((column) => `r.${id(column)}`));
     if (table.uniques.length > 0) this.twin = new Twin(db, table, policy, encoding);
   }
 
-  /** The row of a key, all columns; undefined if there is none. */
+  /** Returns all columns of the row with the given key, or undefined if it does not exist. */
   read(key: readonly SqlValue[]): SqlValue[] | undefined {
     const row = this.statement(
       "read",
@@ -77,21 +79,21 @@ export class RowWriter {
   }
 
   /**
-   * INSERT … ON CONFLICT: the fast way, for a table on which no trigger of the application fires. Throws on a clash of
-   * another UNIQUE value; nothing is changed then, and `upsert` does it.
+   * Writes a row with INSERT … ON CONFLICT. This is the fast path for tables without application triggers. If another
+   * UNIQUE constraint is violated, it throws without changing anything, and the caller must use `upsert`.
    */
   insertOrUpdate(carried: Carried, values: readonly SqlValue[], key: readonly SqlValue[]): void {
     this.insertRows(carried, [values], !this.keyIsExact(key));
   }
 
-  /** Can several rows be written at once? A guard lets only one pass. */
+  /** True if one statement can write several rows. Guard triggers allow only one row per statement. */
   get takesRuns(): boolean {
     return !this.policy.guards(this.table);
   }
 
   /**
-   * How many of the changes, from `from` on, `insertRun` or `removeRun` write at once: upserts of all columns, with text in
-   * the same ones, or deletes. Or 0.
+   * Returns how many changes, starting at index `from`, one call of `insertRun` or `removeRun` can write, or 0 if no
+   * run starts there. A run consists of deletes, or of full-row upserts that have text in the same columns.
    */
   runLength({ columns, places }: Carried, changes: readonly Change[], from: number): number {
     const first = changes[from]!;
@@ -110,12 +112,14 @@ export class RowWriter {
     return BULK_ROWS.find((size) => size <= length) ?? 0;
   }
 
-  /** `insertOrUpdate` for changes that `runLength` found alike, in their order: a later one of a row wins. */
+  /**
+   * Performs `insertOrUpdate` for a run found by `getRunLength`. If a row occurs more than once, its last change wins.
+   */
   insertRun(carried: Carried, changes: readonly Change[], keys: readonly SqlValue[][]): void {
     this.insertRows(carried, changes.map(({ values }) => values), !keys.every((key) => this.keyIsExact(key)));
   }
 
-  /** UPDATE of what is carried. @returns whether the row was there */
+  /** Updates the columns in the message without comparing their current values. Returns true if the row exists. */
   updateBlind(carried: Carried, values: readonly SqlValue[], key: readonly SqlValue[]): boolean {
     const withKey = !this.keyIsExact(key);
     const set = carried.columns.map((_, i) => i).filter((i) =>
@@ -126,8 +130,8 @@ export class RowWriter {
   }
 
   /**
-   * Upsert that looks first: leaves an identical row alone, writes only the columns that differ, and displaces what is
-   * in the way. Where something newer speaks of that, the row itself goes.
+   * Reads the existing row and writes only the columns that differ. Rows that conflict on a UNIQUE constraint are
+   * displaced, unless a newer change protects them; in that case the written row is deleted instead.
    */
   upsert(carried: Carried, values: readonly SqlValue[], key: readonly SqlValue[], how: Displacing): void {
     if (this.table.nullableKey && key.includes(null)) this.dropTwins(key);
@@ -143,7 +147,10 @@ export class RowWriter {
     }
   }
 
-  /** A row, by the table's columns, as an upsert leaves it: undefined where a new one takes the column's default. */
+  /**
+   * Returns the row that an upsert would produce, in table column order. A value is undefined if a new row would use
+   * the column's default.
+   */
   laidOn(
     before: readonly SqlValue[] | undefined,
     carried: Carried,
@@ -154,12 +161,13 @@ export class RowWriter {
     return row;
   }
 
-  /** The values of its UNIQUE constraints that SQLite computes for a row. */
+  /** Has SQLite compute a row's values for each UNIQUE constraint. */
   readonly uniqueValues: UniqueValues = (row) => this.twin!.uniqueValues(row);
 
   /**
-   * Deletes the other rows that hold one of a row's UNIQUE values.
-   * @returns whether the row may be there: nothing newer holds one of them. Or why it can't be: another one is in the way
+   * Deletes the other rows that share a UNIQUE value with `row`.
+   * @returns true if `row` can be written, false if a newer change holds one of its UNIQUE values, or an error message
+   * if it conflicts with a row that it may not displace.
    */
   displaceOthers(row: readonly (SqlValue | undefined)[], { newer, by }: Displacing): boolean | string {
     if (this.twin === undefined) return true;
@@ -175,29 +183,29 @@ export class RowWriter {
       } else if (!constraints.some((constraint) => by[constraint])) {
         clash = this.clash(constraints[0]!);
       } else if (!this.remove(key) && this.read(key) !== undefined) {
-        throw new Error("a row that holds the same UNIQUE value can't be deleted");
+        throw new Error("a row with the same UNIQUE value cannot be deleted");
       }
     }
     return clash ?? isClear;
   }
 
-  /** A row that holds one of another's UNIQUE values. */
+  /** Returns the first existing row that shares a UNIQUE value with `row`. */
   firstHolderOf(row: readonly (SqlValue | undefined)[]): SqlValue[] | undefined {
     const [holder] = this.twin?.conflicts(row) ?? [];
     return holder && this.read(holder.key);
   }
 
-  /** Keys of the other rows that hold one of its UNIQUE values. */
+  /** Returns the keys of the existing rows that share a UNIQUE value with `row`, possibly including its own key. */
   holdersOf(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[])[] {
     return [...this.twin?.conflicts(row) ?? []].map(({ key }) => key);
   }
 
   private clash(constraint: number): string {
     const { name } = this.table.uniques[constraint]!;
-    return `two rows have the same value under ${name}, which was not there where one of them was written: change or delete one there`;
+    return `two rows have the same value under ${name}, a UNIQUE constraint that was missing on the node that wrote one of them; change or delete one of the rows on that node`;
   }
 
-  /** Makes a row anew without what it has in some columns. */
+  /** Resets columns of a row to their defaults by deleting the row and inserting it without them. */
   forget(key: readonly SqlValue[], columns: readonly number[]): void {
     const row = this.read(key);
     if (row === undefined) return;
@@ -206,13 +214,13 @@ export class RowWriter {
     this.insert({ columns: kept, places: kept }, row);
   }
 
-  /** @returns whether there was a row */
+  /** Deletes a row. Returns true if a row was deleted. */
   remove(key: readonly SqlValue[]): boolean {
     const statement = this.statement("delete", key, (marks) => `DELETE FROM ${this.name} WHERE ${this.is(marks)}`);
     return this.policy.write(this.table, () => statement.run(...this.bind(key))) > 0;
   }
 
-  /** `remove` for several rows, none of whose keys holds NULL. */
+  /** Deletes several rows. The keys must not contain NULL. */
   removeRun(keys: readonly (readonly SqlValue[])[]): void {
     const ids = new Set(keys.map(([id]) => id).filter((id) => typeof id === "bigint"));
     if (this.table.assignedKey && ids.size > 1) {
@@ -235,7 +243,10 @@ export class RowWriter {
     }
   }
 
-  /** By the INTEGER PRIMARY KEY: neighbours cost a seventh of what they do one by one, others a third. */
+  /**
+   * Deletes rows by INTEGER PRIMARY KEY. Compared with single deletes, a contiguous range costs a seventh and a list a
+   * third.
+   */
   private removeIds(ids: readonly bigint[]): void {
     const lowest = ids.reduce((a, b) => a < b ? a : b);
     const highest = ids.reduce((a, b) => a > b ? a : b);
@@ -292,7 +303,10 @@ export class RowWriter {
     return this.policy.write(this.table, () => statement.run(...this.bind(all)));
   }
 
-  /** Runs `write`; where a UNIQUE value is in the way, deletes the other rows that hold it, and runs it again. */
+  /**
+   * Runs `write`. On a UNIQUE violation, displaces the conflicting rows and retries, or deletes the row itself if a
+   * newer change holds the value.
+   */
   private displacing(row: readonly (SqlValue | undefined)[], how: Displacing, write: () => number): void {
     let changed: number;
     try {
@@ -307,10 +321,13 @@ export class RowWriter {
       }
       changed = write();
     }
-    if (changed === 0) throw new Error("a trigger of the application keeps the row from being written");
+    if (changed === 0) throw new Error("an application trigger prevents the row from being written");
   }
 
-  /** A key with NULL may stand in several rows; the stream knows one. */
+  /**
+   * Deletes all but one of the rows with a key that contains NULL. SQLite allows such duplicates, but replication
+   * treats them as one row.
+   */
   private dropTwins(key: readonly SqlValue[]): void {
     const count = () =>
       Number(
@@ -323,7 +340,7 @@ export class RowWriter {
       const one = `DELETE FROM ${this.name} WHERE ${rowid} = (SELECT min(${rowid}) FROM ${this.name} WHERE `;
       const statement = this.statement("delete one", key, (marks) => `${one}${this.is(marks)})`);
       const gone = this.policy.write(this.table, () => statement.run(...this.bind(key)));
-      if (gone === 0) throw new Error("rows that share a NULL key can't be told apart");
+      if (gone === 0) throw new Error("a duplicate row with a NULL key cannot be deleted");
     }
   }
 
@@ -345,7 +362,10 @@ export class RowWriter {
     return `${this.insertInto(carried, marks, rows)} ON CONFLICT (${this.keyTerms.join(", ")}) ${action}`;
   }
 
-  /** Equal keys may differ in bytes (NOCASE, 1 and 1.0), and then the key is written too. */
+  /**
+   * Returns true if any equal key has identical bytes. Otherwise (NOCASE, or 1 and 1.0), updates must also write the
+   * key.
+   */
   private keyIsExact(key: readonly SqlValue[]): boolean {
     if (this.table.assignedKey) return true;
     return key.every((value, i) => {
@@ -358,6 +378,7 @@ export class RowWriter {
     return this.keyTerms.map((term, i) => `${term} IS ${marks[i]}`).join(" AND ");
   }
 
+  /** Returns a cached statement. The cache key includes which values are text, because text has its own placeholder. */
   private statement(kind: string, values: readonly SqlValue[], sql: (marks: string[]) => string): Statement {
     let name = `${kind} `;
     for (const value of values) name += value instanceof SqlText ? "t" : ".";
@@ -375,7 +396,7 @@ export class RowWriter {
   }
 }
 
-/** Same storage class, same bytes. */
+/** Returns true if two values have the same storage class and the same bytes. */
 export function same(a: SqlValue, b: SqlValue): boolean {
   if (a instanceof SqlText) return b instanceof SqlText && sameBytes(a.bytes, b.bytes);
   if (a instanceof Uint8Array) return b instanceof Uint8Array && sameBytes(a, b);

@@ -1,8 +1,10 @@
 /**
- * What the application's triggers may do on the applying connection (I5). Their writes into captured tables were captured
- * at the origin and arrive by themselves; what they write elsewhere (an FTS5 index, a table that is not replicated) must
- * happen here. SQLite's authorizer, called while a statement is compiled, tells what each trigger does and can leave an
- * INSERT or a SELECT out of it. It can't stop DELETE and UPDATE: TEMP triggers that fire first skip those rows.
+ * Controls what application triggers may do while replicated changes are applied. A trigger's writes to captured tables
+ * were captured at the origin and are replicated, so they must be suppressed here. Its writes to other tables, such as
+ * an FTS5 index or an excluded table, must still run.
+ *
+ * SQLite calls the authorizer while compiling a statement. The authorizer reveals what each trigger does and can omit
+ * an INSERT or SELECT. It cannot omit a DELETE or UPDATE, so TEMP guard triggers fire first and skip those rows.
  */
 import { constants } from "node:sqlite";
 import { errorMessage } from "../../core/errors.ts";
@@ -28,38 +30,39 @@ const GUARD = "marmot_guard_";
 const NESTED = "marmot_nested";
 const COUNTED = "marmot_counted";
 
-/** What a trigger does, as SQLite's compiler told. */
+/** The tables that a trigger writes and the functions it calls, as reported to the authorizer. */
 interface Learned {
   readonly inserts: Set<string>;
-  /** deletes and updates */
+  /** The tables that the trigger updates or deletes from. */
   readonly changes: Set<string>;
   readonly functions: Set<string>;
 }
 
 export interface TablePolicy {
-  /** some trigger of the application fires on this table */
+  /** True if the table has an application trigger. */
   readonly hasTriggers: boolean;
-  /** why changes can't be applied to it */
+  /** The reason why changes cannot be applied to the table, if any. */
   readonly problem: string | undefined;
 }
 
 export class TriggerPolicy {
   private learning = false;
   private readonly learned = new Map<string, Learned>();
-  /** functions used outside triggers, while one table is learned */
+  /** Functions called outside triggers by the statements of the table that is being analyzed. */
   private outside = new Set<string>();
   /** Triggers compiled for the table that is being analyzed. */
   private compiled = new Set<string>();
+  /** Triggers whose inserts are all omitted, because they write only to replicated tables. */
   private readonly silenced = new Set<string>();
-  /** silenced triggers whose SELECT statements can be left out as well: all of them, or as planned */
+  /** The SELECT statements to omit from each trigger: all of them, or those that a plan identifies. */
   private readonly mute = new Map<string, "all" | SelectPlan>();
-  /** SELECTs compiled for a trigger that is tried out */
+  /** Compilation counters for the probe trigger. Set only while `countSelects` runs. */
   private counted: { selects: number; programs: number; readonly silenced: boolean } | undefined;
   private readonly guarded = new Set<string>();
   private readonly stubs: Set<string>;
   private readonly policies = new Map<string, TablePolicy>();
   private readonly triggers: ReadonlyMap<string, Trigger>;
-  /** the next row that fires a guard is the one Marmot writes itself */
+  /** True if the next row to fire a guard trigger is the one that Marmot itself is writing. */
   private armed = false;
 
   constructor(
@@ -79,8 +82,9 @@ export class TriggerPolicy {
   }
 
   /**
-   * Runs one of Marmot's own updates or deletes of one row: the guards let its row pass, and no other. Not for inserts,
-   * nor where the table has no guard: the first row that a trigger changes would pass instead.
+   * Runs Marmot's own update or delete of a single row. The table's guard triggers allow that row and skip all others.
+   * The exemption applies to the first row that fires a guard. An insert fires none, so a row changed by one of its
+   * triggers would be allowed instead. For the same reason, a table without guards gets no exemption.
    */
   write<T>(table: Table, statement: () => T): T {
     this.armed = this.guards(table);
@@ -91,12 +95,15 @@ export class TriggerPolicy {
     }
   }
 
-  /** May `write` let only one row of this table pass? */
+  /** Returns true if the table has guard triggers, which limit `runGuarded` to one row. */
   guards(table: Table): boolean {
     return this.guarded.has(fold(table.name));
   }
 
-  /** Learns what writing to a table sets off. Outside of transactions: it makes TEMP triggers. */
+  /**
+   * Returns a table's policy, analyzing its triggers on first use. Call this outside a transaction, because it creates
+   * TEMP triggers.
+   */
   of(table: Table): TablePolicy {
     let policy = this.policies.get(fold(table.name));
     if (policy === undefined) this.policies.set(fold(table.name), policy = this.learn(table));
@@ -114,7 +121,7 @@ export class TriggerPolicy {
       return SQLITE_OK;
     }
     if (trigger.startsWith(GUARD)) return SQLITE_OK;
-    // Marmot steers the ids itself when it applies rows
+    // Marmot adjusts the ID counters itself when it applies rows.
     if (action === SQLITE_INSERT && isLaneTrigger(trigger)) return SQLITE_IGNORE;
     if (action === SQLITE_INSERT && (this.arrives(first) || this.silenced.has(trigger))) return SQLITE_IGNORE;
     if (action !== SQLITE_SELECT) return SQLITE_OK;
@@ -123,8 +130,9 @@ export class TriggerPolicy {
   }
 
   /**
-   * A trigger that is tried out is silenced as the one it stands for, and the others as they will be: what one of them
-   * inserts into this table would fire it again.
+   * Authorizes and counts actions while the probe trigger is compiled. Inserts are omitted from the probe as from the
+   * trigger it represents, and from other triggers as they will be during apply. Otherwise an insert into the same
+   * table would fire the probe again.
    */
   private count(
     counted: NonNullable<TriggerPolicy["counted"]>,
@@ -139,7 +147,7 @@ export class TriggerPolicy {
     return action === SQLITE_INSERT && (silenced || this.arrives(name)) ? SQLITE_IGNORE : SQLITE_OK;
   }
 
-  /** What a trigger writes to this table was captured at the origin, and comes by itself. */
+  /** Returns true for captured and internal tables, which triggers must not write during apply. */
   private arrives(table: string | null): boolean {
     return table !== null && (fold(table).startsWith(PREFIX) || this.captured.has(fold(table)));
   }
@@ -170,11 +178,15 @@ export class TriggerPolicy {
         fold(t.table) === fold(table.name) && !t.name.startsWith(PREFIX)
       ),
       problem: problem ??
-        (missing === undefined ? undefined : `the function ${missing}() is known to the application only`),
+        (missing === undefined ? undefined : `the function ${missing}() is defined only in the application`),
     };
   }
 
-  /** Compiles a statement of each kind; functions that are missing get a stub, so that the rest can be compiled. */
+  /**
+   * Compiles an insert, an update and a delete to discover the table's triggers. Missing functions are stubbed so that
+   * compilation can continue.
+   * @returns The error message if compilation fails.
+   */
   private compileAll(table: Table): string | undefined {
     this.outside = new Set();
     this.compiled = new Set();
@@ -190,7 +202,7 @@ export class TriggerPolicy {
     }
   }
 
-  /** Compiles something that may name functions of the application: those that are missing get a stub. */
+  /** Runs `compile`, registering a stub and retrying for each application-defined function that is missing. */
   withStubs<T>(compile: () => T): T {
     for (;;) {
       try {
@@ -204,6 +216,9 @@ export class TriggerPolicy {
     }
   }
 
+  /**
+   * Decides which statements to omit from a trigger, and guards the captured tables that it updates or deletes from.
+   */
   private judge(name: string, learned: Learned): void {
     const silenced = !this.writesElsewhere(learned);
     if (silenced) this.silenced.add(name);
@@ -213,7 +228,10 @@ export class TriggerPolicy {
     for (const target of learned.changes) this.guard(target);
   }
 
-  /** Has it an effect that does not come by itself? What it writes to a view, the view's own triggers write. */
+  /**
+   * Returns true if a trigger writes to a table that is not replicated. Writes to a view are followed through the
+   * view's own triggers.
+   */
   private writesElsewhere(learned: Learned | undefined, seen = new Set<string>()): boolean {
     return [...learned?.inserts ?? [], ...learned?.changes ?? []].some((target) => {
       if (this.arrives(target) || seen.has(target)) return false;
@@ -224,7 +242,10 @@ export class TriggerPolicy {
     });
   }
 
-  /** Validation ran at the origin: what it accepted is not refused here, also by a trigger that does other things besides. */
+  /**
+   * Chooses the SELECT statements to omit from a trigger. Validation already ran at the origin and must not reject the
+   * change here, even in a trigger that also has other effects.
+   */
   private silenceSelects(trigger: Trigger, parts: TriggerParts, silenced: boolean): void {
     const table = this.captured.get(fold(trigger.table));
     const left = silenced ? isSelect : isRefusal;
@@ -237,8 +258,10 @@ export class TriggerPolicy {
   }
 
   /**
-   * @returns undefined for a trigger that is compiled inside itself: statements with another OR fire it again; and where
-   * its table's statements can't be compiled, for another trigger perhaps
+   * Counts the SELECTs that SQLite compiles for a probe trigger with the given head and steps.
+   * @returns undefined if the trigger is compiled within itself, which happens when a statement with a different
+   * conflict clause fires it again. Also undefined if the table's statements cannot be compiled, possibly because of
+   * another trigger.
    */
   private countSelects(
     table: Table,
@@ -246,7 +269,7 @@ export class TriggerPolicy {
     steps: readonly string[],
     silenced: boolean,
   ): number | undefined {
-    // a step may end in a comment
+    // Put each semicolon on a new line, because a step may end in a comment.
     const body = [...steps, `SELECT ${NESTED}()`].join("\n; ");
     this.db.exec(`DROP TRIGGER IF EXISTS temp.${COUNTED}`);
     try {
@@ -273,7 +296,7 @@ export class TriggerPolicy {
     if (table === undefined || this.guarded.has(folded)) return;
     for (const event of ["UPDATE", "DELETE"]) {
       const name = id(`${GUARD}${event}_${table.name}`);
-      // an earlier try may have ended between the two
+      // An earlier attempt may have failed after creating only the first guard.
       this.db.exec(`DROP TRIGGER IF EXISTS temp.${name}`);
       this.db.exec(
         `CREATE TEMP TRIGGER ${name} BEFORE ${event} ON main.${id(table.name)} ` +
@@ -285,11 +308,14 @@ export class TriggerPolicy {
 
   private dropGuards(): void {
     const guards = this.db.prepare("SELECT name FROM temp.sqlite_schema WHERE type = 'trigger'").all();
-    // one whose table was dropped or renamed by another connection is listed, but not there
+    // A trigger is still listed, but cannot be found, if another connection dropped or renamed its table.
     for (const [name] of guards) this.db.exec(`DROP TRIGGER IF EXISTS temp.${id(String(name))}`);
   }
 
-  /** A stub, once it is there, would be called for what is stored: in an index, or a generated column. */
+  /**
+   * Returns a stubbed function that an index or generated column of the table uses. Writing to the table would store
+   * the stub's result.
+   */
   private missingInStored(table: Table): string | undefined {
     if (this.stubs.size === 0) return undefined;
     const indexes = this.db.prepare(
@@ -322,7 +348,7 @@ export class TriggerPolicy {
   }
 }
 
-/** One of each kind that fires triggers. */
+/** Returns an INSERT, an UPDATE and a DELETE that together fire all triggers of the table. */
 function statementsOf(table: Table): string[] {
   const columns = table.columns.map(id);
   const name = `main.${id(table.name)}`;
@@ -333,7 +359,7 @@ function statementsOf(table: Table): string[] {
   ];
 }
 
-/** A stub stays with its connection, whatever becomes of the schema. */
+/** The stubbed function names of each connection. Stubs remain registered across schema changes. */
 const STUBS = new WeakMap<Database, Set<string>>();
 
 function stubsOf(db: Database): Set<string> {
@@ -342,7 +368,7 @@ function stubsOf(db: Database): Set<string> {
   return stubs;
 }
 
-/** Does an expression call this function? */
+/** Returns true if an SQL expression calls the named function. */
 function calls(sql: string, name: string): boolean {
   const plain = sql.replace(/'(?:[^']|'')*'/g, "''");
   const escaped = name.replace(/[^\w]/g, "\\$&");

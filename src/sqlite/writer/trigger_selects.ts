@@ -1,6 +1,6 @@
 /**
- * Which of the SELECTs that SQLite compiles for a trigger are statements of it. Only those may be left out: without a
- * SELECT inside an expression, what contains it would be compiled without its operand (seen: a loop without end).
+ * Determines which of the SELECTs that SQLite compiles for a trigger are top-level statements. Only those can be
+ * omitted safely. Omitting a subquery leaves its expression without an operand, which has caused an infinite loop.
  */
 import { scan, skipQuoted } from "../catalog/sql_scanner.ts";
 
@@ -8,12 +8,15 @@ const LEADING_COMMENTS = /^(?:\s|--[^\n]*(?:\n|$)|\/\*[\s\S]*?\*\/)+/;
 const BODY = /^BEGIN(?:\s|--[^\n]*\n|\/\*[\s\S]*?\*\/)+(?:SELECT|INSERT|REPLACE|UPDATE|DELETE|WITH|VALUES)(?!\w)/i;
 
 export interface TriggerParts {
-  /** from BEFORE, AFTER or the event on, to BEGIN */
+  /** The text from BEFORE, AFTER or the event up to BEGIN. */
   readonly head: string;
   readonly steps: readonly string[];
 }
 
-/** @param sql the text in sqlite_schema, which SQLite has parsed before; undefined if it can't be told apart here */
+/**
+ * Splits a valid CREATE TRIGGER statement from `sqlite_schema` into its head and body statements. Returns undefined if
+ * its structure is not recognized.
+ */
 export function readTriggerSql(sql: string): TriggerParts | undefined {
   const create = /^CREATE TRIGGER\s+/i.exec(sql);
   if (create === null) return undefined;
@@ -32,7 +35,10 @@ export function readTriggerSql(sql: string): TriggerParts | undefined {
   }
 }
 
-/** Where BEGIN stands outside quotes, comments and parentheses. A column may be called so: a statement follows it. */
+/**
+ * Returns the offset of the BEGIN keyword outside quotes, comments and parentheses. It must be followed by a statement,
+ * because a column can also be named "begin".
+ */
 function bodyOf(sql: string, from: number): number | undefined {
   let depth = 0;
   for (let i = from; i < sql.length;) {
@@ -45,7 +51,9 @@ function bodyOf(sql: string, from: number): number | undefined {
   return undefined;
 }
 
-/** Has it a SELECT inside its WHEN or inside another statement? */
+/**
+ * Returns true if the trigger has a subquery in its WHEN clause or in a statement other than SELECT, INSERT or REPLACE.
+ */
 export function selectsInside({ head, steps }: TriggerParts): boolean {
   if (/\bSELECT\b/i.test(head)) return true;
   return steps.some((step) => !/^(SELECT|INSERT|REPLACE)\b/i.test(step) && /\bSELECT\b/i.test(step));
@@ -55,24 +63,31 @@ export function isSelect(step: string): boolean {
   return /^(SELECT|VALUES|WITH)\b/i.test(step);
 }
 
-/** A statement that does nothing but refuse a change. RAISE(IGNORE) is no such: it ends the trigger, and not its row. */
+/**
+ * Returns true for a statement that only rejects a change. RAISE(IGNORE) does not count, because it ends the trigger
+ * without rejecting the row.
+ */
 export function isRefusal(step: string): boolean {
   return isSelect(step) && /\bRAISE\s*\(\s*(ABORT|FAIL|ROLLBACK)\b/i.test(step) &&
     !/\bRAISE\s*\(\s*IGNORE\b/i.test(step);
 }
 
-/** SELECTs are compiled in the same order each time: those of WHEN, then those of each step, its own first. */
+/**
+ * Identifies the SELECTs to omit from a trigger by their position in compilation order. That order is fixed: first the
+ * WHEN clause, then each statement, with a statement's own SELECT before its subqueries.
+ */
 export class SelectPlan {
   private next = 0;
 
-  /** @param steps place of each SELECT that is left out → how many SELECTs go with it */
+  /** @param steps Maps the position of each omitted SELECT to the number of SELECTs it removes, including itself. */
   private constructor(private readonly steps: ReadonlyMap<number, number>, private readonly total: number) {}
 
   /**
-   * @param left is this statement to be left out?
-   * @param count how many SELECTs SQLite compiles for a trigger with this head and these steps, whose INSERTs are left out
-   * as they are in the trigger; undefined where the order can't be known
-   * @returns undefined where the order can't be known
+   * Builds the plan for a trigger.
+   * @param shouldOmit Returns true for a statement to omit.
+   * @param count Returns how many SELECTs SQLite compiles for a trigger with the given head and steps, with INSERTs
+   * omitted as in the real trigger, or undefined if that cannot be determined.
+   * @returns undefined if the compilation order cannot be determined.
    */
   static of(
     parts: TriggerParts,
@@ -90,12 +105,12 @@ export class SelectPlan {
     return new SelectPlan(steps, before!);
   }
 
-  /** A statement is compiled from its start. */
+  /** Resets the position when SQLite starts to compile a statement. */
   begin(): void {
     this.next = 0;
   }
 
-  /** Called for each SELECT that is compiled. @returns whether it is a statement of the trigger, to be left out */
+  /** Advances to the next compiled SELECT and returns true if it must be omitted. Call this once for each SELECT. */
   isStep(): boolean {
     const whole = this.steps.get(this.next);
     this.next = (this.next + (whole ?? 1)) % this.total;

@@ -1,4 +1,4 @@
-/** Lets SQLite compute what a row would hold, and whom it would displace. */
+/** Uses SQLite to compute a row's UNIQUE values and find the rows that it would displace. */
 import type { SqlValue } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
@@ -10,12 +10,13 @@ import type { Table } from "../catalog/introspect.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
-/** A DEFAULT that gives all rows one value. */
+/** Returns true if a DEFAULT expression gives every row the same non-NULL value. */
 const isConstant = (sql: string) => sql !== "NULL" && !/\(|^CURRENT_/i.test(sql);
 
 /**
- * Columns that the origin of a new row does not know: a migration added them here. Their value is what it gave to the rows
- * it found, else the DEFAULT or the zero of the type. Other DEFAULTs are left to SQLite.
+ * Returns SQL values for the columns that a new row lacks because a local migration added them. Each value is the one
+ * that the migration gave to existing rows, or else the constant DEFAULT or the type's zero value. Non-constant
+ * defaults are left to SQLite.
  */
 export function fillings(table: Table, given: (column: number) => boolean): { columns: number[]; sql: string[] } {
   const other = table.defaults.map((sql, i) => isConstant(sql) ? sql : table.zeros[i]);
@@ -29,12 +30,15 @@ export function fillings(table: Table, given: (column: number) => boolean): { co
 }
 
 /**
- * An empty TEMP copy of a table that takes the row to be written, so that SQLite itself computes what a UNIQUE index
- * over expressions, generated columns or a part of the rows would hold for it.
+ * Inserts a candidate row into a TEMP copy of the table's definition, so that SQLite evaluates expression indexes,
+ * generated columns and partial indexes for it.
  */
 export class Twin {
   private readonly name: string;
-  /** for each UNIQUE constraint the rows that hold what the twin's row does, and what that is */
+  /**
+   * For each UNIQUE constraint, a query for the rows that conflict with the probe row, and one for the probe row's
+   * values.
+   */
   private readonly queries: Statement[];
   private readonly values: Statement[];
 
@@ -62,7 +66,10 @@ export class Twin {
     });
   }
 
-  /** The rows that hold one of `row`'s UNIQUE values, its own perhaps among them, and by which constraints. */
+  /**
+   * Returns the rows that share a UNIQUE value with `row`, and the constraints involved. The result may include the
+   * stored version of `row` itself.
+   */
   conflicts(row: readonly (SqlValue | undefined)[]): Iterable<{ key: SqlValue[]; constraints: number[] }> {
     this.take(row);
     const found = new Map<string, { key: SqlValue[]; constraints: number[] }>();
@@ -78,6 +85,7 @@ export class Twin {
     return found.values();
   }
 
+  /** Returns the row's values for each UNIQUE constraint, or undefined for a constraint that does not cover the row. */
   uniqueValues(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[] | undefined)[] {
     this.take(row);
     return this.table.uniques.map(({ terms }, place) => {
@@ -86,7 +94,7 @@ export class Twin {
     });
   }
 
-  /** @param row undefined where the column takes its default */
+  /** Replaces the probe row. Columns that are undefined in `row` get their fill value or default. */
   private take(row: readonly (SqlValue | undefined)[]): void {
     this.db.exec(`DELETE FROM ${this.name}`);
     const filled = fillings(this.table, (column) => row[column] !== undefined);
@@ -103,8 +111,9 @@ export class Twin {
 }
 
 /**
- * A row of another node may break a CHECK or NOT NULL of this table, or have no value under an expression. It holds nothing
- * then: whoever writes it is told why it can't be here, and one that has been mended since needs no more.
+ * Runs `compute` and returns undefined if SQLite rejects the row. A remote row may violate a local CHECK or NOT NULL
+ * constraint or make an index expression fail. It then has no UNIQUE values. The error surfaces when the row is
+ * written, and is irrelevant if a later change has corrected the row.
  */
 function unlessRefused<T>(compute: () => T): T | undefined {
   try {
