@@ -40,37 +40,21 @@ export interface Facts {
 
 /** A client for one app.py process. Requests are executed in order. */
 export class App implements AsyncDisposable {
-  private constructor(
-    private readonly program: PythonProgram,
-    readonly path: string,
-  ) {}
+  private constructor(private readonly program: PythonProgram, readonly path: string) {}
 
   /** Starts the application. With `functions`, it registers app_slug, app_is_even and the app_backwards collation. */
   static async start(path: string, { functions = false } = {}): Promise<App> {
-    return new App(
-      await PythonProgram.start(PROGRAM, [
-        path,
-        ...(functions ? ["--functions"] : []),
-      ]),
-      path,
-    );
+    return new App(await PythonProgram.start(PROGRAM, [path, ...(functions ? ["--functions"] : [])]), path);
   }
 
   /** Executes one statement and returns its rows. */
   async run(sql: string, ...params: AppParam[]): Promise<AppValue[][]> {
-    const rows = await this.#ask({
-      op: "run",
-      sql,
-      params: params.map(encoded),
-    });
+    const rows = await this.#ask({ op: "run", sql, params: params.map(encoded) });
     return (rows as unknown[][]).map((row) => row.map(decoded));
   }
 
   /** Executes one statement and returns the first column of the first row. */
-  async value(
-    sql: string,
-    ...params: AppParam[]
-  ): Promise<AppValue | undefined> {
+  async value(sql: string, ...params: AppParam[]): Promise<AppValue | undefined> {
     return (await this.run(sql, ...params))[0]?.[0];
   }
 
@@ -80,17 +64,8 @@ export class App implements AsyncDisposable {
   }
 
   /** Executes a statement once for each row, in transactions of `per` rows. */
-  async many(
-    sql: string,
-    rows: readonly AppParam[][],
-    per = rows.length,
-  ): Promise<void> {
-    await this.#ask({
-      op: "many",
-      sql,
-      rows: rows.map((row) => row.map(encoded)),
-      per,
-    });
+  async many(sql: string, rows: readonly AppParam[][], per = rows.length): Promise<void> {
+    await this.#ask({ op: "many", sql, rows: rows.map((row) => row.map(encoded)), per });
   }
 
   /** Runs Python code and returns its `result` variable. The code can use `db` (in autocommit mode) and `connect()`. */
@@ -117,69 +92,36 @@ export class App implements AsyncDisposable {
     return this.program.kill();
   }
 
-  async #ask(
-    request: Record<string, unknown>,
-    timeoutMs = ANSWER_TIMEOUT_MS,
-  ): Promise<unknown> {
+  async #ask(request: Record<string, unknown>, timeoutMs = ANSWER_TIMEOUT_MS): Promise<unknown> {
     try {
-      return await within(
-        timeoutMs,
-        this.program.ask(request),
-        () => "the application did not respond",
-      );
+      return await within(timeoutMs, this.program.ask(request), () => "the application did not respond");
     } catch (error) {
-      throw new Error(
-        `${(error as Error).message} in ${
-          JSON.stringify(request).slice(0, SHOWN_CHARS)
-        }`,
-      );
+      throw new Error(`${(error as Error).message} in ${JSON.stringify(request).slice(0, SHOWN_CHARS)}`);
     }
   }
 }
 
 /** Runs SQL in the sqlite3 shell with `trusted_schema` off and returns the output. Rejects if a statement fails. */
 export async function sqliteShell(path: string, sql: string): Promise<string> {
-  const settings = [
-    "-cmd",
-    "PRAGMA trusted_schema=OFF",
-    "-cmd",
-    `.timeout ${SHELL_BUSY_TIMEOUT_MS}`,
-  ];
-  const result = await runProgram(["sqlite3", "-bail", ...settings, path], {
-    input: sql,
-  });
+  const settings = ["-cmd", "PRAGMA trusted_schema=OFF", "-cmd", `.timeout ${SHELL_BUSY_TIMEOUT_MS}`];
+  const result = await runProgram(["sqlite3", "-bail", ...settings, path], { input: sql });
   if (result.code !== 0) throw new Error(`sqlite3: ${result.stderr}`);
   return result.stdout;
 }
 
 function encoded(value: AppParam): unknown {
-  if (value instanceof Uint8Array) {
-    return { b: Buffer.from(value).toString("base64") };
-  }
-  if (value instanceof Real) {
-    return { f: Object.is(value.value, -0) ? "-0.0" : String(value.value) };
-  }
-  if (value instanceof RawText) {
-    throw new TypeError(
-      "Cannot bind RawText. Bind a blob and CAST it to TEXT.",
-    );
-  }
+  if (value instanceof Uint8Array) return { b: Buffer.from(value).toString("base64") };
+  if (value instanceof Real) return { f: Object.is(value.value, -0) ? "-0.0" : String(value.value) };
+  if (value instanceof RawText) throw new TypeError("Cannot bind RawText. Bind a blob and CAST it to TEXT.");
   if (typeof value === "bigint") return { i: String(value) };
   return value;
 }
 
 function decoded(value: unknown): AppValue {
   if (typeof value !== "object" || value === null) return value as AppValue;
-  const { i, f, b, t } = value as {
-    i?: string;
-    f?: string;
-    b?: string;
-    t?: string;
-  };
+  const { i, f, b, t } = value as { i?: string; f?: string; b?: string; t?: string };
   if (i !== undefined) return BigInt(i);
-  if (f !== undefined) {
-    return f === "inf" ? Infinity : f === "-inf" ? -Infinity : Number(f);
-  }
+  if (f !== undefined) return f === "inf" ? Infinity : f === "-inf" ? -Infinity : Number(f);
   const bytes = new Uint8Array(Buffer.from(b ?? t ?? "", "base64"));
   return t === undefined ? bytes : new RawText(bytes);
 }

@@ -3,13 +3,7 @@
  * user. Each `have…` function returns undefined if the application is unavailable and the test was skipped.
  */
 import { execPath } from "node:process";
-import {
-  ensureNpm,
-  ensurePocketBase,
-  ensurePython,
-  ensureSqlite,
-  type Installed,
-} from "../../scripts/applications.ts";
+import { ensureNpm, ensurePocketBase, ensurePython, ensureSqlite, type Installed } from "../../scripts/applications.ts";
 import { bunProgram } from "../../scripts/test_runtimes.ts";
 import { App } from "./app.ts";
 import { Cluster, TestNode } from "./cluster.ts";
@@ -25,83 +19,43 @@ const RUN_TIMEOUT_MS = 150_000;
 export type { Installed };
 
 /** Provides Python with Django. */
-export function haveDjango(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
+export function haveDjango(context: SkippableTest): Promise<Installed | undefined> {
   return have(context, "Django", () => ensurePython("django", () => {}));
 }
 
 /** Provides Python with Alembic and SQLAlchemy. */
-export function haveAlembic(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
+export function haveAlembic(context: SkippableTest): Promise<Installed | undefined> {
   return have(context, "Alembic", () => ensurePython("alembic", () => {}));
 }
 
 /** Provides the linters for container files. Their executables are in `bin/` under the returned PYTHONPATH. */
-export function haveLinters(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
-  return have(
-    context,
-    "hadolint, check-jsonschema and kubernetes-validate",
-    () => ensurePython("linters", () => {}),
-  );
+export function haveLinters(context: SkippableTest): Promise<Installed | undefined> {
+  return have(context, "hadolint, check-jsonschema and kubernetes-validate", () => ensurePython("linters", () => {}));
 }
 
 /** Provides Node.js with Knex and better-sqlite3. */
-export function haveKnex(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
-  return have(
-    context,
-    "Knex with better-sqlite3",
-    () => ensureNpm("knex", () => {}),
-  );
+export function haveKnex(context: SkippableTest): Promise<Installed | undefined> {
+  return have(context, "Knex with better-sqlite3", () => ensureNpm("knex", () => {}));
 }
 
 /** Provides Node.js with Drizzle, Sequelize and better-sqlite3. */
-export function haveSchemaTools(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
-  return have(
-    context,
-    "Drizzle and Sequelize",
-    () => ensureNpm("schema_tools", () => {}),
-  );
+export function haveSchemaTools(context: SkippableTest): Promise<Installed | undefined> {
+  return have(context, "Drizzle and Sequelize", () => ensureNpm("schema_tools", () => {}));
 }
 
 /** Provides the PocketBase executable. */
-export function havePocketBase(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
+export function havePocketBase(context: SkippableTest): Promise<Installed | undefined> {
   return have(context, "PocketBase", () => ensurePocketBase(() => {}));
 }
 
 /** Provides the sqlite3 shell of an old SQLite version. */
-export function haveSqlite(
-  context: SkippableTest,
-  version: string,
-): Promise<Installed | undefined> {
-  return have(
-    context,
-    `SQLite ${version}`,
-    () => ensureSqlite(version, () => {}),
-  );
+export function haveSqlite(context: SkippableTest, version: string): Promise<Installed | undefined> {
+  return have(context, `SQLite ${version}`, () => ensureSqlite(version, () => {}));
 }
 
 /** Provides Bun, even if the test runs on Deno. */
-export function haveBun(
-  context: SkippableTest,
-): Promise<Installed | undefined> {
-  return have(
-    context,
-    "Bun",
-    async () => ({
-      program: RUNTIME === "bun" ? execPath : await bunProgram(),
-      env: {},
-    }),
-  );
+export function haveBun(context: SkippableTest): Promise<Installed | undefined> {
+  return have(context, "Bun", async () => ({ program: RUNTIME === "bun" ? execPath : await bunProgram(), env: {} }));
 }
 
 async function have(
@@ -113,12 +67,7 @@ async function have(
   try {
     return await ensure();
   } catch (error) {
-    skipTest(
-      context,
-      `${name} is not available: ${
-        error instanceof Error ? error.message : error
-      }`,
-    );
+    skipTest(context, `${name} is not available: ${error instanceof Error ? error.message : error}`);
     return undefined;
   }
 }
@@ -135,39 +84,21 @@ export async function runInstalled(
     timeoutMs: RUN_TIMEOUT_MS,
   });
   if (result.code === 0) return result.stdout;
-  throw new Error(
-    `${program} ${args.join(" ")}: ${
-      JSON.stringify(result)
-    }\n${result.stdout}\n${result.stderr}`,
-  );
+  throw new Error(`${program} ${args.join(" ")}: ${JSON.stringify(result)}\n${result.stdout}\n${result.stderr}`);
 }
 
 /**
  * Creates a cluster without starting Marmot or creating any tables, so that the application can set up the databases.
  */
-export async function emptyCluster(
-  count: number,
-  args: readonly string[] = [],
-): Promise<Cluster> {
+export async function emptyCluster(count: number, args: readonly string[] = []): Promise<Cluster> {
   const folder = await tempFolder();
   const server = await startNatsServer();
   const nodes: TestNode[] = [];
-  for (const name of "abcdefgh".slice(0, count)) {
-    nodes.push(await emptyNode(name, folder, server.url, args));
-  }
+  for (const name of "abcdefgh".slice(0, count)) nodes.push(await emptyNode(name, folder, server.url, args));
   return new Cluster(nodes, server, folder);
 }
 
-async function emptyNode(
-  name: string,
-  folder: TempFolder,
-  url: string,
-  args: readonly string[],
-): Promise<TestNode> {
+async function emptyNode(name: string, folder: TempFolder, url: string, args: readonly string[]): Promise<TestNode> {
   const path = folder.file(`${name}.db`);
-  return new TestNode(name, path, await App.start(path), [
-    "--nats-url",
-    url,
-    ...args,
-  ], false);
+  return new TestNode(name, path, await App.start(path), ["--nats-url", url, ...args], false);
 }

@@ -3,12 +3,7 @@ import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdirSync, rmSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "./app.ts";
-import {
-  type Cluster,
-  type ClusterOptions,
-  TestNode,
-  until,
-} from "./cluster.ts";
+import { type Cluster, type ClusterOptions, TestNode, until } from "./cluster.ts";
 import { freePort, natsServerFlags } from "./nats.ts";
 import { runProgram, startProgram } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
@@ -19,16 +14,11 @@ const PAUSE_MS = 50;
 export const FIRST_NODE: ClusterOptions = {
   nodes: 1,
   broker: "embedded",
-  prepare:
-    "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)",
+  prepare: "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)",
 };
 
 /** Adds a node to the cluster and starts it with an invitation from `host`. */
-export async function joined(
-  cluster: Cluster,
-  name: string,
-  host: TestNode = cluster.a,
-): Promise<TestNode> {
+export async function joined(cluster: Cluster, name: string, host: TestNode = cluster.a): Promise<TestNode> {
   const { path, args, line } = await invited(cluster, name, host);
   const node = new TestNode(name, path, await App.start(path), args, false);
   cluster.nodes.push(node);
@@ -37,29 +27,12 @@ export async function joined(
 }
 
 /** Like `joinNode`, but starts the application only after Marmot has created the database file. */
-export async function joinedAlone(
-  cluster: Cluster,
-  name: string,
-  timeoutMs: number,
-): Promise<TestNode> {
+export async function joinedAlone(cluster: Cluster, name: string, timeoutMs: number): Promise<TestNode> {
   const { path, args, line } = await invited(cluster, name, cluster.a);
-  const marmot = await startProgram([
-    ...marmotCommand(),
-    "--db-path",
-    path,
-    ...args,
-    "--join",
-    line,
-  ]);
+  const marmot = await startProgram([...marmotCommand(), "--db-path", path, ...args, "--join", line]);
   const isThere = async () => {
     const exit = await Promise.race([marmot.exited, Promise.resolve()]);
-    if (exit !== undefined) {
-      assert.fail(
-        `Marmot exited unexpectedly with ${
-          JSON.stringify(exit)
-        }\n${marmot.output}`,
-      );
-    }
+    if (exit !== undefined) assert.fail(`Marmot exited unexpectedly with ${JSON.stringify(exit)}\n${marmot.output}`);
     return existsSync(path);
   };
   try {
@@ -78,43 +51,23 @@ export async function joinedAlone(
 async function invited(cluster: Cluster, name: string, host: TestNode) {
   const { folder } = cluster;
   await host.marmot!.waitFor(/ connected broker=/);
-  const known = /listen=127\.0\.0\.1:(\d+)/.exec(host.log)?.[1] ??
-    await freePort();
+  const known = /listen=127\.0\.0\.1:(\d+)/.exec(host.log)?.[1] ?? await freePort();
   const door = `127.0.0.1:${known}`;
-  const invite = [
-    ...marmotCommand(),
-    "invite",
-    host.path,
-    "--address",
-    door,
-    "--broker-addr",
-    door,
-  ];
+  const invite = [...marmotCommand(), "invite", host.path, "--address", door, "--broker-addr", door];
   const { code, stdout, stderr } = await runProgram(invite);
   assert.equal(code, 0, stderr);
   mkdirSync(folder.file(name));
-  const args = [
-    "--broker-addr",
-    `127.0.0.1:${await freePort()}`,
-    ...await natsServerFlags(),
-  ];
+  const args = ["--broker-addr", `127.0.0.1:${await freePort()}`, ...await natsServerFlags()];
   return { path: folder.file(name, "my.db"), args, line: stdout.trim() };
 }
 
 /** Inserts a row every `pauseMs` in the background. `stop()` returns the number of rows inserted. */
-export function writing(
-  node: TestNode,
-  pauseMs = PAUSE_MS,
-): { stop(): Promise<number> } {
+export function writing(node: TestNode, pauseMs = PAUSE_MS): { stop(): Promise<number> } {
   let isOver = false;
   const running = (async () => {
     let count = 0;
     for (; !isOver; count++) {
-      await node.app.run(
-        "INSERT INTO note VALUES (?, ?)",
-        `${node.name}-${count}`,
-        "written",
-      );
+      await node.app.run("INSERT INTO note VALUES (?, ?)", `${node.name}-${count}`, "written");
       // Leave CPU time for the rest of the test.
       await sleep(pauseMs);
     }
@@ -134,16 +87,11 @@ export function writing(
 export async function takeImage(node: TestNode): Promise<() => Promise<void>> {
   const files = [node.folder, node.path, `${node.path}-wal`];
   const image = (path: string) => `${path}.image`;
-  const copy = (from: string, to: string) =>
-    existsSync(from) && cpSync(from, to, { recursive: true });
-  await node.restartApp(() =>
-    Promise.resolve(files.forEach((path) => copy(path, image(path))))
-  );
+  const copy = (from: string, to: string) => existsSync(from) && cpSync(from, to, { recursive: true });
+  await node.restartApp(() => Promise.resolve(files.forEach((path) => copy(path, image(path)))));
   return async () => {
     await node.restartApp(() => {
-      for (const path of [...files, `${node.path}-shm`]) {
-        rmSync(path, { recursive: true, force: true });
-      }
+      for (const path of [...files, `${node.path}-shm`]) rmSync(path, { recursive: true, force: true });
       return Promise.resolve(files.forEach((path) => copy(image(path), path)));
     });
   };

@@ -20,9 +20,7 @@ export interface CertificateFiles {
 const HERE = "subjectAltName=DNS:localhost,IP:127.0.0.1";
 const ELSEWHERE = "subjectAltName=DNS:elsewhere.example";
 
-export async function makeCertificates(
-  folder: TempFolder,
-): Promise<Certificates> {
+export async function makeCertificates(folder: TempFolder): Promise<Certificates> {
   const ca = await makeCa(folder, "ca");
   const otherCa = await makeCa(folder, "other-ca");
   return {
@@ -34,20 +32,9 @@ export async function makeCertificates(
   };
 }
 
-export async function makeCa(
-  folder: TempFolder,
-  name: string,
-): Promise<CertificateFiles> {
+export async function makeCa(folder: TempFolder, name: string): Promise<CertificateFiles> {
   const files = filesOf(folder, name);
-  await openssl([
-    "req",
-    "-x509",
-    "-subj",
-    `/CN=${name}`,
-    ...keyOptions(files),
-    "-out",
-    files.cert,
-  ]);
+  await openssl(["req", "-x509", "-subj", `/CN=${name}`, ...keyOptions(files), "-out", files.cert]);
   return files;
 }
 
@@ -60,24 +47,8 @@ export async function makeLeaf(
   const files = filesOf(folder, name);
   const usage = "extendedKeyUsage=serverAuth,clientAuth";
   await openssl([
-    ...[
-      "req",
-      "-x509",
-      "-subj",
-      `/CN=${name}`,
-      "-CA",
-      ca.cert,
-      "-CAkey",
-      ca.key,
-    ],
-    ...[
-      "-addext",
-      altName,
-      "-addext",
-      "basicConstraints=critical,CA:FALSE",
-      "-addext",
-      usage,
-    ],
+    ...["req", "-x509", "-subj", `/CN=${name}`, "-CA", ca.cert, "-CAkey", ca.key],
+    ...["-addext", altName, "-addext", "basicConstraints=critical,CA:FALSE", "-addext", usage],
     ...keyOptions(files),
     ...["-out", files.cert],
   ]);
@@ -89,17 +60,7 @@ function filesOf(folder: TempFolder, name: string): CertificateFiles {
 }
 
 function keyOptions({ key }: CertificateFiles): string[] {
-  return [
-    "-newkey",
-    "ec",
-    "-pkeyopt",
-    "ec_paramgen_curve:prime256v1",
-    "-nodes",
-    "-days",
-    "2",
-    "-keyout",
-    key,
-  ];
+  return ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", "2", "-keyout", key];
 }
 
 async function openssl(args: string[]): Promise<void> {

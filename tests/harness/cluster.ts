@@ -5,12 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App, type Facts } from "./app.ts";
-import {
-  freePort,
-  type NatsServer,
-  natsServerFlags,
-  startNatsServer,
-} from "./nats.ts";
+import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "./nats.ts";
 import { type Program, startProgram, WAIT_TIMEOUT_MS } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 import { haveProgram } from "./skip.ts";
@@ -66,31 +61,15 @@ export class TestNode {
 
   /** Starts Marmot and waits until it has initialized the database. Rejects with the log if Marmot exits first. */
   async start(...more: string[]): Promise<void> {
-    const marmot = await startProgram([
-      ...marmotCommand(),
-      "--db-path",
-      this.path,
-      ...this.args,
-      ...more,
-    ]);
+    const marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.args, ...more]);
     this.marmot = marmot;
-    const ended = marmot.exited.then((exit) =>
-      Promise.reject(new Error(`Marmot exited: ${JSON.stringify(exit)}`))
-    );
-    ended.catch(
-      () => {/* Reported by the race below, or later by assertRunning(). */},
-    );
-    const ready = until(
-      `the database of ${this.name} is initialized`,
-      async () => (await this.app.facts()).ready,
-      {
-        nodes: [this],
-      },
-    );
+    const ended = marmot.exited.then((exit) => Promise.reject(new Error(`Marmot exited: ${JSON.stringify(exit)}`)));
+    ended.catch(() => {/* Reported by the race below, or later by assertRunning(). */});
+    const ready = until(`the database of ${this.name} is initialized`, async () => (await this.app.facts()).ready, {
+      nodes: [this],
+    });
     await Promise.race([ready, ended]).catch((error) => {
-      throw new Error(
-        `${error instanceof Error ? error.message : error}\n${this.log}`,
-      );
+      throw new Error(`${error instanceof Error ? error.message : error}\n${this.log}`);
     });
   }
 
@@ -100,9 +79,7 @@ export class TestNode {
   }
 
   /** Kills the application, runs `whileStopped`, and starts the application again. */
-  async restartApp(
-    meanwhile: () => Promise<void> = () => Promise.resolve(),
-  ): Promise<void> {
+  async restartApp(meanwhile: () => Promise<void> = () => Promise.resolve()): Promise<void> {
     await this.app[Symbol.asyncDispose]();
     await meanwhile();
     this.app = await this.anotherApp();
@@ -112,15 +89,8 @@ export class TestNode {
   async loseFile(): Promise<void> {
     await this.stop();
     await this.restartApp(async () => {
-      for (const suffix of ["", "-wal", "-shm"]) {
-        rmSync(this.path + suffix, { force: true });
-      }
-      this.marmot = await startProgram([
-        ...marmotCommand(),
-        "--db-path",
-        this.path,
-        ...this.args,
-      ]);
+      for (const suffix of ["", "-wal", "-shm"]) rmSync(this.path + suffix, { force: true });
+      this.marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.args]);
       await this.marmot.waitFor(/ connected broker=/);
     });
   }
@@ -171,11 +141,7 @@ export class TestNode {
     if (this.marmot === undefined) return;
     const exit = await Promise.race([this.marmot.exited, Promise.resolve()]);
     if (exit !== undefined) {
-      assert.fail(
-        `${this.name}: Marmot exited unexpectedly with ${
-          JSON.stringify(exit)
-        }\n${shown(this.log)}`,
-      );
+      assert.fail(`${this.name}: Marmot exited unexpectedly with ${JSON.stringify(exit)}\n${shown(this.log)}`);
     }
   }
 
@@ -233,27 +199,19 @@ export class Cluster implements AsyncDisposable {
     await Promise.all(this.nodes.map(async (node) => {
       const before = new Set(await tables(node));
       await node.app.script(sql);
-      const made = (await tables(node)).filter((table) =>
-        !before.has(table) && !uncaptured.includes(table)
-      );
+      const made = (await tables(node)).filter((table) => !before.has(table) && !uncaptured.includes(table));
       if (node.marmot !== undefined) await this.captured(made, [node]);
     }));
   };
 
   /** Waits until the tables have capture triggers on the given nodes. */
-  readonly captured = async (
-    tables: readonly string[],
-    nodes: readonly TestNode[] = this.nodes,
-  ): Promise<void> => {
+  readonly captured = async (tables: readonly string[], nodes: readonly TestNode[] = this.nodes): Promise<void> => {
     const check = async (node: TestNode) => {
       const captured = new Set((await node.app.facts()).captured);
       return tables.every((table) => captured.has(table));
     };
-    const all = async () =>
-      (await Promise.all(nodes.map(check))).every((done) => done);
-    await until(`these tables are captured: ${tables.join(", ")}`, all, {
-      nodes,
-    });
+    const all = async () => (await Promise.all(nodes.map(check))).every((done) => done);
+    await until(`these tables are captured: ${tables.join(", ")}`, all, { nodes });
   };
 
   /**
@@ -273,13 +231,7 @@ export class Cluster implements AsyncDisposable {
   async join(name: string): Promise<TestNode> {
     const { args, functions } = this.node(this.nodes.length - 1);
     const path = this.folder.file(`${name}.db`);
-    const node = new TestNode(
-      name,
-      path,
-      await App.start(path, { functions }),
-      args,
-      functions,
-    );
+    const node = new TestNode(name, path, await App.start(path, { functions }), args, functions);
     this.nodes.push(node);
     return node;
   }
@@ -287,58 +239,40 @@ export class Cluster implements AsyncDisposable {
   /** Waits until all changes so far have been published, and applied on every node. */
   readonly settled = async (options: ConvergedOptions = {}): Promise<void> => {
     const { nodes = this.nodes, timeoutMs = WAIT_TIMEOUT_MS } = options;
-    const all = async () =>
-      settledFacts(await Promise.all(nodes.map((node) => node.app.facts())));
-    await until("all nodes have published and applied everything", all, {
-      nodes,
-      timeoutMs,
-    });
+    const all = async () => settledFacts(await Promise.all(nodes.map((node) => node.app.facts())));
+    await until("all nodes have published and applied everything", all, { nodes, timeoutMs });
   };
 
   /**
    * Waits for replication to settle, then asserts that all tables match by storage class and bytes. A failure lists the
    * first differing rows.
    */
-  readonly converged = async (
-    options: ConvergedOptions = {},
-  ): Promise<void> => {
+  readonly converged = async (options: ConvergedOptions = {}): Promise<void> => {
     const { nodes = this.nodes, except = [] } = options;
     await this.settled(options);
     const dumps = await Promise.all(nodes.map((node) => node.app.dump()));
     for (const dump of dumps) {
-      for (const table of Object.keys(dump)) {
-        if (table.startsWith(LOCAL) || except.includes(table)) {
-          delete dump[table];
-        }
-      }
+      for (const table of Object.keys(dump)) if (table.startsWith(LOCAL) || except.includes(table)) delete dump[table];
     }
     for (const [place, dump] of dumps.entries()) {
       if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
-      assert.fail(
-        await differences([nodes[0]!, nodes[place]!], [dumps[0]!, dump]),
-      );
+      assert.fail(await differences([nodes[0]!, nodes[place]!], [dumps[0]!, dump]));
     }
   };
 
   async [Symbol.asyncDispose](): Promise<void> {
     await Promise.all(this.nodes.map((node) => node.kill()));
-    await Promise.all(
-      this.nodes.map((node) => node.app[Symbol.asyncDispose]()),
-    );
+    await Promise.all(this.nodes.map((node) => node.app[Symbol.asyncDispose]()));
     await this.server?.[Symbol.asyncDispose]();
     await this.folder[Symbol.asyncDispose]();
   }
 }
 
 /** Creates the databases and starts the broker, the applications and Marmot. */
-export async function startCluster(
-  options: ClusterOptions = {},
-): Promise<Cluster> {
+export async function startCluster(options: ClusterOptions = {}): Promise<Cluster> {
   const { nodes: count = 2, args = [] } = options;
   const folder = await tempFolder();
-  const server = options.broker === "embedded"
-    ? undefined
-    : await startNatsServer({ config: options.serverConfig });
+  const server = options.broker === "embedded" ? undefined : await startNatsServer({ config: options.serverConfig });
   const port = server?.port ?? await freePort();
   const nodes: TestNode[] = [];
   for (let place = 0; place < count; place++) {
@@ -347,13 +281,8 @@ export async function startCluster(
     const functions = options.functions ?? false;
     const app = await App.start(path, { functions });
     const { prepare = "PRAGMA journal_mode = WAL" } = options;
-    await app.script(
-      typeof prepare === "string" ? prepare : prepare(place),
-      options.prepareMs,
-    );
-    const broker = server === undefined
-      ? await embeddedFlags(place, port, folder)
-      : ["--nats-url", server.url];
+    await app.script(typeof prepare === "string" ? prepare : prepare(place), options.prepareMs);
+    const broker = server === undefined ? await embeddedFlags(place, port, folder) : ["--nats-url", server.url];
     nodes.push(new TestNode(name, path, app, [...broker, ...args], functions));
   }
   const cluster = new Cluster(nodes, server, folder);
@@ -367,26 +296,12 @@ export async function startCluster(
   return cluster;
 }
 
-async function embeddedFlags(
-  place: number,
-  port: number,
-  folder: TempFolder,
-): Promise<string[]> {
-  if (place === 0) {
-    return ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()];
-  }
-  return [
-    "--nats-url",
-    `nats://127.0.0.1:${port}`,
-    "--nats-credentials",
-    folder.file("a.db-marmot", "credentials"),
-  ];
+async function embeddedFlags(place: number, port: number, folder: TempFolder): Promise<string[]> {
+  if (place === 0) return ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()];
+  return ["--nats-url", `nats://127.0.0.1:${port}`, "--nats-credentials", folder.file("a.db-marmot", "credentials")];
 }
 
-type ClusterTest = (
-  name: string,
-  body: (cluster: Cluster) => Promise<void>,
-) => void;
+type ClusterTest = (name: string, body: (cluster: Cluster) => Promise<void>) => void;
 
 /**
  * Returns a `test` function whose tests share one cluster. The cluster starts on first use and is replaced after a
@@ -435,26 +350,15 @@ export function ownClusterTests(options: ClusterOptions = {}): ClusterTest {
 export async function until(
   promise: string,
   check: () => Promise<boolean>,
-  { nodes = [], timeoutMs = WAIT_TIMEOUT_MS }: {
-    nodes?: readonly TestNode[];
-    timeoutMs?: number;
-  } = {},
+  { nodes = [], timeoutMs = WAIT_TIMEOUT_MS }: { nodes?: readonly TestNode[]; timeoutMs?: number } = {},
 ): Promise<void> {
   const started = Date.now();
   while (!await check()) {
     for (const node of nodes) await node.running();
     if (Date.now() - started > timeoutMs) {
-      const facts = await Promise.all(
-        nodes.map(async ({ app }) => JSON.stringify(await app.facts())),
-      );
-      const logs = nodes.map((node, place) =>
-        `--- ${node.name}: ${facts[place]}\n${shown(node.log)}`
-      );
-      assert.fail(
-        `Timed out after ${timeoutMs} ms waiting until ${promise}\n${
-          logs.join("\n")
-        }`,
-      );
+      const facts = await Promise.all(nodes.map(async ({ app }) => JSON.stringify(await app.facts())));
+      const logs = nodes.map((node, place) => `--- ${node.name}: ${facts[place]}\n${shown(node.log)}`);
+      assert.fail(`Timed out after ${timeoutMs} ms waiting until ${promise}\n${logs.join("\n")}`);
     }
     await sleep(POLL_MS);
   }
@@ -464,17 +368,9 @@ export async function until(
  * Waits until the node's log matches `pattern`, because log output can lag behind the status. If `times` is given,
  * asserts exactly that many matches.
  */
-export async function logged(
-  node: TestNode,
-  line: RegExp,
-  times?: number,
-): Promise<void> {
+export async function logged(node: TestNode, line: RegExp, times?: number): Promise<void> {
   const found = () => node.log.match(new RegExp(line, "g"))?.length ?? 0;
-  await until(
-    `the log matches ${line}`,
-    () => Promise.resolve(found() >= (times ?? 1)),
-    { nodes: [node] },
-  );
+  await until(`the log matches ${line}`, () => Promise.resolve(found() >= (times ?? 1)), { nodes: [node] });
   if (times !== undefined) assert.equal(found(), times, node.log);
 }
 
@@ -482,8 +378,7 @@ function settledFacts(all: readonly Facts[]): boolean {
   const cursors = JSON.stringify(all[0]?.cursors);
   return all.every((facts) => {
     const { ready, pending, parked } = facts;
-    return ready && Object.keys(pending).length === 0 && parked === 0 &&
-      JSON.stringify(facts.cursors) === cursors;
+    return ready && Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(facts.cursors) === cursors;
   });
 }
 
@@ -497,35 +392,19 @@ async function differences(
   for (const table of tables) {
     const [here, there] = [dumps[0][table], dumps[1][table]];
     if (here === there) continue;
-    lines.push(
-      `table ${table}: ${here ?? "missing"} in ${one.name}, ${
-        there ?? "missing"
-      } in ${other.name}`,
-    );
+    lines.push(`table ${table}: ${here ?? "missing"} in ${one.name}, ${there ?? "missing"} in ${other.name}`);
     if (here === undefined || there === undefined) continue;
-    const [rows, others] = [
-      await one.app.rows(table),
-      await other.app.rows(table),
-    ];
-    lines.push(
-      ...onlyIn(one.name, rows, others),
-      ...onlyIn(other.name, others, rows),
-    );
+    const [rows, others] = [await one.app.rows(table), await other.app.rows(table)];
+    lines.push(...onlyIn(one.name, rows, others), ...onlyIn(other.name, others, rows));
   }
   for (const node of nodes) lines.push(`--- ${node.name}`, shown(node.log));
   return lines.join("\n");
 }
 
-function onlyIn(
-  name: string,
-  rows: readonly string[],
-  others: readonly string[],
-): string[] {
+function onlyIn(name: string, rows: readonly string[], others: readonly string[]): string[] {
   const known = new Set(others);
   const only = rows.filter((row) => !known.has(row)).slice(0, ROWS_SHOWN);
-  return only.map((row) =>
-    `  only in ${name}: ${row.slice(0, ROW_SHOWN_CHARS)}`
-  );
+  return only.map((row) => `  only in ${name}: ${row.slice(0, ROW_SHOWN_CHARS)}`);
 }
 
 function shown(log: string): string {

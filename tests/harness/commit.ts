@@ -10,21 +10,10 @@ const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
  */
 export function commitOf(...folders: readonly string[]): string {
   const git = (...args: string[]) =>
-    execFileSync("git", args, {
-      cwd: PROJECT,
-      encoding: "utf8",
-      stdio: ["ignore", "pipe", "ignore"],
-    }).trim();
+    execFileSync("git", args, { cwd: PROJECT, encoding: "utf8", stdio: ["ignore", "pipe", "ignore"] }).trim();
   try {
-    const changed = git(
-      "status",
-      "--porcelain",
-      "--untracked-files=no",
-      "--",
-      ...folders,
-    );
-    return git("rev-parse", "--short", "HEAD") +
-      (changed === "" ? "" : " and changes");
+    const changed = git("status", "--porcelain", "--untracked-files=no", "--", ...folders);
+    return git("rev-parse", "--short", "HEAD") + (changed === "" ? "" : " and changes");
   } catch {
     return "unknown";
   }

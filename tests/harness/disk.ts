@@ -8,16 +8,10 @@ const CHUNK_BYTES = 1024 * 1024;
 const LAST_BYTES = 4096;
 
 export class LimitedDisk implements AsyncDisposable {
-  private constructor(
-    readonly path: string,
-    private readonly unmount: () => void,
-  ) {}
+  private constructor(readonly path: string, private readonly unmount: () => void) {}
 
   /** Mounts a tmpfs of the given size at `path`. Returns undefined if the user may not mount file systems. */
-  static async mount(
-    path: string,
-    bytes: number,
-  ): Promise<LimitedDisk | undefined> {
+  static async mount(path: string, bytes: number): Promise<LimitedDisk | undefined> {
     await mkdir(path, { recursive: true });
     for (const rights of [[], ["sudo", "-n"]]) {
       const run = (...command: string[]) => {
@@ -25,17 +19,7 @@ export class LimitedDisk implements AsyncDisposable {
         return spawnSync(program, args, { stdio: "ignore" }).status === 0;
       };
       const owner = `uid=${process.getuid?.() ?? 0},mode=700`;
-      if (
-        !run(
-          "mount",
-          "-t",
-          "tmpfs",
-          "-o",
-          `size=${bytes},${owner}`,
-          "tmpfs",
-          path,
-        )
-      ) continue;
+      if (!run("mount", "-t", "tmpfs", "-o", `size=${bytes},${owner}`, "tmpfs", path)) continue;
       const unmount = () => void run("umount", "-l", path);
       // Unmount even if the run is interrupted.
       process.once("exit", unmount);
@@ -50,9 +34,7 @@ export class LimitedDisk implements AsyncDisposable {
     for (let size = CHUNK_BYTES; size >= LAST_BYTES;) {
       const { bavail, bsize } = await statfs(this.path);
       if (bavail * bsize < size) size = size === CHUNK_BYTES ? LAST_BYTES : 0;
-      else if (
-        !await file.write(new Uint8Array(size)).then(() => true, () => false)
-      ) size = 0;
+      else if (!await file.write(new Uint8Array(size)).then(() => true, () => false)) size = 0;
     }
   }
 

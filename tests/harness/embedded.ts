@@ -1,22 +1,9 @@
 /** Starts the embedded broker for a test and connects clients to it. */
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import {
-  jetstream,
-  type JetStreamClient,
-  type JetStreamManager,
-  jetstreamManager,
-} from "@nats-io/jetstream";
-import {
-  connect,
-  type NatsConnection,
-  nkeyAuthenticator,
-} from "@nats-io/transport-node";
-import {
-  type EmbeddedServer,
-  type ServerOptions,
-  startServer,
-} from "../../src/broker/server/supervisor.ts";
+import { jetstream, type JetStreamClient, type JetStreamManager, jetstreamManager } from "@nats-io/jetstream";
+import { connect, type NatsConnection, nkeyAuthenticator } from "@nats-io/transport-node";
+import { type EmbeddedServer, type ServerOptions, startServer } from "../../src/broker/server/supervisor.ts";
 import type { Log, LogFields } from "../../src/core/runtime_interface.ts";
 import { freePort, natsServerProgram } from "./nats.ts";
 import { within } from "./process.ts";
@@ -31,14 +18,10 @@ export class WatchedLog implements Log {
   readonly lines: string[] = [];
   #listeners = new Set<() => void>();
 
-  debug = (message: string, fields?: LogFields) =>
-    this.#add("debug", message, fields);
-  info = (message: string, fields?: LogFields) =>
-    this.#add("info", message, fields);
-  warn = (message: string, fields?: LogFields) =>
-    this.#add("warn", message, fields);
-  error = (message: string, fields?: LogFields) =>
-    this.#add("error", message, fields);
+  debug = (message: string, fields?: LogFields) => this.#add("debug", message, fields);
+  info = (message: string, fields?: LogFields) => this.#add("info", message, fields);
+  warn = (message: string, fields?: LogFields) => this.#add("warn", message, fields);
+  error = (message: string, fields?: LogFields) => this.#add("error", message, fields);
 
   /** Waits for the first matching line at or after index `from`. Lines have the form `level message key=value …`. */
   async told(pattern: RegExp, from = 0): Promise<string> {
@@ -52,17 +35,11 @@ export class WatchedLog implements Log {
       this.#listeners.add(look);
       look();
     });
-    return await within(
-      TOLD_TIMEOUT_MS,
-      line,
-      () => `no log line matched ${pattern}:\n${this.lines.join("\n")}`,
-    );
+    return await within(TOLD_TIMEOUT_MS, line, () => `no log line matched ${pattern}:\n${this.lines.join("\n")}`);
   }
 
   #add(level: string, message: string, fields: LogFields = {}): void {
-    const shown = Object.entries(fields).map(([key, value]) =>
-      `${key}=${value}`
-    );
+    const shown = Object.entries(fields).map(([key, value]) => `${key}=${value}`);
     this.lines.push([level, message, ...shown].join(" "));
     for (const listener of [...this.#listeners]) listener();
   }
@@ -74,14 +51,9 @@ export interface TestServer extends AsyncDisposable {
 }
 
 /** Starts an embedded broker that stops when the result is disposed of. */
-export async function startEmbedded(
-  options: ServerOptions,
-): Promise<TestServer> {
+export async function startEmbedded(options: ServerOptions): Promise<TestServer> {
   const log = new WatchedLog();
-  const server = await startServer({
-    program: await natsServerProgram(),
-    ...options,
-  }, log);
+  const server = await startServer({ program: await natsServerProgram(), ...options }, log);
   return { server, log, [Symbol.asyncDispose]: () => server.stop() };
 }
 
@@ -112,13 +84,8 @@ export interface TestClient extends AsyncDisposable {
 }
 
 /** Connects with the NKey seed in `credentialsFile`. */
-export async function connectAs(
-  url: string,
-  credentialsFile: string,
-): Promise<TestClient> {
-  const seed = new TextEncoder().encode(
-    readFileSync(credentialsFile, "utf8").trim(),
-  );
+export async function connectAs(url: string, credentialsFile: string): Promise<TestClient> {
+  const seed = new TextEncoder().encode(readFileSync(credentialsFile, "utf8").trim());
   const connection = await connect({
     servers: url,
     authenticator: nkeyAuthenticator(seed),
@@ -127,10 +94,7 @@ export async function connectAs(
   });
   return {
     connection,
-    manager: await jetstreamManager(connection, {
-      checkAPI: false,
-      timeout: API_TIMEOUT_MS,
-    }),
+    manager: await jetstreamManager(connection, { checkAPI: false, timeout: API_TIMEOUT_MS }),
     jetstream: jetstream(connection, { timeout: API_TIMEOUT_MS }),
     [Symbol.asyncDispose]: () => connection.close(),
   };

@@ -1,12 +1,6 @@
 /** Runs real SFTP (OpenSSH) and WebDAV (Apache) servers on the loopback interface. Expects the Debian packages. */
 import { createHash } from "node:crypto";
-import {
-  chmodSync,
-  chownSync,
-  mkdirSync,
-  readFileSync,
-  writeFileSync,
-} from "node:fs";
+import { chmodSync, chownSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { userInfo } from "node:os";
 import { dirname, join } from "node:path";
 import process from "node:process";
@@ -46,31 +40,15 @@ const isRoot = process.getuid?.() === 0;
 /** Starts an SFTP server that stops when it is disposed of. */
 export async function startSftp(): Promise<SftpServer> {
   const [folder, served] = await servedFolder();
-  const [host, client, port] = [
-    folder.file("host"),
-    folder.file("client"),
-    await freePort(),
-  ];
+  const [host, client, port] = [folder.file("host"), folder.file("client"), await freePort()];
   for (const file of [host, client]) {
-    const { code, stderr } = await runProgram([
-      "ssh-keygen",
-      "-q",
-      "-t",
-      "ed25519",
-      "-N",
-      "",
-      "-f",
-      file,
-    ]);
+    const { code, stderr } = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", file]);
     if (code !== 0) throw new Error(`ssh-keygen: ${stderr}`);
   }
   if (isRoot) chownSync(host, NOBODY.id, NOBODY.id);
   const knownHosts = folder.file("known_hosts");
   // Match any port, because a test may connect through a proxy.
-  writeFileSync(
-    knownHosts,
-    `[127.0.0.1]:* ${readFileSync(`${host}.pub`, "utf8")}`,
-  );
+  writeFileSync(knownHosts, `[127.0.0.1]:* ${readFileSync(`${host}.pub`, "utf8")}`);
   const lines = [
     "ListenAddress 127.0.0.1",
     `Port ${port}`,
@@ -82,35 +60,14 @@ export async function startSftp(): Promise<SftpServer> {
     "Subsystem sftp internal-sftp",
   ];
   writeFileSync(folder.file("sshd.conf"), `${lines.join("\n")}\n`);
-  const as = [
-    "setpriv",
-    "--reuid",
-    NOBODY.name,
-    "--regid",
-    NOBODY.group,
-    "--clear-groups",
-  ];
-  const command = [
-    await pathOf(SFTP_PROGRAM),
-    "-D",
-    "-e",
-    "-f",
-    folder.file("sshd.conf"),
-  ];
+  const as = ["setpriv", "--reuid", NOBODY.name, "--regid", NOBODY.group, "--clear-groups"];
+  const command = [await pathOf(SFTP_PROGRAM), "-D", "-e", "-f", folder.file("sshd.conf")];
   const server = await startProgram(isRoot ? [...as, ...command] : command);
   await server.waitFor("Server listening");
   const user = isRoot ? NOBODY.name : userInfo().username;
   const store = (name: string, through = port) =>
-    `sftp://${user}@127.0.0.1:${through}${
-      join(served, name)
-    }?key=${client}&known-hosts=${knownHosts}`;
-  return {
-    port,
-    folder: served,
-    knownHosts,
-    store,
-    [Symbol.asyncDispose]: ending(server, folder),
-  };
+    `sftp://${user}@127.0.0.1:${through}${join(served, name)}?key=${client}&known-hosts=${knownHosts}`;
+  return { port, folder: served, knownHosts, store, [Symbol.asyncDispose]: ending(server, folder) };
 }
 
 const MODULES = [
@@ -131,18 +88,13 @@ export async function startWebDav(): Promise<FileServer> {
   const program = await pathOf(WEBDAV_PROGRAM);
   const modules = join(dirname(program), "..", "lib", "apache2", "modules");
   const { keyId, secret } = WEBDAV_LOGIN;
-  writeFileSync(
-    folder.file("users"),
-    `${keyId}:{SHA}${createHash("sha1").update(secret).digest("base64")}\n`,
-  );
+  writeFileSync(folder.file("users"), `${keyId}:{SHA}${createHash("sha1").update(secret).digest("base64")}\n`);
   const lines = [
     `ServerRoot ${folder.path}`,
     "ServerName 127.0.0.1",
     `PidFile ${folder.file("apache.pid")}`,
     `Listen 127.0.0.1:${port}`,
-    ...MODULES.map((name) =>
-      `LoadModule ${name}_module ${modules}/mod_${name}.so`
-    ),
+    ...MODULES.map((name) => `LoadModule ${name}_module ${modules}/mod_${name}.so`),
     ...isRoot ? [`User ${NOBODY.name}`, `Group ${NOBODY.group}`] : [],
     `ErrorLog ${folder.file("apache.log")}`,
     `DocumentRoot ${served}`,
@@ -157,30 +109,14 @@ export async function startWebDav(): Promise<FileServer> {
   ];
   writeFileSync(folder.file("apache.conf"), `${lines.join("\n")}\n`);
   // -X runs Apache as a single process, so killing it leaves no workers behind.
-  const server = await startProgram([
-    program,
-    "-X",
-    "-f",
-    folder.file("apache.conf"),
-  ]);
-  const answers = () =>
-    fetch(`http://127.0.0.1:${port}/`).then(() => true, () => false);
+  const server = await startProgram([program, "-X", "-f", folder.file("apache.conf")]);
+  const answers = () => fetch(`http://127.0.0.1:${port}/`).then(() => true, () => false);
   for (const end = performance.now() + READY_TIMEOUT_MS; !await answers();) {
-    if (performance.now() > end) {
-      throw new Error(
-        `Timed out waiting for apache2 to start:\n${server.output}`,
-      );
-    }
+    if (performance.now() > end) throw new Error(`Timed out waiting for apache2 to start:\n${server.output}`);
     await sleep(POLL_MS);
   }
-  const store = (name: string, through = port) =>
-    `webdav://127.0.0.1:${through}/${encodeURI(name)}`;
-  return {
-    port,
-    folder: served,
-    store,
-    [Symbol.asyncDispose]: ending(server, folder),
-  };
+  const store = (name: string, through = port) => `webdav://127.0.0.1:${through}/${encodeURI(name)}`;
+  return { port, folder: served, store, [Symbol.asyncDispose]: ending(server, folder) };
 }
 
 async function servedFolder(): Promise<[TempFolder, string]> {
@@ -212,10 +148,7 @@ export function serve(server: FileServer, name: string): void {
 
 /** Writes a known_hosts file whose key does not match the server's, and returns its path. */
 export function strangeKnownHosts(server: SftpServer, file: string): string {
-  const [hosts = "", kind = "", key = ""] = readFileSync(
-    server.knownHosts,
-    "utf8",
-  ).split(" ");
+  const [hosts = "", kind = "", key = ""] = readFileSync(server.knownHosts, "utf8").split(" ");
   const other = key.slice(0, -4) + (key.endsWith("AAAA") ? "BBBB" : "AAAA");
   writeFileSync(file, `${hosts} ${kind} ${other}\n`, { mode: PRIVATE });
   return file;

@@ -16,14 +16,7 @@ export const ARCHIVE = "nodes.tar.gz";
 export const EXPECTED = "expected.json";
 
 /** Uses the maximum retention of 10 years, so that the fixture's stream messages do not expire. */
-export const FIXTURE_FLAGS = [
-  "--shards",
-  "2",
-  "--retention-age",
-  "3650d",
-  "--retention-bytes",
-  "8GiB",
-];
+export const FIXTURE_FLAGS = ["--shards", "2", "--retention-age", "3650d", "--retention-bytes", "8GiB"];
 /** Creates a table that only node b has in the fixture. Changes to it are parked on node a. */
 export const LATER = "CREATE TABLE later(id TEXT PRIMARY KEY, body TEXT)";
 
@@ -49,56 +42,32 @@ export async function readExpected(version: string): Promise<Expected> {
 export async function unpackFixture(version: string): Promise<Cluster> {
   const folder = await tempFolder();
   await mkdir(folder.path, { recursive: true });
-  const { code, stderr } = await runProgram([
-    "tar",
-    "-xzf",
-    join(FIXTURES, version, ARCHIVE),
-    "-C",
-    folder.path,
-  ]);
-  if (code !== 0) {
-    throw new Error(`Cannot unpack the fixture of ${version}: ${stderr}`);
-  }
+  const { code, stderr } = await runProgram(["tar", "-xzf", join(FIXTURES, version, ARCHIVE), "-C", folder.path]);
+  if (code !== 0) throw new Error(`Cannot unpack the fixture of ${version}: ${stderr}`);
   const port = await freePort();
   const brokers = [
     ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()],
-    [
-      "--nats-url",
-      `nats://127.0.0.1:${port}`,
-      "--nats-credentials",
-      folder.file("a.db-marmot", "credentials"),
-    ],
+    ["--nats-url", `nats://127.0.0.1:${port}`, "--nats-credentials", folder.file("a.db-marmot", "credentials")],
   ];
   const nodes: TestNode[] = [];
   for (const [place, broker] of brokers.entries()) {
     const name = "ab".charAt(place);
     const path = folder.file(`${name}.db`);
-    nodes.push(
-      new TestNode(name, path, await App.start(path), [
-        ...broker,
-        ...FIXTURE_FLAGS,
-      ], false),
-    );
+    nodes.push(new TestNode(name, path, await App.start(path), [...broker, ...FIXTURE_FLAGS], false));
   }
   return new Cluster(nodes, undefined, folder);
 }
 
 /** Returns the part of a node's replication state that a fixture records. */
-export async function leftFacts(
-  { app }: TestNode,
-): Promise<Pick<Facts, "pending" | "cursors" | "parked">> {
+export async function leftFacts({ app }: TestNode): Promise<Pick<Facts, "pending" | "cursors" | "parked">> {
   const { pending, cursors, parked } = await app.facts();
   return { pending, cursors, parked };
 }
 
 /** Returns the rows of every table as sorted strings. */
-export async function allRows(
-  { app }: TestNode,
-): Promise<Record<string, string[]>> {
+export async function allRows({ app }: TestNode): Promise<Record<string, string[]>> {
   const rows: Record<string, string[]> = {};
-  for (const table of Object.keys(await app.dump()).sort()) {
-    rows[table] = await app.rows(table);
-  }
+  for (const table of Object.keys(await app.dump()).sort()) rows[table] = await app.rows(table);
   return rows;
 }
 

@@ -21,20 +21,13 @@ export class Machine {
 
   /** Runs shell commands from the documentation, with `marmot` bound to the build under test. Returns their stdout. */
   async run(...lines: readonly string[]): Promise<string> {
-    return await done(
-      [...inside(this.network), ...shellCommand(lines)],
-      this.folder,
-    );
+    return await done([...inside(this.network), ...shellCommand(lines)], this.folder);
   }
 
   /** Starts a long-running `marmot` command and waits until it has connected to the broker. */
   async start(line: string): Promise<Program> {
     const words = [...wordsOf(line).slice(1), ...await natsServerFlags()];
-    const marmot = await startProgram([
-      ...inside(this.network),
-      ...marmotCommand(),
-      ...words,
-    ], { cwd: this.folder });
+    const marmot = await startProgram([...inside(this.network), ...marmotCommand(), ...words], { cwd: this.folder });
     await marmot.waitFor(/ connected broker=/, { timeoutMs: CONNECTED_MS });
     return marmot;
   }
@@ -58,20 +51,9 @@ export class Machines implements AsyncDisposable {
   /** Checks whether network namespaces can be created. This requires root on Linux, and containers may forbid it. */
   static async areAllowed(): Promise<boolean> {
     const name = `marmot-${crypto.randomUUID()}`;
-    const made = await runProgram(["ip", "netns", "add", name]).catch(() =>
-      undefined
-    );
+    const made = await runProgram(["ip", "netns", "add", name]).catch(() => undefined);
     if (made?.code !== 0) return false;
-    const linked = await runProgram([
-      "ip",
-      "-n",
-      name,
-      "link",
-      "add",
-      "exchange",
-      "type",
-      "bridge",
-    ]);
+    const linked = await runProgram(["ip", "-n", name, "link", "add", "exchange", "type", "bridge"]);
     await ip("netns", "del", name);
     return linked.code === 0;
   }
@@ -92,39 +74,11 @@ export class Machines implements AsyncDisposable {
     await ip("-n", exchange, "link", "add", "exchange", "type", "bridge");
     await ip("-n", exchange, "link", "set", "exchange", "up");
     for (let number = 1; number <= count; number++) {
-      const [network, cable, address] = [
-        await this.#network(String(number)),
-        `cable${number}`,
-        `10.77.0.${number}`,
-      ];
-      await ip(
-        "link",
-        "add",
-        "eth0",
-        "netns",
-        network,
-        "type",
-        "veth",
-        "peer",
-        "name",
-        cable,
-        "netns",
-        exchange,
-      );
-      await ip(
-        "-n",
-        exchange,
-        "link",
-        "set",
-        cable,
-        "master",
-        "exchange",
-        "up",
-      );
+      const [network, cable, address] = [await this.#network(String(number)), `cable${number}`, `10.77.0.${number}`];
+      await ip("link", "add", "eth0", "netns", network, "type", "veth", "peer", "name", cable, "netns", exchange);
+      await ip("-n", exchange, "link", "set", cable, "master", "exchange", "up");
       await ip("-n", network, "address", "add", `${address}/24`, "dev", "eth0");
-      for (const device of ["lo", "eth0"]) {
-        await ip("-n", network, "link", "set", device, "up");
-      }
+      for (const device of ["lo", "eth0"]) await ip("-n", network, "link", "set", device, "up");
       const folder = this.folder.file(`machine-${number}`);
       mkdirSync(folder);
       this.all.push(new Machine(network, cable, exchange, address, folder));
@@ -153,12 +107,7 @@ async function ip(...args: readonly string[]): Promise<void> {
 }
 
 async function done(command: readonly string[], cwd?: string): Promise<string> {
-  const { code, stdout, stderr } = await runProgram(
-    command,
-    cwd === undefined ? {} : { cwd },
-  );
-  if (code !== 0) {
-    throw new Error(`${command.join(" ")}: ${code}\n${stdout}\n${stderr}`);
-  }
+  const { code, stdout, stderr } = await runProgram(command, cwd === undefined ? {} : { cwd });
+  if (code !== 0) throw new Error(`${command.join(" ")}: ${code}\n${stdout}\n${stderr}`);
   return stdout.trimEnd();
 }

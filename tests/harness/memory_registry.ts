@@ -7,10 +7,7 @@ export class Facts {
   private readonly listeners = new Map<string, Set<() => void>>();
 
   /** Stores the result of `change`, unless it is undefined. Returns the current value. */
-  change(
-    key: string,
-    change: (text: string | undefined) => string | undefined,
-  ): string | undefined {
+  change(key: string, change: (text: string | undefined) => string | undefined): string | undefined {
     const next = change(this.texts.get(key));
     if (next === undefined) return this.texts.get(key);
     this.texts.set(key, next);

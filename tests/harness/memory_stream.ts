@@ -32,19 +32,12 @@ export class MemoryStream implements ChangeStream {
 
   state(): Promise<StreamState> {
     const last = this.messages.length;
-    return Promise.resolve({
-      firstSequence: 1,
-      lastSequence: last,
-      bytes: 0,
-      maxBytes: -1,
-    });
+    return Promise.resolve({ firstSequence: 1, lastSequence: last, bytes: 0, maxBytes: -1 });
   }
 
   publish(data: Uint8Array): Promise<number> {
     if (data.length > this.maxPayload) {
-      return Promise.reject(
-        new Error(`${data.length} bytes exceed the maximum payload`),
-      );
+      return Promise.reject(new Error(`${data.length} bytes exceed the maximum payload`));
     }
     const { promise, resolve, reject } = Promise.withResolvers<number>();
     this.network.push({ data: data.slice(), answer: resolve, fail: reject });
@@ -55,11 +48,7 @@ export class MemoryStream implements ChangeStream {
   /** Stores the in-flight message at `index` and acknowledges it. */
   deliver(place = 0): void {
     const [{ data, answer }] = this.network.splice(place, 1) as [Travelling];
-    this.messages.push({
-      sequence: this.messages.length + 1,
-      time: this.clock(),
-      data,
-    });
+    this.messages.push({ sequence: this.messages.length + 1, time: this.clock(), data });
     this.arrived.resolve();
     this.arrived = Promise.withResolvers();
     answer(this.messages.length);
@@ -77,15 +66,11 @@ export class MemoryStream implements ChangeStream {
 
   subscribe(sequence: number): Promise<Subscription> {
     if (sequence > this.messages.length + 1) {
-      return Promise.reject(
-        new StreamGapError(this.name, sequence, 1, this.messages.length),
-      );
+      return Promise.reject(new StreamGapError(this.name, sequence, 1, this.messages.length));
     }
     let next = sequence;
     const take = async (_maxBytes: number, signal: AbortSignal) => {
-      while (next > this.messages.length) {
-        await untilAborted(this.arrived.promise, signal);
-      }
+      while (next > this.messages.length) await untilAborted(this.arrived.promise, signal);
       const taken = this.messages.slice(next - 1);
       next = this.messages.length + 1;
       return taken;
@@ -100,16 +85,12 @@ export class MemoryStream implements ChangeStream {
   identity(sequence: number): Promise<MessageIdentity | undefined> {
     const message = this.messages[sequence - 1];
     if (message === undefined) return Promise.resolve(undefined);
-    const digest = createHash("sha256").update(message.data).digest("hex")
-      .slice(0, 32);
+    const digest = createHash("sha256").update(message.data).digest("hex").slice(0, 32);
     return Promise.resolve({ digest, time: message.time });
   }
 }
 
-function untilAborted(
-  promise: Promise<void>,
-  signal: AbortSignal,
-): Promise<void> {
+function untilAborted(promise: Promise<void>, signal: AbortSignal): Promise<void> {
   signal.throwIfAborted();
   const { promise: aborted, reject } = Promise.withResolvers<never>();
   signal.addEventListener("abort", () => reject(signal.reason), { once: true });
@@ -134,10 +115,7 @@ export function memoryBroker(
       agreePlacement: (_table, proposal) => Promise.resolve(proposal),
       lease(id) {
         leased.push(id);
-        return Promise.resolve({
-          lost: new AbortController().signal,
-          release: () => Promise.resolve(),
-        });
+        return Promise.resolve({ lost: new AbortController().signal, release: () => Promise.resolve() });
       },
     },
     description: "memory",

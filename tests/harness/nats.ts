@@ -5,10 +5,7 @@ import { env } from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
-import {
-  NATS_SERVER_VERSION,
-  requireNatsServer,
-} from "../../src/broker/server/find_binary.ts";
+import { NATS_SERVER_VERSION, requireNatsServer } from "../../src/broker/server/find_binary.ts";
 import { keptLog } from "./recording_log.ts";
 import { type Program, startProgram, within } from "./process.ts";
 import { testedProgram } from "./runtime.ts";
@@ -66,15 +63,11 @@ export async function natsServerProgram(): Promise<string> {
 
 /** Returns the flags that let Marmot find nats-server. A compiled executable needs none, because it includes one. */
 export async function natsServerFlags(): Promise<string[]> {
-  return testedProgram() === undefined
-    ? ["--nats-server", await natsServerProgram()]
-    : [];
+  return testedProgram() === undefined ? ["--nats-server", await natsServerProgram()] : [];
 }
 
 /** Starts a nats-server and waits until it accepts connections. Disposing of it kills the server. */
-export async function startNatsServer(
-  options: NatsServerOptions = {},
-): Promise<NatsServer> {
+export async function startNatsServer(options: NatsServerOptions = {}): Promise<NatsServer> {
   const folder = await tempFolder();
   const program = options.program ?? await natsServerProgram();
   const port = options.port ?? await freePort();
@@ -82,26 +75,13 @@ export async function startNatsServer(
   let running: Program | undefined;
 
   async function start(config: string): Promise<void> {
-    await writeFile(
-      confFile,
-      configuration(port, options, folder.file("jetstream"), config),
-    );
+    await writeFile(confFile, configuration(port, options, folder.file("jetstream"), config));
     await rm(folder.file("nats.pid"), { force: true });
-    const started = await startProgram([
-      program,
-      "-c",
-      confFile,
-      "-P",
-      folder.file("nats.pid"),
-    ]);
+    const started = await startProgram([program, "-c", confFile, "-P", folder.file("nats.pid")]);
     running = started;
     await Promise.race([
       ready(port, folder.file("nats.pid"), started),
-      started.exited.then(() =>
-        Promise.reject(
-          new Error(`nats-server exited during startup:\n${started.output}`),
-        )
-      ),
+      started.exited.then(() => Promise.reject(new Error(`nats-server exited during startup:\n${started.output}`))),
     ]);
   }
 
@@ -140,38 +120,21 @@ export async function startNatsServer(
   };
 }
 
-function configuration(
-  port: number,
-  options: NatsServerOptions,
-  store: string,
-  more: string,
-): string {
+function configuration(port: number, options: NatsServerOptions, store: string, more: string): string {
   const lines = [`listen: "127.0.0.1:${port}"`];
-  if (options.jetstream ?? true) {
-    lines.push(
-      `jetstream {\n store_dir: ${
-        JSON.stringify(options.storeDir ?? store)
-      }\n}`,
-    );
-  }
+  if (options.jetstream ?? true) lines.push(`jetstream {\n store_dir: ${JSON.stringify(options.storeDir ?? store)}\n}`);
   return `${[...lines, more].join("\n")}\n`;
 }
 
 /** Waits until the server sends its greeting. The PID file rules out a previous server on the same port. */
-async function ready(
-  port: number,
-  pidFile: string,
-  server: Program,
-): Promise<void> {
+async function ready(port: number, pidFile: string, server: Program): Promise<void> {
   const started = Date.now();
   while (Date.now() - started < READY_TIMEOUT_MS) {
     const pid = await readFile(pidFile, "utf8").catch(() => "");
     if (pid.trim() === String(server.pid) && await greets(port)) return;
     await sleep(READY_POLL_MS);
   }
-  throw new Error(
-    `Timed out waiting for nats-server to start:\n${server.output}`,
-  );
+  throw new Error(`Timed out waiting for nats-server to start:\n${server.output}`);
 }
 
 async function greets(port: number): Promise<boolean> {
@@ -182,11 +145,7 @@ async function greets(port: number): Promise<boolean> {
     socket.once("close", () => resolve(false));
   });
   try {
-    return await within(
-      READY_TIMEOUT_MS,
-      answer,
-      () => `port ${port} accepts connections but sends nothing`,
-    );
+    return await within(READY_TIMEOUT_MS, answer, () => `port ${port} accepts connections but sends nothing`);
   } finally {
     socket.destroy();
   }
@@ -221,13 +180,10 @@ async function listen(port: number): Promise<Server | undefined> {
 }
 
 /** Purges the first shard's stream, which puts nodes that have not read all of it behind the retention window. */
-export async function emptyStream(
-  { url }: Pick<NatsServer, "url">,
-): Promise<void> {
+export async function emptyStream({ url }: Pick<NatsServer, "url">): Promise<void> {
   const link = await connectNats({ urls: [url] }, keptLog());
   try {
-    await (await jetstreamManager(link.connection, { checkAPI: false })).streams
-      .purge("marmot-changes-1");
+    await (await jetstreamManager(link.connection, { checkAPI: false })).streams.purge("marmot-changes-1");
   } finally {
     await link.close();
   }

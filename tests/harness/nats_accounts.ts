@@ -26,13 +26,7 @@ const UNLIMITED = {
   consumer: -1,
 };
 /** Disables JetStream, which is not allowed on the system account. */
-const SYSTEM = {
-  ...UNLIMITED,
-  mem_storage: 0,
-  disk_storage: 0,
-  streams: 0,
-  consumer: 0,
-};
+const SYSTEM = { ...UNLIMITED, mem_storage: 0, disk_storage: 0, streams: 0, consumer: 0 };
 
 const text = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
 
@@ -42,26 +36,9 @@ export function makeJwtAccounts(): JwtAccounts {
   const account = nkeys.createAccount();
   const user = nkeys.createUser();
   const accountJwt = (key: KeyPair, limits: object): string =>
-    jwt(operator, key, {
-      type: "account",
-      version: 2,
-      limits,
-      default_permissions: { pub: {}, sub: {} },
-    });
-  const operatorJwt = jwt(operator, operator, {
-    type: "operator",
-    version: 2,
-    system_account: system.getPublicKey(),
-  });
-  const userJwt = jwt(account, user, {
-    type: "user",
-    version: 2,
-    pub: {},
-    sub: {},
-    subs: -1,
-    data: -1,
-    payload: -1,
-  });
+    jwt(operator, key, { type: "account", version: 2, limits, default_permissions: { pub: {}, sub: {} } });
+  const operatorJwt = jwt(operator, operator, { type: "operator", version: 2, system_account: system.getPublicKey() });
+  const userJwt = jwt(account, user, { type: "user", version: 2, pub: {}, sub: {}, subs: -1, data: -1, payload: -1 });
   return {
     config: [
       `operator: ${operatorJwt}`,
@@ -94,12 +71,7 @@ function jwt(issuer: KeyPair, subject: KeyPair, nats: object): string {
     sub: subject.getPublicKey(),
     nats,
   };
-  const part = (value: object): string =>
-    Buffer.from(JSON.stringify(value)).toString("base64url");
+  const part = (value: object): string => Buffer.from(JSON.stringify(value)).toString("base64url");
   const signed = `${part({ typ: "JWT", alg: "ed25519-nkey" })}.${part(claims)}`;
-  return `${signed}.${
-    Buffer.from(issuer.sign(new TextEncoder().encode(signed))).toString(
-      "base64url",
-    )
-  }`;
+  return `${signed}.${Buffer.from(issuer.sign(new TextEncoder().encode(signed))).toString("base64url")}`;
 }

@@ -7,44 +7,22 @@ import { type Program, startProgram } from "./process.ts";
 export const PASSWORD = "password123";
 /** The email address and password of the superuser. */
 export const SUPERUSER = ["root@x.test", PASSWORD] as const;
-const OPEN = {
-  type: "base",
-  listRule: "",
-  viewRule: "",
-  createRule: "",
-  fields: [{ name: "text", type: "text" }],
-};
+const OPEN = { type: "base", listRule: "", viewRule: "", createRule: "", fields: [{ name: "text", type: "text" }] };
 
 /** A PocketBase process with its own database. */
 export class PocketBaseServer {
-  private constructor(
-    private readonly port: number,
-    readonly program: Program,
-  ) {}
+  private constructor(private readonly port: number, readonly program: Program) {}
 
   /**
    * Starts PocketBase, retrying as a service manager would. Its migration transaction reads before it writes, so it
    * fails with SQLITE_BUSY if it coincides with one of Marmot's writes, which take a few milliseconds.
    */
-  static async start(
-    installed: Installed,
-    folder: string,
-    starts = 3,
-  ): Promise<PocketBaseServer> {
+  static async start(installed: Installed, folder: string, starts = 3): Promise<PocketBaseServer> {
     const port = await freePort();
-    const command = [
-      installed.program,
-      "serve",
-      "--http",
-      `127.0.0.1:${port}`,
-      "--dir",
-      folder,
-    ];
+    const command = [installed.program, "serve", "--http", `127.0.0.1:${port}`, "--dir", folder];
     const program = await startProgram(command);
     // PocketBase may report only the last failed statement, whose failure is a consequence of the first.
-    const [, refused] = await program.waitFor(
-      /Server started at|(failed to save applied migration)/,
-    );
+    const [, refused] = await program.waitFor(/Server started at|(failed to save applied migration)/);
     if (refused === undefined) return new PocketBaseServer(port, program);
     await program.stop();
     assert.ok(starts > 1, program.output);
@@ -55,23 +33,10 @@ export class PocketBaseServer {
    * Sends a GET request, or a `method` request if there is a body. Returns the JSON response, or rejects on an error
    * status.
    */
-  async ask(
-    path: string,
-    body?: unknown,
-    token = "",
-    method = "POST",
-  ): Promise<Record<string, unknown>> {
-    const headers = {
-      "content-type": "application/json",
-      authorization: token,
-    };
-    const post = body === undefined
-      ? {}
-      : { method, body: JSON.stringify(body) };
-    const response = await fetch(`http://127.0.0.1:${this.port}/api/${path}`, {
-      headers,
-      ...post,
-    });
+  async ask(path: string, body?: unknown, token = "", method = "POST"): Promise<Record<string, unknown>> {
+    const headers = { "content-type": "application/json", authorization: token };
+    const post = body === undefined ? {} : { method, body: JSON.stringify(body) };
+    const response = await fetch(`http://127.0.0.1:${this.port}/api/${path}`, { headers, ...post });
     const text = await response.text();
     if (!response.ok) throw new Error(`${path}: ${text}`);
     return text === "" ? {} : JSON.parse(text);
@@ -79,10 +44,7 @@ export class PocketBaseServer {
 
   async logIn(collection: string, identity: string): Promise<string> {
     return String(
-      (await this.ask(`collections/${collection}/auth-with-password`, {
-        identity,
-        password: PASSWORD,
-      })).token,
+      (await this.ask(`collections/${collection}/auth-with-password`, { identity, password: PASSWORD })).token,
     );
   }
 
@@ -99,23 +61,15 @@ export class PocketBaseServer {
   async extend(name: string, field: string): Promise<void> {
     const token = await this.logIn("_superusers", SUPERUSER[0]);
     const { fields } = await this.ask(`collections/${name}`, undefined, token);
-    const more = {
-      fields: [...fields as unknown[], { name: field, type: "text" }],
-    };
+    const more = { fields: [...fields as unknown[], { name: field, type: "text" }] };
     await this.ask(`collections/${name}`, more, token, "PATCH");
   }
 
   async remove(name: string): Promise<void> {
-    await this.ask(
-      `collections/${name}`,
-      {},
-      await this.logIn("_superusers", SUPERUSER[0]),
-      "DELETE",
-    );
+    await this.ask(`collections/${name}`, {}, await this.logIn("_superusers", SUPERUSER[0]), "DELETE");
   }
 
   async count(collection: string): Promise<unknown> {
-    return (await this.ask(`collections/${collection}/records?perPage=1`))
-      .totalItems;
+    return (await this.ask(`collections/${collection}/records?perPage=1`)).totalItems;
   }
 }

@@ -43,10 +43,7 @@ export interface Program extends AsyncDisposable {
   readonly output: string;
   readonly exited: Promise<Exit>;
   /** Waits until `output`, from offset `from`, matches. Rejects with the output on timeout or if the process exits. */
-  waitFor(
-    pattern: RegExp | string,
-    options?: { timeoutMs?: number; from?: number },
-  ): Promise<RegExpExecArray>;
+  waitFor(pattern: RegExp | string, options?: { timeoutMs?: number; from?: number }): Promise<RegExpExecArray>;
   /** Writes to stdin and closes it. */
   write(input: string): void;
   signal(signal: NodeJS.Signals): void;
@@ -64,10 +61,7 @@ process.on("exit", () => {
 });
 
 /** Starts `command`, whose first element is the executable. Rejects if it cannot be spawned. */
-export async function startProgram(
-  command: readonly string[],
-  options: ProgramOptions = {},
-): Promise<Program> {
+export async function startProgram(command: readonly string[], options: ProgramOptions = {}): Promise<Program> {
   const [file = "", ...args] = command;
   const env = { ...process.env, ...FOR_TESTS_ONLY, ...options.env };
   const child = spawn(file, args, { cwd: options.cwd, env, stdio: "pipe" });
@@ -88,11 +82,7 @@ export async function runProgram(
   await using program = await startProgram(command, options);
   program.write(options.input ?? "");
   const timeoutMs = options.timeoutMs ?? RUN_TIMEOUT_MS;
-  const exit = await within(
-    timeoutMs,
-    program.exited,
-    () => `${command.join(" ")} did not exit:\n${program.output}`,
-  );
+  const exit = await within(timeoutMs, program.exited, () => `${command.join(" ")} did not exit:\n${program.output}`);
   return { ...exit, stdout: program.stdout, stderr: program.stderr };
 }
 
@@ -105,24 +95,12 @@ class RunningProgram implements Program {
   #ended = false;
   #listeners = new Set<() => void>();
 
-  constructor(
-    private readonly child: ChildProcess,
-    private readonly title: string,
-  ) {
+  constructor(private readonly child: ChildProcess, private readonly title: string) {
     this.pid = child.pid ?? 0;
     running.add(child);
-    child.stdin?.on(
-      "error",
-      () => {/* The process exited without reading all of its input. */},
-    );
-    child.stdout?.setEncoding("utf8").on(
-      "data",
-      (text: string) => this.#add("stdout", text),
-    );
-    child.stderr?.setEncoding("utf8").on(
-      "data",
-      (text: string) => this.#add("stderr", text),
-    );
+    child.stdin?.on("error", () => {/* The process exited without reading all of its input. */});
+    child.stdout?.setEncoding("utf8").on("data", (text: string) => this.#add("stdout", text));
+    child.stderr?.setEncoding("utf8").on("data", (text: string) => this.#add("stderr", text));
     this.exited = new Promise((resolve) => {
       child.once("close", (code, signal) => {
         running.delete(child);
@@ -137,26 +115,19 @@ class RunningProgram implements Program {
     pattern: RegExp | string,
     options: { timeoutMs?: number; from?: number } = {},
   ): Promise<RegExpExecArray> {
-    const wanted = typeof pattern === "string"
-      ? new RegExp(pattern.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"))
-      : pattern;
+    const wanted = typeof pattern === "string" ? new RegExp(pattern.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")) : pattern;
     const match = new Promise<RegExpExecArray>((resolve, reject) => {
       const look = () => {
         const found = wanted.exec(this.output.slice(options.from ?? 0));
         if (found === null && !this.#ended) return;
         this.#listeners.delete(look);
         if (found !== null) resolve(found);
-        else {reject(
-            new Error(
-              `${this.title} exited before printing ${wanted}:\n${this.output}`,
-            ),
-          );}
+        else reject(new Error(`${this.title} exited before printing ${wanted}:\n${this.output}`));
       };
       this.#listeners.add(look);
       look();
     });
-    const failure = () =>
-      `${this.title} did not print ${wanted}:\n${this.output}`;
+    const failure = () => `${this.title} did not print ${wanted}:\n${this.output}`;
     return within(options.timeoutMs ?? WAIT_TIMEOUT_MS, match, failure);
   }
 
@@ -212,9 +183,7 @@ export function freezeProcess(pid: number): void {
   if (process.platform !== "linux") return;
   const limit = performance.now() + STOP_TIMEOUT_MS;
   while (!standsStill(pid)) {
-    if (performance.now() > limit) {
-      throw new Error(`Process ${pid} is still running after SIGSTOP.`);
-    }
+    if (performance.now() > limit) throw new Error(`Process ${pid} is still running after SIGSTOP.`);
   }
 }
 
@@ -222,17 +191,12 @@ function standsStill(pid: number): boolean {
   try {
     // The format is "12 (name) T …"; see proc(5). The name may contain parentheses, so search for the last one.
     const states = readdirSync(`/proc/${pid}/task`)
-      .map((thread) =>
-        readFileSync(`/proc/${pid}/task/${thread}/stat`, "latin1")
-      )
+      .map((thread) => readFileSync(`/proc/${pid}/task/${thread}/stat`, "latin1"))
       .map((stat) => stat.charAt(stat.lastIndexOf(")") + 2));
     return states.every((state) => "TtZX".includes(state));
   } catch (error) {
     // A thread or the whole process exited between the two reads.
-    if (
-      error instanceof Error && "code" in error &&
-      (error.code === "ENOENT" || error.code === "ESRCH")
-    ) {
+    if (error instanceof Error && "code" in error && (error.code === "ENOENT" || error.code === "ESRCH")) {
       return !existsSync(`/proc/${pid}`);
     }
     throw error;
@@ -244,24 +208,15 @@ function signalProcess(pid: number, signal: NodeJS.Signals): void {
     process.kill(pid, signal);
   } catch (error) {
     // ESRCH means that the process has already exited, and its "close" event will follow.
-    if (
-      !(error instanceof Error && "code" in error && error.code === "ESRCH")
-    ) throw error;
+    if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
   }
 }
 
 /** Waits for `promise`, or rejects with `message()` after `timeoutMs`. */
-export async function within<T>(
-  timeoutMs: number,
-  promise: Promise<T>,
-  message: () => string,
-): Promise<T> {
+export async function within<T>(timeoutMs: number, promise: Promise<T>, message: () => string): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const timeout = new Promise<never>((_, reject) => {
-    timer = setTimeout(
-      () => reject(new Error(`Timed out after ${timeoutMs} ms: ${message()}`)),
-      timeoutMs,
-    );
+    timer = setTimeout(() => reject(new Error(`Timed out after ${timeoutMs} ms: ${message()}`)), timeoutMs);
   });
   try {
     return await Promise.race([promise, timeout]);

@@ -24,31 +24,17 @@ export class PythonProgram {
 
   private constructor(private readonly child: ChildProcessWithoutNullStreams) {
     running.add(child);
-    child.stdin.on(
-      "error",
-      () => {/* The "close" handler reports the failure. */},
-    );
-    child.stderr.setEncoding("utf8").on(
-      "data",
-      (text: string) => this.#errors += text,
-    );
-    createInterface({ input: child.stdout }).on(
-      "line",
-      (line) => this.#answer(line),
-    );
+    child.stdin.on("error", () => {/* The "close" handler reports the failure. */});
+    child.stderr.setEncoding("utf8").on("data", (text: string) => this.#errors += text);
+    createInterface({ input: child.stdout }).on("line", (line) => this.#answer(line));
     child.once("close", () => {
       running.delete(child);
       this.#ended = true;
-      for (const waiting of this.#waiting.splice(0)) {
-        waiting.reject(this.#gone());
-      }
+      for (const waiting of this.#waiting.splice(0)) waiting.reject(this.#gone());
     });
   }
 
-  static async start(
-    program: string,
-    args: readonly string[],
-  ): Promise<PythonProgram> {
+  static async start(program: string, args: readonly string[]): Promise<PythonProgram> {
     const child = spawn("python3", [program, ...args], { stdio: "pipe" });
     await once(child, "spawn");
     return new PythonProgram(child);
@@ -61,9 +47,7 @@ export class PythonProgram {
   /** Sends a request. Rejects with the Python exception, or with the program's stderr if it exits. */
   ask(request: Readonly<Record<string, unknown>>): Promise<unknown> {
     if (this.#ended) return Promise.reject(this.#gone());
-    const answer = new Promise<unknown>((resolve, reject) =>
-      this.#waiting.push({ resolve, reject })
-    );
+    const answer = new Promise<unknown>((resolve, reject) => this.#waiting.push({ resolve, reject }));
     this.child.stdin.write(`${JSON.stringify(request)}\n`);
     return answer;
   }

@@ -18,7 +18,6 @@ export class Random {
     return some[this.below(some.length)]!;
   }
   hex(digits: number): string {
-    return Array.from({ length: digits }, () => this.below(16).toString(16))
-      .join("");
+    return Array.from({ length: digits }, () => this.below(16).toString(16)).join("");
   }
 }

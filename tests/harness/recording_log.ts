@@ -14,18 +14,10 @@ export interface KeptLog extends Log {
 
 export function keptLog(): KeptLog {
   const entries: LogEntry[] = [];
-  const at =
-    (level: LogEntry["level"]) =>
-    (message: string, fields: LogFields = {}): void => {
-      entries.push({ level, message, fields });
-    };
-  return {
-    entries,
-    debug: at("debug"),
-    info: at("info"),
-    warn: at("warn"),
-    error: at("error"),
+  const at = (level: LogEntry["level"]) => (message: string, fields: LogFields = {}): void => {
+    entries.push({ level, message, fields });
   };
+  return { entries, debug: at("debug"), info: at("info"), warn: at("warn"), error: at("error") };
 }
 
 /** Creates a problem tracker that writes to `log`. */

@@ -15,16 +15,7 @@ export function scriptCommand(path: string): string[] {
   if (RUNTIME === "bun") return [execPath, file];
   // --config is needed because a test may use another working directory. --frozen keeps Deno from resolving other
   // versions and relinking node_modules while other tests use it.
-  return [
-    execPath,
-    "run",
-    "--quiet",
-    "--allow-all",
-    "--frozen",
-    "--config",
-    `${PROJECT}deno.json`,
-    file,
-  ];
+  return [execPath, "run", "--quiet", "--allow-all", "--frozen", "--config", `${PROJECT}deno.json`, file];
 }
 
 /** Returns the path of the compiled executable under test, or undefined when testing the source. */

@@ -37,18 +37,8 @@ export async function startS3(): Promise<S3Server> {
     mkdirSync(folder.file("disks", "one"), { recursive: true });
     const ports = await Promise.all([...PARTS, "proxy"].map(() => freePort()));
     for (const [place, part] of PARTS.entries()) {
-      await makeRing(
-        folder.file(`${part}.builder`),
-        `r1z1-127.0.0.1:${ports[place]}/one`,
-      );
-      programs.push(
-        await start(
-          folder.path,
-          part,
-          ports[place]!,
-          partLines(folder.path, part),
-        ),
-      );
+      await makeRing(folder.file(`${part}.builder`), `r1z1-127.0.0.1:${ports[place]}/one`);
+      programs.push(await start(folder.path, part, ports[place]!, partLines(folder.path, part)));
     }
     const port = ports[PARTS.length]!;
     programs.push(await start(folder.path, "proxy", port, PROXY_LINES));
@@ -63,21 +53,9 @@ export async function startS3(): Promise<S3Server> {
 }
 
 async function makeRing(file: string, device: string): Promise<void> {
-  for (
-    const args of [["create", "4", "1", "0"], ["add", device, "1"], [
-      "rebalance",
-    ]]
-  ) {
-    const { code, stdout, stderr } = await runProgram([
-      "swift-ring-builder",
-      file,
-      ...args,
-    ]);
-    if (code !== 0) {
-      throw new Error(
-        `swift-ring-builder ${args.join(" ")}: ${stdout}${stderr}`,
-      );
-    }
+  for (const args of [["create", "4", "1", "0"], ["add", device, "1"], ["rebalance"]]) {
+    const { code, stdout, stderr } = await runProgram(["swift-ring-builder", file, ...args]);
+    if (code !== 0) throw new Error(`swift-ring-builder ${args.join(" ")}: ${stdout}${stderr}`);
   }
 }
 
@@ -111,32 +89,15 @@ const PROXY_LINES = [
   "use = egg:swift#catch_errors",
 ];
 
-async function start(
-  folder: string,
-  part: string,
-  port: number,
-  lines: readonly string[],
-): Promise<Program> {
-  const common = [
-    "[DEFAULT]",
-    "bind_ip = 127.0.0.1",
-    `bind_port = ${port}`,
-    "workers = 0",
-    `swift_dir = ${folder}`,
-  ];
+async function start(folder: string, part: string, port: number, lines: readonly string[]): Promise<Program> {
+  const common = ["[DEFAULT]", "bind_ip = 127.0.0.1", `bind_port = ${port}`, "workers = 0", `swift_dir = ${folder}`];
   const file = `${folder}/${part}.conf`;
-  writeFileSync(
-    file,
-    [...common, `user = ${userInfo().username}`, ...lines, ""].join("\n"),
-  );
+  writeFileSync(file, [...common, `user = ${userInfo().username}`, ...lines, ""].join("\n"));
   return await startProgram([`swift-${part}-server`, file]);
 }
 
 /** Creates the bucket, retrying until all Swift services are ready. */
-async function makeBucket(
-  port: number,
-  programs: readonly Program[],
-): Promise<void> {
+async function makeBucket(port: number, programs: readonly Program[]): Promise<void> {
   const client = new AwsClient({
     accessKeyId: S3_KEY.keyId,
     secretAccessKey: S3_KEY.secret,
@@ -144,20 +105,11 @@ async function makeBucket(
     region: S3_REGION,
     retries: 0,
   });
-  for (
-    const end = performance.now() + READY_TIMEOUT_MS;
-    performance.now() < end;
-  ) {
-    const answer = await client.fetch(`http://127.0.0.1:${port}/${BUCKET}`, {
-      method: "PUT",
-    }).catch(() => undefined);
+  for (const end = performance.now() + READY_TIMEOUT_MS; performance.now() < end;) {
+    const answer = await client.fetch(`http://127.0.0.1:${port}/${BUCKET}`, { method: "PUT" }).catch(() => undefined);
     await answer?.body?.cancel();
     if (answer?.ok) return;
     await sleep(POLL_MS);
   }
-  throw new Error(
-    `Timed out waiting for the S3 server to start:\n${
-      programs.map(({ output }) => output).join("\n")
-    }`,
-  );
+  throw new Error(`Timed out waiting for the S3 server to start:\n${programs.map(({ output }) => output).join("\n")}`);
 }

@@ -15,16 +15,11 @@ export interface SkippableTest {
  * sets so that every test runs.
  */
 export function skipTest(context: SkippableTest, reason: string): void {
-  if (process.env.MARMOT_REQUIRE_ALL === "1") {
-    throw new Error(`Cannot skip with MARMOT_REQUIRE_ALL=1: ${reason}`);
-  }
+  if (process.env.MARMOT_REQUIRE_ALL === "1") throw new Error(`Cannot skip with MARMOT_REQUIRE_ALL=1: ${reason}`);
   // Deno reports a test that calls skip() at run time as passed, so the test runner counts skips from this file.
   const record = process.env.MARMOT_TEST_SKIPS;
   if (record !== undefined) {
-    appendFileSync(
-      record,
-      `${JSON.stringify({ runtime: RUNTIME, test: context.name, reason })}\n`,
-    );
+    appendFileSync(record, `${JSON.stringify({ runtime: RUNTIME, test: context.name, reason })}\n`);
   }
   context.skip(reason);
 }
@@ -33,19 +28,11 @@ export function skipTest(context: SkippableTest, reason: string): void {
  * Returns true if `command` succeeds. Otherwise, skips the test and returns false:
  * `if (!await haveProgram(context, ["sqlite3", "--version"])) return;`
  */
-export async function haveProgram(
-  context: SkippableTest,
-  command: readonly string[],
-): Promise<boolean> {
+export async function haveProgram(context: SkippableTest, command: readonly string[]): Promise<boolean> {
   const failure = await runProgram(command).then(
-    (result) =>
-      result.code === 0
-        ? undefined
-        : `exit code ${result.code}: ${result.stderr.trim()}`,
+    (result) => result.code === 0 ? undefined : `exit code ${result.code}: ${result.stderr.trim()}`,
     (error: unknown) => error instanceof Error ? error.message : String(error),
   );
-  if (failure !== undefined) {
-    skipTest(context, `Cannot run ${command.join(" ")}: ${failure}`);
-  }
+  if (failure !== undefined) skipTest(context, `Cannot run ${command.join(" ")}: ${failure}`);
   return failure === undefined;
 }

@@ -6,21 +6,14 @@ const HELD_BYTES = 64 * 1024;
 
 export class SlowLink implements AsyncDisposable {
   readonly #sockets = new Set<Socket>();
-  readonly #server = createServer((opened) =>
-    this.#join(opened, connect(this.target, "127.0.0.1"))
-  );
+  readonly #server = createServer((opened) => this.#join(opened, connect(this.target, "127.0.0.1")));
   #dead = new Set<Socket>();
 
-  private constructor(
-    private readonly target: number,
-    private readonly bytesPerSecond: number,
-  ) {}
+  private constructor(private readonly target: number, private readonly bytesPerSecond: number) {}
 
   static async to(target: number, bytesPerSecond: number): Promise<SlowLink> {
     const link = new SlowLink(target, bytesPerSecond);
-    await new Promise<void>((resolve) =>
-      link.#server.listen(0, "127.0.0.1", resolve)
-    );
+    await new Promise<void>((resolve) => link.#server.listen(0, "127.0.0.1", resolve));
     return link;
   }
 

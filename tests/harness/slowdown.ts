@@ -17,9 +17,7 @@ export function slowdown(): number {
 }
 
 /** Estimates how many milliseconds `action` would take on an idle machine, using the slowdown before and after it. */
-export async function unhurried(
-  action: () => Promise<unknown>,
-): Promise<number> {
+export async function unhurried(action: () => Promise<unknown>): Promise<number> {
   const before = slowdown();
   const started = performance.now();
   await action();

@@ -1,18 +1,10 @@
 /** Runs a cluster of three embedded brokers, each with the cluster monitor that a node would run. */
 import { mkdir, writeFile } from "node:fs/promises";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
-import {
-  Caretaker,
-  type CareTimes,
-} from "../../src/broker/server/cluster_monitor.ts";
+import { Caretaker, type CareTimes } from "../../src/broker/server/cluster_monitor.ts";
 import type { ClusterOptions } from "../../src/broker/server/server_config.ts";
 import type { EmbeddedServer } from "../../src/broker/server/supervisor.ts";
-import {
-  connectAs,
-  eventually,
-  startEmbedded,
-  type TestClient,
-} from "./embedded.ts";
+import { connectAs, eventually, startEmbedded, type TestClient } from "./embedded.ts";
 import { keptLog } from "./recording_log.ts";
 import { freePort } from "./nats.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
@@ -20,20 +12,12 @@ import { type TempFolder, tempFolder } from "./tmp.ts";
 const PLACES = [0, 1, 2] as const;
 
 export class TestBroker {
-  #running:
-    | { readonly server: EmbeddedServer; readonly caretaker: Caretaker }
-    | undefined;
+  #running: { readonly server: EmbeddedServer; readonly caretaker: Caretaker } | undefined;
 
-  constructor(
-    private readonly launch: () => Promise<
-      { server: EmbeddedServer; caretaker: Caretaker }
-    >,
-  ) {}
+  constructor(private readonly launch: () => Promise<{ server: EmbeddedServer; caretaker: Caretaker }>) {}
 
   get server(): EmbeddedServer {
-    if (this.#running === undefined) {
-      throw new Error("The broker is not running.");
-    }
+    if (this.#running === undefined) throw new Error("The broker is not running.");
     return this.#running.server;
   }
 
@@ -64,20 +48,12 @@ export class TestBroker {
   /** Opens a connection in the same way as a node. */
   link(): Promise<NatsLink> {
     const { url, credentialsFile: file } = this.server;
-    return eventually(() =>
-      connectNats(
-        { urls: [url], auth: { kind: "credentials", file } },
-        keptLog(),
-      )
-    );
+    return eventually(() => connectNats({ urls: [url], auth: { kind: "credentials", file } }, keptLog()));
   }
 }
 
 export class ThreeBrokers implements AsyncDisposable {
-  private constructor(
-    readonly all: readonly TestBroker[],
-    private readonly folder: TempFolder,
-  ) {}
+  private constructor(readonly all: readonly TestBroker[], private readonly folder: TempFolder) {}
 
   static async start(times: CareTimes): Promise<ThreeBrokers> {
     const folder = await tempFolder();
@@ -86,25 +62,12 @@ export class ThreeBrokers implements AsyncDisposable {
       const path = folder.file(`${place}.db-marmot`);
       await mkdir(path);
       await writeFile(`${path}/cluster-secret`, "the-same-on-all-of-them");
-      const peers = ports.filter((other) => other !== port).map((other) =>
-        `nats://127.0.0.1:${other}`
-      );
-      const cluster: ClusterOptions = {
-        name: "c",
-        listen: { host: "127.0.0.1", port },
-        peers,
-      };
+      const peers = ports.filter((other) => other !== port).map((other) => `nats://127.0.0.1:${other}`);
+      const cluster: ClusterOptions = { name: "c", listen: { host: "127.0.0.1", port }, peers };
       const listen = { host: "127.0.0.1", port: await freePort() };
       return new TestBroker(async () => {
-        const { server, log } = await startEmbedded({
-          folder: path,
-          cluster,
-          listen,
-        });
-        return {
-          server,
-          caretaker: new Caretaker(server, cluster, log, times),
-        };
+        const { server, log } = await startEmbedded({ folder: path, cluster, listen });
+        return { server, caretaker: new Caretaker(server, cluster, log, times) };
       });
     }));
     const brokers = new ThreeBrokers(all, folder);

@@ -16,7 +16,6 @@ export async function tempFolder(): Promise<TempFolder> {
   return {
     path,
     file: (...names) => join(path, ...names),
-    [Symbol.asyncDispose]: () =>
-      rm(path, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 }),
+    [Symbol.asyncDispose]: () => rm(path, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 }),
   };
 }

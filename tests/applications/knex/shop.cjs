@@ -13,11 +13,7 @@ const FOLDER = join(__dirname, "migrations");
 const migrationSource = {
   getMigrations: () => {
     const names = readdirSync(FOLDER).sort();
-    return Promise.resolve(
-      names.filter((name) =>
-        Number(name.slice(0, 4)) <= Number(process.env.SHOP_VERSION)
-      ),
-    );
+    return Promise.resolve(names.filter((name) => Number(name.slice(0, 4)) <= Number(process.env.SHOP_VERSION)));
   },
   getMigrationName: (name) => name,
   getMigration: (name) => Promise.resolve(require(join(FOLDER, name))),
@@ -25,10 +21,7 @@ const migrationSource = {
 
 const knex = createKnex({
   client: "better-sqlite3",
-  connection: {
-    filename: process.env.SHOP_DATABASE,
-    options: { timeout: 60_000 },
-  },
+  connection: { filename: process.env.SHOP_DATABASE, options: { timeout: 60_000 } },
   useNullAsDefault: true,
   migrations: { migrationSource },
 });

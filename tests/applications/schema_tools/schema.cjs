@@ -2,8 +2,4 @@
 const { integer, sqliteTable, text } = require("drizzle-orm/sqlite-core");
 
 const plan = process.env.SHOP_VERSION === "2" ? { plan: text("plan") } : {};
-exports.account = sqliteTable("account", {
-  id: text("id").primaryKey(),
-  balance: integer("balance"),
-  ...plan,
-});
+exports.account = sqliteTable("account", { id: text("id").primaryKey(), balance: integer("balance"), ...plan });

@@ -26,12 +26,8 @@ class Database {
     let [error, rows, result] = [null, [], {}];
     try {
       const statement = this.db.prepare(sql);
-      const named = Object.entries(params ?? {}).map((
-        [name, value],
-      ) => [name.replace(/^[$:@]/, ""), value]);
-      const bound = Array.isArray(params) || named.length === 0
-        ? []
-        : [Object.fromEntries(named)];
+      const named = Object.entries(params ?? {}).map(([name, value]) => [name.replace(/^[$:@]/, ""), value]);
+      const bound = Array.isArray(params) || named.length === 0 ? [] : [Object.fromEntries(named)];
       if (statement.reader) rows = statement.all(...bound);
       else {
         const { changes, lastInsertRowid } = statement.run(...bound);
@@ -53,10 +49,7 @@ const sequelize = new Sequelize({
 const isVersion2 = process.env.SHOP_VERSION === "2";
 const Customer = sequelize.define("customer", {
   email: { type: DataTypes.STRING, primaryKey: true },
-  name: {
-    type: isVersion2 ? DataTypes.TEXT : DataTypes.STRING,
-    allowNull: isVersion2,
-  },
+  name: { type: isVersion2 ? DataTypes.TEXT : DataTypes.STRING, allowNull: isVersion2 },
   ...(isVersion2 ? { plan: DataTypes.STRING } : {}),
 });
 

@@ -38,34 +38,22 @@ export class Brokers implements HurtBrokers {
 
   static async start(): Promise<Brokers> {
     const places: Place[] = [];
-    for (let i = 0; i < BROKERS; i++) {
-      places.push({
-        clientPort: await freePort(),
-        routePort: await freePort(),
-      });
-    }
+    for (let i = 0; i < BROKERS; i++) places.push({ clientPort: await freePort(), routePort: await freePort() });
     const { links, ports } = await linkRoutes(places);
-    const servers = await Promise.all(
-      places.map(({ clientPort }, i) =>
-        startNatsServer({
-          port: clientPort,
-          config: configuration(i, places[i]!, ports[i]!),
-        })
-      ),
-    );
+    const servers = await Promise.all(places.map(({ clientPort }, i) =>
+      startNatsServer({
+        port: clientPort,
+        config: configuration(i, places[i]!, ports[i]!),
+      })
+    ));
     const brokers = new Brokers(servers, links);
     const elected = async () => {
-      while (!servers.some(({ log }) => log.includes("new metadata leader"))) {
-        await sleep(POLL_MS);
-      }
+      while (!servers.some(({ log }) => log.includes("new metadata leader"))) await sleep(POLL_MS);
     };
     await within(
       CLUSTER_TIMEOUT_MS,
       elected(),
-      () =>
-        `no metadata leader was elected:\n${
-          servers.map(({ log }) => log).join("\n")
-        }`,
+      () => `no metadata leader was elected:\n${servers.map(({ log }) => log).join("\n")}`,
     );
     return brokers;
   }
@@ -95,15 +83,11 @@ export class Brokers implements HurtBrokers {
   }
 
   logs(): Promise<string[]> {
-    return Promise.resolve(
-      this.servers.map(({ log }, place) => this.#formerly[place]! + log),
-    );
+    return Promise.resolve(this.servers.map(({ log }, place) => this.#formerly[place]! + log));
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await Promise.all(
-      this.servers.map((server) => server[Symbol.asyncDispose]()),
-    );
+    await Promise.all(this.servers.map((server) => server[Symbol.asyncDispose]()));
     await Promise.all(this.routes.map((link) => link[Symbol.asyncDispose]()));
   }
 }
@@ -111,9 +95,7 @@ export class Brokers implements HurtBrokers {
 /**
  * Creates a link for each pair of servers. `ports[i]` lists the proxy ports through which server i reaches its peers.
  */
-async function linkRoutes(
-  places: readonly Place[],
-): Promise<{ links: Link[]; ports: number[][] }> {
+async function linkRoutes(places: readonly Place[]): Promise<{ links: Link[]; ports: number[][] }> {
   const links: Link[] = [];
   const ports: number[][] = places.map(() => []);
   for (let i = 0; i < places.length; i++) {
@@ -128,11 +110,7 @@ async function linkRoutes(
 }
 
 /** Advertises only the unused port 9, so that no client or peer can bypass the links. */
-function configuration(
-  place: number,
-  { routePort }: Place,
-  others: readonly number[],
-): string {
+function configuration(place: number, { routePort }: Place, others: readonly number[]): string {
   return `server_name: n${place + 1}
 max_payload: ${MAX_PAYLOAD}
 cluster {

@@ -31,14 +31,8 @@ export class OwnBrokers implements HurtBrokers {
   }
 
   logs(): Promise<string[]> {
-    const files = this.nodes.slice(0, BROKERS).map(({ brokerFolder }) =>
-      `${brokerFolder}/nats-server.log`
-    );
-    return Promise.all(
-      files.map((file) =>
-        readFile(file, "utf8").catch((error) => String(error))
-      ),
-    );
+    const files = this.nodes.slice(0, BROKERS).map(({ brokerFolder }) => `${brokerFolder}/nats-server.log`);
+    return Promise.all(files.map((file) => readFile(file, "utf8").catch((error) => String(error))));
   }
 
   /** Does nothing, because each broker exits with its node. */
@@ -46,10 +40,7 @@ export class OwnBrokers implements HurtBrokers {
 
   /** Returns the broker's process ID, or undefined if it has no PID file. */
   async #pidOf(place: number): Promise<number | undefined> {
-    const text = await readFile(
-      `${this.nodes[place]!.brokerFolder}/nats-server.pid`,
-      "utf8",
-    ).catch(() => "");
+    const text = await readFile(`${this.nodes[place]!.brokerFolder}/nats-server.pid`, "utf8").catch(() => "");
     return Number(text) || undefined;
   }
 }
@@ -60,8 +51,6 @@ function signal(pid: number | undefined, signal: NodeJS.Signals): void {
     process.kill(pid, signal);
   } catch (error) {
     // ESRCH means that the process has already exited.
-    if (
-      !(error instanceof Error && "code" in error && error.code === "ESRCH")
-    ) throw error;
+    if (!(error instanceof Error && "code" in error && error.code === "ESRCH")) throw error;
   }
 }

@@ -46,29 +46,18 @@ function drawNode({ nodes }: Victims, random: Random): TortureNode {
  */
 function drawLinks({ nodes, brokers }: Victims, random: Random): Link[] {
   const broker = random.below(BROKERS);
-  const routes = brokers.routes.filter(({ name }) =>
-    name.includes(`n${broker + 1}`)
-  );
+  const routes = brokers.routes.filter(({ name }) => name.includes(`n${broker + 1}`));
   const clients = nodes.map(({ setup }) => setup.links[broker]!);
   const node = random.pick(nodes);
-  return random.pick([
-    [...node.setup.links],
-    [...node.setup.links],
-    [node.setup.links[broker]!],
-    routes,
-    [
-      ...routes,
-      ...clients,
-    ],
-  ]);
+  return random.pick([[...node.setup.links], [...node.setup.links], [node.setup.links[broker]!], routes, [
+    ...routes,
+    ...clients,
+  ]]);
 }
 
 function killMarmot(victims: Victims, random: Random): Fault {
   const node = drawNode(victims, random);
-  const [ms, how] = [
-    random.below(SHORT_MS),
-    random.pick(["kill", "kill", "kill", "stop"] as const),
-  ];
+  const [ms, how] = [random.below(SHORT_MS), random.pick(["kill", "kill", "kill", "stop"] as const)];
   return {
     kind: how === "kill" ? "Marmot killed" : "Marmot stopped",
     needs: [`marmot ${node.name}`],
@@ -122,27 +111,15 @@ function freezeApplications(victims: Victims, random: Random): Fault {
 }
 
 function restore(victims: Victims, random: Random): Fault {
-  const [node, choice, ms] = [
-    drawNode(victims, random),
-    random.below(100),
-    random.below(SHORT_MS),
-  ];
+  const [node, choice, ms] = [drawNode(victims, random), random.below(100), random.below(SHORT_MS)];
   const how = random.pick<Restore>(["down", "file", "backup"]);
-  const everything = [
-    `marmot ${node.name}`,
-    `applications ${node.name}`,
-    `database ${node.name}`,
-  ];
+  const everything = [`marmot ${node.name}`, `applications ${node.name}`, `database ${node.name}`];
   if (!node.hasCopy) return copy(victims, random);
   return {
-    kind: how === "down"
-      ? "older copy put back"
-      : `older copy put back under Marmot (${how})`,
+    kind: how === "down" ? "older copy put back" : `older copy put back under Marmot (${how})`,
     needs: everything,
     async run() {
-      if (how === "down") {
-        await node.endMarmot(choice % 2 === 0 ? "kill" : "stop");
-      }
+      if (how === "down") await node.endMarmot(choice % 2 === 0 ? "kill" : "stop");
       await node.killApplications();
       await node.restore(how, choice);
       await victims.pause(ms);
@@ -159,12 +136,7 @@ function replace(victims: Victims, random: Random): Fault {
   const [node, ms] = [drawNode(victims, random), random.below(SHORT_MS)];
   return {
     kind: "thrown away and replaced",
-    needs: [
-      "replacement",
-      `marmot ${node.name}`,
-      `applications ${node.name}`,
-      `database ${node.name}`,
-    ],
+    needs: ["replacement", `marmot ${node.name}`, `applications ${node.name}`, `database ${node.name}`],
     async run() {
       await node.share();
       await victims.pause(ms);
@@ -176,11 +148,7 @@ function replace(victims: Victims, random: Random): Fault {
 
 function copy(victims: Victims, random: Random): Fault {
   const node = drawNode(victims, random);
-  return {
-    kind: "copy taken",
-    needs: [`database ${node.name}`],
-    run: () => node.copy(),
-  };
+  return { kind: "copy taken", needs: [`database ${node.name}`], run: () => node.copy() };
 }
 
 /** Creates a fault that takes down one broker, or two, which loses the quorum. */
@@ -193,10 +161,7 @@ function brokersAway(
   return (victims, random) => {
     const { brokers } = victims;
     const first = random.below(BROKERS);
-    const places = Array.from(
-      { length: count },
-      (_, i) => (first + i) % BROKERS,
-    );
+    const places = Array.from({ length: count }, (_, i) => (first + i) % BROKERS);
     const ms = between(random, 500, LONG_MS);
     return {
       kind: `${count === 1 ? "broker" : "two brokers"} ${how}`,
@@ -228,20 +193,14 @@ const freezeBrokers = (count: 1 | 2): Draw =>
 
 function partition(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const [ms, stalls, cuts] = [
-    between(random, 500, LONG_MS),
-    random.below(2) === 0,
-    random.below(2) === 0,
-  ];
+  const [ms, stalls, cuts] = [between(random, 500, LONG_MS), random.below(2) === 0, random.below(2) === 0];
   return {
     kind: "partition",
     needs: linkNeeds(links),
     async run() {
       for (const link of links) {
         if (!stalls) link.refuse();
-        else {for (const way of ["forward", "backward"] as const) {
-            link.stall(way);
-          }}
+        else for (const way of ["forward", "backward"] as const) link.stall(way);
       }
       await victims.pause(ms);
       heal(links, cuts);
@@ -251,10 +210,7 @@ function partition(victims: Victims, random: Random): Fault {
 
 function oneWay(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const [ms, way] = [
-    between(random, 500, LONG_MS),
-    random.pick<Way>(["forward", "backward"]),
-  ];
+  const [ms, way] = [between(random, 500, LONG_MS), random.pick<Way>(["forward", "backward"])];
   const cuts = random.below(2) === 0;
   return {
     kind: "one-way partition",
@@ -269,10 +225,7 @@ function oneWay(victims: Victims, random: Random): Fault {
 
 function delay(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const [ms, most] = [
-    between(random, 1_000, LONG_MS),
-    between(random, 20, 400),
-  ];
+  const [ms, most] = [between(random, 1_000, LONG_MS), between(random, 20, 400)];
   return {
     kind: "delay",
     needs: linkNeeds(links),
@@ -287,21 +240,16 @@ function delay(victims: Victims, random: Random): Fault {
 /** Simulates packet loss as TCP exposes it: delayed data and dropped connections. */
 function loss(victims: Victims, random: Random): Fault {
   const links = drawLinks(victims, random);
-  const steps = Array.from(
-    { length: LOSS_STEPS },
-    () => ({ ms: random.below(600), what: random.below(4) }),
-  );
+  const steps = Array.from({ length: LOSS_STEPS }, () => ({ ms: random.below(600), what: random.below(4) }));
   return {
     kind: "loss",
     needs: linkNeeds(links),
     async run() {
       for (const { ms, what } of steps) {
         if (what === 0) { for (const link of links) link.cut(); }
-        else if (what === 1) {
-          for (const link of links) link.stall("forward");
-        } else if (what === 2) {
-          for (const link of links) link.stall("backward");
-        } else heal(links, false);
+        else if (what === 1) { for (const link of links) link.stall("forward"); }
+        else if (what === 2) { for (const link of links) link.stall("backward"); }
+        else heal(links, false);
         await victims.pause(ms);
       }
       heal(links, false);
@@ -329,20 +277,14 @@ export function replaceMember(victims: Victims, random: Random): Fault {
     async run() {
       const others = victims.nodes.filter((other) => other !== node);
       // Query all other nodes, because a node without a broker does not report the brokers.
-      const isWhole = async () =>
-        (await Promise.all(others.map((other) => other.hasBrokers(BROKERS))))
-          .includes(true);
+      const isWhole = async () => (await Promise.all(others.map((other) => other.hasBrokers(BROKERS)))).includes(true);
       await node.killApplications();
       // Do not remove another broker until the previous one has been replaced.
       const started = performance.now();
       while (!await node.caughtUp() || !await isWhole()) {
         if (performance.now() - started > WHOLE_MS) {
           const nodes = await Promise.all(others.map((other) => other.nodes()));
-          throw new Error(
-            `The broker cluster did not recover although no fault is active:\n${
-              nodes.join("\n")
-            }`,
-          );
+          throw new Error(`The broker cluster did not recover although no fault is active:\n${nodes.join("\n")}`);
         }
         await sleep(LOOK_MS);
       }
@@ -356,13 +298,7 @@ export function replaceMember(victims: Victims, random: Random): Fault {
 function fullDisk(victims: Victims, random: Random): Fault {
   const ms = between(random, 500, LONG_MS);
   const node = victims.nodes.find(({ setup }) => setup.disk !== undefined);
-  if (node === undefined) {
-    return {
-      kind: "disk full: skipped",
-      needs: [],
-      run: () => Promise.resolve(),
-    };
-  }
+  if (node === undefined) return { kind: "disk full: skipped", needs: [], run: () => Promise.resolve() };
   const { disk } = node.setup;
   return {
     kind: "disk full",
@@ -377,43 +313,18 @@ function fullDisk(victims: Victims, random: Random): Fault {
 }
 
 /** The faults that require external brokers. In these lists, repeating a fault increases its probability. */
-const LINKED_DRAWS: readonly Draw[] = [
-  replace,
-  partition,
-  partition,
-  oneWay,
-  oneWay,
-  delay,
-  loss,
-];
+const LINKED_DRAWS: readonly Draw[] = [replace, partition, partition, oneWay, oneWay, delay, loss];
 const DRAWS: readonly Draw[] = [
   ...[killMarmot, killMarmot, killMarmot, freezeMarmot, freezeMarmot],
-  ...[
-    killApplications,
-    killApplications,
-    killApplications,
-    freezeApplications,
-    freezeApplications,
-  ],
+  ...[killApplications, killApplications, killApplications, freezeApplications, freezeApplications],
   ...[copy, copy, restore, restore],
-  ...[
-    killBrokers(1),
-    killBrokers(1),
-    killBrokers(2),
-    freezeBrokers(1),
-    freezeBrokers(2),
-  ],
+  ...[killBrokers(1), killBrokers(1), killBrokers(2), freezeBrokers(1), freezeBrokers(2)],
   ...LINKED_DRAWS,
   fullDisk,
 ];
 /** Embedded brokers discover each other's addresses, so their connections cannot be routed through links. */
-const OWN_DRAWS: readonly Draw[] = DRAWS.filter((draw) =>
-  !LINKED_DRAWS.includes(draw)
-);
+const OWN_DRAWS: readonly Draw[] = DRAWS.filter((draw) => !LINKED_DRAWS.includes(draw));
 
 export function drawFault(victims: Victims, random: Random): Fault {
-  return random.pick(victims.brokers.routes.length > 0 ? DRAWS : OWN_DRAWS)(
-    victims,
-    random,
-  );
+  return random.pick(victims.brokers.routes.length > 0 ? DRAWS : OWN_DRAWS)(victims, random);
 }

@@ -28,24 +28,16 @@ export function judge(
   journals: ReadonlyMap<string, Journal>,
 ): Verdict {
   const keys = new Set([...Object.keys(state), ...Object.keys(initial)]);
-  for (const { last } of journals.values()) {
-    for (const key of last.keys()) keys.add(key);
-  }
+  for (const { last } of journals.values()) for (const key of last.keys()) keys.add(key);
   let [lost, stale] = [0, 0];
   const problems: string[] = [];
   for (const key of keys) {
     const found = state[key] ?? null;
     const allowed = allowedValues(key, initial[key] ?? null, journals);
-    if (allowed.includes(found) || (found === null && DISPLACED.test(key))) {
-      continue;
-    }
+    if (allowed.includes(found) || (found === null && DISPLACED.test(key))) continue;
     if (found === null) lost++;
     else stale++;
-    if (problems.length < SHOWN) {
-      problems.push(
-        `${key}: ${found} instead of ${[...new Set(allowed)].join(" or ")}`,
-      );
-    }
+    if (problems.length < SHOWN) problems.push(`${key}: ${found} instead of ${[...new Set(allowed)].join(" or ")}`);
   }
   return { keys: keys.size, lost, stale, problems };
 }
@@ -58,9 +50,7 @@ function allowedValues(
   initial: string | null,
   journals: ReadonlyMap<string, Journal>,
 ): (string | null)[] {
-  const writes = [...journals.values()].flatMap(({ last }) =>
-    last.get(key) ?? []
-  );
+  const writes = [...journals.values()].flatMap(({ last }) => last.get(key) ?? []);
   const values = writes.flatMap((write) => write.values);
   return writes.some(({ sure }) => sure) ? values : [initial, ...values];
 }

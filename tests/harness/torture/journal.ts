@@ -42,10 +42,7 @@ export interface JournalCounts {
  */
 type Line =
   | { readonly begin: string }
-  | {
-    readonly tx: string;
-    readonly do: Readonly<Record<string, string | null>>;
-  }
+  | { readonly tx: string; readonly do: Readonly<Record<string, string | null>> }
   | { readonly ok: string }
   | { readonly no: string; readonly sure: boolean };
 
@@ -58,28 +55,14 @@ interface Transaction {
 
 /** The combined journals of one node. */
 export class Journal {
-  readonly counts: JournalCounts = {
-    commits: 0,
-    rows: 0,
-    rolledBack: 0,
-    interrupted: 0,
-    unanswered: 0,
-    lapsed: 0,
-  };
+  readonly counts: JournalCounts = { commits: 0, rows: 0, rolledBack: 0, interrupted: 0, unanswered: 0, lapsed: 0 };
   readonly last = new Map<string, LastWrites>();
 
   /** Reads the journal files, which must be in generation order starting with generation 1. */
-  static async read(
-    files: readonly string[],
-    lapses: readonly Lapse[],
-  ): Promise<Journal> {
+  static async read(files: readonly string[], lapses: readonly Lapse[]): Promise<Journal> {
     const journal = new Journal();
     for (const [place, file] of files.entries()) {
-      journal.#life(
-        place + 1,
-        await readFile(file, "utf8").catch(() => ""),
-        lapses,
-      );
+      journal.#life(place + 1, await readFile(file, "utf8").catch(() => ""), lapses);
     }
     return journal;
   }
@@ -88,16 +71,13 @@ export class Journal {
     for (const { writes, state, bytes } of this.#transactions(text)) {
       if (state === "rolled back") continue;
       const lapsed = lapses.some(({ copied, life: until }) =>
-        life < until &&
-        (life > copied.life || (life === copied.life && bytes > copied.bytes))
+        life < until && (life > copied.life || (life === copied.life && bytes > copied.bytes))
       );
       if (state === "unanswered") this.counts.unanswered++;
       else this.counts.commits++;
       if (lapsed) this.counts.lapsed++;
       this.counts.rows += Object.keys(writes).length;
-      for (const [key, value] of Object.entries(writes)) {
-        this.#write(key, value, state === "committed" && !lapsed);
-      }
+      for (const [key, value] of Object.entries(writes)) this.#write(key, value, state === "committed" && !lapsed);
     }
   }
 
@@ -105,10 +85,7 @@ export class Journal {
     if (sure) this.last.set(key, { values: [value], sure });
     else {
       const before = this.last.get(key) ?? { values: [], sure: false };
-      this.last.set(key, {
-        values: [...before.values, value],
-        sure: before.sure,
-      });
+      this.last.set(key, { values: [...before.values, value], sure: before.sure });
     }
   }
 
@@ -121,13 +98,8 @@ export class Journal {
       bytes += line.length + 1;
       const told: Line = JSON.parse(line);
       if ("begin" in told) open = told.begin;
-      else if ("tx" in told) {
-        all.set(told.tx, {
-          writes: told.do,
-          state: "unanswered",
-          bytes: Infinity,
-        });
-      } else if ("ok" in told) {
+      else if ("tx" in told) all.set(told.tx, { writes: told.do, state: "unanswered", bytes: Infinity });
+      else if ("ok" in told) {
         open = undefined;
         Object.assign(all.get(told.ok)!, { state: "committed", bytes });
       } else {

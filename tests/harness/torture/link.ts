@@ -61,27 +61,19 @@ export class Link implements AsyncDisposable {
   }
 
   delay(ms: number, jitterMs: number): void {
-    for (const way of Object.values(this.#ways)) {
-      Object.assign(way, { delayMs: ms, jitterMs });
-    }
+    for (const way of Object.values(this.#ways)) Object.assign(way, { delayMs: ms, jitterMs });
   }
 
   /** Clears all faults and delivers the buffered data. */
   heal(): void {
     this.#refused = false;
-    for (const way of Object.values(this.#ways)) {
-      Object.assign(way, { stalled: false, delayMs: 0, jitterMs: 0 });
-    }
+    for (const way of Object.values(this.#ways)) Object.assign(way, { stalled: false, delayMs: 0, jitterMs: 0 });
     for (const pipe of this.#pipes) pipe.flush();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.refuse();
-    await Promise.all(
-      this.#servers.map((server) =>
-        new Promise((resolve) => server.close(resolve))
-      ),
-    );
+    await Promise.all(this.#servers.map((server) => new Promise((resolve) => server.close(resolve))));
   }
 
   #accept(from: Socket, port: number, opener: Way): void {
@@ -91,12 +83,7 @@ export class Link implements AsyncDisposable {
       return;
     }
     const answers = opener === "forward" ? "backward" : "forward";
-    const pipe = new Pipe(
-      from,
-      connect(port, "127.0.0.1"),
-      this.#ways[opener],
-      this.#ways[answers],
-    );
+    const pipe = new Pipe(from, connect(port, "127.0.0.1"), this.#ways[opener], this.#ways[answers]);
     this.#pipes.add(pipe);
     void pipe.ended.then(() => this.#pipes.delete(pipe));
   }
@@ -108,12 +95,7 @@ class Pipe {
   readonly #forward: Flow;
   readonly #backward: Flow;
 
-  constructor(
-    private readonly from: Socket,
-    private readonly to: Socket,
-    forward: WayState,
-    backward: WayState,
-  ) {
+  constructor(private readonly from: Socket, private readonly to: Socket, forward: WayState, backward: WayState) {
     this.#forward = new Flow(from, to, forward);
     this.#backward = new Flow(to, from, backward);
     this.ended = new Promise((resolve) => {
@@ -148,11 +130,7 @@ class Flow {
   #timer: ReturnType<typeof setTimeout> | undefined;
   #stopped = false;
 
-  constructor(
-    private readonly from: Socket,
-    private readonly to: Socket,
-    private readonly way: WayState,
-  ) {
+  constructor(private readonly from: Socket, private readonly to: Socket, private readonly way: WayState) {
     from.on("data", (chunk: Uint8Array) => this.#take(chunk));
     from.once("end", () => to.end());
   }
@@ -169,9 +147,7 @@ class Flow {
     }
     if (this.#bytes < HELD_BYTES && this.from.isPaused()) this.from.resume();
     const next = this.#held[0];
-    if (next !== undefined) {
-      this.#timer = setTimeout(() => this.flush(), next.due - now);
-    }
+    if (next !== undefined) this.#timer = setTimeout(() => this.flush(), next.due - now);
   }
 
   stop(): void {
@@ -183,13 +159,7 @@ class Flow {
   #take(chunk: Uint8Array): void {
     const { delayMs, jitterMs } = this.way;
     const before = this.#held.at(-1)?.due ?? 0;
-    this.#held.push({
-      chunk,
-      due: Math.max(
-        before,
-        performance.now() + delayMs + Math.random() * jitterMs,
-      ),
-    });
+    this.#held.push({ chunk, due: Math.max(before, performance.now() + delayMs + Math.random() * jitterMs) });
     this.#bytes += chunk.length;
     if (this.#bytes >= HELD_BYTES) this.from.pause();
     this.flush();

@@ -34,20 +34,14 @@ export class Nemesis {
     const { nodes, brokers, random } = this.options;
     const pause = (ms: number) => this.#pause(ms);
     while (!this.#ended.signal.aborted) {
-      for (
-        let drawn = 0;
-        drawn < ROUND_FAULTS && !this.#ended.signal.aborted;
-        drawn++
-      ) {
+      for (let drawn = 0; drawn < ROUND_FAULTS && !this.#ended.signal.aborted; drawn++) {
         const fault = drawFault({ nodes, brokers, pause }, random);
         const ms = random.below(NEXT_MS);
         if (this.#isFree(fault)) this.#begin(fault);
         await this.#pause(ms);
       }
       await this.#over();
-      if (brokers.routes.length === 0) {
-        this.#begin(replaceMember({ nodes, brokers, pause }, random));
-      }
+      if (brokers.routes.length === 0) this.#begin(replaceMember({ nodes, brokers, pause }, random));
       await this.#over();
       await this.#pause(CALM_MS);
     }
@@ -58,8 +52,7 @@ export class Nemesis {
 
   #isFree({ needs }: Fault): boolean {
     const taken = [...this.#active.values()].flatMap((fault) => fault.needs);
-    return this.#active.size < AT_ONCE &&
-      !needs.some((need) => taken.includes(need));
+    return this.#active.size < AT_ONCE && !needs.some((need) => taken.includes(need));
   }
 
   #begin(fault: Fault): void {
@@ -67,10 +60,7 @@ export class Nemesis {
     this.counts[kind] = (this.counts[kind] ?? 0) + 1;
     this.options.say(`${kind}: ${needs.join(", ")}`);
     const done: Promise<void> = fault.run().catch((error) => {
-      this.#failure ??= new Error(
-        `Cannot inject the fault "${kind}" into ${needs.join(", ")}`,
-        { cause: error },
-      );
+      this.#failure ??= new Error(`Cannot inject the fault "${kind}" into ${needs.join(", ")}`, { cause: error });
       this.#ended.abort();
     }).finally(() => {
       this.#active.delete(done);

@@ -106,11 +106,8 @@ export class TortureNode {
 
   /** The approximate number of transactions that the writer has committed. */
   get commits(): number {
-    const last = (output: string) =>
-      reports(output).findLast(({ commits }) => commits !== undefined)
-        ?.commits ?? 0;
-    return this.#commits +
-      this.#applications.reduce((sum, { output }) => sum + last(output), 0);
+    const last = (output: string) => reports(output).findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
+    return this.#commits + this.#applications.reduce((sum, { output }) => sum + last(output), 0);
   }
 
   get hasCopy(): boolean {
@@ -119,8 +116,7 @@ export class TortureNode {
 
   /** Whether any violation has been reported, including by applications that are still running. */
   get isViolated(): boolean {
-    return this.violations.length > 0 ||
-      this.#applications.some(({ output }) => output.includes('"violation"'));
+    return this.violations.length > 0 || this.#applications.some(({ output }) => output.includes('"violation"'));
   }
 
   async prepare(nodes: readonly string[]): Promise<void> {
@@ -129,25 +125,13 @@ export class TortureNode {
   }
 
   async startMarmot(): Promise<void> {
-    this.#watch(
-      await startProgram([
-        ...this.setup.command,
-        "--db-path",
-        this.path,
-        ...this.#args,
-      ]),
-    );
+    this.#watch(await startProgram([...this.setup.command, "--db-path", this.path, ...this.#args]));
   }
 
   /** Starts Marmot for the first time. Retries because Marmot exits if the brokers cannot create streams yet. */
   async setUp(): Promise<void> {
     for (let attempt = 1;; attempt++) {
-      const marmot = await startProgram([
-        ...this.setup.command,
-        "--db-path",
-        this.path,
-        ...this.#args,
-      ]);
+      const marmot = await startProgram([...this.setup.command, "--db-path", this.path, ...this.#args]);
       try {
         await marmot.waitFor(/connected/, { timeoutMs: SET_UP_TIMEOUT_MS });
         return this.#watch(marmot);
@@ -162,24 +146,9 @@ export class TortureNode {
   async join(host: TortureNode): Promise<void> {
     const door = host.setup.door!;
     this.#args = this.setup.args;
-    const invite = [
-      "invite",
-      "--db-path",
-      host.path,
-      "--address",
-      door,
-      "--broker-addr",
-      door,
-    ];
-    const { code, stdout: invitation, stderr } = await runProgram([
-      ...host.setup.command,
-      ...invite,
-    ]);
-    if (code !== EXIT.ok) {
-      throw new Error(
-        `Cannot create an invitation for ${this.name} on ${host.name}: ${stderr}`,
-      );
-    }
+    const invite = ["invite", "--db-path", host.path, "--address", door, "--broker-addr", door];
+    const { code, stdout: invitation, stderr } = await runProgram([...host.setup.command, ...invite]);
+    if (code !== EXIT.ok) throw new Error(`Cannot create an invitation for ${this.name} on ${host.name}: ${stderr}`);
     this.#watch(
       await startProgram([
         ...this.setup.command,
@@ -187,9 +156,7 @@ export class TortureNode {
         ...this.#args,
       ]),
     );
-    await this.#marmot!.waitFor(/ connected /, {
-      timeoutMs: JOINED_TIMEOUT_MS,
-    });
+    await this.#marmot!.waitFor(/ connected /, { timeoutMs: JOINED_TIMEOUT_MS });
     await this.#catchUp();
   }
 
@@ -198,42 +165,28 @@ export class TortureNode {
     const shardsNow = async () => (await this.status()).shards;
     let ends = await shardsNow();
     // The end of a stream is valid only once the status includes its size.
-    for (
-      ;
-      ends.length === 0 || ends.some(({ bytes }) => bytes === undefined);
-      ends = await shardsNow()
-    ) {
+    for (; ends.length === 0 || ends.some(({ bytes }) => bytes === undefined); ends = await shardsNow()) {
       await sleep(LOOK_MS);
     }
-    while (
-      (await shardsNow()).some(({ cursor }, shard) => cursor < ends[shard]!.end)
-    ) await sleep(LOOK_MS);
+    while ((await shardsNow()).some(({ cursor }, shard) => cursor < ends[shard]!.end)) await sleep(LOOK_MS);
   }
 
   /** Simulates the loss of the machine by killing Marmot and deleting its database and data directory. */
   async throwAway(): Promise<void> {
     await this.endMarmot();
     this.#copies = [];
-    for (const suffix of ["", "-wal", "-shm", "-journal", "-marmot"]) {
-      await removeAll(this.path + suffix);
-    }
+    for (const suffix of ["", "-wal", "-shm", "-journal", "-marmot"]) await removeAll(this.path + suffix);
   }
 
   /** Checks whether the cluster has exactly `count` brokers and all of them are up to date. */
   async hasBrokers(count: number): Promise<boolean> {
     const brokers = (await this.nodes()).match(/^marmot-.*$/gm) ?? [];
-    return brokers.length === count &&
-      brokers.every((line) => line.endsWith(" complete"));
+    return brokers.length === count && brokers.every((line) => line.endsWith(" complete"));
   }
 
   /** Returns the output of `marmot nodes`, including any error message. */
   async nodes(): Promise<string> {
-    const { stdout, stderr } = await runProgram([
-      ...this.setup.command,
-      "nodes",
-      "--db-path",
-      this.path,
-    ]);
+    const { stdout, stderr } = await runProgram([...this.setup.command, "nodes", "--db-path", this.path]);
     return stdout + stderr;
   }
 
@@ -265,11 +218,7 @@ export class TortureNode {
       transfers: this.#bank,
       pauseS: WRITE_PAUSE_S,
     });
-    await this.#application("read", {
-      ...common,
-      pulses: PULSES,
-      pauseS: READ_PAUSE_S,
-    });
+    await this.#application("read", { ...common, pulses: PULSES, pauseS: READ_PAUSE_S });
   }
 
   /** Kills the writer and the reader with SIGKILL and collects their reports. */
@@ -306,25 +255,13 @@ export class TortureNode {
     await this.throwAway();
     this.lapses.push({ copied: this.#shared, life: this.life + 1 });
     this.#bank = false;
-    const command = [
-      ...this.setup.command,
-      "clone",
-      "--to",
-      this.path,
-      ...this.setup.args,
-    ];
+    const command = [...this.setup.command, "clone", "--to", this.path, ...this.setup.args];
     // Cloning fails immediately during a broker leader election, so retry until the deadline.
     for (const end = Date.now() + CLONE_TIMEOUT_MS;;) {
-      const { code, stdout, stderr } = await runProgram(command, {
-        timeoutMs: CLONE_TIMEOUT_MS,
-      });
+      const { code, stdout, stderr } = await runProgram(command, { timeoutMs: CLONE_TIMEOUT_MS });
       this.#formerly += stdout + stderr;
       if (code === 0) break;
-      if (Date.now() >= end) {
-        throw new Error(
-          `Cannot clone the database for ${this.name}: ${stderr}`,
-        );
-      }
+      if (Date.now() >= end) throw new Error(`Cannot clone the database for ${this.name}: ${stderr}`);
     }
     await this.setUp();
     await this.#catchUp();
@@ -336,9 +273,7 @@ export class TortureNode {
    */
   async copy(): Promise<void> {
     const mark = await this.#mark();
-    const path = `${this.setup.keep}/${this.name}.copy${
-      this.#copied % (COPIES + 1)
-    }`;
+    const path = `${this.setup.keep}/${this.name}.copy${this.#copied % (COPIES + 1)}`;
     await rm(path, { force: true });
     await using app = await App.start(this.path);
     if (this.#copied++ % 2 === 0) await app.run("VACUUM INTO ?", path);
@@ -348,7 +283,8 @@ target = sqlite3.connect(${JSON.stringify(path)})
 db.backup(target)
 target.close()`);
     }
-    this.#copies = [{ path, mark }, ...this.#copies].slice(0, COPIES);
+    const copy: Copy = { path, mark };
+    this.#copies = [copy, ...this.#copies].slice(0, COPIES);
   }
 
   /** Replaces the database with one of its copies. The applications must be stopped. */
@@ -367,9 +303,7 @@ source.backup(db)
 source.close()`);
     } else {
       await copyFile(copy.path, `${this.path}.restored`);
-      for (const suffix of ["-wal", "-shm", "-journal"]) {
-        await rm(this.path + suffix, { force: true });
-      }
+      for (const suffix of ["-wal", "-shm", "-journal"]) await rm(this.path + suffix, { force: true });
       await rename(`${this.path}.restored`, this.path);
     }
     // Without pending changes, every commit is in the stream and none may be lost.
@@ -394,8 +328,7 @@ source.close()`);
     // A frozen process may hold the database lock.
     if (status === undefined) return false;
     const { pending, shards } = status;
-    return pending.length === 0 &&
-      shards.every(({ publisher }) => publisher === "ready");
+    return pending.length === 0 && shards.every(({ publisher }) => publisher === "ready");
   }
 
   /** Lets the next generation of the writer transfer between this node's accounts again. */
@@ -405,44 +338,24 @@ source.close()`);
 
   /** Returns the result of `marmot status`. Fails if the database is locked. */
   async status(): Promise<Status> {
-    return await this.#askStatus() ??
-      assert.fail(
-        `Cannot read the status of ${this.name}: the database is locked.`,
-      );
+    return await this.#askStatus() ?? assert.fail(`Cannot read the status of ${this.name}: the database is locked.`);
   }
 
   /** Returns the result of `marmot status`, or undefined if the database is locked. */
   async #askStatus(): Promise<Status | undefined> {
-    const command = [
-      ...this.setup.command,
-      "status",
-      "--json",
-      "--db-path",
-      this.path,
-    ];
+    const command = [...this.setup.command, "status", "--json", "--db-path", this.path];
     const { code, stdout, stderr } = await runProgram(command);
-    if (code === EXIT.database && stderr.includes("holds its lock")) {
-      return undefined;
-    }
-    if (code !== 0) {
-      throw new Error(`marmot status failed on ${this.name}: ${stderr}`);
-    }
+    if (code === EXIT.database && stderr.includes("holds its lock")) return undefined;
+    if (code !== 0) throw new Error(`marmot status failed on ${this.name}: ${stderr}`);
     return JSON.parse(stdout);
   }
 
   /** Returns the value of every workload key, and any errors from `PRAGMA integrity_check`. */
   async tell(): Promise<{ state: Record<string, string>; problems: string[] }> {
     const options = { timeoutMs: TELL_TIMEOUT_MS };
-    const command = [
-      "python3",
-      APPLICATION,
-      "state",
-      JSON.stringify({ path: this.path }),
-    ];
+    const command = ["python3", APPLICATION, "state", JSON.stringify({ path: this.path })];
     const { code, stdout, stderr } = await runProgram(command, options);
-    if (code !== 0) {
-      throw new Error(`Cannot read the database of ${this.name}: ${stderr}`);
-    }
+    if (code !== 0) throw new Error(`Cannot read the database of ${this.name}: ${stderr}`);
     return JSON.parse(stdout);
   }
 
@@ -454,11 +367,7 @@ source.close()`);
   #watch(marmot: Program): void {
     this.#marmot = marmot;
     void marmot.exited.then((exit) => {
-      if (this.#marmot === marmot) {
-        this.violations.push(
-          `Marmot exited unexpectedly: ${JSON.stringify(exit)}`,
-        );
-      }
+      if (this.#marmot === marmot) this.violations.push(`Marmot exited unexpectedly: ${JSON.stringify(exit)}`);
     });
   }
 
@@ -475,22 +384,12 @@ source.close()`);
     return `${this.setup.keep}/${this.name}-${life}.journal`;
   }
 
-  async #application(
-    mode: string,
-    options: Record<string, unknown>,
-  ): Promise<void> {
-    const application = await startProgram([
-      "python3",
-      APPLICATION,
-      mode,
-      JSON.stringify(options),
-    ]);
+  async #application(mode: string, options: Record<string, unknown>): Promise<void> {
+    const application = await startProgram(["python3", APPLICATION, mode, JSON.stringify(options)]);
     this.#applications.push(application);
     void application.exited.then(({ code }) => {
       if (this.#applications.includes(application)) {
-        this.violations.push(
-          `the ${mode} application exited unexpectedly with code ${code}: ${application.stderr}`,
-        );
+        this.violations.push(`the ${mode} application exited unexpectedly with code ${code}: ${application.stderr}`);
       }
     });
     await application.waitFor("started");
@@ -499,12 +398,8 @@ source.close()`);
   #count(output: string): void {
     const told = reports(output);
     this.reads += told.findLast(({ reads }) => reads !== undefined)?.reads ?? 0;
-    this.#commits +=
-      told.findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
-    this.writesWithoutRoom +=
-      told.filter(({ full }) => full !== undefined).length;
-    this.violations.push(
-      ...new Set(told.flatMap(({ violation }) => violation ?? [])),
-    );
+    this.#commits += told.findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
+    this.writesWithoutRoom += told.filter(({ full }) => full !== undefined).length;
+    this.violations.push(...new Set(told.flatMap(({ violation }) => violation ?? [])));
   }
 }

@@ -25,9 +25,6 @@ export function describeTorture(result: TortureResult): string {
   ];
   const width = Math.max(...rows.map(([name]) => name.length));
   const table = rows.map(([name, value]) => `${name.padEnd(width)}  ${value}`);
-  const kept = result.kept === undefined
-    ? []
-    : [`databases, journals and logs: ${result.kept}`];
-  return [...table, ...violations.map((text) => `VIOLATION ${text}`), ...kept]
-    .join("\n");
+  const kept = result.kept === undefined ? [] : [`databases, journals and logs: ${result.kept}`];
+  return [...table, ...violations.map((text) => `VIOLATION ${text}`), ...kept].join("\n");
 }

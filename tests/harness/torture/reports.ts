@@ -24,8 +24,6 @@ export interface Report {
 
 /** Parses the output of application.py, ignoring an incomplete last line. */
 export function reports(output: string): Report[] {
-  const lines = output.split("\n").slice(0, -1).filter((line) =>
-    line.startsWith("{")
-  );
+  const lines = output.split("\n").slice(0, -1).filter((line) => line.startsWith("{"));
   return lines.map((line) => JSON.parse(line));
 }

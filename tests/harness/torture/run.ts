@@ -99,25 +99,14 @@ class TortureRun {
 
   static async build(options: TortureOptions): Promise<TortureRun> {
     const random = new Random(options.seed);
-    const count = options.nodes ??
-      LEAST_NODES + random.below(MOST_NODES - LEAST_NODES + 1);
+    const count = options.nodes ?? LEAST_NODES + random.below(MOST_NODES - LEAST_NODES + 1);
     const shards = 1 + random.below(MOST_SHARDS);
     const folder = await tempFolder();
     const nodes: TortureNode[] = [];
-    const brokers = options.embedded
-      ? new OwnBrokers(nodes)
-      : await Brokers.start();
-    const run = new TortureRun(
-      options,
-      random,
-      folder.path,
-      brokers,
-      nodes,
-      shards,
-    );
+    const brokers = options.embedded ? new OwnBrokers(nodes) : await Brokers.start();
+    const run = new TortureRun(options, random, folder.path, brokers, nodes, shards);
     run.#closing = [brokers];
-    const bytes = DISK_BYTES +
-      Math.ceil(options.seconds / 60) * DISK_BYTES_A_MINUTE;
+    const bytes = DISK_BYTES + Math.ceil(options.seconds / 60) * DISK_BYTES_A_MINUTE;
     const disk = await LimitedDisk.mount(folder.file("disk"), bytes);
     const runtimes = await nodeRuntimes();
     for (let place = 0; place < count; place++) {
@@ -158,11 +147,7 @@ class TortureRun {
 
   async go(): Promise<TortureResult> {
     const { nodes, options: { say, embedded } } = this;
-    say(
-      `nodes ${
-        this.#nodeNames().join(", ")
-      }; shards ${this.shards}; files in ${this.folder}`,
-    );
+    say(`nodes ${this.#nodeNames().join(", ")}; shards ${this.shards}; files in ${this.folder}`);
     const names = nodes.map(({ name }) => name);
     const prepared = embedded ? nodes.slice(0, 1) : nodes;
     await Promise.all(prepared.map((node) => node.prepare(names)));
@@ -175,19 +160,11 @@ class TortureRun {
     const healedAt = performance.now();
     const settled = await this.#settled();
     const convergedMs = Math.round(performance.now() - healedAt);
-    say(
-      `${
-        settled ? "settled" : "NOT settled"
-      } ${convergedMs} ms after the last fault`,
-    );
+    say(`${settled ? "settled" : "NOT settled"} ${convergedMs} ms after the last fault`);
     const verdict = await this.#judge(initial);
     if (this.violations.length === 0) await this.#lastWrites();
     await this.#statuses();
-    for (const node of nodes) {
-      this.violations.push(
-        ...node.violations.map((text) => `${node.name}: ${text}`),
-      );
-    }
+    for (const node of nodes) this.violations.push(...node.violations.map((text) => `${node.name}: ${text}`));
     return await this.#result(faults, convergedMs, verdict);
   }
 
@@ -214,20 +191,13 @@ class TortureRun {
     const elapsed = () => (performance.now() - started) / 1_000;
     const timer = setTimeout(() => end.abort(), seconds * 1_000);
     const ticker = setInterval(() => {
-      const sum = (of: (node: TortureNode) => number) =>
-        nodes.reduce((total, node) => total + of(node), 0);
-      say(
-        `after ${elapsed().toFixed(0)} s: ${
-          sum(({ commits }) => commits)
-        } commits`,
-      );
+      const sum = (of: (node: TortureNode) => number) => nodes.reduce((total, node) => total + of(node), 0);
+      say(`after ${elapsed().toFixed(0)} s: ${sum(({ commits }) => commits)} commits`);
       if (nodes.some((node) => node.isViolated)) end.abort();
     }, TICK_MS);
     try {
       // A fault that fails to run also indicates a problem in the cluster.
-      await nemesis.run(end.signal).catch((error) =>
-        this.violations.push(`${error}: ${error.cause}`)
-      );
+      await nemesis.run(end.signal).catch((error) => this.violations.push(`${error}: ${error.cause}`));
     } finally {
       clearTimeout(timer);
       clearInterval(ticker);
@@ -237,24 +207,19 @@ class TortureRun {
 
   /** Waits until all changes are published and applied, then compares the tables by storage class and bytes. */
   async #settled(): Promise<boolean> {
-    const apps = await Promise.all(
-      this.nodes.map(({ path }) => App.start(path)),
-    );
+    const apps = await Promise.all(this.nodes.map(({ path }) => App.start(path)));
     try {
       const limit = performance.now() + CONVERGED_TIMEOUT_MS;
       for (;;) {
         const facts = await Promise.all(apps.map((app) => app.facts()));
         const cursors = JSON.stringify(facts[0]?.cursors);
         const done = facts.every(({ pending, parked, cursors: own }) =>
-          Object.keys(pending).length === 0 && parked === 0 &&
-          JSON.stringify(own) === cursors
+          Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(own) === cursors
         );
         if (done) break;
         if (performance.now() > limit) {
           this.violations.push(
-            `replication did not settle within ${CONVERGED_TIMEOUT_MS} ms: ${
-              JSON.stringify(facts)
-            }`,
+            `replication did not settle within ${CONVERGED_TIMEOUT_MS} ms: ${JSON.stringify(facts)}`,
           );
           this.#late = true;
           return false;
@@ -265,11 +230,7 @@ class TortureRun {
       for (const [place, dump] of dumps.entries()) {
         if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
         const [here, there] = [this.nodes[0]!.name, this.nodes[place]!.name];
-        this.violations.push(
-          `${here} and ${there} differ: ${JSON.stringify(dumps[0])} ${
-            JSON.stringify(dump)
-          }`,
-        );
+        this.violations.push(`${here} and ${there} differ: ${JSON.stringify(dumps[0])} ${JSON.stringify(dump)}`);
       }
       return this.violations.length === 0;
     } finally {
@@ -279,35 +240,23 @@ class TortureRun {
 
   async #judge(initial: Record<string, string>): Promise<Judged> {
     const journals = new Map<string, Journal>();
-    for (const node of this.nodes) {
-      journals.set(node.name, await Journal.read(node.journals, node.lapses));
-    }
+    for (const node of this.nodes) journals.set(node.name, await Journal.read(node.journals, node.lapses));
     const verdicts: Verdict[] = [];
     for (const node of this.#late ? [] : this.nodes) {
       const { state, problems } = await node.tell();
       const verdict = judge(state, initial, journals);
       verdicts.push(verdict);
-      this.violations.push(
-        ...[...problems, ...verdict.problems].map((text) =>
-          `${node.name}: ${text}`
-        ),
-      );
+      this.violations.push(...[...problems, ...verdict.problems].map((text) => `${node.name}: ${text}`));
     }
     return { journals: [...journals.values()], verdicts };
   }
 
   /** Checks that the recovered cluster still replicates, by writing each register once more on a random node. */
   async #lastWrites(): Promise<void> {
-    const apps = await Promise.all(
-      this.nodes.map(({ path }) => App.start(path)),
-    );
+    const apps = await Promise.all(this.nodes.map(({ path }) => App.start(path)));
     try {
       for (let k = 0; k < LAST_WRITES; k++) {
-        await this.random.pick(apps).run(
-          "INSERT OR REPLACE INTO register VALUES (?, ?)",
-          k,
-          `last ${k}`,
-        );
+        await this.random.pick(apps).run("INSERT OR REPLACE INTO register VALUES (?, ?)", k, `last ${k}`);
       }
     } finally {
       await Promise.all(apps.map((app) => app[Symbol.asyncDispose]()));
@@ -317,9 +266,7 @@ class TortureRun {
     for (let k = 0; k < LAST_WRITES; k++) {
       const found = state[`register/${k}`];
       if (found !== `('last ${k}',)`) {
-        this.violations.push(
-          `register ${k} has the value ${found} after its final write`,
-        );
+        this.violations.push(`register ${k} has the value ${found} after its final write`);
       }
     }
   }
@@ -328,14 +275,9 @@ class TortureRun {
     for (const node of this.nodes) {
       const { running, connected, parked, stops, shards } = await node.status();
       const stopped = shards.flatMap((shard) => shard.stopped ?? []);
-      if (
-        running && connected &&
-        parked.length + stops.length + stopped.length === 0
-      ) continue;
+      if (running && connected && parked.length + stops.length + stopped.length === 0) continue;
       this.violations.push(
-        `${node.name}: unhealthy status: ${
-          JSON.stringify({ running, connected, parked, stops, stopped })
-        }`,
+        `${node.name}: unhealthy status: ${JSON.stringify({ running, connected, parked, stops, stopped })}`,
       );
     }
   }
@@ -346,10 +288,8 @@ class TortureRun {
     { journals, verdicts }: Judged,
   ): Promise<TortureResult> {
     const { nodes, violations, options: { seed, seconds } } = this;
-    const sum = <T>(some: readonly T[], of: (one: T) => number) =>
-      some.reduce((total, one) => total + of(one), 0);
-    const counts = (name: keyof Journal["counts"]) =>
-      sum(journals, (journal) => journal.counts[name]);
+    const sum = <T>(some: readonly T[], of: (one: T) => number) => some.reduce((total, one) => total + of(one), 0);
+    const counts = (name: keyof Journal["counts"]) => sum(journals, (journal) => journal.counts[name]);
     if (violations.length > 0 || this.options.keep) await this.#keep();
     return {
       seed,
@@ -382,11 +322,7 @@ class TortureRun {
       await writeFile(`${this.folder}/${node.name}.log`, node.log);
       if (node.setup.disk === undefined) continue;
       const files = ["", "-wal"].map((suffix) => `${node.path}${suffix}`);
-      for (const file of files) {
-        await copyFile(file, `${this.folder}/${file.split("/").at(-1)}`).catch(
-          () => {},
-        );
-      }
+      for (const file of files) await copyFile(file, `${this.folder}/${file.split("/").at(-1)}`).catch(() => {});
     }
     for (const [place, log] of (await this.brokers.logs()).entries()) {
       await writeFile(`${this.folder}/n${place + 1}.log`, log);
@@ -411,30 +347,16 @@ interface Surroundings {
 }
 
 /** Creates a link from a node to each external broker, and the flags that use these links. */
-async function linksOf(
-  node: string,
-  { ports }: Brokers,
-): Promise<Surroundings> {
+async function linksOf(node: string, { ports }: Brokers): Promise<Surroundings> {
   const links = ports.map((_, place) => new Link(`${node}~n${place + 1}`));
-  const opened = await Promise.all(
-    links.map((link, place) => link.open(ports[place]!)),
-  );
-  const urls = opened.flatMap((
-    port,
-  ) => ["--nats-url", `nats://127.0.0.1:${port}`]);
+  const opened = await Promise.all(links.map((link, place) => link.open(ports[place]!)));
+  const urls = opened.flatMap((port) => ["--nats-url", `nats://127.0.0.1:${port}`]);
   return { links, args: ["--replicas", String(REPLICAS), ...urls] };
 }
 
 /** Returns the addresses and flags for a node with an embedded broker. */
 async function doorOf(place: number): Promise<Surroundings> {
   const door = `127.0.0.1:${await freePort()}`;
-  const founder = place === 0
-    ? ["--listen", `127.0.0.1:${await freePort()}`]
-    : [];
-  return {
-    links: [],
-    args: ["--broker-addr", door, "--replace-after", REPLACE_AFTER],
-    door,
-    founder,
-  };
+  const founder = place === 0 ? ["--listen", `127.0.0.1:${await freePort()}`] : [];
+  return { links: [], args: ["--broker-addr", door, "--replace-after", REPLACE_AFTER], door, founder };
 }

@@ -16,7 +16,5 @@ export async function nodeRuntimes(): Promise<NodeRuntime[]> {
   const runtimes = [{ name: RUNTIME as string, command: own }];
   if (RUNTIME === "bun") return runtimes;
   const bun = await bunProgram().catch(() => undefined);
-  return bun === undefined
-    ? runtimes
-    : [...runtimes, { name: "bun", command: [bun, `${PROJECT}cli.ts`] }];
+  return bun === undefined ? runtimes : [...runtimes, { name: "bun", command: [bun, `${PROJECT}cli.ts`] }];
 }

@@ -28,15 +28,9 @@ function numbers(count: number): number[] {
 export function prepareSql(nodes: readonly string[]): string {
   const rows = nodes.flatMap((node) => [
     `INSERT INTO counter VALUES ('${node}', 0, 0);`,
-    ...numbers(PULSES).map((place) =>
-      `INSERT INTO pulse VALUES ('${node}', ${place}, 0);`
-    ),
-    ...numbers(ACCOUNTS).map((account) =>
-      `INSERT INTO own_bank VALUES ('${node}', ${account}, ${BALANCE});`
-    ),
+    ...numbers(PULSES).map((place) => `INSERT INTO pulse VALUES ('${node}', ${place}, 0);`),
+    ...numbers(ACCOUNTS).map((account) => `INSERT INTO own_bank VALUES ('${node}', ${account}, ${BALANCE});`),
   ]);
-  const shared = numbers(SHARED_ACCOUNTS).map((account) =>
-    `INSERT INTO shared_bank VALUES (${account}, ${BALANCE});`
-  );
+  const shared = numbers(SHARED_ACCOUNTS).map((account) => `INSERT INTO shared_bank VALUES (${account}, ${BALANCE});`);
   return `${TABLES}\nBEGIN;\n${[...rows, ...shared].join("\n")}\nCOMMIT;`;
 }

@@ -15,5 +15,4 @@ exports.up = async (knex) => {
   });
 };
 
-exports.down = () =>
-  Promise.reject(new Error("Cannot roll back: null names were overwritten."));
+exports.down = () => Promise.reject(new Error("Cannot roll back: null names were overwritten."));
