@@ -66,6 +66,6 @@ function faultsOf(report: StatusReport): Fault[] {
   for (const { name, reason } of named) {
     if (reason !== null && !told.has(name.toLowerCase())) faults.push({ reason: `${name}: ${reason}`, age: 0 });
   }
-  if (faults.length === 0 && !report.connected) faults.push({ reason: "broker: not connected", age: 0 });
+  if (faults.length === 0 && !report.connected) faults.push({ reason: "broker: no connection", age: 0 });
   return faults;
 }
