@@ -1,14 +1,14 @@
-/** The doors of nodes that would run a broker: whether they are reached, and how they get the secret of the cluster. */
+/** Contacts the gateways of broker candidates to probe them, deliver the cluster secret and query their cluster. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { answers, clustersAt, deliver } from "../gateway/client.ts";
 import { prove } from "../gateway/key_proof.ts";
 import type { ClusterPlan, Offer, PlanFolder } from "../server/cluster_topology.ts";
 
 const GIVE_MS = 500;
-/** A start waits for it */
+/** Kept short, because startup waits for these queries. */
 const ASK_MS = 2_000;
 
-/** Until it has it: it may not know of the plan yet. */
+/** Sends the cluster secret until the candidate accepts it. A candidate rejects it until it has seen the plan. */
 export async function give({ addresses, authority }: Offer, secret: string, signal: AbortSignal): Promise<void> {
   while (!await deliver(addresses, authority, secret)) await sleep(GIVE_MS, undefined, { signal });
 }
@@ -18,17 +18,19 @@ export async function isReachable({ addresses, authority }: Offer): Promise<bool
   return found.includes(true);
 }
 
+/** A candidate's report that this node is a member of its cluster. */
 export interface Successor {
-  /** the node that says so */
+  /** The node that sent the report. */
   readonly offer: Offer;
-  /** see ClustersThere */
+  /** See `GatewayClusterReport`. */
   readonly part: unknown;
 }
 
 /**
- * Whether this node's broker is in a cluster that it knows nothing of: its machine was put back to an earlier state.
- * @param key public nkey of this node
- * @param seed that of the key
+ * Queries the known candidates for a cluster that includes this node. The node has no record of such a cluster if its
+ * machine was restored to an earlier state.
+ * @param key this node's public nkey
+ * @param seed the nkey seed of that key
  */
 export async function findSuccessor(
   plans: PlanFolder,
@@ -46,13 +48,13 @@ export async function findSuccessor(
     })
   );
   const found = (await Promise.all(asked)).filter((one) => one !== undefined);
-  // one that can tell more comes first
+  // Prefer a report that includes the rejoin state.
   return { successor: found.find(({ part }) => part !== undefined && part !== null) ?? found[0], isAnyThere };
 }
 
 /**
- * Whether another node has gone on with the cluster alone, since this one was taken for lost.
- * @param key public nkey of this node. @returns the node that says so
+ * Returns the member that has taken over the cluster without this node, if any.
+ * @param key this node's public nkey
  */
 export async function findTaker({ id, members }: ClusterPlan, key: string): Promise<Offer | undefined> {
   const signal = AbortSignal.timeout(ASK_MS);

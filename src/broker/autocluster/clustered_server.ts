@@ -1,4 +1,6 @@
-/** This node's broker as one of those that form a cluster by themselves. */
+/**
+ * Runs this node's broker as a member of an automatic cluster, and moves its store when it becomes standalone again.
+ */
 import { existsSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -23,16 +25,16 @@ const NAME = "marmot";
 const LOOK_MS = 200;
 
 export interface ClusterBrokerOptions {
-  /** `<database>-marmot`, absolute */
+  /** The absolute path of the data directory, `<database>-marmot`. */
   readonly folder: string;
-  /** public nkey of this node */
+  /** This node's public nkey. */
   readonly key: string;
   readonly plan: ClusterPlan;
-  /** where clients of this machine connect; by default where the door leads */
+  /** The address for local clients. Defaults to the stored port to which the gateway forwards. */
   readonly listen?: HostPort | undefined;
-  /** see ServerOptions */
+  /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
-  /** public nkeys that are let in, asked for at each start and reload */
+  /** Returns the public nkeys to accept. Called at each start and reload. */
   readonly users: () => readonly string[];
 }
 
@@ -43,11 +45,13 @@ export class ClusterBroker {
     private readonly outlets: Outlets,
   ) {}
 
-  /** The node has the secret of the plan. Resolves when it accepts clients; whether it has a majority is another matter. */
+  /**
+   * Starts the broker and resolves once it accepts clients, with or without a quorum. The plan's secret must be stored.
+   */
   static async start(options: ClusterBrokerOptions, log: Log): Promise<ClusterBroker> {
     const { key, plan, program, users } = options;
     const folder = new PlanFolder(options.folder);
-    // one that was here before has them already
+    // A broker that has a store already holds the streams and needs no extra space.
     if (!existsSync(brokerFiles(folder.path).store)) await requireRoom(options.folder, plan.bytes ?? 0);
     await copyPeerRevocations(options.folder, plan, key);
     const ports = await freePorts(folder, log);
@@ -56,7 +60,7 @@ export class ClusterBroker {
     const peers = outlets.ports.map((port) => `nats://127.0.0.1:${port}`);
     const names = new Map(peers.map((peer, place) => [peer, others[place]!.name]));
     const cluster = { name: NAME, listen: ports.routes, peers, names };
-    // with the users, the addresses of the others may have changed
+    // A reload may also follow a change of the peers' addresses, so update the route proxy at the same time.
     const known = () => {
       const members = folder.read()?.members ?? [];
       outlets.lead(others.map((other) => (members.find((member) => member.key === other.key) ?? other).addresses));
@@ -72,7 +76,7 @@ export class ClusterBroker {
     }
   }
 
-  /** Resolves once all brokers are there, reach each other, and have all that is stored. Rejects when the signal is aborted. */
+  /** Waits until `size` brokers are running, fully meshed and caught up. Rejects if the signal is aborted. */
   async complete(size: number, signal: AbortSignal): Promise<void> {
     const overview = new Overview(this.server);
     try {
@@ -93,7 +97,10 @@ export class ClusterBroker {
   }
 }
 
-/** Another program may have taken one since the last start. Only the door of this node knows them, so others do as well. */
+/**
+ * Returns the stored ports, or chooses new ones if another process has taken one. Changing them is safe, because only
+ * this node's gateway uses them.
+ */
 async function freePorts(folder: PlanFolder, log: Log): Promise<BrokerPorts> {
   const ports = await folder.ports();
   const areFree = async () => {
@@ -101,12 +108,12 @@ async function freePorts(folder: PlanFolder, log: Log): Promise<BrokerPorts> {
     return states.every((state) => state === "free");
   };
   if (await areFree()) return ports;
-  // a broker of this node that was killed may still be ending
+  // An orphaned broker of this node may still hold the ports.
   await endLeftovers(brokerFiles(folder.path), log);
   return await areFree() ? ports : await folder.choosePorts();
 }
 
-/** Removes what a broker had stored before its streams were in the cluster. @returns whether it was there */
+/** Deletes the standalone store after its streams were migrated to the cluster. Returns true if it existed. */
 export async function removeFormerStore(nodeFolder: string): Promise<boolean> {
   const { store } = brokerFiles(nodeFolder);
   if (!existsSync(store)) return false;
@@ -114,7 +121,7 @@ export async function removeFormerStore(nodeFolder: string): Promise<boolean> {
   return true;
 }
 
-/** Of a cluster that has this node's broker alone, the streams are stored here again. What was interrupted is finished. */
+/** Makes the store of the cluster's last broker the standalone store. Can be repeated after an interruption. */
 export async function bringStoreHome(nodeFolder: string, log: Log): Promise<void> {
   const plans = new PlanFolder(nodeFolder);
   const [home, away] = [brokerFiles(nodeFolder), brokerFiles(plans.path)];
@@ -126,7 +133,9 @@ export async function bringStoreHome(nodeFolder: string, log: Log): Promise<void
   }
   // Only a shrink gets here with an untested format, and it has already set the replica counts through the API.
   const damaged = isStorageFormatSupported((await readState(away))?.serverVersion) ? keepOnce(home.store) : [];
-  if (damaged.length > 0) log.warn("The embedded broker has lost streams", { streams: damaged.join(", ") });
+  if (damaged.length > 0) {
+    log.warn("embedded broker lost streams with corrupt metadata", { streams: damaged.join(", ") });
+  }
   const state = await readState(home);
   if (state !== undefined) writeState(home, { ...state, mode: "single" });
   plans.retire();

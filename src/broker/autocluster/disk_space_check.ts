@@ -1,27 +1,30 @@
-/** Whether a disk has room for the streams that are to move there: one that fills up stops whatever else uses it, too. */
+/**
+ * Checks that a disk can hold the cluster's streams before they are copied, since a full disk also stops other
+ * programs.
+ */
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
 import { freeBytes } from "../server/disk_space.ts";
 
-/** A stream arrives as one file, and is unpacked beside it */
+/** A stream arrives as an archive and is extracted on the same disk, so it temporarily needs twice its size. */
 const COPIES = 2;
-/** for what is written meanwhile */
+/** Allows for writes during the copy. */
 const SPARE_BYTES = 64 * 1024 * 1024;
 const MIB = 1024 * 1024;
 
-/** @returns how many bytes the files in a folder have */
+/** Returns the total size in bytes of the files below a directory. */
 export async function bytesIn(folder: string): Promise<number> {
   const entries = await readdir(folder, { recursive: true, withFileTypes: true });
   const files = entries.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name));
-  // the server removes some meanwhile
+  // The server may delete files during the scan.
   const sizes = await Promise.all(files.map((path) => stat(path).then(({ size }) => size, () => 0)));
   return sizes.reduce((sum, size) => sum + size, 0);
 }
 
-/** @throws Error when the disk of the folder has too little room for streams of that size */
+/** Throws if the directory's disk has too little free space to receive streams of the given size. */
 export async function requireRoom(folder: string, bytes: number): Promise<void> {
   const [free, needed] = [await freeBytes(folder), bytes * COPIES + SPARE_BYTES];
   if (free >= needed) return;
   const [has, wants] = [Math.floor(free / MIB), Math.ceil(needed / MIB)];
-  throw new Error(`the disk of ${folder} has ${has} MiB free, and the streams of the cluster need ${wants} MiB`);
+  throw new Error(`the disk that holds ${folder} has ${has} MiB free, but the cluster's streams need ${wants} MiB`);
 }

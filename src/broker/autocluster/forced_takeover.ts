@@ -1,6 +1,6 @@
 /**
- * The broker of one node goes on alone, with what it has stored, when most others of its cluster are gone for good. Its Marmot is
- * down meanwhile, and does the rest when it starts: see bringStoreHome.
+ * Prepares one broker to continue alone with its stored data after its cluster has permanently lost quorum. This runs
+ * while the node is stopped. For an automatic cluster, `convertToStandaloneStore` finishes the work at the next start.
  */
 import { readFileSync } from "node:fs";
 import { copyFile } from "node:fs/promises";
@@ -14,20 +14,20 @@ import { requireRewritableStore } from "../server/storage_format.ts";
 
 const ROUTES = /routes: \[ (.*) \]/;
 
-/** The others of a cluster that this node's broker is one of. */
+/** A possible takeover of the cluster that this node's broker belongs to. */
 export interface Others {
-  /** for people */
+  /** The display names of the other brokers. */
   readonly names: readonly string[];
-  /** those that answer */
+  /** Returns the names of the other brokers that still respond. */
   reached(): Promise<readonly string[]>;
-  /** From the next start on, this node's broker does without them. What was interrupted may be done again. */
+  /** Makes this broker standalone from its next start. Can be repeated after an interruption. */
   leave(): Promise<void>;
 }
 
 /**
- * @param folder `<database>-marmot`, absolute
- * @param memberKey file with the key that the others know this node by, of one that has joined by an invitation
- * @returns undefined for a node that runs no broker of a cluster
+ * Returns the takeover for this node, or undefined if it does not run a clustered broker.
+ * @param folder the absolute path of the data directory, `<database>-marmot`
+ * @param memberKeyFile the node's nkey file, if it joined by invitation
  */
 export async function othersOf(folder: string, memberKey: string | undefined): Promise<Others | undefined> {
   const plans = new PlanFolder(folder);
@@ -73,13 +73,13 @@ async function othersInPlan(folder: string, plan: ClusterPlan, memberKey: string
 }
 
 /**
- * The node with this key needs no other one from its next start on, and the others find out that the cluster is over.
- * @returns the plan that says so
+ * Reduces the stored plan to the node with this key and returns it. Also records the takeover, so that the gateway
+ * reports it to the former members.
  */
 export function goAlone(folder: string, plan: ClusterPlan, key: string): ClusterPlan {
   const plans = new PlanFolder(folder);
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
-  // whoever was let in by any of them comes in here from now on
+  // Nodes that were admitted by any gateway must be accepted by this one from now on.
   const users = plan.users.filter((user) => user !== key).map((user) => [user, names.get(user)] as const);
   new DoorFolder(folder).keep(users, new Date());
   plans.noteTakenOver(plan.id);
@@ -88,7 +88,7 @@ export function goAlone(folder: string, plan: ClusterPlan, key: string): Cluster
   return alone;
 }
 
-/** HOST:PORT of the brokers that a configuration names. */
+/** Extracts the HOST:PORT of each route from a nats-server configuration. */
 function routesIn(text: string): string[] {
   const urls: string[] = JSON.parse(`[${ROUTES.exec(text)?.[1] ?? ""}]`);
   return urls.map((url) => new URL(url.replace(/^[a-z-]+:/, "http:")).host);

@@ -1,6 +1,6 @@
 /**
- * Brings all streams of one server to another, or to a cluster, as they are: with their sequences and times, which the nodes
- * compare. Whatever publishes to them must be away meanwhile.
+ * Copies all streams from one server to another server or cluster. Sequences and timestamps are preserved, because
+ * nodes compare them. No client may publish to the streams during the copy.
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import {
@@ -19,16 +19,16 @@ import { connectTransport } from "../../nats/transport.ts";
 
 const API_TIMEOUT_MS = 10_000;
 const CHUNK_BYTES = 256 * 1024;
-/** an answer about one piece, and the next piece; a disk may be slow */
+/** The time limit for receiving a chunk or its acknowledgement. It allows for a slow disk. */
 const PIECE_TIMEOUT_MS = 30_000;
 const KNOWN_TIMEOUT_MS = 15_000;
 const KNOWN_POLL_MS = 50;
-/** a leader is elected once a stream is whole */
+/** A restored stream elects its leader only after all of its data has arrived. */
 const LEADER_TIMEOUT_MS = 30_000;
 const LEADER_POLL_MS = 100;
-/** from then on it is reckoned how long the whole takes */
+/** The total duration is not estimated until the copy has run this long. */
 const RECKON_MS = 20_000;
-/** Pieces are compressed, and only the size of what is in them is known: as many times smaller as they may be */
+/** The highest compression ratio assumed. Chunks are compressed, but only the streams' uncompressed size is known. */
 const COMPRESSION = 4;
 
 export interface Place {
@@ -36,7 +36,7 @@ export interface Place {
   readonly manager: JetStreamManager;
 }
 
-/** The streams as this node's own user sees them. Its connection ends with the server, as what was under way does. */
+/** Connects to a broker as its own user. It does not reconnect, because a copy cannot survive a server restart. */
 export async function placeAt({ url, credentialsFile }: EmbeddedServer): Promise<Place> {
   const authenticator = authenticatorOf({ kind: "credentials", file: credentialsFile }, []);
   const options = authenticator === undefined ? {} : { authenticator };
@@ -51,20 +51,20 @@ export async function placeAt({ url, credentialsFile }: EmbeddedServer): Promise
   return { connection, manager: await jetstreamManager(connection, { checkAPI: false, timeout: API_TIMEOUT_MS }) };
 }
 
-/** The streams would take longer to move than changes may wait. */
+/** Copying the streams would delay replication for longer than is allowed. */
 export class TooSlowError extends Error {}
 
 interface CopyOptions {
   readonly replicas: number;
-  /** how long all may take */
+  /** The time limit for copying all streams. */
   readonly limitMs: number;
-  /** ends it at once */
+  /** Cancels the copy immediately. */
   readonly signal: AbortSignal;
 }
 
 /**
- * @returns the names of the streams, which are at both places then
- * @throws TooSlowError as soon as it is sure that the time is not enough
+ * Copies the streams and returns their names. The source streams are kept.
+ * @throws MigrationTooSlowError as soon as the estimated duration exceeds the limit
  */
 export async function copyStreams(from: Place, to: Place, options: CopyOptions): Promise<string[]> {
   const { signal } = options;
@@ -73,7 +73,7 @@ export async function copyStreams(from: Place, to: Place, options: CopyOptions):
   const abort = () => reject(signal.reason);
   signal.addEventListener("abort", abort, { once: true });
   try {
-    // what still waits for an answer ends with the connections
+    // After an abort, pending requests end when the caller closes the connections.
     return await Promise.race([copyAll(from, to, options), aborted]);
   } finally {
     signal.removeEventListener("abort", abort);
@@ -85,7 +85,7 @@ async function copyAll(from: Place, to: Place, { replicas, limitMs, signal }: Co
   for await (const stream of from.manager.streams.list()) if (!isExpendable(stream.config)) streams.push(stream);
   const pace = new Pace(streams.reduce((sum, { state }) => sum + state.bytes, 0), limitMs);
   for (const { config, state } of streams) {
-    // left over from an attempt that was interrupted
+    // An interrupted attempt may have left the stream on the target.
     if (await findStream(to.manager, config.name) !== undefined) await to.manager.streams.delete(config.name);
     await copyStream(from, to, { config: { ...config, num_replicas: replicas }, pace, signal });
     await arrived(to.manager, config.name, state);
@@ -93,14 +93,14 @@ async function copyAll(from: Place, to: Place, { replicas, limitMs, signal }: Co
   return streams.map(({ config }) => config.name);
 }
 
-/** Tells early that the time is not enough, since changes wait meanwhile. */
+/** Estimates the duration of the copy so that a slow one fails early, because replication is paused until it ends. */
 class Pace {
   readonly #started = performance.now();
   #copied = 0;
 
   constructor(private readonly bytes: number, private readonly limitMs: number) {}
 
-  /** @throws TooSlowError */
+  /** Records copied bytes, and throws MigrationTooSlowError if the estimate exceeds the limit. */
   add(bytes: number): void {
     this.#copied += bytes;
     const ms = performance.now() - this.#started;
@@ -108,7 +108,7 @@ class Pace {
     const wholeMs = ms * this.bytes / (this.#copied * COMPRESSION);
     if (wholeMs <= this.limitMs) return;
     const [minutes, limit] = [wholeMs, this.limitMs].map((ms) => Math.ceil(ms / 60_000));
-    throw new TooSlowError(`the streams would take ${minutes} min or more, and changes may wait for ${limit} min`);
+    throw new TooSlowError(`copying the streams would take at least ${minutes} min, but the limit is ${limit} min`);
   }
 }
 
@@ -116,7 +116,7 @@ interface ApiAnswer {
   readonly error?: { readonly description?: string };
 }
 
-/** @throws Error with what the server says */
+/** Sends a JetStream API request, and throws if the response contains an error. */
 async function ask<T>({ connection }: Place, subject: string, request: unknown): Promise<T> {
   const answer = await connection.request(subject, JSON.stringify(request), { timeout: PIECE_TIMEOUT_MS });
   return checked(answer.json<T & ApiAnswer>());
@@ -124,7 +124,7 @@ async function ask<T>({ connection }: Place, subject: string, request: unknown):
 
 function checked<T extends ApiAnswer>(answer: T): T {
   if (answer.error === undefined) return answer;
-  throw new Error(answer.error.description ?? "the server gave no reason");
+  throw new Error(answer.error.description ?? "the server returned an error without a description");
 }
 
 interface StreamCopy {
@@ -133,7 +133,7 @@ interface StreamCopy {
   readonly signal: AbortSignal;
 }
 
-/** Piece by piece, so that a stream may be larger than the memory. */
+/** Relays a stream's backup chunk by chunk, so that the stream need not fit in memory. */
 async function copyStream(from: Place, to: Place, { config, pace, signal }: StreamCopy): Promise<void> {
   const inbox = createInbox();
   const pieces = from.connection.subscribe(inbox);
@@ -151,14 +151,14 @@ async function copyStream(from: Place, to: Place, { config, pace, signal }: Stre
     const deliver = () => to.connection.request(restore.deliver_subject, piece.data, { timeout: PIECE_TIMEOUT_MS });
     const answer = await onceKnown(deliver, isUnheard);
     if (answer.data.length > 0) checked(answer.json<ApiAnswer>());
-    // the last one is empty
+    // An empty chunk marks the end.
     if (piece.data.length === 0) return;
     pace.add(piece.data.length);
     piece.respond();
   }
 }
 
-/** A server that ended, or gave up, sends nothing more, and says nothing of it. */
+/** Yields chunks and throws if they stop arriving, because a server that exits or aborts sends no error. */
 async function* untilSilent(pieces: Subscription, name: string): AsyncGenerator<Msg> {
   const end = () => pieces.unsubscribe();
   let timer = setTimeout(end, PIECE_TIMEOUT_MS);
@@ -175,7 +175,7 @@ async function* untilSilent(pieces: Subscription, name: string): AsyncGenerator<
   }
 }
 
-/** Asks again while the server has not heard yet what it will know in a moment. */
+/** Repeats a request while it fails with a transient error, up to a time limit. */
 async function onceKnown<T>(ask: () => Promise<T>, isEarly: (error: unknown) => boolean): Promise<T> {
   for (const end = performance.now() + KNOWN_TIMEOUT_MS;; await sleep(KNOWN_POLL_MS)) {
     try {
@@ -186,23 +186,24 @@ async function onceKnown<T>(ask: () => Promise<T>, isEarly: (error: unknown) => 
   }
 }
 
-/** An attempt was given up, and nobody takes its pieces any more. */
+/** Detects nats-server's error for a backup that is still in progress, such as one from an abandoned attempt. */
 function isGivenUp(error: unknown): boolean {
   return /in progress/.test(String(error));
 }
 
-/** The server that takes the pieces may be another one. */
+/** Detects a missing responder. The restore may run on another server, whose subscription has not propagated yet. */
 function isUnheard(error: unknown): boolean {
   return error instanceof errors.NoRespondersError || (error instanceof errors.RequestError && error.isNoResponders());
 }
 
+/** Waits until the restored stream has reached the last sequence of its source. */
 async function arrived(manager: JetStreamManager, name: string, wanted: StreamState): Promise<void> {
   const end = performance.now() + LEADER_TIMEOUT_MS;
   while (performance.now() < end) {
     const found = await findStream(manager, name).catch(() => undefined);
-    // there may be fewer messages: some have a time to live
+    // Compare sequences rather than message counts, because some messages expire.
     if (found !== undefined && found.state.last_seq >= wanted.last_seq) return;
     await sleep(LEADER_POLL_MS);
   }
-  throw new Error(`the stream ${name} did not arrive whole`);
+  throw new Error(`the stream ${name} was not copied completely`);
 }

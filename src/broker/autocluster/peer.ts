@@ -1,6 +1,6 @@
 /**
- * A node that joined by an invitation offers to run a broker, and runs it once the first node makes a cluster of three. It goes
- * on as a client of the doors, of which it knows all from then on, its own included.
+ * Manages the broker role of a node that joined by invitation. The node registers as a candidate and runs a broker once
+ * a cluster plan includes it. It remains a client of the cluster's gateways, including its own.
  */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Registry } from "../../core/broker_interface.ts";
@@ -30,56 +30,55 @@ import {
 import { findTaker } from "./candidates.ts";
 import { Succession } from "./replace_server.ts";
 
-/** It is told of changes; one may get lost */
+/** Polling covers lost change notifications. */
 const LOOK_MS = 5_000;
 const CLOSE_MS = 300;
-/** how often others are asked whether they have gone on without this node's broker */
+/** The minimum interval between checks whether the cluster has continued without this node's broker. */
 const QUESTION_MS = 10_000;
-/** A door that can't be opened says so in the log, and is tried again */
+/** How long to wait for the gateway to listen. A gateway that cannot listen logs the error and retries. */
 const OPEN_MS = 5_000;
 
 export interface CompanionOptions {
-  /** `<database>-marmot`, absolute */
+  /** The absolute path of the data directory, `<database>-marmot`. */
   readonly folder: string;
-  /** machine and database, for people */
+  /** The host name and database path, for display. */
   readonly name: string;
-  /** public nkey that the cluster knows this node by */
+  /** This node's public nkey. */
   readonly key: string;
-  /** whether it would run a broker */
+  /** Whether this node is willing to run a broker. */
   readonly offers: boolean;
-  /** where brokers and nodes of other machines reach it */
+  /** The listen address of this node's gateway. */
   readonly listen: HostPort;
-  /** for the command line of a node that joins here */
+  /** The command-line flags for nodes that join through this gateway. */
   readonly flags: readonly string[];
-  /** how long a broker may be away before another one takes its place */
+  /** How long a broker may be offline before it is replaced. */
   readonly replaceAfterMs: number;
-  /** see ServerOptions */
+  /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
-  /** where other machines reach what listens there */
+  /** Returns the addresses at which other machines can reach a listener. */
   addressesOf(listen: HostPort): string[];
-  /** What the cluster behind these doors says of its brokers. Rejects while none of them answers. */
+  /** Reads the topology through other gateways. Rejects if none of them responds. */
   ask(doors: readonly Offer[]): Promise<BrokersFact | undefined>;
   /**
-   * Remembers how the cluster is reached.
-   * @param current HOST:PORT that the node is connected to
-   * @returns the addresses, the nearest first
+   * Stores the cluster's gateways and returns their addresses, nearest first.
+   * @param current the HOST:PORT of the node's current connection
    */
   remember(doors: KnownDoors, current: string): readonly string[];
 }
 
 export interface KnownDoors {
-  /** of the nodes whose brokers are a cluster, the first one's in front */
+  /** The nodes that run the cluster's brokers, starting with the seed. */
   readonly running?: readonly Offer[];
-  /** of those that may become one */
+  /** The candidates that may run a broker later. */
   readonly offered?: readonly Offer[];
 }
 
-/** The connection of the node. */
+/** The node's connection to the cluster. */
 export interface Followed {
   readonly registry: Registry;
-  /** HOST:PORT that it leads to */
+  /** Returns the HOST:PORT of the current connection. */
   address(): string;
-  /** From now on it looks there when it is lost. */
+  /** Sets the addresses to use for reconnecting. */
   setServers(addresses: readonly string[]): void;
   reconnect(): Promise<void>;
   onConnection(listener: (connected: boolean) => void): () => void;
@@ -96,10 +95,10 @@ export class Companion {
   #broker: ClusterBroker | undefined;
   #succession: Succession | undefined;
   readonly #changed = new Alarm();
-  /** why its broker did not start */
+  /** The last logged reason that the broker failed to start. */
   #failure = "";
   #nextQuestion = 0;
-  /** the doors that are remembered */
+  /** The most recently stored gateways, serialized for comparison. */
   #known = "";
 
   constructor(private readonly options: CompanionOptions, private readonly log: Log) {
@@ -108,8 +107,8 @@ export class Companion {
   }
 
   /**
-   * To be called before the node connects: without its broker there may be no majority. One that can't start is tried again later,
-   * and the node goes on by the others'.
+   * Starts this node's broker if it has a plan. Call this before connecting, because the quorum may depend on this
+   * broker. If the broker fails to start, it is retried later and the node uses the other brokers.
    */
   async start(): Promise<void> {
     if (this.#broker !== undefined) return;
@@ -118,7 +117,7 @@ export class Companion {
       if (plan === undefined || !this.#wouldRun(plan)) return;
       const taker = plan.ready ? await findTaker(plan, this.options.key) : undefined;
       if (taker !== undefined) return await this.#leave([taker], undefined);
-      // it has to know where the door leads
+      // Start the broker first, because it may change the ports to which the gateway forwards.
       await this.#startBroker(plan).finally(() => this.#openDoor());
       await this.#doorOpened();
     } catch (error) {
@@ -126,11 +125,11 @@ export class Companion {
     }
   }
 
-  /** Does what the first node plans, from now on; by the connection that was given last. */
+  /** Starts following the topology in the registry. A later call replaces the connection. */
   follow(followed: Followed): void {
     [this.#followed, this.#known] = [followed, ""];
     BROKERS_KEY.watch(followed.registry, () => this.#changed.ring());
-    // at once, too: it may be another broker
+    // A new connection may lead to a different broker, so check the topology immediately.
     followed.onConnection(() => this.#changed.ring());
     this.#followRevocations();
     this.#running ??= this.#run();
@@ -142,19 +141,19 @@ export class Companion {
     this.#door?.revocations.follow({ registry: this.#followed.registry, key, name, isSeed: false });
   }
 
-  /** @returns with the names of those that are missing, while its broker is in a cluster without a majority */
+  /** Returns an error that names the missing brokers if this node's broker is in a cluster without a quorum. */
   async awaited(): Promise<ClusterAwaitedError | undefined> {
     if (this.#broker === undefined || this.#plans.read()?.ready !== true) return undefined;
     return await this.#broker.caretaker.requireMajority().then(() => undefined, (error) => error);
   }
 
-  /** HOST:PORT of its own door, as others know it too */
+  /** The HOST:PORT addresses of this node's gateway, as published to other nodes. */
   get addresses(): readonly string[] {
     const settings = this.#doorFolder.settings();
     return settings === undefined ? [] : this.options.addressesOf(settings.listen);
   }
 
-  /** name of the broker that it runs */
+  /** The nats-server name of this node's broker, if it runs one. */
   get server(): string | undefined {
     return this.#broker?.server.name;
   }
@@ -173,18 +172,19 @@ export class Companion {
       try {
         await this.#look(this.#followed!);
       } catch (error) {
-        if (!signal.aborted) this.log.debug("The cluster's brokers are not known for now", { error: String(error) });
+        if (!signal.aborted) this.log.debug("cannot reconcile broker cluster topology", { error: String(error) });
         await this.#isLeftBehind();
       }
       await sleepUnless(changed, (woken) => pause(LOOK_MS, AbortSignal.any([signal, woken])));
     }
   }
 
+  /** Brings this node's candidacy, gateway list and broker into line with the topology in the registry. */
   async #look(followed: Followed): Promise<void> {
     const { registry } = followed;
     const stored = await BROKERS_KEY.get(registry);
     const known = this.#plans.read();
-    // a plan is never forgotten, only changed
+    // The entry is only ever updated, never deleted, so its absence does not mean that the plan was canceled.
     if (stored === undefined && known !== undefined) return;
     const fact = stored ?? parseFact(undefined);
     if (known?.ready === true && isForgotten(known, fact)) return await this.#turnAway(known, followed);
@@ -192,7 +192,7 @@ export class Companion {
     else if (fact.offers.some(({ key }) => key === this.options.key)) await withdraw(registry, this.options.key);
     if (known?.ready === true && this.#isOut(known, fact)) return await this.#retire(known, fact, followed);
     const { cluster, offers, over } = fact;
-    // those that may lead to brokers one day, too: whoever is away then has nobody to tell it
+    // Store the candidates too, so that this node can find a cluster that forms while it is offline.
     this.#remember(
       cluster?.ready === true ? { running: cluster.members } : {
         running: over === undefined ? [] : [over.by],
@@ -206,9 +206,9 @@ export class Companion {
     if (this.#broker !== undefined) await this.#takePart(this.#broker, registry);
   }
 
-  /** The first machine was put back to before the cluster, and its broker serves until it hears of that. */
+  /** Switches gateways if the seed was restored to a state before the cluster and still serves its old broker. */
   async #turnAway(known: ClusterPlan, followed: Followed): Promise<void> {
-    this.log.warn("A broker from before the cluster answered: this node goes on by another one", {
+    this.log.warn("broker has state from before the cluster was created; switching to another broker", {
       address: followed.address(),
     });
     followed.setServers(otherDoors(known, followed.address()));
@@ -216,15 +216,18 @@ export class Companion {
     await followed.reconnect();
   }
 
-  /** Whether the cluster has gone on without this node's broker. */
+  /** Returns true if the cluster has continued without this node's broker. */
   #isOut(known: ClusterPlan, { cluster, single, over }: BrokersFact): boolean {
     if (over?.ids.includes(known.id)) return true;
     if (cluster === undefined) return single;
-    // another one may be made already: then this node has missed that there was one broker in between
+    // A different ID means that the cluster shrank and a new one was planned without this node noticing.
     return cluster.id !== known.id || (cluster.ready && !this.#isIn(cluster));
   }
 
-  /** Asks at the doors of the others, while this node's broker can't store anything. @returns whether it is in no cluster now */
+  /**
+   * Checks through the other gateways whether this broker was removed, and retires it if so. This is needed when the
+   * node's own connection cannot reach the registry. Returns true if the broker was retired.
+   */
   async #isLeftBehind(): Promise<boolean> {
     const known = this.#plans.read();
     if (known?.ready !== true || performance.now() < this.#nextQuestion) return false;
@@ -235,7 +238,7 @@ export class Companion {
       await this.#retire(known, fact, this.#followed);
       return true;
     } catch {
-      // they are away, too
+      // The other gateways are unreachable too.
       return false;
     } finally {
       this.#nextQuestion = performance.now() + QUESTION_MS;
@@ -246,12 +249,12 @@ export class Companion {
     return plan.members.some(({ key }) => key === this.options.key);
   }
 
-  /** One that has a part of the streams can't refuse. */
+  /** Returns true if this node should run a broker. A member of a ready cluster holds replicas and cannot opt out. */
   #wouldRun({ ready }: ClusterPlan): boolean {
     return ready || this.options.offers;
   }
 
-  /** Says whom it has let in, and looks after those that are away. */
+  /** Publishes this node's member report and checks for brokers that need replacing. */
   async #takePart({ server }: ClusterBroker, registry: Registry): Promise<void> {
     const { key, replaceAfterMs } = this.options;
     const fact = await contribute(registry, {
@@ -277,15 +280,15 @@ export class Companion {
     await changeFact(registry, (fact) => {
       return { ...fact, offers: [...fact.offers.filter((offer) => offer.key !== key), own] };
     });
-    this.log.info("This node offers to run a broker of the cluster, which takes three", { listen: listen.port });
+    this.log.info("registered as a candidate for the three-broker cluster", { listen: listen.port });
   }
 
-  /** Runs a broker if this node has a part in the cluster. */
+  /** Stores the plan and starts the broker if the plan includes this node. */
   async #take(plan: ClusterPlan | undefined): Promise<void> {
     const known = this.#plans.read();
     const isMember = plan !== undefined && this.#isIn(plan) && this.#wouldRun(plan);
     if (known?.ready !== true && known !== undefined && (!isMember || known.id !== plan.id)) {
-      // that attempt was given up
+      // The previous plan was abandoned.
       await this.#stopBroker();
       this.#plans.clear();
     }
@@ -297,7 +300,7 @@ export class Companion {
     if (this.#broker === undefined) await this.#startBroker(plan);
   }
 
-  /** Another broker has taken the place of this one, which was away for long; or one is enough. */
+  /** Retires this node's broker after it was replaced or the cluster was reduced to one broker. */
   async #retire(known: ClusterPlan, fact: BrokersFact, followed: Followed | undefined): Promise<void> {
     const first = fact.over === undefined ? known.members.slice(0, 1) : [fact.over.by];
     if (followed !== undefined) await this.#inform(fact, followed.registry);
@@ -309,7 +312,7 @@ export class Companion {
     await this.#stopBroker();
     this.#plans.retire();
     this.trouble.is(undefined);
-    this.log.info("This node's broker is in the cluster no more: those of other nodes do without it");
+    this.log.info("this node's broker was removed from the cluster");
   }
 
   async #stopBroker(): Promise<void> {
@@ -319,7 +322,7 @@ export class Companion {
     await broker?.stop();
   }
 
-  /** Whoever knows the secret of the plan is the one that made it. @returns whether it is that */
+  /** Stores the secret and returns true if it matches the plan's digest, which also authenticates the sender. */
   #receive(secret: string): boolean {
     const plan = this.#plans.read();
     if (plan === undefined || digestOf(secret) !== plan.digest) return false;
@@ -329,7 +332,7 @@ export class Companion {
   }
 
   async #startBroker(plan: ClusterPlan): Promise<void> {
-    // it is still to come
+    // The secret has not been delivered yet.
     if (this.#plans.secret(plan) === undefined) return;
     const { folder, key, program } = this.options;
     const users = () => [...new Set([...this.#plans.read()?.users ?? [], ...this.#admitted])];
@@ -340,7 +343,7 @@ export class Companion {
       throw error;
     }
     this.#failure = "";
-    // while it is only tried, the cluster is none that anybody waits for
+    // No client depends on the cluster before its plan is ready, so a missing quorum is not yet a problem.
     this.#broker.caretaker.trouble.listen((reason) => {
       this.trouble.is(this.#plans.read()?.ready === true ? reason : undefined);
     });
@@ -349,7 +352,7 @@ export class Companion {
   #fail(error: unknown): void {
     const reason = errorMessage(error);
     if (reason !== this.#failure) {
-      this.log.warn("This node's broker can't take part in the cluster for now; another try follows", { reason });
+      this.log.warn("cannot start this node's cluster broker; retrying", { reason });
     }
     this.#failure = reason;
   }
@@ -362,7 +365,7 @@ export class Companion {
     this.#known = text;
   }
 
-  /** Says that this node knows all doors. */
+  /** Records in the registry that this node knows all of the cluster's gateways. */
   async #inform({ cluster, informed }: BrokersFact, registry: Registry): Promise<void> {
     const { key } = this.options;
     if (cluster === undefined || informed.includes(key)) return;
@@ -378,14 +381,14 @@ export class Companion {
     if (this.#door !== undefined) return known!;
     const { folder, flags } = this.options;
     const { listen } = known ?? this.options;
-    // others know a port that was in use before
+    // A member must keep its port, because the other members know it.
     const stays = this.#plans.read() !== undefined || await probePort(listen) === "free";
     const port = stays ? listen.port : await lastingPort(listen.host);
     const settings = this.#doorFolder.open({ ...listen, port }, known ?? await makeCertificates());
     const host = {
       address: async () => {
         const { clients, routes } = await this.#plans.ports();
-        // a cluster that is only tried is no place for changes
+        // Clients must not write to the cluster before its plan is ready.
         return { clients: this.#plans.read()?.ready === true ? clients : undefined, routes };
       },
       reload: async () => {
@@ -401,7 +404,7 @@ export class Companion {
   }
 }
 
-/** Resolves at once when the signal is aborted. */
+/** Sleeps for `ms`, or until the signal is aborted. */
 async function pause(ms: number, signal: AbortSignal): Promise<void> {
   await sleep(ms, undefined, { signal }).catch(() => {});
 }

@@ -1,6 +1,6 @@
 /**
- * Sees to it that a cluster has as many brokers as it is to have: another node's takes the place of one that has been away for long,
- * since as long as one of three is away, no other may be lost. The broker that leads the cluster does so.
+ * Keeps an automatic cluster at its target size. A broker that stays offline is replaced by a candidate, because a
+ * cluster of three with one broker down cannot tolerate another failure. Only the metadata leader acts.
  */
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
@@ -20,41 +20,42 @@ import { bytesIn } from "./disk_space_check.ts";
 import { copiesOf } from "../../nats/replica_count.ts";
 
 const LOOK_MS = 3_000;
-/** how long a node may take to get the secret of the cluster; it is tried again */
+/** The time limit for delivering the cluster secret. A later check tries again. */
 const GIVE_MS = 30_000;
-/** how often it is looked whether all streams have their copies */
+/** How often the streams' replica counts are checked. */
 const COPIES_MS = 15_000;
-/** how long a broker that others do without may take to stop */
+/** How long a broker that was dropped from the plan may be offline before it is removed. */
 const DISMISSED_MS = 10_000;
-/** how long the first broker may be silent while it holds streams: a machine may have much to do */
+/** How long the seed may be unresponsive before its paused streams are resumed. It may only be overloaded. */
 const HOLDER_SILENT_MS = 10_000;
 
 export interface SuccessionOptions {
   readonly server: EmbeddedServer;
   readonly plans: PlanFolder;
-  /** how long a broker may be away, ms */
+  /** How long a broker may be offline before it is replaced. */
   readonly replaceAfterMs: number;
   readonly signal: AbortSignal;
 }
 
 export class Succession {
   readonly #overview: Overview;
-  /** by the names of brokers, on the clock of performance */
+  /** The `performance.now()` time at which each broker was first seen offline, by server name. */
   readonly #awaySince = new Map<string, number>();
   #nextLook = 0;
-  /** what no node can do: take the place of a broker, or be one more */
+  /** The last logged vacancy: the name of the broker to replace, or the target size. */
   #missed = "";
   #nextCopies = 0;
-  /** when the first broker was there last, on the clock of performance */
+  /** The `performance.now()` time at which the seed's broker was last seen. */
   #holderSeen = performance.now();
   #nextRelease = 0;
-  /** why a broker that is away can't be done without */
+  /** The last logged streams that prevent the removal of an offline broker. */
   #needed = "";
 
   constructor(private readonly options: SuccessionOptions, private readonly log: Log) {
     this.#overview = new Overview(options.server);
   }
 
+  /** Performs at most one membership change. Does nothing unless this broker is the metadata leader. */
   async look(fact: BrokersFact, registry: Registry): Promise<void> {
     const now = performance.now();
     if (now < this.#nextLook) return;
@@ -81,7 +82,7 @@ export class Succession {
     await this.#overview.close();
   }
 
-  /** How long a broker may be away, ms. One that others do without has just stopped. */
+  /** Returns how long a broker may be offline, in milliseconds. One that was dropped from the plan will not return. */
   #patience(name: string, { cluster, servers }: BrokersFact): number {
     const { replaceAfterMs } = this.options;
     const [key] = Object.entries(servers).find(([, server]) => server === name) ?? [];
@@ -89,27 +90,27 @@ export class Succession {
     return isDismissed ? Math.min(DISMISSED_MS, replaceAfterMs) : replaceAfterMs;
   }
 
-  /** The first broker holds streams that are to move to it, and may have died meanwhile. */
+  /** Resumes streams that the seed paused for a shrink, if the seed appears to have died. */
   async #releaseHeld(now: number): Promise<void> {
     if (now - this.#holderSeen < HOLDER_SILENT_MS || now < this.#nextRelease) return;
     this.#nextRelease = now + COPIES_MS;
     await releaseAll(this.options.server);
   }
 
-  /** Nodes of older versions may still store things once only. */
+  /** Restores the streams' replica counts, because nodes of older versions may still create unreplicated streams. */
   async #keepCopies(now: number, copies: number): Promise<void> {
     if (now < this.#nextCopies) return;
     this.#nextCopies = now + COPIES_MS;
     const weak = await keepCopies(this.options.server, copies);
-    if (weak.length > 0) this.log.debug("Streams are being copied to other brokers", { streams: weak.join(", ") });
+    if (weak.length > 0) this.log.debug("replicating streams to other brokers", { streams: weak.join(", ") });
   }
 
-  /** The streams that it stored are copied to one that is there. */
+  /** Removes an offline broker once the other brokers hold its data. nats-server then reassigns its replicas. */
   async #release(lost: string, fact: BrokersFact, registry: Registry): Promise<void> {
     const needed = (await keepCopies(this.options.server, copiesIn(fact), lost)).join(", ");
     if (needed !== "") {
       if (needed !== this.#needed) {
-        this.log.warn("The cluster can't do without a broker that is away yet: others lack what it stores", {
+        this.log.warn("cannot remove the offline broker yet; other brokers lack its data", {
           streams: needed,
         });
       }
@@ -120,30 +121,33 @@ export class Succession {
     await this.#overview.remove(lost);
     const [first, ...others] = fact.cluster!.members;
     const gone = others.find(({ key }) => fact.servers[key] === lost);
-    this.log.info("The cluster does without a broker that was away for long: another one has its place", {
+    this.log.info("offline broker replaced and removed from the cluster", {
       away: gone?.name ?? (fact.servers[first!.key] === lost ? first!.name : lost),
     });
-    // the first node has the streams' former address: when it comes back, it is one broker more
+    // The seed stays in the plan, because clients may depend on its address. It rejoins as an additional broker.
     if (gone === undefined) return;
     await leaveOut(registry, gone);
   }
 
-  /** There are more brokers than there are to be: the node whose broker is left out stops it. */
+  /** Removes one broker from a cluster that exceeds its target size. Its node then stops it. */
   async #dismiss({ running, self }: ClusterView, fact: BrokersFact, registry: Registry): Promise<void> {
     const serverOf = ({ key }: Offer) => fact.servers[key] ?? "";
     const [, ...others] = fact.cluster!.members;
     const one = others.findLast((member) => serverOf(member) !== self && running.includes(serverOf(member)));
     if (one === undefined || (await keepCopies(this.options.server, fact.size, serverOf(one))).length > 0) return;
-    this.log.info("The cluster does without the broker of a node: there are more than it is to have", {
+    this.log.info("cluster exceeds its target size; removing a broker", {
       node: one.name,
     });
     await leaveOut(registry, one);
-    // while it runs: of four brokers three are needed, and of three two
+    // Remove the broker while it is running, because four brokers need a quorum of three, whereas three need two.
     await this.#overview.remove(serverOf(one));
     this.#nextCopies = 0;
   }
 
-  /** @param lost a broker that is away; undefined when there are to be more */
+  /**
+   * Adds a reachable candidate to the plan and sends it the cluster secret.
+   * @param lost the offline broker to replace, or undefined if the cluster is growing
+   */
   async #summon(
     lost: string | undefined,
     { peers }: ClusterView,
@@ -154,13 +158,11 @@ export class Succession {
     const plan = fact.cluster!;
     const isMember = ({ key }: Offer) => plan.members.some((member) => member.key === key);
     const free = fact.offers.filter(({ key }) => !peers.includes(fact.servers[key] ?? ""));
-    // first one that was asked before, by this broker or by another that led
+    // Prefer a candidate that this or a previous leader has already added to the plan.
     for (const offer of free.toSorted((a, b) => Number(isMember(b)) - Number(isMember(a)))) {
       if (!await isReachable(offer)) continue;
       if (!isMember(offer)) {
-        const message = lost === undefined
-          ? "Another node's broker becomes a part of the cluster"
-          : "Another node's broker takes the place of one that is away for long";
+        const message = lost === undefined ? "adding a broker to the cluster" : "replacing an offline broker";
         this.log.info(message, { node: offer.name });
         const bytes = await bytesIn(brokerFiles(plans.path).store);
         await changeCluster(registry, (cluster) => ({ ...cluster, members: [...cluster.members, offer], bytes }));
@@ -172,18 +174,18 @@ export class Succession {
     if (missed === this.#missed) return;
     this.#missed = missed;
     if (lost === undefined) {
-      this.log.warn("The cluster is to have more brokers, and no other node can run one: invite one more", {
+      this.log.warn("cluster is below its target size and no other node can run a broker; invite another node", {
         brokers: peers.length,
         wanted: fact.size,
       });
       return;
     }
     const away = plan.members.find(({ key }) => fact.servers[key] === lost)?.name ?? lost;
-    this.log.warn("A broker is away for long, and no node can take its place: invite one more", { away });
+    this.log.warn("no node can replace the offline broker; invite another node", { away });
   }
 }
 
-/** Its node finds out that it has no part in the cluster any more. */
+/** Removes a node from the plan, which tells the node to stop its broker. */
 async function leaveOut(registry: Registry, { key }: Offer): Promise<void> {
   await changeCluster(registry, (cluster) => {
     return { ...cluster, members: cluster.members.filter((member) => member.key !== key) };

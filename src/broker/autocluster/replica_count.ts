@@ -1,15 +1,17 @@
-/** Three brokers store everything three times, and five do so five times: only so may one of them be lost, or two. */
+/**
+ * Keeps one replica of every stream on each broker, so that three brokers tolerate one failure and five tolerate two.
+ */
 import type { StreamConfig, StreamInfo } from "@nats-io/jetstream";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { released } from "../../nats/stream_pause.ts";
 import { type Place, placeAt } from "./migrate_streams.ts";
 
-const TIMES: Readonly<Record<number, string>> = { 1: "once", 2: "twice" };
+const TIMES: Readonly<Record<number, string>> = { 1: "one replica", 2: "two replicas" };
 
 /**
- * Has each stream stored so often, whoever changed that.
- * @param away name of a broker that does not count
- * @returns of those streams that too few others have for now: name, and why
+ * Sets every stream's replica count, overriding any other change to it.
+ * @param excludedBroker the name of a broker whose replicas do not count as current
+ * @returns the name and reason for each stream that is not yet sufficiently replicated
  */
 export async function keepCopies(server: EmbeddedServer, copies: number, away?: string): Promise<string[]> {
   const place = await placeAt(server);
@@ -25,7 +27,7 @@ export async function keepCopies(server: EmbeddedServer, copies: number, away?: 
   }
 }
 
-/** Whoever held streams is gone, and they go on. */
+/** Resumes all paused streams. Call this if the broker that paused them has died. */
 export async function releaseAll(server: EmbeddedServer): Promise<void> {
   const place = await placeAt(server);
   try {
@@ -35,7 +37,7 @@ export async function releaseAll(server: EmbeddedServer): Promise<void> {
   }
 }
 
-/** @returns whether it was held */
+/** Resumes a paused stream. Returns false if it was not paused. */
 export async function release({ manager }: Place, config: StreamConfig): Promise<boolean> {
   const before = released(config);
   if (before.metadata === undefined) return false;
@@ -43,6 +45,7 @@ export async function release({ manager }: Place, config: StreamConfig): Promise
   return true;
 }
 
+/** Corrects one stream's replica count. Returns the reason if the stream is not yet sufficiently replicated. */
 async function weakness(
   place: Place,
   name: string,
@@ -52,19 +55,20 @@ async function weakness(
   const { manager } = place;
   const info = await manager.streams.info(name);
   const { num_replicas: found } = info.config;
-  // somebody died while it was held
+  // The stream may have been paused by a process that has since died.
   await release(place, info.config);
   const stored = 1 + (info.cluster?.replicas?.length ?? 0);
-  // Of more brokers some leave, and take their copies along. Told to store it less often before, nats-server may keep those.
+  // Lower the count only after the surplus brokers have left. Otherwise nats-server may keep the replicas on the
+  // departing brokers and drop the others.
   if (found < copies || (found > copies && stored <= copies)) {
     await manager.streams.update(name, { num_replicas: copies });
-    return `it was stored ${TIMES[found] ?? `${found} times`}, and is to be ${copies} times`;
+    return `it had ${TIMES[found] ?? `${found} replicas`} instead of ${copies}`;
   }
   const current = currentCopies(info).filter((broker) => broker !== away).length;
-  return current > Math.max(copies, stored) / 2 ? undefined : `${current} current copies`;
+  return current > Math.max(copies, stored) / 2 ? undefined : `${current} current replicas`;
 }
 
-/** @returns names of the brokers */
+/** Returns the names of the brokers whose replicas are online and up to date. */
 function currentCopies({ cluster }: StreamInfo): string[] {
   if (cluster?.leader === undefined) return [];
   const followers = (cluster.replicas ?? []).filter(({ current, offline }) => current && offline !== true);

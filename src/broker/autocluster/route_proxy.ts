@@ -1,6 +1,6 @@
 /**
- * The way from a broker to those of other machines: a port of this machine for each of them, which leads to its door by TLS. It
- * runs in a thread, since brokers hold an election when one of them is silent for long.
+ * Carries a broker's outbound routes: each peer gets a local port that forwards over TLS to the peer's gateway. The
+ * proxy runs in a worker thread, because a stalled route would trigger a leader election.
  */
 import { Worker } from "node:worker_threads";
 import { ROUTE_PROTOCOL } from "../gateway/tls_proxy.ts";
@@ -16,9 +16,9 @@ interface Opening {
 type Report = { readonly ports: readonly number[] } | { readonly failed: string };
 
 export interface Outlets {
-  /** on the loopback address, in the order of the doors */
+  /** The loopback port for each gateway, in the same order. */
   readonly ports: readonly number[];
-  /** The doors have other addresses by now. */
+  /** Replaces the addresses of each gateway, in the same order. */
   lead(addresses: readonly (readonly string[])[]): void;
   close(): Promise<void>;
 }
@@ -46,7 +46,7 @@ export async function openOutlets(doors: Opening["doors"]): Promise<Outlets> {
   }
 }
 
-/** The program of the thread: it may use nothing from outside itself. */
+/** The worker's entry point. It is passed as source text, so it must not refer to module scope. */
 function outlets({ parentPort, workerData }: typeof import("node:worker_threads")): void {
   const CONNECT_MS = 3_000;
   const { doors, servername, protocol }: Opening = workerData;
@@ -54,7 +54,9 @@ function outlets({ parentPort, workerData }: typeof import("node:worker_threads"
   const { connect } = process.getBuiltinModule("node:tls");
   type Socket = import("node:net").Socket;
 
-  /** Tries the addresses one after the other; the one that works comes first the next time. */
+  /**
+   * Tries the gateway's addresses in turn. A failed address moves to the end, so a working one is tried first later.
+   */
   const lead = (inside: Socket, door: { addresses: string[]; authority: string }, tried = 0) => {
     const address = door.addresses[0];
     if (inside.destroyed || address === undefined || tried >= door.addresses.length) return void inside.destroy();
@@ -64,7 +66,7 @@ function outlets({ parentPort, workerData }: typeof import("node:worker_threads"
     const outside = connect(options);
     let isOpen = false;
     const timer = setTimeout(() => outside.destroy(), CONNECT_MS);
-    outside.on("error", () => {/* its end follows */});
+    outside.on("error", () => {/* A close event follows. */});
     outside.once("secureConnect", () => {
       clearTimeout(timer);
       isOpen = true;
@@ -75,7 +77,7 @@ function outlets({ parentPort, workerData }: typeof import("node:worker_threads"
     outside.once("close", () => {
       clearTimeout(timer);
       if (isOpen) return void inside.destroy();
-      // it may have been told others meanwhile
+      // The address list may have been replaced during the attempt.
       if (door.addresses[0] === address) door.addresses = [...door.addresses.slice(1), address];
       lead(inside, door, tried + 1);
     });
@@ -89,7 +91,7 @@ function outlets({ parentPort, workerData }: typeof import("node:worker_threads"
   const opened = known.map((own) =>
     new Promise<number>((resolve) => {
       const server = createServer((inside) => {
-        inside.on("error", () => {/* its end follows */});
+        inside.on("error", () => {/* A close event follows. */});
         inside.setNoDelay(true);
         lead(inside, own);
       });

@@ -1,7 +1,7 @@
 /**
- * Makes a cluster of three brokers out of the one of this node, once two others offer theirs. The streams move there as they
- * are. Until they are all there, this node's own store is the truth, and any failure leads back to it; from then on it never
- * is again. What tells the two apart is one file, the plan that is ready.
+ * Migrates the seed node's standalone broker to a cluster of three once two candidates are available, and shrinks the
+ * cluster on request. The standalone store remains authoritative until all streams are copied, and any failure falls
+ * back to it. Atomically writing the plan with `ready` set commits the migration.
  */
 import { randomBytes } from "node:crypto";
 import { copyFile } from "node:fs/promises";
@@ -40,49 +40,49 @@ import { goAlone } from "./forced_takeover.ts";
 import { CLUSTER_SIZE, copiesOf } from "../../nats/replica_count.ts";
 
 const LOOK_MS = 2_000;
-/** How long three brokers may take to find each other; nobody waits for it */
+/** The time limit for the three brokers to connect to each other. Replication continues during this time. */
 const FORM_MS = 60_000;
-/** How long changes may wait while the streams move. A store that takes longer stays where it is */
+/** The longest time that replication may pause for the migration. If it takes longer, the broker stays standalone. */
 const MOVE_MS = 5 * 60_000;
-/** … of which all three brokers get this much to have everything; then two are enough, as for any message */
+/** How long to wait for all three replicas after the copy. After that, a quorum is sufficient, as for any message. */
 const ALL_COMPLETE_MS = 15_000;
-/** How long the others may take to leave a cluster that shrinks. One that is away finds out when it is back */
+/** How long to wait for members to leave a shrinking cluster. An offline member finds out when it returns. */
 const LEAVE_MS = 15_000;
 const LEAVE_LOOK_MS = 200;
-/** after the first failure; twice as long after each one that follows */
+/** The delay after the first failed attempt. It doubles after each further failure. */
 const RETRY_MS = 60_000;
 const RETRY_MAX_MS = 3_600_000;
-/** after one for which the streams are too large, or the network too slow */
+/** The delay after an attempt that failed because the streams are too large or the network is too slow. */
 const RETRY_SLOW_MS = 6 * 3_600_000;
-/** how soon it looks again for nodes that can't be reached */
+/** The delay before unreachable candidates are probed again. */
 const UNREACHABLE_MS = 30_000;
-/** how often it asks whether there is a cluster that it has forgotten */
+/** How often to check for an existing cluster that this node has no record of. */
 const QUESTION_MS = 30_000;
-/** A stop has two seconds for everything */
+/** The node's whole shutdown must fit in two seconds. */
 const CLOSE_MS = 300;
 const ID_BYTES = 8;
 const SECRET_BYTES = 24;
 
 export interface Founding {
-  /** `<database>-marmot`, absolute */
+  /** The absolute path of the data directory, `<database>-marmot`. */
   readonly folder: string;
-  /** machine and database, for people */
+  /** The host name and database path, for display. */
   readonly name: string;
-  /** see ServerOptions */
+  /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
   readonly registry: Registry;
-  /** where other machines reach what listens there */
+  /** Returns the addresses at which other machines can reach a listener. */
   addressesOf(listen: HostPort): string[];
   /**
-   * Stops this node's broker, and starts it again after `move`, as a part of the cluster if the plan is ready then. All clients
-   * wait meanwhile.
+   * Stops this node's broker, runs `whileStopped` and starts the broker again. It starts as a cluster member if the
+   * plan is ready by then. Clients wait until it is back.
    */
   exchange(move: () => Promise<void>): Promise<void>;
-  /** this node's broker, while it runs */
+  /** Returns this node's broker, if it is running. */
   server(): EmbeddedServer | undefined;
-  /** Makes it let in whom the plan names now. */
+  /** Makes the broker accept the users in the current plan. */
   reload(): Promise<void>;
-  /** how long a broker may be away before another one takes its place */
+  /** How long a broker may be offline before it is replaced. */
   readonly replaceAfterMs: number;
 }
 
@@ -93,15 +93,15 @@ export class Founder {
   readonly #door: DoorFolder;
   #notBefore = 0;
   #nextQuestion = 0;
-  /** attempts that failed, by the key of a node that had a part in them */
+  /** The number of failed attempts, by the public nkey of each candidate involved. */
   readonly #failed = new Map<string, number>();
   #unreachable = "";
-  /** all members know of the cluster */
+  /** True once all members know the cluster and the standalone store has been deleted. */
   #isSettled = false;
   #succession: Succession | undefined;
-  /** no other node has a part in an attempt any more */
+  /** True once any abandoned plan has been removed from the registry. */
   #isCalledOff = false;
-  /** the offers may be others than those beside the database */
+  /** True if the candidates in the registry may differ from the stored copy. */
   #areOffersNew = true;
 
   constructor(private readonly founding: Founding, private readonly log: Log) {
@@ -113,7 +113,7 @@ export class Founder {
   }
 
   async close(): Promise<void> {
-    this.#ended.abort(new Error("the node stops"));
+    this.#ended.abort(new Error("the node is stopping"));
     await Promise.race([this.#running, sleep(CLOSE_MS)]);
     await this.#succession?.close();
   }
@@ -129,12 +129,15 @@ export class Founder {
           if (performance.now() >= this.#notBefore) await this.#consider();
         }
       } catch (error) {
-        if (!signal.aborted) this.log.debug("The cluster's brokers are not known for now", { error: String(error) });
+        if (!signal.aborted) this.log.debug("cannot reconcile broker cluster topology", { error: String(error) });
       }
     }
   }
 
-  /** The others may have gone on without this node's broker, and were away when it started. */
+  /**
+   * Rejoins a cluster that this node has no record of, and returns true if it did. This is checked periodically,
+   * because the other members may have been offline at startup.
+   */
   async #comeBack(): Promise<boolean> {
     if (performance.now() < this.#nextQuestion) return false;
     this.#nextQuestion = performance.now() + QUESTION_MS;
@@ -148,7 +151,7 @@ export class Founder {
     return this.#door.members().map(({ key }) => key);
   }
 
-  /** Tells the other brokers that the cluster is theirs, and whom they are to let in; learns which brokers there are by now. */
+  /** Publishes the ready plan and this node's members, stores any changes to the plan, and maintains the cluster. */
   async #keepKnown(): Promise<void> {
     const { addressesOf, folder, registry, reload, replaceAfterMs } = this.founding;
     const plan = this.#plans.read()!;
@@ -170,7 +173,7 @@ export class Founder {
     await (this.#succession ??= new Succession(options, this.log)).look(fact, registry);
   }
 
-  /** Its former store is of no use once all members know of the cluster, and others have what it holds. */
+  /** Deletes the standalone store once all members know the cluster and the streams are sufficiently replicated. */
   async #settle({ cluster, informed, size }: BrokersFact, folder: string, server: EmbeddedServer): Promise<void> {
     const others = cluster!.members.slice(1);
     if (!others.every(({ key }) => informed.includes(key))) return;
@@ -179,10 +182,10 @@ export class Founder {
     this.#isSettled = true;
     if (!isNew) return;
     const fields = { with: others.map(({ name }) => name).join(", ") };
-    this.log.info("Three nodes are a cluster now: any one of them may be lost", fields);
+    this.log.info("broker cluster formed; it tolerates the loss of any one node", fields);
   }
 
-  /** After an attempt that failed, or ended with this process: the others stop the brokers that they began for it. */
+  /** Removes a failed, interrupted or dissolved plan from the registry, so that its members stop their brokers. */
   async #callOff(): Promise<void> {
     const { takenOver: ids } = this.#plans;
     const by = ids.length > 0 ? await this.#ownDoor() : undefined;
@@ -190,43 +193,46 @@ export class Founder {
       const fact = by === undefined ? before : { ...before, over: { ids: [...ids], by } };
       const { cluster, offers } = fact;
       if (cluster === undefined) return fact;
-      // the others of a cluster that was taken over are lost, and this node is none that offers
+      // After a takeover, the former members are presumed lost, and this node is no longer a candidate.
       const isTaken = ids.includes(cluster.id);
       const left = offers.filter(({ key }) => !isTaken || !cluster.members.some((member) => member.key === key));
-      // one that is ready is this node's own, which has shrunk to it
+      // A ready plan is obsolete only if the cluster was shrunk to this node or taken over by it.
       const isOver = !cluster.ready || fact.single || isTaken;
       return isOver ? { ...fact, offers: left, cluster: undefined, informed: [] } : fact;
     });
     this.#isCalledOff = true;
   }
 
-  /** As others know this node. */
+  /** Returns this node's entry for a plan's member list. */
   async #ownDoor(): Promise<Offer> {
     const { folder, name, addressesOf } = this.founding;
     const { authority, listen } = this.#door.settings()!;
     return { key: await publicKeyOf(brokerFiles(folder).credentials), name, addresses: addressesOf(listen), authority };
   }
 
-  /** Back to the broker of this node alone. */
+  /** Reduces the cluster to this node's broker. */
   async #shrink(server: EmbeddedServer): Promise<void> {
     const { folder, registry } = this.founding;
-    this.log.info("The cluster is to have one broker: all streams move to that of this node");
+    this.log.info("shrinking the cluster to one broker; moving all streams to this node");
     const gathered = gatherStreams(server, this.#within(MOVE_MS)).then(() => readFact(registry));
     const { cluster, single } = await gathered.catch((error): Partial<BrokersFact> => {
       const reason = String(error);
-      this.log.warn("The streams can't move to this node's broker for now; another try follows", { reason });
+      this.log.warn("cannot move the streams to this node's broker; retrying", { reason });
       return {};
     });
-    // an operator may want several again
+    // The move failed, or an operator has requested a cluster again.
     if (cluster === undefined || single !== true) return;
-    // whatever happens next, this node needs no other one when it starts
+    // From this point, the node can start alone even after a crash.
     const alone = goAlone(folder, cluster, cluster.members[0]!.key);
-    // one that does not hear of it asks later
+    // A member that misses this update learns of it from the gateways later.
     await this.#dismiss(alone, cluster.members.slice(1)).catch(() => {});
     await this.#standAlone();
   }
 
-  /** Resolves once the others have left, or rejects: when most have, their brokers store nothing any more. */
+  /**
+   * Publishes the reduced plan and waits until the other members have acknowledged it. This may reject, because their
+   * brokers lose quorum once most of them have left.
+   */
   async #dismiss(alone: ClusterPlan, others: readonly Offer[]): Promise<void> {
     await this.#tell(alone);
     const limit = this.#within(LEAVE_MS);
@@ -241,15 +247,16 @@ export class Founder {
     await this.#succession?.close();
     [this.#succession, this.#isSettled, this.#isCalledOff] = [undefined, false, false];
     await this.founding.exchange(() => Promise.resolve());
-    this.log.info("The broker of this node is the only one now");
+    this.log.info("cluster shrunk; this node now runs the only broker");
   }
 
-  /** For a start from an old copy of this folder: they know then whether there is a cluster. */
+  /** Stores the candidates, so that a node restored from a copy of this directory can query them for a cluster. */
   async #noteOffers(): Promise<void> {
     this.#areOffersNew = false;
     ({ offers: this.#plans.offers } = await readFact(this.founding.registry));
   }
 
+  /** Tries to form a cluster if enough candidates are reachable, and schedules a retry if that fails. */
   async #consider(): Promise<void> {
     const members = this.#members;
     if (members.length < CLUSTER_SIZE - 1) return;
@@ -259,7 +266,7 @@ export class Founder {
     if (usable === undefined) return;
     const names = usable.map(({ name }) => name).join(", ");
     try {
-      this.log.info("The brokers of three nodes become a cluster", { with: names });
+      this.log.info("forming a three-broker cluster", { with: names });
       await this.#grow(usable);
     } catch (error) {
       if (this.#ended.signal.aborted) return;
@@ -271,7 +278,7 @@ export class Founder {
       this.#notBefore = performance.now() + retryMs;
       const reason = errorMessage(error);
       const fields = { reason, with: names, nextAttemptMinutes: retryMs / 60_000 };
-      this.log.warn("The brokers of three nodes can't become a cluster for now: all stays as it is", fields);
+      this.log.warn("cannot form a broker cluster; continuing with a single broker", fields);
     }
   }
 
@@ -279,7 +286,9 @@ export class Founder {
     return this.#failed.get(key) ?? 0;
   }
 
-  /** @returns two that are reached from here, first those that did not fail before; undefined if there are fewer */
+  /**
+   * Returns two reachable candidates, preferring those with fewer failed attempts, or undefined if there are too few.
+   */
   async #usable(offers: readonly Offer[]): Promise<Offer[] | undefined> {
     const wanted = CLUSTER_SIZE - 1;
     if (offers.length < wanted) return undefined;
@@ -292,8 +301,7 @@ export class Founder {
     this.#notBefore = performance.now() + UNREACHABLE_MS;
     const unreachable = silent.map(({ name, addresses }) => `${name} at ${addresses.join(" or ")}`).join(", ");
     if (unreachable !== this.#unreachable) {
-      const message =
-        "Three nodes could be a cluster, if their doors were reached: open the port in the firewalls between";
+      const message = "cannot form a broker cluster because gateways are unreachable; open their port in the firewall";
       this.log.warn(message, { unreachable });
     }
     this.#unreachable = unreachable;
@@ -314,7 +322,7 @@ export class Founder {
       ready: false,
       bytes: await bytesIn(store),
     };
-    // one that was killed may still be ending
+    // An orphaned broker from an earlier attempt may still be running.
     await endLeftovers(brokerFiles(this.#plans.path), this.log);
     this.#plans.clear();
     this.#plans.write(plan);
@@ -328,9 +336,9 @@ export class Founder {
       joined = await ClusterBroker.start({ folder, key, plan, program, users: () => [] }, this.log);
       const limit = this.#within(FORM_MS);
       const formed = [joined.complete(CLUSTER_SIZE, limit), ...others.map((other) => give(other, secret, limit))];
-      await inTime(Promise.all(formed), limit, `they did not find each other within ${FORM_MS / 1_000} s`);
+      await inTime(Promise.all(formed), limit, `the brokers did not reach each other within ${FORM_MS / 1_000} s`);
       const ms = Math.round(performance.now() - started);
-      this.log.info("The three brokers have found each other: changes wait until the streams have moved", { ms });
+      this.log.info("broker routes established; pausing replication to migrate the streams", { ms });
       await this.founding.exchange(() => this.#moveOrLeave(joined!, plan));
     } catch (error) {
       await this.#leave(joined);
@@ -338,13 +346,15 @@ export class Founder {
     }
   }
 
-  /** An attempt that failed leaves nothing behind. */
+  /** Stops the new broker and deletes the files of a failed attempt. */
   async #leave(joined: ClusterBroker | undefined): Promise<void> {
     await joined?.stop();
     if (this.#plans.read()?.ready !== true) this.#plans.clear();
   }
 
-  /** A move that fails is tidied up at once: the former broker may need the room. */
+  /**
+   * Migrates the streams. A failure is cleaned up immediately, because the standalone broker may need the disk space.
+   */
   async #moveOrLeave(joined: ClusterBroker, plan: ClusterPlan): Promise<void> {
     const limit = this.#within(MOVE_MS);
     try {
@@ -352,11 +362,11 @@ export class Founder {
     } catch (cause) {
       await this.#leave(joined);
       if (!limit.aborted || this.#ended.signal.aborted) throw cause;
-      throw new TooSlowError(`the streams did not move within ${MOVE_MS / 60_000} min`, { cause });
+      throw new TooSlowError(`the stream migration did not finish within ${MOVE_MS / 60_000} min`, { cause });
     }
   }
 
-  /** While this node's broker serves nobody. */
+  /** Copies the streams from the standalone broker, which runs on a private port, and then marks the plan ready. */
   async #move(joined: ClusterBroker, plan: ClusterPlan, limit: AbortSignal): Promise<void> {
     const { folder, program } = this.founding;
     const listen = { host: "127.0.0.1", port: await lastingPort("127.0.0.1") };
@@ -370,12 +380,12 @@ export class Founder {
       const all = AbortSignal.any([limit, AbortSignal.timeout(ALL_COMPLETE_MS)]);
       await joined.complete(CLUSTER_SIZE, all).catch(() => joined.complete(CLUSTER_MAJORITY, limit));
       const ms = Math.round(performance.now() - started);
-      this.log.info("The streams have moved to the cluster", { streams: streams.length, ms });
+      this.log.info("streams migrated to the cluster", { streams: streams.length, ms });
     } finally {
       await Promise.allSettled(places.map(({ connection }) => connection.close()));
       await former.stop();
     }
-    // it listens elsewhere from now on; and a broker that is stopped notes where all streams are
+    // The new broker must restart on the clients' address. A clean stop also persists the stream assignments.
     await joined.stop();
     this.#ended.signal.throwIfAborted();
     this.#plans.write({ ...plan, users: this.#members, ready: true });
@@ -393,7 +403,7 @@ export class Founder {
   }
 }
 
-/** @throws Error with that message when the time was over, which a signal says in other words */
+/** Awaits `work`. If it fails after the deadline, throws an error with `message` instead of the generic abort error. */
 async function inTime(work: Promise<unknown>, limit: AbortSignal, message: string): Promise<void> {
   try {
     await work;

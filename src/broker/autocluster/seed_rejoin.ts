@@ -1,7 +1,7 @@
 /**
- * The first node was put back to a state from before its broker was one of several. The cluster has gone on since, and what that
- * broker would take now nobody else would see. So others tell it what it has forgotten, and its broker is a part of the cluster
- * again, as one that has lost its disk.
+ * Recovers a seed node that was restored to a state from before its broker joined a cluster. No other node would see
+ * the changes that its standalone broker accepted. The seed therefore fetches the plan from another member and rejoins
+ * with an empty store, like a broker that has lost its disk.
  */
 import { copyFile, readFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -25,18 +25,18 @@ import { CLUSTER_SIZE } from "../../nats/replica_count.ts";
 const partSchema = v.object({
   plan: clusterSchema,
   secret: v.string(),
-  /** public nkeys of those that came by the door of the node */
+  /** The public nkeys of the nodes that joined through the rejoining node's gateway. */
   admitted: v.array(v.string()),
-  /** name of its broker */
+  /** The nats-server name of the rejoining node's broker. */
   server: v.optional(v.string()),
 });
 
-/** What a node has to know of a cluster that its broker is in. */
+/** The state that a node needs to rejoin its cluster. It is sent as JSON in the join protocol. */
 export type Part = v.InferOutput<typeof partSchema>;
 
 /**
- * For a node that has proven to be the one with this key.
- * @returns undefined while the cluster can't be asked, and for a node that has no part in it
+ * Returns the rejoin state for a member. It includes the cluster secret, so the caller must have verified the member's
+ * key. Returns undefined if the node is not a member of a ready cluster or this node lacks the secret.
  */
 export async function recall(plans: PlanFolder, registry: Registry, key: string): Promise<Part | undefined> {
   const { cluster: plan, admitted, servers } = await readFact(registry);
@@ -45,17 +45,17 @@ export async function recall(plans: PlanFolder, registry: Registry, key: string)
   return secret === undefined ? undefined : { plan, secret, admitted: admitted[key] ?? [], server: servers[key] };
 }
 
-/** @param known plan of a cluster that is ready. @returns whether what a broker's registry says is from before it */
+/** Returns true if a broker's topology is from before the ready plan `localPlan` was created. */
 export function isForgotten(known: ClusterPlan, { cluster, single, over }: BrokersFact): boolean {
   return cluster === undefined && !single && over?.ids.includes(known.id) !== true;
 }
 
-/** @returns HOST:PORT of the doors of all members but the one that is reached at an address */
+/** Returns the gateway addresses of all members except the one that has the given address. */
 export function otherDoors({ members }: ClusterPlan, address: string): string[] {
   return members.flatMap(({ addresses }) => addresses.includes(address) ? [] : addresses);
 }
 
-/** @returns the doors of the others, if the broker at this address is from before the cluster that this node's is in */
+/** Returns the other members' gateway addresses if the broker at `address` predates this node's cluster. */
 export async function findOthers(
   plans: PlanFolder,
   registry: Registry,
@@ -68,10 +68,11 @@ export async function findOthers(
 }
 
 /**
- * Asks those that offered a broker once.
- * @param folder `<database>-marmot`, absolute
- * @returns what this node has forgotten; "too old" for a node that only says so; undefined where there is no cluster
- * @throws ClusterAwaitedError while none of those can be reached that must have made a cluster with this node since
+ * Queries the stored candidates for a cluster that includes this node but that it has no record of.
+ * @param folder the absolute path of the data directory, `<database>-marmot`
+ * @returns the responding node's name and the rejoin state, which is "too old" if that node's version cannot supply it;
+ * undefined if no cluster was found
+ * @throws ClusterAwaitedError if a cluster exists or probably exists, but the rejoin state is unavailable
  */
 export async function findForgotten(
   folder: string,
@@ -88,34 +89,36 @@ export async function findForgotten(
     if (part === undefined) return { by: offer.name, part: "too old" };
     if (part !== null) return { by: offer.name, part: v.parse(partSchema, part) };
     throw new ClusterAwaitedError(
-      `Three brokers have become a cluster since this node was put back to an earlier state, and ${offer.name} can't ` +
-        "reach enough of them. What is written here is captured meanwhile.",
+      `This node was restored to a state from before its broker cluster was created, and ${offer.name} cannot reach ` +
+        "a quorum of that cluster. Local writes are captured and queued until it can.",
     );
   }
-  // with fewer there was no cluster yet, and what was in the way of one then may be so still
+  // A cluster is unlikely if there were too few candidates, or if an earlier attempt was blocked or undone.
   const isAlone = offers.length < CLUSTER_SIZE - 1 || plans.isSlow || plans.isUnreachable || plans.left.length > 0;
   if (isAnyThere || isAlone) return undefined;
   throw new ClusterAwaitedError(
-    `The brokers of ${names} and this node were about to become a cluster, and none of the others can be reached. What is ` +
-      "written here is captured meanwhile.",
+    `This node may have formed a broker cluster with ${names}, but cannot reach any of them. Local writes are ` +
+      "captured and queued until one responds.",
   );
 }
 
-/** The next start of its broker is one in the cluster. What was interrupted may be done again. */
+/**
+ * Stores the rejoin state so that the broker next starts as a cluster member. Can be repeated after an interruption.
+ */
 export async function comeBack(folder: string, { plan, secret, admitted, server }: Part, log: Log): Promise<void> {
   const plans = new PlanFolder(folder);
   plans.clear();
   const files = brokerFiles(plans.path);
   await makeFolders(plans.path, files);
   if (server !== undefined) writeState(files, { serverName: server, mode: "cluster" });
-  // whom it has let in since then it does not know
+  // The restored files lack the nodes that this gateway admitted after the backup was taken.
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
   new DoorFolder(folder).keep(admitted.map((key) => [key, names.get(key)]), new Date());
   await copyFile(brokerFiles(folder).credentials, join(plans.path, "credentials"));
   plans.writeSecret(secret);
   plans.write(plan);
   log.warn(
-    "This node was put back to a state from before three brokers became a cluster: its broker is a part of it again",
+    "node was restored to a state from before its broker cluster was created; rejoining the cluster",
     {
       with: plan.members.slice(1).map(({ name }) => name).join(", "),
     },

@@ -6,12 +6,12 @@ import { type KeyValueRegistry, RegistryKey } from "../../core/registry_client.t
 export const revocationsSchema = v.array(v.pipe(v.string(), v.regex(/^(U[A-Z2-7]{55}|[0-9a-f]{64})$/)));
 
 const invitationSchema = v.object({
-  /** SHA-256 of the secret */
+  /** The SHA-256 of the secret. */
   id: v.string(),
   uses: v.number(),
-  /** Milliseconds since 1970 */
+  /** The expiry time in milliseconds since 1970. */
   expires: v.number(),
-  /** Public nkeys of the nodes that joined with this invitation */
+  /** The public nkeys of the nodes that joined with this invitation. */
   used: v.array(v.string()),
 });
 
@@ -19,11 +19,11 @@ const reportSchema = v.looseObject({
   name: v.string(),
   /** True if the node started its own broker instead of joining by invitation. */
   isSeed: v.boolean(),
-  /** Every key that this gateway has admitted, including revoked keys */
+  /** Every key that this gateway has admitted, including revoked keys. */
   admitted: v.array(v.string()),
-  /** The revocations that this gateway has stored and passed to its broker */
+  /** The revocations that this gateway has stored and passed to its broker. */
   applied: v.array(v.string()),
-  /** The invitations that can still be used */
+  /** The invitations that can still be used. */
   invitations: v.array(invitationSchema),
 });
 

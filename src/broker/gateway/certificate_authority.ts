@@ -1,24 +1,24 @@
-/** The certificates of a door: an authority of its own, whose certificate every invitation carries, and one for the door. */
+/** Creates a gateway's certificates: a private CA, which every invitation includes, and a server certificate. */
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
 import { DOOR_NAME } from "../../nats/address.ts";
 
 const YEARS = 30;
 const YEAR_MS = 365 * 24 * 60 * 60 * 1_000;
-/** clocks of two machines differ */
+/** Certificates are backdated to tolerate clock skew between machines. */
 const EARLIER_MS = 24 * 60 * 60 * 1_000;
 const ALGORITHM = { name: "ECDSA", namedCurve: "P-256", hash: "SHA-256" };
 
-/** In PEM. */
+/** The CA certificate, server certificate and server key, in PEM format. */
 export interface Certificates {
   readonly authority: string;
   readonly certificate: string;
   readonly key: string;
 }
 
-/** The authority's key is not kept: there is nothing else for it to sign. */
+/** Creates a CA and a server certificate. The CA's key is discarded, because it never signs anything else. */
 export async function makeCertificates(now = Date.now()): Promise<Certificates> {
-  // read only here, since they take 100 ms
+  // These modules take 100 ms to load, so they are imported on demand.
   await import("reflect-metadata");
   const x509 = await import("@peculiar/x509");
   const { BasicConstraintsExtension, ExtendedKeyUsage, ExtendedKeyUsageExtension, KeyUsageFlags, KeyUsagesExtension } =
@@ -32,7 +32,7 @@ export async function makeCertificates(now = Date.now()): Promise<Certificates> 
   };
   const authority = await x509.X509CertificateGenerator.createSelfSigned({
     ...validity,
-    // of several authorities with one name, Bun tries one only
+    // The name must be unique, because Bun tries only one of several CAs that share a name.
     name: `CN=Marmot door ${randomUUID()}`,
     keys: authorityKeys,
     extensions: [
@@ -66,7 +66,7 @@ export function pemOf(label: string, data: ArrayBuffer | Uint8Array): string {
   return `-----BEGIN ${label}-----\n${text}\n-----END ${label}-----\n`;
 }
 
-/** @returns the bytes of the first object in a PEM file */
+/** Decodes a PEM text that contains a single object. */
 export function bytesOfPem(pem: string): Uint8Array {
   return Buffer.from(pem.replace(/-----[^-]+-----|\s/g, ""), "base64");
 }

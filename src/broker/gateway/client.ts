@@ -1,4 +1,4 @@
-/** The other side of a door: a node shows its invitation, and becomes a member. */
+/** Implements the client side of the join protocol: redeeming invitations, probing gateways and querying them. */
 import { hostname } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "node:tls";
@@ -13,8 +13,9 @@ import { DOOR_ADVICE, DOOR_NAME } from "../../nats/address.ts";
 import { revocationsSchema } from "./access_registry.ts";
 
 const TIMEOUT_MS = 10_000;
-/** How long other doors may take once one has answered */
+/** How long to wait for all gateways before settling for those that have responded. */
 const OTHERS_MS = 2_000;
+/** A request without credentials, which only tests whether a gateway responds. */
 const NOBODY: JoinRequest = { secret: "", key: "", name: "" };
 
 /** The invitation is valid, but the node must join with a new key. */
@@ -24,15 +25,16 @@ export class RevokedKeyError extends MarmotError {}
 export class GatewayUnavailableError extends BrokerUnreachableError {}
 
 export interface Membership {
-  /** of the door's addresses, the one that was reached in front */
+  /** The gateway's addresses, starting with the one that responded. */
   readonly addresses: readonly string[];
-  /** for the command line, besides those that lead to the broker */
+  /** The command-line flags that the new node must use, other than those for reaching the broker. */
   readonly flags: readonly string[];
 }
 
 /**
- * @param key public nkey of this node; asking again with the same one does no harm
- * @throws MarmotError when it is refused, BrokerUnreachableError when no address answers
+ * Joins a cluster by presenting an invitation to its gateway. Repeating the call with the same key is safe.
+ * @param key this node's public nkey
+ * @throws MarmotError if the gateway rejects the request, or BrokerUnreachableError if no address responds
  */
 export async function enter(
   invitation: Invitation,
@@ -42,14 +44,17 @@ export async function enter(
 ): Promise<Membership> {
   const { addresses, authority, secret } = invitation;
   const request: JoinRequest = { secret, key, name: `${hostname()}:${dbPath}` };
-  // the secret is shown at one address only: a broker that learns of a member twice turns others away for a moment
+  // Probe first and send the secret to one address only. Each admission reloads the broker, and a second reload would
+  // briefly reject other connections.
   const knock = async (address: string) => {
     await ask(address, authority, NOBODY, signal);
     return address;
   };
   const unreachable = (reasons: readonly string[]) =>
     new BrokerUnreachableError(
-      `Cannot reach the node that invited (${reasons.join("; ")}). Check that it runs, and the firewalls between.`,
+      `Cannot reach the inviting node (${
+        reasons.join("; ")
+      }). Check that it is running and that no firewall blocks it.`,
     );
   const reached = await firstThatWorks(addresses, knock, () => {}).catch((error: AggregateError) => {
     signal.throwIfAborted();
@@ -63,21 +68,21 @@ export async function enter(
     const message = `Cannot join the cluster: ${answer.refusal}.`;
     if (answer.code === "key-revoked") throw new RevokedKeyError(message, EXIT.refused);
     if (answer.code === "unavailable") throw new GatewayUnavailableError(message);
-    throw new MarmotError(`${message} Ask for another one.`, EXIT.refused);
+    throw new MarmotError(`${message} Request a new invitation.`, EXIT.refused);
   }
   return { addresses: [reached, ...addresses.filter((other) => other !== reached)], flags: answer.flags };
 }
 
-/** Whether the door of this authority is at an address. */
+/** Returns true if a gateway whose certificate was issued by this CA responds at the address. */
 export async function answers(address: string, authority: string): Promise<boolean> {
   return await ask(address, authority, NOBODY, AbortSignal.timeout(TIMEOUT_MS)).then(() => true, () => false);
 }
 
 /**
- * Asks at all addresses at once: some may lead nowhere from here, and each takes long to find that out.
- * @param authorities certificates that the doors are known by
- * @returns the addresses where a door answers, in the same order; whether a broker runs behind it is another matter
- * @throws BrokerUnreachableError when there is none
+ * Returns the addresses at which a gateway responds, in their original order. A gateway may respond even if its broker
+ * is down. The addresses are probed concurrently, because an unreachable one is slow to fail.
+ * @param authorities the CA certificates of the gateways
+ * @throws BrokerUnreachableError if no gateway responds
  */
 export async function findDoors(
   addresses: readonly string[],
@@ -95,7 +100,7 @@ export async function findDoors(
       throw error;
     }
   });
-  const first = Promise.any(asked).catch(() => {/* the states say why */});
+  const first = Promise.any(asked).catch(() => {/* The reasons are reported below. */});
   await Promise.race([Promise.allSettled(asked), sleep(OTHERS_MS, undefined, { ref: false })]);
   await first;
   signal.throwIfAborted();
@@ -103,19 +108,19 @@ export async function findDoors(
   throw new BrokerUnreachableError(`Cannot connect to NATS at ${states.join("; ")}. ${DOOR_ADVICE}`);
 }
 
-/** What the node of a door says of clusters. */
+/** A gateway's report about the broker clusters of its node. */
 export interface ClustersThere {
-  /** whether the door answers */
+  /** True if the gateway responded. */
   readonly isThere: boolean;
-  /** id of the one that its broker and that of the node which asks are in */
+  /** The ID of the cluster that contains both the gateway's broker and the requester's broker. */
   readonly shared: string | undefined;
-  /** ids of those that it has taken over */
+  /** The IDs of the clusters that the gateway's node has taken over. */
   readonly over: readonly string[];
-  /** see JoinAnswer */
+  /** The data that the requester needs to rejoin. See `part` in `JoinResponse`. */
   readonly part: unknown;
 }
 
-/** @param node the one that asks. @returns nothing of where no door answers */
+/** Requests a gateway's cluster report on behalf of `node`. The report is empty if the gateway is unreachable. */
 export async function clustersAt(
   address: string,
   authority: string,
@@ -134,7 +139,7 @@ export async function fetchRevocations(address: string, authority: string, signa
   return "revoked" in response ? v.parse(revocationsSchema, response.revoked) : [];
 }
 
-/** Gives a node the secret of a cluster that it has a part in. Resolves once it has it. */
+/** Sends the cluster secret to a broker candidate. Returns true if the candidate accepted it. */
 export async function deliver(addresses: readonly string[], authority: string, secret: string): Promise<boolean> {
   for (const address of addresses) {
     const request: JoinRequest = { secret, key: "", name: "" };
@@ -144,6 +149,7 @@ export async function deliver(addresses: readonly string[], authority: string, s
   return false;
 }
 
+/** Sends one join protocol request over a new TLS connection and returns the response. */
 function ask(address: string, authority: string, request: JoinRequest, signal: AbortSignal): Promise<JoinAnswer> {
   const { hostname: host, port } = new URL(`nats://${address}`);
   const { promise, resolve, reject } = Promise.withResolvers<JoinAnswer>();
@@ -154,10 +160,10 @@ function ask(address: string, authority: string, request: JoinRequest, signal: A
     servername: DOOR_NAME,
     ALPNProtocols: [JOIN_PROTOCOL],
   });
-  const abort = () => socket.destroy(new Error("it was stopped"));
+  const abort = () => socket.destroy(new Error("the request was canceled"));
   signal.addEventListener("abort", abort, { once: true });
   socket.once("close", () => signal.removeEventListener("abort", abort));
-  socket.setTimeout(TIMEOUT_MS, () => socket.destroy(new Error("no answer in time")));
+  socket.setTimeout(TIMEOUT_MS, () => socket.destroy(new Error("no response in time")));
   socket.once("secureConnect", () => socket.write(`${JSON.stringify(request)}\n`));
   let text = "";
   socket.setEncoding("utf8").on("data", (more: string) => text += more);

@@ -1,4 +1,7 @@
-/** The line that `marmot invite` prints: all that another machine needs to know. It is a secret. */
+/**
+ * Encodes and parses the line that `marmot invite` prints. It contains all that a node needs to join, including a
+ * secret.
+ */
 import { Buffer } from "node:buffer";
 import * as v from "valibot";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -7,23 +10,23 @@ import { bytesOfPem, pemOf } from "./certificate_authority.ts";
 const START = "marmot-invitation-";
 
 const schema = v.object({
-  /** `host:port`, the one to try first in front */
+  /** The gateway's `host:port` addresses, in order of preference. */
   a: v.pipe(v.array(v.string()), v.minLength(1)),
-  /** the authority's certificate, base64 */
+  /** The CA certificate, in base64. */
   c: v.string(),
-  /** secret */
+  /** The secret. */
   s: v.string(),
-  /** expires, ms since 1970 */
+  /** The expiry time in milliseconds since 1970. */
   e: v.number(),
 });
 
 export interface Invitation {
-  /** `host:port` */
+  /** The gateway's `host:port` addresses, in order of preference. */
   readonly addresses: readonly string[];
-  /** certificate of the door's authority, in PEM */
+  /** The gateway's CA certificate, in PEM format. */
   readonly authority: string;
   readonly secret: string;
-  /** ms since 1970 */
+  /** The expiry time in milliseconds since 1970. */
   readonly expires: number;
 }
 
@@ -32,17 +35,17 @@ export function lineOf({ addresses, authority, secret, expires }: Invitation): s
   return START + Buffer.from(JSON.stringify(written)).toString("base64url");
 }
 
-/** @throws MarmotError (usage), without the line */
+/** Parses an invitation. Throws MarmotError (usage) if it is invalid; the message omits the line, which is secret. */
 export function parseInvitation(line: string): Invitation {
   const text = line.trim();
   try {
-    if (!text.startsWith(START)) throw new Error("no invitation");
+    if (!text.startsWith(START)) throw new Error("missing invitation prefix");
     const { a, c, s, e } = v.parse(schema, JSON.parse(Buffer.from(text.slice(START.length), "base64url").toString()));
     return { addresses: a, authority: pemOf("CERTIFICATE", Buffer.from(c, "base64")), secret: s, expires: e };
   } catch (cause) {
     throw new MarmotError(
-      "Cannot join: that is no invitation, or only a part of one. Give the whole line that `marmot invite` printed, or " +
-        "the name of a file that is there and holds it.",
+      "Cannot join: the invitation is invalid or incomplete. Pass the whole line that `marmot invite` printed, or " +
+        "the path of an existing file that contains it.",
       EXIT.usage,
       { cause },
     );

@@ -1,18 +1,19 @@
-/** How a node shows that a public key is its own: by a signature that is of use at one door only. */
+/** Proves that a node owns a public nkey, with a signature that is valid at only one gateway. */
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
 import { nkeys } from "@nats-io/transport-node";
 
+/** Returns the text to sign. It is part of the join protocol and must not change. */
 function statement(authority: string): Uint8Array {
   return Buffer.from(`marmot node at the door ${createHash("sha256").update(authority).digest("hex")}`);
 }
 
-/** @param seed nkey seed of the node. @param authority certificate that the door is known by */
+/** Signs a proof with the node's nkey seed, for the gateway that has this CA certificate. */
 export function prove(seed: string, authority: string): string {
   return Buffer.from(nkeys.fromSeed(Buffer.from(seed)).sign(statement(authority))).toString("base64url");
 }
 
-/** @param key public nkey */
+/** Returns true if the owner of the public nkey signed the proof for the gateway that has this CA certificate. */
 export function isProven(key: string, authority: string, proof: string): boolean {
   try {
     return nkeys.fromPublic(key).verify(statement(authority), Buffer.from(proof, "base64url"));

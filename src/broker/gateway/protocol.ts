@@ -1,29 +1,33 @@
-/** The messages of the join protocol. */
+/** Defines the messages of the join protocol. They are sent as JSON, so their property names must not change. */
 import type { Rejection } from "./store.ts";
 
-/** What a node says that wants to become a member, as JSON. */
+/** A request to a gateway. */
 export interface JoinRequest {
+  /** An invitation secret or a cluster secret. It is empty for probes and queries. */
   readonly secret: string;
-  /** its public nkey */
+  /** The requester's public nkey. */
   readonly key: string;
-  /** machine and database, for people */
+  /** The requester's host name and database path, for display. */
   readonly name: string;
-  /** that the key is its own: see proof.ts */
+  /** A signature that proves ownership of `key`. See key_proof.ts. */
   readonly proof?: string | undefined;
   /** Requests the gateway's revocations instead of membership. */
   readonly revocations?: true;
 }
 
-/** What it is told. */
+/** A gateway's response: the flags for an admitted node, or a rejection, which also carries query results. */
 export type JoinAnswer =
   | { readonly flags: readonly string[] }
   | Rejection & {
     /** This gateway's revoked public nkeys and invitation IDs, if requested. Neither is a secret. */
     readonly revoked?: readonly string[];
-    /** of the three brokers that this node's is one of, if that of the node that asks is, too */
+    /** The ID of the gateway node's broker cluster, if the requester is also a member. */
     readonly cluster?: string | undefined;
-    /** ids of the clusters that this node has taken over */
+    /** The IDs of the clusters that the gateway's node has taken over. */
     readonly over?: readonly string[];
-    /** what the node that asks may have forgotten of that cluster, if it has proven who it is; null when nobody knows it for now */
+    /**
+     * The state that the requester needs to rejoin that cluster, if it has proven its key. It is null while the state
+     * is unavailable.
+     */
     readonly part?: unknown;
   };

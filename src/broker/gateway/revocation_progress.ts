@@ -5,7 +5,7 @@ import type { Access } from "./access_registry.ts";
 export interface RevocationContext {
   readonly access: Access;
   readonly brokers: BrokersFact;
-  /** The nodes that responded to a status poll */
+  /** The nodes that responded to a status poll. */
   readonly running: readonly { readonly key?: string | undefined; readonly name: string }[];
   /** True if the command runs on a seed node that admitted the key, and has removed the key from its files. */
   readonly isRemovedAtSeed: boolean;
@@ -14,7 +14,7 @@ export interface RevocationContext {
 export interface RevocationProgress {
   /** Names of the gateways that may still accept the key. The revocation is in effect once this is empty. */
   readonly unconfirmed: readonly string[];
-  /** Names of the offline gateways, which apply the revocation when they return */
+  /** Names of the offline gateways, which apply the revocation when they return. */
   readonly offline: readonly string[];
 }
 

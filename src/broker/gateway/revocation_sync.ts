@@ -20,7 +20,7 @@ const WARNING_INTERVAL_MS = 600_000;
 /** A node's connection to the registry, and its identity there. */
 export interface GatewaySession {
   readonly registry: KeyValueRegistry;
-  /** Public nkey of the node */
+  /** The node's public nkey. */
   readonly key: string;
   readonly name: string;
   readonly isSeed: boolean;
@@ -31,7 +31,7 @@ export class RevocationSync {
   readonly #plans: PlanFolder;
   readonly #wake = new Alarm();
   readonly #warnings = new Repetitions(WARNING_INTERVAL_MS);
-  /** Callers of `refresh` that wait for the next successful round */
+  /** Callers of `refresh` that wait for the next successful round. */
   readonly #waiters = new Set<() => void>();
   #session: GatewaySession | undefined;
   #unsubscribe: (() => void) | undefined;
@@ -105,7 +105,7 @@ export class RevocationSync {
     if (this.signal.aborted || !this.#warnings.isNew(reason, performance.now())) return;
     // The node reports broker outages separately.
     const level = error instanceof BrokerUnreachableError ? "debug" : "warn";
-    this.log[level]("Cannot sync revocations with the cluster; retrying", { reason });
+    this.log[level]("cannot sync revocations with the cluster; retrying", { reason });
   }
 }
 

@@ -1,4 +1,4 @@
-/** Lets nodes of other machines in: those that were invited, and those that came by an invitation before. */
+/** Runs the gateway, which admits invited nodes and forwards the connections of existing members to the broker. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
@@ -10,20 +10,20 @@ import { type Inside, openTunnel, type Tunnel } from "./tls_proxy.ts";
 import { RevocationSync } from "./revocation_sync.ts";
 import type { JoinAnswer, JoinRequest } from "./protocol.ts";
 
-/** How often it is looked whether somebody was invited, or is to be let in no more, ms */
+/** How often the gateway checks its files for changed settings, members and revocations. */
 const LOOK_MS = 1_000;
 
-/** Whoever asks what it has forgotten waits for the answer for 2 s */
+/** The time limit for looking up a node's rejoin state. The requester waits only 2 seconds for the response. */
 const RECALL_MS = 1_000;
 
-/** The broker behind the door. */
+/** The broker behind the gateway. */
 export interface Host {
   address(): Promise<Inside>;
-  /** Makes the broker know the members as they are now. */
+  /** Makes the broker reload the list of members. */
   reload(): Promise<void>;
-  /** Takes the secret by which brokers of a cluster know each other. @returns false for any other one */
+  /** Stores the secret if it is the cluster secret of this node's plan. Returns false for any other secret. */
   receive?(secret: string): boolean;
-  /** What the node with this key has to know of the cluster that it has a part in; undefined while that is not known. */
+  /** Returns the state that the node with this key needs to rejoin its cluster, or undefined if it is unavailable. */
   recall?(key: string): Promise<unknown>;
 }
 
@@ -36,13 +36,13 @@ export class Door {
   private readonly opening = Promise.withResolvers<void>();
   private tunnel: Tunnel | undefined;
   private openedAt = "";
-  /** where it leads */
+  /** The proxy's current target, serialized for comparison. */
   private inside = "";
   private failure = "";
-  /** of the folder, as the broker knows it */
+  /** The version of the store that the broker last loaded. */
   private seen: string;
 
-  /** @param flags for the command line of a node that joins, besides those that lead to this broker */
+  /** @param flags the command-line flags that a joining node must use, other than those for reaching this broker */
   constructor(
     nodeFolder: string,
     private readonly host: Host,
@@ -56,7 +56,7 @@ export class Door {
     this.watching = this.watch();
   }
 
-  /** Resolves when it is open for the first time. */
+  /** Resolves when the gateway first starts listening. */
   get opened(): Promise<void> {
     return this.opening.promise;
   }
@@ -83,7 +83,7 @@ export class Door {
     if (this.folder.version !== this.seen) await this.tellBroker();
   }
 
-  /** A second time would end connections that are being made. */
+  /** Reloads the broker and records the version, because a redundant reload would drop connections during login. */
   private async tellBroker(): Promise<void> {
     const before = this.seen;
     this.seen = this.folder.version;
@@ -93,7 +93,10 @@ export class Door {
     });
   }
 
-  /** Opens it when the first node is invited, and anew when it is to listen elsewhere; leads to where the broker is. */
+  /**
+   * Starts listening once the gateway has settings, and restarts if the listen address changes. Also keeps the proxy's
+   * target up to date.
+   */
   private async open(): Promise<void> {
     const settings = this.folder.settings();
     if (settings === undefined) return;
@@ -113,13 +116,13 @@ export class Door {
     });
     this.folder.forgetFailure();
     [this.openedAt, this.inside, this.failure] = [wanted, inside, ""];
-    this.log.info("Nodes of other machines are let in", { listen: wanted });
+    this.log.info("gateway listening for remote nodes", { listen: wanted });
     this.opening.resolve();
   }
 
   private fail(error: unknown): void {
     const reason = textOf(error);
-    if (reason !== this.failure) this.log.error("Nodes of other machines can't be let in", { reason });
+    if (reason !== this.failure) this.log.error("gateway cannot accept remote nodes", { reason });
     this.failure = reason;
   }
 
@@ -139,7 +142,7 @@ export class Door {
   private async admit(text: string): Promise<JoinAnswer> {
     const { secret, key, name, proof, revocations } = requestOf(text);
     if (revocations) return { refusal: "there is no invitation", revoked: this.folder.revocations() };
-    // `marmot invite` asks whether this is the door; a broker, whether the others went on without it
+    // A request without a secret is a probe from `marmot invite`, or a broker's query about its cluster.
     if (secret === "") {
       const [cluster, over] = [this.plans.clusterOf(key), this.plans.takenOver];
       const { authority = "" } = this.folder.settings() ?? {};
@@ -148,7 +151,7 @@ export class Door {
       return { refusal: "there is no invitation", cluster, over, part };
     }
     if (this.host.receive?.(secret) === true) return { flags: [] };
-    // the node that makes a cluster is early, and tries again
+    // The cluster secret arrived before the plan. The sender will retry.
     if (key === "") return { refusal: "there is no plan for a cluster" };
     // The invitation may have been revoked on another node while this gateway was offline.
     if (this.folder.hasInvitation(secret) && !await this.revocations.refresh()) {
@@ -156,11 +159,11 @@ export class Door {
     }
     const rejection = this.folder.admit(secret, key, name, new Date());
     if (rejection !== undefined) {
-      this.log.warn("A node that wants to join is refused", { name, reason: rejection.refusal });
+      this.log.warn("join request rejected", { name, reason: rejection.refusal });
       return rejection;
     }
     await this.tellBroker();
-    this.log.info("A node has joined", { name });
+    this.log.info("node joined", { name });
     return { flags: this.flags };
   }
 }
@@ -169,13 +172,13 @@ function textOf(error: unknown): string {
   return errorMessage(error);
 }
 
-/** What comes from outside may be anything. */
+/** Parses an untrusted request, and coerces its fields to the expected types. */
 export function requestOf(text: string): JoinRequest {
   let found: Partial<Record<keyof JoinRequest, unknown>> = {};
   try {
     found = JSON.parse(text) ?? {};
   } catch {
-    // refused, since it has no secret
+    // A malformed request is rejected later, because it has no secret.
   }
   const { secret = "", key, name, proof, revocations } = found;
   return {

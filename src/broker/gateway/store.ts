@@ -1,6 +1,6 @@
 /**
- * What a door keeps beside the database: its certificates, who was invited, and who came. Each fact is a file of its own, made
- * or removed in one step: so `marmot invite` and the Marmot that runs need no lock between them.
+ * Stores a gateway's certificates, invitations, members and revocations in the data directory. Each record is a
+ * separate file that is written or deleted atomically, so `marmot invite` and the running node need no lock.
  */
 import { createHash, randomBytes } from "node:crypto";
 import {
@@ -37,17 +37,18 @@ const failureSchema = v.object({ listen: v.string(), reason: v.string() });
 const invitationSchema = v.object({ uses: v.number(), expires: v.number(), used: v.array(v.string()) });
 const memberSchema = v.object({ name: v.string(), since: v.string() });
 
-/** Where it listens, and its certificates. */
+/** The gateway's listen address and certificates. */
 export type DoorSettings = v.InferOutput<typeof doorSchema>;
 
-/** A node that came by an invitation. */
+/** A node that joined by invitation. */
 export interface Member extends v.InferOutput<typeof memberSchema> {
-  /** public nkey, which the broker knows it by */
+  /** The public nkey with which the node authenticates to the broker. */
   readonly key: string;
 }
 
 /** Why a node cannot join. */
 export interface Rejection {
+  /** The reason, which is sent to the joining node. */
   readonly refusal: string;
   /** Set if the invitation may still work: with a new key, or once the gateway reaches its cluster. */
   readonly code?: "key-revoked" | "unavailable";
@@ -56,12 +57,12 @@ export interface Rejection {
 export class DoorFolder {
   private readonly folder: string;
 
-  /** @param nodeFolder `<database>-marmot` */
+  /** @param nodeFolder the data directory, `<database>-marmot` */
   constructor(private readonly nodeFolder: string) {
     this.folder = gatewayDirectory(nodeFolder);
   }
 
-  /** @returns undefined as long as nobody was invited */
+  /** Returns the settings, or undefined if the gateway has never been enabled. */
   settings(): DoorSettings | undefined {
     return this.read(doorSchema, "door");
   }
@@ -72,7 +73,7 @@ export class DoorFolder {
     return settings;
   }
 
-  /** Why nobody listens at an address, for whoever invites. */
+  /** Returns the reason that the gateway could not listen on an address, for `marmot invite` to report. */
   failure(at: HostPort): string | undefined {
     const found = this.read(failureSchema, FAILURE);
     return found?.listen === hostPort(at) ? found.reason : undefined;
@@ -86,7 +87,7 @@ export class DoorFolder {
     rmSync(join(this.folder, FAILURE + RECORD_SUFFIX), { force: true });
   }
 
-  /** Another number after each change of settings, members or revoked keys. */
+  /** A value that changes whenever the settings, members or revoked keys change. */
   get version(): string {
     const changed = ["door.json", "members"].map((name) =>
       statSync(join(this.folder, name), { throwIfNoEntry: false })
@@ -95,7 +96,10 @@ export class DoorFolder {
     return [...changed.map((found) => found?.mtimeMs ?? 0), revokedKeys.length].join();
   }
 
-  /** @param expires ms since 1970. @returns the secret that whoever has it may come in by */
+  /**
+   * Creates an invitation and returns its secret.
+   * @param expires the expiry time in milliseconds since 1970
+   */
   invite(uses: number, expires: number): string {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
     this.write(invitationName(secret), { uses, expires, used: [] });
@@ -103,8 +107,8 @@ export class DoorFolder {
   }
 
   /**
-   * Lets a node in, and the same node again: its first answer may have been lost.
-   * @returns why not
+   * Admits a node with an invitation, or returns the reason for rejecting it. The same node may repeat its request,
+   * because the first response may have been lost.
    */
   admit(secret: string, key: string, name: string, now: Date): Rejection | undefined {
     if (!PUBLIC_KEY.test(key)) return { refusal: "it gave no key" };
@@ -137,7 +141,9 @@ export class DoorFolder {
     });
   }
 
-  /** Lets these in as well, which others have let in before. @param nodes public nkeys, and names where they are known */
+  /**
+   * Adds members that were admitted elsewhere, except revoked ones. Each node is a public nkey and an optional name.
+   */
   keep(nodes: readonly (readonly [key: string, name: string | undefined])[], now: Date): void {
     const known = new Set([...memberKeys(this.nodeFolder), ...this.revocations()]);
     const since = now.toISOString();
@@ -228,7 +234,7 @@ export class DoorFolder {
   }
 }
 
-/** The secret itself is not kept. */
+/** Returns an invitation's record name. Only the digest of the secret is stored. */
 function invitationName(secret: string): string {
   return `invitations/${invitationId(secret)}`;
 }

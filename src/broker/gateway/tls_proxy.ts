@@ -1,6 +1,6 @@
 /**
- * Where nodes of other machines come in: it speaks TLS with them, and hands everything on to the broker, which listens on this
- * machine only. It runs in a thread, so that nobody waits there while this node is at work.
+ * Terminates TLS for remote nodes and forwards their connections to the local broker. The proxy runs in a worker
+ * thread, so that remote nodes are not stalled while the main thread is busy.
  */
 import { Server, type Socket } from "node:net";
 import { versions } from "node:process";
@@ -10,18 +10,18 @@ import type { NatsTls } from "../../nats/options.ts";
 import type { HostPort } from "../server/server_config.ts";
 import type { DoorSettings } from "./store.ts";
 
-/** By this protocol of TLS (ALPN) a node says that it wants to become a member, instead of speaking to the broker */
+/** The ALPN protocol that selects the join protocol instead of a connection to the broker. */
 export const JOIN_PROTOCOL = "marmot-join/1";
-/** … and by this one the broker of another machine reaches ours */
+/** The ALPN protocol for a route from another machine's broker to this one. */
 export const ROUTE_PROTOCOL = "marmot-route/1";
 
-/** Where the broker behind the door listens, on this machine. */
+/** The local addresses of the broker behind the gateway. */
 export interface Inside {
-  /** undefined while it serves nobody */
+  /** The client address, or undefined while the broker must not serve clients. */
   readonly clients: HostPort | undefined;
-  /** of a broker that wants it from clients on this machine, too */
+  /** The TLS options, if the broker also requires TLS from local clients. */
   readonly tls?: NatsTls | undefined;
-  /** for other brokers; nobody listens there while this one is in no cluster */
+  /** The address for routes from other brokers. It has no listener unless the broker is clustered. */
   readonly routes: HostPort;
 }
 
@@ -31,31 +31,32 @@ interface Opening extends Omit<DoorSettings, "authority"> {
   readonly routeProtocol: string;
 }
 
-/** What the thread says, and what it is told. */
+/** A message from the worker: it is listening, it has failed, or it has received a join request. */
 type Report =
   | { readonly listens: true }
   | { readonly failed: string }
   | { readonly request: string; readonly id: number };
+/** The main thread's response to a join request. */
 interface Answer {
   readonly id: number;
   readonly answer: string;
 }
 
 export interface Tunnel {
-  /** Those who come from now on are led there. */
+  /** Forwards new connections to a different target. */
   lead(inside: Inside): void;
   close(): Promise<void>;
 }
 
-/** Older versions of Deno (2.6) have a server of TLS without protocols, and it listens on all addresses. */
+/** Rejects older Deno versions (2.6), whose TLS server lacks ALPN and listens on all addresses. */
 function requireTlsServer(): void {
   if (createServer() instanceof Server) return;
-  throw new Error(`Deno ${versions.deno} can't let them in, newer versions and Bun can`);
+  throw new Error(`Deno ${versions.deno} cannot run the gateway; use a newer Deno version or Bun`);
 }
 
 /**
- * Resolves once it listens. Rejects when it can't.
- * @param join gets what a node says that wants to become a member, one line, and answers with one
+ * Starts the proxy and resolves once it is listening.
+ * @param handleJoin receives a join request as one line and returns the response line
  */
 export async function openTunnel(
   { listen, certificate, key }: DoorSettings,
@@ -84,7 +85,7 @@ export async function openTunnel(
   }
 }
 
-/** The program of the thread: it may use nothing from outside itself. So does what it is given. */
+/** The worker's entry point. It and `greet` are passed as source text, so they must not refer to module scope. */
 function tunnel(
   { parentPort, workerData }: typeof import("node:worker_threads"),
   meet: typeof greet,
@@ -98,7 +99,7 @@ function tunnel(
   const answers = new Map<number, (answer: string) => void>();
   let requests = 0;
 
-  /** One line in, one line out. */
+  /** Reads one request line, passes it to the main thread and writes the response line. */
   const join = (node: Socket) => {
     let text = "";
     node.setTimeout(HANDSHAKE_MS, () => node.destroy());
@@ -117,7 +118,7 @@ function tunnel(
   const ALPNProtocols = [joinProtocol, routeProtocol];
   const options = { key, cert: certificate, minVersion: "TLSv1.3" as const, ALPNProtocols };
   const server = createServer({ ...options, handshakeTimeout: HANDSHAKE_MS }, (node) => {
-    node.on("error", () => {/* its end follows */});
+    node.on("error", () => {/* A close event follows. */});
     if (node.alpnProtocol === joinProtocol) return join(node);
     const isBroker = node.alpnProtocol === routeProtocol;
     const address = isBroker ? leads.routes : leads.clients;
@@ -133,7 +134,7 @@ function tunnel(
     inside.pipe(node);
     node.pipe(inside);
   });
-  // a stranger that does not speak TLS is no matter of ours
+  // Ignore clients that fail the TLS handshake.
   server.on("tlsClientError", () => {});
   server.on("error", ({ message }: Error) => parentPort!.postMessage({ failed: message }));
   server.listen(listen.port, listen.host, () => parentPort!.postMessage({ listens: true }));
@@ -144,7 +145,10 @@ function tunnel(
   });
 }
 
-/** The first thing that the broker says is about itself. It knows nothing of this TLS, and its addresses lead nowhere there. */
+/**
+ * Rewrites the broker's INFO message and then pipes both connections. The broker is unaware of the gateway's TLS, so
+ * `tls_required` is set. `connect_urls` is removed, because remote nodes cannot reach those addresses.
+ */
 function greet(from: Socket, node: Socket, tls: NatsTls | undefined): void {
   const encrypted = ({ caFile = "", ...names }: NatsTls) => {
     const { connect } = process.getBuiltinModule("node:tls");
@@ -163,7 +167,7 @@ function greet(from: Socket, node: Socket, tls: NatsTls | undefined): void {
     from.off("data", read);
     if (tls === undefined) from.pause();
     const text = held.toString("utf8", 0, end);
-    // another program has taken the port of a broker that is down
+    // Another process may have taken the port of a stopped broker.
     if (!text.startsWith("INFO {")) return void from.destroy();
     const { connect_urls: _, ...info } = JSON.parse(text.slice("INFO ".length));
     node.write(`INFO ${JSON.stringify({ ...info, tls_required: true })}`);
@@ -173,7 +177,7 @@ function greet(from: Socket, node: Socket, tls: NatsTls | undefined): void {
       broker.pipe(node);
       node.pipe(broker);
     } catch {
-      // the authority's file is being renewed, or the log has its fault: the node tries again
+      // The CA file is being renewed, or has a problem that is logged elsewhere. The node will reconnect.
       node.destroy();
     }
   };

@@ -5,7 +5,7 @@ import { join } from "node:path";
 export const PUBLIC_KEY = /^U[A-Z2-7]{55}$/;
 export const RECORD_SUFFIX = ".json";
 
-/** @param nodeFolder `<database>-marmot` */
+/** Returns the gateway's directory inside the node's data directory, `<database>-marmot`. */
 export function gatewayDirectory(nodeFolder: string): string {
   return join(nodeFolder, "door");
 }

@@ -1,4 +1,4 @@
-/** A certificate of the user's that the embedded broker shows: checked before it is used, and renewed in place. */
+/** Validates the user-supplied TLS certificate of the embedded broker and reloads it when it is renewed. */
 import { createPrivateKey, createPublicKey } from "node:crypto";
 import { isIP } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -8,18 +8,18 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { readPem } from "../../nats/credentials.ts";
 import type { NatsTls } from "../../nats/options.ts";
 
-/** How often the files are compared with those in use, ms */
+/** How often the certificate files are checked for changes. */
 const LOOK_MS = 5_000;
 const CERTIFICATES = /-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----/gs;
 const PRIVATE_KEY = /-----BEGIN ([A-Z ]*PRIVATE KEY)-----.+?-----END \1-----/s;
 
-/** In PEM. The authority's is for whoever checks the certificate, and for the certificates of other brokers. */
+/** Paths of the PEM files. The CA certificate verifies this broker's certificate and those of its peers. */
 export type CertificateFiles = Required<NatsTls>;
 
-/** The files as they are at one time. */
+/** The validated contents of the certificate files. */
 interface Checked {
   readonly content: string;
-  /** hosts that the certificate is for; at least one */
+  /** The host names and IP addresses that the certificate covers. Never empty. */
   readonly names: readonly string[];
   readonly expires: Date;
 }
@@ -37,12 +37,16 @@ export class OwnCertificate implements CertificateFiles {
     ({ caFile: this.caFile, certFile: this.certFile, keyFile: this.keyFile } = files);
   }
 
-  /** @param isMutual whether brokers show it to each other @throws MarmotError (usage) that names the file and its flag */
+  /**
+   * Reads and validates the certificate files.
+   * @param isMutual true if brokers also present the certificate to each other as a client certificate
+   * @throws MarmotError (usage) that names the invalid file and its flag
+   */
   static async read(files: CertificateFiles, isMutual: boolean, now: number = Date.now()): Promise<OwnCertificate> {
     return new OwnCertificate(files, isMutual, await check(files, isMutual, now));
   }
 
-  /** A host that it is for. */
+  /** A host name or IP address that the certificate covers. */
   get name(): string {
     return this.checked.names[0]!.replace("*", "marmot");
   }
@@ -53,8 +57,8 @@ export class OwnCertificate implements CertificateFiles {
   }
 
   /**
-   * For connections of this machine, which call the broker by an address that the certificate need not be for. They read it at
-   * each attempt: a renewed certificate may be for another name.
+   * TLS options for local clients, whose loopback address need not be in the certificate. The host name is a getter
+   * that is read at each connection attempt, because a renewed certificate may cover a different name.
    */
   get local(): NatsTls {
     const name = () => this.name;
@@ -69,7 +73,10 @@ export class OwnCertificate implements CertificateFiles {
     } as NatsTls;
   }
 
-  /** Until the signal is aborted. @param reload makes the broker read the files again */
+  /**
+   * Polls the files and applies a renewed certificate, until the signal is aborted.
+   * @param reload makes the broker reread the files
+   */
   async follow(reload: () => Promise<void>, log: Log, signal: AbortSignal): Promise<void> {
     let said = "";
     while (await sleep(LOOK_MS, true, { signal }).catch(() => false)) {
@@ -79,12 +86,12 @@ export class OwnCertificate implements CertificateFiles {
         await reload();
         this.checked = renewed;
         said = "";
-        log.info("The embedded broker uses the renewed certificate", { expires: renewed.expires.toISOString() });
+        log.info("embedded broker certificate reloaded", { expires: renewed.expires.toISOString() });
       } catch (error) {
-        // one file may be written before the other
+        // This can be temporary, because the certificate and key are not replaced atomically.
         const reason = errorMessage(error);
         if (reason !== said) {
-          log.warn("The embedded broker keeps its certificate: the new one can't be used", { reason });
+          log.warn("cannot load the new certificate; embedded broker keeps the current one", { reason });
         }
         said = reason;
       }
@@ -100,7 +107,10 @@ function contentOf({ certFile, keyFile, caFile }: CertificateFiles): string {
   ].join("\n");
 }
 
-/** nats-server finds some of this out, too, but in its own words, and the rest is found out by the nodes that connect. */
+/**
+ * Validates the certificate, key and CA. nats-server reports only some of these problems, with less helpful messages.
+ * The others would not appear until a node tries to connect.
+ */
 async function check(files: CertificateFiles, isMutual: boolean, now: number): Promise<Checked> {
   const { certFile, keyFile, caFile } = files;
   const content = contentOf(files);
@@ -108,31 +118,36 @@ async function check(files: CertificateFiles, isMutual: boolean, now: number): P
   const own = chain[0]!;
   requireValid(own, certFile, "--tls-cert", now);
   if (!publicKeyIn(keyFile).equals(new Uint8Array(own.publicKey.rawData))) {
-    throw unusable(keyFile, `it is not the key of the certificate in ${certFile}`, "Give the two that belong together");
+    throw unusable(
+      keyFile,
+      `the key does not match the certificate in ${certFile}`,
+      "Use a matching certificate and key",
+    );
   }
   const authority = await authorityOf(chain, await certificatesIn(caFile, "--tls-ca"));
   if (authority === undefined) {
-    const advice = "Give its authority with --tls-ca, and put the certificates between the two into the file";
-    throw unusable(certFile, `no certificate in ${caFile} has signed it`, advice);
+    const advice = "Set --tls-ca to the issuing CA, and append any intermediate certificates to the certificate file";
+    throw unusable(certFile, `the certificate is not signed by a CA in ${caFile}`, advice);
   }
   requireValid(authority, caFile, "--tls-ca", now);
   const { ExtendedKeyUsage, ExtendedKeyUsageExtension, SubjectAlternativeNameExtension } = await x509();
   const usages = own.getExtension(ExtendedKeyUsageExtension)?.usages;
   if (isMutual && usages?.includes(ExtendedKeyUsage.clientAuth) === false) {
-    const advice = "Brokers of a cluster need one for both (serverAuth and clientAuth)";
-    throw unusable(certFile, "its certificate is for servers only", advice);
+    const advice = "Clustered brokers need a certificate that allows both serverAuth and clientAuth";
+    throw unusable(certFile, "the certificate does not allow client authentication", advice);
   }
   const alternatives = own.getExtension(SubjectAlternativeNameExtension)?.names.items ?? [];
   const names = alternatives.filter(({ type }) => type === "dns" || type === "ip").map(({ value }) => value);
   if (names.length === 0) {
-    const advice = "Make one with the name or address by which other nodes reach this one (subjectAltName)";
-    throw unusable(certFile, "its certificate is for no host", advice);
+    const advice =
+      "Issue a certificate whose subjectAltName contains the name or address that other nodes use for this node";
+    throw unusable(certFile, "the certificate has no host name or IP address", advice);
   }
   return { content, names, expires: own.notAfter };
 }
 
 async function x509(): Promise<typeof import("@peculiar/x509")> {
-  // read only here, since they take 100 ms
+  // These modules take 100 ms to load, so they are imported on demand.
   await import("reflect-metadata");
   return await import("@peculiar/x509");
 }
@@ -143,30 +158,30 @@ async function certificatesIn(file: string, flag: string): Promise<X509Certifica
   try {
     if (found.length > 0) return found.map((pem) => new X509Certificate(pem));
   } catch {
-    // the same as one that is cut short
+    // A malformed certificate is reported below, like a truncated one.
   }
-  throw unusable(file, "a certificate in it is damaged", `Give another file with ${flag}`);
+  throw unusable(file, "it contains a malformed certificate", `Specify a different file with ${flag}`);
 }
 
 function requireValid({ notBefore, notAfter }: X509Certificate, file: string, flag: string, now: number): void {
-  const advice = `Renew it, or give another file with ${flag}`;
-  if (notAfter.getTime() <= now) throw unusable(file, `its certificate expired at ${notAfter.toISOString()}`, advice);
+  const advice = `Renew it, or specify a different file with ${flag}`;
+  if (notAfter.getTime() <= now) throw unusable(file, `the certificate expired at ${notAfter.toISOString()}`, advice);
   if (notBefore.getTime() <= now) return;
-  throw unusable(file, `its certificate is valid from ${notBefore.toISOString()} on`, "Check this machine's clock");
+  throw unusable(file, `the certificate is not valid before ${notBefore.toISOString()}`, "Check this machine's clock");
 }
 
-/** @returns as certificates hold it (SPKI) */
+/** Derives the public key from a private key file, in the SPKI encoding that certificates use. */
 function publicKeyIn(file: string): Buffer {
   const pem = PRIVATE_KEY.exec(readPem(file, "--tls-key", "PRIVATE KEY"))?.[0] ?? "";
   try {
     return createPublicKey(createPrivateKey(pem)).export({ type: "spki", format: "der" });
   } catch (cause) {
-    const state = `its key can't be read (${errorMessage(cause)})`;
-    throw unusable(file, state, "Give one without a passphrase, with --tls-key");
+    const state = `the private key cannot be read (${errorMessage(cause)})`;
+    throw unusable(file, state, "Set --tls-key to a key without a passphrase");
   }
 }
 
-/** @param chain the certificate, and those between it and the authority */
+/** Returns the CA that signed a chain, which is a leaf certificate followed by its intermediates. */
 async function authorityOf(
   [own, ...between]: readonly X509Certificate[],
   authorities: readonly X509Certificate[],

@@ -1,4 +1,7 @@
-/** Looks after the cluster that the embedded broker is a part of: who is missing, and whether its leaders are spread evenly. */
+/**
+ * Monitors the embedded broker's cluster: reports loss of quorum, balances leaders and hands off leadership at
+ * shutdown.
+ */
 import { setTimeout as sleep } from "node:timers/promises";
 import { headers, type NatsConnection } from "@nats-io/transport-node";
 import { BrokerUnreachableError, ClusterAwaitedError } from "../../core/errors.ts";
@@ -12,30 +15,30 @@ import type { EmbeddedServer } from "./supervisor.ts";
 
 export interface CareTimes {
   readonly lookMs: number;
-  /** Leaders are left where they are until nothing has changed for this long: a restart of all brokers, say, takes some time */
+  /** How long leadership must be stable before it is rebalanced. This allows a restart of all brokers to finish. */
   readonly restMs: number;
   /**
-   * How long others may take to take over from a broker that stops, which has two seconds for everything: what is left then they
-   * find out by themselves, some seconds later
+   * How long a stopping broker waits for its peers to take over leadership. The whole shutdown must fit in two seconds.
+   * Peers detect any remaining loss of a leader a few seconds later.
    */
   readonly handOverMs: number;
 }
 
 export const CARE_TIMES: CareTimes = { lookMs: 3_000, restMs: 15_000, handOverMs: 400 };
-const MEANWHILE = "What is written here is captured meanwhile";
+const MEANWHILE = "Local writes are captured and queued until then";
 const STEP_DOWN = "$JS.API.STREAM.LEADER.STEPDOWN";
 const STEP_DOWN_TIMEOUT_MS = 3_000;
 
-/** What may come after that */
+/** Extra time after the handoff for notifying consumers and closing connections. */
 const FAREWELL_MS = 100;
 const HANDED_OVER_POLL_MS = 20;
-/** As nats-server says it to those that ask for each message; it has no word for those that are sent them */
+/** The status that nats-server sends to pull consumers at shutdown. It sends none to push consumers. */
 const SHUTDOWN = [409, "Server Shutdown"] as const;
 
-/** Called with who is missing when the cluster has lost its majority, and with undefined when it has one again. */
+/** Called with a description of the missing brokers when quorum is lost, and with undefined when it is restored. */
 export type TroubleListener = (reason: string | undefined) => void;
 
-/** What is in the way of a cluster, for listeners that may be there before it. */
+/** Holds the current quorum problem and notifies listeners, which may subscribe before the cluster exists. */
 export class Trouble {
   readonly #listeners = new Set<TroubleListener>();
   #reason: string | undefined;
@@ -57,7 +60,7 @@ export class Caretaker {
   readonly trouble = new Trouble();
   readonly #overview: Overview;
   readonly #ended = new AbortController();
-  /** leaders as they were seen last, and since when */
+  /** The most recently observed brokers and stream leaders, serialized for comparison. */
   #leaders = "";
   #since = 0;
   #client: Promise<NatsConnection> | undefined;
@@ -72,13 +75,19 @@ export class Caretaker {
     void this.#watch();
   }
 
-  /** @throws ClusterAwaitedError, with the names of those that are missing, while the cluster can't store anything */
+  /**
+   * Checks that the cluster has a quorum and can therefore store messages.
+   * @throws ClusterAwaitedError that names the missing brokers
+   */
   async requireMajority(): Promise<void> {
     const view = await this.#overview.look(false).catch(() => undefined);
     if (view === undefined || !hasMajority(view)) throw new ClusterAwaitedError(await this.#whoIsMissing());
   }
 
-  /** Why a stream can't be used yet: there is a majority, but some brokers have never been there. */
+  /**
+   * Adds the missing brokers to a connection error. Even with a quorum, a stream can be unavailable because some
+   * brokers have never started. Other errors are returned unchanged.
+   */
   async explain(error: unknown): Promise<unknown> {
     if (!(error instanceof BrokerUnreachableError)) return error;
     const silent = await silentPeers(this.cluster, this.server.certificate);
@@ -86,11 +95,11 @@ export class Caretaker {
     return new ClusterAwaitedError(message, { cause: error });
   }
 
-  /** To be called right before the broker is stopped: others take over at once what it does for them. */
+  /** Transfers leadership to other brokers and stops monitoring. Call this immediately before stopping the broker. */
   async close(): Promise<void> {
     this.#ended.abort();
     const leaving = this.#handOver(AbortSignal.timeout(this.times.handOverMs)).catch((error) => {
-      this.log.debug("The embedded broker stops before others have taken over from it", { error: String(error) });
+      this.log.debug("embedded broker is stopping before leadership transfer completed", { error: String(error) });
     });
     const closed = leaving.then(() =>
       Promise.all([this.#overview.close(), this.#client?.then((client) => client.close(), () => {})])
@@ -111,7 +120,7 @@ export class Caretaker {
       await sleep(HANDED_OVER_POLL_MS);
       part = await this.#overview.ownPart();
     }
-    // what is sent to them ends with the broker, which they would notice seconds later
+    // Push consumers stop with this broker. Without a notification, their clients would take seconds to notice.
     for (const subject of part.readers) client.publish(subject, undefined, { headers: headers(...SHUTDOWN) });
     await client.flush();
   }
@@ -119,13 +128,11 @@ export class Caretaker {
   async #whoIsMissing(): Promise<string> {
     const { peers, listen } = this.cluster;
     if (peers.length === 0) {
-      return `The cluster waits for another broker, which comes with --cluster-peers ${
-        hostPort(listen)
-      }. ${MEANWHILE}.`;
+      return `Waiting for another broker to join the cluster with --cluster-peers ${hostPort(listen)}. ${MEANWHILE}.`;
     }
     const silent = await silentPeers(this.cluster, this.server.certificate);
-    if (silent.length === 0) return `The brokers of the cluster are agreeing on a leader. ${MEANWHILE}.`;
-    return `The cluster waits for the brokers at ${silent.join(", ")}. ${MEANWHILE}.`;
+    if (silent.length === 0) return `Waiting for the cluster's brokers to elect a leader. ${MEANWHILE}.`;
+    return `Waiting for the brokers at ${silent.join(", ")}. ${MEANWHILE}.`;
   }
 
   async #watch(): Promise<void> {
@@ -135,18 +142,18 @@ export class Caretaker {
       try {
         const view = await this.#overview.look(false);
         if (signal.aborted) return;
-        // one answer may be late
+        // A single failed poll may be caused by a late response, so it is not reported.
         missed = hasMajority(view) ? 0 : missed + 1;
         if (missed !== 1) this.trouble.is(missed === 0 ? undefined : await this.#whoIsMissing());
         if (view.leader === view.self) await this.#spread(await this.#overview.look(true));
       } catch (error) {
-        // the connection of the node tells that the broker is away
-        this.log.debug("The cluster can't be looked at for now", { error: String(error) });
+        // The node's own connection reports broker outages.
+        this.log.debug("cannot read broker cluster status", { error: String(error) });
       }
     }
   }
 
-  /** One leader at a time, and none while things change by themselves. */
+  /** Moves at most one stream leader, and only after leadership has been stable for a while. */
   async #spread(view: ClusterView): Promise<void> {
     const leaders = leadersIn(view);
     if (leaders !== this.#leaders) [this.#leaders, this.#since] = [leaders, performance.now()];
@@ -155,8 +162,8 @@ export class Caretaker {
     if (move === undefined) return;
     const client = await (this.#client ??= this.#connect());
     await stepDown(client, move);
-    this.log.info("Another broker leads a stream now, so that all have equally much to do", { ...move });
-    // this change was meant
+    this.log.info("stream leadership transferred to balance load", { ...move });
+    // This transfer was intentional, so it must not restart the stability timer.
     const after = await this.#overview.look(true);
     this.#leaders = leadersIn(after);
   }

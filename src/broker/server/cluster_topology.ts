@@ -1,4 +1,7 @@
-/** Which brokers form a cluster by themselves: a fact of the registry, and what each of them keeps of it beside its database. */
+/**
+ * Defines the topology of an automatic broker cluster: the `brokers` registry entry and each node's local copy of the
+ * cluster plan. The property names in the schemas are stored formats.
+ */
 import { createHash } from "node:crypto";
 import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
@@ -9,7 +12,7 @@ import { lastingPort } from "./ports.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 import { BROKERS, CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
-/** As many as it takes to lose one; and two, if an operator wants that. */
+/** The supported numbers of brokers. Three tolerate one failure, and five tolerate two. */
 export const CLUSTER_SIZES = [3, 5] as const;
 export const CLUSTER_MAJORITY = 2;
 export type ClusterSize = (typeof CLUSTER_SIZES)[number];
@@ -20,44 +23,45 @@ const LOOPBACK = "127.0.0.1";
 const addressSchema = v.object({ host: v.string(), port: v.number() });
 
 const offerSchema = v.object({
-  /** public nkey of the node */
+  /** The node's public nkey. */
   key: v.string(),
-  /** machine and database, for people */
+  /** The host name and database path, for display. */
   name: v.string(),
-  /** HOST:PORT of its door, the one to try first in front */
+  /** The HOST:PORT addresses of the node's gateway, in order of preference. */
   addresses: v.array(v.string()),
-  /** certificate that its door is known by, in PEM */
+  /** The CA certificate of the node's gateway, in PEM format. */
   authority: v.string(),
 });
 
 export const clusterSchema = v.object({
   id: v.string(),
-  /** sha256 of the secret by which the brokers know each other; those three get it by their doors, and nobody else */
+  /** The SHA-256 of the cluster secret. The secret itself is sent only to broker nodes, through their gateways. */
   digest: v.string(),
-  /** the first one had the streams before */
+  /** The nodes that run the brokers. The first is the seed, whose standalone broker originally held the streams. */
   members: v.array(offerSchema),
-  /** public nkeys of all nodes that are let in */
+  /** The public nkeys of all nodes that the brokers accept. */
   users: v.array(v.string()),
-  /** it has the streams; until then it is only tried */
+  /** True once the streams have been migrated. Until then, the plan can be abandoned. */
   ready: v.boolean(),
-  /** that the streams took when a broker was asked last to store them */
+  /** The size of the stream store when a broker was last recruited, used to check its free disk space. */
   bytes: v.optional(v.number()),
 });
 
 const factSchema = v.object({
+  /** The candidates: nodes that are willing to run a broker. */
   offers: v.array(offerSchema),
   cluster: v.optional(clusterSchema),
-  /** an operator wants one broker to do */
+  /** True if an operator has requested a single broker. */
   single: v.optional(v.boolean(), false),
-  /** how many brokers the cluster is to have once it is one */
+  /** The target number of brokers. */
   size: v.optional(v.picklist(CLUSTER_SIZES), CLUSTER_SIZE),
-  /** public nkeys of the members that know all doors of a cluster that is ready, and find the others without the first */
+  /** The public nkeys of the members that know all gateways of the ready cluster, and so do not depend on the seed. */
   informed: v.optional(v.array(v.string()), []),
-  /** public nkeys of the nodes that were let in, by that of the node whose door they came through */
+  /** The public nkeys of the admitted nodes, keyed by the public nkey of the node whose gateway admitted them. */
   admitted: v.optional(v.record(v.string(), v.array(v.string())), {}),
-  /** names of the brokers that are in the cluster, by the public nkeys of their nodes */
+  /** The nats-server name of each broker, keyed by its node's public nkey. */
   servers: v.optional(v.record(v.string(), v.string()), {}),
-  /** clusters that a node has taken over: their other brokers are in none any more, and `by` is where the broker is now */
+  /** The IDs of the clusters that were dissolved by a takeover or shrink, and the node that now runs the broker. */
   over: v.optional(v.object({ ids: v.array(v.string()), by: offerSchema })),
 });
 const portsSchema = v.object({ clients: addressSchema, routes: addressSchema });
@@ -65,11 +69,12 @@ const portsSchema = v.object({ clients: addressSchema, routes: addressSchema });
 const offersSchema = v.array(offerSchema);
 const leftSchema = v.array(v.string());
 
-/** A node that would run a broker of the cluster. */
+/** A node that is willing to run one of the cluster's brokers. */
 export type Offer = v.InferOutput<typeof offerSchema>;
 export type ClusterPlan = v.InferOutput<typeof clusterSchema>;
+/** The contents of the `brokers` registry entry. */
 export type BrokersFact = v.InferOutput<typeof factSchema>;
-/** Where the broker of a cluster listens, on its own machine only. */
+/** The loopback addresses on which a clustered broker listens. */
 export type BrokerPorts = v.InferOutput<typeof portsSchema>;
 
 export function digestOf(secret: string): string {
@@ -87,12 +92,12 @@ export const BROKERS_KEY: RegistryKey<BrokersFact | undefined> = new RegistryKey
   (fact) => JSON.stringify(fact),
 );
 
-/** What is known of the brokers. */
+/** Reads the topology, which is empty until a node has written it. */
 export async function readFact(registry: Registry): Promise<BrokersFact> {
   return await BROKERS_KEY.get(registry) ?? parseFact(undefined);
 }
 
-/** By compare-and-set: `change` may be called again. @returns the fact as it is then */
+/** Updates the topology by compare-and-set and returns the result. `change` is called again after a conflict. */
 export async function changeFact(
   registry: Registry,
   change: (fact: BrokersFact) => BrokersFact,
@@ -104,18 +109,21 @@ export async function changeFact(
   return stored ?? parseFact(undefined);
 }
 
-/** What one node has to say of a cluster that is ready. */
+/** The information that one broker node publishes about itself once the cluster is ready. */
 export interface Part {
   readonly key: string;
-  /** public nkeys of those that came through its door */
+  /** The public nkeys of the nodes that joined through this node's gateway. */
   readonly admitted: readonly string[];
-  /** name of its broker, while it runs */
+  /** The nats-server name of the node's broker, if it is running. */
   readonly server: string | undefined;
-  /** where its door is by now */
+  /** The current addresses of the node's gateway. */
   readonly addresses: readonly string[];
 }
 
-/** Says it to the others. @returns the fact as it is then */
+/**
+ * Merges a member's report into the topology of a ready cluster and returns the result.
+ * @param prepare adjusts the stored topology before the report is merged
+ */
 export async function contribute(
   registry: Registry,
   { key, admitted, server, addresses }: Part,
@@ -134,33 +142,33 @@ export async function contribute(
   });
 }
 
-/** The node with this key offers no broker any more. */
+/** Removes the node with this public nkey from the broker candidates. */
 export async function withdraw(registry: Registry, key: string): Promise<void> {
   await changeFact(registry, (fact) => ({ ...fact, offers: fact.offers.filter((offer) => offer.key !== key) }));
 }
 
-/** Where the broker of a node has its files: as brokerFiles takes it. */
+/** Returns the directory to pass to `getBrokerFiles`, which differs once the node is part of an automatic cluster. */
 export function brokerFolder(nodeFolder: string): string {
   const plans = new PlanFolder(nodeFolder);
   return plans.read()?.ready === true ? plans.path : nodeFolder;
 }
 
-/** What a node keeps of its part in the cluster. */
+/** Stores a node's cluster plan, secret and related state in `<database>-marmot/cluster`. */
 export class PlanFolder {
-  /** that of the broker, as another `<database>-marmot` */
+  /** The clustered broker's directory. Its broker files are laid out as in `<database>-marmot`. */
   readonly path: string;
 
-  /** @param nodeFolder `<database>-marmot`, absolute */
+  /** @param nodeFolder the absolute path of the data directory, `<database>-marmot` */
   constructor(nodeFolder: string) {
     this.path = join(nodeFolder, "cluster");
   }
 
-  /** @returns undefined for a node whose broker is in no such cluster */
+  /** Returns the plan, or undefined if this node is not part of an automatic cluster. */
   read(): ClusterPlan | undefined {
     return this.#read(clusterSchema, "plan.json");
   }
 
-  /** Whether this node's broker has the cluster for itself, and takes what it stores home with the next start. */
+  /** True if this broker is the only remaining member. It becomes standalone at its next start. */
   get isAlone(): boolean {
     const plan = this.read();
     return plan?.ready === true && plan.members.length === 1;
@@ -170,7 +178,7 @@ export class PlanFolder {
     this.#write("plan.json", plan);
   }
 
-  /** The secret of a plan, if this node has got it. */
+  /** Returns the cluster secret of a plan, or undefined if this node has not received it. */
   secret({ digest }: ClusterPlan): string | undefined {
     const path = join(this.path, "cluster-secret");
     const secret = existsSync(path) ? readFileSync(path, "utf8").trim() : "";
@@ -181,13 +189,15 @@ export class PlanFolder {
     this.#replace("cluster-secret", `${secret}\n`);
   }
 
-  /** Makes place for a new attempt. Not for one that is ready: it would lose the streams. */
+  /** Deletes the plan and store of an abandoned attempt. Throws for a ready plan, whose store holds the streams. */
   clear(): void {
-    if (this.read()?.ready === true) throw new Error("the broker has the cluster's streams");
+    if (this.read()?.ready === true) {
+      throw new Error("the cluster plan cannot be discarded because this broker holds the cluster's streams");
+    }
     for (const name of ["plan.json", "nats"]) rmSync(join(this.path, name), { recursive: true, force: true });
   }
 
-  /** Whether an attempt kept changes waiting for too long: a restart is no reason for the next one. */
+  /** True if a stream migration took too long. This is stored so that a restart does not trigger another attempt. */
   get isSlow(): boolean {
     return existsSync(join(this.path, "slow"));
   }
@@ -196,7 +206,7 @@ export class PlanFolder {
     this.#replace("slow", "");
   }
 
-  /** Whether those that offered a broker could not be reached when there might have been a cluster. */
+  /** True if too few candidates were reachable when the seed last tried to form a cluster. */
   get isUnreachable(): boolean {
     return existsSync(join(this.path, "unreachable"));
   }
@@ -207,13 +217,13 @@ export class PlanFolder {
     else rmSync(join(this.path, "unreachable"), { force: true });
   }
 
-  /** @param key public nkey of a node. @returns id of the cluster that the broker of this node is in, and that node's as well */
+  /** Returns the ID of this node's ready cluster, if the node with this public nkey is also a member. */
   clusterOf(key: string): string | undefined {
     const plan = this.read();
     return plan?.ready === true && plan.members.some((member) => member.key === key) ? plan.id : undefined;
   }
 
-  /** The doors of those that offered a broker while this node had the only one. */
+  /** The candidates that had registered while this node ran the only broker. */
   get offers(): readonly Offer[] {
     return this.#read(offersSchema, "offers.json") ?? [];
   }
@@ -222,12 +232,12 @@ export class PlanFolder {
     if (JSON.stringify(offers) !== JSON.stringify(this.offers)) this.#write("offers.json", offers);
   }
 
-  /** Ids of the clusters that this broker is in no more. */
+  /** The IDs of the clusters that this broker has left. */
   get left(): readonly string[] {
     return this.#read(leftSchema, "left.json") ?? [];
   }
 
-  /** Ids of the clusters that this node has taken over. */
+  /** The IDs of the clusters that this node has taken over. */
   get takenOver(): readonly string[] {
     return this.#read(leftSchema, "taken-over.json") ?? [];
   }
@@ -236,7 +246,7 @@ export class PlanFolder {
     if (!this.takenOver.includes(id)) this.#write("taken-over.json", [...this.takenOver, id]);
   }
 
-  /** Of a broker whose place another one has: what it stores is old. */
+  /** Records that this broker has left the cluster, and deletes its plan, secret and stale store. */
   retire(): void {
     const plan = this.read();
     if (plan !== undefined) this.#write("left.json", [...this.left, plan.id]);
@@ -245,7 +255,7 @@ export class PlanFolder {
     }
   }
 
-  /** The same at each start, unless another program has taken one: the door leads there. */
+  /** Returns the broker's ports, choosing them on first use. They are stored because the gateway forwards to them. */
   async ports(): Promise<BrokerPorts> {
     const known = this.#read(portsSchema, "ports.json");
     return known ?? await this.choosePorts();
@@ -271,7 +281,7 @@ export class PlanFolder {
     this.#replace(name, `${JSON.stringify(value)}\n`);
   }
 
-  /** In one step, and to stay after a power cut. */
+  /** Replaces a file atomically and durably. */
   #replace(name: string, text: string): void {
     mkdirSync(this.path, { recursive: true, mode: FOLDER_MODE });
     writeFileAtomic(join(this.path, name), text);

@@ -1,4 +1,4 @@
-/** The brokers of a cluster, as one of them sees the others: who answers, who leads what, and whose replicas are behind. */
+/** Queries a broker's system account for the state of its cluster: running brokers, leaders and replica lag. */
 import type { NatsConnection } from "@nats-io/transport-node";
 import * as v from "valibot";
 import { authenticatorOf } from "../../nats/credentials.ts";
@@ -9,18 +9,18 @@ import type { ClusterOptions, HostPort } from "./server_config.ts";
 import { readGreeting } from "./server_info.ts";
 
 const CONNECT_TIMEOUT_MS = 5_000;
-/** from the last answer on; all brokers answer at once, unless their machines have much to do */
+/** How long to wait for another response to a broadcast. Brokers respond together unless a machine is overloaded. */
 const NEXT_ANSWER_MS = 400;
 const ANSWERS_MS = 2_000;
 const GREETING_TIMEOUT_MS = 1_500;
 const DEFAULT_CLUSTER_PORT = 6222;
-/** followed by what is asked for, such as JSZ */
+/** The subject prefix of a request to all brokers. The endpoint, such as JSZ, is appended. */
 const QUESTION = "$SYS.REQ.SERVER.PING";
-/** of all streams */
+/** The account that holds all streams. */
 const ACCOUNT = "$G";
-/** What nats-server calls a broker that it has not heard of since it started: nobody else has that name */
+/** Matches nats-server's placeholder for a peer that it has not seen since it started, and captures the peer ID. */
 const NAMELESS = /^Server name unknown.*peerID: (\w+)/;
-/** A broker that was heard of later than this is there, ns: others say so each second */
+/** A broker counts as active if it was seen within this time. Brokers send a heartbeat every second. */
 const THERE_NS = 3e9;
 const STEP_DOWN = "$JS.API.META.LEADER.STEPDOWN";
 const REMOVAL = "$JS.API.SERVER.REMOVE";
@@ -31,7 +31,7 @@ const replicaSchema = v.object({
   current: v.optional(v.boolean(), false),
   offline: v.optional(v.boolean(), false),
   lag: v.optional(v.number(), 0),
-  /** when it was heard of last, ns ago */
+  /** Nanoseconds since the replica was last seen. */
   active: v.optional(v.number(), 0),
 });
 const groupSchema = v.object({ leader: v.optional(v.string(), ""), replicas: v.optional(v.array(replicaSchema), []) });
@@ -62,33 +62,33 @@ const routesSchema = v.object({
 const removalSchema = v.object({ error: v.optional(v.object({ description: v.string() })) });
 type Answer = v.InferOutput<typeof answerSchema>;
 
-/** A replica that is behind gets what it lacks by itself. */
+/** The state of a stream replica. "behind" catches up automatically, and "away" means offline. */
 export type ReplicaState = "current" | "behind" | "away";
 
 export interface StreamView {
   readonly name: string;
-  /** name of the broker that orders its messages; undefined while one is elected */
+  /** The name of the leading broker, or undefined during an election. */
   readonly leader: string | undefined;
-  /** by the names of the brokers that store it, the leader included */
+  /** The replica states by broker name, including the leader. */
   readonly replicas: Readonly<Record<string, ReplicaState>>;
 }
 
 export interface ClusterView {
-  /** the broker that was asked */
+  /** The name of the broker that was queried. */
   readonly self: string;
-  /** how many there are, as far as they know */
+  /** The number of brokers in the cluster, as reported by those that responded. */
   readonly size: number;
-  /** names of those that answered */
+  /** The names of the brokers that responded. */
   readonly running: readonly string[];
-  /** names of all that belong to it, those that are away included; known to the one that leads */
+  /** The names of all brokers, including offline ones. Only the metadata leader reports them. */
   readonly peers: readonly string[];
-  /** decides where streams are; undefined while there is no majority */
+  /** The metadata leader, which assigns streams to brokers. Undefined without a quorum. */
   readonly leader: string | undefined;
-  /** in the order of their names */
+  /** The streams, sorted by name. */
   readonly streams: readonly StreamView[];
 }
 
-/** How far a broker is with what the brokers of a stream have agreed on: places in their log. */
+/** A broker's position in a stream's Raft log: the last index that it has logged and the last that it has applied. */
 export interface Progress {
   readonly agreed: number;
   readonly stored: number;
@@ -100,15 +100,15 @@ export interface Move {
   readonly to: string;
 }
 
-/** What others need one broker for. */
+/** The roles that a broker must hand off before it stops. */
 export interface OwnPart {
-  /** streams that it leads, and a broker that could do so */
+  /** A transfer for each stream that the broker leads and that has another active replica. */
   readonly leads: readonly Move[];
-  /** if it leads the cluster: a broker that could do so */
+  /** The broker that should take over as metadata leader, if this broker is the leader. */
   readonly heir: string | undefined;
-  /** the next leader of something is still being elected */
+  /** True if any of the broker's Raft groups has no leader. */
   readonly isElecting: boolean;
-  /** subjects on which it sends the messages of streams to those who read them */
+  /** The delivery subjects of the broker's push consumers. */
   readonly readers: readonly string[];
 }
 
@@ -118,7 +118,7 @@ export function hasMajority({ size, running, leader }: ClusterView): boolean {
 
 export interface Asked {
   readonly url: string;
-  /** see EmbeddedServer */
+  /** The file with the nkey seed of the system account's user. */
   readonly overseerFile: string;
   readonly tls?: NatsTls | undefined;
 }
@@ -129,15 +129,15 @@ export class Overview {
   constructor(private readonly server: Asked) {}
 
   /**
-   * Rejects while the broker asked is away itself.
-   * @param streams whether they are asked for, too
+   * Returns the current state of the cluster. Rejects if the queried broker is unreachable.
+   * @param includeStreams whether to query the streams as well
    */
   async look(streams: boolean): Promise<ClusterView> {
     const answers = await this.#ask("JSZ", answerSchema, streams ? { accounts: true, streams: true } : {});
     return viewOf(answers, (await this.#connect()).info?.server_name ?? "");
   }
 
-  /** Whether so many brokers reach each other directly, and have all that is stored. */
+  /** Returns true if at least `size` brokers are healthy and each has direct routes to the others. */
   async isComplete(size: number): Promise<boolean> {
     const health = await this.#ask("HEALTHZ", healthSchema, {});
     if (health.filter(({ data }) => data.status === "ok").length < size) return false;
@@ -146,19 +146,19 @@ export class Overview {
     return others.filter((count) => count >= size - 1).length >= size;
   }
 
-  /** Whether the broker asked has its copies of all streams, and follows their leaders. */
+  /** Returns true if the queried broker has all its replicas and follows their leaders. */
   async isHealthy(): Promise<boolean> {
     return (await this.#askOne("HEALTHZ", healthSchema, {})).data.status === "ok";
   }
 
-  /** @param group of the brokers that store a stream. @returns undefined if the broker asked is none of them */
+  /** Returns the queried broker's position in a stream's Raft group, or undefined if it is not a member. */
   async progress(group: string): Promise<Progress | undefined> {
     const { data } = await this.#askOne("RAFTZ", groupsSchema, { account: ACCOUNT, group });
     const found = data[ACCOUNT]?.[group];
     return found && { agreed: found.pindex, stored: found.applied };
   }
 
-  /** What the others would miss if the broker asked were gone. */
+  /** Returns the leaderships and consumers of the queried broker. */
   async ownPart(): Promise<OwnPart> {
     const self = (await this.#connect()).info?.server_name ?? "";
     const question = { accounts: true, streams: true, consumer: true, config: true };
@@ -177,13 +177,13 @@ export class Overview {
     };
   }
 
-  /** Has another broker lead the cluster. */
+  /** Transfers the metadata leadership to another broker. */
   async leadCluster(to: string): Promise<void> {
     const connection = await this.#connect();
     await connection.request(STEP_DOWN, JSON.stringify({ placement: { preferred: to } }), { timeout: ANSWERS_MS });
   }
 
-  /** Takes a broker that is away out of the cluster. @throws Error with the reason of the one that leads */
+  /** Removes a broker from the cluster. Throws the metadata leader's error if it rejects the request. */
   async remove(name: string): Promise<void> {
     const connection = await this.#connect();
     const id = NAMELESS.exec(name)?.[1];
@@ -227,7 +227,7 @@ export class Overview {
       ...(authenticator === undefined ? {} : { authenticator }),
       ...(tls === undefined ? {} : { tls }),
     });
-    // the next one tries again
+    // Do not cache a failed connection attempt.
     connecting.catch(() => this.#connecting = undefined);
     return connecting;
   }
@@ -240,7 +240,7 @@ function viewOf(answers: readonly Answer[], self: string): ClusterView {
   for (const { server, data } of answers) {
     for (const { name, cluster } of data.account_details.flatMap((account) => account.stream_detail)) {
       if (cluster === undefined) continue;
-      // only the leader knows how far the others are
+      // Only the leader knows the lag of the other replicas, so its report takes precedence.
       const isLeader = cluster.leader === server.name;
       if (!isLeader && streams.has(name)) continue;
       streams.set(name, {
@@ -264,7 +264,7 @@ function viewOf(answers: readonly Answer[], self: string): ClusterView {
   };
 }
 
-/** @returns of the brokers that are there the one that lacks least; undefined while there is no other one */
+/** Returns the active replica with the least lag, or undefined if there is none. */
 function nextLeader({ replicas }: v.InferOutput<typeof groupSchema>): string | undefined {
   const there = replicas.filter(({ offline, active }) => !offline && active < THERE_NS);
   return there.sort((a, b) => a.lag - b.lag)[0]?.name;
@@ -280,8 +280,9 @@ function stateOf(
 }
 
 /**
- * @param tls of a cluster whose brokers have certificates
- * @returns of those brokers that say nothing where others of the cluster connect: the address, and why
+ * Probes the peers' cluster ports and describes each peer that does not respond as a NATS server. A description is the
+ * peer's display name if it has one, and otherwise its address followed by the reason.
+ * @param tls the TLS options, if the cluster uses certificates
  */
 export async function silentPeers(
   { peers, names }: Pick<ClusterOptions, "peers" | "names">,
@@ -293,7 +294,7 @@ export async function silentPeers(
     try {
       const greeting = await readGreeting(address, AbortSignal.timeout(GREETING_TIMEOUT_MS), tls);
       if (greeting === undefined && name !== undefined) return [name];
-      return greeting === undefined ? [`${shown(peer)} (what answers there is no broker)`] : [];
+      return greeting === undefined ? [`${shown(peer)} (not a NATS server)`] : [];
     } catch (error) {
       return [name ?? `${shown(peer)} (${connectFailure(error).state})`];
     }
@@ -301,6 +302,7 @@ export async function silentPeers(
   return found.flat();
 }
 
+/** Strips the scheme, credentials and trailing slashes from a peer URL. */
 function shown(peer: string): string {
   return peer.replace(/^[a-z-]+:\/\//i, "").replace(/^.*@/, "").replace(/\/+$/, "");
 }

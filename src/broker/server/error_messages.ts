@@ -1,4 +1,4 @@
-/** What a nats-server says, in words that tell the user of Marmot what to do. */
+/** Translates nats-server's errors and log lines into messages that tell a Marmot user what to do. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HostPort, hostPort } from "./server_config.ts";
 import type { BrokerFiles, BrokerMode } from "./files.ts";
@@ -6,9 +6,10 @@ import type { ServerLine } from "./log_tail.ts";
 
 const ADDRESS_TAKEN = /address already in use|only one usage of each socket/i;
 
-/** The clients' address was free when it was chosen, and then it was not. */
+/** The client port was free when it was chosen, but another process bound it before the server did. */
 export class AddressTakenError extends MarmotError {}
 
+/** Builds the error for a failed start from nats-server's last error message, `reason`. */
 export function explainStart(
   reason: string,
   files: BrokerFiles,
@@ -20,44 +21,46 @@ export function explainStart(
     const isCluster = cluster !== undefined && (reason.includes(`:${cluster.port}`) || /rout/i.test(reason));
     const [holder, flag] = isCluster ? [cluster, "--cluster-addr"] : [listen, "--listen"];
     const message = say(
-      `another program listens on ${hostPort(holder)}`,
-      `Give a free address with ${flag} HOST:PORT.`,
+      `another process is listening on ${hostPort(holder)}`,
+      `Choose a free address with ${flag} HOST:PORT.`,
     );
     return isCluster ? new MarmotError(message, EXIT.broker) : new AddressTakenError(message, EXIT.broker);
   }
   return new MarmotError(say(...startFailure(reason, files)), EXIT.broker);
 }
 
-/** JetStream drops a single server's streams when it becomes part of a cluster, or hides them. */
+/**
+ * Builds the error for a start in a different mode. JetStream deletes or hides a standalone server's streams when the
+ * server joins a cluster.
+ */
 export function modeChanged(files: BrokerFiles, was: BrokerMode, wanted: BrokerMode): MarmotError {
   if (was === "moved") {
     return new MarmotError(
-      `Cannot start the embedded broker: its streams are those of a cluster of three, which ${files.folder} does not have. ` +
-        "Put back the folder `cluster` beside it, and give neither --cluster-addr nor --leaf-url.",
+      `Cannot start the embedded broker: its streams were migrated from ${files.folder} to a three-broker cluster. ` +
+        "Restore the `cluster` directory next to it, and do not use --cluster-addr or --leaf-url.",
       EXIT.refused,
     );
   }
-  const names = { single: "a single broker", cluster: "part of a cluster", leaf: "a leaf node", moved: "" };
+  const names = { single: "a standalone broker", cluster: "a cluster member", leaf: "a leaf node", moved: "" };
   return new MarmotError(
-    `Cannot run the embedded broker as ${names[wanted]}: it holds streams that it kept as ${
-      names[was]
-    }, which would be ` +
-      `lost. Start it as before; or, once all nodes have caught up, stop them and move ${files.store} away.`,
+    `Cannot run the embedded broker as ${names[wanted]}: the streams that it stored as ${names[was]} would be lost. ` +
+      `Start it with its previous options, or wait until all nodes have caught up, stop them and move ${files.store} ` +
+      "elsewhere.",
     EXIT.refused,
   );
 }
 
 function startFailure(reason: string, files: BrokerFiles): [state: string, advice: string] {
   if (/no space left|disk quota/i.test(reason)) {
-    return [`the disk of ${files.folder} is full`, "Free some space there and start again."];
+    return [`the disk that holds ${files.folder} is full`, "Free some space and try again."];
   }
   if (/permission denied|read-only file system/i.test(reason)) {
     return [
-      `nats-server may not write ${files.folder} (${reason})`,
-      "Make that folder and all in it writable for this user.",
+      `nats-server cannot write to ${files.folder} (${reason})`,
+      "Make the directory and its contents writable by this user.",
     ];
   }
-  return [`nats-server says: ${reason}`, `See ${files.log}.`];
+  return [`nats-server reported: ${reason}`, `See ${files.log}.`];
 }
 
 export interface Note {
@@ -65,16 +68,16 @@ export interface Note {
   readonly message: string;
 }
 
-/** How a line of the server's log is told in Marmot's; undefined: not at all. */
+/** Returns the Marmot log entry for a line of the server's log, or undefined if the line should not be logged. */
 export function noteworthy(line: ServerLine, files: BrokerFiles): Note | undefined {
-  // a machine that has much to do may take too long
+  // An authentication timeout indicates an overloaded machine rather than a wrong secret.
   if (/\brid:\d+\b.*(authentication|authorization)(?! timeout)/i.test(line.text)) {
     return {
       level: "error",
-      message: "Another broker of the cluster has another secret. " +
-        `Copy ${files.clusterSecret} of a node of the cluster to this one, or this one's to the new node`,
+      message: "cluster secret differs from another broker's; " +
+        `copy ${files.clusterSecret} from an existing cluster node to the new node`,
     };
   }
-  if (line.level === "error") return { level: "warn", message: "The embedded broker reports a problem" };
-  return line.level === "warn" ? { level: "debug", message: "The embedded broker warns" } : undefined;
+  if (line.level === "error") return { level: "warn", message: "embedded broker reported an error" };
+  return line.level === "warn" ? { level: "debug", message: "embedded broker reported a warning" } : undefined;
 }

@@ -1,4 +1,4 @@
-/** The embedded broker's files beside the database: its folder, its state, the credentials, and its configuration. */
+/** Manages the embedded broker's files in the data directory: its state, credentials and configuration. */
 import { randomBytes } from "node:crypto";
 import { chmod, mkdir, readdir, readFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -15,45 +15,45 @@ const NKEY_SEED = /^SU[A-Z2-7]{56}$/m;
 const SECRET = /^[\w-]{16,}$/;
 
 /**
- * How a broker's streams are kept: by itself, by a cluster, or at the hub of a leaf node. "moved": they are in the folder of the
- * cluster that it has grown into. Versions that don't know that refuse to start, instead of beginning with none.
+ * Where a broker's streams are stored: locally, in a cluster, or on a leaf node's hub. "moved" means that they were
+ * migrated to the automatic cluster's directory. Older versions reject that value instead of starting without streams.
  */
 export type BrokerMode = "single" | "cluster" | "leaf" | "moved";
 
 const stateSchema = v.object({
   serverName: v.string(),
-  /** Version of the nats-server that last ran on the store */
+  /** The version of nats-server that last ran on the store. */
   serverVersion: v.optional(v.string()),
   mode: v.picklist(["single", "cluster", "leaf", "moved"]),
-  /** where clients were served last; undefined when the address was asked for */
+  /** The automatically chosen client port. A port given with --listen is not recorded. */
   port: v.optional(v.number()),
-  /** JetStream domain of a leaf node's hub */
+  /** The JetStream domain of a leaf node's hub. */
   hubDomain: v.optional(v.string()),
-  /** bytes that the hub takes as one message */
+  /** The hub's maximum message size in bytes. */
   hubMaxPayload: v.optional(v.number()),
 });
 
-/** What has to be the same at the next start. */
+/** The settings that persist across restarts, stored in broker.json. */
 export type BrokerState = v.InferOutput<typeof stateSchema>;
 
 export interface BrokerFiles {
-  /** `<database>-marmot/nats` */
+  /** The directory `<database>-marmot/nats`. */
   readonly folder: string;
   readonly configuration: string;
   readonly state: string;
-  /** JetStream's, which names that folder itself */
+  /** JetStream's storage directory. nats-server chooses its name. */
   readonly store: string;
   readonly log: string;
   readonly pid: string;
-  /** nkey seed of the one user that the broker knows; clients and other nodes use it */
+  /** The nkey seed of the broker's own user, which local clients and manually configured nodes use. */
   readonly credentials: string;
-  /** nkey seed of the user that asks this broker about its cluster; nobody else needs it */
+  /** The nkey seed of the system account's user, which queries the cluster's state. It is only used locally. */
   readonly overseer: string;
-  /** shared by the brokers of a cluster */
+  /** The secret that the brokers of a cluster share. */
   readonly clusterSecret: string;
 }
 
-/** @param folder `<database>-marmot`, absolute */
+/** Returns the paths of the broker's files in `folder`, the absolute path of the data directory. */
 export function brokerFiles(folder: string): BrokerFiles {
   const broker = join(folder, "nats");
   return {
@@ -69,7 +69,7 @@ export function brokerFiles(folder: string): BrokerFiles {
   };
 }
 
-/** Makes the folders, for their owner only. */
+/** Creates the directories and restricts them to their owner. */
 export async function makeFolders(folder: string, files: BrokerFiles): Promise<void> {
   for (const path of [folder, files.folder]) {
     await mkdir(path, { recursive: true, mode: FOLDER_MODE });
@@ -77,7 +77,10 @@ export async function makeFolders(folder: string, files: BrokerFiles): Promise<v
   }
 }
 
-/** What the last start left. @throws MarmotError (broker) when it can't be understood */
+/**
+ * Returns the state that the previous start saved, if any.
+ * @throws MarmotError (broker) if the file is corrupt
+ */
 export async function readState(files: BrokerFiles): Promise<BrokerState | undefined> {
   const text = await readIfThere(files.state);
   if (text === undefined) return undefined;
@@ -85,7 +88,7 @@ export async function readState(files: BrokerFiles): Promise<BrokerState | undef
     return v.parse(stateSchema, JSON.parse(text));
   } catch (cause) {
     throw new MarmotError(
-      `Cannot start the embedded broker: ${files.state} is damaged. Put back a copy of it, or remove it if this ` +
+      `Cannot start the embedded broker: ${files.state} is corrupt. Restore it from a backup, or delete it if this ` +
         "broker is not part of a cluster.",
       EXIT.broker,
       { cause },
@@ -97,20 +100,20 @@ export function writeState(files: BrokerFiles, state: BrokerState): void {
   writeFileAtomic(files.state, `${JSON.stringify(state)}\n`);
 }
 
-/** A name that no other broker has. */
+/** Generates a random server name. */
 export function newServerName(): string {
   return `marmot-${randomBytes(NAME_BYTES).toString("hex")}`;
 }
 
-/** Streams that a broker keeps here; they are of the mode it ran in. */
+/** Returns true if the store contains streams, which tie the broker to the mode that created them. */
 export async function hasStreams(files: BrokerFiles): Promise<boolean> {
   const streams = await readdir(join(files.store, "$G", "streams")).catch(() => []);
   return streams.length > 0;
 }
 
 /**
- * The public key of the user whose seed is in a file; the first time makes it.
- * @throws MarmotError (broker) when the file holds no nkey user seed
+ * Returns the public key for the nkey seed in a file. Generates the seed if the file does not exist.
+ * @throws MarmotError (broker) if the file does not contain an nkey user seed
  */
 export async function publicKeyOf(file: string): Promise<string> {
   const text = await readIfThere(file);
@@ -125,17 +128,17 @@ export async function publicKeyOf(file: string): Promise<string> {
     return nkeys.fromSeed(new TextEncoder().encode(seed)).getPublicKey();
   } catch {
     throw new MarmotError(
-      `Cannot start the embedded broker: ${file} holds no nkey user seed (SU…). ` +
-        "Put back the file that was there; if it is lost, remove it, and give the new one to all nodes.",
+      `Cannot start the embedded broker: ${file} does not contain an nkey user seed (SU…). Restore the original ` +
+        "file. If it is lost, delete this file and distribute the newly generated one to all nodes.",
       EXIT.broker,
     );
   }
 }
 
 /**
- * The secret by which the brokers of a cluster know each other; the first time makes it.
- * @returns whether it was made now, so that the user can be told to share it
- * @throws MarmotError (broker) when the file holds something else
+ * Returns the secret with which the brokers of a cluster authenticate each other, generating it if necessary. The
+ * result indicates whether it is new, so that the caller can tell the user to distribute it.
+ * @throws MarmotError (broker) if the file does not contain a valid secret
  */
 export async function clusterSecret(files: BrokerFiles): Promise<{ secret: string; made: boolean }> {
   const text = await readIfThere(files.clusterSecret);
@@ -148,8 +151,8 @@ export async function clusterSecret(files: BrokerFiles): Promise<{ secret: strin
   const secret = text.trim();
   if (SECRET.test(secret)) return { secret, made: false };
   throw new MarmotError(
-    `Cannot start the embedded broker: ${files.clusterSecret} holds no cluster secret (one line of 16 or more letters, ` +
-      "digits, dashes and underscores). Copy the file of another node of this cluster.",
+    `Cannot start the embedded broker: ${files.clusterSecret} does not contain a cluster secret (one line of ` +
+      "at least 16 letters, digits, dashes or underscores). Copy the file from another node of this cluster.",
     EXIT.broker,
   );
 }

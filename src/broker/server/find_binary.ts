@@ -1,4 +1,4 @@
-/** Finds a nats-server program on this machine. It never fetches one: scripts/nats_server.ts does. */
+/** Locates a nats-server binary on this machine. Downloading one is left to scripts/nats_server.ts. */
 import { execFile } from "node:child_process";
 import { access, constants } from "node:fs/promises";
 import { createRequire } from "node:module";
@@ -9,7 +9,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 
 /** The release that Marmot is tested with. */
 export const NATS_SERVER_VERSION = "2.14.5";
-/** An older one, named with --nats-server, does as well: per-key TTL of the lease needs it. */
+/** The oldest release that --nats-server accepts. Leases need its per-key TTL. */
 export const NATS_SERVER_MINIMUM = "2.11.0";
 const VERSION_TIMEOUT_MS = 5_000;
 
@@ -17,22 +17,22 @@ export const PROGRAM = platform === "win32" ? "nats-server.exe" : "nats-server";
 
 export interface NatsServerBinary {
   readonly path: string;
-  /** such as "2.14.5" */
+  /** The release, such as "2.14.5". */
   readonly version: string;
 }
 
-/** Where this user's copy of the pinned nats-server lives, whether it is there or not; undefined without a cache. */
+/** Returns the cache path of the tested release, which may not exist. Returns undefined if the user has no cache. */
 export function cachedNatsServer(): string | undefined {
   const folder = cacheFolder();
   return folder && join(folder, "marmot", `nats-server-${NATS_SERVER_VERSION}`, PROGRAM);
 }
 
-/** Of the npm package with the nats-server for a machine, as node:process names it. scripts/pack.ts makes it. */
+/** Returns the name of the npm package that scripts/pack.ts builds for a `node:process` platform and architecture. */
 export function natsServerPackage(machine: { readonly platform: string; readonly arch: string }): string {
   return `marmot-nats-server-${machine.platform}-${machine.arch}`;
 }
 
-/** The nats-server that was installed as a package beside Marmot's; undefined when there is none. */
+/** Returns the path of the binary in the npm package installed alongside Marmot, if there is one. */
 function installedNatsServer(): string | undefined {
   try {
     return createRequire(import.meta.url).resolve(`${natsServerPackage({ platform, arch })}/bin/${PROGRAM}`);
@@ -41,9 +41,9 @@ function installedNatsServer(): string | undefined {
   }
 }
 
-/** What the operating system calls this user's cache; undefined for a user without a home. */
+/** Returns the platform's cache directory for the current user, or undefined if the user has no home directory. */
 export function cacheFolder(): string | undefined {
-  // A relative one is void, says its specification: it would be another folder in each working directory.
+  // The XDG specification requires relative paths to be ignored, since they depend on the working directory.
   if (env.XDG_CACHE_HOME && isAbsolute(env.XDG_CACHE_HOME)) return env.XDG_CACHE_HOME;
   if (platform === "win32" && env.LOCALAPPDATA) return env.LOCALAPPDATA;
   const home = homeFolder();
@@ -52,7 +52,7 @@ export function cacheFolder(): string | undefined {
   return platform === "darwin" ? join(home, "Library", "Caches") : join(home, ".cache");
 }
 
-/** From HOME or the list of users. For one that is on neither, Bun throws and Deno has null. */
+/** Returns the home directory from HOME or the user database. If neither has one, Bun throws and Deno returns null. */
 function homeFolder(): string | undefined {
   try {
     return homedir() || undefined;
@@ -62,11 +62,10 @@ function homeFolder(): string | undefined {
 }
 
 /**
- * The nats-server to run: the one asked for, else one that is the pinned version or newer, of the package installed beside
- * Marmot's, in PATH or in this user's cache.
- * @param explicit path given with --nats-server
- * @returns undefined when none was asked for and none is there
- * @throws MarmotError (broker) when the one asked for is missing, is no nats-server, or is too old
+ * Returns the binary given with --nats-server. Without one, searches the npm package, PATH and the user's cache for the
+ * tested release or a newer one, and returns undefined if there is none.
+ * @param explicit the value of --nats-server
+ * @throws MarmotError (broker) if the explicit binary is missing, is not nats-server or is too old
  */
 export async function findNatsServer(explicit?: string): Promise<NatsServerBinary | undefined> {
   if (explicit !== undefined) return await explicitNatsServer(explicit);
@@ -79,15 +78,14 @@ export async function findNatsServer(explicit?: string): Promise<NatsServerBinar
   return undefined;
 }
 
-/** @throws MarmotError (broker) as findNatsServer does, and when there is none at all */
+/** Like `findNatsServer`, but also throws MarmotError (broker) if no binary is found. */
 export async function requireNatsServer(explicit?: string): Promise<NatsServerBinary> {
   const found = await findNatsServer(explicit);
   if (found !== undefined) return found;
   throw new MarmotError(
-    `Cannot start the embedded broker: no nats-server ${NATS_SERVER_VERSION} or newer in PATH or at ` +
-      `${
-        cachedNatsServer() ?? "~/.cache"
-      }. Give one with --nats-server PATH, or use a NATS server of your own with --nats-url URL.`,
+    `Cannot start the embedded broker: nats-server ${NATS_SERVER_VERSION} or newer was not found in PATH or at ` +
+      `${cachedNatsServer() ?? "~/.cache"}. Specify a binary with --nats-server PATH, or use an external NATS server ` +
+      "with --nats-url URL.",
     EXIT.broker,
   );
 }
@@ -95,27 +93,30 @@ export async function requireNatsServer(explicit?: string): Promise<NatsServerBi
 async function explicitNatsServer(path: string): Promise<NatsServerBinary> {
   const version = await natsServerVersion(path);
   if (version === undefined) {
-    const state = await access(path).then(() => "is no nats-server that runs here", () => "there is no such file");
+    const state = await access(path).then(
+      () => "not a nats-server binary that runs on this machine",
+      () => "no such file",
+    );
     throw new MarmotError(
       `Cannot start the embedded broker: --nats-server ${path}: ${state}. ` +
-        `Name a nats-server ${NATS_SERVER_VERSION} for this machine.`,
+        `Specify a nats-server ${NATS_SERVER_VERSION} binary for this platform.`,
       EXIT.broker,
     );
   }
   if (fits(version, NATS_SERVER_MINIMUM)) return { path, version };
   throw new MarmotError(
     `Cannot start the embedded broker: --nats-server ${path} is version ${version}. ` +
-      `Marmot needs ${NATS_SERVER_MINIMUM} or newer (2.x) and is tested with ${NATS_SERVER_VERSION}.`,
+      `Marmot requires ${NATS_SERVER_MINIMUM} or newer (2.x) and is tested with ${NATS_SERVER_VERSION}.`,
     EXIT.broker,
   );
 }
 
-/** @returns undefined when `path` is not a nats-server that can be run */
+/** Runs `path --version` and returns the version, or undefined if the file is not an executable nats-server. */
 export async function natsServerVersion(path: string): Promise<string | undefined> {
   const runnable = await access(path, constants.X_OK).then(() => true, () => false);
   if (!runnable) return undefined;
   const output = await new Promise<string>((resolve) => {
-    // Deno throws some spawn errors at once instead of passing them to the callback.
+    // Deno throws some spawn errors synchronously instead of passing them to the callback.
     try {
       execFile(path, ["--version"], { env: bareEnvironment(), timeout: VERSION_TIMEOUT_MS }, (error, stdout) => {
         resolve(error === null ? String(stdout) : "");
@@ -127,7 +128,7 @@ export async function natsServerVersion(path: string): Promise<string | undefine
   return /^nats-server: v(\d+\.\d+\.\d+)/.exec(output)?.[1];
 }
 
-/** What a program of Go needs to run at all: nothing, but for Windows. No secret of ours is handed on. */
+/** Returns the minimal environment for a Go program, which is empty except on Windows. It passes on no secrets. */
 export function bareEnvironment(): Record<string, string> {
   const environment: Record<string, string> = {};
   for (const name of ["SYSTEMROOT", "TEMP", "TMP"]) {
@@ -137,7 +138,7 @@ export function bareEnvironment(): Record<string, string> {
   return environment;
 }
 
-/** Same major version, and not older. */
+/** Returns true if `version` has the same major version as `minimum` and is not older. */
 function fits(version: string, minimum: string): boolean {
   const [major = 0, minor = 0, patch = 0] = version.split(".").map(Number);
   const [minMajor = 0, minMinor = 0, minPatch = 0] = minimum.split(".").map(Number);

@@ -1,6 +1,6 @@
 /**
- * HighwayHash with 64 bits, by which nats-server knows that what it wrote is whole. A number of 64 bits is two of 32 here, the low
- * half first: with BigInt it takes many times as long.
+ * Implements 64-bit HighwayHash, which nats-server uses as the checksum of its files. Each 64-bit value is stored as
+ * two 32-bit words, low word first, because BigInt is many times slower.
  */
 
 const PACKET_BYTES = 32;
@@ -9,7 +9,7 @@ const FINAL_ROUNDS = 4;
 const MUL_0 = [0xfe4cce2f, 0xdbe6d5d5, 0x299f31d0, 0xa4093822, 0x03707344, 0x13198a2e, 0x85a308d3, 0x243f6a88];
 const MUL_1 = [0xcb0ef593, 0x3bd39e10, 0xb5f18a8c, 0xc0acf169, 0x34e90c6c, 0xbe5466cf, 0x38d01377, 0x452821e6];
 
-/** @param key 32 bytes. @returns 8 bytes */
+/** Returns the 8-byte hash of `data` under a 32-byte key. */
 export function highwayHash(data: Uint8Array, key: Uint8Array): Uint8Array {
   const state = new State(wordsOf(key, 0));
   const whole = data.length - data.length % PACKET_BYTES;
@@ -51,7 +51,7 @@ class State {
     mergeInto(v1, v0, 4);
   }
 
-  /** @param rest less than a packet */
+  /** Hashes the final bytes, which are shorter than a packet. */
   updateRest(rest: Uint8Array): void {
     const size = rest.length;
     for (let low = 0; low < PACKET_WORDS; low += 2) {
@@ -69,7 +69,7 @@ class State {
   }
 
   digest(): Uint8Array {
-    // the lanes 2, 3, 0 and 1, with their halves exchanged
+    // The algorithm's permutation: 64-bit values 2, 3, 0 and 1, each with its halves swapped.
     const order = [5, 4, 7, 6, 1, 0, 3, 2];
     for (let round = 0; round < FINAL_ROUNDS; round++) this.update(Int32Array.from(order, (place) => this.#v0[place]!));
     const sum = this.#v0.slice(0, 2);
@@ -98,7 +98,7 @@ function add(sums: Int32Array, place: number, low: number, high: number): void {
   sums[place + 1]! += high + (sum > 0xffff_ffff ? 1 : 0);
 }
 
-/** The product of two numbers of 32 bits, by exclusive or. */
+/** XORs the 64-bit product of two 32-bit numbers into the value at `index`. */
 function mixIn(words: Int32Array, place: number, a: number, b: number): void {
   const lowA = a & 0xffff;
   const highA = a >>> 16;
@@ -111,7 +111,7 @@ function mixIn(words: Int32Array, place: number, a: number, b: number): void {
   words[place + 1]! ^= highA * highB + (one >>> 16) + (other >>> 16) + (carry >>> 16);
 }
 
-/** The bytes of two neighbours, in the order that the algorithm gives them. */
+/** Adds the algorithm's "zipper merge" byte shuffle of two adjacent 64-bit values to `sums`. */
 function mergeInto(sums: Int32Array, values: Int32Array, from: number): void {
   const a = values[from]!;
   const b = values[from + 1]!;

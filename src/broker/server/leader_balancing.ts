@@ -1,12 +1,12 @@
 /**
- * Spreads the leaders of streams over the brokers of a cluster. Whoever leads a stream orders its messages, and does most of
- * the work for it; after a restart or a failure one broker may lead them all.
+ * Balances stream leaders across the brokers of a cluster. The leader orders a stream's messages and does most of its
+ * work, and one broker may lead every stream after a restart or failure.
  */
 import type { ClusterView, Move, StreamView } from "./cluster_view.ts";
 
 /**
- * @returns the next step towards brokers that lead equally many; undefined when there is none, or while somebody is elected or
- * catches up: that comes first
+ * Returns the leadership transfer that improves the balance most. Returns undefined if the leaders are balanced, or
+ * while a stream is electing a leader or has a lagging replica.
  */
 export function nextMove({ running, streams }: ClusterView): Move | undefined {
   const spread = streams.filter(({ replicas }) => Object.keys(replicas).length > 1);

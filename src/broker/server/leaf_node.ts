@@ -1,4 +1,4 @@
-/** What a leaf node has to know of its hub: how to log in, and where the hub's JetStream is. */
+/** Discovers the settings that a leaf node needs for its hub: credentials, JetStream domain and message size limit. */
 import { readFile } from "node:fs/promises";
 import { resolve } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -10,23 +10,25 @@ import { type Greeting, readGreeting, readWebSocketGreeting } from "./server_inf
 
 const DEFAULT_LEAF_PORT = 7422;
 const WEBSOCKET_PORTS: Readonly<Record<string, number>> = { ws: 80, wss: 443 };
-/** a hub may be far away */
+/** Allows for a hub on a high-latency link. */
 const GREETING_TIMEOUT_MS = 5_000;
 const OTHER_PROGRAM: Failure = {
   refused: true,
-  state: "what answers there is no NATS server",
-  advice:
-    "Give the address of the hub's leaf node listener, or of its WebSocket as ws://… or wss://…, with --leaf-url.",
+  state: "the endpoint is not a NATS server",
+  advice: "Set --leaf-url to the hub's leaf node listener, or to its WebSocket listener (ws://… or wss://…).",
 };
 const NKEY_SEED = /^SU[A-Z2-7]{56}$/m;
 
-/** What was learned of the hub when it was reached before: it need not be there at each start. */
+/** The hub settings saved by an earlier start. They allow the leaf to start while the hub is unreachable. */
 export interface KnownHub {
   readonly hubDomain?: string | undefined;
   readonly hubMaxPayload?: number | undefined;
 }
 
-/** @param stop ends it early @throws MarmotError (usage for credentials and addresses, broker for a hub whose JetStream can't be used) */
+/**
+ * Queries the hub for its settings, and falls back to the saved settings if it is unreachable.
+ * @throws MarmotError (usage) for invalid credentials or addresses, or (broker) if the hub's JetStream is unusable
+ */
 export async function findHub(leaf: LeafOptions, known: KnownHub | undefined, stop?: AbortSignal): Promise<Hub> {
   const login = leaf.credentialsFile === undefined ? undefined : await leafLogin(leaf.credentialsFile);
   const addresses = leaf.urls.map(parseHubAddress);
@@ -36,14 +38,14 @@ export async function findHub(leaf: LeafOptions, known: KnownHub | undefined, st
   const domain = greeting?.domain ?? known?.hubDomain;
   const maxPayload = greeting?.max_payload ?? known?.hubMaxPayload;
   if (domain !== undefined) {
-    // nats-server takes it for a wish for TLS
+    // nats-server requires TLS if the configuration has a tls block, so omit it for plain WebSocket.
     const wanted = addresses.some(({ scheme }) => scheme === "ws") ? undefined : leaf.tls;
     return { urls: addresses.map(({ url }) => url), login, domain, maxPayload, tls: wanted };
   }
   const states = failures.map(({ shown, failure }) => `${shown}: ${failure.state}`).join("; ");
   const advice = failures.find(({ failure }) => failure.refused)?.failure.advice ??
-    "Start the hub first, and give the address of its leaf node listener with --leaf-url.";
-  throw new MarmotError(`Cannot be a leaf node of ${states}. ${advice}`, EXIT.broker);
+    "Start the hub first, and set --leaf-url to its leaf node listener.";
+  throw new MarmotError(`Cannot connect as a leaf node to ${states}. ${advice}`, EXIT.broker);
 }
 
 async function leafLogin(file: string): Promise<LeafLogin> {
@@ -54,19 +56,22 @@ async function leafLogin(file: string): Promise<LeafLogin> {
   const seed = NKEY_SEED.exec(text)?.[0];
   if (seed !== undefined) return { kind: "nkey", seed };
   throw new MarmotError(
-    `Cannot use the credentials file ${file}: it holds neither a NATS user JWT (.creds) nor an nkey user seed (SU…). ` +
-      "Give the file that was made for this leaf node.",
+    `Cannot use the credentials file ${file}: it contains neither a NATS user JWT (.creds) nor an nkey user seed ` +
+      "(SU…). Specify the file that was issued for this leaf node.",
     EXIT.usage,
   );
 }
 
 interface Asked {
   readonly greeting: Greeting | undefined;
-  /** why those asked before it, or all, did not answer */
+  /** The failures of the addresses that were tried before one responded. */
   readonly failures: readonly { readonly shown: string; readonly failure: Failure }[];
 }
 
-/** Asks one after another until one answers. @throws MarmotError (broker) for a hub that leaf nodes can't use */
+/**
+ * Tries each address in turn until a hub responds.
+ * @throws MarmotError (broker) if the hub has no JetStream domain
+ */
 async function askHubs(addresses: readonly HubAddress[], tls: NatsTls, stop: AbortSignal | undefined): Promise<Asked> {
   const failures: { shown: string; failure: Failure }[] = [];
   for (const address of addresses) {
@@ -77,8 +82,8 @@ async function askHubs(addresses: readonly HubAddress[], tls: NatsTls, stop: Abo
     else if (greeting.domain !== undefined) return { greeting, failures };
     else {
       throw new MarmotError(
-        `Cannot be a leaf node of ${shown}: its JetStream has no domain, so leaf nodes can't reach it. ` +
-          "Set one there (jetstream { domain: hub }), or name that server with --nats-url instead.",
+        `Cannot connect as a leaf node to ${shown}: the hub has no JetStream domain, which leaf nodes require. ` +
+          "Configure one on the hub (jetstream { domain: hub }), or connect to it directly with --nats-url.",
         EXIT.broker,
       );
     }
@@ -95,9 +100,9 @@ async function greetingOf(address: HubAddress, tls: NatsTls, stop?: AbortSignal)
 }
 
 interface HubAddress extends HostPort {
-  /** as nats-server takes it, which knows no default port for WebSocket */
+  /** The URL for nats-server. It always has a port, because nats-server has no default port for WebSocket. */
   readonly url: string;
-  /** without user and password */
+  /** The URL without credentials, for messages. */
   readonly shown: string;
   readonly scheme: string;
   readonly path: string;
@@ -105,13 +110,15 @@ interface HubAddress extends HostPort {
 
 const isWebSocket = ({ scheme }: HubAddress): boolean => scheme in WEBSOCKET_PORTS;
 
-/** @throws MarmotError (usage) */
+/** Parses a --leaf-url value, and throws MarmotError (usage) if it is invalid. */
 function parseHubAddress(text: string): HubAddress {
   const [, scheme = "nats-leaf", rest = ""] = /^(?:([a-z-]+):\/\/)?(.*)$/is.exec(text) ?? [];
-  // a scheme that URL knows would hide its default port
+  // URL omits the default port of a scheme that it knows, so parse with an unknown scheme.
   if (!URL.canParse(`leaf://${rest}`)) {
     throw new MarmotError(
-      `Cannot be a leaf node of ${withoutUserInfo(text)}: it is no URL. Give --leaf-url as nats-leaf://host:7422.`,
+      `Cannot connect as a leaf node to ${
+        withoutUserInfo(text)
+      }: the URL is invalid. Use the form --leaf-url nats-leaf://host:7422.`,
       EXIT.usage,
     );
   }

@@ -1,7 +1,7 @@
-/** Reads what a nats-server writes into its log, to tell it on and to notice what it does not recover from. */
+/** Tails nats-server's log so that Marmot can forward problems and detect failures that require a restart. */
 import { open, stat } from "node:fs/promises";
 
-/** a burst beyond this is only of interest at its end */
+/** If more than this was written since the last read, only the end is read. */
 const READ_LIMIT_BYTES = 256 * 1024;
 
 export type ServerLevel = "info" | "warn" | "error";
@@ -13,7 +13,7 @@ export interface ServerLine {
 
 const LEVELS: Readonly<Record<string, ServerLevel>> = { WRN: "warn", ERR: "error", FTL: "error" };
 
-/** Follows a log file that may be cut and started anew. */
+/** Follows a log file across truncation and rotation. */
 export class ServerLogTail {
   #position: number;
   #rest = "";
@@ -22,12 +22,12 @@ export class ServerLogTail {
     this.#position = position;
   }
 
-  /** @returns one that reads what is written from now on */
+  /** Creates a reader that skips the file's current contents. */
   static async atEnd(file: string): Promise<ServerLogTail> {
     return new ServerLogTail(file, await sizeOf(file));
   }
 
-  /** Whole lines written since the last call. */
+  /** Returns the complete lines written since the previous call. */
   async read(): Promise<ServerLine[]> {
     const size = await sizeOf(this.file);
     if (size === this.#position) return [];
@@ -51,22 +51,22 @@ async function sizeOf(file: string): Promise<number> {
   return await stat(file).then((found) => found.size, () => 0);
 }
 
-/** `[123] 2026/01/31 12:00:00.000000 [ERR] text` */
+/** Parses a line of the form `[123] 2026/01/31 12:00:00.000000 [ERR] text`. */
 function parseLine(line: string): ServerLine | undefined {
   const [, mark = "", text = ""] = /^\[\d+\] [\d/]+ [\d:.]+ \[(\w+)\] (.*)$/.exec(line) ?? [];
   return text === "" ? undefined : { level: LEVELS[mark] ?? "info", text };
 }
 
-/** JetStream stops storing at a failed write, and goes on only after a restart. */
+/** Returns true if the line reports a failed write. JetStream then stores nothing until it is restarted. */
 export function isStorageFailure(line: ServerLine): boolean {
   return line.level === "error" &&
     /critical write error|out of (file )?(resources|space)|no space left/i.test(line.text);
 }
 
-/** Why a server ended, in the words it used last. */
+/** Returns the reason that a server exited: its last logged error, or else the first line of its standard error. */
 export function lastError(lines: readonly ServerLine[], output: string): string {
   const error = lines.findLast((line) => line.level === "error")?.text;
-  // A shell says how its child was ended, which is known already.
+  // Skip the shell's "Killed" or "Terminated" line, which only repeats the exit status.
   const printed = output.split("\n").map((line) => line.trim()).find((line) => !/^(Killed|Terminated)?$/.test(line)) ??
     "";
   return error ?? printed.replace(/^nats-server: /, "");

@@ -1,6 +1,6 @@
 /**
- * How often the streams in a store are kept, changed while no server runs: one that runs alone passes over those that a cluster
- * kept several times, and nobody can ask a cluster that has lost its majority.
+ * Rewrites the stream metadata of a stopped broker to one replica. A standalone server ignores replicated streams, and
+ * a cluster without a quorum cannot change them through the API.
  */
 import { createHash } from "node:crypto";
 import { existsSync, readdirSync, readFileSync, renameSync } from "node:fs";
@@ -10,9 +10,9 @@ import { highwayHash } from "./highway_hash.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
 
 /**
- * Makes each stream one that is kept once. A second time does no harm.
- * @param store JetStream's folder
- * @returns names of the streams that nats-server would not take any more: what it wrote about them is damaged
+ * Sets every stream's replica count to one. Idempotent.
+ * @param store JetStream's storage directory
+ * @returns the names of the streams whose metadata is corrupt, which nats-server will not load
  */
 export function keepOnce(store: string): string[] {
   const folder = join(store, "$G", "streams");
@@ -27,16 +27,16 @@ function keepStreamOnce(folder: string, name: string): boolean {
   if (readFileSync(sum, "utf8").trim() !== sumOf(before, name)) return endsChange(about, sum, name);
   const config = JSON.parse(before.toString("utf8"));
   if (config.num_replicas === 1) return true;
-  // a move to one broker may have been interrupted
+  // Also resume the stream, which an interrupted shrink may have left paused.
   const after = Buffer.from(JSON.stringify({ ...config, ...released(config), num_replicas: 1 }));
-  // the sum first: whoever finds it beside the former text goes on from there
+  // Write the checksum before the rename, so that `finishInterruptedReset` can recover from a crash between them.
   writeFileAtomic(`${about}.once`, after);
   writeFileAtomic(sum, sumOf(after, name));
   renameSync(`${about}.once`, about);
   return true;
 }
 
-/** After a power cut between its two files. @returns whether it was that */
+/** Completes a reset that crashed after writing the checksum. Returns false if that does not explain the mismatch. */
 function endsChange(about: string, sum: string, name: string): boolean {
   const after = `${about}.once`;
   if (!existsSync(after) || readFileSync(sum, "utf8").trim() !== sumOf(readFileSync(after), name)) return false;

@@ -1,4 +1,4 @@
-/** nats-server processes that an earlier Marmot of this database left over, for it was killed. */
+/** Stops nats-server processes that a killed Marmot process left running for this database. */
 import { execFile } from "node:child_process";
 import { readFile } from "node:fs/promises";
 import process from "node:process";
@@ -13,7 +13,7 @@ const TERM_TIMEOUT_MS = 2_000;
 const KILL_TIMEOUT_MS = 2_000;
 const POLL_MS = 20;
 
-/** Prints process id and arguments of each process whose arguments mention $1. One may end while it is looked at. */
+/** Prints the PID and arguments of each process whose arguments contain $1. Processes may exit during the scan. */
 const LIST_MENTIONS = `for file in $(grep -lsF -- "$1" /proc/[0-9]*/cmdline); do
   pid=\${file#/proc/}
   printf '%s ' "\${pid%/cmdline}"
@@ -24,14 +24,14 @@ done 2>/dev/null`;
 const run = promisify(execFile);
 
 /**
- * Ends them. The caller holds the database's lock, so what runs with this configuration has no Marmot any more; two
- * servers on one store would damage it.
- * @throws MarmotError (broker) when one can't be ended
+ * Stops all servers that use this broker's configuration file, because two servers would corrupt the store. The caller
+ * must hold the database's lock, which proves that such servers are orphans.
+ * @throws MarmotError (broker) if a process cannot be stopped
  */
 export async function endLeftovers(files: BrokerFiles, log: Log): Promise<void> {
   const found = await processesWith(files);
   if (found.length === 0) return;
-  log.warn("Stopping a broker that an earlier Marmot of this database left running", { pids: found.join(" ") });
+  log.warn("stopping orphaned broker left by a previous Marmot process", { pids: found.join(" ") });
   for (const [signal, timeout] of [["SIGTERM", TERM_TIMEOUT_MS], ["SIGKILL", KILL_TIMEOUT_MS]] as const) {
     for (const pid of await processesWith(files)) sendSignal(pid, signal);
     const deadline = performance.now() + timeout;
@@ -54,14 +54,13 @@ function sendSignal(pid: number, signal: NodeJS.Signals): void {
 
 function stillThere(pids: readonly number[]): MarmotError {
   return new MarmotError(
-    `Cannot start the embedded broker: the one of an earlier Marmot still runs and can't be stopped (process ${
-      pids.join(", ")
-    }). Stop it and start again.`,
+    "Cannot start the embedded broker: a broker left by a previous Marmot process could not be stopped " +
+      `(process ${pids.join(", ")}). Stop it and try again.`,
     EXIT.broker,
   );
 }
 
-/** Those that were started with our configuration file, which only Marmot does: `… -c FILE`. */
+/** Returns the PIDs of the processes whose arguments end with `-c` and this broker's configuration file. */
 async function processesWith(files: BrokerFiles): Promise<number[]> {
   const list = process.platform === "linux" ? linuxProcesses : process.platform === "win32" ? pidFileProcess : psList;
   const ours = (arguments_: string) => arguments_.endsWith(` -c ${files.configuration}`);
@@ -71,11 +70,11 @@ async function processesWith(files: BrokerFiles): Promise<number[]> {
 
 interface FoundProcess {
   readonly pid: number;
-  /** program and arguments with blanks between */
+  /** The program and its arguments, separated by spaces. */
   readonly command: string;
 }
 
-/** By programs that every Linux has: Deno reads /proc only for who may do everything. */
+/** Scans /proc with standard shell tools, because Deno needs --allow-all to read it directly. */
 async function linuxProcesses({ configuration }: BrokerFiles): Promise<FoundProcess[]> {
   const arguments_ = ["-c", LIST_MENTIONS, "marmot", configuration];
   const { stdout } = await run(SHELL, arguments_, { env: { PATH: "/usr/bin:/bin" } }).catch(() => ({ stdout: "" }));
@@ -87,7 +86,7 @@ async function psList(): Promise<FoundProcess[]> {
   return parseList(stdout);
 }
 
-/** Lines of a process id and a command. */
+/** Parses lines that consist of a PID and a command. */
 function parseList(text: string): FoundProcess[] {
   return text.split("\n").map((line) => {
     const [, pid = "0", command = ""] = /^\s*(\d+)\s+(.*?) *$/.exec(line) ?? [];
@@ -95,7 +94,7 @@ function parseList(text: string): FoundProcess[] {
   });
 }
 
-/** Listing all processes takes a second on Windows, so only the one in the pid file is looked at. */
+/** Checks only the process in the PID file, because listing all processes takes a second on Windows. */
 async function pidFileProcess(files: BrokerFiles): Promise<FoundProcess[]> {
   const pid = Number.parseInt(await readFile(files.pid, "utf8").catch(() => ""), 10);
   if (!Number.isSafeInteger(pid) || !isAlive(pid)) return [];

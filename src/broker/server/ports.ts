@@ -1,16 +1,16 @@
-/** Which address the embedded broker can listen on, and who is there already. */
+/** Finds free ports for the embedded broker and identifies the process that occupies a port. */
 import { randomInt } from "node:crypto";
 import { createServer } from "node:net";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HostPort, hostPort, reachable } from "./server_config.ts";
 import { readGreeting } from "./server_info.ts";
 
-/** Systems give ports above these to connections, which would then be in the way of a broker that starts again. */
+/** A range below the ephemeral ports, so that an outgoing connection cannot take a stopped broker's port. */
 const LASTING = { first: 23_000, count: 9_000 };
-/** on this machine */
+/** The probe is local, so a short timeout is sufficient. */
 const GREETING_TIMEOUT_MS = 500;
 
-/** "free", or why not: the code of the system's error, such as EADDRINUSE, EACCES, EADDRNOTAVAIL. */
+/** Tries to bind an address. Returns "free" or an error code such as EADDRINUSE, EACCES or EADDRNOTAVAIL. */
 export async function probePort({ host, port }: HostPort): Promise<string> {
   const server = createServer();
   return await new Promise((resolve) => {
@@ -19,7 +19,7 @@ export async function probePort({ host, port }: HostPort): Promise<string> {
   });
 }
 
-/** A port of `host` that nobody listens on at the moment. */
+/** Returns an ephemeral port that is currently free on `host`. */
 export async function freePort(host: string): Promise<number> {
   const server = createServer();
   return await new Promise((resolve, reject) => {
@@ -34,7 +34,7 @@ export async function freePort(host: string): Promise<number> {
   });
 }
 
-/** A port that nobody listens on, and that stays free while nobody asks for it by its number. */
+/** Returns a free port outside the ephemeral range, which stays free unless a process binds it explicitly. */
 export async function lastingPort(host: string): Promise<number> {
   for (let tries = 0; tries < LASTING.count; tries++) {
     const port = randomInt(LASTING.first, LASTING.first + LASTING.count);
@@ -43,31 +43,31 @@ export async function lastingPort(host: string): Promise<number> {
   throw new Error(`no free port on ${host}`);
 }
 
-/** Who listens there, in words: a NATS server tells its name when one connects. */
+/** Describes the process that listens on an address. A NATS server is identified by its INFO message. */
 export async function portHolder(address: HostPort): Promise<string> {
   const greeting = await readGreeting(reachable(address), AbortSignal.timeout(GREETING_TIMEOUT_MS)).catch(() =>
     undefined
   );
-  if (greeting === undefined) return "another program";
+  if (greeting === undefined) return "another process";
   const name = greeting.server_name ?? "unknown";
-  const kind = name.startsWith("marmot-") ? "the embedded broker of another Marmot" : "a NATS server";
+  const kind = name.startsWith("marmot-") ? "another Marmot node's embedded broker" : "a NATS server";
   return `${kind} (${name}, version ${greeting.version ?? "unknown"})`;
 }
 
-/** The error for the user when an address can't be listened on. @param state a code of Node's */
+/** Builds the user-facing error for an address that cannot be bound. `code` is a result of `probePort`. */
 export function addressRefused(wanted: HostPort, state: string, holder: string): MarmotError {
   const address = hostPort(wanted);
   const states: Record<string, string> = {
-    EADDRINUSE: `${holder} listens there`,
-    EACCES: "this user may not listen on that port",
-    EADDRNOTAVAIL: "this machine has no such address",
-    // what Deno makes of it
-    EINVAL: "this machine has no such address",
-    ENOTFOUND: "there is no host of that name",
+    EADDRINUSE: `${holder} is already listening on it`,
+    EACCES: "this user has no permission to listen on that port",
+    EADDRNOTAVAIL: "the address does not belong to this machine",
+    // Deno reports EADDRNOTAVAIL as EINVAL.
+    EINVAL: "the address does not belong to this machine",
+    ENOTFOUND: "host not found",
   };
   return new MarmotError(
     `Cannot start the embedded broker on ${address}: ${states[state] ?? state}. ` +
-      "Give a free address with --listen HOST:PORT, or use that server with --nats-url.",
+      "Choose a free address with --listen HOST:PORT, or connect to an existing server with --nats-url.",
     EXIT.broker,
   );
 }

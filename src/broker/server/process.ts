@@ -1,4 +1,4 @@
-/** One run of a nats-server as a child process that ends with us, however we end. */
+/** Runs nats-server as a child process that exits whenever Marmot does, even if Marmot is killed. */
 import { type ChildProcess, spawn } from "node:child_process";
 import { existsSync } from "node:fs";
 import { readdir, readFile, rm } from "node:fs/promises";
@@ -10,18 +10,18 @@ import { bareEnvironment } from "./find_binary.ts";
 import type { BrokerFiles } from "./files.ts";
 
 const READY_POLL_MS = 10;
-/** a start that takes longer is said, and again each time it has taken twice as long */
+/** A slower start is reported, and reported again each time the elapsed time doubles. */
 const LONG_START_MS = 5_000;
-/** Marmot has 2 s for all of its stop; a broker that syncs each write loses nothing when it is killed */
+/** Marmot's whole shutdown must fit in two seconds. Killing the broker loses nothing, because it syncs every write. */
 const STOP_TIMEOUT_MS = 600;
 const OUTPUT_KEPT = 8_192;
-/** how long the last output may lag behind the end */
+/** How long to wait for remaining output after the process exits. */
 const OUTPUT_TIMEOUT_MS = 200;
 export const SHELL = "/bin/sh";
 
 /**
- * Runs "$@" and stops it when standard input closes, which happens when Marmot ends in any way, kill -9 included. The
- * exit code is the server's. Only what every sh has built in is used, since there is no PATH.
+ * Runs "$@" and stops it when standard input closes, which happens however Marmot exits, including SIGKILL. Exits with
+ * the server's exit code. It uses only POSIX shell builtins, because PATH is not set.
  */
 const GUARD = `exec 3<&0 </dev/null
 "$@" 3<&- &
@@ -35,20 +35,20 @@ kill "$guard" 2>/dev/null
 exit "$code"`;
 
 export interface ServerEnd {
-  /** such as "exit code 1" or "signal SIGKILL" */
+  /** A description such as "exit code 1" or "signal SIGKILL". */
   readonly how: string;
 }
 
 export class ServerProcess {
-  /** what it printed outside of its log: a panic, or that its configuration is wrong */
+  /** The end of the server's standard error, which contains panics and configuration errors. */
   output = "";
   readonly ended: Promise<ServerEnd>;
-  /** aborted at its end: for those who wait for something else meanwhile */
+  /** Aborted when the process exits, so that callers can cancel other waits. */
   readonly gone: AbortSignal;
   #end: ServerEnd | undefined;
 
   private constructor(private readonly child: ChildProcess, private readonly guarded: boolean) {
-    child.stdin?.on("error", () => {/* it is gone, which `ended` tells */});
+    child.stdin?.on("error", () => {/* The process has exited, which `exited` reports. */});
     child.stderr?.setEncoding("utf8").on("data", (text: string) => {
       this.output = (this.output + text).slice(-OUTPUT_KEPT);
     });
@@ -69,7 +69,7 @@ export class ServerProcess {
     });
   }
 
-  /** Starts it; `ready` tells when it serves. Its environment is empty, and its arguments are one path. */
+  /** Starts the server with a minimal environment and only the configuration path as argument. See `waitUntilReady`. */
   static start(program: string, files: BrokerFiles): ServerProcess {
     const guarded = process.platform !== "win32" && existsSync(SHELL);
     const command = [program, "-c", files.configuration];
@@ -78,7 +78,7 @@ export class ServerProcess {
       cwd: files.folder,
       env: bareEnvironment(),
       stdio: ["pipe", "ignore", "pipe"],
-      // A group of its own: Ctrl-C is for Marmot, which still has something to publish then.
+      // Use a separate process group so that Ctrl-C reaches only Marmot, which needs the broker to finish publishing.
       detached: process.platform !== "win32",
       windowsHide: true,
     });
@@ -90,11 +90,11 @@ export class ServerProcess {
   }
 
   /**
-   * Waits until it accepts clients; JetStream of a single server is ready by then. That takes as long as it takes: after a
-   * power cut it may read gigabytes anew, and one that is ended for being slow begins at the start again.
-   * @param waiting called from time to time with how long it has been, ms
-   * @returns its process id
-   * @throws Error when it ended instead
+   * Waits until the server accepts clients and returns its PID. A standalone server's JetStream is ready at that point.
+   * There is no timeout, because recovery after a power failure may read gigabytes, and killing it would only restart
+   * it.
+   * @param onSlowStart called periodically with the elapsed milliseconds
+   * @throws Error if the process exits first
    */
   async ready(files: BrokerFiles, signal: AbortSignal, waiting: (ms: number) => void): Promise<number> {
     const started = performance.now();
@@ -108,10 +108,10 @@ export class ServerProcess {
       sayAfter = 2 * ms;
       waiting(ms);
     }
-    throw new Error(`it ended with ${(await this.ended).how}`);
+    throw new Error(`the process exited with ${(await this.ended).how}`);
   }
 
-  /** Ends it, by force if it takes too long. */
+  /** Stops the server, and kills it if it does not exit in time. */
   async stop(): Promise<void> {
     if (!this.running) return;
     if (this.guarded) this.child.stdin?.end();
@@ -121,26 +121,26 @@ export class ServerProcess {
     clearTimeout(timer);
   }
 
-  /** To the whole group. Not child.kill: after a signal sent with it, Deno does not notice the end. */
+  /** Signals the whole process group. This avoids `child.kill`, after which Deno does not report the exit. */
   #signal(signal: NodeJS.Signals): void {
     const pid = this.child.pid;
     if (pid === undefined || !this.running) return;
     try {
       process.kill(process.platform === "win32" ? pid : -pid, signal);
     } catch {
-      // it ended by itself
+      // The process has already exited.
     }
   }
 }
 
-/** A shell tells a signal as an exit code above 128. */
+/** Describes an exit status. The shell reports death by a signal as 128 plus the signal number. */
 function describeEnd(code: number | null, signal: string | null): string {
   const name = Object.entries(constants.signals).find(([, number]) => number + 128 === code)?.[0];
   const ending = signal ?? name;
   return ending === undefined ? `exit code ${code}` : `signal ${ending}`;
 }
 
-/** The server writes its ports when it listens: `<program>_<pid>.ports`. */
+/** Returns true if the server has written `<program>_<pid>.ports`, which it does once it is listening. */
 async function portsWritten(files: BrokerFiles, pid: number): Promise<boolean> {
   const names = await readdir(files.folder);
   const name = names.find((found) => found.endsWith(`_${pid}.ports`));
@@ -148,7 +148,7 @@ async function portsWritten(files: BrokerFiles, pid: number): Promise<boolean> {
   return /\b(nats|tls):\/\//.test(await readFile(join(files.folder, name), "utf8").catch(() => ""));
 }
 
-/** What a run that was killed left: the next one must not be taken for ready because of it. */
+/** Deletes the PID and port files of a killed server, which would make the next server appear ready too early. */
 export async function removeRunFiles(files: BrokerFiles): Promise<void> {
   await rm(files.pid, { force: true });
   const names = await readdir(files.folder);

@@ -1,4 +1,4 @@
-/** The configuration text of the embedded broker. */
+/** Generates the nats-server configuration file of the embedded broker. */
 import { resolve } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { BrokerFiles } from "./files.ts";
@@ -7,17 +7,17 @@ import type { NatsTls } from "../../nats/options.ts";
 import type { CertificateFiles, OwnCertificate } from "./certificate.ts";
 
 const LOG_SIZE_BYTES = 1024 * 1024;
-/** the file being written, and the one before */
+/** The current log file and its predecessor. */
 const LOG_FILES = 2;
-/** above any disk: JetStream would refuse streams that are allowed to grow beyond what is free at the moment */
+/** Larger than any disk. Otherwise JetStream rejects streams whose size limit exceeds the currently free space. */
 const STORE_LIMIT = "4PB";
-/** a window of 32 MiB (JetStream's flow control) may be one write, and is to cross a link of 4 Mbit/s */
+/** A single write may be JetStream's whole 32 MiB flow control window, and has to cross a link of about 4 Mbit/s. */
 const WRITE_DEADLINE = "60s";
-/** nats-server's own, between brokers */
+/** nats-server's default, which is kept for routes between brokers. */
 const ROUTE_WRITE_DEADLINE = "10s";
-/** a machine that has much to do may take seconds to sign what it shows; nats-server waits for 2 or, between brokers, 1 */
+/** An overloaded machine may take seconds to sign its login. The defaults are 2 seconds, and 1 second for routes. */
 const LOGIN_TIMEOUT_S = 10;
-/** nats-server's own */
+/** nats-server's default. */
 const MAX_PAYLOAD_BYTES = 1024 * 1024;
 const CLUSTER_USER = "marmot";
 const LEAF_DOMAIN = "marmot";
@@ -30,34 +30,34 @@ export interface HostPort {
 export interface ClusterOptions {
   readonly name: string;
   readonly listen: HostPort;
-  /** cluster addresses of other brokers; none for the first one, which waits for others to come */
+  /** The cluster addresses of the other brokers. Empty for the first broker, which waits for others to connect. */
   readonly peers: readonly string[];
-  /** of the nodes behind these addresses, where those mean nothing to people */
+  /** Display names by peer address, for addresses that would mean nothing to a user, such as local proxies. */
   readonly names?: ReadonlyMap<string, string>;
 }
 
 export interface LeafOptions {
-  /** addresses of a hub's leaf node listener: `nats-leaf://host:7422`, `tls://…`, `wss://…` */
+  /** The addresses of the hub's leaf node listener, such as `nats-leaf://host:7422`, `tls://…` or `wss://…`. */
   readonly urls: readonly string[];
-  /** for tls:// and wss:// */
+  /** The TLS options for `tls://` and `wss://` addresses. */
   readonly tls?: NatsTls | undefined;
-  /** for the hub: a .creds file, or one with an nkey user seed */
+  /** The credentials for the hub: a .creds file or a file that contains an nkey user seed. */
   readonly credentialsFile?: string | undefined;
 }
 
-/** What a leaf node shows its hub: nats-server reads the one from its file, and wants the other in its configuration. */
+/** A leaf node's credentials. nats-server reads a .creds file itself, but needs an nkey seed in its configuration. */
 export type LeafLogin = { readonly kind: "creds"; readonly file: string } | {
   readonly kind: "nkey";
   readonly seed: string;
 };
 
-/** Where a leaf node belongs to. Its streams are there: it has no JetStream of its own. */
+/** The hub of a leaf node. It stores the streams, because the leaf has no JetStream. */
 export interface Hub {
   readonly urls: readonly string[];
   readonly login?: LeafLogin | undefined;
-  /** JetStream domain of the hub, to which all JetStream requests are sent on */
+  /** The hub's JetStream domain, to which all JetStream requests are forwarded. */
   readonly domain: string;
-  /** bytes of a message that it takes: it cuts off a leaf node that sends more */
+  /** The hub's maximum message size in bytes. The hub disconnects a leaf node that exceeds it. */
   readonly maxPayload?: number | undefined;
   readonly tls?: NatsTls | undefined;
 }
@@ -65,21 +65,21 @@ export interface Hub {
 export interface Configuration {
   readonly serverName: string;
   readonly listen: HostPort;
-  /** public nkeys that are let in */
+  /** The public nkeys of the accepted clients. */
   readonly users: readonly string[];
-  /** public nkey of the one that may ask the servers of a cluster how they are, and move leaders */
+  /** The public nkey of the system account's user, which can query the cluster and move leaders. */
   readonly overseer?: string | undefined;
   readonly cluster?: (ClusterOptions & { readonly secret: string }) | undefined;
   readonly hub?: Hub | undefined;
-  /** where leaf nodes of others connect */
+  /** The address on which to accept leaf nodes. */
   readonly leafListen?: HostPort | undefined;
-  /** shown to other brokers, who have to show one too, and to leaf nodes */
+  /** The certificate presented to leaf nodes and other brokers. Other brokers must present one too. */
   readonly certificate?: OwnCertificate | undefined;
-  /** whether clients get to see it, too: otherwise they are not encrypted */
+  /** Whether client connections also use TLS with this certificate. */
   readonly encryptsClients?: boolean;
 }
 
-/** JSON's strings are strings of this format too. */
+/** JSON string syntax is also valid in nats-server's configuration format. */
 const quoted = JSON.stringify;
 
 export function configurationText(files: BrokerFiles, wanted: Configuration): string {
@@ -103,10 +103,10 @@ export function configurationText(files: BrokerFiles, wanted: Configuration): st
     lines.push("accounts {", `  $SYS { users: [ { nkey: ${quoted(wanted.overseer)} } ] }`, "}");
   }
   if (wanted.hub === undefined) {
-    // JetStream otherwise syncs every two minutes, and a power cut takes what it has acknowledged since.
+    // By default JetStream syncs every two minutes, so a power failure could lose acknowledged messages.
     lines.push("jetstream {", `  store_dir: ${quoted(files.folder)}`, "  sync_interval: always");
     lines.push(`  max_file_store: ${STORE_LIMIT}`);
-    // Leaf nodes reach a JetStream by the name of its domain only.
+    // Leaf nodes can only address JetStream through a domain.
     if (wanted.leafListen !== undefined) lines.push(`  domain: ${LEAF_DOMAIN}`);
     lines.push("}");
   }
@@ -119,7 +119,7 @@ function clusterLines(
   cluster: ClusterOptions & { secret: string },
   certificate: Configuration["certificate"],
 ): string[] {
-  // A cluster of JetStream servers needs a route; the first broker's leads to itself, which does no harm.
+  // A JetStream cluster requires at least one route, so the first broker gets a harmless route to itself.
   const { host, port } = reachable(cluster.listen);
   const self = `nats-route://${hostPort({ host: certificate?.name ?? host, port })}`;
   const peers = cluster.peers.length > 0 ? cluster.peers : [self];
@@ -136,7 +136,7 @@ function clusterLines(
     "  }",
     `  routes: [ ${routes.join(", ")} ]`,
     ...(certificate === undefined ? [] : listenerTls(certificate, "  ")),
-    // Each broker has a user of its own, so clients must not be sent to another one.
+    // Each broker has its own user, so clients must not be redirected to another broker.
     "  no_advertise: true",
     "}",
   ];
@@ -146,7 +146,7 @@ function routeUrl(peer: string, secret: string, isEncrypted: boolean): string {
   const shown = withoutUserInfo(peer);
   if (/^tls:/i.test(peer) && !isEncrypted) {
     throw new MarmotError(
-      `Cannot use the cluster address ${shown}: this broker has no certificate for TLS. Give --tls-cert, --tls-key and ` +
+      `Cannot use the cluster address ${shown}: this broker has no TLS certificate. Set --tls-cert, --tls-key and ` +
         "--tls-ca on all nodes of the cluster.",
       EXIT.usage,
     );
@@ -168,7 +168,7 @@ function leafLines({ hub, leafListen, certificate }: Configuration): string[] {
     lines.push("    }", "  ]");
   }
   lines.push("}");
-  // Clients here speak to JetStream as if it were this server's; key-value buckets are written without its prefix.
+  // Map local JetStream requests to the hub's domain. Key-value writes have no API prefix and need their own mapping.
   const api = hub === undefined ? "" : `$JS.${hub.domain}.API`;
   const mappings = [["$JS.API.>", `${api}.>`], ["$KV.>", `${api}.$KV.>`]].map((pair) =>
     pair.map((name) => quoted(name))
@@ -178,7 +178,7 @@ function leafLines({ hub, leafListen, certificate }: Configuration): string[] {
   return lines;
 }
 
-/** Only between brokers does nats-server demand a certificate of the other side. */
+/** Returns a listener's tls block. nats-server requires a client certificate only on routes between brokers. */
 function listenerTls(files: CertificateFiles, indent: string): string[] {
   return tlsLines(files, indent, [`${indent}  timeout: ${LOGIN_TIMEOUT_S}`]);
 }
@@ -195,7 +195,7 @@ export function hostPort({ host, port }: HostPort): string {
   return host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`;
 }
 
-/** Where a client on this machine reaches what listens there: an address, not "all of them". */
+/** Replaces a wildcard listen address with the loopback address, so that a local client can connect to it. */
 export function reachable({ host, port }: HostPort): HostPort {
   if (host === "0.0.0.0" || host === "") return { host: "127.0.0.1", port };
   return host === "::" ? { host: "::1", port } : { host, port };

@@ -1,4 +1,4 @@
-/** What a NATS server says of itself to whoever connects, before it knows them. */
+/** Reads the INFO message that a NATS server sends to every new connection before authentication. */
 import { randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { connect, isIP, type Socket } from "node:net";
@@ -15,14 +15,15 @@ const greetingSchema = v.object({
   server_name: v.optional(v.string()),
   version: v.optional(v.string()),
   max_payload: v.optional(v.number()),
-  /** of JetStream; told to leaf nodes */
+  /** The JetStream domain, which the server reports to leaf nodes. */
   domain: v.optional(v.string()),
 });
 export type Greeting = v.InferOutput<typeof greetingSchema>;
 
 /**
- * @param tls for listeners that speak TLS from the first byte on, as those for other brokers do
- * @returns undefined when what answers is no NATS server. Rejects when nothing does before `limit` is aborted
+ * Returns the server's INFO, or undefined if the endpoint is not a NATS server. Rejects if the connection fails or no
+ * data arrives before `signal` is aborted.
+ * @param tls for listeners that start with a TLS handshake, such as cluster ports
  */
 export async function readGreeting(
   { host, port }: HostPort,
@@ -34,9 +35,9 @@ export async function readGreeting(
 }
 
 /**
- * The same where leaf nodes come by WebSocket. The server's first frame holds its greeting as it is, so that nothing needs to
- * be known of frames.
- * @param path that a proxy wants in front of the server's own
+ * Like `readServerInfo`, for a WebSocket leaf node listener. The first frame contains the INFO message as plain text,
+ * so frames need not be decoded.
+ * @param path the path prefix that a reverse proxy requires
  * @param tls undefined for ws://
  */
 export async function readWebSocketGreeting(
@@ -72,7 +73,9 @@ function greetingIn(words: string): Greeting | undefined {
   }
 }
 
-/** What comes until it matches `whole`, the other side ends it, or `limit` is aborted. */
+/**
+ * Sends `request` and collects the response until it matches `endPattern`, the socket closes or `signal` is aborted.
+ */
 function firstWords(socket: Socket, request: string, whole: RegExp, limit: AbortSignal): Promise<string> {
   return new Promise((resolve, reject) => {
     let words = "";

@@ -4,7 +4,10 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 /** Add a series only after the store integrity and takeover tests have passed with it. */
 const TESTED_SERIES = ["2.14"];
 
-/** @param version of the server that last ran on the store; undefined if an older Marmot did not record it */
+/**
+ * Returns true if Marmot can read and rewrite the store directly.
+ * @param version of the server that last ran on the store; undefined if an older Marmot did not record it
+ */
 export function isStorageFormatSupported(version: string | undefined): boolean {
   return version === undefined || TESTED_SERIES.some((series) => version.startsWith(`${series}.`));
 }

@@ -1,7 +1,7 @@
 /**
- * Damage in the store of a broker that is one of several. nats-server reads a block again only when somebody wants it, and does not
- * ask the others then. So the blocks are looked through before it starts. One whose store is empty gets everything from the others,
- * and leads none of them before it has that.
+ * Verifies a clustered broker's message blocks before it starts. nats-server reads a block only on demand and does not
+ * repair a corrupt one from other replicas. A broker with an empty store, however, fetches everything from its peers
+ * and does not become a leader until it has caught up.
  */
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
@@ -15,13 +15,13 @@ import type { ClusterOptions } from "./server_config.ts";
 import { highwayHash } from "./highway_hash.ts";
 import { silentPeers } from "./cluster_view.ts";
 
-const MENDED = "The store of the embedded broker was damaged: it gets everything from the other brokers again";
+const MENDED = "embedded broker store was corrupt and has been deleted; resyncing from the other brokers";
 const LEFT =
-  "The store of the embedded broker is damaged, and is left as it is. Once the others are there, start this node again";
+  "embedded broker store is corrupt and cannot be repaired yet; restart this node once the other brokers are available";
 
 /**
- * A record has its length and a flag for headers (4 bytes), sequence (8), time (8), length of the subject (2), the subject, with the
- * flag the length of the headers (4) and these, the message, and a hash of all but the lengths (8).
+ * A record consists of its length with a headers flag (4 bytes), sequence (8), timestamp (8), subject length (2),
+ * subject, header length (4) and headers if the flag is set, message, and a hash of all fields except the lengths (8).
  */
 const HEAD_BYTES = 22;
 const HASHED_FROM = 4;
@@ -29,12 +29,12 @@ const HASHED_TO = 20;
 const LENGTH_BYTES = 4;
 const HASH_BYTES = 8;
 const HAS_HEADERS = 0x8000_0000;
-/** The hash is compared for so long. Of what is left then, the checksum of Marmot's own messages has to do, which takes a tenth, ms */
+/** The time budget for HighwayHash. After it, Marmot's own message checksum is accepted, which is ten times faster. */
 const HASHING_MS = 5_000;
-/** Pieces of snapshots: they are many, and whoever takes them compares their digests */
+/** Object stores are skipped. They hold many snapshot chunks, whose digests are verified when they are downloaded. */
 const OBJECTS = "OBJ_";
 
-/** Has a damaged store begin anew, if others have all of it. No server runs on it. */
+/** Deletes a corrupt store if the other brokers can replace all of its streams. The broker must not be running. */
 export async function mendStore(
   store: string,
   cluster: ClusterOptions,
@@ -46,28 +46,31 @@ export async function mendStore(
   const streams = damaged.join(", ");
   const silent = single.length > 0 ? [] : await silentPeers(cluster, certificate);
   if (single.length > 0) log.error(LEFT, { streams, reason: `no other broker stores ${single.join(", ")}` });
-  else if (silent.length > 0) log.error(LEFT, { streams, reason: `${silent.join(" and ")} can't be reached` });
+  else if (silent.length > 0) log.error(LEFT, { streams, reason: `cannot reach ${silent.join(" and ")}` });
   else {
     await rm(store, { recursive: true });
     log.warn(MENDED, { streams });
   }
 }
 
-/** @returns names of the streams of which a message is damaged, and of those that only this broker has */
+/** Returns the names of the streams that contain a corrupt message, and of the streams that have no other replica. */
 async function lookThrough(folder: string): Promise<{ damaged: string[]; single: string[] }> {
   const [damaged, single]: [string[], string[]] = [[], []];
   const hashedUntil = performance.now() + HASHING_MS;
   for (const name of existsSync(folder) ? await readdir(folder) : []) {
     const [about, messages] = [join(folder, name, "meta.inf"), join(folder, name, "msgs")];
     if (!existsSync(about) || !existsSync(messages)) continue;
-    // as nats-server writes it
+    // This pattern relies on nats-server writing compact JSON.
     if (/"num_replicas":1\b/.test(await readFile(about, "utf8"))) single.push(name);
     if (!name.startsWith(OBJECTS) && !await isWholeStream(messages, name, hashedUntil)) damaged.push(name);
   }
   return { damaged, single };
 }
 
-/** One whose end is missing counts as damaged, too: nats-server was seen to find no leader any more with such a copy. */
+/**
+ * Verifies all blocks of a stream. A truncated block counts as corrupt, because nats-server has been observed to fail
+ * leader elections with such a replica.
+ */
 async function isWholeStream(folder: string, stream: string, hashedUntil: number): Promise<boolean> {
   for (const name of await readdir(folder)) {
     const number = /^(\d+)\.blk$/.exec(name)?.[1];
@@ -93,7 +96,7 @@ function isWholeBlock(block: Buffer, key: Uint8Array, hashedUntil: number): bool
   return true;
 }
 
-/** @returns undefined for a record whose lengths don't fit */
+/** Splits a record into its hashed fields and its message. Returns undefined if its lengths are inconsistent. */
 function partsOf(
   record: Buffer,
   hasHeaders: boolean,

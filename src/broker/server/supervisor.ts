@@ -1,4 +1,4 @@
-/** The embedded broker: a nats-server as a child process, with its store beside the database. */
+/** Starts and supervises the embedded broker, a nats-server child process whose store is in the data directory. */
 import { resolve } from "node:path";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -44,64 +44,64 @@ import { memberKeys } from "./authorized_keys.ts";
 import { isStorageFormatSupported } from "./storage_format.ts";
 
 export const DEFAULT_LISTEN: HostPort = { host: "127.0.0.1", port: 4222 };
-/** a port that was free a moment ago may be taken by the time the server listens */
+/** Another process can take a free port before the server binds it, so the start is retried. */
 const START_ATTEMPTS = 3;
 const LOG_POLL_MS = 1_000;
 const SAME_LINE_QUIET_MS = 600_000;
-/** of its log, to find out why it ended */
+/** The number of recent log lines that are kept to explain an exit. */
 const LINES_KEPT = 100;
 const FULL = "no space left on the disk";
 const RESTART_DELAY_MS = 100;
 const RESTART_DELAY_MAX_MS = 10_000;
-/** a run this long was a good one: the next restart is quick again */
+/** A run that lasts this long resets the restart backoff. */
 const GOOD_RUN_MS = 30_000;
 
 export interface ServerOptions {
-  /** `<database>-marmot`, absolute; its lock is held by the caller */
+  /** The absolute path of the data directory, `<database>-marmot`. The caller must hold its lock. */
   readonly folder: string;
-  /** --nats-server */
+  /** The path of the nats-server binary (--nats-server). */
   readonly program?: string | undefined;
-  /** --listen; default: 127.0.0.1:4222, or a free port when that one is busy, the same at each start */
+  /** The client address (--listen). Defaults to 127.0.0.1:4222, or to a free port that later starts reuse. */
   readonly listen?: HostPort | undefined;
   readonly cluster?: ClusterOptions | undefined;
   readonly leaf?: LeafOptions | undefined;
-  /** where leaf nodes of others connect */
+  /** The address on which to accept leaf nodes. */
   readonly leafListen?: HostPort | undefined;
-  /** for what `listen`, `cluster` and `leafListen` open; the default address stays without */
+  /** The certificate for `listen`, `cluster` and `leafListen`. The default client address does not use TLS. */
   readonly tls?: CertificateFiles | undefined;
-  /** public nkeys that are let in besides its own; by default those of the door's members */
+  /** Returns the public nkeys to accept in addition to the broker's own. Defaults to the gateway's members. */
   readonly users?: (() => readonly string[]) | undefined;
-  /** ends a start, which may take long; a server that runs is ended by its `stop` */
+  /** Cancels the start, which can take a long time. Use `stop` for a server that has started. */
   readonly signal?: AbortSignal | undefined;
 }
 
 export interface EmbeddedServer {
-  /** the same for ever; other brokers of a cluster know it by that */
+  /** The permanent server name, which identifies the broker within a cluster. */
   readonly name: string;
-  /** where this machine's clients reach it; stays the same over restarts */
+  /** The URL for local clients. It does not change when the server is restarted. */
   readonly url: string;
-  /** an nkey user seed */
+  /** The file that contains the clients' nkey user seed. */
   readonly credentialsFile: string;
-  /** that of the user who may ask about the whole cluster */
+  /** The file that contains the nkey seed of the system account's user, which can query the whole cluster. */
   readonly overseerFile: string;
   readonly version: string;
   readonly certificate?: OwnCertificate | undefined;
-  /** for connections of this machine; undefined where clients are not encrypted */
+  /** The TLS options for local clients, or undefined if they do not use TLS. */
   readonly tls?: NatsTls | undefined;
-  /** its process; undefined while it is down */
+  /** The process ID, or undefined while the server is down. */
   readonly pid: number | undefined;
-  /** how often it was started again */
+  /** The number of automatic restarts. */
   readonly restarts: number;
-  /** Makes it let in the members of the door as they are now; it takes a moment to know them. */
+  /** Makes the server reload its accepted keys and certificate. The change takes effect shortly after this resolves. */
   reload(): Promise<void>;
-  /** Ends it, within a second. */
+  /** Stops the server within one second. */
   stop(): Promise<void>;
 }
 
 /**
- * Resolves when it accepts clients (a single one has JetStream ready then; a cluster's comes with its majority). From
- * then on it is started again whenever it ends, until `stop`.
- * @throws MarmotError (broker, or refused) that says what to do
+ * Starts the embedded broker and resolves once it accepts clients. JetStream is ready at that point on a standalone
+ * server, but needs a quorum in a cluster. The server is restarted whenever it exits, until `stop` is called.
+ * @throws MarmotError (broker or refused) with the cause and remedy
  */
 export async function startServer(options: ServerOptions, log: Log): Promise<EmbeddedServer> {
   const binary = await serverProgram(options);
@@ -109,8 +109,8 @@ export async function startServer(options: ServerOptions, log: Log): Promise<Emb
   const prepared = await prepare(options, files, log).catch((error: unknown) => {
     if (error instanceof MarmotError) throw error;
     throw new MarmotError(
-      `Cannot start the embedded broker: ${files.folder} can't be used: ${text(error)}. ` +
-        "Make it writable for this user, with room on its disk.",
+      `Cannot start the embedded broker: ${files.folder} is not usable: ${text(error)}. ` +
+        "Make sure that this user can write to it and that its disk has free space.",
       EXIT.broker,
       { cause: error },
     );
@@ -121,7 +121,7 @@ export async function startServer(options: ServerOptions, log: Log): Promise<Emb
       !isStorageFormatSupported(version)
     );
     if (untested === undefined) await mendStore(files.store, options.cluster, server.certificate, log);
-    else log.warn("Skipping the store integrity check for an untested nats-server version", { version: untested });
+    else log.warn("skipping the store integrity check for an untested nats-server version", { version: untested });
   }
   const { signal } = options;
   const end = () => void server.stop();
@@ -135,14 +135,14 @@ export async function startServer(options: ServerOptions, log: Log): Promise<Emb
   return server;
 }
 
-/** The one asked for, else the one inside this Marmot, else one of this machine. */
+/** Selects the binary given with --nats-server, then the bundled binary, then one installed on this machine. */
 async function serverProgram({ program, folder }: ServerOptions): Promise<NatsServerBinary> {
   if (program !== undefined) return await requireNatsServer(resolve(program));
   const embedded = embeddedNatsServer();
   return embedded === undefined ? await requireNatsServer() : await unpackNatsServer(embedded, folder);
 }
 
-/** Everything but the address. */
+/** The inputs for a start, except for the client address, which is chosen for each attempt. */
 interface Prepared {
   readonly options: ServerOptions;
   readonly configuration: Omit<Configuration, "listen">;
@@ -164,7 +164,7 @@ async function prepare(options: ServerOptions, files: BrokerFiles, log: Log): Pr
     const { secret, made } = await clusterSecret(files);
     cluster = { ...options.cluster, secret };
     if (made) {
-      log.info("Made the secret that all brokers of this cluster share. Copy it to the same place of the other nodes", {
+      log.info("cluster secret generated; copy it to the same location on the other nodes", {
         file: files.clusterSecret,
       });
     }
@@ -177,7 +177,7 @@ async function prepare(options: ServerOptions, files: BrokerFiles, log: Log): Pr
   return { options, configuration: { serverName, users, overseer, certificate, ...listeners }, mode, state };
 }
 
-/** Why a run ended. */
+/** Why a server process stopped: it exited, or it was stopped because it could not write to its store. */
 type RunEnd =
   | { readonly kind: "ended"; readonly how: string; readonly reason: string }
   | { readonly kind: "storage"; readonly reason: string };
@@ -240,7 +240,7 @@ class SupervisedServer implements EmbeddedServer {
       hubDomain: configuration.hub?.domain,
       hubMaxPayload: configuration.hub?.maxPayload,
     });
-    this.log.info("The embedded broker runs", { url: this.url, version: this.version, pid: this.pid });
+    this.log.info("embedded broker started", { url: this.url, version: this.version, pid: this.pid });
     this.#supervision = this.#supervise();
     void this.certificate?.follow(() => this.reload(), this.log, this.#stopping.signal);
   }
@@ -249,7 +249,7 @@ class SupervisedServer implements EmbeddedServer {
     this.#stopping.abort();
     await this.#process?.stop();
     await this.#supervision;
-    // One that was just being started again.
+    // The supervisor may have launched another process while the first one was stopping.
     await this.#process?.stop();
   }
 
@@ -264,12 +264,12 @@ class SupervisedServer implements EmbeddedServer {
     const free = { ...wanted, port: await freePort(wanted.host) };
     const fields = { busy: hostPort(wanted), holder, now: hostPort(free) };
     if (before === undefined) {
-      this.log.info("The default port is busy, so the embedded broker uses another one", fields);
-    } else this.log.warn("The embedded broker's port is busy: other nodes have to use its new address", fields);
+      this.log.info("default port is in use; embedded broker is using a different port", fields);
+    } else this.log.warn("embedded broker's previous port is in use; other nodes must use its new address", fields);
     return free;
   }
 
-  /** One start. @throws MarmotError */
+  /** Starts one server process and waits until it is ready. Throws MarmotError if it fails to start. */
   async #launch(): Promise<void> {
     await removeRunFiles(this.files);
     const users = this.#users().join();
@@ -307,22 +307,22 @@ class SupervisedServer implements EmbeddedServer {
   reload(): Promise<void> {
     return Promise.try(() => {
       this.#configure();
-      // one that is down reads it when it starts
+      // A server that is down reads the configuration when it starts.
       if (this.pid !== undefined) process.kill(this.pid, "SIGHUP");
     });
   }
 
-  /** @param lines gets what the server wrote meanwhile */
+  /** Logs the progress of a slow start, and appends the server's new log lines to `lines`. */
   async #sayStarting(tail: ServerLogTail, lines: ServerLine[], ms: number): Promise<void> {
     lines.push(...await tail.read().catch(() => []));
     lines.splice(0, lines.length - LINES_KEPT);
-    this.log.info("The embedded broker is still starting: it reads the changes that it has stored", {
+    this.log.info("embedded broker is still starting; recovering stored changes", {
       seconds: Math.round(ms / 1000),
       server: lines.at(-1)?.text,
     });
   }
 
-  /** Keeps it running until `stop`. */
+  /** Restarts the server whenever it exits, until `stop` is called. */
   async #supervise(): Promise<void> {
     let delay = RESTART_DELAY_MS;
     while (!this.#stopping.signal.aborted) {
@@ -333,11 +333,11 @@ class SupervisedServer implements EmbeddedServer {
       if (performance.now() - started > GOOD_RUN_MS) delay = RESTART_DELAY_MS;
       if (end.kind === "storage") {
         this.log.error(
-          "The embedded broker cannot store changes. It goes on by itself once its disk takes them again",
+          "embedded broker cannot store changes; it will restart when the disk is writable again",
           { folder: this.files.folder, reason: end.reason },
         );
       } else {
-        this.log.error("The embedded broker ended, and is started again", {
+        this.log.error("embedded broker exited; restarting", {
           how: end.how,
           reason: end.reason === "" ? undefined : end.reason,
         });
@@ -346,7 +346,7 @@ class SupervisedServer implements EmbeddedServer {
     }
   }
 
-  /** Tries until it runs or is to stop. @returns the delay before the next restart */
+  /** Retries with backoff until the server runs or `stop` is called. Returns the delay for the next restart. */
   async #restart(firstDelay: number): Promise<number> {
     const down = performance.now();
     let delay = firstDelay;
@@ -358,11 +358,11 @@ class SupervisedServer implements EmbeddedServer {
         await this.#launch();
         this.restarts++;
         const downMs = Math.round(performance.now() - down);
-        this.log.info("The embedded broker runs again", { url: this.url, pid: this.pid, downMs });
+        this.log.info("embedded broker restarted", { url: this.url, pid: this.pid, downMs });
         break;
       } catch (error) {
         if (this.#stopping.signal.aborted) break;
-        this.log.warn("The embedded broker could not be started again; another try follows", {
+        this.log.warn("cannot restart the embedded broker; retrying", {
           reason: text(error),
           waitMs: delay,
         });
@@ -371,7 +371,7 @@ class SupervisedServer implements EmbeddedServer {
     return delay;
   }
 
-  /** Follows a run. @returns why it ended; undefined when that was asked for */
+  /** Monitors a process until it exits or its storage fails. Returns undefined if `stop` was called. */
   async #watch(run: ServerProcess): Promise<RunEnd | undefined> {
     const lines: ServerLine[] = [];
     for (;;) {
@@ -398,7 +398,7 @@ class SupervisedServer implements EmbeddedServer {
   }
 }
 
-/** @returns false, at once, when the signal is aborted */
+/** Sleeps and returns true, or returns false as soon as the signal is aborted. */
 async function pause(ms: number, signal: AbortSignal): Promise<boolean> {
   return await sleep(ms, true, { signal }).catch(() => false);
 }
