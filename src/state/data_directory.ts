@@ -193,7 +193,7 @@ const PROBLEMS: Partial<Record<ReturnType<typeof sqliteProblem>, string>> = {
     "permissions of the file and its directory.",
   "cannot open": "it cannot be opened. Check the owner and permissions of the file and its directory.",
   "full": "the disk is full.",
-  "input/output": "a disk I/O error occurred.",
+  "input/output": "the disk reported an I/O error.",
 };
 
 /**
@@ -211,8 +211,7 @@ export function databaseProblem(path: string, error: unknown): MarmotError | und
 /** Like `toDatabaseError`, but also converts lock conflicts, because commands wait only briefly for a lock. */
 export function commandProblem(path: string, error: unknown): unknown {
   if (sqliteProblem(error) !== "busy") return databaseProblem(path, error) ?? error;
-  const reason =
-    "the database is locked by another process. Try again after the lock is released, or stop that process.";
+  const reason = "another process holds the database lock. Try again after the lock is released, or stop that process.";
   return new MarmotError(`Cannot use ${path}: ${reason}`, EXIT.database, { cause: error });
 }
 

@@ -159,7 +159,7 @@ function lookOnce<T extends object>(path: string, look: (db: Database) => T | st
       db.close();
     }
   } catch (error) {
-    if (sqliteProblem(error) === "busy") return "the database is locked by another process";
+    if (sqliteProblem(error) === "busy") return "another process holds the database lock";
     throw commandProblem(path, error);
   }
 }
