@@ -1,45 +1,50 @@
-/** The streams' messages in a store: segments that follow each other are a line, and a new line begins where messages are missing. */
+/**
+ * Reads, writes and merges a cluster's archive segments. Consecutive segments form a chain, and a new chain starts
+ * after each gap.
+ */
 import type { Store } from "../../core/store_interface.ts";
 import { decodeSegment, encodeSegment, nameOf, parseName, type Segment, type SegmentName } from "./segment.ts";
 
 const MESSAGES = "messages";
 const SEEN = "seen";
-/** So many segments in a row become one, unless that were larger; and so many of these again, up to a level */
+/** Runs of this many segments at one level are merged, up to MAX_MERGED_BYTES and MAX_MERGE_LEVEL. */
 const MERGED_AT_ONCE = 16;
 const MERGED_BYTES = 4 * 1024 * 1024;
 const MERGED_LEVEL = 3;
 
-/** What the streams had said by then, the last sequence of each shard: all of it is in the store. */
+/**
+ * Records that the streams ended at `positions` at `time`, and that all their messages were archived. Stored as JSON.
+ */
 export interface Seen {
-  /** ms since 1970 */
+  /** Milliseconds since the epoch. */
   readonly time: number;
   readonly positions: readonly number[];
 }
 
-/** In order, without a gap; at least one. */
+/** Consecutive segments without a gap, oldest first. A chain read from the store is never empty. */
 export type Line = readonly SegmentName[];
 
-/** A segment was merged into another one, or removed, since the names were read. */
+/** A segment was merged or removed after it was listed. */
 export class SegmentGoneError extends Error {}
 
-/** Can't be read, and never will. */
+/** A segment cannot be read, and retrying will not help. */
 export class SegmentDamagedError extends Error {}
-/** It is whole, and this Marmot is too old for it. */
+/** A segment is intact but requires a newer version of Marmot. */
 class SegmentTooNewError extends SegmentDamagedError {}
 
-/** Is a file damaged, so that nobody will ever read it? */
+/** Returns whether the error indicates actual damage, as opposed to a newer format. */
 export function isDamaged(error: unknown): error is SegmentDamagedError {
   return error instanceof SegmentDamagedError && !(error instanceof SegmentTooNewError);
 }
 
 export class Archive {
-  /** those read or written last: merging and looking for a place read some again */
+  /** Recently read or written segments. Merging and searching read the same segments repeatedly. */
   private readonly known = new Map<string, Segment>();
   private knownBytes = 0;
 
   constructor(private readonly store: Store, private readonly cluster: string, private readonly signal: AbortSignal) {}
 
-  /** The oldest first. What is left of segments that were merged is in none. */
+  /** Lists the chains, oldest first. Segments left over from an interrupted merge are omitted. */
   async lines(): Promise<Line[]> {
     const names = await this.store.list(`${MESSAGES}/${this.cluster}`, this.signal);
     const all = names.map(parseName).filter((name) => name !== undefined);
@@ -64,11 +69,11 @@ export class Archive {
     if (data === undefined) throw new SegmentGoneError(`${path} is missing`);
     const segment = decodeSegment(data);
     if (typeof segment === "object") return this.remember(name, segment);
-    if (segment !== undefined) throw new SegmentTooNewError(`${path} can't be read: ${segment}`);
+    if (segment !== undefined) throw new SegmentTooNewError(`${path} cannot be read: ${segment}`);
     throw new SegmentDamagedError(`${path} is damaged`);
   }
 
-  /** @returns the last place of a line that is not damaged, and what is there; undefined when all of it is */
+  /** Returns the chain's last undamaged segment and its index, or undefined if all segments are damaged. */
   async readEnd(line: Line): Promise<{ readonly place: number; readonly segment: Segment } | undefined> {
     for (let place = line.length - 1; place >= 0; place--) {
       try {
@@ -80,7 +85,10 @@ export class Archive {
     return undefined;
   }
 
-  /** @param since time of the last message in front of it, or of the snapshot that it begins at */
+  /**
+   * Stores a segment and returns its name.
+   * @param since The time of the preceding message, or of the snapshot at which the chain starts.
+   */
   async write(segment: Segment, since: number, level = 0): Promise<SegmentName> {
     const name = nameOf(segment, since, level);
     await this.store.put(this.pathOf(name.name), encodeSegment(segment), this.signal);
@@ -88,7 +96,7 @@ export class Archive {
     return name;
   }
 
-  /** Is it still in the store? */
+  /** Returns whether the segment is still in the store, bypassing the cache. */
   async has({ name }: SegmentName): Promise<boolean> {
     return await this.store.has(this.pathOf(name), this.signal);
   }
@@ -98,10 +106,10 @@ export class Archive {
     await this.store.remove(this.pathOf(name), this.signal);
   }
 
-  /** @returns the place in a line from which on whoever stands there needs it; -1 if the line begins later */
+  /** Returns the index of the first segment needed to replay from `sequences`, or -1 if the chain starts later. */
   async placeOf(line: Line, sequences: readonly number[]): Promise<number> {
     const sum = sequences.reduce((sum, sequence) => sum + sequence, 0);
-    // with several shards the sum may be reached before each of them is
+    // With several shards, the sum is only an upper bound for the index, so check each shard.
     for (let place = line.findLastIndex(({ first }) => first <= sum); place >= 0; place--) {
       const { from } = await this.read(line[place]!);
       if (from.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0))) return place;
@@ -109,7 +117,10 @@ export class Archive {
     return -1;
   }
 
-  /** Merges some segments of a line, if there are enough of them. The last one stays: somebody may be going on from it. */
+  /**
+   * Merges one run of segments if possible, and returns the resulting chain. The last segment is never merged, because
+   * an archiver may be continuing from it.
+   */
   async merge(line: Line): Promise<Line> {
     const run = toMerge(line.slice(0, -1));
     if (run.length < 2) return line;
@@ -122,12 +133,12 @@ export class Archive {
     return line.toSpliced(line.indexOf(run[0]!), run.length, merged);
   }
 
-  /** Says that the store is up to date, which nothing else does while nobody writes. */
+  /** Records that the archive is up to date. In an idle cluster there are no new segments to show this. */
   async writeSeen(seen: Seen): Promise<void> {
     await this.store.put(`${SEEN}/${this.cluster}`, new TextEncoder().encode(JSON.stringify(seen)), this.signal);
   }
 
-  /** @returns undefined where nobody has said it, or an older Marmot stores the messages */
+  /** Returns the watermark, or undefined if none has been written. Older versions do not write one. */
   async readSeen(): Promise<Seen | undefined> {
     const data = await this.store.get(`${SEEN}/${this.cluster}`, this.signal);
     return data === undefined ? undefined : JSON.parse(new TextDecoder().decode(data));
@@ -153,21 +164,24 @@ export class Archive {
   }
 }
 
-/** @param placed those that are in a line already; gets the ones of this line */
+/**
+ * Builds the chain that ends at `end`.
+ * @param assigned The segments that already belong to a chain. This chain's segments are added to it.
+ */
 function lineTo(end: SegmentName, byEnd: ReadonlyMap<string, Line>, placed: Set<SegmentName>): Line {
   const line: SegmentName[] = [];
   for (let next: SegmentName | undefined = end; next !== undefined;) {
     line.push(next);
     placed.add(next);
     const { from, since }: SegmentName = next;
-    // one that was merged, and those that it was made of, end at the same place
+    // A merged segment and its last input have the same end. Prefer the merged segment, which starts earlier.
     next = byEnd.get(from)?.filter((other) => other.until <= since && !placed.has(other))
       .sort((one, other) => one.first - other.first)[0];
   }
   return line.reverse();
 }
 
-/** Of the lowest level there are the most. */
+/** Selects a run of segments to merge, starting with the lowest level, which has the most segments. */
 function toMerge(line: Line): Line {
   for (let level = 0; level < MERGED_LEVEL; level++) {
     for (let at = 0; at + MERGED_AT_ONCE <= line.length; at++) {

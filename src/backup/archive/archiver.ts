@@ -1,6 +1,6 @@
 /**
- * One node of the cluster, whichever comes first, puts the streams' messages into the store, so that any moment between two
- * snapshots can come back. It reads them from the streams: while the store is away they wait there.
+ * Copies stream messages to the store for point-in-time recovery. A registry lease selects one node as the archiver.
+ * While the store is unreachable, the messages remain in the streams and are archived later.
  */
 import { errorMessage } from "../../core/errors.ts";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -24,25 +24,25 @@ const KEY = new RegistryKey<{ readonly claim?: Claim }>(
   (text) => text === undefined ? {} : { claim: JSON.parse(text) },
   ({ claim }) => JSON.stringify(claim),
 );
-/** A node that stores them says so again before this is over; otherwise another node does it, ms */
+/** Another node takes over if the lease is not renewed within this time. */
 const CLAIM_MS = 30_000;
-/** How often other nodes look whether it still does, ms */
+/** How often the other nodes try to acquire the lease. */
 const OTHERS_MS = 10_000;
-/** How often this node looks whether there is something new, ms */
+/** How often the archiver checks for newly applied messages. */
 const LOOK_MS = 250;
-/** A segment is written so long after the one before, ms */
+/** The minimum delay between segments, unless there is a backlog. */
 const EVERY_MS = 5_000;
-/** Messages of a segment, unless a single one is larger, bytes */
+/** A segment ends once its messages reach this size. */
 const SEGMENT_BYTES = 4 * 1024 * 1024;
-/** How often it is looked whether snapshots were removed, ms */
+/** How often the archiver checks for segments that the remaining snapshots no longer need. */
 const PRUNE_MS = 600_000;
-/** Segments that are removed before changes are stored again: a store on another machine may take 30 ms for each */
+/** Limits the deletions between writes, because each may take 30 ms in a remote store. */
 const REMOVED_AT_ONCE = 20;
-const STORED_AGAIN = "a file of the store is damaged: the changes that were in it are stored again";
-const NO_START = "the changes wait in the streams for the next snapshot";
+const STORED_AGAIN = "archive segment is damaged; archiving its changes again";
+const NO_START = "archiving paused until the next snapshot";
 const EMPTIED =
-  "has no snapshot that changes can be added to: it may have been emptied, or be another one. A new one follows soon";
-/** How often the store is told that nothing was written, ms */
+  "has no snapshot that the archive can start from; it may have been emptied or replaced. A new snapshot will be taken soon";
+/** How often an idle archiver records that the archive is up to date. */
 const SEEN_MS = 60_000;
 /** A larger difference between the clocks of a node and the broker is treated as a clock error. */
 const MAX_SKEW_MS = 60_000;
@@ -52,14 +52,17 @@ interface Surroundings {
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
-  /** the node is about to stop: what is left is stored at once, and nothing later */
+  /** Signals a graceful shutdown. The archiver stores the remaining messages immediately and then exits. */
   readonly stopping?: AbortSignal | undefined;
   status(): Pick<NodeStatus, "id" | "connected" | "shards">;
-  /** reports schema changes and capture gaps, which must reach the store before the changes that follow them */
+  /** Reports schema changes and capture gaps, which must reach the store before the changes that follow them. */
   beforeWrite?(): Promise<void>;
 }
 
-/** Until one of the signals is aborted. A broker of a program written for an older Marmot can't: then nothing is stored. */
+/**
+ * Archives messages until either signal is aborted. Does nothing with a custom broker that predates registry keys or
+ * stream reads.
+ */
 export async function storeMessages(
   store: Store,
   broker: Pick<Broker, "registry" | "streams">,
@@ -69,7 +72,7 @@ export async function storeMessages(
   if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
   const { runtime: { clock }, problems, signal, stopping } = node;
   const awake = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
-  const says = "the changes can't be stored, and wait in the streams";
+  const says = "cannot archive changes; they remain in the streams";
   const failing = problems.cause({ subject: "node", says, warnsOnly: true });
   const lease = new TaskLease(registry, KEY, { durationMs: CLAIM_MS, reentrant: true });
   const holdsLease = async () => {
@@ -85,9 +88,9 @@ export async function storeMessages(
       if (await holdsLease()) {
         archiver ??= new Archiver(store, broker, node);
         if (stopping?.aborted) return await archiver.storeRest();
-        // in front of what is new, which a full store has no room for
+        // Prune first, because a full store has no room for new segments.
         if (clock.now() >= pruneAt) {
-          // set before: where it fails, changes are stored all the same
+          // Set this first, so that a pruning failure does not block archiving.
           pruneAt = clock.now() + PRUNE_MS;
           await archiver.findUnused();
         }
@@ -99,7 +102,7 @@ export async function storeMessages(
       }
       failing.over();
     } catch (error) {
-      // another node may have gone on meanwhile: all is looked up again
+      // Reload the state from the store, because another node may have taken over.
       archiver = undefined;
       if (!signal.aborted && node.status().connected) {
         failing.met(errorMessage(error));
@@ -107,7 +110,7 @@ export async function storeMessages(
       pause = EVERY_MS;
     }
     if (stopping?.aborted) return;
-    await clock.sleep(pause, awake).catch(() => {/* it ends */});
+    await clock.sleep(pause, awake).catch(() => {/* aborted */});
   }
 }
 
@@ -118,17 +121,17 @@ function lacking(problems: Problems): Cause {
 class Archiver {
   private readonly archive: Archive;
   private readonly cluster: string;
-  /** the one that is written to; none before its first segment */
+  /** The chain being extended. Empty until its first segment is written. */
   private line: Line = [];
-  /** where it ends, or where it will begin: at this snapshot */
+  /** Where the next segment starts. For a new chain, `snapshot` is the ID of the snapshot at that position. */
   private end: { readonly positions: Positions; readonly time: number; readonly snapshot?: string } | undefined;
   private wroteAt = -Infinity;
   private seenAt = -Infinity;
-  /** names of the snapshots when it was looked last what they need */
+  /** The manifest names at the last search for unused segments. */
   private needed = "";
-  /** damaged ones at its end, until what was in them is stored again */
+  /** Damaged segments at the end of the chain. They are removed once a replacement segment is written. */
   private damaged: Line = [];
-  /** what none of them needs, and is still there */
+  /** Segments that no snapshot needs and that have not been removed yet. */
   private unused: SegmentName[] = [];
 
   private readonly streams: readonly ChangeStream[];
@@ -143,7 +146,7 @@ class Archiver {
     this.archive = new Archive(store, this.cluster, node.signal);
   }
 
-  /** Stores what this node has applied, if it is time for that. @returns when to do so again, ms */
+  /** Writes a segment of applied messages if one is due. Returns the delay before the next call, in milliseconds. */
   async goOn(): Promise<number> {
     const { clock } = this.node.runtime;
     const wanted = this.node.status().shards.map(({ cursor }) => cursor);
@@ -152,7 +155,7 @@ class Archiver {
     this.end ??= await this.findEnd();
     if (this.end === undefined) {
       this.wroteAt = clock.now();
-      // a new cluster makes its first one by itself
+      // A new cluster takes its first snapshot automatically, so that case is not reported as a problem.
       if (await wantSnapshot(this.broker.registry)) {
         lacking(this.node.problems).met(`${this.store.description} ${EMPTIED}`);
       }
@@ -168,7 +171,7 @@ class Archiver {
       return 0;
     }
     if (isNew) {
-      if (!await this.isSame(positions, news)) throw new Error("the streams have lost messages, or were made anew");
+      if (!await this.isSame(positions, news)) throw new Error("the streams were truncated or recreated");
       await this.node.beforeWrite?.();
       const isAll = await this.write(wanted);
       this.line = await this.archive.merge(this.line);
@@ -178,7 +181,10 @@ class Archiver {
     return LOOK_MS;
   }
 
-  /** A disk may have been away while its folder was there, or be an older copy: what follows would never be reached. */
+  /**
+   * Checks that the chain's last segment or starting snapshot still exists. If the disk was unmounted or rolled back,
+   * later segments could never be restored.
+   */
   private async isEndThere(): Promise<boolean> {
     const last = this.line.at(-1);
     if (last === undefined) {
@@ -190,9 +196,9 @@ class Archiver {
     return isThere;
   }
 
-  /** Looks for what no snapshot needs any more. */
+  /** Queues the segments that no snapshot needs for removal. */
   async findUnused(): Promise<void> {
-    // before, so that nothing unused is merged
+    // Load the chain first, so that unused segments can be dropped from it and are not merged.
     this.end ??= await this.findEnd();
     const names = (await snapshotNames(this.store, this.node.signal)).join();
     if (names === this.needed) return;
@@ -207,7 +213,7 @@ class Archiver {
       try {
         unused.push(await this.unusedOf(line, line === lines.at(-1), snapshots));
       } catch (error) {
-        // nobody can tell what is in it, and the others go
+        // Keep a damaged chain, since its range is unknown, and continue with the other chains.
         if (!isDamaged(error)) throw error;
       }
     }
@@ -229,17 +235,20 @@ class Archiver {
     return line.slice(0, Math.max(0, await this.archive.placeOf(line, oldest)));
   }
 
-  /** Removes some of it. The newest goes first: so a restore, which reads where a line begins, finds that there. */
+  /**
+   * Removes a batch of unused segments, newest first, so that a concurrent restore can still read the start of the
+   * chain.
+   */
   async removeUnused(): Promise<void> {
     for (const name of this.unused.splice(-REMOVED_AT_ONCE).reverse()) await this.archive.remove(name);
   }
 
-  /** Stores what this node has applied by now. */
+  /** Archives everything that this node has applied so far. */
   async storeRest(): Promise<void> {
     do this.wroteAt = -Infinity; while (await this.goOn() === 0);
   }
 
-  /** Nobody has written, as far as this node knows: if the streams say so, too, the store has all up to now. */
+  /** Records that the archive is up to date, if the streams confirm that there are no later messages. */
   private async see(positions: Positions): Promise<void> {
     this.seenAt = this.node.runtime.clock.now();
     const time = Date.now();
@@ -249,7 +258,7 @@ class Archiver {
     if (isAll) await this.archive.writeSeen({ time, positions: sequences });
   }
 
-  /** Writes the next segment. @returns whether that was all */
+  /** Writes the next segment and returns whether it reaches `targets` on every shard. */
   private async write(wanted: readonly number[]): Promise<boolean> {
     const from = this.end!.positions;
     let { time } = this.end!;
@@ -262,7 +271,7 @@ class Archiver {
       if (this.line.length === 0 && entries.length === 0 && time > message.time + MAX_SKEW_MS) {
         since = time = message.time;
       }
-      // a broker's clock that is ahead would make all that follows later than it is
+      // Cap the timestamp at the local time, or a fast broker clock would postdate all later entries.
       time = Math.max(time, Math.min(message.time, Date.now()));
       entries.push({ shard, time, message });
       to[shard] = positionOf(message);
@@ -277,7 +286,10 @@ class Archiver {
     return to.every(({ sequence }, shard) => sequence >= wanted[shard]!);
   }
 
-  /** Where the store's newest line ends, or where a new one begins: at the oldest snapshot that the streams still follow. */
+  /**
+   * Finds the end of the newest usable chain. Failing that, starts a new chain at the oldest snapshot that the streams
+   * still cover.
+   */
   private async findEnd(): Promise<Archiver["end"]> {
     [this.line, this.damaged] = [[], []];
     const snapshots = await this.snapshots();
@@ -300,7 +312,7 @@ class Archiver {
     return undefined;
   }
 
-  /** Of a line that begins behind all snapshots nothing can be restored: changes in front of it are missing. */
+  /** Returns the newest chain that starts at or before a snapshot. A chain that starts later cannot be restored. */
   private async newestOfUse(snapshots: readonly Manifest[]): Promise<Line | undefined> {
     const lines = snapshots.length === 0 ? [] : await this.archive.lines();
     for (const line of lines.toReversed()) {
@@ -317,7 +329,10 @@ class Archiver {
     return { sequence, digest: (await this.streams[shard]!.identity(sequence))?.digest ?? null };
   }
 
-  /** Do the streams still go on there? @param which shards to look at; all when left out */
+  /**
+   * Returns whether the streams still continue from `positions`.
+   * @param shardMask The shards to check. Defaults to all shards.
+   */
   private async isSame(positions: Positions, which?: readonly boolean[]): Promise<boolean> {
     const answers = await Promise.all(positions.map(async ({ sequence, digest }, shard) => {
       if (which?.[shard] === false) return true;

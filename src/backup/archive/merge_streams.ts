@@ -1,8 +1,8 @@
-/** The messages of several streams in one order: by their times, and those of a shard by its own order. */
+/** Merges the messages of several streams by timestamp, preserving the order within each shard. */
 import type { ChangeStream, StreamMessage } from "../../core/change_stream_interface.ts";
 import type { Positions } from "./segment.ts";
 
-/** Of all shards together, and of each at least, read at once, bytes */
+/** The read size for all shards together. Each shard reads at least MIN_READ_BYTES. */
 const READ_BYTES = 4 * 1024 * 1024;
 const LEAST_BYTES = 64 * 1024;
 
@@ -12,8 +12,8 @@ interface Said {
 }
 
 /**
- * What was said after `from`, up to these sequences.
- * @throws StreamGapError where a message is gone, and Error where none comes
+ * Yields the messages after `from`, up to and including the sequences in `to`.
+ * @throws StreamGapError if a message has been deleted, or Error if a read returns no messages.
  */
 export async function* saidNext(
   streams: readonly ChangeStream[],
@@ -27,7 +27,7 @@ export async function* saidNext(
     for (const [shard, stream] of streams.entries()) {
       if (waiting[shard]!.length > 0 || next[shard]! > to[shard]!) continue;
       const read = await stream.read!({ from: next[shard]!, to: to[shard]!, maxBytes });
-      if (read.length === 0) throw new Error(`nothing comes of ${stream.name} for now`);
+      if (read.length === 0) throw new Error(`stream ${stream.name} returned no messages`);
       waiting[shard] = read;
       next[shard] = read.at(-1)!.sequence + 1;
     }
@@ -37,7 +37,7 @@ export async function* saidNext(
   }
 }
 
-/** @returns the shard whose next message is the oldest; -1 when there is none */
+/** Returns the shard with the oldest buffered message, or -1 if all buffers are empty. */
 function earliest(waiting: readonly (readonly StreamMessage[])[]): number {
   let found = -1;
   for (const [shard, [message]] of waiting.entries()) {

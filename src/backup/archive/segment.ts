@@ -1,6 +1,7 @@
 /**
- * A segment: what the streams said between two sets of positions, as a store keeps it. Its messages are in one order for all
- * shards, each with a time that never goes back, so that a time means one set of positions, whatever the shards' clocks say.
+ * Defines the name and encoding of an archive segment, which holds the stream messages between two sets of positions.
+ * Messages from all shards share one order with non-decreasing timestamps, so a time identifies one set of positions
+ * even if the shards' clocks differ.
  */
 import { createHash } from "node:crypto";
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
@@ -8,29 +9,32 @@ import type { StreamMessage } from "../../core/change_stream_interface.ts";
 import { ByteReader, ByteWriter } from "../../wire/bytes.ts";
 import { digestOf } from "../snapshot/manifest.ts";
 
-/** Raised when an older Marmot could not read what this one stores */
+/** Increment this when older versions can no longer read new segments. */
 const FORMAT = 1;
 const MOST_BYTES = 2 ** 31 - 1;
 const CHECK_BYTES = 32;
 const HEAD_BYTES = CHECK_BYTES + 8;
 const LEVEL = 3;
-/** of the sha256 of a message, as cursors have it, hex digits */
+/** Length of a truncated SHA-256 message digest, in hex digits. Cursors use the same length. */
 const DIGEST_DIGITS = 32;
 const MARK_DIGITS = 16;
 
-/** The last message of a shard, and who it is: a stream that was made anew, or lost its end, has another one there. */
+/**
+ * Identifies a message in a shard. The digest detects a stream that was recreated or truncated and has a different
+ * message at that sequence. Stored as JSON in the segment header.
+ */
 export interface Position {
   readonly sequence: number;
-  /** null where nobody knows, or before the first message */
+  /** Null if the digest is unknown or the position precedes the first message. */
   readonly digest: string | null;
 }
 
-/** One for each shard, in order. */
+/** Positions indexed by shard. */
 export type Positions = readonly Position[];
 
 export interface Entry {
   readonly shard: number;
-  /** never less than that of the entry in front of it, ms since 1970 */
+  /** The archive timestamp in milliseconds since the epoch. It is never less than the previous entry's timestamp. */
   readonly time: number;
   readonly message: StreamMessage;
 }
@@ -41,21 +45,21 @@ export interface Segment {
   readonly entries: readonly Entry[];
 }
 
-/** What the name of a segment says: enough to put all of them in order without reading any. */
+/** The metadata in a segment's name, which is enough to order segments without reading them. */
 export interface SegmentName {
   readonly name: string;
-  /** it holds what was said after `since`, up to `until`, ms since 1970 */
+  /** The segment covers the time after `since` up to `until`, in milliseconds since the epoch. */
   readonly since: number;
   readonly until: number;
-  /** all sequences of its first, and of its last, positions together: they only grow */
+  /** The sums of the sequences at the start (`first`) and end (`last`). They increase along a chain. */
   readonly first: number;
   readonly last: number;
-  /** marks of its first, and of its last, positions: the next segment begins where this one ends */
+  /** Digests of the start and end positions. A segment's `from` equals its predecessor's `to`. */
   readonly from: string;
   readonly to: string;
-  /** how often it was merged */
+  /** The number of times that the segment's messages have been merged. */
   readonly level: number;
-  /** of its messages */
+  /** The total uncompressed size of the messages. */
   readonly bytes: number;
 }
 
@@ -67,12 +71,12 @@ export function sumOf(positions: Positions): number {
   return positions.reduce((sum, { sequence }) => sum + sequence, 0);
 }
 
-/** Do these come after those in no shard? */
+/** Returns whether `positions` is at or before `sequences` on every shard. */
 export function isFrom(positions: Positions, sequences: readonly number[]): boolean {
   return positions.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0));
 }
 
-/** Are these behind those in no shard? */
+/** Returns whether `positions` is at or after `sequences` on every shard. */
 export function reach(positions: Positions, sequences: readonly number[]): boolean {
   return positions.every(({ sequence }, shard) => sequence >= (sequences[shard] ?? 0));
 }
@@ -89,7 +93,7 @@ export function nameOf({ from, to, entries }: Segment, since: number, level: num
   return { name, since, until, first, last, from: begin, to: end, level, bytes };
 }
 
-/** @returns undefined for what is no segment */
+/** Parses a segment name. Returns undefined for any other name. */
 export function parseName(name: string): SegmentName | undefined {
   const parts = /^(\d+)-(\d+)-(\d+)-(\d+)-([0-9a-f]+)-([0-9a-f]+)-(\d+)-(\d+)$/.exec(name);
   if (parts === null) return undefined;
@@ -113,7 +117,7 @@ function markOf(positions: Positions): string {
   return digestOf(new TextEncoder().encode(text)).slice(0, MARK_DIGITS);
 }
 
-/** Compressed, behind its checksum and its length. */
+/** Encodes a segment as a checksum, the uncompressed length and the compressed content. */
 export function encodeSegment({ from, to, entries }: Segment): Uint8Array {
   const content = new ByteWriter(MOST_BYTES);
   const head = new TextEncoder().encode(JSON.stringify({ format: FORMAT, from, to }));
@@ -131,7 +135,7 @@ export function encodeSegment({ from, to, entries }: Segment): Uint8Array {
   return whole;
 }
 
-/** @returns undefined for what is damaged; a text for what only a newer Marmot reads */
+/** Returns the segment, undefined if it is damaged, or an error message if it requires a newer version. */
 export function decodeSegment(data: Uint8Array): Segment | string | undefined {
   if (data.length <= HEAD_BYTES) return undefined;
   const length = new DataView(data.buffer, data.byteOffset).getFloat64(CHECK_BYTES);
@@ -142,7 +146,7 @@ export function decodeSegment(data: Uint8Array): Segment | string | undefined {
   const reader = new ByteReader(content);
   const [headLength, count] = [reader.varint(), reader.varint()];
   const { format, from, to } = JSON.parse(new TextDecoder().decode(reader.raw(headLength)));
-  if (format !== FORMAT) return `a newer Marmot made it (format ${format}), so update this one`;
+  if (format !== FORMAT) return `it was written by a newer version (format ${format}), so upgrade Marmot`;
   const entries = Array.from({ length: count }, (): Entry => {
     const [shard, time, sequence, stored] = [reader.varint(), reader.varint(), reader.varint(), reader.varint()];
     return { shard, time, message: { sequence, time: stored, data: reader.raw(reader.varint()) } };

@@ -1,7 +1,7 @@
 /**
- * Brings the tables of a running node to what they were, as one transaction of its application would: the other nodes get it as
- * any other change, and what they had written before lies under it. What differs is looked for without a lock; what anybody says
- * of a row meanwhile is looked at again under it.
+ * Restores a running cluster to a recovery point by rewriting rows on one node in a single transaction. The rows
+ * replicate as ordinary changes and supersede earlier writes on other nodes. Tables are compared without a lock, and
+ * rows that change during the comparison are rechecked under the write lock.
  */
 import { applyChanges } from "../../replication/apply/row_applier.ts";
 import { columnIndexes, DiffSource, diffTable, isEqual, isSame } from "../../replication/repair/table_diff.ts";
@@ -25,38 +25,38 @@ import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/intr
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { rowName } from "../../wire/row_key.ts";
 
-/** How often it is looked whether a batch is there as a whole, ms */
+/** How often to check for a batch boundary, or for the restore barriers to be read back. */
 const LOOK_MS = 50;
-/** A node may have died in the middle of one: after this time its rest is waited for no longer, ms */
+/** How long to wait for the rest of a batch. Its origin may have failed while publishing it. */
 const BATCH_MS = 10_000;
 
 export interface BringingBackOptions {
-  /** of this restore, random */
+  /** A random ID for this restore. */
   readonly id: string;
-  /** of the running node; its own connection stays out of this */
+  /** A connection to the running node's database, separate from the node's own connection. */
   readonly db: Database;
-  /** the tables as they were, with all that is Marmot's */
+  /** The database at the recovery point, including Marmot's internal tables. */
   readonly past: Database;
   readonly streams: readonly ChangeStream[];
-  /** only these tables; all that are replicated when there are none */
+  /** The tables to restore. If empty, all replicated tables are restored. */
   readonly only: readonly string[];
   readonly clock: Clock;
   readonly signal: AbortSignal;
 }
 
-/** A table as it is, and as it was. */
+/** A live table paired with its version at the recovery point. */
 interface Pair {
   readonly own: Table;
   readonly local: LocalTable;
   readonly mapping: Mapping;
   readonly now: DiffSource;
   readonly then: DiffSource;
-  /** for each column of now the place of its value then */
+  /** For each column of the live table, the index of that column at the recovery point. */
   readonly places: readonly number[];
   readonly entries: EntryWriter;
-  /** rows to be looked at, by name */
+  /** The keys of the rows to recheck under the write lock, indexed by their encoded form. */
   readonly rows: Map<string, readonly SqlValue[]>;
-  /** somebody has written to it since it was compared */
+  /** Whether the table may have been modified since the comparison began. */
   isSaid: boolean;
 }
 
@@ -64,12 +64,12 @@ export class BringingBack {
   private readonly mapping: TableMapping;
   private readonly arrivals: Arrivals;
   private readonly pairs = new Map<string, Pair>();
-  /** by shard */
+  /** One reader per shard. */
   private said: readonly SaidRows[] = [];
-  /** noted before it began */
+  /** The number of recorded conflicts just before the restore wrote its rows. */
   private conflicts = 0;
 
-  /** @throws MarmotError (refused) when the tables are not what they were */
+  /** @throws MarmotError (refused) if a table is not replicated, cannot be written or has a different schema. */
   constructor(private readonly options: BringingBackOptions) {
     const { db, past, only } = options;
     const installed = readInstalled(db);
@@ -80,19 +80,21 @@ export class BringingBack {
     const before = new Map(readCaptured(past).tables.map((table) => [fold(table.name), table]));
     const wanted = new Set(only.map(fold));
     const unknown = only.find((name) => !installed.captured.has(fold(name)));
-    if (unknown !== undefined) throw refused(`${unknown} is not a table that is replicated`);
+    if (unknown !== undefined) throw refused(`${unknown} is not a replicated table`);
     const gone = [...before.values()].find(({ name }) => wanted.size === 0 && !installed.schema.tables.has(fold(name)));
-    if (gone !== undefined) throw refused(`the table ${gone.name} is gone since then`);
+    if (gone !== undefined) throw refused(`table ${gone.name} has been dropped since the recovery point`);
     for (const [name, table] of installed.captured) {
       if (wanted.size > 0 && !wanted.has(name)) continue;
       const then = before.get(name);
-      if (then === undefined) throw refused(`the table ${table.name} was not there yet`);
-      if (!isSame(table, then)) throw refused(`the table ${table.name} has other columns or constraints than then`);
+      if (then === undefined) throw refused(`table ${table.name} did not exist at the recovery point`);
+      if (!isSame(table, then)) {
+        throw refused(`the columns or constraints of table ${table.name} have changed since the recovery point`);
+      }
       this.pairs.set(name, this.pairOf(table, then));
     }
   }
 
-  /** @returns how many rows were changed, by table */
+  /** Restores the rows and returns the number of changed rows per table. */
   async run(): Promise<ReadonlyMap<string, number>> {
     for (;;) {
       const changed = await this.tryOnce();
@@ -100,7 +102,9 @@ export class BringingBack {
     }
   }
 
-  /** @returns undefined if what it heard meanwhile was not all: nothing was done then */
+  /**
+   * Makes one attempt. Returns undefined, without writing anything, if some concurrent changes could not be tracked.
+   */
   private async tryOnce(): Promise<ReadonlyMap<string, number> | undefined> {
     const { db, clock, signal } = this.options;
     const patience = clock.now() + BATCH_MS;
@@ -116,9 +120,10 @@ export class BringingBack {
   }
 
   /**
-   * Waits until the restore has its place in all streams: what other nodes had written before they passed it goes under it.
-   * @param reached resolves once all nodes that run have applied what the streams hold
-   * @returns how many of these changes were noted as conflicts by then
+   * Waits until the restore's barrier is in every stream. The restore supersedes changes that other nodes made before
+   * they passed the barrier.
+   * @param waitForNodes Resolves once all running nodes have applied the streams' current messages.
+   * @returns The number of conflicts recorded since the restore, which includes the superseded changes.
    */
   async settle(reached: () => Promise<unknown>): Promise<number> {
     const { db, id, clock, signal } = this.options;
@@ -134,7 +139,9 @@ export class BringingBack {
     const target = this.mapping.of(this.mapping.logs.get(fold(own.name))!.shape);
     const waiting = readParked(db).find(({ table }) => fold(table) === fold(own.name));
     if (target.kind !== "write" || waiting !== undefined) {
-      throw refused(`${own.name} can't be written: ${waiting?.reason ?? ("reason" in target ? target.reason : "")}`);
+      throw refused(
+        `table ${own.name} cannot be written: ${waiting?.reason ?? ("reason" in target ? target.reason : "")}`,
+      );
     }
     return {
       own,
@@ -150,8 +157,9 @@ export class BringingBack {
   }
 
   /**
-   * @param patience until when the rest of a batch is waited for
-   * @returns false while a batch is in the tables, or has come, by half
+   * Starts tracking the rows that stream messages affect.
+   * @param deadline When to stop waiting for the rest of a partially received batch.
+   * @returns False if a batch is partially applied, or partially received before the deadline.
    */
   private listen(patience: number): boolean {
     const { db, streams, clock } = this.options;
@@ -172,7 +180,7 @@ export class BringingBack {
     }
   }
 
-  /** Notes the rows that were spoken of up to where the tables are now. */
+  /** Marks the rows affected by stream messages up to the database's current cursors for rechecking. */
   private async hear(): Promise<void> {
     const cursors = readPositions(this.options.db);
     for (const [shard, said] of this.said.entries()) {
@@ -187,7 +195,7 @@ export class BringingBack {
     pair.isSaid = true;
   }
 
-  /** The rows that entries speak of which have not come back. */
+  /** Yields the rows that have pending local changes. */
   private *pending(): Generator<[Pair, readonly SqlValue[]]> {
     for (const pair of this.pairs.values()) {
       const { own, local: { log } } = pair;
@@ -197,10 +205,10 @@ export class BringingBack {
     }
   }
 
-  /** Under the write lock. */
+  /** Writes the restored rows and their log entries. The caller must hold the write lock. */
   private write(): Map<string, number> {
     if (schemaVersion(this.options.db) !== this.mapping.installed.version) {
-      throw refused("the schema has just changed. Try again");
+      throw refused("the schema changed during the restore. Try again");
     }
     const changed = new Map<string, number>();
     const made = new Map<string, number>();
@@ -214,16 +222,16 @@ export class BringingBack {
       made.set(name, pair.local.log.highest());
       changed.set(pair.own.name, changes.length);
     }
-    // also where nothing differs here: others may have written what nobody has seen yet
+    // Record the restore even if no row differs, because other nodes may have writes that have not arrived yet.
     const places = this.options.streams.map(() => null);
     new Restores(this.options.db).begin({ id: this.options.id, tables: Object.fromEntries(made), places });
     return changed;
   }
 
-  /** What is gone comes first: its UNIQUE values are free then. */
+  /** Computes the changes that restore a table. Deletes come first, to release their UNIQUE values. */
   private changesOf(pair: Pair): Change[] {
     const { own, now, then, rows } = pair;
-    // one may have lost its place to another since, which nobody says of it
+    // A concurrent write may have displaced a row through a UNIQUE constraint, which no change records.
     if (pair.isSaid && own.uniques.length > 0) {
       for (const missing of diffTable(then, now, "missing")) {
         for (const { key } of missing) markForRecheck(pair, key);
@@ -233,7 +241,7 @@ export class BringingBack {
     for (const key of rows.values()) {
       const [present, past] = [now.finder.read(key), pastRow(pair, key)];
       if (past === undefined && present !== undefined) gone.push({ op: OP_DELETE, seq: 0, stamp: 0n, values: key });
-      // of several rows that share a key with NULL in it, one may be as it was
+      // Several rows can share a key that contains NULL, so one matching row does not prove that nothing changed.
       else if (past !== undefined && (key.includes(null) || !isEqual(past, present))) {
         written.push({ op: present === undefined ? OP_INSERT : OP_UPDATE, seq: 0, stamp: 0n, values: past });
       }
@@ -253,5 +261,5 @@ function markForRecheck({ own, rows }: Pair, key: readonly SqlValue[]): void {
 }
 
 function refused(state: string): MarmotError {
-  return new MarmotError(`Cannot bring the cluster back: ${state}.`, EXIT.refused);
+  return new MarmotError(`Cannot restore the cluster: ${state}.`, EXIT.refused);
 }

@@ -1,41 +1,42 @@
-/** Which moments a store can bring back: those of its snapshots, and any that its messages lead to from one of them. */
+/** Finds the recovery points in a store: its snapshots, and every time reachable by replaying the archive onto one. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { Archive, isDamaged, type Line, SegmentDamagedError, SegmentGoneError } from "../archive/archive.ts";
 import { type Manifest, readManifests } from "../snapshot/manifest.ts";
 import { type Entry, isFrom, positionOf, type Positions, reach, type Segment } from "../archive/segment.ts";
 
-/** The names are read again when segments were merged meanwhile, so often at most */
+/** The maximum number of attempts when segments are merged between listing and reading them. */
 const TRIES = 10;
-/** Digits of a cluster's id, as lists show it */
+/** The number of digits of a cluster or node ID to display. */
 export const SHOWN_ID = 8;
 
-/** Which moment: the newest, when nothing is given. */
+/** Selects a recovery point. Defaults to the latest. */
 export interface Wanted {
-  /** a snapshot as it is */
+  /** The ID of a snapshot to restore without replay. */
   readonly id?: string | undefined;
-  /** ms since 1970 */
+  /** The target time, in milliseconds since the epoch. */
   readonly at?: number | undefined;
-  /** of this cluster: its id, or how that begins */
+  /** A cluster ID or a prefix of one. */
   readonly cluster?: string | undefined;
 }
 
+/** A state that can be restored. All times in string form are ISO 8601. */
 export interface Moment {
-  /** what it begins with */
+  /** The base snapshot. */
   readonly snapshot: Manifest;
-  /** ISO 8601: the last change in it was made then, or right before; of a snapshot alone, its own time */
+  /** The time of the last included change, or the snapshot's time if that is later. */
   readonly time: string;
-  /** the store knows of nothing later: changes that were made before that time may still come */
+  /** Whether this is the latest state in the store. Changes made before the target time may still be unarchived. */
   readonly isLast: boolean;
-  /** ISO 8601: the store has all that was written until then; unset where it goes on behind the moment */
+  /** The time up to which the store is known to have every change. Set only for the latest state. */
   readonly until?: string;
-  /** ISO 8601: the store has changes from up to then, and lacks some in front of them: they can't be restored */
+  /** The end time of later archived changes that cannot be restored, because a gap precedes them. */
   readonly cutOff?: string;
-  /** the changes that are laid on the snapshot, up to these sequences; none where it is the moment itself */
+  /** The archived messages to replay, up to the sequences in `to`. Absent if the snapshot is restored alone. */
   readonly messages?: { readonly archive: Archive; readonly until: number; readonly to: readonly number[] };
 }
 
-/** A time that can be given, and all up to another one; `snapshot` is set for a single one. */
+/** A range of restorable times. If `snapshot` is set, the range is the single time of that snapshot. */
 export interface Span {
   readonly from: string;
   readonly to: string;
@@ -43,7 +44,11 @@ export interface Span {
   readonly snapshot?: string;
 }
 
-/** @throws MarmotError (refused) when there is none, when changes of it are missing, or nobody can tell which is meant */
+/**
+ * Finds the recovery point for a target.
+ * @throws MarmotError (refused) if there is none, if changes are missing from the archive, or if the target is
+ * ambiguous.
+ */
 export async function findMoment(
   store: Store,
   { id, at = Infinity, cluster }: Wanted,
@@ -56,23 +61,23 @@ export async function findMoment(
   if (id !== undefined) {
     const found = all.find((manifest) => manifest.id === id);
     if (found !== undefined) return alone(found, false);
-    throw cannot(`there is no snapshot ${id}. \`marmot snapshots\` lists them`);
+    throw cannot(`snapshot ${id} does not exist. Run \`marmot snapshots\` to list the snapshots`);
   }
   const before = manifests.filter(({ time }) => Date.parse(time) <= at);
   const newest = before.at(-1);
   if (newest === undefined) {
     const first = manifests[0];
     const others = first !== undefined
-      ? ` from before that time: the first is of ${first.time}`
+      ? ` before that time; the earliest was taken at ${first.time}`
       : all.length > 0
-      ? ` of the cluster ${cluster?.slice(0, SHOWN_ID)}, but of ${clustersOf(all)}`
+      ? ` of cluster ${cluster?.slice(0, SHOWN_ID)}, only of ${clustersOf(all)}`
       : "";
     throw cannot(`there is no snapshot${others}${unreadable.map((reason) => `. ${reason}`).join("")}`);
   }
-  // nodes of one cluster may have other names for the file
+  // Group by cluster ID if there is one, because nodes of one cluster may use different file names.
   const { size } = new Set(before.map(({ cluster, database }) => cluster ?? database));
   if (size > 1) {
-    throw cannot(`it has snapshots of ${size} clusters. Name one with --cluster-id: ${clustersOf(before)}`);
+    throw cannot(`it contains snapshots of ${size} clusters. Select one with --cluster-id: ${clustersOf(before)}`);
   }
   if (newest.cluster === null) return alone(newest);
   const own = manifests.filter(({ cluster }) => cluster === newest.cluster);
@@ -82,19 +87,21 @@ export async function findMoment(
     const found = await new Search(archive, lines, own).find(at);
     if ("snapshot" in found) return found.isLast ? { ...found, until: await untilWhen(found, archive) } : found;
     throw cannot(
-      `what was written between ${found.after} and ${found.before} is not in it. Give --at with another time, which ` +
-        "`marmot restore --list` shows",
+      `the changes between ${found.after} and ${found.before} are missing. Specify another time with --at; ` +
+        "`marmot restore --list` shows the available times",
     );
   }).catch((error) => {
-    if (error instanceof SegmentDamagedError) throw cannot(`${error.message}. Give --at with an earlier time`);
+    if (error instanceof SegmentDamagedError) throw cannot(`${error.message}. Specify an earlier time with --at`);
     throw error;
   });
 }
 
-/** Such as "3fa94c21 (my.db, the newest of 2026-01-31T12:00:05.000Z)". */
+/** Lists the clusters, each in the form "3fa94c21 (my.db, latest snapshot 2026-01-31T12:00:05.000Z)". */
 function clustersOf(manifests: readonly Manifest[]): string {
   const newest = new Map(manifests.map((manifest) => [manifest.cluster ?? manifest.database, manifest]));
-  return [...newest].map(([id, { database, time }]) => `${id.slice(0, SHOWN_ID)} (${database}, the newest of ${time})`)
+  return [...newest].map(([id, { database, time }]) =>
+    `${id.slice(0, SHOWN_ID)} (${database}, latest snapshot ${time})`
+  )
     .join(" and ");
 }
 
@@ -109,12 +116,12 @@ async function untilWhen(moment: Moment, archive: Archive): Promise<string> {
   return isSame && seen.time > Date.parse(moment.time) ? iso(seen.time) : moment.time;
 }
 
-/** How far the streams had come, of each shard. */
+/** Returns the last sequence on each shard that a recovery point includes. */
 export function reachedBy({ snapshot, messages }: Moment): readonly number[] {
   return messages?.to ?? snapshot.whole ?? snapshot.positions;
 }
 
-/** The last change before a time, of a line. */
+/** The positions of a chain at a given time, and the timestamp of the last message up to that time. */
 interface Cut {
   readonly positions: Positions;
   readonly time: number;
@@ -134,7 +141,7 @@ class Search {
 
   async find(at: number): Promise<Moment | Gap> {
     const newest = this.manifests.findLast(({ time }) => Date.parse(time) <= at)!;
-    // snapshots alone, such as those of a store that no node was started with
+    // There is no archive, for example because no node was ever started with this store.
     if (this.lines.length === 0) return alone(newest);
     const line = this.lines.findLast(([first]) => first!.since <= at);
     const cut = line && await this.cut(line, at);
@@ -147,7 +154,7 @@ class Search {
     if (cut !== undefined && at <= line!.at(-1)!.until) {
       return following ?? { after: newest.time, before: iso(await this.first(line!) ?? line!.at(-1)!.until) };
     }
-    // behind the last message: a snapshot may know more, or there may be changes that only a later one knows
+    // The target is after the last message. A snapshot may be more recent, or a later snapshot may reveal a gap.
     const found = await this.last(at, newest);
     const next = this.after(at, reachedBy(found));
     if (next !== undefined) return { after: found.time, before: next };
@@ -181,7 +188,10 @@ class Search {
     return last && { ...last, isLast: true };
   }
 
-  /** The newest state of before a time. No snapshot leads to a line that is behind a gap: then an earlier one may go further. */
+  /**
+   * Returns the latest restorable state up to `at`. Chains that no snapshot connects to are skipped, because an earlier
+   * chain may still extend beyond the newest snapshot.
+   */
   private async last(at: number, newest: Manifest): Promise<Moment> {
     for (const line of this.lines.filter(([first]) => first!.since <= at).toReversed()) {
       const until = Math.min(at, line.at(-1)!.until);
@@ -194,7 +204,7 @@ class Search {
     return alone(newest);
   }
 
-  /** Where a line can first be entered. */
+  /** Returns the earliest restorable time in a chain, or undefined if no snapshot connects to the chain. */
   async first(line: Line): Promise<number | undefined> {
     const { from } = await this.archive.read(line[0]!);
     const { to } = await this.archive.read(line.at(-1)!);
@@ -238,7 +248,10 @@ class Search {
     return { positions, time };
   }
 
-  /** The newest snapshot that the line leads on from, to there. A snapshot after `at` may have a later schema. */
+  /**
+   * Returns the newest snapshot from which the chain reaches the cut. Snapshots after `at` are excluded, because they
+   * may have a later schema.
+   */
   private async baseOf(line: Line, { positions: cut }: Cut, at: number): Promise<Manifest | undefined> {
     const { from } = await this.archive.read(line[0]!);
     return this.manifests.findLast(({ positions, whole, time }) =>
@@ -246,7 +259,7 @@ class Search {
     );
   }
 
-  /** @returns when the first change that the store knows of, but not what led to it, was there */
+  /** Returns the time of the first snapshot or chain after `at` that indicates missing changes, if there is one. */
   private after(at: number, known: readonly number[]): string | undefined {
     const isNew = ({ positions }: Manifest) => positions.some((sequence, shard) => sequence > (known[shard] ?? 0));
     const snapshot = this.manifests.find((manifest) => Date.parse(manifest.time) > at && isNew(manifest))?.time;
@@ -259,7 +272,7 @@ function iso(time: number): string {
   return new Date(time).toISOString();
 }
 
-/** Merging takes segments away that somebody is about to read. */
+/** Retries `read` if a concurrent merge removes a segment that it needs. */
 async function unlessGone<T>(look: () => Promise<T>): Promise<T> {
   for (let tries = 1;; tries++) {
     try {
@@ -271,9 +284,9 @@ async function unlessGone<T>(look: () => Promise<T>): Promise<T> {
 }
 
 /**
- * The messages that lead from a snapshot to a moment, in order.
- * @param from where the snapshot's database stands
- * @throws SegmentDamagedError, also where the streams are others than those that the snapshot is of
+ * Yields the archived messages between a snapshot and a recovery point, in order.
+ * @param from The cursors of the snapshot's database.
+ * @throws SegmentDamagedError if segments are damaged or missing, or belong to different streams than the snapshot.
  */
 export async function* messagesOf(
   { archive, until, to }: NonNullable<Moment["messages"]>,
@@ -286,24 +299,27 @@ export async function* messagesOf(
     let isNew = false;
     for await (const segment of segmentsFrom(archive, until, at)) {
       if (isFirst && !isSame(from, segment)) {
-        throw new SegmentDamagedError("the snapshot is of streams that have lost messages since, or were made anew");
+        throw new SegmentDamagedError("the streams were truncated or recreated after the snapshot was taken");
       }
       isFirst = false;
       const some = segment.entries.filter(({ shard, message: { sequence } }) =>
         sequence > at[shard]! && sequence <= to[shard]!
       );
-      // a snapshot may be far ahead in one shard: then it has all of some segments that follow
+      // A snapshot that is far ahead on one shard may already include whole segments.
       if (some.length === 0) continue;
       isNew = true;
       for (const { shard, message } of some) at[shard] = message.sequence;
       yield some;
       if (isThere()) return;
     }
-    if (!isNew) throw new SegmentDamagedError("changes that follow the snapshot are missing");
+    if (!isNew) throw new SegmentDamagedError("the changes after the snapshot are missing");
   }
 }
 
-/** Those of a line from a place on. It ends early where one was merged meanwhile: then the place is to be looked up again. */
+/**
+ * Yields a chain's segments from `sequences` onward. Ends early if a segment is merged concurrently, in which case the
+ * caller must call it again.
+ */
 async function* segmentsFrom(archive: Archive, until: number, at: readonly number[]): AsyncGenerator<Segment> {
   const following = await unlessGone(async () => {
     const line = (await archive.lines()).findLast(([first]) => first!.since <= until);
@@ -311,7 +327,7 @@ async function* segmentsFrom(archive: Archive, until: number, at: readonly numbe
     return place < 0 ? [] : line!.slice(place);
   });
   if (following.length === 0) {
-    throw new SegmentDamagedError("the changes that follow the snapshot were removed meanwhile");
+    throw new SegmentDamagedError("the changes after the snapshot were removed during the restore");
   }
   for (const name of following) {
     const segment = await archive.read(name).catch((error) => {
@@ -322,6 +338,7 @@ async function* segmentsFrom(archive: Archive, until: number, at: readonly numbe
   }
 }
 
+/** Returns false if the segment has a different message at any of the positions. */
 function isSame(positions: Positions, { from, entries }: Segment): boolean {
   return positions.every(({ sequence, digest }, shard) => {
     const known = from[shard]!.sequence === sequence
@@ -333,7 +350,7 @@ function isSame(positions: Positions, { from, entries }: Segment): boolean {
   });
 }
 
-/** What can be given as a time, the oldest first. */
+/** Lists the restorable time ranges of each cluster, oldest first. */
 export async function listMoments(store: Store, signal: AbortSignal): Promise<Span[]> {
   const { manifests } = await readManifests(store, signal);
   const spans: Span[] = [];
@@ -343,7 +360,7 @@ export async function listMoments(store: Store, signal: AbortSignal): Promise<Sp
       const archive = new Archive(store, cluster, signal);
       const lines = await archive.lines();
       const search = new Search(archive, lines, own);
-      // nothing can be restored from what is damaged
+      // Omit damaged chains, which cannot be restored.
       const unlessDamaged = (error: unknown) => {
         if (!isDamaged(error)) throw error;
         return undefined;

@@ -1,4 +1,4 @@
-/** Lays the changes that followed a snapshot on its database, as the nodes of the cluster did: by apply itself. */
+/** Replays archived messages onto a snapshot, using the same apply code as a running node. */
 import type { Queues } from "../../replication/apply/shard_queues.ts";
 import type { Pace } from "../../replication/apply/throttle.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -19,15 +19,15 @@ import { Acceptance, type Delivery } from "../../wire/acceptance.ts";
 import { hex } from "../../wire/bytes.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
 
-/** Nobody waits for the lock */
+/** Transactions can be large, because no application is waiting for the write lock. */
 const PACE: Pace = { ms: 1_000, changes: 100_000, tries: 1, apartMs: 0, rests: 0 };
-/** How often progress is logged, ms */
 const SAY_MS = 5_000;
 
 /**
- * @param path database of a snapshot, with all that is Marmot's in it
- * @returns tables whose changes wait for a schema that it does not have
- * @throws MarmotError (refused) where changes are missing
+ * Applies the archived messages to the database at `path`.
+ * @param path A downloaded snapshot that still has Marmot's internal tables.
+ * @returns The tables whose changes were parked because they need a different schema.
+ * @throws MarmotError (refused) if the archive is damaged or incomplete.
  */
 export async function replay(
   path: string,
@@ -43,8 +43,10 @@ export async function replay(
     return readParked(db).map(({ table }) => table);
   } catch (error) {
     if (!(error instanceof SegmentDamagedError)) throw error;
-    const advice = "Give --at with an earlier time, or --snapshot: `marmot restore --list` shows what there is.";
-    throw new MarmotError(`Cannot restore that moment: ${error.message}. ${advice}`, EXIT.refused, { cause: error });
+    const advice = "Specify an earlier time with --at, or use --snapshot. `marmot restore --list` shows the choices.";
+    throw new MarmotError(`Cannot restore to that recovery point: ${error.message}. ${advice}`, EXIT.refused, {
+      cause: error,
+    });
   } finally {
     db.close();
   }
@@ -62,7 +64,7 @@ class Replay {
   ) {
     const { clock, random } = runtime;
     const log = { debug() {}, info() {}, warn() {}, error() {} };
-    // a ledger is replicated only where somebody has named it
+    // List the captured tables explicitly, because "*" does not match migration history tables.
     const { tables } = readCaptured(db);
     const include = ["*", ...tables.map(({ name }) => name)];
     const rowidTables = tables.some(({ key, rowid, assignedKey }) => !assignedKey && key[0] === rowid);
@@ -94,7 +96,7 @@ class Replay {
       done += entries.length;
       if (clock.now() - saidAt < SAY_MS) continue;
       saidAt = clock.now();
-      log.info("laying the changes that followed the snapshot on it", { done: `${Math.floor(100 * done / all)} %` });
+      log.info("replaying archived changes", { done: `${Math.floor(100 * done / all)} %` });
     }
   }
 
@@ -116,7 +118,9 @@ class Replay {
     return new Map([...this.queues.entries()].filter(([, queue]) => queue.length > 0));
   }
 
-  /** Nothing in it was written by an application here: all that comes is newer. */
+  /**
+   * Installs capture and discards the log entries. This copy has no local writes, so incoming changes must always win.
+   */
   private install(): void {
     this.engine.install();
     transaction(this.db, "IMMEDIATE", () => dropEntries(this.db));

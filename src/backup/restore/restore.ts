@@ -1,4 +1,4 @@
-/** Makes a database from a snapshot, without a running cluster. */
+/** Restores a backup to a database file. No running cluster is needed. */
 import {
   chmodSync,
   chownSync,
@@ -29,14 +29,12 @@ const DRAFT = ".marmot-restore";
 const FILE_MODE = 0o600;
 const BUSY_TIMEOUT_MS = 1_000;
 const BESIDE = DATABASE_FILES.slice(1);
-const UNCHECKED =
-  "not everything in the restored database can be checked without the application's functions or collations";
-const MOVED =
-  "the folder of the database that was there is kept under another name: its broker has the changes of the old cluster";
+const UNCHECKED = "cannot fully check the restored database without the application's functions or collations";
+const MOVED = "renamed the previous data directory because its broker holds the old cluster's changes";
 
 /**
- * What integrity_check says of rows that the schema forbids, which other nodes may have written under an older one, and of
- * full-text indexes that the application did not keep in step.
+ * Matches integrity_check results that do not indicate a damaged backup: rows that violate constraints, which other
+ * nodes may have written under an older schema, and full-text indexes that the application left out of date.
  */
 const AS_IT_WAS =
   /^(CHECK constraint failed in|(NULL|non-\w+|NUMERIC|TEXT) value in|malformed inverted index|unable to validate the inverted)/;
@@ -45,31 +43,31 @@ export interface RestoreOptions {
   readonly store: Store;
   readonly to: string;
   readonly wanted: Wanted;
-  /** replace a database that is there, and that nobody has open */
+  /** Replaces an existing database, provided that it is not in use. */
   readonly force: boolean;
-  /** lays changes on the snapshot's database. @returns tables that can't take them */
+  /** Applies archived messages to the downloaded snapshot. Returns the tables with parked changes. */
   readonly replay: (draft: string, messages: NonNullable<Moment["messages"]>) => Promise<readonly string[]>;
-  /** sees the database with all that is Marmot's still in it */
+  /** Called with the restored database before Marmot's internal tables are removed. */
   readonly inspect?: (draft: string) => void;
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly signal: AbortSignal;
 }
 
-/** A moment, and what is missing in it. */
+/** The restored recovery point and the tables that are incomplete in it. */
 export interface Restored extends Moment {
-  /** tables without changes of other nodes, which waited for a migration */
+  /** Tables that are missing remote changes, which were parked until a migration. */
   readonly behind: readonly string[];
-  /** every table that may differ from the database at that time, including those in `behind` */
+  /** Every table that may differ from the database at that time, including the tables in `behind`. */
   readonly incomplete: readonly IncompleteTable[];
 }
 
 /**
- * The restored database is an ordinary one: a Marmot that is started on it begins a new cluster.
- * @throws MarmotError; `to` is as it was then
+ * Restores a recovery point as a plain SQLite database. Starting Marmot on it creates a new cluster.
+ * @throws MarmotError. On failure, the database at `to` is unchanged.
  */
 export async function restoreMoment(options: RestoreOptions): Promise<Restored> {
   const { store, runtime, signal, force } = options;
-  // a link stays one
+  // Resolve a symbolic link, so that its target is replaced and the link is preserved.
   const to = existsSync(options.to) ? realpathSync(options.to) : resolve(options.to);
   const moment = await findMoment(store, options.wanted, signal);
   const { snapshot, messages } = moment;
@@ -96,15 +94,15 @@ export async function previewRestore(store: Store, wanted: Wanted, signal: Abort
   return { ...moment, behind, incomplete: mergeIncomplete(stale, behind) };
 }
 
-/** Where a database is until it is whole. */
+/** Returns the temporary path at which the database for `to` is assembled. */
 export function draftOf(to: string): string {
   return to + DRAFT;
 }
 
 /**
- * Fetches the database of a snapshot, and puts it at its place in one step.
- * @param finish called with the path of what was fetched, right before
- * @throws MarmotError; what was fetched stays beside `to` if trying again may help
+ * Downloads a snapshot to a temporary file and renames it atomically to `to`.
+ * @param finish Called with the temporary path before the rename.
+ * @throws MarmotError. If the error is transient, the temporary file is kept so that the download can resume.
  */
 export async function bringDatabase(
   to: string,
@@ -114,7 +112,7 @@ export async function bringDatabase(
 ): Promise<void> {
   const draft = draftOf(to);
   try {
-    // a journal of an attempt that was killed would be played back over the new pages
+    // SQLite would apply a journal left by a killed attempt to the new pages.
     for (const suffix of BESIDE) rmSync(draft + suffix, { force: true });
     writeFileSync(draft, "", { mode: FILE_MODE, flag: "a" });
     await fetchPieces(draft, manifest, await readPieces(work.store, manifest, work.signal), work);
@@ -135,29 +133,29 @@ function isFull(error: unknown): boolean {
 }
 
 function noSpace(to: string, cause: unknown): MarmotError {
-  const advice = "Make room, and start it again: it continues where it was.";
+  const advice = "Free some space and run the command again to resume.";
   return new MarmotError(`Cannot restore to ${to}: the disk is full. ${advice}`, EXIT.failure, { cause });
 }
 
-/** Whoever could use the database that was there can use the new one. */
+/** Gives the restored database the owner and permissions of the database that it replaces. */
 function shareAs({ uid, gid, mode }: Stats, path: string, log: Log): void {
   try {
     chmodSync(path, mode);
     const { uid: ownUid, gid: ownGid } = statSync(path);
     if (uid !== ownUid || gid !== ownGid) chownSync(path, uid, gid);
   } catch (error) {
-    log.warn("the restored database has another owner than the old one", { reason: String(error) });
+    log.warn("cannot preserve the previous database's owner and permissions", { reason: String(error) });
   }
 }
 
 export function requireFree(to: string, force: boolean): void {
   if (!existsSync(dirname(to))) {
-    throw new MarmotError(`Cannot restore to ${to}: its folder does not exist.`, EXIT.database);
+    throw new MarmotError(`Cannot restore to ${to}: its directory does not exist.`, EXIT.database);
   }
   const there = DATABASE_FILES.map((suffix) => to + suffix).find((path) => existsSync(path));
   if (there === undefined || force) return;
   throw new MarmotError(
-    `Cannot restore to ${to}: ${there} exists. Give another path with --to, or --force to replace it.`,
+    `Cannot restore to ${to}: ${there} exists. Choose another path with --to, or use --force to replace it.`,
     EXIT.refused,
   );
 }
@@ -188,20 +186,23 @@ async function requireWhole(
     return [];
   });
   const damage = found.find((reason) => !AS_IT_WAS.test(reason));
-  if (damage !== undefined) throw damaged(store, id, `SQLite finds it damaged (${damage})`);
+  if (damage !== undefined) throw damaged(store, id, `the SQLite integrity check failed (${damage})`);
   if (found.length > 0) {
-    log.warn("rows break constraints, or a full-text index is not in step, as it was", { found: found.join("; ") });
+    log.warn("backup contains constraint violations or an outdated full-text index; restored unchanged", {
+      found: found.join("; "),
+    });
   }
 }
 
 /**
- * Makes room for the restored database. An application that had the old one open would go on writing to a file without a name,
- * and its WAL would be taken for the new one's.
+ * Prepares to replace the database by removing its journal files and renaming its data directory. Fails if the database
+ * is in use: the application would keep writing to an unlinked file, and its WAL would be mistaken for the new
+ * database's WAL.
  */
 function putAside(to: string, id: string, log: Log): void {
   const place = { dbPath: to, folder: `${to}-marmot`, created: false };
   const inUse = (who: string) => new MarmotError(`Cannot replace ${to}: ${who}. Stop it first.`, EXIT.refused);
-  if (isRunning(place)) throw inUse("a Marmot runs on it");
+  if (isRunning(place)) throw inUse("Marmot is running on it");
   if (existsSync(to)) {
     const old = openDatabase(to, { busyTimeoutMs: BUSY_TIMEOUT_MS });
     try {
@@ -209,7 +210,7 @@ function putAside(to: string, id: string, log: Log): void {
     } catch (error) {
       const problem = sqliteProblem(error);
       if (problem === "busy") throw inUse("an application has it open");
-      // a damaged one is what is to be replaced
+      // Replacing a corrupt database is a normal reason to restore.
       if (problem !== "corrupt" && problem !== "not a database") throw error;
     } finally {
       old.close();

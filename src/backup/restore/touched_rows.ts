@@ -1,4 +1,4 @@
-/** Which rows the messages of a stream speak of. */
+/** Lists the rows affected by a range of stream messages. */
 import { keyOf, type TableMapping } from "../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -12,23 +12,23 @@ import { decodeFrame, decodeMessage } from "../../wire/message_codec.ts";
 const READ_BYTES = 4 * 1024 * 1024;
 
 export interface SaidRow {
-  /** name of the table as it is called here, and the row's key there */
+  /** The local table name. `key` is the row's key in that table. */
   readonly table: string;
   readonly key: readonly SqlValue[];
 }
 
-/** What follows the place at which a database stands: it reads on from there. Rows of tables that are not replicated here are left out. */
+/** Reads a shard's stream from a database's cursor onward. Skips tables that this node does not replicate. */
 export class SaidRows {
   private readonly acceptance: Acceptance;
-  /** nodes of which a part of a batch is in front of that place */
+  /** Origins with a batch that started before the initial cursor. */
   private readonly cut: Set<string>;
-  /** by origin, what a message holds of a frame that the next one goes on with */
+  /** The fragments of each origin's incomplete frame. */
   private readonly pieces = new Map<string, Uint8Array[]>();
   private at: number;
-  /** such a batch has ended: its rows were not all told */
+  /** Set once a batch that started before the initial cursor has ended. Its rows were not reported. */
   hasMissed = false;
 
-  /** In a transaction: the database must stay where it is. */
+  /** Must be called in a transaction, so that the cursor and origin state are consistent. */
   constructor(
     db: Database,
     shard: number,
@@ -41,11 +41,11 @@ export class SaidRows {
     this.cut = new Set(cursors.cutBatches(shard));
   }
 
-  /** In order. */
+  /** Yields the affected rows in stream order, up to and including sequence `to`. */
   async *upTo(to: number): AsyncGenerator<SaidRow> {
     while (this.at < to) {
       const messages = await this.stream.read!({ from: this.at + 1, to, maxBytes: READ_BYTES });
-      if (messages.length === 0) throw new Error(`nothing comes of ${this.stream.name} for now`);
+      if (messages.length === 0) throw new Error(`stream ${this.stream.name} returned no messages`);
       for (const { data, sequence } of messages) {
         this.at = sequence;
         const message = decodeMessage(data);

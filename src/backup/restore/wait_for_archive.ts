@@ -1,4 +1,4 @@
-/** Whether a store has what a running node has applied: it comes there some seconds later. */
+/** Waits for the archive, which lags by a few seconds, to catch up with a running node. */
 import type { Clock } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
@@ -7,10 +7,10 @@ import type { Store } from "../../core/store_interface.ts";
 import { findMoment, reachedBy } from "./recovery_points.ts";
 
 const LOOK_MS = 1_000;
-/** A node that stores the changes for another one begins after half a minute */
+/** Allows for a failover: another node takes over archiving only after the 30-second lease expires. */
 const PATIENCE_MS = 90_000;
 
-/** @returns false when the store does not get it: no node puts anything there */
+/** Waits until the store has every change that the database has applied. Returns false on timeout. */
 export async function untilStored(store: Store, dbPath: string, clock: Clock, signal: AbortSignal): Promise<boolean> {
   const db = openDatabase(dbPath, { readOnly: true });
   const wanted = readPositions(db);

@@ -1,17 +1,17 @@
-/** The newest snapshot in the cluster's broker: whether a node can begin with it, and read the rest from the streams. */
+/** Checks whether a node can start from the broker's newest cached snapshot and catch up from the streams. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { readManifests } from "./manifest.ts";
 
 export interface Wanted {
-  /** of the cluster that the node belongs to */
+  /** The ID of the node's cluster. */
   readonly cluster: string | undefined;
-  /** by shard, sequences that it must have: a node does not go back */
+  /** The minimum sequence that the snapshot must include on each shard, so that the node does not move backward. */
   readonly from: readonly number[];
-  /** see Manifest; left out where nobody knows */
+  /** The required value of `Manifest.migrations`. If omitted, any schema is accepted. */
   readonly migrations?: string;
 }
 
-/** @returns its id; undefined when it does not do */
+/** Returns the ID of the newest cached snapshot, or undefined if it is missing or does not meet the requirements. */
 export async function newestFor(
   { newest, streams }: Pick<Broker, "newest" | "streams">,
   { cluster, from, migrations }: Wanted,

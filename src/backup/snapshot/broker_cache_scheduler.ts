@@ -1,6 +1,6 @@
 /**
- * Without a store of their own, the nodes keep the two newest snapshots in the cluster's broker, for nodes that join or that the
- * streams have left behind. It shares the broker's disks, so it takes little there, and gives it back when they run low.
+ * Caches the two newest snapshots in the broker for joining and resyncing nodes when no store is configured. The cache
+ * shares the broker's disks, so it is kept small and is emptied when disk space runs low.
  */
 import { statSync } from "node:fs";
 import { type Broker, KEPT_DATABASE_BYTES } from "../../core/broker_interface.ts";
@@ -14,13 +14,14 @@ const KEY = jsonKey("newest-snapshots", NEVER);
 const KEEP = 2;
 const HOUR_MS = 60 * 60 * 1_000;
 const DAY_MS = 24 * HOUR_MS;
-/** With less on the disk of a broker the snapshots go: streams that can't grow stop all nodes */
+/** The cache is emptied below this much free disk space, because all nodes stall if the streams cannot grow. */
 const LEAST_FREE_BYTES = 1024 * 1024 * 1024;
-const TOO_LARGE = "the broker keeps no snapshot of so large a database: one is made whenever a node joins or heals";
+const TOO_LARGE =
+  "database is too large for the broker's snapshot cache; snapshots will be created on demand for joins and resyncs";
 
 /**
- * Until the signal is aborted.
- * @param everyMs no two are made within this time; an hour when left out
+ * Maintains the cache until the signal is aborted.
+ * @param everyMs The minimum interval between snapshots.
  */
 export async function keepNewest(broker: Broker, node: Surroundings, everyMs: number = HOUR_MS): Promise<void> {
   const { newest, registry } = broker;
@@ -30,9 +31,9 @@ export async function keepNewest(broker: Broker, node: Surroundings, everyMs: nu
 
 class NewestKeeper extends SnapshotKeeper {
   protected override readonly isGentle = true;
-  /** Nothing is asked before, by the node's clock */
+  /** The monotonic time before which no snapshot is attempted. */
   private notBefore = -Infinity;
-  /** how far this node was when it was looked last whether one is due, and when that was */
+  /** This node's cursors at the last check, and the time of that check. */
   private looked: { readonly cursors: string; readonly at: number } | undefined;
   private isTooLarge = false;
   /** While disk space is low, the time of the next cleanup. */
@@ -47,18 +48,21 @@ class NewestKeeper extends SnapshotKeeper {
     super({ store, everyMs, keep: KEEP }, broker.registry, around, KEY);
   }
 
-  /** An account may allow no such bucket, or have no room for it: nodes that join ask the others then. */
+  /**
+   * Failures are not reported as problems. The NATS account may forbid the bucket or lack space for it, in which case
+   * joining nodes request a snapshot from a peer.
+   */
   protected override outcome() {
     const { clock, log } = this.around.runtime;
     const failed = (error: Error) => {
       const later = error instanceof BrokerUnreachableError ? this.plan.everyMs : DAY_MS;
       this.notBefore = clock.now() + later;
-      log.debug("the broker keeps no snapshot for now", { reason: error.message });
+      log.debug("cannot cache snapshot in the broker; will retry later", { reason: error.message });
     };
     return { over: () => {}, failed };
   }
 
-  /** A node on which nothing happens asks nobody. */
+  /** Adds the cache's size and growth conditions. An idle node checks the registry only once per interval. */
   protected override async isMine(): Promise<boolean> {
     const { runtime: { clock }, status } = this.around;
     const { connected, shards } = status();
@@ -68,7 +72,7 @@ class NewestKeeper extends SnapshotKeeper {
     if (looked?.cursors === cursors && clock.now() - looked.at < everyMs) return false;
     this.looked = { cursors, at: clock.now() };
     const now = Date.now();
-    // a cluster that has just begun waits for its first one, too
+    // A new cluster also waits one interval before its first snapshot.
     const known = await KEY.update(this.registry, (known) => known === NEVER ? { ...NEVER, time: now } : known);
     if (known.time + everyMs > now) {
       this.notBefore = clock.now() + known.time + everyMs - now;
@@ -81,7 +85,7 @@ class NewestKeeper extends SnapshotKeeper {
 
   protected override async make(): Promise<Manifest> {
     const { signal } = this.around;
-    // there is room for two
+    // The bucket holds only two snapshots, so make room first.
     const before = (await readManifests(this.store, signal)).manifests.slice(0, 1 - KEEP);
     for (const { id } of before) await removeSnapshot(this.store, id, signal);
     const made = await super.make();
@@ -95,17 +99,20 @@ class NewestKeeper extends SnapshotKeeper {
     return { ...await super.factOf(manifest), stored: manifest.stored, streamed };
   }
 
-  /** It costs about what the changes since the last one have cost, and saves the next node from reading them. */
+  /**
+   * Returns whether a new snapshot is worthwhile: it should cost no more than the changes since the last snapshot,
+   * which it saves a joining node from reading.
+   */
   private async isWorthIt({ id, time, positions, stored = 0, streamed = 0 }: Known): Promise<boolean> {
     if (id === undefined || Date.now() - time >= DAY_MS) return true;
     const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
     const all = states.reduce((sum, { bytes }) => sum + bytes, 0);
-    // in one that is full, the oldest messages go meanwhile
+    // A full stream discards old messages instead of growing, so also estimate the new bytes from the sequences.
     const later = states.map(({ firstSequence, lastSequence, bytes }, shard) =>
       bytes * Math.min(1, (lastSequence - (positions[shard] ?? 0)) / Math.max(1, lastSequence + 1 - firstSequence))
     );
     const since = Math.max(all - streamed, later.reduce((sum, bytes) => sum + bytes, 0));
-    // the streams must not leave it behind
+    // The limit of half the streams' size keeps the cached snapshot within their retention window.
     return since > 0 && since >= Math.min(stored, all / 2);
   }
 
@@ -125,6 +132,7 @@ class NewestKeeper extends SnapshotKeeper {
     return free - 2 * statSync(this.around.dbPath).size >= LEAST_FREE_BYTES;
   }
 
+  /** Returns whether the broker has enough free disk space, and empties the cache if it does not. */
   private async hasRoom(): Promise<boolean> {
     const { runtime: { clock, log }, signal } = this.around;
     const free = await this.broker.freeBytes?.() ?? Infinity;
@@ -132,15 +140,15 @@ class NewestKeeper extends SnapshotKeeper {
     if (clock.now() < this.cleanupAfter) return false;
     this.cleanupAfter = clock.now() + this.plan.everyMs;
     const { manifests } = await readManifests(this.store, signal);
-    if (manifests.length > 0) log.warn("the broker's disk is nearly full: its snapshots are removed", { free });
-    // nobody makes another one for a day
+    if (manifests.length > 0) log.warn("broker disk is nearly full; removing cached snapshots", { free });
+    // A timestamp in the future stops all nodes from caching snapshots for a day.
     await KEY.set(this.registry, { ...NEVER, time: Date.now() + DAY_MS });
     for (const { id } of manifests) await removeSnapshot(this.store, id, signal);
     await this.removeHandedOver();
     return false;
   }
 
-  /** Those that were made for one node each: it has them by now. */
+  /** Removes on-demand snapshots older than a day, which the requesting nodes have downloaded by now. */
   private async removeHandedOver(): Promise<void> {
     const { broker: { handover }, around: { signal } } = this;
     if (handover === undefined) return;

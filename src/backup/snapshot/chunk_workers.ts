@@ -1,23 +1,24 @@
 /**
- * What is done to each piece of a database file, in threads: Deno compresses on the thread that asks for it, and one that ran a node
- * would replicate nothing meanwhile.
+ * Compresses, decompresses and hashes snapshot chunks in worker threads. Deno compresses on the calling thread, so
+ * doing this on the main thread would stall replication.
  */
 import { availableParallelism } from "node:os";
 import { constants, type ZstdOptions } from "node:zlib";
 import { Thread } from "../../sqlite/driver/worker_thread.ts";
 import type { Piece } from "./manifest.ts";
 
-/** A third of the time that level 3 takes, for 3 % more bytes */
+/** Level 2 takes a third of the time of level 3 and produces 3% more output. */
 const LEVEL = 2;
-/** More of them wait for the disk */
+/** Additional threads would only wait for the disk. */
 const MOST_THREADS = 4;
-/** Room behind a piece, for what does not compress, too: with less, the result is put together from several parts */
+/** Extra room in the output buffer, so that even incompressible data fits and needs no concatenation. */
 const ROOM_BYTES = 64 * 1024;
-/** Written pieces reach the disk while others are fetched, and the end need not wait for all */
+/** Syncing periodically overlaps disk writes with downloads and shortens the final sync. */
 const SYNC_EVERY = 8;
 
 interface Place {
   readonly path: string;
+  /** Byte offset of the chunk in the file. */
   readonly at: number;
 }
 
@@ -28,20 +29,20 @@ interface Packing extends Place {
 
 interface Packed {
   readonly digest: string;
-  /** compressed, at its beginning */
+  /** The first `length` bytes are the compressed chunk. */
   readonly data: ArrayBuffer;
   readonly length: number;
 }
 
 interface Unpacking extends Place, Piece {
-  /** compressed; left out to look whether the file has it already */
+  /** The compressed chunk. If omitted, the worker only checks whether the file already contains the chunk. */
   readonly data?: ArrayBuffer;
   readonly options?: ZstdOptions;
-  /** the disk is waited for */
+  /** Whether to sync the file after writing. */
   readonly isSynced: boolean;
 }
 
-/** So many threads that do the same, each for whoever comes next. */
+/** A pool of threads that run the same function. Jobs are assigned round-robin. */
 class Threads<Data, Result> implements AsyncDisposable {
   private readonly threads: Thread<Data, Result>[];
   private next = 0;
@@ -61,7 +62,7 @@ class Threads<Data, Result> implements AsyncDisposable {
 
 const threadsFor = (pieces: number) => Math.max(1, Math.min(pieces, availableParallelism(), MOST_THREADS));
 
-/** Reads pieces of a file, and compresses them. */
+/** Reads chunks from a file and compresses them. */
 export class Packer implements AsyncDisposable {
   private readonly threads: Threads<Packing, Packed>;
 
@@ -69,7 +70,7 @@ export class Packer implements AsyncDisposable {
     this.threads = new Threads(threadsFor(atOnce), packPiece);
   }
 
-  /** @returns the piece, compressed, and its digest. Whoever gets it calls `free` */
+  /** Returns the compressed chunk and its digest. The caller must release `data` with `releaseBuffer`. */
   async pack(at: number, bytes: number, signal: AbortSignal): Promise<{ digest: string; data: Uint8Array }> {
     const params = { [constants.ZSTD_c_compressionLevel]: LEVEL, [constants.ZSTD_c_checksumFlag]: 1 };
     const options = { params, chunkSize: bytes + ROOM_BYTES };
@@ -82,25 +83,25 @@ export class Packer implements AsyncDisposable {
   }
 }
 
-/** Writes pieces to their places in a file. */
+/** Decompresses chunks and writes them to their offsets in a file. */
 export class Unpacker implements AsyncDisposable {
   private readonly threads: Threads<Unpacking, boolean>;
   private written = 0;
 
   constructor(private readonly path: string, atOnce: number) {
-    // somebody waits for it, and there may be no application without it
+    // Use normal priority, because the application may be unable to start until the restore finishes.
     this.threads = new Threads(threadsFor(atOnce), unpackPiece, 0);
   }
 
-  /** Whether the file has this piece already. */
+  /** Returns whether the file already contains the chunk. */
   isThere(at: number, piece: Piece, signal: AbortSignal): Promise<boolean> {
     return this.threads.run({ path: this.path, at, ...piece, isSynced: false }, signal);
   }
 
   /**
-   * Not to be stopped: what was fetched need not be fetched again.
-   * @param compressed is of no use to the caller afterwards
-   * @returns false for what is damaged: nothing is written then
+   * Verifies and writes a chunk. This cannot be aborted, so a downloaded chunk never has to be downloaded again.
+   * @param compressed The buffer may be transferred to the worker, so the caller must not use it afterward.
+   * @returns False if the chunk is damaged, in which case nothing is written.
    */
   write(at: number, piece: Piece, compressed: Uint8Array): Promise<boolean> {
     const { buffer, byteLength } = compressed;
@@ -116,12 +117,12 @@ export class Unpacker implements AsyncDisposable {
   }
 }
 
-/** Gives memory back at once. The garbage collector would let 64 MB come together, in each thread. */
+/** Frees a buffer immediately. The garbage collector would let 64 MB accumulate in each thread. */
 export function free({ buffer }: Uint8Array): void {
   if (buffer instanceof ArrayBuffer) buffer.transfer(0);
 }
 
-/** Runs in a thread: see Thread. */
+/** Reads, hashes and compresses a chunk. Runs in a `Thread`, so it must not refer to anything outside its body. */
 function packPiece({ path, at, bytes, options }: Packing): Packed {
   const { openSync, readSync, closeSync } = globalThis.process.getBuiltinModule("node:fs");
   const { zstdCompressSync } = globalThis.process.getBuiltinModule("node:zlib");
@@ -131,7 +132,7 @@ function packPiece({ path, at, bytes, options }: Packing): Packed {
   try {
     for (let done = 0; done < bytes;) {
       const read = readSync(file, content, done, bytes - done, at + done);
-      if (read === 0) throw new Error("the file has become shorter");
+      if (read === 0) throw new Error("the file was truncated while it was being read");
       done += read;
     }
     const digest = createHash("sha256").update(content).digest("hex");
@@ -140,12 +141,12 @@ function packPiece({ path, at, bytes, options }: Packing): Packed {
     return { digest, data, length };
   } finally {
     closeSync(file);
-    // at once: see free
+    // Free the buffer immediately; see releaseBuffer.
     content.buffer.transfer(0);
   }
 }
 
-/** Runs in a thread: see Thread. */
+/** Verifies a chunk and, if `data` is set, writes it. Runs in a `Thread`, so it must be self-contained. */
 function unpackPiece({ path, at, bytes, digest, data, options, isSynced }: Unpacking): boolean {
   const { openSync, readSync, writeSync, fdatasyncSync, closeSync } = globalThis.process.getBuiltinModule("node:fs");
   const { zstdDecompressSync } = globalThis.process.getBuiltinModule("node:zlib");
@@ -174,7 +175,7 @@ function unpackPiece({ path, at, bytes, digest, data, options, isSynced }: Unpac
     return true;
   } finally {
     closeSync(file);
-    // at once: see free
+    // Free the buffers immediately; see releaseBuffer.
     content.buffer.transfer(0);
     data?.transfer(0);
   }

@@ -1,4 +1,4 @@
-/** A database file in pieces: compressed, each with its checksum, a few at a time so that memory is bounded. */
+/** Uploads and downloads a database file as compressed, checksummed chunks, in bounded memory. */
 import { open } from "node:fs/promises";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -6,11 +6,10 @@ import { damaged, type Manifest, type Piece, pieceName } from "./manifest.ts";
 import { free, Packer, Unpacker } from "./chunk_workers.ts";
 
 const PIECE_BYTES = 4 * 1024 * 1024;
-/** Pieces in memory; each needs its own bytes, or those that are compressed */
+/** The number of chunks in flight, which bounds memory use. */
 const AT_ONCE = 3;
-/** What nobody waits for rests so many times as long as it works */
+/** After each chunk, a throttled upload sleeps this many times as long as the chunk took. */
 const REST = 4;
-/** How often progress is logged, ms */
 const SAY_MS = 5_000;
 
 export interface Work {
@@ -21,8 +20,9 @@ export interface Work {
 }
 
 /**
- * @param isGentle leave the broker and its disk to others for most of the time
- * @returns the pieces, and how many bytes the store holds of them
+ * Uploads the file at `path` as the chunks of snapshot `id`.
+ * @param isThrottled Idle most of the time, to leave the broker and its disk available for replication.
+ * @returns The chunk list and the total compressed size in bytes.
  */
 export async function storePieces(
   path: string,
@@ -33,7 +33,7 @@ export async function storePieces(
 ): Promise<{ readonly pieces: readonly Piece[]; readonly stored: number }> {
   const pieces = new Array<Piece>(Math.ceil(bytes / PIECE_BYTES));
   const say: Log["info"] = (...said) => isGentle ? log.debug(...said) : log.info(...said);
-  const progress = new Progress("storing the snapshot", bytes, clock, say);
+  const progress = new Progress("uploading snapshot", bytes, clock, say);
   let stored = 0;
   const atOnce = isGentle ? 1 : AT_ONCE;
   await using packer = new Packer(path, atOnce);
@@ -53,8 +53,8 @@ export async function storePieces(
 }
 
 /**
- * Writes the file that pieces were made of. What is there already, from an attempt that was interrupted, is compared, and only
- * the rest is fetched.
+ * Downloads a snapshot into the existing file at `path`. Chunks that the file already contains from an interrupted
+ * attempt are verified and not downloaded again.
  */
 export async function fetchPieces(
   path: string,
@@ -63,7 +63,7 @@ export async function fetchPieces(
   { store, clock, log, signal }: Work,
 ): Promise<void> {
   const { id, bytes } = manifest;
-  const progress = new Progress("restoring the snapshot", bytes, clock, (...said) => log.info(...said));
+  const progress = new Progress("downloading snapshot", bytes, clock, (...said) => log.info(...said));
   await using unpacker = new Unpacker(path, AT_ONCE);
   await using file = await open(path, "r+");
   const { size } = await file.stat();
@@ -76,12 +76,12 @@ export async function fetchPieces(
     }
     progress.add(piece.bytes);
   });
-  // nothing behind it stays, and a power cut takes nothing of it
+  // Discard trailing data from an earlier attempt, and make the file durable.
   await file.truncate(bytes);
   await file.sync();
 }
 
-/** Runs `work` for each place, a few at once. When one fails the others are stopped, and it is that failure that rejects. */
+/** Runs `work` for each chunk index with limited concurrency. The first failure aborts the rest and is rethrown. */
 async function eachPiece(
   count: number,
   atOnce: number,
@@ -105,7 +105,7 @@ async function eachPiece(
   stop.throwIfAborted();
 }
 
-/** Says from time to time how far something is, how fast, and how long it will take. */
+/** Periodically logs a transfer's progress, speed and estimated remaining time. */
 class Progress {
   private done = 0;
   private readonly start: number;

@@ -1,7 +1,7 @@
 /**
- * Makes the database of a new node from that of another: without identity and entries, and handed out only once
- * everything pending in it was read back by its source. A copy with pending entries would diverge if the source died
- * before publishing them.
+ * Clones a node's database for a new node, removing the node ID and change log entries. The clone is released only
+ * after the source has read its pending changes back from the stream. Otherwise the clone would diverge if the source
+ * failed before publishing them.
  */
 import { chmodSync, existsSync, renameSync, type Stats, statSync, writeFileSync } from "node:fs";
 import { resolve } from "node:path";
@@ -27,41 +27,42 @@ import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
 import { journalMode, overwriteDeleted } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
-/** How often the source is asked whether it has read its entries back, ms */
 const POLL_MS = 100;
-/** How often a wait is said, ms */
 const SAY_WAITING_MS = 5_000;
 const BUSY_TIMEOUT_MS = 5_000;
 const GROUP_MAY = 0o070;
 const OTHERS_MAY = 0o007;
-/** Who makes the copy reads and writes it, also that of a backup which nobody may write to */
+/** The owner can always read and write the copy, even if the source is a read-only backup. */
 const OWNER_MAY = 0o600;
-export const CLONED = "clone is ready";
+export const CLONED = "clone completed";
 const BEGINS_ANEW =
-  "the database uses a rollback journal: the copy begins anew whenever the application commits, so pause " +
-  "it if this takes long, or switch to WAL (marmot --wal)";
+  "database uses a rollback journal, so the copy restarts at every application commit; if it takes too long, pause " +
+  "the application or switch to WAL (marmot --wal)";
 
 export interface CloneOptions {
+  /** The path of the source database. */
   readonly from: string;
+  /** The path of the clone, which must not exist. */
   readonly to: string;
   readonly log: Log;
   readonly clock: Clock;
   readonly signal: AbortSignal;
   /**
-   * Asks the cluster for a lane of ids, so that the copy's application may write before its Marmot has started. Without it,
-   * or where it finds none, the copy gets one at its first start.
+   * Requests an ID partition from the cluster, so that an application can write to the clone before Marmot starts on
+   * it. If this is omitted or returns undefined, the clone gets a partition when Marmot first starts.
    */
   readonly lane?: () => Promise<Taken | undefined>;
   /**
-   * The copy is a step of something else: a power cut may take it, and it is written anew, without what was deleted, where SQLite
-   * can do that without being in the way of others.
+   * Marks the clone as an intermediate file, such as the input to a snapshot. It need not survive a power failure, and
+   * it is rebuilt without deleted data if SQLite can do so without blocking writers.
    */
   readonly isStep?: boolean;
 }
 
 /**
- * @returns whether the copy was written anew: see isStep
- * @throws MarmotError; `to` is not there then
+ * Creates a database for a new node from an existing node's database, which may be in use.
+ * @returns Whether the copy was rebuilt; see `CloneOptions.isStep`.
+ * @throws MarmotError. On failure, `to` is not created.
  */
 export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
   const { from, log } = options;
@@ -69,7 +70,7 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
   const place = findDatabase(from, false);
   const there = DATABASE_FILES.map((suffix) => to + suffix).find((path) => existsSync(path));
   if (there !== undefined) {
-    throw new MarmotError(`Cannot clone to ${to}: ${there} exists. Give another path, or remove it.`, EXIT.refused);
+    throw new MarmotError(`Cannot clone to ${to}: ${there} exists. Remove it or choose another path.`, EXIT.refused);
   }
   const draft = `${to}.marmot-clone`;
   let isRebuilt = false;
@@ -82,11 +83,11 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
       if (running()) await untilTakenUp(source, running, options);
       if (!hasOwnTables(source)) {
         throw new MarmotError(
-          `Cannot clone ${from}: Marmot never ran on it. A plain copy of the file will do.`,
+          `Cannot clone ${from}: Marmot has never run on this database. Copy the file instead.`,
           EXIT.refused,
         );
       }
-      // Marmot's own may change meanwhile, when a node joins
+      // Compare the application's schema only, because Marmot's own objects may change when a node joins.
       const schema = textOfSchema(source);
       let marks: PendingMarks | undefined;
       while (marks === undefined) {
@@ -99,7 +100,7 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
       }
       if (marks.ends.size > 0) {
         const cursors = await readBack(source, marks, running, options);
-        // what was pending in a column that is dropped is never published, and the copy has it
+        // Pending values in a dropped column are never published, but the copy would contain them.
         if (textOfSchema(source) !== schema) throw schemaChanged(from);
         keepAhead(draft, cursors, options);
       }
@@ -113,14 +114,14 @@ export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
   } catch (error) {
     removeDatabase(draft);
     const problem = sqliteProblem(error);
-    // nothing is written to the source
+    // The source is only read, so write errors concern the destination.
     throw commandProblem(problem === "full" || problem === "read-only" ? to : from, error);
   }
 }
 
-/** @returns whether it was written anew */
+/** Copies the source to `to` and returns whether the copy was rebuilt. */
 async function copyPages(source: Database, to: string, { isStep, log, signal }: CloneOptions): Promise<boolean> {
-  // with a rollback journal nobody could commit meanwhile
+  // With a rollback journal, rebuilding would block all commits.
   if (isStep && journalMode(source) === "wal") {
     if (await rebuildDatabase(source, to, signal) === undefined) return true;
     makeDraft(to, statSync(source.path));
@@ -131,12 +132,15 @@ async function copyPages(source: Database, to: string, { isStep, log, signal }: 
 
 function schemaChanged(from: string): MarmotError {
   return new MarmotError(
-    `Cannot clone ${from}: its schema changed while it read back what is pending in the copy. Clone it again.`,
+    `Cannot clone ${from}: its schema changed while pending changes were being read back from the stream. Try again.`,
     EXIT.refused,
   );
 }
 
-/** Nobody may read the copy who may not read the source: another group gets what all others have. */
+/**
+ * Creates an empty file that grants no wider access than the source. If the file's group differs from the source's,
+ * that group gets the source's permissions for other users.
+ */
 function makeDraft(path: string, source: Stats): void {
   try {
     removeDatabase(path);
@@ -145,17 +149,21 @@ function makeDraft(path: string, source: Stats): void {
     chmodSync(path, OWNER_MAY | ofGroup & GROUP_MAY | source.mode & OTHERS_MAY);
   } catch (cause) {
     const reason = errorMessage(cause);
-    throw new MarmotError(`Cannot make ${path}: ${reason}. Check the folder, its owner and mode.`, EXIT.database, {
-      cause,
-    });
+    throw new MarmotError(
+      `Cannot create ${path}: ${reason}. Check the directory, its owner and its permissions.`,
+      EXIT.database,
+      {
+        cause,
+      },
+    );
   }
 }
 
 /**
- * Takes identity and entries out of the copy.
- * @param version of the source's schema before it was copied
- * @returns the entries it had: it may be used once its source has read them back. undefined if a large transaction of another
- * node was there by half
+ * Removes the node ID and change log entries from the copy.
+ * @param version The source's schema version before it was copied.
+ * @returns The pending entries that the source must read back before the copy can be used, or undefined if the copy
+ * contains a partially applied remote transaction.
  */
 function prepareCopy(path: string, version: number, { isStep }: CloneOptions): PendingMarks | undefined {
   const copy = openDatabase(path);
@@ -174,7 +182,7 @@ function prepareCopy(path: string, version: number, { isStep }: CloneOptions): P
   }
 }
 
-/** @returns where the source stood by then */
+/** Waits until the source has read back the pending entries, and returns its cursors at that time. */
 function readBack(
   source: Database,
   marks: PendingMarks,
@@ -183,28 +191,28 @@ function readBack(
 ): Promise<ReadonlyMap<number, Cursor>> {
   const isBack = () => stillPending(source, marks) === 0 ? readPositions(source) : undefined;
   return waitFor(isBack, running, options, {
-    problem: "changes were not read back from the stream yet",
-    waiting: "waiting until the source has read back what is pending",
+    problem: "pending changes have not been read back from the stream",
+    waiting: "waiting for the source to read back its pending changes",
   });
 }
 
-/** Marmot says how another node joins as soon as it has its broker, perhaps before it has made its tables. */
+/** Waits for Marmot's internal tables. A starting node may print join instructions before it has created them. */
 function untilTakenUp(source: Database, running: () => boolean, options: CloneOptions): Promise<true> {
   return waitFor(() => (hasOwnTables(source) && !isPartlyInstalled(source)) || undefined, running, options, {
-    problem: "Marmot has not made its tables there",
-    waiting: "waiting until Marmot has made its tables at the source",
+    problem: "its internal tables have not been created",
+    waiting: "waiting for the source to create its internal tables",
   });
 }
 
-/** A large transaction of another node is applied in several there (see --max-lock). */
+/** Waits until the source finishes a large remote transaction that it applies in several parts (see --max-lock). */
 function untilWhole(source: Database, running: () => boolean, options: CloneOptions): Promise<true> {
   return waitFor(() => readHalfApplied(source).length === 0 || undefined, running, options, {
-    problem: "a large transaction of another node has not arrived as a whole",
-    waiting: "waiting until a large transaction has arrived at the source as a whole",
+    problem: "a large remote transaction is only partially applied",
+    waiting: "waiting for the source to finish applying a large transaction",
   });
 }
 
-/** @param ask its answer is undefined until the Marmot that runs on the source has got so far */
+/** Polls until `check` returns a value other than undefined. Fails if Marmot is not running on the source. */
 async function waitFor<T>(
   ask: () => T | undefined,
   running: () => boolean,
@@ -216,7 +224,7 @@ async function waitFor<T>(
     if (answer !== undefined) return answer;
     if (!running()) {
       throw new MarmotError(
-        `Cannot clone ${from}: ${problem}, and no Marmot runs on it. Start it, connected to its broker, and clone again.`,
+        `Cannot clone ${from}: ${problem}, and Marmot is not running on it. Start Marmot with access to its broker and try again.`,
         EXIT.refused,
       );
     }
@@ -228,7 +236,10 @@ async function waitFor<T>(
   }
 }
 
-/** The copy has rows of up to where its source stands, and must not go on if its stream loses messages before that. */
+/**
+ * Records the source's cursors in the copy. The copy contains rows up to those positions, so it must stop if a stream
+ * loses messages before them.
+ */
 function keepAhead(path: string, source: ReadonlyMap<number, Cursor>, { isStep }: CloneOptions): void {
   const copy = openDatabase(path);
   try {
@@ -239,7 +250,7 @@ function keepAhead(path: string, source: ReadonlyMap<number, Cursor>, { isStep }
   }
 }
 
-/** @returns undefined at a lock, which is one more round of waiting */
+/** Runs `check`, returning undefined if the database is locked so that the caller polls again. */
 function askedWhenFree<T>(ask: () => T): T | undefined {
   try {
     return ask();

@@ -1,4 +1,4 @@
-/** Makes a snapshot of a node's database, and puts it into a store, while applications and Marmot go on. */
+/** Creates a snapshot of a live database and uploads it to a store. */
 import { readdirSync, rmSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
 import { CLONED, cloneDatabase } from "./clone.ts";
@@ -32,29 +32,32 @@ import { cooperativeReads } from "./table_watcher.ts";
 import { storePieces } from "./chunks.ts";
 
 const DRAFT = /^snapshot-.*\.db/;
-/** A draft in the node's folder, or pieces in the store, that are older belong to a process that was killed, ms */
+/** Temporary files and unfinished uploads older than this are assumed to belong to a killed process. */
 const ABANDONED_MS = 24 * 60 * 60 * 1_000;
 const UNCOMPACTED =
-  "the snapshot can't be rebuilt without the application's functions or collations: rows that were deleted before may be in it";
+  "cannot compact the snapshot without the application's functions or collations; it may contain deleted rows";
 
 export interface SnapshotOptions {
   readonly dbPath: string;
   readonly store: Store;
   readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
   readonly signal: AbortSignal;
-  /** nobody waits for it: it may take several times as long, and disturbs less */
+  /** Throttles the upload. It takes several times as long, but interferes less with other work. */
   readonly isGentle?: boolean;
-  /** see Manifest */
+  /** See `Manifest.unscheduled`. */
   readonly unscheduled?: boolean;
 }
 
-/** @throws MarmotError; the store has no part of it then that anybody takes for a snapshot */
+/**
+ * Clones, compacts and uploads the database, and returns the new snapshot's manifest.
+ * @throws MarmotError. A partially uploaded snapshot is never visible in the store.
+ */
 export async function makeSnapshot(
   { dbPath, store, runtime, signal, isGentle = false, unscheduled = false }: SnapshotOptions,
 ): Promise<Manifest> {
   const { clock, log, random } = runtime;
   const place = findDatabase(dbPath, false);
-  // with a rollback journal, an application's lock is in the way of readers as well
+  // With a rollback journal, an application's lock also blocks readers.
   const { node, journal } = await retryDatabase(() => sourceOf(place), dbPath, runtime, signal);
   removeAbandoned(place);
   await removeUnfinished(store, snapshotId(new Date(Date.now() - ABANDONED_MS), ""), signal);
@@ -87,8 +90,10 @@ export async function makeSnapshot(
       signal,
     );
   } catch (error) {
-    // what a full store holds of it would keep the next one out; removeUnfinished does it where this fails, too
-    await removeSnapshot(store, id, signal).catch((cause) => log.debug("parts of it stay", { reason: String(cause) }));
+    // Free the space, or a full store would reject the next snapshot too. If this fails, a later snapshot cleans up.
+    await removeSnapshot(store, id, signal).catch((cause) =>
+      log.debug("cannot remove partial snapshot", { reason: String(cause) })
+    );
     throw commandProblem(dbPath, error);
   } finally {
     for (const name of readdirSync(place.folder)) {
@@ -106,12 +111,14 @@ async function earliestIdTime(store: Store, signal: AbortSignal): Promise<number
   return Number.isNaN(time) ? 0 : time + 1;
 }
 
-/** Sorts by time. */
+/** Formats a snapshot ID. IDs sort by time. */
 function snapshotId(time: Date, mark: string): string {
   return `${time.toISOString().replace(/[-:.]/g, "").toLowerCase()}-${mark}`;
 }
 
-/** @returns where the database is that is to be stored, the copy itself or `to`, and what the manifest says of it */
+/**
+ * Compacts the clone. Returns the path to upload (`copy` or `to`) and the manifest fields that describe the database.
+ */
 async function prepare(
   copy: string,
   to: string,
@@ -127,7 +134,7 @@ async function prepare(
     if (reason !== undefined) log.warn(UNCOMPACTED, { reason });
     return { about, path };
   } finally {
-    // it is whole without a WAL beside it only then
+    // Closing checkpoints the WAL, which makes the database file self-contained.
     clone.close();
   }
 }
@@ -152,7 +159,7 @@ function sourceOf({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal"> {
   try {
     if (hasOwnTables(db)) return { node: readFact(db, "id") ?? "", journal: journalMode(db) };
     throw new MarmotError(
-      `Cannot make a snapshot of ${dbPath}: Marmot never ran on it. Start it once, or copy the file.`,
+      `Cannot create a snapshot of ${dbPath}: Marmot has never run on this database. Start Marmot on it once, or copy the file instead.`,
       EXIT.refused,
     );
   } catch (error) {
@@ -170,7 +177,7 @@ function removeAbandoned({ folder }: NodePlace): void {
   }
 }
 
-/** A clone that is only a step of something else is not worth a line; what it waits for is. */
+/** Demotes the clone's completion message to debug level. Messages about waiting are still logged. */
 function quiet(log: Log): Log {
   return {
     debug: (message, fields) => log.debug(message, fields),

@@ -1,62 +1,69 @@
-/** What a store says of a snapshot, and where its parts are. */
+/** Defines the snapshot manifest and the layout of snapshots in a store. */
 import { createHash } from "node:crypto";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import type { TableState } from "../../sqlite/copy/table_states.ts";
 
-/** Raised when an older Marmot could not restore what this one stores */
+/** Increment this when older versions can no longer restore new snapshots. */
 const FORMAT = 1;
 const MANIFESTS = "snapshots";
 const PIECES = "pieces";
 const SUFFIX = ".json";
-/** Manifests that are read at once */
 const READ_AT_ONCE = 8;
 
-/** One snapshot. It is written last: a snapshot without it is one that was not finished, or is being removed. */
+/**
+ * Describes a snapshot. The manifest is written last and removed first, so only complete snapshots have one. The
+ * property names are part of the stored format.
+ */
 export interface Manifest {
   readonly format: number;
-  /** IDs sort in creation order. An ID begins with the time, unless the clock was set back */
+  /** IDs sort in creation order. An ID begins with the creation time, unless the clock was set back. */
   readonly id: string;
-  /** ISO 8601: its database is that of a moment right after it */
+  /** When the snapshot was started, in ISO 8601 format. The database was copied shortly afterward. */
   readonly time: string;
-  /** name of the database file it was made from */
+  /** The file name of the source database. */
   readonly database: string;
-  /** ids of the cluster (null before it had one) and of the node */
+  /** The cluster ID, or null if the node had not joined a cluster yet. */
   readonly cluster: string | null;
   readonly node: string;
-  /** the version that made it */
+  /** The version of Marmot that created the snapshot. */
   readonly marmot: string;
+  /** The source database's journal mode. */
   readonly journal: string;
-  /** of the database; of all pieces as they are stored */
+  /** The size of the database file. */
   readonly bytes: number;
+  /** The total compressed size of the chunks, in bytes. */
   readonly stored: number;
+  /** The number of chunks. */
   readonly pieces: number;
-  /** sha256 of the list of pieces */
+  /** The SHA-256 digest of the chunk list. */
   readonly list: string;
-  /** last sequence of each shard, in order, that the node had applied */
+  /** The last sequence that the node had applied on each shard. */
   readonly positions: readonly number[];
   /**
-   * last sequences of what was pending on the node, or half applied, when it was copied: what follows the snapshot must be laid on
-   * it up to there. Older ones don't say so, and are restored alone
+   * The sequence on each shard that covers the changes that were pending or partially applied during the copy. Replay
+   * must continue at least this far. Absent in older snapshots, which are restored without replay.
    */
   readonly whole?: readonly number[];
-  /** equal to that of a node with the same schema and migrations; older ones don't say it */
+  /** A digest of the schema and migration history. Absent in older snapshots. */
   readonly migrations?: string;
-  /** it is the state of the streams at its positions: a node that heals can take it; older ones don't say it */
+  /**
+   * Whether the data matches the streams at `positions`, so that a node can resync from it. Absent in older snapshots.
+   */
   readonly settled?: boolean;
-  /** tables stored without rows: those the user excluded and, in older snapshots, all unreplicated tables */
+  /** Tables stored without rows: user-excluded tables and, in older snapshots, all unreplicated tables. */
   readonly emptied: readonly string[];
-  /** tables that lacked changes of other nodes, which waited for a migration */
+  /** Tables that were missing remote changes, which were parked until a migration. */
   readonly behind: readonly string[];
-  /** the baseline for table reports; absent in older snapshots */
+  /** The baseline for table reports. Absent in older snapshots. */
   readonly tables?: readonly TableState[];
-  /** taken ahead of schedule because of a schema change or capture gap */
+  /** Set if the snapshot was taken ahead of schedule because of a schema change or capture gap. */
   readonly unscheduled?: true;
 }
 
-/** A part of the database file, in order. */
+/** An entry in a snapshot's chunk list, which is stored as JSON in file order. */
 export interface Piece {
-  /** sha256 of its content, uncompressed */
+  /** The SHA-256 digest of the uncompressed chunk. */
   readonly digest: string;
   readonly bytes: number;
 }
@@ -73,7 +80,7 @@ export function digestOf(data: Uint8Array): string {
   return createHash("sha256").update(data).digest("hex");
 }
 
-/** The last step of making a snapshot. */
+/** Completes a snapshot by writing its chunk list and then its manifest. */
 export async function writeManifest(
   store: Store,
   about: Omit<Manifest, "format" | "pieces" | "list">,
@@ -87,7 +94,7 @@ export async function writeManifest(
   return manifest;
 }
 
-/** Names of all that the store lists as snapshots. */
+/** Returns the file names of all manifests in the store, oldest first. */
 export async function snapshotNames(store: Store, signal: AbortSignal): Promise<string[]> {
   return (await store.list(MANIFESTS, signal)).filter((name) => name.endsWith(SUFFIX));
 }
@@ -96,7 +103,7 @@ export async function hasSnapshot(store: Store, id: string, signal: AbortSignal)
   return await store.has(manifestName(id), signal);
 }
 
-/** Reads all snapshots of a store, the oldest first, and says of others why they can't be read. */
+/** Reads all manifests, oldest first. `unreadable` has an error message for each one that cannot be read. */
 export async function readManifests(
   store: Store,
   signal: AbortSignal,
@@ -113,15 +120,17 @@ export async function readManifests(
   };
 }
 
-/** @returns undefined if it was removed meanwhile, a text if it can't be read */
+/** Returns the manifest, an error message if it is unreadable, or undefined if it has been removed. */
 async function readManifest(store: Store, name: string, signal: AbortSignal): Promise<Manifest | string | undefined> {
   const data = await store.get(`${MANIFESTS}/${name}`, signal);
   if (data === undefined) return undefined;
   const manifest = decoded<Manifest>(data);
   if (manifest?.format === FORMAT && manifest.id + SUFFIX === name) return manifest;
   const isNewer = typeof manifest?.format === "number" && manifest.format > FORMAT;
-  const state = isNewer ? `a newer Marmot made it (format ${manifest.format}), so update this one` : "it is damaged";
-  return `${MANIFESTS}/${name} can't be read: ${state}`;
+  const state = isNewer
+    ? `it was written by a newer version (format ${manifest.format}), so upgrade Marmot`
+    : "it is damaged";
+  return `${MANIFESTS}/${name} cannot be read: ${state}`;
 }
 
 export async function readPieces(store: Store, manifest: Manifest, signal: AbortSignal): Promise<readonly Piece[]> {
@@ -131,15 +140,15 @@ export async function readPieces(store: Store, manifest: Manifest, signal: Abort
   throw damaged(store, manifest.id, `${listName(manifest.id)} is ${data === undefined ? "missing" : "damaged"}`);
 }
 
-/** Removes it so that it is never there by half: what is left after an interruption is removed by removeUnfinished. */
+/** Removes a snapshot, manifest first. If interrupted, `removeUnfinishedSnapshots` deletes the remaining chunks. */
 export async function removeSnapshot(store: Store, id: string, signal: AbortSignal): Promise<void> {
   await store.remove(manifestName(id), signal);
   for (const name of await store.list(`${PIECES}/${id}`, signal)) await store.remove(`${PIECES}/${id}/${name}`, signal);
-  // where only half a piece was left, this takes the folder along
+  // This also removes the directory if it contained only a temporary file.
   await store.remove(listName(id), signal);
 }
 
-/** Removes what belongs to no snapshot, and to none that was begun after `since` (an id): somebody may be making that one. */
+/** Removes chunks that have no manifest. Skips IDs from `since` onward, which may still be uploading. */
 export async function removeUnfinished(store: Store, since: string, signal: AbortSignal): Promise<void> {
   const begun = await store.list(PIECES, signal);
   const finished = new Set(await store.list(MANIFESTS, signal));
@@ -148,8 +157,8 @@ export async function removeUnfinished(store: Store, since: string, signal: Abor
 
 export function damaged(store: Store, id: string, reason: string): MarmotError {
   return new MarmotError(
-    `Cannot restore the snapshot ${id} in ${store.description}: ${reason}. Restore another one: \`marmot snapshots\` ` +
-      "lists them.",
+    `Cannot restore snapshot ${id} from ${store.description}: ${reason}. Run \`marmot snapshots\` ` +
+      "and choose another snapshot.",
     EXIT.refused,
   );
 }
@@ -162,7 +171,7 @@ function encoded(value: unknown): Uint8Array {
   return new TextEncoder().encode(JSON.stringify(value));
 }
 
-/** @returns undefined for what is no JSON */
+/** Parses JSON. Returns undefined if the data is invalid. */
 function decoded<T>(data: Uint8Array): T | undefined {
   try {
     return JSON.parse(new TextDecoder().decode(data));

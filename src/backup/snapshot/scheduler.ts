@@ -1,4 +1,4 @@
-/** One node of the cluster, whichever comes first, makes a snapshot from time to time, and removes the old ones. */
+/** Schedules snapshots and removes expired ones. A registry lease selects the node that takes each snapshot. */
 import type { Registry } from "../../core/broker_interface.ts";
 import { clusterOf } from "../../cluster/membership.ts";
 import type { Problems } from "../../core/problems.ts";
@@ -13,12 +13,12 @@ import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 import type { TableMonitor } from "./table_monitor.ts";
 import { TableReports } from "./table_reports.ts";
 
-/** How often a node looks whether a snapshot is due: a part of the time between two, at most this, ms */
+/** Nodes check for a due snapshot CHECKS_PER_INTERVAL times per snapshot interval, and at least this often. */
 const LOOK_MS = 60_000;
 const LOOKS = 10;
-/** A node that makes one says so again before this is over; otherwise another node makes one, ms */
+/** Another node takes the snapshot if the lease is not renewed within this time. */
 const CLAIM_MS = 180_000;
-/** A node that lacks changes of others leaves it to them for so many times as long */
+/** A node with parked changes waits this many intervals, so that a node with complete data goes first. */
 const PATIENCE = 3;
 const DEMAND_POLL_MS = 500;
 /** After this many unscheduled snapshots within the window, the delay before each further one doubles. */
@@ -30,31 +30,34 @@ const MAX_BACKOFF_MS = 600_000;
 export interface SnapshotPlan {
   readonly store: Store;
   readonly everyMs: number;
-  /** how many stay */
+  /** The number of snapshots to retain. Unscheduled snapshots are counted separately. */
   readonly keep: number;
   readonly maxAgeMs?: number | undefined;
 }
 
-/** What the registry says. Times are those of the nodes' clocks, ms since 1970. */
+/**
+ * The registry entry for the last snapshot. The property names are part of the stored format. Times come from the
+ * nodes' clocks and are in milliseconds since the epoch.
+ */
 export interface Known {
-  /** none before the first */
+  /** The snapshot's ID. Absent before the first snapshot. */
   readonly id?: string;
-  /** id of the node that made it */
+  /** The ID of the node that took the snapshot. */
   readonly node?: string;
-  /** where it is, without secrets; older nodes don't say it */
+  /** The store's address, without credentials. Older versions omit it. */
   readonly store?: string;
-  /** when the last one was begun */
+  /** When the snapshot was started. */
   readonly time: number;
-  /** if the last snapshot was unscheduled, when the last scheduled one was begun */
+  /** If the snapshot was unscheduled, when the last scheduled snapshot was started. */
   readonly scheduledAt?: number | undefined;
-  /** what the node that made it had applied then */
+  /** The last sequence on each shard that the snapshot includes. */
   readonly positions: readonly number[];
-  /** bytes that it takes in the store, and that the streams had then */
+  /** The size in bytes of the stored snapshot (`stored`) and of the streams when it was taken (`streamed`). */
   readonly stored?: number;
   readonly streamed?: number;
-  /** the store lacks what changes could be added to: the next one is to come soon */
+  /** Requests an early snapshot, for example because the archive has no snapshot to start from. */
   readonly isWanted?: true;
-  /** who makes one now, and until when nobody else does */
+  /** The lease held by the node that is currently taking a snapshot. */
   readonly claim?: Claim;
 }
 
@@ -67,29 +70,29 @@ export interface Surroundings {
   readonly problems: Problems;
   readonly signal: AbortSignal;
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
-  /** set for a backup store, but not for the broker's snapshot cache */
+  /** Set for a backup store, but not for the broker's snapshot cache. */
   readonly monitor?: Pick<TableMonitor, "demand" | "refresh">;
-  /** resolves once the changes committed so far have been read back from the stream */
+  /** Resolves once the changes committed so far have been read back from the stream. */
   settled?(): Promise<void>;
 }
 
-/** Until the signal is aborted. A registry that knows no facts gives no turns: then nobody makes any. */
+/** Takes snapshots until the signal is aborted. Does nothing if the registry lacks the keys needed for a lease. */
 export async function keepSnapshots(plan: SnapshotPlan, registry: Registry, node: Surroundings): Promise<void> {
   if (supportsKeys(registry)) await new SnapshotKeeper(plan, registry, node).keep();
 }
 
-/** Which node made the last one, when, and where it is; the store itself need not be asked. */
+/** The node, time and store of the last snapshot, available without access to the store. */
 export interface Made extends Pick<Manifest, "node" | "time"> {
   readonly store: string;
 }
 
-/** @returns undefined before the first */
+/** Reads the last snapshot's details from the registry. Returns undefined before the first snapshot. */
 export async function lastMade(registry: Registry): Promise<Made | undefined> {
   const { node, time, store = "the store" } = await KEY.get(registry);
   return node === undefined ? undefined : { node, time: new Date(time).toISOString(), store };
 }
 
-/** Asks the nodes for the next one soon. @returns whether one was made before */
+/** Requests an early snapshot. Returns false, without making a request, if no snapshot has been taken yet. */
 export async function wantSnapshot(registry: Registry): Promise<boolean> {
   const { id } = await KEY.update(
     registry,
@@ -99,14 +102,14 @@ export async function wantSnapshot(registry: Registry): Promise<boolean> {
 }
 
 export class SnapshotKeeper {
-  /** see SnapshotOptions */
+  /** See `SnapshotOptions.isThrottled`. */
   protected readonly isGentle: boolean = false;
   private lookedAt = -Infinity;
-  /** when the newest one of this cluster in the store was made, as it was looked last; 0 where there is none */
+  /** If the last snapshot is missing, the time of this cluster's newest remaining snapshot, or 0 if there is none. */
   private newestThere = 0;
-  /** if the claimed snapshot is unscheduled, when the last scheduled one was begun */
+  /** If the claimed snapshot is unscheduled, when the last scheduled snapshot was started. */
   private scheduledAt: number | undefined;
-  /** monotonic times of recent attempts at unscheduled snapshots */
+  /** Monotonic times of recent attempts at unscheduled snapshots. */
   private attempts: number[] = [];
   private readonly lastSnapshotTime = new TimestampClamp();
   private readonly lease: TaskLease<Known>;
@@ -142,7 +145,7 @@ export class SnapshotKeeper {
     const { runtime: { clock }, signal, monitor } = this.around;
     const step = Math.min(this.checkIntervalMs, monitor === undefined ? Infinity : DEMAND_POLL_MS);
     for (let left = this.checkIntervalMs; left > 0 && !signal.aborted; left -= step) {
-      await clock.sleep(Math.min(step, left), signal).catch(() => {/* it ends */});
+      await clock.sleep(Math.min(step, left), signal).catch(() => {/* aborted */});
       if (this.isPromptDue()) return;
     }
   }
@@ -162,14 +165,14 @@ export class SnapshotKeeper {
     return monitor.demand === "none" ? this.checkIntervalMs : -this.checkIntervalMs;
   }
 
-  /** Whom it is told when none can be made. */
+  /** Returns the callbacks that report the success or failure of each check. */
   protected outcome(): { over(): void; failed(error: Error): void } {
-    const says = "no snapshot can be stored";
+    const says = "cannot store snapshot";
     const failing = this.around.problems.cause({ subject: "node", says, warnsOnly: true });
     return { over: () => failing.over(), failed: ({ message }) => failing.met(message) };
   }
 
-  /** Claims the next one, if it is due and nobody makes it. */
+  /** Acquires the lease if a snapshot is due and no other node is taking it. Returns whether it was acquired. */
   protected async isMine(): Promise<boolean> {
     const { id: node, connected, shards, parked } = this.around.status();
     if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
@@ -183,7 +186,8 @@ export class SnapshotKeeper {
     return await this.lease.acquire(node, (known, now) => {
       const isSame = !hasUnarchived && shards.every(({ cursor }, shard) => cursor === known.positions[shard]);
       const last = this.lastSnapshotTime.clamp(isLost ? this.newestThere : known.scheduledAt ?? known.time);
-      // a new store gets its first one at once; nodes may have different stores by mistake, and then each has its own time
+      // A new store gets a snapshot immediately. If nodes have different stores by mistake, each store keeps its own
+      // schedule.
       const isDue = now - last >= due + this.scheduleOffsetMs(known.node === node);
       const isWanted = known.isWanted === true && Math.abs(now - known.time) >= this.plan.everyMs / LOOKS;
       const wasClockSetBack = known.node === node && known.time > now;
@@ -194,8 +198,8 @@ export class SnapshotKeeper {
   }
 
   /**
-   * Whether the last snapshot is gone: the store may have been emptied, or be another one. Asked once between two snapshots,
-   * unless one is wanted.
+   * Returns whether the last snapshot is missing, because the store was emptied or replaced. After a successful check,
+   * the store is not read again for one snapshot interval unless a snapshot is requested.
    */
   protected async lacksLast(): Promise<boolean> {
     const { dbPath, runtime: { clock }, signal } = this.around;
@@ -220,7 +224,7 @@ export class SnapshotKeeper {
       intervalMs: CLAIM_MS / 3,
       signal,
       send: () => this.lease.renew(this.around.status().id),
-      onError: (error) => runtime.log.debug("a snapshot is not claimed for now", { error: String(error) }),
+      onError: (error) => runtime.log.debug("cannot renew snapshot lease", { error: String(error) }),
     };
     try {
       const { store } = this.plan;
@@ -250,7 +254,7 @@ export class SnapshotKeeper {
   private async removeOld(newest: Manifest): Promise<void> {
     const { store, keep, maxAgeMs = Infinity } = this.plan;
     const { signal } = this.around;
-    // another cluster may use the store, too
+    // The store may be shared with another cluster.
     const own = (await readManifests(store, signal)).manifests.filter(({ cluster }) => cluster === newest.cluster);
     const late = Date.parse(newest.time) - maxAgeMs;
     // Unscheduled snapshots are counted separately, so that migrations do not shorten the history.

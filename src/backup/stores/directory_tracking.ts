@@ -1,18 +1,19 @@
-/** What stores that are made of files and folders have in common. */
+/** Tracks temporary files and directory contents for the filesystem, SFTP and WebDAV stores. */
 
-/** Ends the name of a file that is being written: it is not listed. */
+/** Suffix of a file that is still being written. Listings omit such files. */
 export const DRAFT = ".new";
 
 export const isDraft = (name: string): boolean => name.endsWith(DRAFT);
 
-/** @returns "" for a name that is in none */
+/** Returns the directory part of an object name, or "" for a top-level name. */
 export function folderOf(name: string): string {
   return name.slice(0, Math.max(0, name.lastIndexOf("/")));
 }
 
 /**
- * Knows when the last file of a folder goes, without reading all names each time. The folder goes along, with what a killed process
- * has left half written there. Of the folders right in the store this is never said: others write there at any time.
+ * Detects the removal of a directory's last file without listing the directory each time. The store then removes the
+ * directory, including any temporary files left by a killed process. Top-level directories are never reported as empty,
+ * because other nodes may write to them at any time.
  */
 export class FolderContents {
   private readonly known = new Map<string, Set<string>>();
@@ -25,7 +26,7 @@ export class FolderContents {
     this.known.get(folderOf(name))?.add(name);
   }
 
-  /** @returns whether it may have been the last one */
+  /** Records a removal and returns whether the directory may now be empty. */
   removed(name: string): boolean {
     const folder = folderOf(name);
     const left = this.known.get(folder);

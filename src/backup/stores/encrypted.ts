@@ -1,8 +1,10 @@
 /**
- * Encrypts all that a store holds, names apart, with age. A key is made for the store when it is first used, and lies there itself,
- * encrypted with the passphrase: so only one slow step per process is needed to try a passphrase. Nodes that use a new store at the
- * same time make one each: all of them stay, and any of them may have been used. Before anything is written it is looked whether the
- * key is still there: a store that was emptied, or the folder of a disk that is not mounted, gets it again.
+ * Encrypts the contents of a store, but not its object names, with age.
+ *
+ * A key is generated on first use and kept in the store, encrypted with the passphrase, so each process runs the slow
+ * passphrase check only once per key. Nodes that initialize a store concurrently each generate a key. All keys are
+ * kept, because any of them may have been used. Every write first checks that the key still exists, and rewrites it if
+ * the store was emptied or its disk is not mounted.
  */
 import { createHash } from "node:crypto";
 import type { Decrypter, Encrypter } from "age-encryption";
@@ -13,17 +15,17 @@ const KEYS = "keys";
 const SNAPSHOTS = "snapshots";
 const MESSAGES = "messages";
 
-/** Begins all that age has encrypted. */
+/** The first bytes of every file encrypted with age. */
 const SEALED = new TextEncoder().encode("age-encryption.org/");
-const KEYLESS = `it is encrypted, and its key is gone. Put the folder "${KEYS}" back, or give another store`;
+const KEYLESS = `it is encrypted, but its key is missing. Restore its "${KEYS}" directory, or use another store`;
 
-/** Loaded by the first store that is encrypted: most starts of the program never need it. */
+/** Loads the age library on demand, because most processes never use an encrypted store. */
 const loadAge = () => import("age-encryption");
 
 interface Seal {
-  /** names of the keys that it knows */
+  /** Comma-separated names of the loaded keys. */
   readonly keys: string;
-  /** name of the one that encrypts */
+  /** Name of the key used for encryption. */
   readonly own: string;
   readonly encrypter: Encrypter;
   readonly decrypter: Decrypter;
@@ -32,10 +34,10 @@ interface Seal {
 export class SealedStore implements Store {
   readonly description: string;
   private opened: Promise<Seal | undefined> | undefined;
-  /** by name: as they are stored, and what is in them */
+  /** Keys by name, in both encrypted (`stored`) and decrypted (`identity`) form. */
   private readonly known = new Map<string, { readonly stored: Uint8Array; readonly identity: string }>();
 
-  /** @param passphrase undefined for a store that is not to be encrypted, which is checked, too */
+  /** @param passphrase Undefined for an unencrypted store. Operations then fail if the store is encrypted. */
   constructor(private readonly inner: Store, private readonly passphrase: string | undefined) {
     this.description = inner.description;
   }
@@ -54,11 +56,11 @@ export class SealedStore implements Store {
       return data;
     }
     const decrypt = ({ decrypter }: Seal) => decrypter.decrypt(data, "uint8array").catch(() => undefined);
-    // what can't be decrypted is as good as damaged, which whoever reads it says
+    // Data that cannot be decrypted is returned as an empty object, which the caller reports as damaged.
     return await decrypt(seal) ?? await this.withNewKeys(seal, signal, decrypt) ?? new Uint8Array();
   }
 
-  /** Another node may have made a key since this store was opened. */
+  /** Runs `action` with reloaded keys if the key list has changed. Another node may have added a key. */
   private async withNewKeys<T>(
     seal: Seal,
     signal: AbortSignal,
@@ -87,7 +89,7 @@ export class SealedStore implements Store {
 
   private open(signal: AbortSignal): Promise<Seal | undefined> {
     const opening = this.opened ??= this.readKeys(signal);
-    // the store may be away: the next one tries again
+    // Do not cache a failure: the store may be only temporarily unreachable.
     opening.catch(() => this.opened = undefined);
     return opening;
   }
@@ -105,14 +107,14 @@ export class SealedStore implements Store {
     let names = await inner.list(KEYS, signal);
     if (passphrase === undefined) {
       if (names.length === 0) return undefined;
-      throw this.refusal("it is encrypted. Give --store-passphrase-file");
+      throw this.refusal("it is encrypted. Specify --store-passphrase-file");
     }
     if (names.length === 0) {
       await this.putKeys(passphrase, signal);
       names = await inner.list(KEYS, signal);
     }
     const [own] = names;
-    // emptied again right now; without a key nobody could read what is encrypted
+    // The store was just emptied again. Data written without a stored key could never be decrypted.
     if (own === undefined) throw this.refusal(KEYLESS);
     const age = await loadAge();
     const [encrypter, decrypter] = [new age.Encrypter(), new age.Decrypter()];
@@ -124,24 +126,24 @@ export class SealedStore implements Store {
     return { keys: names.join(), own, encrypter, decrypter };
   }
 
-  /** Those that this process knows, or else a new one. */
+  /** Writes the cached keys back to the store, or generates a key if none is cached. */
   private async putKeys(passphrase: string, signal: AbortSignal): Promise<void> {
     const { inner, known } = this;
     const content = await this.anyContent(signal);
     if (content !== undefined && !(isSealed(content) && known.size > 0)) {
-      // another node may have made one right now
+      // Another node may have just created a key.
       if ((await inner.list(KEYS, signal)).length > 0) return;
       throw this.refusal(
         isSealed(content)
           ? KEYLESS
-          : "it has snapshots that are not encrypted. Give another store, or no --store-passphrase-file",
+          : "it contains unencrypted snapshots. Use another store, or omit --store-passphrase-file",
       );
     }
     for (const [name, { stored }] of known) await inner.put(`${KEYS}/${name}`, stored, signal);
     if (known.size === 0) await this.makeKey(passphrase, signal);
   }
 
-  /** @returns a file with rows in it, or with what is said of them; undefined when there is none */
+  /** Returns the contents of any manifest or archive segment, or undefined if the store has none. */
   private async anyContent(signal: AbortSignal): Promise<Uint8Array | undefined> {
     const { inner } = this;
     const clusters = (await inner.list(MESSAGES, signal)).map((cluster) => `${MESSAGES}/${cluster}`);
@@ -176,7 +178,7 @@ export class SealedStore implements Store {
       this.known.set(name, { stored, identity });
       return identity;
     } catch (cause) {
-      throw this.refusal("the passphrase is not that of this store, or its keys are damaged", { cause });
+      throw this.refusal("the passphrase is incorrect, or the store's keys are damaged", { cause });
     }
   }
 

@@ -1,4 +1,4 @@
-/** A folder as a store: on another disk, or on a network file system. */
+/** Implements a store in a directory, typically on another disk or a network file system. */
 import { constants } from "node:fs";
 import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
@@ -6,7 +6,7 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { DRAFT, FolderContents, isDraft } from "./directory_tracking.ts";
 
-/** A snapshot holds what the database holds: whoever may not read the one may not read the other. */
+/** Snapshots contain the database's data, so only their owner may read them. */
 const FOLDER_MODE = 0o700;
 const FILE_MODE = 0o600;
 
@@ -26,7 +26,7 @@ export class FolderStore implements Store {
       const file = await open(path + DRAFT, "w", FILE_MODE);
       try {
         await file.writeFile(data);
-        // a power cut would otherwise leave an empty file under the name
+        // Without a sync, a power failure could leave an empty file under the final name.
         await file.sync();
       } finally {
         await file.close();
@@ -61,17 +61,17 @@ export class FolderStore implements Store {
       await rm(path, { force: true });
       await rm(path + DRAFT, { force: true });
       const folder = dirname(path);
-      // the last one takes its folder along, with what a killed process has left half written there
+      // After the last file, delete temporary files left by a killed process so that the directory can be removed.
       if (this.contents.removed(name)) {
         const left = await unlessMissing(readdir(folder), []);
         if (!left.every(isDraft)) return;
         for (const draft of left) await rm(join(folder, draft), { force: true });
       }
-      await rmdir(folder).catch(() => {/* there are others */});
+      await rmdir(folder).catch(() => {/* the directory is not empty */});
     });
   }
 
-  /** It is not made: a disk that is not mounted would otherwise be taken for an empty store. */
+  /** Checks that the root exists. Creating it would make an unmounted disk look like an empty store. */
   private async requireFolder(): Promise<void> {
     await access(this.folder, constants.R_OK);
   }
@@ -82,7 +82,9 @@ export class FolderStore implements Store {
       return await action();
     } catch (cause) {
       const reason = errorMessage(cause);
-      const advice = isMissing(cause) ? "Make the folder, or mount its disk." : "Check its owner, mode and disk.";
+      const advice = isMissing(cause)
+        ? "Create the directory or mount its disk."
+        : "Check its owner, permissions and free disk space.";
       throw new MarmotError(`Cannot ${verb} the store ${this.folder}: ${reason}. ${advice}`, EXIT.failure, { cause });
     }
   }

@@ -1,4 +1,4 @@
-/** Which store an address means: a folder, a bucket of S3, or a folder that is reached by WebDAV or SFTP. */
+/** Parses a store address and opens the directory, S3, WebDAV or SFTP store that it names. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { FolderStore } from "./filesystem.ts";
@@ -9,19 +9,21 @@ import { WebDavStore } from "./webdav.ts";
 
 const DEFAULT_REGION = "us-east-1";
 
-/** The key of S3, for which the variables of Amazon's own tools do as well, or user and password of WebDAV; and the passphrase. */
+/** Credentials for a store. `keyId` and `secret` are the S3 access key, or the WebDAV user and password. */
 export interface StoreLogin {
   readonly keyId?: string | undefined;
   readonly secret?: string | undefined;
-  /** encrypts what is stored; undefined for a store that is not encrypted */
+  /** The encryption passphrase, or undefined for an unencrypted store. */
   readonly passphrase?: string | undefined;
+  /** Environment variables. For S3, the standard `AWS_*` variables supply defaults. */
   readonly variables: Readonly<Record<string, string | undefined>>;
 }
 
 /**
- * @param address `/backup`, `file:///backup`, `s3://BUCKET/PREFIX?region=…&endpoint=https://…`, `webdavs://HOST/PATH` or
- * `sftp://USER@HOST/PATH?key=…&known-hosts=…`
- * @throws MarmotError (usage)
+ * Creates a client for the store at `address` without accessing the store.
+ * @param address `/backup`, `file:///backup`, `s3://BUCKET/PREFIX?region=…&endpoint=https://…`, `webdavs://HOST/PATH`
+ * or `sftp://USER@HOST/PATH?key=…&known-hosts=…`.
+ * @throws MarmotError (usage) if the address is invalid or credentials are missing.
  */
 export function openStore(address: string, login: StoreLogin): Store {
   return new SealedStore(openPlain(address, login), login.passphrase);
@@ -33,7 +35,7 @@ function openPlain(address: string, login: StoreLogin): Store {
   if (url?.protocol === "file:") return new FolderStore(decodeURIComponent(url.pathname));
   const open = url === null || url.hostname === "" ? undefined : KINDS[url.protocol];
   if (open !== undefined) return open(url!, login);
-  throw refusal(address, "it is neither a folder nor s3://BUCKET/PREFIX, webdavs://HOST/PATH or sftp://USER@HOST/PATH");
+  throw refusal(address, "expected a directory, s3://BUCKET/PREFIX, webdavs://HOST/PATH or sftp://USER@HOST/PATH");
 }
 
 const KINDS: Readonly<Record<string, (url: URL, login: StoreLogin) => Store>> = {
@@ -47,7 +49,7 @@ function openWebDav(url: URL, { keyId, secret }: StoreLogin): Store {
   requireKnown(url, []);
   const user = url.username === "" ? keyId : decodeURIComponent(url.username);
   if (user !== undefined && secret === undefined) {
-    throw refusal(url.href, "it has a user and no password. Give --store-secret-file");
+    throw refusal(url.href, "a user was specified without a password. Specify --store-secret-file");
   }
   const scheme = url.protocol === "webdavs:" ? "https" : "http";
   const path = url.pathname.replace(/\/*$/, "/");
@@ -62,14 +64,17 @@ function openWebDav(url: URL, { keyId, secret }: StoreLogin): Store {
 function openSftp(url: URL, { keyId, secret }: StoreLogin): Store {
   requireKnown(url, ["key", "known-hosts"]);
   if (keyId !== undefined || secret !== undefined) {
-    throw refusal(url.href, "SFTP takes no password. Give a user in the address, and key=FILE if ssh needs it");
+    throw refusal(
+      url.href,
+      "SFTP passwords are not supported. Put the user in the address, and add key=FILE if ssh needs it",
+    );
   }
   const path = decodeURIComponent(url.pathname).replace(/(?<=.)\/+$/, "");
   const user = url.username === "" ? "" : `${decodeURIComponent(url.username)}@`;
   return new SftpStore({
     host: user + url.hostname.replace(/^\[|\]$/g, ""),
     port: url.port === "" ? undefined : url.port,
-    // as curl has it: from where the server lets the user in
+    // As in curl, /~/ is the user's login directory.
     folder: path === "/~" ? "." : path.replace(/^\/~\//, ""),
     key: url.searchParams.get("key") ?? undefined,
     knownHosts: url.searchParams.get("known-hosts") ?? undefined,
@@ -79,15 +84,15 @@ function openSftp(url: URL, { keyId, secret }: StoreLogin): Store {
 function requireKnown(url: URL, names: readonly string[]): void {
   const unknown = [...url.searchParams.keys()].find((name) => !names.includes(name));
   if (unknown === undefined) return;
-  const may = names.length === 0 ? "" : `. It may say ${names.map((name) => `${name}=`).join(" and ")}`;
-  throw refusal(url.href, `${unknown} means nothing${may}`);
+  const may = names.length === 0 ? "" : `. Supported parameters: ${names.map((name) => `${name}=`).join(" and ")}`;
+  throw refusal(url.href, `unknown parameter ${unknown}${may}`);
 }
 
 function openS3(url: URL, { keyId, secret, variables }: StoreLogin): Store {
   requireKnown(url, ["region", "endpoint"]);
   const endpoint = url.searchParams.get("endpoint") ?? variables.AWS_ENDPOINT_URL;
   if (endpoint !== undefined && !/^https?:\/\//.test(endpoint)) {
-    throw refusal(url.href, "its endpoint is no http:// or https:// address");
+    throw refusal(url.href, "the endpoint must be an http:// or https:// URL");
   }
   const login = {
     keyId: keyId ?? variables.AWS_ACCESS_KEY_ID,
@@ -97,7 +102,7 @@ function openS3(url: URL, { keyId, secret, variables }: StoreLogin): Store {
   if (!login.keyId || !login.secret) {
     throw refusal(
       url.href,
-      "it needs a key. Give --store-key-id and --store-secret-file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+      "the access key is missing. Specify --store-key-id and --store-secret-file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     );
   }
   const path = decodeURIComponent(url.pathname).replace(/^\/+|\/+$/g, "");
@@ -112,7 +117,7 @@ function openS3(url: URL, { keyId, secret, variables }: StoreLogin): Store {
   });
 }
 
-/** @param address shown without a password */
+/** Creates a usage error. The password and query string are removed from the address. */
 function refusal(address: string, state: string): MarmotError {
   const shown = address.replace(/\?.*/s, "").replace(/(?<=^\w+:\/\/[^/]*?):[^/]*@/, "@");
   return new MarmotError(`Cannot use the store ${shown}: ${state}.`, EXIT.usage);

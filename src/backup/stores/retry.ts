@@ -1,23 +1,27 @@
-/** Tries again what a server refuses or a network loses for a moment. */
+/** Retries store requests after transient server and network errors. */
 import { errorMessage } from "../../core/errors.ts";
 import { retry } from "../../core/retry.ts";
 
-/** Pauses before the attempts after the first, ms */
+/** Delays before the second and later attempts. */
 const PAUSES_MS = [500, 2_000, 5_000];
-/** An object has 4 MiB at most: a link of 0.5 Mbit/s is fast enough, ms */
+/** Timeout for one attempt. Objects are at most 4 MiB, so this suffices for a 0.5 Mbit/s link. */
 export const TIMEOUT_MS = 90_000;
 
-/** Why something failed, and whether trying again may help. */
+/** Describes a failed attempt and whether a retry may succeed. */
 export interface Refusal {
   readonly reason: string;
   readonly mayPass: boolean;
-  /** what the user can do about it; left out for what is said of most */
+  /** A remedy to show to the user instead of the store's default advice. */
   readonly advice?: string;
 }
 
+/** The result of one attempt: a response (`answer`) or a failure. */
 export type Outcome<T> = { readonly answer: T } | Refusal;
 
-/** @throws what `failure` makes of the last refusal */
+/**
+ * Repeats `attempt` until it succeeds, fails permanently or has used all its retries.
+ * @throws The error that `toError` creates from the last failure.
+ */
 export function persistently<T>(
   attempt: () => Promise<Outcome<T>>,
   failure: (refusal: Refusal) => Error,
@@ -39,7 +43,7 @@ export function persistently<T>(
   );
 }
 
-/** fetch says "fetch failed", and the rest in causes. */
+/** Returns the message of the innermost cause, because fetch itself reports only "fetch failed". */
 export function reasonOf(error: unknown): string {
   let deepest = error;
   while (deepest instanceof Error && deepest.cause instanceof Error) deepest = deepest.cause;

@@ -1,4 +1,4 @@
-/** A bucket of S3, or of anything that speaks its protocol, as a store. */
+/** Implements a store in a bucket on Amazon S3 or a compatible service. */
 import { createHash } from "node:crypto";
 import { AwsClient } from "aws4fetch";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -13,10 +13,10 @@ const NOT_S3: Refusal = { reason: "the endpoint did not return a valid S3 respon
 
 export interface S3Options {
   readonly bucket: string;
-  /** begins all names; "" or ends in a slash */
+  /** The prefix of all object names. It is empty or ends with a slash. */
   readonly prefix: string;
   readonly region: string;
-  /** of another provider, such as https://s3.example; Amazon's own when left out */
+  /** The URL of an S3-compatible service, such as https://s3.example. Defaults to Amazon S3. */
   readonly endpoint?: string | undefined;
   readonly keyId: string;
   readonly secret: string;
@@ -26,7 +26,7 @@ export interface S3Options {
 export class S3Store implements Store {
   readonly description: string;
   private readonly client: AwsClient;
-  /** of the bucket, with a slash at its end */
+  /** The bucket's URL, with a trailing slash. */
   private readonly url: string;
 
   constructor(private readonly options: S3Options) {
@@ -84,7 +84,7 @@ export class S3Store implements Store {
     return `${this.options.prefix}${name}`.split("/").map(encodeURIComponent).join("/");
   }
 
-  /** @returns what it answers; undefined when there is no such object */
+  /** Sends a request with retries. Returns the response body, or undefined if the object does not exist. */
   private request(
     method: string,
     path: string,
@@ -104,7 +104,7 @@ export class S3Store implements Store {
     try {
       const request = await this.client.sign(this.url + path, {
         method,
-        // signed, so that what arrives is what was sent, also without TLS
+        // Signing the payload hash protects the body's integrity even without TLS.
         headers: { "x-amz-content-sha256": createHash("sha256").update(data).digest("hex") },
         ...(method === "PUT" ? { body: data as Uint8Array<ArrayBuffer> } : {}),
       });
@@ -114,7 +114,7 @@ export class S3Store implements Store {
       const details = parseResponse(answer, "Error");
       const [code = `status ${response.status}`] = textsAt(details, "Code");
       const [message = ""] = textsAt(details, "Message");
-      // any other path that is not found is a wrong address
+      // A 404 for an upload, a listing or the bucket itself means that the address is wrong.
       const isObject = method !== "PUT" && !path.startsWith("?");
       if (response.status === NOT_FOUND && isObject && code !== "NoSuchBucket") return { answer: undefined };
       const mayPass = response.status >= SERVER_ERROR || response.status === TOO_MANY_REQUESTS;
@@ -131,7 +131,7 @@ export class S3Store implements Store {
       return new MarmotError(`Cannot reach the store ${description}: ${reason}. Try again later.`, EXIT.failure);
     }
     return new MarmotError(
-      `Cannot use the store ${description}: ${reason}. Check bucket, region, endpoint and key.`,
+      `Cannot use the store ${description}: ${reason}. Check the bucket, region, endpoint and access key.`,
       EXIT.refused,
     );
   }

@@ -1,4 +1,4 @@
-/** A folder of a machine that is reached by SSH as a store. */
+/** Implements a store in a directory on an SFTP server. */
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -6,35 +6,35 @@ import { type Outcome, persistently, type Refusal, TIMEOUT_MS } from "./retry.ts
 import { DRAFT, FolderContents, folderOf, isDraft } from "./directory_tracking.ts";
 import { SftpClosedError, SftpRefusal, SftpSession } from "./sftp_session.ts";
 
-/** A connection that nobody uses is closed, ms */
+/** An unused connection is closed after this long. */
 const IDLE_MS = 10_000;
 
 export interface SftpOptions {
-  /** with a user, if one was given */
+  /** The host name, optionally prefixed with `user@`. */
   readonly host: string;
   readonly port?: string | undefined;
-  /** absolute, or from where the server lets the user in */
+  /** An absolute path, or a path relative to the user's login directory. */
   readonly folder: string;
-  /** file with the private key; without it those of the user, and the agent's */
+  /** Path of the private key. By default, ssh uses the user's keys and agent. */
   readonly key?: string | undefined;
-  /** file; without it those of the user and of the machine */
+  /** Path of the known_hosts file. By default, ssh uses the user's and the system's files. */
   readonly knownHosts?: string | undefined;
 }
 
-/** What ssh says when it is no use to try again, and what to do. */
+/** Patterns in ssh's error output that indicate a permanent failure, each with a reason and a remedy. */
 const REFUSALS: readonly [RegExp, reason: string, advice: string][] = [
   [
     /HOST IDENTIFICATION HAS CHANGED|host key for .* has changed|REVOKED HOST KEY/i,
-    "its host key is not the one that is known: somebody may be in between",
-    "If the server was set up anew, put its new key into known_hosts.",
+    "its host key has changed, which may indicate a man-in-the-middle attack",
+    "If the server was reinstalled, add its new key to known_hosts.",
   ],
   [
     /host key verification failed|no .* host key is known/i,
     "its host key is not known",
-    "Compare it with the server's own, and put it into known_hosts: `ssh` to it once, or `ssh-keyscan` prints it.",
+    "Verify the server's key and add it to known_hosts, by connecting once with `ssh` or by running `ssh-keyscan`.",
   ],
-  [/permission denied/i, "it refuses the user or the key", "Check the user, and the key that key=FILE names."],
-  [/subsystem request failed/i, "it has no SFTP", "Turn it on there."],
+  [/permission denied/i, "the server rejected the user or key", "Check the user and the key specified by key=FILE."],
+  [/subsystem request failed/i, "the server does not support SFTP", "Enable SFTP on the server."],
 ];
 
 export class SftpStore implements Store {
@@ -52,7 +52,7 @@ export class SftpStore implements Store {
       folder.startsWith("/") ? "" : "/~/"
     }${folder}`;
     this.ssh = [
-      // nobody is there to answer, and no key is taken on trust
+      // Never prompt, and never accept an unknown host key.
       ...["BatchMode=yes", "StrictHostKeyChecking=yes", "ConnectTimeout=20", "ServerAliveInterval=15"],
       ...["ClearAllForwardings=yes", "ForwardAgent=no"],
       ...knownHosts === undefined ? [] : [`UserKnownHostsFile="${knownHosts}"`, "GlobalKnownHostsFile=none"],
@@ -66,7 +66,7 @@ export class SftpStore implements Store {
         await this.write(session, name, data);
       } catch (error) {
         if (!(error instanceof SftpRefusal && error.isMissing)) throw error;
-        // the folder may have been removed with the last file in it
+        // The directory may have been removed along with its last file.
         this.made.clear();
         await this.write(session, name, data);
       }
@@ -92,7 +92,7 @@ export class SftpStore implements Store {
 
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
     const names = await this.request(signal, async (session) => {
-      // a disk that is not mounted would otherwise be taken for an empty store
+      // Require the root directory, so that an unmounted disk is not mistaken for an empty store.
       await session.stat(this.options.folder);
       return await unlessMissing(session.list(this.pathOf(folder)), []);
     });
@@ -121,7 +121,7 @@ export class SftpStore implements Store {
     for (const place of parts.keys()) {
       const path = this.pathOf(parts.slice(0, place + 1).join("/"));
       await session.makeFolder(path).catch(async (error) => {
-        // most servers say no more of one that is there than that it can't be made
+        // Most servers return only a generic failure if the directory already exists.
         if (!await session.stat(path).then(() => true, () => false)) throw error;
       });
     }
@@ -173,7 +173,7 @@ export class SftpStore implements Store {
   }
 
   private disconnect(): void {
-    this.session?.then((session) => session.close(), () => {/* there was none */});
+    this.session?.then((session) => session.close(), () => {/* the connection was never established */});
     this.session = undefined;
   }
 
@@ -185,15 +185,15 @@ export class SftpStore implements Store {
 
 function refusalOf(error: SftpRefusal, folder: string): Refusal {
   if (error.isMissing) {
-    return { reason: `${folder} is not there`, mayPass: false, advice: "Make the folder, or mount its disk." };
+    return { reason: `${folder} does not exist`, mayPass: false, advice: "Create the directory or mount its disk." };
   }
-  const advice = "Check its owner, mode and disk: a full one is refused like this, too.";
-  return { reason: `the server says "${error.message}"`, mayPass: false, advice };
+  const advice = "Check the directory's owner and permissions. A full disk can also cause this error.";
+  return { reason: `the server returned "${error.message}"`, mayPass: false, advice };
 }
 
 function unreachable(error: unknown): Refusal {
   if (error instanceof Error && "code" in error && error.code === "ENOENT") {
-    return { reason: "this machine has no ssh program", mayPass: false, advice: "Install OpenSSH's client." };
+    return { reason: "ssh is not installed on this machine", mayPass: false, advice: "Install the OpenSSH client." };
   }
   const said = errorMessage(error);
   const known = error instanceof SftpClosedError ? REFUSALS.find(([pattern]) => pattern.test(said)) : undefined;

@@ -1,14 +1,15 @@
 /**
- * One connection of SFTP (version 3, which all servers speak), through the `ssh` program of the machine: it has the user's keys,
- * agent, configuration and known hosts, and decides whom it talks to.
+ * Implements a client for SFTP version 3, which all servers support. The connection runs through the system's `ssh`
+ * program, which handles authentication and host verification using the user's keys, agent and configuration.
  */
 import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 
 const VERSION = 3;
-/** What every server takes in one message, bytes */
+/** The largest read or write that every server accepts in one packet. */
 const CHUNK_BYTES = 32 * 1024;
 const FOLDER_MODE = 0o700;
 const FILE_MODE = 0o600;
+/** Size of a packet's length, type and request ID. */
 const HEAD_BYTES = 9;
 
 const TYPE = {
@@ -37,7 +38,7 @@ const [OK, END, NO_SUCH_FILE] = [0, 1, 2];
 const RENAME = "posix-rename@openssh.com";
 const SYNC = "fsync@openssh.com";
 
-/** The server said no. */
+/** An error status returned by the server. */
 export class SftpRefusal extends Error {
   constructor(readonly code: number, message: string) {
     super(message);
@@ -48,7 +49,7 @@ export class SftpRefusal extends Error {
   }
 }
 
-/** There is no connection, or none any more: what ssh said of it. */
+/** The connection failed or was closed. The message contains ssh's error output, if any. */
 export class SftpClosedError extends Error {}
 
 interface Answer {
@@ -70,18 +71,23 @@ export class SftpSession {
   private constructor(private readonly ssh: ChildProcessWithoutNullStreams) {
     ssh.stdout.on("data", (data: Buffer) => this.receive(data));
     ssh.stderr.on("data", (data: Buffer) => this.said += data);
-    // what ssh says of its end is known by then
-    ssh.on("close", (code) => this.end(new SftpClosedError(this.said.trim() || `ssh ended with code ${code}`)));
+    // Wait for "close" rather than "exit", so that stderr has been read completely.
+    ssh.on("close", (code) => this.end(new SftpClosedError(this.said.trim() || `ssh exited with code ${code}`)));
     ssh.on("error", (error) => this.end(error));
-    ssh.stdin.on("error", () => {/* it has ended, which is told by then */});
+    ssh.stdin.on("error", () => {/* ssh has exited, which the handlers above report */});
   }
 
-  /** @param args of ssh; the subsystem is added. Rejects with SftpClosedError, or with what starting ssh throws */
+  /**
+   * Starts ssh and performs the SFTP handshake.
+   * @param args Arguments for ssh. The subsystem name is appended.
+   * @throws SftpClosedError, or the error from starting ssh.
+   */
   static async open(args: readonly string[]): Promise<SftpSession> {
     const session = new SftpSession(spawn("ssh", [...args, "sftp"], { stdio: "pipe" }));
     session.post(TYPE.init, [VERSION]);
     const { body } = await session.greeted.promise;
-    // a process that is done need not wait for it; Deno has nothing to let go of where ssh did not start
+    // Do not keep the process alive. This must follow the handshake, because Deno has no handle to unref if ssh did not
+    // start.
     session.ssh.unref();
     const names = new Fields(body.subarray(4));
     const extensions = new Set<string>();
@@ -110,7 +116,7 @@ export class SftpSession {
         writing.push(this.ask(TYPE.write, [handle, BigInt(at), data.subarray(at, at + CHUNK_BYTES)]));
       }
       await Promise.all(writing);
-      // a power cut would otherwise leave an empty file under the name
+      // Without a sync, a power failure could leave an empty file under the final name.
       if (this.extensions.has(SYNC)) await this.ask(TYPE.extended, [SYNC, handle]);
     });
   }
@@ -134,7 +140,7 @@ export class SftpSession {
     });
   }
 
-  /** @returns the names in a folder, in any order */
+  /** Returns the names in a directory, in no particular order. */
   async list(path: string): Promise<string[]> {
     return await this.withHandle(TYPE.opendir, [path], async (handle) => {
       const names: string[] = [];
@@ -154,10 +160,10 @@ export class SftpSession {
     });
   }
 
-  /** Replaces what is there. */
+  /** Renames a file, replacing the destination if it exists. */
   async rename(from: string, to: string): Promise<void> {
     if (this.extensions.has(RENAME)) return void await this.ask(TYPE.extended, [RENAME, from, to]);
-    await this.remove(to).catch(() => {/* there is none */});
+    await this.remove(to).catch(() => {/* the destination may not exist */});
     await this.ask(TYPE.rename, [from, to]);
   }
 
@@ -173,7 +179,7 @@ export class SftpSession {
     await this.ask(TYPE.mkdir, [path, HAS.mode, FOLDER_MODE]);
   }
 
-  /** One that is not empty is refused. */
+  /** Removes a directory. Fails if the directory is not empty. */
   async removeFolder(path: string): Promise<void> {
     await this.ask(TYPE.rmdir, [path]);
   }
@@ -222,7 +228,7 @@ export class SftpSession {
       if (received.length < end) return;
       this.received = received.subarray(end);
       const type = received[4]!;
-      // the greeting has no id, but the version in its place
+      // The handshake response has the protocol version in place of a request ID.
       if (type === TYPE.init + 1) this.greeted.resolve({ type, body: received.subarray(5, end) });
       const id = received.readUInt32BE(5);
       this.waiting.get(id)?.resolve({ type, body: received.subarray(HEAD_BYTES, end) });
@@ -244,7 +250,7 @@ function numberBytes(value: number): Uint8Array {
   return bytes;
 }
 
-/** Reads one field after the other. */
+/** Reads the fields of a packet sequentially. */
 class Fields {
   private at = 0;
 
@@ -270,7 +276,7 @@ class Fields {
   }
 }
 
-/** Reads what a message says of a file. */
+/** Consumes a file attributes structure and returns the file size. */
 function attributes(fields: Fields): { readonly size: number } {
   const flags = fields.number();
   const has = (flag: number) => (flags & flag) !== 0;

@@ -1,4 +1,4 @@
-/** A folder of a WebDAV server as a store. */
+/** Implements a store in a directory on a WebDAV server. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { type Outcome, persistently, reasonOf, type Refusal, TIMEOUT_MS } from "./retry.ts";
@@ -17,14 +17,14 @@ const STATUS = {
   serverError: 500,
   full: 507,
 };
-/** answers that say something of the path, and are no failure */
+/** Statuses that describe the state of a path. They are returned to the caller rather than treated as failures. */
 const OF_PATH: readonly number[] = [STATUS.notFound, STATUS.notAllowed, STATUS.conflict];
 const NAMES = `<?xml version="1.0"?><propfind xmlns="DAV:"><prop><resourcetype/></prop></propfind>`;
 
 export interface WebDavOptions {
-  /** of the folder, http:// or https://, with a slash at its end */
+  /** The directory's http:// or https:// URL, with a trailing slash. */
   readonly url: string;
-  /** as it was given, without secrets */
+  /** The address as the user specified it, without credentials. */
   readonly description: string;
   readonly user?: string | undefined;
   readonly password?: string | undefined;
@@ -38,7 +38,7 @@ interface Answer {
 export class WebDavStore implements Store {
   readonly description: string;
   private readonly headers: Readonly<Record<string, string>>;
-  /** folders that are there */
+  /** Directories that are known to exist. */
   private readonly made = new Set<string>();
   private readonly contents = new FolderContents();
 
@@ -52,15 +52,18 @@ export class WebDavStore implements Store {
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
     let status = await this.write(name, data, signal);
     if (!isOk(status)) {
-      // the folder may have been removed with the last file in it, or the answer was lost to what succeeded
+      // The directory may have been removed along with its last file, or a successful response may have been lost.
       this.made.clear();
       status = await this.write(name, data, signal);
     }
     if (isOk(status)) this.contents.added(name);
-    else throw this.failure({ reason: `${name} can't be written (status ${status})`, mayPass: false });
+    else throw this.failure({ reason: `writing ${name} failed with status ${status}`, mayPass: false });
   }
 
-  /** In two steps: not every server keeps a part of a file from being seen. @returns the status that it ended with */
+  /**
+   * Uploads to a temporary name and then moves the file, because some servers expose partial uploads. Returns the last
+   * HTTP status.
+   */
   private async write(name: string, data: Uint8Array, signal: AbortSignal): Promise<number> {
     await this.make(folderOf(name), signal);
     const { status } = await this.request("PUT", name + DRAFT, signal, { body: data as Uint8Array<ArrayBuffer> });
@@ -77,18 +80,18 @@ export class WebDavStore implements Store {
     if (isOk(status) && isWebPage(data)) throw this.notWebDav(status);
     if (isOk(status)) return data;
     if (status === STATUS.notFound) return undefined;
-    throw this.failure({ reason: `${name} can't be read (status ${status})`, mayPass: false });
+    throw this.failure({ reason: `reading ${name} failed with status ${status}`, mayPass: false });
   }
 
   async has(name: string, signal: AbortSignal): Promise<boolean> {
     const { status } = await this.request("HEAD", name, signal);
     if (isOk(status) || status === STATUS.notFound) return isOk(status);
-    throw this.failure({ reason: `${name} can't be looked for (status ${status})`, mayPass: false });
+    throw this.failure({ reason: `checking for ${name} failed with status ${status}`, mayPass: false });
   }
 
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
     const names = await this.names(folder, signal);
-    // where even the store's own folder is missing, it is not empty, but away
+    // A missing root directory means that the store is unavailable, not that it is empty.
     if (names === undefined && await this.names("", signal) === undefined) throw this.missing();
     const whole = (names ?? []).filter((name) => !isDraft(name)).sort();
     this.contents.listed(folder, whole);
@@ -104,7 +107,7 @@ export class WebDavStore implements Store {
     this.made.delete(folder);
   }
 
-  /** @returns undefined when there is no such folder */
+  /** Returns the names in a directory, or undefined if the directory does not exist. */
   private async names(folder: string, signal: AbortSignal): Promise<string[] | undefined> {
     const path = folder === "" ? "" : `${folder}/`;
     const headers = { depth: "1", "content-type": "application/xml" };
@@ -112,7 +115,7 @@ export class WebDavStore implements Store {
     if (status === STATUS.notFound) return undefined;
     const found = textsAt(parseResponse(data, "multistatus"), "response", "href")
       .map((href) => decodeURIComponent(new URL(href.trim(), this.options.url).pathname).replace(/\/+$/, ""));
-    // the folder is in the answer, too
+    // The response includes the directory itself, which has the shortest path.
     const own = found.reduce((one, other) => other.length < one.length ? other : one, found[0] ?? "");
     if (status !== STATUS.multiStatus || found.length === 0 || !own.endsWith(folder)) {
       throw this.notWebDav(status);
@@ -120,7 +123,10 @@ export class WebDavStore implements Store {
     return found.filter((path) => path !== own).map((path) => path.slice(own.length + 1));
   }
 
-  /** Makes a folder, and those above it, but not the store's own: a disk that is not mounted would be taken for an empty store. */
+  /**
+   * Creates a directory and its parents. Never creates the store's root, because an unmounted disk would then be
+   * mistaken for an empty store.
+   */
   private async make(folder: string, signal: AbortSignal): Promise<void> {
     const parts = folder.split("/");
     for (const place of parts.keys()) {
@@ -128,9 +134,9 @@ export class WebDavStore implements Store {
       if (path === "" || this.made.has(path)) continue;
       const { status } = await this.request("MKCOL", `${path}/`, signal);
       if (status === STATUS.conflict || status === STATUS.notFound) throw this.missing();
-      // Apache says so, too, when somebody else makes it at the same time
+      // Apache also returns 403 if another client creates the directory concurrently.
       if (status === STATUS.forbidden && await this.names(path, signal) === undefined) {
-        throw this.failure({ reason: "folders can't be made there (status 403)", mayPass: false });
+        throw this.failure({ reason: "creating a directory failed with status 403", mayPass: false });
       }
       this.made.add(path);
     }
@@ -156,7 +162,7 @@ export class WebDavStore implements Store {
         ...init,
         method,
         headers: { ...this.headers, ...init.headers },
-        // the password is for this server alone
+        // Do not follow redirects, which could send the password to another server.
         redirect: "manual",
         signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]),
       });
@@ -164,7 +170,7 @@ export class WebDavStore implements Store {
       const data = new Uint8Array(await response.arrayBuffer());
       const isOfPath = OF_PATH.includes(status) || method === "MKCOL" && status === STATUS.forbidden;
       if (response.ok || isOfPath) return { answer: { status, data } };
-      if (status === STATUS.full) return { reason: "it is full", mayPass: false, advice: "Make room there." };
+      if (status === STATUS.full) return { reason: "it is full", mayPass: false, advice: "Free space on the server." };
       const mayPass = status >= STATUS.serverError || status === STATUS.tooMany || status === STATUS.locked;
       return { reason: `${method}: status ${status} ${statusText}`.trimEnd(), mayPass };
     } catch (error) {
@@ -174,15 +180,18 @@ export class WebDavStore implements Store {
   }
 
   private notWebDav(status: number): MarmotError {
-    return this.failure({ reason: `no WebDAV server answers there (status ${status})`, mayPass: false });
+    return this.failure({
+      reason: `the server did not return a valid WebDAV response (status ${status})`,
+      mayPass: false,
+    });
   }
 
   private missing(): MarmotError {
-    const advice = "Make the folder, or mount its disk.";
-    return this.failure({ reason: "there is no such folder", mayPass: false, advice });
+    const advice = "Create the directory or mount its disk.";
+    return this.failure({ reason: "the directory does not exist", mayPass: false, advice });
   }
 
-  private failure({ reason, mayPass, advice = "Check address, user and password." }: Refusal): MarmotError {
+  private failure({ reason, mayPass, advice = "Check the address, user and password." }: Refusal): MarmotError {
     const [verb, what, code] = mayPass
       ? ["reach", "Try again later.", EXIT.failure] as const
       : ["use", advice, EXIT.refused] as const;

@@ -1,4 +1,4 @@
-/** Makes the database of a new node from one that a node of the cluster hands over. */
+/** Creates a new node's database from a snapshot downloaded through the broker. */
 import { statSync } from "node:fs";
 import { resolve } from "node:path";
 import type { Broker } from "../../core/broker_interface.ts";
@@ -16,15 +16,16 @@ import { newestFor } from "../snapshot/broker_cache.ts";
 import { putDatabase } from "./install_database.ts";
 import { bringDatabase } from "../restore/restore.ts";
 
-/** As SQLite leaves a file that nothing was written to yet. */
+/** Returns whether the file exists and is empty, as SQLite leaves a new database before the first write. */
 export function isEmpty(path: string): boolean {
   return statSync(path, { throwIfNoEntry: false })?.size === 0;
 }
 
 /**
- * @param path where nothing is, but for what an application makes there from now on
- * @param from by shard, sequences that the database must have
- * @throws MarmotError; nothing of the cluster is there then, and an attempt that was interrupted goes on where it was
+ * Requests a snapshot from the cluster, downloads it and installs it at `path`.
+ * @param path The destination. An application may create a database there during the download.
+ * @param from The minimum sequence that the snapshot must include on each shard.
+ * @throws MarmotError. On failure nothing is installed, and a later attempt resumes an interrupted download.
  */
 export async function cloneFromCluster(
   broker: Broker,
@@ -36,22 +37,25 @@ export async function cloneFromCluster(
   const { registry, handover } = broker;
   const to = resolve(path);
   if (!supportsKeys(registry) || handover === undefined) {
-    throw new MarmotError("Cannot get the database from the cluster: this broker hands none over.", EXIT.usage);
+    throw new MarmotError(
+      "Cannot get the database from the cluster: this broker does not support snapshot transfer.",
+      EXIT.usage,
+    );
   }
-  runtime.log.info("asking the cluster for its database", { to });
+  runtime.log.info("requesting database from the cluster", { to });
   const alone = async () => newestFor(broker, { from, cluster: await clusterIn(registry) }, signal);
   const fetch = async (path: string, asking: Asking) => {
     const { id, isKept } = await askForDatabase(registry, asking, runtime, signal);
     const store = patient(isKept ? broker.newest! : handover, runtime.clock);
     try {
       const { snapshot } = await findMoment(store, { id }, signal);
-      // it stays a database of the cluster: its first Marmot goes on from there
+      // Keep Marmot's internal tables, so that the new node resumes from the snapshot's cursors.
       await bringDatabase(path, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
       return snapshot;
     } catch (error) {
       if (!isKept || !(error instanceof MarmotError) || error.exitCode !== EXIT.refused) throw error;
-      // it was removed meanwhile, or is damaged
-      runtime.log.info("another snapshot is made", { reason: error.message });
+      // The cached snapshot is damaged or was removed during the download.
+      runtime.log.info("cached snapshot is unusable; requesting a new snapshot", { reason: error.message });
       return undefined;
     }
   };
@@ -69,7 +73,7 @@ export async function cloneFromCluster(
   }
 }
 
-/** A store that is read again while its broker is away, for as long as that takes: it may have much to do, or be started anew. */
+/** Wraps a store so that reads are retried indefinitely while the broker is overloaded or restarting. */
 function patient(store: Store, clock: Clock): Store {
   return {
     description: store.description,

@@ -1,4 +1,4 @@
-/** Puts the database of the cluster where an application may have made one meanwhile, and may have it open. */
+/** Installs a downloaded database at a path where an application may already have created and opened one. */
 import { existsSync, linkSync, renameSync } from "node:fs";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem } from "../../state/data_directory.ts";
@@ -8,10 +8,13 @@ import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { findLost } from "../../sqlite/copy/content_digest.ts";
 import { fillDatabase, lastWritten } from "../../sqlite/copy/online_copy.ts";
 
-/** Two writes of one moment may have the same time, ms */
+/** Writes that are closer together than this may have the same modification time. */
 const ONE_MOMENT_MS = 20;
 
-/** @throws MarmotError (refused) when an application has written there what the cluster does not have */
+/**
+ * Installs the database `downloaded` at `to`. An existing database is overwritten in place.
+ * @throws MarmotError (refused) if the existing database contains data that the downloaded one lacks.
+ */
 export async function putDatabase(
   fetched: string,
   to: string,
@@ -30,20 +33,23 @@ export async function putDatabase(
   }
 }
 
-/** An application that waits for the file may have made it, and have it open: it would go on with one that has no name. */
+/**
+ * Links or moves the file to `to`, and returns false if `to` exists. Replacing the file would leave an application that
+ * has it open writing to an unlinked file.
+ */
 function putIfFree(fetched: string, to: string): boolean {
   try {
     linkSync(fetched, to);
     return true;
   } catch {
     if (existsSync(to)) return false;
-    // a file system without links
+    // The file system does not support hard links.
     renameSync(fetched, to);
     return true;
   }
 }
 
-/** An application that did not wait has made its tables meanwhile, and may have written more. */
+/** Fails if an application that started early has written data that the installation would overwrite. */
 async function requireNothingLost(
   fetched: string,
   to: string,
@@ -58,10 +64,10 @@ async function requireNothingLost(
   });
   if (lost.length === 0) return;
   throw new MarmotError(
-    `Cannot bring the database of the cluster to ${to}: an application has written there meanwhile what the cluster does not ` +
+    `Cannot install the cluster's database at ${to}: an application has written data there that the cluster does not ` +
       `have (${
         lost.join(", ")
-      }). Move that file away, and let the application start after this node, as \`marmot run\` does.`,
+      }). Move the file elsewhere, and start the application after this node, as \`marmot run\` does.`,
     EXIT.refused,
   );
 }

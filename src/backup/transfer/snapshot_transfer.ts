@@ -1,6 +1,6 @@
 /**
- * A new node gets its database from one that runs: it asks in the registry, and one of the others names the newest snapshot that
- * the broker keeps, or makes one, and hands it over through the broker.
+ * Implements both sides of a snapshot transfer. The requesting node posts a request in the registry. A running node,
+ * the donor, responds with the ID of a cached snapshot or of a new one that it has uploaded to the broker.
  */
 import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
@@ -20,35 +20,37 @@ import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
 import { newestFor } from "../snapshot/broker_cache.ts";
 
 const KEY = jsonKey<Request | undefined>("handover", undefined);
-/** How often the node that makes a snapshot says that it is still at it, ms */
+/** How often the donor updates the request while it creates a snapshot. */
 const BEAT_MS = 3_000;
-/** How often the new node looks, ms */
+/** How often the requesting node reads the request. */
 const LOOK_MS = 250;
-/** The broker may not answer for a while, since it stores the snapshot, or begins anew; after this the new node gives up, ms */
+/** How long the requesting node tolerates an unresponsive broker, which may be storing the snapshot or restarting. */
 export const SILENT_MS = 120_000;
-/** A request that nobody has touched for so long is made again, ms */
+/** A request that has not changed for this long is posted again. */
 const PATIENCE_MS = 4 * BEAT_MS;
-/** A node that lacks changes of others, or whose applications would have to wait, leaves the request to others so long, ms */
+/** A node waits this long for a better donor if it has parked changes or if copying would block its applications. */
 const AFTER_YOU_MS = 2_000;
-/** A node that has fallen behind while it makes a snapshot leaves it to others after so many beats */
+/** A donor releases the request after lagging for this many consecutive heartbeats. */
 const LATE_BEATS = 4;
-/** How often a node that catches up looks whether it has, ms */
+/** How often a lagging node checks whether it has caught up. */
 const CATCH_UP_MS = 1_000;
-/** Snapshots that stay in the broker: the one that is made, and one that somebody may still be reading */
+/** The broker retains the new snapshot and the previous one, which another node may still be downloading. */
 const KEEP = 2;
 
+/** The registry entry for a transfer. The property names are part of the stored format. */
 interface Request {
   readonly id: string;
-  /** it takes what the broker keeps, too, if that has all up to these sequences; older nodes don't */
+  /** Allows a cached snapshot that includes at least these sequences. Older versions omit it. */
   readonly from?: readonly number[];
-  /** node that makes the snapshot */
+  /** The donor's node ID. */
   readonly giver?: string;
+  /** The donor's heartbeat counter. */
   readonly beats?: number;
-  /** id of the snapshot, once it is there */
+  /** The snapshot's ID, set once the snapshot can be downloaded. */
   readonly snapshot?: string;
-  /** the broker has kept it, instead of one that is made for this node */
+  /** Whether the snapshot comes from the broker's cache instead of being created for this request. */
   readonly isKept?: boolean;
-  /** why there will be none */
+  /** The donor's error message if it could not create a snapshot. */
   readonly refusal?: string;
 }
 
@@ -59,7 +61,7 @@ export interface Giver {
   status(): Pick<NodeStatus, "id" | "connected" | "shards" | "parked">;
 }
 
-/** Gives the database to whoever asks. Resolves once the signal is aborted, and nothing of it runs any more. */
+/** Serves snapshot requests. Resolves once the signal is aborted and any request in progress has ended. */
 export async function giveDatabase(broker: Broker, giver: Giver, make = makeSnapshot): Promise<void> {
   const { registry, handover } = broker;
   const { signal, runtime: { log } } = giver;
@@ -68,7 +70,7 @@ export async function giveDatabase(broker: Broker, giver: Giver, make = makeSnap
     keys: [KEY],
     signal,
     handle: () => answer(broker, handover, giver, make),
-    onError: (error) => log.warn("a new node could not be given this database", { reason: errorMessage(error) }),
+    onError: (error) => log.warn("cannot serve snapshot request", { reason: errorMessage(error) }),
   });
 }
 
@@ -76,7 +78,7 @@ async function answer(broker: Broker, store: Store, giver: Giver, make: typeof m
   const { registry } = broker;
   const { runtime: { clock, log }, signal } = giver;
   let request = await KEY.get(registry);
-  // what is pending in the copy is read back once it has caught up: others may have
+  // A lagging node cannot read back its pending changes yet, so let another node claim the request first.
   while (request !== undefined && request.giver === undefined && isCatchingUp(giver)) {
     await clock.sleep(CATCH_UP_MS, signal);
     request = await KEY.get(registry);
@@ -84,7 +86,7 @@ async function answer(broker: Broker, store: Store, giver: Giver, make: typeof m
   if (request === undefined || request.giver !== undefined || standsStill(giver)) return;
   const { id: nodeId, parked } = giver.status();
   if (parked.length > 0 || isCopyNoticed(giver.dbPath)) await clock.sleep(AFTER_YOU_MS, signal);
-  // whoever asks while a snapshot is being made gets that one; the rest is said to one node only
+  // A new snapshot also satisfies requests made while it was being created. Other responses apply to one request ID.
   const tell = (news: Partial<Request>, only?: string) =>
     KEY.update(registry, (now) => {
       const isOurs = now !== undefined && (now.giver ?? nodeId) === nodeId && (only ?? now.id) === now.id;
@@ -93,32 +95,32 @@ async function answer(broker: Broker, store: Store, giver: Giver, make: typeof m
   if ((await tell({ beats: 0 }, request.id))?.giver !== nodeId) return;
   const kept = request.from === undefined ? undefined : await keptFor(request.from, broker, giver);
   if (kept !== undefined) return void await tell({ snapshot: kept, isKept: true }, request.id);
-  log.info("a new node is given a snapshot of this database");
+  log.info("creating snapshot for another node");
   const unable = new AbortController();
   let late = 0;
   const send = (beats: number) => {
     late = isCatchingUp(giver) ? late + 1 : 0;
-    // what is pending in the copy may be read back much later then, or never
+    // A stalled or lagging donor may never read back the pending changes in the copy.
     if (standsStill(giver) || late >= LATE_BEATS) unable.abort();
     return tell({ beats });
   };
   const outcome = await withHeartbeat<Partial<Request>>({ clock, intervalMs: BEAT_MS, signal, send }, async () => {
     try {
       const options = { ...giver, store, signal: AbortSignal.any([signal, unable.signal]) };
-      // brokers may elect a leader just now
+      // The brokers may be electing a leader.
       const { id: snapshot } = await retryBroker(() => make(options), clock, options.signal);
       const old = (await readManifests(store, signal)).manifests.slice(0, -KEEP);
       for (const { id } of old) await removeSnapshot(store, id, signal);
       return { snapshot };
     } catch (error) {
-      // others may be able to
+      // If this node has stalled or is lagging, release the request so that another node can serve it.
       return unable.signal.aborted ? { giver: undefined } : { refusal: errorMessage(error) };
     }
   });
   await tell(outcome, outcome.refusal === undefined ? undefined : request.id);
 }
 
-/** @returns the newest snapshot of the broker, if a node that begins with it has the schema and the migrations of this one */
+/** Returns the ID of the newest cached snapshot if it is usable and has this node's schema and migrations. */
 async function keptFor(
   from: readonly number[],
   broker: Broker,
@@ -130,12 +132,12 @@ async function keptFor(
     db.close();
     return await newestFor(broker, { from, ...here }, signal);
   } catch (error) {
-    log.debug("the broker's snapshots can't be used: another one is made", { reason: errorMessage(error) });
+    log.debug("cannot use cached snapshots; creating a new snapshot", { reason: errorMessage(error) });
     return undefined;
   }
 }
 
-/** One that the streams have left behind asks others itself. */
+/** Returns whether the node is disconnected or has a stopped shard. Such a node may need a snapshot itself. */
 function standsStill({ status }: Giver): boolean {
   const { connected, shards } = status();
   return !connected || shards.some(({ stopped }) => stopped !== null);
@@ -146,22 +148,22 @@ function isCatchingUp(giver: Giver): boolean {
 }
 
 export interface Asking {
-  /** see Request */
+  /** See `TransferRequest.from`. */
   readonly from: readonly number[] | undefined;
-  /** finds a snapshot that the broker keeps, for the case that no node answers */
+  /** Finds a cached snapshot to use if no node responds. */
   readonly alone: () => Promise<string | undefined>;
 }
 
-/** A snapshot that a node can begin with. */
+/** A snapshot that is ready to download. */
 export interface Given {
   readonly id: string;
-  /** see Request */
+  /** Whether the snapshot is in the broker's cache rather than its transfer bucket. */
   readonly isKept: boolean;
 }
 
 /**
- * Asks for a snapshot, and waits until it is in the store.
- * @throws MarmotError when the node that made it could not
+ * Requests a snapshot and waits until it can be downloaded.
+ * @throws MarmotError if the donor could not create the snapshot.
  */
 export async function askForDatabase(
   registry: Registry,
@@ -186,16 +188,16 @@ export async function askForDatabase(
     const request = await KEY.get(registry).then(answered, silent);
     if (request?.snapshot !== undefined) return { id: request.snapshot, isKept: request.isKept ?? false };
     if (request?.refusal !== undefined) throw refused(request);
-    if (request?.giver !== undefined && !isGiven) log.info("a node makes a snapshot of its database", {});
+    if (request?.giver !== undefined && !isGiven) log.info("another node is preparing a snapshot", {});
     isGiven ||= request?.giver !== undefined;
     if (JSON.stringify(request) !== JSON.stringify(seen)) [seen, since] = [request, clock.now()];
     if (clock.now() - since < PATIENCE_MS) continue;
     const kept = await alone();
     if (kept !== undefined) {
-      log.warn("no node answers: the newest snapshot of the broker is taken, without migrations that ran since", {});
+      log.warn("no node responded; using the broker's cached snapshot, which lacks any later migrations", {});
       return { id: kept, isKept: true };
     }
-    log.warn("no node answers: start one that has the database", {});
+    log.warn("no node responded to the snapshot request; start a node that has the database", {});
     [seen, since] = [await ask().then(answered, silent), clock.now()];
   }
 }
