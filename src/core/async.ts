@@ -1,6 +1,6 @@
-/** Waits that a signal can end. */
+/** Helpers for waits that can be aborted or woken early. */
 
-/** The promise's outcome, or a rejection with the signal's reason. */
+/** Settles like `promise`, or rejects with the signal's reason if the signal is aborted first. */
 export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   signal.throwIfAborted();
   const { promise: aborted, reject } = Promise.withResolvers<never>();
@@ -9,12 +9,12 @@ export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal): Promi
   return Promise.race([promise, aborted]).finally(() => signal.removeEventListener("abort", abort));
 }
 
-/** Waits for a promise that does not reject, or until the signal is aborted. */
+/** Waits until `promise` settles or the signal is aborted. Never rejects. */
 export async function quietly(promise: Promise<void>, signal: AbortSignal): Promise<void> {
   if (!signal.aborted) await untilAborted(promise, signal).catch(() => {});
 }
 
-/** Wakes a loop that sleeps. */
+/** Wakes a sleeping loop. */
 export class Alarm {
   private bell = Promise.withResolvers<void>();
 
@@ -23,16 +23,16 @@ export class Alarm {
     this.bell = Promise.withResolvers();
   }
 
-  /** What rings from now on; taken before a round of work, so that nothing that rings during it is missed. */
+  /** Returns a promise for the next `ring`. Call it before doing work, so that a ring during the work is not missed. */
   next(): Promise<void> {
     return this.bell.promise;
   }
 }
 
-/** Given as the reason, since abort() alone makes an exception with a stack each time. */
+/** A shared abort reason. Without one, every `abort()` would create an exception and capture a stack trace. */
 const WOKEN = new Error("woken");
 
-/** Sleeps until `sleep` is over, or `woken` resolves; then stops sleeping. */
+/** Waits until `sleep` ends or `woken` resolves, and then cancels the sleep. */
 export async function sleepUnless(woken: Promise<void>, sleep: (signal: AbortSignal) => Promise<void>): Promise<void> {
   const stop = new AbortController();
   try {
@@ -42,10 +42,10 @@ export async function sleepUnless(woken: Promise<void>, sleep: (signal: AbortSig
   }
 }
 
-/** A signal that is aborted when `sleep` is over; `stop` ends the sleep. */
+/** Returns a signal that is aborted when `sleep` ends. Calling `stop` cancels the timer. */
 export function deadline(sleep: (stop: AbortSignal) => Promise<void>): { signal: AbortSignal; stop(): void } {
   const over = new AbortController();
   const ended = new AbortController();
-  sleep(ended.signal).then(() => over.abort(new Error("it took too long")), () => {});
+  sleep(ended.signal).then(() => over.abort(new Error("the operation timed out")), () => {});
   return { signal: over.signal, stop: () => ended.abort() };
 }

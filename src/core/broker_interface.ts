@@ -1,55 +1,61 @@
-/** What the core asks of a cluster's broker: one stream for each shard, and a place to agree. */
+/** Defines the broker interface: one stream per shard, and a registry for state that all nodes share. */
 import type { ChangeStream } from "./change_stream_interface.ts";
 import type { Store } from "./store_interface.ts";
 
 /**
- * Two snapshots fit in there, whatever is in them, of databases with this size. A larger one would take too much of the servers'
- * disks, and of their time
+ * The largest database whose snapshots are cached in the broker. Larger ones would cost the servers too much disk space
+ * and time.
  */
 export const KEPT_DATABASE_BYTES: number = 512 * 1024 * 1024;
+/** The size of the broker's snapshot cache. It fits two snapshots of the largest database, even if incompressible. */
 export const KEPT_BYTES: number = 2 * KEPT_DATABASE_BYTES + 32 * 1024 * 1024;
 
-/** Where a table's rows go: each row to the shard of its key, or all of them to one. */
+/** How a table maps to shards: "rows" assigns each row by its key, and "whole" sends all rows to one shard. */
 export type Placement = "rows" | "whole";
 
-/** What the cluster agrees about a table. */
+/** A table's sharding settings, which all nodes must share. */
 export interface Agreement {
   readonly placement: Placement;
-  /** the name that its rows are hashed under: a rename must not move them away from what was said of them before */
+  /** The table name used for hashing. It survives renames, so that changes to a row stay on one shard and in order. */
   readonly home: string;
 }
 
-/** Held by one process for a node id; renewed by its holder until released. */
+/** One process's exclusive claim on a node ID. It is renewed until released. */
 export interface Lease {
-  /** aborted, with a MarmotError as reason, when another process took this identity */
+  /** Aborted, with a MarmotError as the reason, if another process takes over the node ID. */
   readonly lost: AbortSignal;
   release(): Promise<void>;
 }
 
-/** Small facts that all nodes of a cluster agree on, by compare-and-set (a NATS KV bucket). */
+/** A small key-value store that all nodes of a cluster update by compare-and-set. NATS implements it as a KV bucket. */
 export interface Registry {
-  /** The first node decides. Rejects with MarmotError (refused) when the cluster has another count of shards. */
+  /** Stores the number of shards if none is stored. Rejects with MarmotError (refused) if the stored number differs. */
   agreeShards(shards: number): Promise<void>;
-  /** The first node to ask decides; everyone gets that answer. `table` is compared as given. */
+  /**
+   * Stores `proposal` if the table has no placement yet, and returns the stored placement. `table` is case-sensitive.
+   */
   agreePlacement(table: string, proposal: Agreement): Promise<Agreement>;
   /**
-   * Changes a fact that all nodes share. `change` gets its text, undefined when there is none, and returns the new one, or
-   * undefined to leave it; it is called again when another node was faster. Resolves with the text that stands.
-   * A registry without it is that of a program written for an older Marmot: nodes then have no cluster id.
+   * Updates a key by compare-and-set and resolves with the stored value. Custom registries written for older versions
+   * may omit this method, in which case the cluster has no ID.
+   * @param change receives the current value, or undefined if the key is absent. It returns the new value, or undefined
+   * to write nothing, and is called again after a conflicting write.
    */
   change?(key: string, change: (text: string | undefined) => string | undefined): Promise<string | undefined>;
   /**
-   * Calls `listener` after each change of a fact, by whichever node, and when the broker is back: one that happened while it was
-   * away is not told. @returns a function that ends it
+   * Calls `listener` after any node writes the key. Also calls it after a reconnection, because writes during an outage
+   * are not reported individually.
+   * @returns a function that unsubscribes
    */
   onChange?(key: string, listener: () => void): () => void;
   /**
-   * Takes the lease of a node id. `holder` names the place (machine, database file) this process runs at: a lease left
-   * by a process of the same place is taken over, since that place's lock shows that it is gone. A lease of another
-   * place is waited for until it expires; if it is renewed, rejects with MarmotError (conflict).
+   * Acquires the lease for a node ID. A lease with the same holder is taken over immediately, because the local file
+   * lock proves that the previous process has exited. For any other holder, waits until the lease expires, and rejects
+   * with MarmotError (conflict) if it is renewed.
+   * @param holder the host and database file of this process
    */
   lease(nodeId: string, nonce: string, holder: string): Promise<Lease>;
-  /** Whether a process has the lease of a node id. */
+  /** Returns true if a process holds the lease for a node ID. */
   isLeased?(nodeId: string): Promise<boolean>;
 }
 
@@ -59,27 +65,32 @@ export interface BrokerDisk {
   readonly freeBytes: number;
 }
 
+/** A connection to the cluster's broker. */
 export interface Broker {
-  /** one for each shard, in order */
+  /** One stream per shard, in shard order. */
   readonly streams: readonly ChangeStream[];
   readonly registry: Registry;
-  /** where nodes hand their database to new ones; a broker of a program written for an older Marmot has none */
+  /** The store through which a node transfers its database to a new node. Custom brokers may omit it. */
   readonly handover?: Store;
-  /** where the newest snapshots stay, for nodes that join or heal; it holds `KEPT_BYTES` at most */
+  /** The cache of recent snapshots for nodes that join or resync. Its size is limited to `MAX_SNAPSHOT_CACHE_BYTES`. */
   readonly newest?: Store;
-  /** what is free on the disk of the server that this node runs itself, bytes; undefined for one that stores nothing */
+  /** Returns the free disk space of this node's embedded broker, or undefined if it stores no data. */
   freeBytes?(): Promise<number | undefined>;
   /** Adjusts the default size limit of the streams to a disk. Absent if a limit was configured. */
   fitRetention?(disk: BrokerDisk): Promise<void>;
-  /** for the log and status: server version and address, without credentials */
+  /** The server version and address, without credentials, for logs and status output. */
   readonly description: string;
-  /** name of the server that this node runs itself */
+  /** Returns the server name of this node's embedded broker. */
   server?(): string | undefined;
-  /** called whenever the connection is lost or back; at once with the present state. @returns a function that ends it */
+  /**
+   * Calls `listener` immediately with the connection state, and again whenever the state changes.
+   * @returns a function that unsubscribes
+   */
   onConnection(listener: (connected: boolean) => void): () => void;
   /**
-   * Called when its servers can store nothing, with who is missing, and with undefined when they can again. Only a broker that
-   * knows its servers has it. @returns a function that ends it
+   * Calls `listener` with a reason that names the missing servers when the broker cannot store messages, and with
+   * undefined when it recovers. Only brokers that track their servers implement this method.
+   * @returns a function that unsubscribes
    */
   onTrouble?(listener: (reason: string | undefined) => void): () => void;
   close(): Promise<void>;

@@ -1,44 +1,44 @@
-/** What the core asks of the log that orders one shard: a JetStream stream, or the simulation's. */
+/** Defines the ordered log that carries one shard's changes. JetStream and the simulation implement it. */
 
 export interface StreamMessage {
-  /** stream sequence, from 1 */
+  /** The position in the stream, starting at 1. */
   readonly sequence: number;
-  /** when the stream stored it, ms since 1970 */
+  /** The time at which the stream stored the message, in milliseconds since 1970. */
   readonly time: number;
   readonly data: Uint8Array;
 }
 
-/** Bounds and size of a stream. An empty stream has first = last + 1. */
+/** The bounds and size of a stream. In an empty stream, `firstSequence` is `lastSequence + 1`. */
 export interface StreamState {
   readonly firstSequence: number;
   readonly lastSequence: number;
   readonly bytes: number;
-  /** -1: unlimited */
+  /** The size limit, or -1 if there is none. */
   readonly maxBytes: number;
 }
 
-/** Who a message is, to notice a stream that lost its tail and grew again: sha256 of its data, and its time. */
+/** Identifies a message, so that a node can detect a stream that was truncated and has grown again. */
 export interface MessageIdentity {
-  /** first 16 bytes of sha256 over the data, in hex */
+  /** The first 16 bytes of the data's SHA-256 hash, in hexadecimal. */
   readonly digest: string;
   readonly time: number;
 }
 
 export interface MessageRange {
-  /** the first, and the last, sequence */
+  /** The first sequence of the range. Both `from` and `to` are inclusive. */
   readonly from: number;
   readonly to: number;
-  /** about how much is wanted at once */
+  /** The approximate size limit for one read. */
   readonly maxBytes: number;
 }
 
-/** Messages in sequence order without gaps, or an error. */
+/** Delivers messages in sequence order. A gap causes an error. */
 export interface Subscription {
   /**
-   * All messages that have arrived, in order, at least one: waits for it. Stops collecting above `maxBytes` (one larger
-   * message is returned alone). Rejects with StreamGapError when a message after the last one is gone, with
-   * SubscriptionLostError when the subscription can't go on (subscribe again from the next sequence), with the signal's
-   * reason when aborted.
+   * Waits for at least one message and returns those that have arrived, up to about `maxBytes`. A larger message is
+   * returned alone. Rejects with the signal's reason if aborted.
+   * @throws StreamGapError if the next message is no longer in the stream
+   * @throws SubscriptionLostError if the subscription has failed. Subscribe again from the next sequence.
    */
   take(maxBytes: number, signal: AbortSignal): Promise<StreamMessage[]>;
   close(): Promise<void>;
@@ -46,27 +46,27 @@ export interface Subscription {
 
 export interface ChangeStream {
   readonly name: string;
-  /** largest `data` that a message may have, in bytes */
+  /** The maximum size of a message's `data`, in bytes. */
   readonly maxPayload: number;
-  /** false while the broker is away; publish and state then fail at once */
+  /** False while the broker is unreachable, in which case `publish` and `state` fail immediately. */
   readonly connected: boolean;
   state(): Promise<StreamState>;
   /**
-   * Resolves with the stream sequence once the quorum stored it. A rejection says nothing: the message may be stored
-   * now, later, or never.
-   * @param id the same for the same message sent again
+   * Publishes a message and resolves with its sequence once a quorum has stored it. After a rejection the outcome is
+   * unknown: the message may already be stored, may be stored later, or may be lost.
+   * @param id the deduplication ID, which must be the same when a message is resent
    */
   publish(data: Uint8Array, id: string): Promise<number>;
-  /** Messages from `sequence` on. Rejects with StreamGapError if `sequence` is below the stream's first message. */
+  /** Subscribes to messages from `sequence` onward. Rejects with StreamGapError if the stream starts after it. */
   subscribe(sequence: number): Promise<Subscription>;
-  /** undefined when the stream holds no message of that sequence */
+  /** Returns the identity of a message, or undefined if the stream has no message with that sequence. */
   identity(sequence: number): Promise<MessageIdentity | undefined>;
   /**
-   * The first messages of a range that the stream holds: at least one, or none when they did not come in time. Rejects with
-   * StreamGapError when the first one is gone. A stream of a program written for an older Marmot can't: its messages are then
-   * not stored with the snapshots.
+   * Reads the first messages of a range. Returns an empty array on timeout, and rejects with StreamGapError if the
+   * first message is no longer in the stream. Custom streams may omit this method, in which case their messages are not
+   * archived.
    */
   read?(range: MessageRange): Promise<StreamMessage[]>;
-  /** Drops all messages: the next one gets this sequence, which is higher than any that the stream has given. */
+  /** Purges the stream and gives the next message this sequence, which must be higher than any used before. */
   beginAt?(sequence: number): Promise<void>;
 }

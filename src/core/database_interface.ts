@@ -1,19 +1,19 @@
-/** The subset of a SQLite connection that Marmot uses; node:sqlite's DatabaseSync fills it (sqlite/connection.ts). */
+/** Defines the subset of a SQLite connection that Marmot uses. sqlite/driver/connection.ts implements it. */
 
-/** A value as the driver reads and binds it: INTEGER is always bigint when read. */
+/** A value as the driver reads and binds it. An INTEGER is always read as a bigint. */
 export type DriverValue = null | bigint | number | string | Uint8Array;
 export type Row = DriverValue[];
 
 export interface Statement {
-  /** @returns how many rows changed, triggers not counted */
+  /** Runs the statement and returns the number of changed rows, excluding changes made by triggers. */
   run(...params: DriverValue[]): number;
   get(...params: DriverValue[]): Row | undefined;
   all(...params: DriverValue[]): Row[];
-  /** One row at a time, for large ones; the statement is over when the reader stops. */
+  /** Reads one row at a time to limit memory use. The statement is reset when iteration stops. */
   iterate(...params: DriverValue[]): Iterable<Row>;
 }
 
-/** SQLite's authorizer: see sqlite.org/c3ref/set_authorizer.html; called while a statement is compiled. */
+/** A callback that SQLite invokes while compiling a statement. See sqlite.org/c3ref/set_authorizer.html. */
 export type Authorizer = (
   action: number,
   first: string | null,
@@ -24,7 +24,7 @@ export type Authorizer = (
 
 export interface FunctionOptions {
   readonly varargs: boolean;
-  /** SQLite refuses any other function in an index, and with it the whole schema */
+  /** SQLite rejects a schema that uses a non-deterministic function in an index. */
   readonly deterministic: boolean;
 }
 
@@ -40,11 +40,13 @@ export interface WalGuard {
 
 export interface Database {
   readonly path: string;
-  /** what the path led to right before it was opened; 0 when that was nothing. Another file may have its place by now. */
+  /**
+   * The inode of `path` just before it was opened, or 0 if there was no file. The file may have been replaced since.
+   */
   readonly inode: bigint;
   /**
-   * When the file itself was written to last, ns: in WAL mode by a checkpoint, or by who copied another file over it. Left out
-   * where nobody does that.
+   * Returns the modification time of the main database file, in nanoseconds. In WAL mode, only a checkpoint or a copy
+   * over the file changes it. Absent on connections whose file cannot be overwritten.
    */
   writtenAt?(): bigint;
   /** Absent on simulated connections. */
@@ -53,7 +55,7 @@ export interface Database {
   exec(sql: string): void;
   setAuthorizer(authorizer: Authorizer | null): void;
   function(name: string, options: FunctionOptions, implementation: (...args: DriverValue[]) => DriverValue): void;
-  /** where it is set, called right before a transaction that took the write lock is committed; throws to roll it back */
+  /** If set, called just before a write transaction commits. Throwing rolls the transaction back. */
   beforeCommit?: (() => void) | undefined;
   close(): void;
 }

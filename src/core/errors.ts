@@ -1,26 +1,26 @@
-/** Errors that callers tell apart. Messages: "Cannot <verb> <thing>: <state>. <What to do.>" */
+/** Defines exit codes and error classes. Messages have the form "Cannot <verb> <object>: <cause>. <Remedy.>" */
 
-/** Exit codes of the command line; the README and --help list them. */
+/** The exit codes of the command line. They are documented in --help and docs/reference/cli.md. */
 export const EXIT = {
   ok: 0,
-  /** an unexpected failure */
+  /** An unexpected failure. */
   failure: 1,
-  /** flags, variables or the configuration file are wrong */
+  /** A flag, an environment variable or the configuration file is invalid. */
   usage: 2,
-  /** the database can't be used: missing, not SQLite, corrupt, read-only, locked */
+  /** The database is missing, corrupt, read-only, locked, or not a SQLite file. */
   database: 3,
-  /** the broker refuses: credentials, certificate, version, no JetStream; or the embedded one can't start */
+  /** The broker is unusable (credentials, certificate, version, no JetStream), or the embedded broker cannot start. */
   broker: 4,
-  /** another Marmot runs on this file, or another process has this node's identity */
+  /** Another Marmot process is using this database or this node ID. */
   conflict: 5,
-  /** refused to protect data: pending changes would be lost, rows or shard counts differ */
+  /** The operation was rejected to protect data: pending changes would be lost, or rows or shard counts differ. */
   refused: 6,
-  /** a restore produced a database, but some tables are incomplete or stale */
+  /** A restore produced a database, but some tables are incomplete or stale. */
   incomplete: 7,
 } as const;
 export type ExitCode = (typeof EXIT)[keyof typeof EXIT];
 
-/** An error with a message for the user; the command line prints it without a stack and exits with `exitCode`. */
+/** An error intended for the user. The command line prints it without a stack trace and exits with `exitCode`. */
 export class MarmotError extends Error {
   override name = "MarmotError";
   constructor(message: string, readonly exitCode: ExitCode, options?: ErrorOptions) {
@@ -28,25 +28,27 @@ export class MarmotError extends Error {
   }
 }
 
-/** The next message is not in the stream any more (retention, purge, or a stream that lost its tail). */
+/** The requested message is no longer in the stream, because of retention, a purge or truncation. */
 export class StreamGapError extends Error {
   override name = "StreamGapError";
   constructor(readonly stream: string, readonly wanted: number, readonly first: number, readonly lastSequence: number) {
-    super(`Cannot read ${stream} at sequence ${wanted}: the stream holds ${first} to ${lastSequence}`);
+    super(
+      `Cannot read ${stream} at sequence ${wanted}: the stream contains only sequences ${first} to ${lastSequence}`,
+    );
   }
 }
 
-/** The subscription ended for a passing reason (connection, consumer gone): subscribe again. */
+/** The subscription ended for a transient reason, such as a lost connection or consumer. Subscribe again. */
 export class SubscriptionLostError extends Error {
   override name = "SubscriptionLostError";
 }
 
-/** Bytes that are no message of a version this Marmot reads. */
+/** The data is not a message in any format that this version can read. */
 export class MessageFormatError extends Error {
   override name = "MessageFormatError";
 }
 
-/** The broker can't be reached, or can't answer just now: the same attempt may succeed later. Nothing was refused. */
+/** The broker is unreachable or temporarily unavailable. The same request may succeed later. */
 export class BrokerUnreachableError extends MarmotError {
   override name = "BrokerUnreachableError";
   constructor(message: string, options?: ErrorOptions) {
@@ -54,7 +56,7 @@ export class BrokerUnreachableError extends MarmotError {
   }
 }
 
-/** The broker runs, and waits for others of its cluster: nothing is wrong with what it was told. */
+/** The broker is running and correctly configured, but is waiting for other servers to form its cluster. */
 export class ClusterAwaitedError extends BrokerUnreachableError {
   override name = "ClusterAwaitedError";
 }

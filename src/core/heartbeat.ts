@@ -6,7 +6,7 @@ export interface Heartbeat {
   readonly intervalMs: number;
   /** Stops the heartbeat, but not the operation. */
   readonly signal?: AbortSignal;
-  /** @param count starts at 1 */
+  /** Sends one heartbeat. `count` starts at 1. */
   send(count: number): Promise<unknown>;
   /** A failed heartbeat stops neither the operation nor later heartbeats. */
   onError?(error: unknown): void;

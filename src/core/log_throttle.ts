@@ -1,12 +1,12 @@
 /** Suppresses repeated log messages. */
 
-/** A server may repeat itself for hours; each thing it says is worth telling once a while. */
+/** Limits each distinct message to once per interval, because a server may repeat the same message for hours. */
 export class Repetitions {
   readonly #told = new Map<string, number>();
 
   constructor(private readonly quietMs: number) {}
 
-  /** Whether `text`, numbers apart, was not told lately; counts as told then. */
+  /** Returns true, and records the message, if it was not logged within the interval. Numbers in `text` are ignored. */
   isNew(text: string, now: number): boolean {
     const key = text.replace(/\d+/g, "#");
     const last = this.#told.get(key);

@@ -1,20 +1,19 @@
-/** What the core asks of its surroundings, so that a test or the simulation can hold it still. */
+/** Defines the clock, randomness, logging and file monitoring, so that tests and the simulation can replace them. */
 
 export interface Clock {
-  /** ms, monotonic */
+  /** Returns a monotonic time in milliseconds. */
   now(): number;
-  /** resolves after `ms`; rejects with the signal's reason when aborted */
+  /** Resolves after `ms` milliseconds, or rejects with the signal's reason if aborted. */
   sleep(ms: number, signal: AbortSignal): Promise<void>;
 }
 
 export interface Random {
-  /** random bytes */
   bytes(length: number): Uint8Array;
 }
 
 export type LogFields = Record<string, string | number | boolean | bigint | undefined>;
 
-/** Structured log: a constant sentence, and its data as fields. Never given a secret. */
+/** A structured log. Messages are constant, and values go in fields. Marmot never passes it secrets. */
 export interface Log {
   debug(message: string, fields?: LogFields): void;
   info(message: string, fields?: LogFields): void;
@@ -22,43 +21,45 @@ export interface Log {
   error(message: string, fields?: LogFields): void;
 }
 
-/** Tells that the database was written to: a hint to look, never a proof that anything was committed. */
+/** Reports writes to the database files. An event is only a hint: it does not prove that a transaction committed. */
 export interface Watcher {
-  /** resolves with true at the next event, with false after `timeoutMs`; rejects with the signal's reason when aborted */
+  /** Resolves with true at the next event, or with false on timeout. Rejects with the signal's reason if aborted. */
   wait(timeoutMs: number, signal: AbortSignal): Promise<boolean>;
   close(): void;
 }
 
-/** Tells whether other processes are inside transactions on a database. */
+/** Detects transactions that other processes have open on a database. */
 export interface OpenTransactions {
   /**
-   * Looks for a transaction that has read, and could not write any more if this process committed now. There is none while
-   * somebody writes, and those that read before the last commit don't count: SQLite refuses them in any case.
-   * @returns which commit it has seen last, as a number that is another one after each commit; undefined when there is none
+   * Detects a read transaction that could no longer be upgraded to a write if this process committed now. Reports none
+   * while another process is writing. Ignores transactions older than the last commit, whose writes SQLite rejects
+   * anyway.
+   * @returns a number that identifies the last commit that the transaction saw, or undefined if there is no such
+   * transaction
    */
   reading(): number | undefined;
-  /** Whether anyone has the write lock. */
+  /** Returns true if any connection holds the write lock. */
   writing(): boolean;
 }
 
-/** Tells whether anybody has opened a file: each program that migrates a database opens it first. */
+/** Detects processes that open a file. Opening the database is the first sign of a migration. */
 export interface Openings {
-  /** since it was asked last */
+  /** Returns true if the file has been opened since the previous call. */
   any(): boolean;
-  /** Does somebody who has opened it since it is watched still have it open? */
+  /** Returns true if a process that opened the file after watching began still has it open. */
   areLeft(): boolean;
   close(): void;
 }
 
-/** All of it together. */
+/** The system services that a node uses. */
 export interface Runtime {
   readonly clock: Clock;
   readonly random: Random;
   readonly log: Log;
-  /** writes to a database file, and to what belongs to it */
+  /** Watches a database and its journal files for writes. */
   watch(dbPath: string): Watcher;
-  /** left out, or undefined, where nobody can tell */
+  /** Absent, or returns undefined, if the platform cannot detect open transactions. */
   openTransactions?(dbPath: string): OpenTransactions | undefined;
-  /** the same */
+  /** Absent, or returns undefined, if the platform cannot detect file opens. */
   openings?(dbPath: string): Openings | undefined;
 }

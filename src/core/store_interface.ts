@@ -1,17 +1,17 @@
-/** What snapshots ask of the place they are kept at: a folder, a bucket of S3, or one of another machine. */
+/** Defines the object store that holds snapshots, such as a directory, an S3 bucket or a remote server. */
 
-/** Holds small objects under names made of letters, digits, dots and dashes, with slashes between them. */
+/** Stores small objects. A name consists of letters, digits, dots and dashes, with slashes as separators. */
 export interface Store {
-  /** where it is, without secrets */
+  /** The store's location, without secrets. */
   readonly description: string;
-  /** Resolves once the object is there as a whole; until then the one of that name from before is. */
+  /** Writes an object atomically. Until the write completes, readers see the previous object with that name. */
   put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void>;
-  /** @returns undefined when there is none of that name */
+  /** Reads an object, or returns undefined if it does not exist. */
   get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined>;
-  /** Is there one of that name? It is not read. */
+  /** Returns true if the object exists, without reading it. */
   has(name: string, signal: AbortSignal): Promise<boolean>;
-  /** @returns the names right below a folder, sorted, without the folder's own; none when there is no such folder */
+  /** Returns the sorted names directly under a folder, without the folder prefix. A missing folder has no entries. */
   list(folder: string, signal: AbortSignal): Promise<string[]>;
-  /** Does nothing when there is none of that name. */
+  /** Deletes an object. Does nothing if it does not exist. */
   remove(name: string, signal: AbortSignal): Promise<void>;
 }

@@ -1,17 +1,17 @@
-/** Which tables are replicated: patterns of the user, and what is never meant to be. */
+/** Decides which tables are replicated, based on the user's patterns and built-in exclusions. */
 
-/** Patterns with * and ?, compared without regard to case. */
+/** Case-insensitive table name patterns, which may contain the wildcards * and ?. */
 export interface TablePatterns {
-  /** when not empty, only these */
+  /** If not empty, only matching tables are replicated. */
   readonly include: readonly string[];
   readonly exclude: readonly string[];
-  /** tables that no column is ever dropped from: their triggers are faster, and SQLite refuses DROP COLUMN */
+  /** Tables that never lose a column. They get faster triggers, which make SQLite reject DROP COLUMN. */
   readonly fixedColumns?: readonly string[];
 }
 
 /**
- * The migration ledgers of common frameworks: replicated, they make the second node's migration a no-op, and its columns
- * stay missing.
+ * The migration history tables of common frameworks. If their rows were replicated, other nodes would skip the
+ * migrations and never get the new columns.
  */
 const LEDGERS = [
   "django_migrations",
@@ -47,15 +47,17 @@ const LEDGERS = [
   "__migrations",
 ];
 
-/** Whether a framework keeps in this table which migrations have run. */
+/** Returns true if a framework uses this table to record which migrations have run. */
 export function isLedger(table: string): boolean {
   return LEDGERS.some((pattern) => matches(table, pattern));
 }
 
-/** Litestream counts in them on each node for itself: replicated, one node's backup would be the reason for the other's. */
+/**
+ * Litestream's per-node bookkeeping. If it were replicated, a backup on one node would trigger backups on the others.
+ */
 const BACKUPS = ["_litestream_*"];
 
-/** Names that migrations give to the new copy of a table while they rebuild it. */
+/** The names that migration tools give to the temporary copy of a table during a rebuild. */
 const SCRATCH = [
   "new__*",
   "__new_*",
@@ -67,7 +69,7 @@ const SCRATCH = [
   "temporary_*",
 ];
 
-/** Whether a table is there for one node's migration or backup, and means nothing to others. */
+/** Returns true if a table belongs to one node's migration or backup and is irrelevant to other nodes. */
 export function isOfOneNode(table: string): boolean {
   return isOfBackup(table) || SCRATCH.some((pattern) => matches(table, pattern));
 }
@@ -76,17 +78,20 @@ export function isOfBackup(table: string): boolean {
   return BACKUPS.some((pattern) => matches(table, pattern));
 }
 
-/** Why a table is not replicated, or undefined if it is. A pattern without wildcards in `include` overrules the built-in lists. */
+/**
+ * Returns the reason why a table is excluded, or undefined if it is replicated. An exact name in `include` overrides
+ * the built-in exclusions.
+ */
 export function whyExcluded(table: string, patterns: TablePatterns): string | undefined {
   if (patterns.exclude.some((pattern) => matches(table, pattern))) return "excluded by --exclude";
   if (patterns.include.some((pattern) => pattern.toLowerCase() === table.toLowerCase())) return undefined;
   if (isLedger(table)) {
-    return "it is a migration ledger: it goes with the schema";
+    return "migration history table, which is managed with the schema";
   }
-  if (BACKUPS.some((pattern) => matches(table, pattern))) return "it belongs to Litestream, which backs up each node";
-  if (SCRATCH.some((pattern) => matches(table, pattern))) return "its name is that of a migration's temporary copy";
+  if (BACKUPS.some((pattern) => matches(table, pattern))) return "Litestream table, which is local to each node";
+  if (SCRATCH.some((pattern) => matches(table, pattern))) return "temporary table of a migration, judging by its name";
   if (patterns.include.length > 0 && !patterns.include.some((pattern) => matches(table, pattern))) {
-    return "not among --include";
+    return "not matched by --include";
   }
   return undefined;
 }
@@ -101,7 +106,7 @@ export function hasFixedColumns(table: string, { fixedColumns = [] }: TablePatte
   return fixedColumns.some((pattern) => matches(table, pattern));
 }
 
-/** They are few, and asked for each table whenever the schema is read. */
+/** Caches compiled patterns. There are few, and each is tested against every table whenever the schema is read. */
 const compiled = new Map<string, RegExp>();
 
 function matches(table: string, pattern: string): boolean {

@@ -1,2 +1,2 @@
-/** The version of Marmot; the CHANGELOG says what is in it. */
+/** The version of this Marmot release. */
 export const VERSION = "0.2.0";
