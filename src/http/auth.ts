@@ -1,6 +1,6 @@
 /**
- * Who may ask. On this machine's own addresses everybody may, but no web page that somebody happens to open in a browser here: its
- * requests have another Host or Origin. On any other address it takes a token.
+ * Authorizes HTTP requests. A loopback address needs no token, but the Host and Origin headers are checked to block
+ * requests from web pages in a local browser. Any other address requires a token.
  */
 import { createHash, timingSafeEqual } from "node:crypto";
 import type { IncomingMessage } from "node:http";
@@ -8,7 +8,7 @@ import type { HostPort } from "../config/value_parsers.ts";
 
 const LOOPBACK = ["127.0.0.1", "localhost", "::1"];
 const COOKIE = "marmot_token";
-const NEEDS_TOKEN = "this address takes a token: Authorization: Bearer TOKEN, or /?token=TOKEN in a browser";
+const NEEDS_TOKEN = "missing or invalid token; send Authorization: Bearer TOKEN, or open /?token=TOKEN in a browser";
 
 export function isLoopback({ host }: HostPort): boolean {
   return LOOPBACK.includes(host);
@@ -17,28 +17,30 @@ export function isLoopback({ host }: HostPort): boolean {
 export class Access {
   constructor(private readonly listen: HostPort, private readonly token: string | undefined) {}
 
-  /** @returns why not */
+  /** Returns the reason for rejecting a request, or undefined if it is allowed. */
   refusal(request: IncomingMessage): string | undefined {
     const { host = "", origin } = request.headers;
     if (origin !== undefined && origin !== `http://${host}` && origin !== `https://${host}`) {
-      return "this request comes from another web page";
+      return "cross-site requests are not allowed";
     }
-    // without an Origin: it could read nothing, but begin something
+    // A cross-site request without an Origin header cannot read the response, but could still trigger work.
     const { "sec-fetch-site": site = "none", "sec-fetch-dest": use } = request.headers;
     if (site !== "none" && site !== "same-origin" && use !== "document") {
-      return "this request comes from another web page";
+      return "cross-site requests are not allowed";
     }
     if (this.token !== undefined) {
       const given = this.tokenOf(request);
       return given !== undefined && isSame(given, this.token) ? undefined : NEEDS_TOKEN;
     }
     const own = LOOPBACK.map((name) => `${name.includes(":") ? `[${name}]` : name}:${this.listen.port}`);
-    // browsers leave the usual port out
+    // Browsers omit the default port.
     const asked = /:\d+$/.test(host) ? host : `${host}:80`;
-    return own.includes(asked.toLowerCase()) ? undefined : "this address answers only to its own name";
+    return own.includes(asked.toLowerCase())
+      ? undefined
+      : "the Host header must be a loopback address with this server's port";
   }
 
-  /** As a cookie, so that a browser needs it in the address only once. @returns undefined if it was not given there */
+  /** Returns a Set-Cookie value if the URL contains a token, so that a browser needs the token in the URL only once. */
   cookieOf(request: IncomingMessage): string | undefined {
     const given = inAddress(request);
     return given === undefined
@@ -57,7 +59,7 @@ function inAddress({ url = "/" }: IncomingMessage): string | undefined {
   return new URL(url, "http://marmot").searchParams.get("token") ?? undefined;
 }
 
-/** Takes the same time whatever is given. */
+/** Compares two strings in constant time. */
 function isSame(given: string, wanted: string): boolean {
   const digest = (text: string) => createHash("sha256").update(text).digest();
   return timingSafeEqual(digest(given), digest(wanted));

@@ -1,9 +1,9 @@
-/** GET /changes: what arrived from other nodes, as server-sent events for a browser's EventSource, or as lines of JSON. */
+/** Serves GET /changes: the changes received from other nodes, as server-sent events or newline-delimited JSON. */
 import type { IncomingMessage } from "node:http";
 import type { ArrivedTransaction } from "../node/change_feed.ts";
 import type { Node } from "../node/node.ts";
 
-/** Proxies, and Bun, take a connection for dead that is silent for long, ms */
+/** Proxies and Bun close connections that are idle for too long. */
 const HEARTBEAT_MS = 5_000;
 
 export interface Feed {
@@ -11,7 +11,11 @@ export interface Feed {
   readonly lines: AsyncIterable<string>;
 }
 
-/** Rejects with MarmotError for what can't be followed. @param signal aborted when the other side has gone */
+/**
+ * Opens the change feed for a request.
+ * @param signal aborted when the client disconnects
+ * @throws MarmotError if a table or the starting ID is invalid
+ */
 export async function feedOf(
   node: Node,
   { headers }: Pick<IncomingMessage, "headers">,
@@ -26,7 +30,7 @@ export async function feedOf(
     heartbeatMs: HEARTBEAT_MS,
     signal,
   })[Symbol.asyncIterator]();
-  // whatever is wrong is known with the first one
+  // Read the first entry now, so that errors surface before the response headers are sent.
   const first = await found.next();
   const isEvents = headers.accept?.includes("text/event-stream") ?? false;
   const format = isEvents ? eventOf : (transaction: ArrivedTransaction) => `${toJson(transaction)}\n`;
@@ -38,7 +42,7 @@ export async function feedOf(
   };
 }
 
-/** A browser calls nobody for an event without data, and remembers its id. */
+/** Formats a server-sent event. For an event without data, a browser records the ID but calls no listener. */
 function eventOf(transaction: ArrivedTransaction): string {
   const data = transaction.changes.length === 0 ? "" : `data: ${toJson(transaction.changes)}\n`;
   return `id: ${transaction.id}\n${data}\n`;

@@ -1,18 +1,19 @@
-/** What takes long to ask for: it is asked in the background when somebody wants it, and the last answer does meanwhile. */
+/** Caches the node list and snapshot list for the HTTP server, and estimates the age of pending changes. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Node } from "../node/node.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
 import type { Store } from "../core/store_interface.ts";
 
-/** Whoever asks waits so long for a newer answer, ms */
+/** How long a request waits for a refresh before it gets the previous value. */
 const PATIENCE_MS = 500;
-/** Answers that are younger do, ms */
+/** Cached values older than these limits are refreshed. */
 const NODES_MS = 2_000;
 const SNAPSHOTS_MS = 60_000;
-/** What was committed is known to be published this often, ms */
+/** The interval between checks that all earlier commits have been published. */
 const PROBE_MS = 1_000;
 
+/** A value that is slow to load. Reading an expired value starts a refresh in the background. */
 class Answers<T> {
   private askedAt = -Infinity;
   private asking: Promise<void> | undefined;
@@ -38,11 +39,11 @@ export class Observer {
   private readonly answers: Answers<readonly ListedNode[]>;
   private readonly manifests: Answers<readonly Manifest[]>;
   private readonly ended = new AbortController();
-  /** all that was committed before was published */
+  /** All commits made before this time have been published. */
   private publishedAt: number | undefined;
 
   constructor(private readonly node: Node, store: Store | undefined) {
-    // the others can't be asked while the broker is away
+    // Nodes cannot be listed while the broker is unreachable.
     this.answers = new Answers([], () => node.nodes({ recent: true }).catch(() => []), NODES_MS);
     this.storeUp = store === undefined ? undefined : false;
     this.manifests = new Answers([], () => this.listSnapshots(store), SNAPSHOTS_MS);
@@ -65,12 +66,12 @@ export class Observer {
     return this.answers.get();
   }
 
-  /** The newest last. */
+  /** Returns the snapshots in the store, oldest first. */
   snapshots(): Promise<readonly Manifest[]> {
     return this.manifests.get();
   }
 
-  /** For how long the oldest change that no other node has may have waited, s: since this was first asked at most. */
+  /** An upper bound on the age of the oldest pending change. Measurement starts when this property is first read. */
   get pendingSeconds(): number {
     if (this.publishedAt === undefined) {
       this.publishedAt = performance.now();
@@ -87,10 +88,10 @@ export class Observer {
     const { signal } = this.ended;
     while (!signal.aborted) {
       const start = performance.now();
-      // it is not told while the node begins anew on another file
+      // `settled` rejects if the node reopens its database during the wait.
       const isPublished = await this.node.settled(signal).then(() => true, () => false);
       if (isPublished) this.publishedAt = start;
-      await sleep(PROBE_MS, undefined, { signal }).catch(() => {/* it ends */});
+      await sleep(PROBE_MS, undefined, { signal }).catch(() => {/* aborted */});
     }
   }
 }

@@ -1,4 +1,4 @@
-/** What the page shows, as JSON. */
+/** Collects the node status that the dashboard, the readiness check and the metrics report. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { listConflicts } from "../node/admin/conflicts.ts";
 import { MarmotError } from "../core/errors.ts";
@@ -8,10 +8,10 @@ import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readOwnStatus, type StatusReport } from "../state/status.ts";
 import type { Observer } from "./cluster_cache.ts";
 
-/** Conflicts and snapshots on the page, the newest */
+/** The dashboard shows only the most recent conflicts and snapshots. */
 const CONFLICTS_SHOWN = 50;
 const SNAPSHOTS_SHOWN = 10;
-/** How long an application's lock is waited for, and how often it is tried, ms */
+/** How long to keep retrying while an application has the database locked. */
 const LOCKED_MS = 5_000;
 const LOOK_MS = 50;
 const NOTHING = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [] };
@@ -20,7 +20,7 @@ export async function reportOf(node: Node | undefined): Promise<StatusReport | u
   return node === undefined ? undefined : await statusOf(node);
 }
 
-/** SQLite would block the thread, and with it the node, for as long as an application holds its lock. */
+/** Reads the node's status. Retries asynchronously on a lock, because SQLite's busy wait would block the whole node. */
 export function statusOf(node: Node): Promise<StatusReport> {
   const deadline = performance.now() + LOCKED_MS;
   const policy: RetryPolicy = (error) => {
@@ -33,17 +33,18 @@ export function statusOf(node: Node): Promise<StatusReport> {
 
 type Standing = Pick<StatusReport, "running" | "connected" | "shards" | "parked" | "stops">;
 
-/** Why the node does not replicate: it is not connected, or something of it stands still. */
+/** Returns the reasons why the node is not fully replicating. The list is empty if the node is ready. */
 export function reasonsAgainst({ running, connected, shards, parked, stops }: Standing): string[] {
-  if (!running) return ["the node starts"];
+  if (!running) return ["node is starting"];
   return [
-    ...connected ? [] : ["the broker is away"],
+    ...connected ? [] : ["broker is unreachable"],
     ...stops,
     ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
     ...parked.map(({ table, reason }) => `${table}: ${reason}`),
   ];
 }
 
+/** Returns the JSON body of GET /state. */
 export async function stateOf(node: Node | undefined, observer: Observer | undefined): Promise<string> {
   const report = await reportOf(node);
   if (node === undefined || observer === undefined || report === undefined) return JSON.stringify(NOTHING);

@@ -1,4 +1,4 @@
-/** What Prometheus reads: names and units by its conventions, made anew from the node's status at each look. */
+/** Renders Prometheus metrics from the node's status on each scrape. Names and units follow Prometheus conventions. */
 import { Counter, Gauge, Registry } from "prom-client";
 import { msSince, type Problem } from "../core/problems.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
@@ -9,16 +9,16 @@ import { reasonsAgainst } from "./dashboard_state.ts";
 
 const SUBJECTS: readonly Problem["subject"][] = ["node", "broker", "shard", "table"];
 
-/** What the status does not have. */
+/** Metric inputs that are not part of the node's status. */
 export interface Around {
   readonly nodes: readonly ListedNode[];
   readonly snapshots: readonly Manifest[];
-  /** undefined if the node has no store */
+  /** Undefined if the node has no store. */
   readonly storeUp: boolean | undefined;
   readonly pendingSeconds: number;
 }
 
-/** By the value of a label; or one number without any. */
+/** A single unlabeled value, or one value for each label value. */
 type Values = number | readonly (readonly [label: string, value: number])[];
 
 class Metrics {
@@ -41,15 +41,15 @@ class Metrics {
   }
 }
 
-/** @param report undefined while the node starts */
+/** Returns the content type and body of GET /metrics. Both arguments are undefined while the node is starting. */
 export async function metricsOf(
   report: StatusReport | undefined,
   around: Around | undefined,
 ): Promise<{ type: string; text: string }> {
   const metrics = new Metrics();
-  metrics.gauge("build_info", "The version of Marmot, as a label.", [[VERSION, 1]], "version");
+  metrics.gauge("build_info", "Always 1. The label contains the Marmot version.", [[VERSION, 1]], "version");
   const ready = report !== undefined && reasonsAgainst(report).length === 0;
-  metrics.gauge("ready", "1 while the node replicates, 0 otherwise.", Number(ready));
+  metrics.gauge("ready", "1 if the node is replicating, 0 otherwise.", Number(ready));
   if (report !== undefined) {
     addStreams(metrics, report);
     addChanges(metrics, report, around?.pendingSeconds ?? 0);
@@ -63,48 +63,52 @@ export async function metricsOf(
 function addVerified(metrics: Metrics, { verified }: StatusReport): void {
   if (verified === undefined) return;
   const finished = Date.parse(verified.finished) / 1_000;
-  metrics.gauge("verified_timestamp_seconds", "When all nodes' tables were compared last.", finished);
-  metrics.gauge("verified_rows", "Rows that were compared then.", verified.rows);
-  metrics.gauge("verified_differences", "Rows of these in which nodes differed.", verified.differences);
+  metrics.gauge("verified_timestamp_seconds", "Time at which the last verification finished.", finished);
+  metrics.gauge("verified_rows", "Rows compared by the last verification.", verified.rows);
+  metrics.gauge(
+    "verified_differences",
+    "Rows that differed between nodes in the last verification.",
+    verified.differences,
+  );
 }
 
 function addStreams(metrics: Metrics, { connected, shards }: StatusReport): void {
-  metrics.gauge("broker_connected", "1 while the broker is there.", Number(connected));
+  metrics.gauge("broker_connected", "1 if the node is connected to the broker, 0 otherwise.", Number(connected));
   const byStream = (name: string, help: string, value: (shard: ShardStatus) => number | undefined) => {
     const values = shards.map((shard) => [shard.stream, value(shard)] as const);
     metrics.gauge(name, help, values.flatMap(([of, value]) => value === undefined ? [] : [[of, value]]), "stream");
   };
   byStream(
     "shard_behind_messages",
-    "Messages of a stream that this node has not applied yet.",
+    "Stream messages that this node has not yet applied.",
     ({ cursor, end }) => end - cursor,
   );
   byStream(
     "shard_stopped",
-    "1 for a stream that does not go on before somebody mends something.",
+    "1 if the shard has stopped and needs an operator, 0 otherwise.",
     ({ stopped }) => Number(stopped !== null),
   );
-  byStream("stream_bytes", "What a stream holds.", ({ bytes }) => bytes);
+  byStream("stream_bytes", "Size of the stream.", ({ bytes }) => bytes);
   byStream(
     "stream_limit_bytes",
-    "What a stream may hold: above that its oldest messages go.",
+    "Size limit of the stream, above which the oldest messages are discarded.",
     ({ maxBytes = -1 }) => maxBytes < 0 ? undefined : maxBytes,
   );
 }
 
 function addChanges(metrics: Metrics, { pending, parked, problems = [], rows = [] }: StatusReport, age: number): void {
   const total = pending.reduce((sum, { entries }) => sum + entries, 0);
-  metrics.gauge("pending_changes", "Changes of this node that no other one has yet.", total);
-  metrics.gauge("pending_seconds", "For how long the oldest of them may have waited.", total === 0 ? 0 : age);
+  metrics.gauge("pending_changes", "Local changes that have not yet been replicated.", total);
+  metrics.gauge("pending_seconds", "Upper bound on the age of the oldest pending change.", total === 0 ? 0 : age);
   metrics.gauge(
     "table_pending_changes",
-    "Changes of this node that no other one has yet, by table.",
+    "Local changes that have not yet been replicated, by table.",
     pending.map(({ table, entries }) => [table, entries]),
     "table",
   );
   metrics.gauge(
     "parked_changes",
-    "Changes of other nodes that wait for a migration here.",
+    "Changes from other nodes that are waiting for a migration on this node.",
     parked.map(({ table, changes }) => [table, changes]),
     "table",
   );
@@ -112,14 +116,14 @@ function addChanges(metrics: Metrics, { pending, parked, problems = [], rows = [
     problems.find(({ subject, name }) => subject === "table" && isSame(name, called))?.since;
   metrics.gauge(
     "parked_seconds",
-    "For how long they have waited.",
+    "Time for which the table has had parked changes.",
     parked.map(({ table }) => [table, secondsSince(since(table))]),
     "table",
   );
-  metrics.counter("rows_in", "Rows of other nodes that were applied.", rows.map((row) => [row.table, row.in]), "table");
+  metrics.counter("rows_in", "Rows applied from other nodes.", rows.map((row) => [row.table, row.in]), "table");
   metrics.counter(
     "rows_out",
-    "Rows of this node that the cluster has.",
+    "Rows published by this node.",
     rows.map((row) => [row.table, row.out]),
     "table",
   );
@@ -130,10 +134,10 @@ function addTroubles(
   { conflicts, problems = [], events = [], locks, restored }: StatusReport,
 ): void {
   if (restored !== undefined) {
-    const help = "When `marmot verify --restore` last succeeded here.";
+    const help = "Time at which `marmot verify --restore` last succeeded on this node.";
     metrics.gauge("last_verified_restore_timestamp_seconds", help, Date.parse(restored) / 1_000);
   }
-  metrics.gauge("conflicts", "Conflicts that are kept: `marmot conflicts` lists them.", conflicts?.all ?? 0);
+  metrics.gauge("conflicts", "Entries in the conflict log, which `marmot conflicts` lists.", conflicts?.all ?? 0);
   metrics.counter(
     "conflicts_dropped",
     "Conflicts dropped from the conflict log by its limits.",
@@ -141,24 +145,28 @@ function addTroubles(
   );
   const subjects = new Map(SUBJECTS.map((subject) => [subject, 0]));
   for (const { subject } of problems) subjects.set(subject, subjects.get(subject)! + 1);
-  metrics.gauge("problems", "What is in the way now, or may soon be.", [...subjects], "subject");
+  metrics.gauge("problems", "Active problems, including warnings.", [...subjects], "subject");
   const counts = events.map(({ event, times }) => [event, times] as const);
-  metrics.counter("events", "What happened since this Marmot started.", counts, "event");
-  metrics.counter("lock_waits", "How often another process's lock was in the way.", locks?.waits ?? 0);
-  metrics.counter("lock_wait_seconds", "For how long it was.", (locks?.ms ?? 0) / 1_000);
+  metrics.counter("events", "Events since the node started.", counts, "event");
+  metrics.counter("lock_waits", "Number of waits for another process's lock.", locks?.waits ?? 0);
+  metrics.counter("lock_wait_seconds", "Time spent waiting for another process's lock.", (locks?.ms ?? 0) / 1_000);
 }
 
 function addCluster(metrics: Metrics, { nodes, snapshots, storeUp }: Around): void {
   const byNode = (name: string, help: string, value: (node: ListedNode) => number) => {
     metrics.gauge(name, help, nodes.map((node) => [node.name, value(node)]), "node");
   };
-  byNode("node_up", "1 for a node of the cluster that runs.", ({ state }) => Number(state === "runs"));
-  byNode("node_behind_messages", "Messages that a node has not applied.", ({ behind }) => behind.messages);
-  byNode("node_behind_seconds", "How old the first of them is.", ({ behind }) => behind.seconds);
+  byNode("node_up", "1 if the node is running, 0 otherwise.", ({ state }) => Number(state === "runs"));
+  byNode("node_behind_messages", "Stream messages that the node has not yet applied.", ({ behind }) => behind.messages);
+  byNode(
+    "node_behind_seconds",
+    "Age of the oldest message that the node has not yet applied.",
+    ({ behind }) => behind.seconds,
+  );
   if (storeUp === undefined) return;
   metrics.gauge("store_up", "1 if the last attempt to list the store succeeded, 0 otherwise.", Number(storeUp));
   const last = snapshots.at(-1);
-  const help = "When the newest snapshot in the store was made; 0 if none is known.";
+  const help = "Time of the newest snapshot in the store, or 0 if none is known.";
   metrics.gauge("last_snapshot_timestamp_seconds", help, last === undefined ? 0 : Date.parse(last.time) / 1_000);
 }
 

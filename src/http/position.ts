@@ -1,4 +1,4 @@
-/** How far the node is: for whoever waits until it has caught up, and for applications whose users read their own writes. */
+/** Implements /readyz, /position and /wait, which let clients wait for a node to catch up and read their own writes. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Node } from "../node/node.ts";
 import { formatPosition, inVain, isReached, parsePosition, type Position, positionOf } from "../state/position.ts";
@@ -6,22 +6,21 @@ import type { NodeStatus } from "../state/status.ts";
 import { reasonsAgainst, statusOf } from "./dashboard_state.ts";
 import { Waiting } from "./position_waiters.ts";
 
-/** How long `/readyz?sync` waits at most, ms */
+/** The maximum wait of `/readyz?sync`. */
 const SYNC_MS = 30_000;
 const SYNC_LOOK_MS = 100;
-/** A broker that is away, or a table that waits for a migration, is not waited for any longer: a user waits meanwhile, ms */
+/** The maximum wait while the broker is unreachable or changes are parked. It is short because a user is waiting. */
 const PATIENCE_MS = 200;
-/** By node, where it was read once: that takes a connection */
+/** Caches cluster IDs by node ID, because reading one requires opening the database. */
 const clusters = new Map<string, string>();
-/** The requests of each node */
 const waiting = new WeakMap<Node, Waiting>();
 
 /**
- * @param isSync wait until this node has published what it has, and applied what there is
- * @returns why it is not ready
+ * Returns the reason why the node is not ready, or undefined if it is ready.
+ * @param isSync whether to wait until the node has published its pending changes and applied all stream messages
  */
 export async function readiness(node: Node, isSync: boolean, signal: AbortSignal): Promise<string | undefined> {
-  // the database is read only to say what is in the way
+  // Check the in-memory status first, and read the database only to describe a problem.
   if (reasonsAgainst({ running: true, ...node.status() }).length > 0) {
     const reasons = reasonsAgainst(await statusOf(node));
     if (reasons.length > 0) return reasons.join("\n");
@@ -30,7 +29,8 @@ export async function readiness(node: Node, isSync: boolean, signal: AbortSignal
   const limit = AbortSignal.any([signal, AbortSignal.timeout(SYNC_MS)]);
   try {
     await node.settled(limit);
-    // the others need not be asked for what is known here. A stream may have become shorter, though, which is learned later
+    // Wait on the local status first, to avoid polling other nodes. Limit this wait, because the known end of a stream
+    // is stale after a truncation.
     const isBehind = () => node.status().shards.some(({ cursor, end }) => cursor < end);
     for (const start = performance.now(); isBehind() && performance.now() < start + SYNC_MS / 2;) {
       await sleep(SYNC_LOOK_MS, undefined, { signal: limit });
@@ -38,7 +38,7 @@ export async function readiness(node: Node, isSync: boolean, signal: AbortSignal
     while (!await hasCaughtUp(node)) await sleep(SYNC_LOOK_MS, undefined, { signal: limit });
     return undefined;
   } catch {
-    return "the node has not caught up yet";
+    return "node has not caught up yet";
   }
 }
 
@@ -48,8 +48,8 @@ async function hasCaughtUp(node: Node): Promise<boolean> {
 }
 
 /**
- * Where the node is once the cluster has all that was committed here before.
- * @throws MarmotError (failure) when the signal was aborted before
+ * Waits until all earlier local commits have been published, and returns the node's position.
+ * @throws MarmotError (failure) if the signal is aborted first
  */
 export async function positionAfterWrites(node: Node, signal: AbortSignal): Promise<string> {
   const limit = node.status().connected ? signal : AbortSignal.any([signal, AbortSignal.timeout(PATIENCE_MS)]);
@@ -58,12 +58,16 @@ export async function positionAfterWrites(node: Node, signal: AbortSignal): Prom
   } catch (error) {
     if (!limit.aborted) throw error;
     const { connected } = node.status();
-    throw inVain(connected ? "what was written here is not published yet" : "the broker is away");
+    throw inVain(connected ? "local changes have not been published yet" : "the broker is unreachable");
   }
   return formatPosition(whereIs(node, node.status()));
 }
 
-/** @throws MarmotError (usage) for what is no position of this cluster; (failure) when the signal was aborted before */
+/**
+ * Waits until the node has reached a position and has no parked changes.
+ * @throws MarmotError (usage) if `text` is not a position in this cluster, or (failure) if the wait is aborted or times
+ * out
+ */
 export async function untilReached(node: Node, text: string, signal: AbortSignal): Promise<void> {
   const wanted = parsePosition(text);
   const requests = waiting.get(node) ?? new Waiting(node);
@@ -78,17 +82,17 @@ export async function untilReached(node: Node, text: string, signal: AbortSignal
     throw inVain(
       waits === undefined
         ? `this node is at ${formatPosition(here)}`
-        : `changes of the table ${waits.table} wait here: ${waits.reason}`,
+        : `changes to table ${waits.table} are parked on this node: ${waits.reason}`,
     );
   }
 }
 
 function whereIs(node: Node, { shards }: NodeStatus): Position {
   const cluster = clusters.get(node.id);
-  // there are none before the first connection to the broker
+  // The status lists no shards before the first broker connection.
   if (shards.length > 0 && cluster !== undefined) return { cluster, sequences: shards.map(({ cursor }) => cursor) };
   const position = positionOf(node.dbPath);
-  // by then the cluster has given it one, if it has any
+  // Once the node has connected, its cluster ID is final and can be cached.
   if (shards.length > 0) clusters.set(node.id, position.cluster);
   return position;
 }

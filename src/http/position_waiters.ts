@@ -1,4 +1,4 @@
-/** Requests that wait until a node is somewhere: however many there are, one look serves all of them. */
+/** Tracks requests that wait for a node to reach a position. One polling loop serves all of them. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Node } from "../node/node.ts";
 import type { NodeStatus } from "../state/status.ts";
@@ -6,14 +6,14 @@ import type { NodeStatus } from "../state/status.ts";
 const LOOK_MS = 5;
 
 interface Wanted {
-  /** of each shard */
+  /** The sequence to reach on each shard. */
   readonly sequences: readonly number[];
-  /** aborted when it is not waited for any longer */
+  /** Ends the wait when aborted. */
   readonly signal: AbortSignal;
 }
 
 interface Request extends Wanted {
-  /** looks at the status by then, whatever was applied */
+  /** The request is woken at this time even if the position has not been reached. */
   readonly until: number;
   readonly wake: (status: NodeStatus) => void;
   readonly fail: (error: unknown) => void;
@@ -24,7 +24,7 @@ export class Waiting {
 
   constructor(private readonly node: Pick<Node, "cursors" | "status">) {}
 
-  /** Resolves when the node has applied all of it, the signal is aborted, or so many ms have passed: with the status then. */
+  /** Resolves with the node's status when the position is reached, the signal is aborted, or the timeout expires. */
   next(wanted: Wanted, patienceMs: number): Promise<NodeStatus> {
     return new Promise((wake, fail) => {
       this.requests.add({ ...wanted, until: performance.now() + patienceMs, wake, fail });
@@ -51,7 +51,7 @@ export class Waiting {
       const { sequences, signal, until, wake } = request;
       const isThere = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
       if (!isThere && now < until && !signal.aborted) continue;
-      // a status takes as long as many looks: all that are woken together have the same one
+      // The status is much more expensive than the cursors, so requests that wake together share it.
       status ??= this.node.status();
       this.requests.delete(request);
       wake(status);

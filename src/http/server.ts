@@ -1,4 +1,4 @@
-/** The address of --http: whether the node is well, what arrives there, and a page for people. */
+/** Runs the --http server, which provides health checks, positions, metrics, the change feed and the dashboard. */
 import { once } from "node:events";
 import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
 import type { HostPort } from "../config/value_parsers.ts";
@@ -12,21 +12,24 @@ import { PAGE } from "./dashboard.ts";
 import { positionAfterWrites, readiness, untilReached } from "./position.ts";
 import { reportOf, stateOf } from "./dashboard_state.ts";
 
-/** How long `/position` and `/wait` do at most: an application asks them while its user waits, ms */
+/** The maximum wait of `/position` and `/wait`, which applications call while handling a user's request. */
 const WAIT_MS = 5_000;
 const PLAIN = "text/plain; charset=utf-8";
 const PATHS = "/, /healthz, /readyz, /position, /wait, /changes, /metrics and /state";
-/** What an error of Marmot is in HTTP; any other one is 500 */
+/** Maps the exit code of a MarmotError to an HTTP status. Any other error is a 500. */
 const STATUS: Partial<Record<ExitCode, number>> = { [EXIT.usage]: 400, [EXIT.refused]: 410, [EXIT.failure]: 503 };
 
 export interface HttpOptions {
   readonly listen: HostPort;
-  /** demanded from whoever asks; none for an address of this machine alone */
+  /** The token that every request must present. It may be omitted for a loopback address. */
   readonly token?: string | undefined;
 }
 
 export interface HttpServer {
-  /** From now on it tells of this node; before, that it starts. @param store where the node's snapshots are */
+  /**
+   * Starts serving a node's data. Until this is called, the server reports that the node is starting.
+   * @param store the store that holds the node's snapshots
+   */
   show(node: Node, store: Store | undefined): void;
   close(): Promise<void>;
 }
@@ -36,7 +39,7 @@ interface Answer {
   readonly type: string;
   readonly text: string;
   readonly headers?: Readonly<Record<string, string>>;
-  /** come after the text, for as long as the other side is there */
+  /** A streamed body, which is sent instead of `text` until the client disconnects. */
   readonly lines?: AsyncIterable<string>;
 }
 
@@ -45,7 +48,10 @@ interface Shown {
   readonly observer: Observer;
 }
 
-/** @throws MarmotError (usage) when it can't listen there */
+/**
+ * Starts the HTTP server.
+ * @throws MarmotError (usage) if it cannot listen on the address
+ */
 export async function startHttp({ listen, token }: HttpOptions): Promise<HttpServer> {
   const access = new Access(listen, token);
   let shown: Shown | undefined;
@@ -60,7 +66,7 @@ export async function startHttp({ listen, token }: HttpOptions): Promise<HttpSer
     server.listen(listen.port, listen.host, () => resolve());
   }).catch((cause) => {
     throw new MarmotError(
-      `Cannot listen on ${listen.host}:${listen.port} for --http: ${cause.message}. Give another address.`,
+      `Cannot listen on ${listen.host}:${listen.port} for --http: ${cause.message}. Use a different address.`,
       EXIT.usage,
       { cause },
     );
@@ -76,7 +82,10 @@ export async function startHttp({ listen, token }: HttpOptions): Promise<HttpSer
   };
 }
 
-/** @param gone aborted when nobody waits for the answer any more */
+/**
+ * Authorizes and routes a request.
+ * @param disconnected aborted when the client disconnects
+ */
 async function answer(
   request: IncomingMessage,
   access: Access,
@@ -85,7 +94,7 @@ async function answer(
 ): Promise<Answer> {
   const refusal = access.refusal(request);
   if (refusal !== undefined) return plain(403, refusal);
-  if (request.method !== "GET" && request.method !== "HEAD") return plain(405, "only GET is known here");
+  if (request.method !== "GET" && request.method !== "HEAD") return plain(405, "method not allowed; use GET or HEAD");
   const { pathname, searchParams: query } = new URL(request.url ?? "/", "http://marmot");
   switch (pathname) {
     case "/": {
@@ -97,18 +106,21 @@ async function answer(
       return plain(200, "ok");
     case "/metrics": {
       const report = await reportOf(shown?.node);
-      // only now: its library takes long to load, and most starts of the program never need it
+      // Imported on demand, because prom-client is slow to load and most runs never need it.
       const { metricsOf } = await import("./metrics.ts");
       return { status: 200, ...await metricsOf(report, shown && await around(shown.observer)) };
     }
     case "/state":
       return { status: 200, type: "application/json", text: await stateOf(shown?.node, shown?.observer) };
   }
-  if (!["/readyz", "/position", "/wait", "/changes"].includes(pathname)) return plain(404, `there is ${PATHS}`);
-  if (shown === undefined) return plain(503, "the node starts");
+  if (!["/readyz", "/position", "/wait", "/changes"].includes(pathname)) {
+    return plain(404, `not found; the available paths are ${PATHS}`);
+  }
+  if (shown === undefined) return plain(503, "node is starting");
   return await ofNode(shown.node, pathname, query, { request, gone });
 }
 
+/** Handles the routes that require a running node. */
 async function ofNode(
   node: Node,
   path: string,
@@ -124,7 +136,7 @@ async function ofNode(
     case "/position":
       return plain(200, await positionAfterWrites(node, limit()));
     case "/wait": {
-      // empty for a visitor who has written nothing
+      // The position is empty for a user who has not written anything.
       const position = query.get("position") ?? "";
       if (position !== "") await untilReached(node, position, limit());
       return plain(200, "ok");
@@ -152,7 +164,7 @@ async function send(response: ServerResponse, { status, type, text, headers = {}
     "content-type": type,
     "cache-control": "no-store",
     "x-content-type-options": "nosniff",
-    // nothing is loaded from elsewhere, and what users' rows contain stays text
+    // Forbid external resources, which limits the harm if row contents were ever interpreted as HTML.
     "content-security-policy":
       "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'",
     "referrer-policy": "no-referrer",
@@ -165,7 +177,7 @@ async function send(response: ServerResponse, { status, type, text, headers = {}
   response.end();
 }
 
-/** Or closed. */
+/** Waits until the response's buffer has drained or the connection has closed. */
 async function drained(response: ServerResponse): Promise<void> {
   const over = new AbortController();
   await Promise.race(["drain", "close"].map((event) => once(response, event, over)));
