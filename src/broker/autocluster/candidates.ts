@@ -40,7 +40,7 @@ export async function findSuccessor(
   const signal = AbortSignal.timeout(ASK_MS);
   let isAnyThere = false;
   const asked = plans.offers.flatMap((offer) =>
-    offer.addresses.map(async (address) => {
+    offer.addresses.map(async (address): Promise<Successor | undefined> => {
       const proof = prove(seed, offer.authority);
       const { isThere, shared: id, part } = await clustersAt(address, offer.authority, { key, proof }, signal);
       isAnyThere ||= isThere;

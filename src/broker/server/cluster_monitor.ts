@@ -11,6 +11,7 @@ import { connectTransport } from "../../nats/transport.ts";
 import { type ClusterOptions, hostPort } from "./server_config.ts";
 import { nextMove } from "./leader_balancing.ts";
 import { type ClusterView, hasMajority, type Move, Overview, silentPeers } from "./cluster_view.ts";
+/** How often the cluster's state is polled. */
 import type { EmbeddedServer } from "./supervisor.ts";
 
 export interface CareTimes {
