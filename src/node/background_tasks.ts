@@ -1,4 +1,7 @@
-/** What a node does for others while it is connected: it makes snapshots, gives new nodes its database, and answers the roll call. */
+/**
+ * Runs a connected node's background tasks: backups, database transfers to new nodes, status reports, verification and
+ * retention monitoring.
+ */
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
 import { clusterOf } from "../cluster/membership.ts";
@@ -18,25 +21,25 @@ import { monitorRetention } from "./retention_monitor.ts";
 import { keepVerifying } from "./verify_scheduler.ts";
 import { sleepUnless } from "../core/async.ts";
 
-/** The whole stop has two seconds */
+/** Timeouts for the last steps of a shutdown, which must complete within two seconds. */
 const GOODBYE_MS = 200;
 const STORE_MS = 600;
-const NO_MAJORITY = "the brokers can store nothing: changes are captured and wait";
+const NO_MAJORITY = "broker cannot store messages; queuing changes locally";
 
 interface Surroundings {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
-  /** that of the present process of the node */
+  /** Returns the replication loop of the current database session. */
   replication(): Replication;
 }
 
 interface Plan {
   readonly snapshots?: SnapshotPlan | undefined;
-  /** without such a plan, the time between two snapshots that the broker keeps */
+  /** The interval between snapshots cached in the broker. Only used without `snapshots`. */
   readonly snapshotEveryMs?: number | undefined;
-  /** how often all tables are compared; a day when left out */
+  /** The interval between verifications. Defaults to one day. */
   readonly verifyEveryMs?: number | undefined;
 }
 
@@ -48,17 +51,17 @@ export class Duties {
   private readonly stopping = new AbortController();
   private readonly before: string | undefined;
 
-  /** To be called before the node writes its status. */
+  /** Reads the previous node ID from the status file, so it must run before the node overwrites that file. */
   constructor(private readonly plan: Plan, private readonly around: Surroundings) {
     this.before = lastStatus(around.place)?.id;
   }
 
-  /** From the first connection on, until the signal is aborted. */
+  /** Starts the tasks, which run until the signal is aborted. Later calls do nothing. */
   start(broker: Broker): void {
     this.running ??= this.run(broker);
   }
 
-  /** All nodes of the cluster; none before the first connection. */
+  /** Lists the nodes of the cluster. The list is empty before the first connection. */
   async nodes({ recent = false }: { readonly recent?: boolean } = {}): Promise<readonly ListedNode[]> {
     const { broker, around: { runtime, signal } } = this;
     if (broker === undefined) return [];
@@ -66,12 +69,15 @@ export class Duties {
     return await recentNodes(broker, this.itself.status().id, runtime, signal);
   }
 
-  /** Resolves once nothing of it runs any more: the signal was aborted, and the broker closed. */
+  /** Resolves when all tasks have ended. Abort the signal and close the broker first. */
   async ended(): Promise<void> {
     await this.running;
   }
 
-  /** Puts the last changes into the store, if it takes them at once. They are in the streams, too, and stored later otherwise. */
+  /**
+   * Briefly waits for the latest changes to be archived. Any that are missed stay in the streams and are archived
+   * later.
+   */
   async storeRest(): Promise<void> {
     this.stopping.abort();
     if (this.storing !== undefined) {
@@ -80,7 +86,7 @@ export class Duties {
     }
   }
 
-  /** Says that this node stops, if the broker takes it at once. */
+  /** Marks this node as stopped in the node directory, unless the broker is slow to respond. */
   async sayGoodbye(): Promise<void> {
     if (this.broker === undefined) return;
     const { clock } = this.around.runtime;

@@ -1,4 +1,7 @@
-/** `node.changes()`: what arrived from other nodes, for caches and whoever else wants to know. See src/sqlite/writer/change_feed_table.ts. */
+/**
+ * Implements `node.changes()`, the feed of changes received from other nodes. The entries are stored by
+ * sqlite/writer/change_feed_table.ts.
+ */
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
@@ -7,41 +10,41 @@ import type { Arrivals, ArrivedRow } from "../sqlite/writer/change_feed_table.ts
 import { Alarm, sleepUnless } from "../core/async.ts";
 import { SqlText, type SqlValue } from "../wire/change.ts";
 
-/** Of the node's id, in front of a number that means something there only */
+/** A feed ID starts with this many digits of the node ID, because entry numbers are only meaningful on one node. */
 const NODE_DIGITS = 8;
-/** The file may have been replaced, and the node begun anew on it, ms */
+/** The feed is polled as well as watched, because the node may have reopened a replaced database file. */
 const LOOK_MS = 1_000;
-/** After so long, whatever else waits has its turn, ms */
+/** A reader that is catching up yields to the event loop after this long. */
 const TURN_MS = 5;
-const NOT_KEPT = "what arrived since then is no longer kept";
+const NOT_KEPT = "the change feed no longer contains all later changes";
 
-/** INTEGER is number where that is exact, else bigint; BLOB is Uint8Array. */
+/** A column value. An INTEGER is a number if that is exact, and a bigint otherwise. A BLOB is a Uint8Array. */
 export type ColumnValue = null | number | bigint | string | Uint8Array;
 
-/** A row that another node has inserted, changed or deleted. */
+/** A row that another node inserted, updated or deleted. */
 export interface ArrivedChange {
   readonly table: string;
-  /** column → value of the primary key; null: more than 100,000 rows changed at once, so read the table anew */
+  /** The primary key by column name. Null if more than 100,000 rows changed at once; reread the table in that case. */
   readonly key: Readonly<Record<string, ColumnValue>> | null;
-  /** column → value as it is now, which may be newer than this change; null when the row is gone */
+  /** The current row by column name, which may be newer than this change. Null if the row has been deleted. */
   readonly row: Readonly<Record<string, ColumnValue>> | null;
 }
 
-/** What became visible here together: one or more whole transactions of another node. */
+/** Changes that became visible on this node together: one or more complete transactions from another node. */
 export interface ArrivedTransaction {
-  /** to go on behind it: `since` */
+  /** Pass this ID as `since` to resume after this transaction. */
   readonly id: string;
   readonly changes: readonly ArrivedChange[];
 }
 
 export interface ChangesOptions {
-  /** the `id` of the last transaction that was dealt with; what arrives from now on when left out */
+  /** The `id` of the last processed transaction. By default, the feed starts with the next transaction to arrive. */
   readonly since?: string | undefined;
-  /** only these; all replicated ones when left out */
+  /** The tables to include. Defaults to all replicated tables. */
   readonly tables?: readonly string[] | undefined;
-  /** after so long without a transaction comes one without changes, whose `id` is the newest; at once, too */
+  /** If set, an empty transaction with the latest `id` is sent at the start and whenever the feed is idle this long. */
   readonly heartbeatMs?: number | undefined;
-  /** ends it, as the stop of the node does */
+  /** Ends the feed when aborted. The feed also ends when the node stops. */
   readonly signal?: AbortSignal | undefined;
 }
 
@@ -49,23 +52,23 @@ export interface ArrivalSource {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
-  /** another one after the database file was replaced */
+  /** Returns the current replication loop, which changes when the database is reopened. */
   readonly replication: () => {
     readonly nodeId: string;
     readonly engine: { readonly arrivals: Arrivals };
-    /** runs a transaction between those of the application; throws "busy" when there is no place */
+    /** Runs `action`, which makes one transaction. Throws BusyError if the application has a transaction open. */
     between<T>(action: () => T): T;
   };
 }
 
-/** Begins with the call, and not with the first look at the result. */
+/** Opens the change feed. The starting point is determined by this call, not by the first iteration. */
 export function arrivedChanges(source: ArrivalSource, options: ChangesOptions = {}): AsyncIterable<ArrivedTransaction> {
   const begin = begun(source, options);
-  begin.catch(() => {/* told to whoever reads */});
+  begin.catch(() => {/* the iterator rethrows it */});
   return follow(source, options, begin);
 }
 
-/** @returns the id to go on from */
+/** Enables recording, validates the options, and returns the entry number after which the feed starts. */
 async function begun(source: ArrivalSource, { since, tables }: ChangesOptions): Promise<number> {
   const newest = await possible(source, (arrivals) => {
     return arrivals.isKept() ? arrivals.keep() : source.replication().between(() => arrivals.keep());
@@ -73,8 +76,8 @@ async function begun(source: ArrivalSource, { since, tables }: ChangesOptions): 
   const unknown = tables?.find((table) => !source.replication().engine.arrivals.has(table));
   if (unknown !== undefined) {
     throw new MarmotError(
-      `Cannot follow ${JSON.stringify(unknown)}: there is no such table, or it is not replicated. ` +
-        "`marmot status` lists those that are not.",
+      `Cannot stream changes for ${JSON.stringify(unknown)}: the table does not exist or is not replicated. ` +
+        "Run `marmot status` to list excluded tables.",
       EXIT.usage,
     );
   }
@@ -82,13 +85,13 @@ async function begun(source: ArrivalSource, { since, tables }: ChangesOptions): 
   const [, node, id] = /^([0-9a-f]{8})-(\d{1,16})$/.exec(since) ?? [];
   if (id === undefined) {
     throw new MarmotError(
-      `Cannot go on from ${
+      `Cannot resume from ${
         JSON.stringify(since.slice(0, 60))
-      }: give the id of a transaction, such as 3fa94c21-1766168694123456.`,
+      }: it is not a valid transaction ID. Use an ID from the feed, such as 3fa94c21-1766168694123456.`,
       EXIT.usage,
     );
   }
-  if (node !== nodeOf(source)) throw gone(since, "it is the id of another node's");
+  if (node !== nodeOf(source)) throw gone(since, "the ID belongs to another node");
   if (!await possible(source, (arrivals) => arrivals.isWholeSince(Number(id)))) throw gone(since, NOT_KEPT);
   return Number(id);
 }
@@ -97,7 +100,7 @@ function nodeOf({ replication }: ArrivalSource): string {
   return replication().nodeId.slice(0, NODE_DIGITS);
 }
 
-/** Once no lock is in the way. */
+/** Runs an operation on the feed table, retrying while the database is locked. */
 function possible<T>(
   { place, runtime, signal, replication }: ArrivalSource,
   ask: (arrivals: Arrivals) => T,
@@ -151,7 +154,7 @@ async function* follow(
 
 function gone(since: string, reason: string): MarmotError {
   return new MarmotError(
-    `Cannot go on from ${since}: ${reason}. Read the tables anew, and go on without \`since\`.`,
+    `Cannot resume from ${since}: ${reason}. Reread the tables, and open the feed without \`since\`.`,
     EXIT.refused,
   );
 }

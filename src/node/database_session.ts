@@ -102,7 +102,9 @@ export class DatabaseSession {
     try {
       await this.replication.drain(limit.signal);
     } catch (error) {
-      log.info("what is pending is kept and published at the next start", { reason: errorMessage(error) });
+      log.info("stopping with pending changes; they will be published at the next start", {
+        reason: errorMessage(error),
+      });
     } finally {
       limit.stop();
     }

@@ -1,4 +1,4 @@
-/** A node: finds its database, its identity and its broker, and keeps them going until it is stopped. */
+/** Manages the lifecycle of a node: opens its database, connects to the broker, holds its lease, and shuts it down. */
 import { existsSync } from "node:fs";
 import { arrivedChanges } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
@@ -38,14 +38,14 @@ import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
 export type { NodePlace } from "../state/data_directory.ts";
 export type { Node, NodeOptions } from "./options.ts";
 
-/** Pause before the broker, or a database that can't be used, is tried again, ms */
+/** The delay before retrying an unreachable broker or an unusable database. */
 const RETRY_MS = 1_000;
-/** `marmot status` holds the place's lock for a moment: a start must not take it for another Marmot, ms */
+/** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
 const LOCK_WAIT_MS = 500;
 
 /**
- * Starts a node. On a database's first start the broker must be there, and nothing is written to the database before;
- * later the node captures at once and connects when it can.
+ * Starts a node. A database's first start requires a reachable broker, and nothing is written before it is reached. On
+ * later starts, the node begins capturing immediately and connects in the background if necessary.
  * @throws MarmotError
  */
 export async function startNode(given: NodeOptions): Promise<Node> {
@@ -55,7 +55,7 @@ export async function startNode(given: NodeOptions): Promise<Node> {
   const lock = lockPlace(place, LOCK_WAIT_MS);
   if (lock === undefined) {
     throw new MarmotError(
-      `Cannot start on ${place.dbPath}: another Marmot runs on it. Stop that one first.`,
+      `Cannot start on ${place.dbPath}: another Marmot process is using this database. Stop that process first.`,
       EXIT.conflict,
     );
   }
@@ -70,10 +70,10 @@ export async function startNode(given: NodeOptions): Promise<Node> {
   }
 }
 
-/** One process of a node; the simulation puts its own connection into it. */
+/** A running node. The simulation overrides the protected members to supply its own database connection. */
 export class RunningNode implements Node {
   id = "";
-  /** see Capture */
+  /** Overrides the frame size that capture uses. */
   protected readonly frameBytes: number | undefined = undefined;
   private readonly options: Settings;
   readonly failed: Promise<MarmotError>;
@@ -171,7 +171,7 @@ export class RunningNode implements Node {
     this.tasks.restart = this.replaceSession(event, reason).catch((error) => this.failWith(error));
   }
 
-  /** The node accepts whatever the file now contains, and catches up from the stream (I8). */
+  /** Reopens the database. The node accepts whatever the file now contains, and catches up from the stream. */
   private async replaceSession(event: EventCode, reason: string): Promise<void> {
     this.problems.recordEvent(event, { reason });
     await this.active!.stop();
@@ -187,11 +187,11 @@ export class RunningNode implements Node {
   /** Retries until the file is usable, because it may be missing or incomplete while an operator restores it. */
   private async reopen(): Promise<void> {
     const { place, options: { runtime }, ended: { signal } } = this;
-    const unusable = this.problems.cause({ subject: "node", says: "waiting for a database that can be used" });
+    const unusable = this.problems.cause({ subject: "node", says: "database is unusable; will retry" });
     const attempt = async () => {
       this.opened?.close();
       this.opened = undefined;
-      if (!existsSync(place.dbPath)) throw new MarmotError("The database file is gone.", EXIT.database);
+      if (!existsSync(place.dbPath)) throw new MarmotError("The database file does not exist.", EXIT.database);
       const session = this.openSession();
       restoreTables(session.db, place, runtime, this.active?.replication.engine.remembered);
       await this.activate(session);
@@ -218,7 +218,7 @@ export class RunningNode implements Node {
     return this.options.heal && handover !== undefined;
   }
 
-  /** Makes a copy of another node's database. */
+  /** Fetches a copy of another node's database that has reached at least the given sequences. */
   protected copyOther(broker: Broker, to: string, from: readonly number[]): Promise<unknown> {
     return cloneFromCluster(broker, to, this.options.runtime, this.ended.signal, from);
   }
@@ -233,7 +233,7 @@ export class RunningNode implements Node {
     if (!needsResync) return replication.connect(broker);
     this.tasks.resync = this.healing.run(db, replication, broker).then((isResynced) => {
       if (session.state !== "replicating" || this.ended.signal.aborted) return;
-      if (isResynced) this.restart("databaseReopened", "it has a place in the streams again");
+      if (isResynced) this.restart("databaseReopened", "the node's stream positions were recovered");
       else replication.connect(broker);
     }).catch((error) => session.signal.aborted ? undefined : this.failWith(error));
   }
@@ -241,7 +241,9 @@ export class RunningNode implements Node {
   private failWith(error: unknown): void {
     if (this.ended.signal.aborted) return;
     const known = databaseProblem(this.place.dbPath, error);
-    this.fail(known ?? new MarmotError(`Cannot go on: ${String(error)}`, EXIT.failure, { cause: error }));
+    this.fail(
+      known ?? new MarmotError(`Cannot continue replicating: ${String(error)}`, EXIT.failure, { cause: error }),
+    );
   }
 
   status = (): NodeStatus => this.replication.status();
@@ -343,8 +345,9 @@ export class RunningNode implements Node {
   }
 
   private conflict(reason: string): void {
-    const copies = "A copied database keeps its identity: make copies with `marmot clone`.";
-    const message = `Cannot go on: another process publishes as this node (${reason}). ${copies}`;
+    const copies = "A copied database keeps its node ID; use `marmot clone` to make copies.";
+    const message =
+      `Cannot continue replicating: another process is publishing with this node's ID (${reason}). ${copies}`;
     this.fail(new MarmotError(message, EXIT.conflict));
   }
 

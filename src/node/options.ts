@@ -1,4 +1,4 @@
-/** What a program, or the command line, says of the node that it starts, and what it gets. */
+/** Defines the options for starting a node and the interface of a running node. */
 import type { ArrivedTransaction, ChangesOptions } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_SHARDS } from "../core/defaults.ts";
@@ -25,69 +25,74 @@ export const DEFAULTS = {
 
 /** A running node. */
 export interface Node {
-  /** 32 hex digits, made once and kept in the database */
+  /** The node ID: 32 hexadecimal digits, generated once and stored in the database. */
   readonly id: string;
   readonly dbPath: string;
   status(): NodeStatus;
-  /** of each shard the last sequence that was applied, as in the status, but cheap enough to be asked all the time */
+  /** Returns the last applied sequence of each shard. It is much cheaper than `status`, so it can be polled. */
   cursors(): readonly number[];
   /**
-   * all nodes of the cluster, as they say themselves; rejects while the broker is away. With `recent`, for who asks again and
-   * again, as they said some seconds ago, if anybody has asked them
+   * Polls all nodes of the cluster for their status. Rejects while the broker is unreachable. With `recent`, it may
+   * reuse a result that is a few seconds old, which suits frequent callers.
    */
   nodes(options?: { readonly recent?: boolean }): Promise<readonly ListedNode[]>;
-  /** resolves when all that was committed before the call was read back from the stream */
+  /** Resolves when everything committed before the call has been published and read back from the stream. */
   settled(signal?: AbortSignal): Promise<void>;
   /**
-   * What arrives from other nodes, in order, until the node stops. Each transaction comes once; one that was not dealt with
-   * when this process ended comes again, if the next one goes on from the last that was (`since`).
+   * Yields the transactions received from other nodes, in order and once each, until the node stops. To resume after a
+   * restart, pass the ID of the last processed transaction as `since`.
    */
   changes(options?: ChangesOptions): AsyncIterable<ArrivedTransaction>;
-  /** publishes what is captured if the broker is there, and lets go of everything */
+  /** Publishes pending changes if the broker is reachable, then releases all resources. */
   stop(): Promise<void>;
-  /** resolves when the node can't go on by itself: another process has its identity */
+  /** Resolves if the node fails permanently, for example because another process is using its node ID. */
   readonly failed: Promise<MarmotError>;
 }
 
-/** What is left out is as on the command line: no switch set, all tables, one shard. */
+/** Options for a node. The defaults match the command line: all tables, one shard, and no optional flags. */
 export interface NodeOptions extends Partial<TablePatterns> {
   readonly dbPath: string;
-  /** start with an empty database where there is no file */
+  /** Create an empty database if the file does not exist. */
   readonly create?: boolean;
-  /** switch the database to WAL */
+  /** Switch the database to WAL mode. */
   readonly wal?: boolean;
-  /** first start: publish the rows that are there */
+  /** Publish the existing rows on the first start. */
   readonly backfill?: boolean;
-  /** capture tables without a primary key by their rowid */
+  /** Replicate tables without a primary key by their rowid. */
   readonly rowidTables?: boolean;
-  /** as many as the broker has streams */
+  /** The number of shards, which must equal the broker's number of streams. */
   readonly shards?: number;
-  /** ids in a block, of those that the database assigns: an even number; the first node decides for all */
+  /** The number of row IDs in a block, which must be even. The first node sets it for the cluster. */
   readonly idBlock?: number | undefined;
-  /** do changes of the schema travel? The first node decides for all; "local" where it says nothing */
+  /** Whether schema changes are replicated. The first node sets it for the cluster. Defaults to "local". */
   readonly schema?: SchemaMode | undefined;
-  /** a batch of other nodes that would hold the write lock for longer, ms, is applied in several transactions; else in one */
+  /**
+   * Split an incoming batch that would hold the write lock longer than this. By default, a batch is one transaction.
+   */
   readonly maxLockMs?: number | undefined;
   /** Maximum number of entries in the conflict log. */
   readonly conflictLimit?: number | undefined;
   /** Maximum total size of the rows in the conflict log. */
   readonly conflictBytes?: number | undefined;
-  /** when the streams no longer have what this node needs, it gets its state from another one; otherwise it stops by name */
+  /** Resync from another node after falling behind the stream's retention window. If false, the shard stops instead. */
   readonly heal?: boolean;
-  /** the nodes of a cluster that have it make snapshots in turns */
+  /** Where and how often to store snapshots. Nodes that have this option take turns. */
   readonly snapshots?: SnapshotPlan | undefined;
-  /** without `snapshots` the broker keeps the two newest; so much time is between two, ms, an hour when left out */
+  /**
+   * The interval between snapshots cached in the broker, which keeps the two newest. Only used without `snapshots`.
+   * Defaults to one hour.
+   */
   readonly snapshotEveryMs?: number | undefined;
-  /** all tables are compared so often, ms, unless nobody has written, by one node for all; a day when left out */
+  /** The interval at which one node verifies all tables, unless the cluster has been idle. Defaults to one day. */
   readonly verifyEveryMs?: number | undefined;
-  /** called again later when it rejects with BrokerUnreachableError */
+  /** Connects to the broker. It is called again later if it rejects with BrokerUnreachableError. */
   connect(place: NodePlace, signal: AbortSignal): Promise<Broker>;
   readonly runtime: Runtime;
-  /** ends a start that is still waiting */
+  /** Aborts a start that is still waiting. */
   readonly signal?: AbortSignal;
 }
 
-/** With what was left out. */
+/** Node options with the defaults applied. */
 export type Settings =
   & NodeOptions
   & Required<

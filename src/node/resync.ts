@@ -1,7 +1,9 @@
 /**
- * Heals a node that the streams have left behind: messages that it needs are gone. It gets a copy of another node's database, and
- * takes over its rows and its place in the streams. What its own application has written and the cluster has not accepted stays,
- * and is published afterwards. The application goes on meanwhile: the file stays the same, and changes in short transactions.
+ * Resyncs a node that needs messages that the streams no longer contain. See docs/internals/repair.md.
+ *
+ * The node fetches a copy of another node's database and adopts its rows and cursors. Local writes that the cluster has
+ * not accepted are preserved and published afterwards. The application keeps running, because the existing file is
+ * updated in short transactions.
  */
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
@@ -21,12 +23,13 @@ import { Cursors } from "../sqlite/metadata/cursors.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
 import { beginHealing, isHealing, takeOver, whyUnsettled } from "../sqlite/metadata/resync_state.ts";
 
-/** Pause after an attempt that failed, ms; where the tables are as they were, the node goes on as it can for longer */
+/** The delay after a failed attempt if the tables have already been partly resynced. */
 const RETRY_MS = 5_000;
+/** The delay after a failed attempt if the tables are unchanged. The node replicates what it can during the delay. */
 const LATER_MS = 60_000;
-/** The same where only a person can help, ms */
+/** The delay after a failure that only an operator can resolve. */
 const HAS_MORE_MS = 600_000;
-/** Nodes that have lost the connection with the broker are back by then, and say how much they have, ms */
+/** The time allowed for other nodes to reconnect and report their state before a truncated stream is recovered. */
 const GATHER_MS = 5_000;
 
 export interface HealingOptions {
@@ -34,38 +37,39 @@ export interface HealingOptions {
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
-  /** makes a copy of another node's database at a path, in which nothing is pending, and which has all up to these sequences */
+  /** Fetches a copy of another node's database that has no pending changes and has reached the given sequences. */
   readonly copy: (broker: Broker, to: string, from: readonly number[]) => Promise<unknown>;
-  /** starts the node again, which asks `isDue` then */
+  /** Reopens the database, after which the node calls `isDue`. */
   readonly begin: (event: EventCode, reason: string) => void;
-  /** runs an action on the database once no lock is in its way */
+  /** Runs a database operation, retrying while the database is locked. */
   readonly possible: <T>(action: () => T) => Promise<T>;
 }
 
-/** The schema has changed, or the file: it begins anew. */
+/** The schema or the database file changed during the resync, which must start over. */
 class OutdatedError extends Error {}
 
-/** "begin": the streams begin anew with the state of this node. "follow": it gets the state of one that follows them. */
+/** "begin" reinitializes the streams from this node's state. "follow" resyncs this node from a peer. */
 type WayOn = "begin" | "follow";
 
 export class Healing {
-  /** the streams have left this node behind, or lost what it has, since it was asked last */
+  /** The recovery that has been requested and not yet started. */
   private way: WayOn | undefined;
   private notBefore = -Infinity;
   private deciding: Promise<void> | undefined;
-  /** why nothing could be done when it was tried last */
+  /** The reason why the last attempt failed. */
   private obstacle: string | undefined;
   private readonly waits: Cause;
 
   constructor(private readonly options: HealingOptions) {
-    const says = "the streams have left this node behind, and no other node can help yet";
+    const says = "resync required but not yet possible; will retry";
     this.waits = options.problems.cause({ subject: "node", says, level: "warn", warnsOnly: true });
   }
 
   /**
-   * Has the node begin anew, to be healed.
-   * @param hasLostEnd the stream lacks what this node has applied: nodes agree on which of them goes first
-   * @returns why that can't be for now, as far as it is known
+   * Requests recovery from missing stream messages. The node reopens its database to perform it.
+   * @param isTruncated true if the stream lacks messages that this node has applied. The nodes must then first agree on
+   * which of them reinitializes it.
+   * @returns the reason why recovery is not yet possible, if known
    */
   leftBehind(broker: Broker, reason: string, hasLostEnd: boolean): string | undefined {
     const { begin, runtime, signal } = this.options;
@@ -75,7 +79,7 @@ export class Healing {
       begin("resyncStarted", reason);
     } else {
       this.deciding ??= this.decide(broker, reason).catch((error) => {
-        if (!signal.aborted) runtime.log.debug("it is not known what became of the streams", { error: String(error) });
+        if (!signal.aborted) runtime.log.debug("failed to check for truncated streams", { error: String(error) });
       }).finally(() => this.deciding = undefined);
     }
     return this.obstacle;
@@ -96,20 +100,22 @@ export class Healing {
     begin("streamTruncated", reason);
   }
 
+  /** Returns true if recovery has been requested or an earlier resync was interrupted. */
   async isDue(db: Database): Promise<boolean> {
     return this.way !== undefined || await this.options.possible(() => isHealing(db));
   }
 
   /**
-   * @param replication captures, and is not connected
-   * @returns whether its state is another one now: then it must begin anew. If not, nothing of it has changed
+   * Performs the recovery. Once any table has been modified, it retries until it succeeds.
+   * @param replication a replication loop that is capturing but not connected
+   * @returns true if the node's state has changed and the database must be reopened, or false if nothing has changed
    */
   async run(db: Database, replication: Replication, broker: Broker): Promise<boolean> {
     const { clock } = this.options.runtime;
     let begins = this.way === "begin";
     this.way = undefined;
     for (;; begins = false) {
-      // two nodes may have begun at once: they decide again
+      // Two nodes may have tried to reinitialize the stream at once, so decide again without delay.
       let patience = begins ? 0 : LATER_MS;
       const attempt = this.attempt(db, replication, broker, begins);
       this.obstacle = await attempt.catch((error) => {
@@ -130,7 +136,7 @@ export class Healing {
     }
   }
 
-  /** @returns why it could not be healed */
+  /** Makes one recovery attempt. Returns the reason if recovery was not possible. */
   private async attempt(
     db: Database,
     replication: Replication,
@@ -143,7 +149,7 @@ export class Healing {
     if (begun.length > 0) return void problems.recordEvent("streamReinitialized", { streams: begun.join(", ") });
     if (await stepOver({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
     if (readGaps(db).length > 0 && !isHealing(db)) {
-      return "rows were written without triggers here, and are on no other node yet";
+      return "this node has rows that were written without capture triggers and have not been replicated";
     }
     const needs = await findNeeds(db, broker);
     const path = join(place.folder, "other-node.db");
@@ -164,15 +170,18 @@ export class Healing {
     }
   }
 
-  /** One transaction, once nothing is in its way. */
+  /** Runs one apply transaction, retrying while the database is locked. */
   private lay({ engine, between }: Replication, body: (work: ApplyTransaction) => void): Promise<void> {
     return this.options.possible(() =>
       between(() => {
-        if (!engine.applier.applyOutOfBand(body)) throw new OutdatedError("the database has changed: it begins anew");
+        if (!engine.applier.applyOutOfBand(body)) {
+          throw new OutdatedError("the database changed during the resync, which must start over");
+        }
       })
     );
   }
 
+  /** Makes the local rows match the copy, and then adopts the copy's cursors. */
   private async take(db: Database, replication: Replication, copy: Database, rows: RowsOfCopy): Promise<void> {
     const { problems, runtime: { clock } } = this.options;
     const lay = (body: (work: ApplyTransaction) => void) => this.lay(replication, body);
@@ -186,12 +195,12 @@ export class Healing {
     }
     const unlogged = readGaps(db).map(({ table }) => table);
     await lay(() => takeOver(db, copy));
-    // the tables are half another node's by then: nobody can tell which rows those are
+    // Uncaptured writes cannot be preserved, because they are indistinguishable from rows that were not yet resynced.
     if (unlogged.length > 0) problems.recordEvent("uncapturedWritesLost", { tables: unlogged.join(", ") });
     problems.recordEvent("resyncCompleted", {});
   }
 
-  /** Deletes the entries that the cluster has accepted: published again, they could land over newer changes. */
+  /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */
   private acknowledge(engine: Replication["engine"], copy: Database, work: ApplyTransaction): void {
     const cursors = new Cursors(copy);
     for (const [shard, log] of engine.sentLogs.entries()) {

@@ -16,7 +16,7 @@ interface RetentionContext {
   readonly signal: AbortSignal;
 }
 
-/** Runs until the signal is aborted. */
+/** Polls the free disk space and adjusts retention until the signal is aborted. */
 export async function monitorRetention(broker: Broker, { runtime, problems, signal }: RetentionContext): Promise<void> {
   if (broker.fitRetention === undefined || broker.freeBytes === undefined) return;
   const { clock, log } = runtime;

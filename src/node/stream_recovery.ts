@@ -1,7 +1,9 @@
 /**
- * A stream may lose its end: its store was put back to an older copy, or is damaged, or gone. What was in it is in the databases
- * of the nodes that had applied it. They agree on one that has accepted all that the others have, and the stream begins anew with
- * the state of that one. Whoever has more than a stream that goes on keeps its rows, and stops by name.
+ * Recovers from stream truncation, which occurs when the broker's store is restored, damaged or deleted.
+ *
+ * The lost changes survive in the nodes that applied them. The nodes choose one that has accepted everything the others
+ * have, and it reinitializes the stream from its own state. A node that has changes which the continuing stream lacks
+ * keeps its rows, stops the shard and reports an error. See docs/internals/repair.md.
  */
 import type { Broker } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
@@ -16,31 +18,31 @@ import { decodeMessage } from "../wire/message_codec.ts";
 
 const READ_BYTES = 1024 * 1024;
 const BEGINNINGS = jsonKey<Beginnings>("beginnings", {});
-/** docs/TROUBLESHOOTING.md says what to do about it */
-const KEPT = "the rows here are kept as they are";
+/** Ends the errors that need an operator. See docs/guides/troubleshooting.md. */
+const KEPT = "this node's rows are left unchanged";
 
-/** A shard of which this node has applied more than its stream holds. */
+/** A shard whose stream lacks messages that this node has applied. */
 interface Loss {
   readonly shard: number;
   readonly stream: ChangeStream;
-  /** the newest message that there may be rows of */
+  /** The newest message whose rows may be in the database. */
   readonly top: Cursor;
-  /** of the stream as it is */
+  /** The stream's current last sequence. */
   readonly lastSequence: number;
   readonly seen: Accepted;
 }
 
-/** A stream that began anew with the state of a node. */
+/** The registry's record that a stream was reinitialized from one node's state. */
 interface Beginning {
-  /** id of that node */
+  /** The ID of that node. */
   readonly by: string;
-  /** the first sequence, higher than any before, so that no place of before is taken for a new one */
+  /** The new first sequence. It is higher than any earlier one, so that old cursors cannot be mistaken for new ones. */
   readonly start: number;
-  /** what that node had accepted */
+  /** That node's version vector. */
   readonly seen: Accepted;
 }
 
-/** By shard, in order. One that was noted by a node which died before the stream began there has no effect. */
+/** The records of each shard, oldest first. A record has no effect if its node crashed before purging the stream. */
 type Beginnings = Readonly<Record<string, readonly Beginning[]>>;
 
 interface Deciding {
@@ -50,17 +52,17 @@ interface Deciding {
   readonly signal: AbortSignal;
 }
 
-/** What is to be done about streams that have lost what this node has. */
+/** How this node should respond to truncation. "begin" means that it should reinitialize the streams. */
 export type Decision =
   | { readonly kind: "nothing is lost" }
   | { readonly kind: "wait"; readonly reason: string }
   | { readonly kind: "begin"; readonly losses: readonly Loss[]; readonly nodes: readonly ListedNode[] };
 
-/** This node has changes that the cluster goes on without. Taking the rows of another one would lose them. */
+/** This node has changes that the cluster has continued without. A resync would lose them. */
 export class HasMoreError extends Error {
   constructor(stream: string) {
     super(
-      `${stream} goes on without changes that this node has: ${KEPT}`,
+      `${stream} has continued without changes that this node has applied; ${KEPT}`,
     );
   }
 }
@@ -88,7 +90,10 @@ async function isLost(stream: ChangeStream, { sequence, digest, time }: Cursor):
   return there !== undefined && (there.digest !== digest || there.time !== time);
 }
 
-/** Nodes that are away are not waited for: if they have more, they stop by name when they are back. */
+/**
+ * Decides whether this node should reinitialize the truncated streams. It does not wait for offline nodes. If one of
+ * them has additional changes, it stops the shard and reports an error when it returns.
+ */
 export async function decide({ db, broker, runtime, signal }: Deciding): Promise<Decision> {
   const losses = await findLosses(db, broker.streams);
   if (losses.length === 0) return { kind: "nothing is lost" };
@@ -97,39 +102,41 @@ export async function decide({ db, broker, runtime, signal }: Deciding): Promise
   const others = nodes.filter((node) => node.state === "runs" && node.id !== id);
   for (const loss of losses) {
     const at = ({ cursors: { [loss.shard]: cursor = 0 } }: ListedNode) => cursor;
-    // the one with most is named
+    // Check the most advanced node first, so that the reason names it.
     const first = others.toSorted((one, other) => at(other) - at(one));
     const reason = first.map((node) => whyAfter(node, loss, id)).find((why) => why !== undefined) ??
       await whyNotDropped(loss);
     if (reason !== undefined) {
-      return { kind: "wait", reason: `${loss.stream.name} has lost changes that this node has. ${reason}` };
+      return { kind: "wait", reason: `${loss.stream.name} is missing changes that this node has applied. ${reason}` };
     }
   }
   return { kind: "begin", losses, nodes };
 }
 
-/** @returns why the stream can't begin anew with the state of this node, because of another one that runs */
+/** Returns the reason why a running peer prevents this node from reinitializing the stream, if it does. */
 function whyAfter(node: ListedNode, { shard, stream, lastSequence, seen }: Loss, id: string): string | undefined {
   const { name, accepted: { [shard]: other } = {}, cursors: { [shard]: at = 0 } } = node;
   if (other === undefined) {
-    // one of an older version does not say what it has, and stops by name
+    // Older versions report no version vector, only that the shard has stopped.
     if (node.stops.some((stop) => stop.startsWith(`${stream.name}: `))) return undefined;
-    return at > lastSequence ? `${name} has not noticed it yet` : `${name} goes on without them: ${KEPT}`;
+    return at > lastSequence
+      ? `${name} has not detected the truncation yet`
+      : `${name} has continued without them; ${KEPT}`;
   }
   const [hasAll, isAll] = [knows(seen, other), knows(other, seen)];
   if (hasAll && (!isAll || id < node.id)) return undefined;
-  if (!isAll) return `${name} has others that this node lacks, and lacks some of them: ${KEPT}`;
-  return `It is to begin anew with the state of ${name}. If that runs with --no-heal, start it without`;
+  if (!isAll) return `${name} and this node each have changes that the other lacks; ${KEPT}`;
+  return `Waiting for ${name} to reinitialize the stream. If that node runs with --no-heal, restart it without that flag`;
 }
 
-/** @returns why nothing may be dropped of the stream: it has changes that this node lacks */
+/** Returns a reason not to purge the stream if it may contain changes that this node lacks. */
 async function whyNotDropped({ stream, top, seen }: Loss): Promise<string | undefined> {
   const { firstSequence, lastSequence: to } = await stream.state();
-  const wentOn = `It has others since: ${KEPT}`;
+  const wentOn = `The stream has since received other changes; ${KEPT}`;
   if (to >= top.sequence) return wentOn;
   for (let from = firstSequence; from <= to;) {
     const messages = await stream.read!({ from, to, maxBytes: READ_BYTES });
-    if (messages.length === 0) throw new Error(`nothing comes of ${stream.name} for now`);
+    if (messages.length === 0) throw new Error(`timed out reading ${stream.name}`);
     const isUnknown = messages.some(({ data }) => {
       const { origin, nonce, epoch, number, frame } = decodeMessage(data);
       return frame.length > 0 && !knows(seen, { [origin]: { nonce, epoch, number } });
@@ -141,18 +148,18 @@ async function whyNotDropped({ stream, top, seen }: Loss): Promise<string | unde
 }
 
 interface Moving extends Deciding {
-  /** runs an action in a transaction */
+  /** Runs an action in a write transaction. */
   readonly write: (action: () => void) => Promise<void>;
 }
 
 /**
- * From now on the state of this database is that of the streams which have lost something. The registry says so first: killed
- * before the end, the node steps over, or does it once more.
- * @returns names of the streams; none if it is not, or no longer, this node's turn
+ * Reinitializes the truncated streams from this database's state. The registry is updated first, so that after a crash
+ * the node either skips to the new start or repeats the operation.
+ * @returns the names of the streams, or an empty list if this node should not reinitialize them
  */
 export async function beginAnew(moving: Moving): Promise<string[]> {
   const { db, broker, write } = moving;
-  // it may have stood still since it decided
+  // Decide again, because the node may have stalled since the first decision.
   const decision = await decide(moving);
   if (decision.kind !== "begin") return [];
   const begun = await note(broker, idOf(db), decision);
@@ -160,9 +167,9 @@ export async function beginAnew(moving: Moving): Promise<string[]> {
     const isNoted = async () => (await BEGINNINGS.get(broker.registry))[shard]?.at(-1)?.start === beginning.start;
     const now = await stream.state();
     const isSame = now.lastSequence === lastSequence || now.firstSequence > now.lastSequence;
-    // a later beginning has a higher start: then this one drops nothing of it
+    // A later reinitialization has a higher start, so this purge cannot remove its messages.
     if (isSame && await isNoted()) await stream.beginAt!(beginning.start);
-    if (!isSame || !await isNoted()) throw new Error(`another node lets ${stream.name} begin anew`);
+    if (!isSame || !await isNoted()) throw new Error(`another node is reinitializing ${stream.name}`);
   }
   await write(() => begun.forEach(({ loss, beginning }) => moveTo(db, loss.shard, beginning, loss.top.time)));
   return begun.map(({ loss }) => loss.stream.name);
@@ -173,6 +180,7 @@ interface Begun {
   readonly beginning: Beginning;
 }
 
+/** Chooses a new first sequence for each truncated stream and records it in the registry. */
 async function note(
   { registry }: Broker,
   by: string,
@@ -186,7 +194,7 @@ async function note(
       const newer = (all[shard] ?? []).filter(({ start }) => start > top.sequence + 1);
       const isTaken = ({ by: other, start }: Beginning) =>
         start <= lastSequence + 1 || (other !== by && nodes.some(({ id, state }) => id === other && state === "runs"));
-      if (newer.some(isTaken)) throw new Error(`another node lets ${stream.name} begin anew`);
+      if (newer.some(isTaken)) throw new Error(`another node is reinitializing ${stream.name}`);
       const places = [top.sequence, top.time, ...newer.map(({ start }) => start)];
       const known = nodes.map(({ cursors }) => cursors[shard] ?? 0);
       return { loss, beginning: { by, start: Math.max(...places, ...known) + 1, seen } };
@@ -201,8 +209,9 @@ async function note(
 }
 
 /**
- * A node that had accepted just what the one had with whose state the streams began anew needs no copy of it.
- * @returns whether it follows all streams again
+ * Moves the cursors to the start of reinitialized streams. No resync is needed if this node has accepted exactly the
+ * same messages as the node that reinitialized them.
+ * @returns true if cursors were moved and the node can follow all streams again
  */
 export async function stepOver({ db, broker, write }: Pick<Moving, "db" | "broker" | "write">): Promise<boolean> {
   const beginnings = await BEGINNINGS.get(broker.registry);
@@ -225,7 +234,7 @@ function moveTo(db: Database, shard: number, { start }: Beginning, time: number)
   moveCursor(db, shard, { sequence: start - 1, digest: null, time });
 }
 
-/** @returns the first beginning that the stream has seen since a node stood there */
+/** Returns the first reinitialization that took effect after a cursor. */
 function beginningAfter(
   all: readonly Beginning[] | undefined,
   { sequence }: Cursor,
@@ -239,12 +248,12 @@ function idOf(db: Database): string {
 }
 
 /**
- * By shard, what a copy of another node's database must have at least, so that this node can take its rows.
- * @throws HasMoreError if none can have all that this node has
+ * Returns, for each shard, the sequence that a peer's copy must have reached to be usable for a resync.
+ * @throws DivergedError if no copy can contain all of this node's changes
  */
 export async function findNeeds(db: Database, broker: Broker): Promise<number[]> {
   const [lost] = await findLosses(db, broker.streams);
-  if (lost !== undefined) throw new Error(`${lost.stream.name} has lost changes that this node has`);
+  if (lost !== undefined) throw new Error(`${lost.stream.name} is missing changes that this node has applied`);
   const [own, beginnings] = [readPositions(db), await BEGINNINGS.get(broker.registry)];
   return await Promise.all(broker.streams.map(async (stream, shard) => {
     const cursor = own.get(shard);
@@ -257,8 +266,8 @@ export async function findNeeds(db: Database, broker: Broker): Promise<number[]>
 }
 
 /**
- * @returns why the streams can't be followed from where a copy of another node's database stands
- * @throws HasMoreError if the copy lacks what this node has
+ * Returns the reason why the streams cannot be followed from a copy's cursors, or undefined if they can.
+ * @throws DivergedError if the copy lacks changes that this node has
  */
 export async function whyUnfit(
   copy: Database,
@@ -269,10 +278,12 @@ export async function whyUnfit(
   const other = readPositions(copy);
   for (const [shard, stream] of streams.entries()) {
     const at = other.get(shard)?.sequence ?? 0;
-    if (at < needs[shard]!) return "the other node is behind this one";
-    if ((await stream.state()).firstSequence > at + 1) return "the streams have left the other node behind, too";
+    if (at < needs[shard]!) return "the source node is behind this node";
+    if ((await stream.state()).firstSequence > at + 1) {
+      return "the source node is also behind the stream's retention window";
+    }
     if (!knows(acceptedBy(copy, shard), acceptedBy(db, shard))) throw new HasMoreError(stream.name);
   }
   const lost = await findLosses(copy, streams);
-  return lost.length > 0 ? "the other node has more than the streams, too" : undefined;
+  return lost.length > 0 ? "the source node also has changes that the streams have lost" : undefined;
 }

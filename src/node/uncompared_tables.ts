@@ -4,7 +4,10 @@ import type { Verified } from "../replication/repair/verification.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import type { UncomparedTable } from "../state/verify_report.ts";
 
-/** @param only the table that was requested, if the verification was limited to one */
+/**
+ * Returns each table that was skipped or only partly compared, with the reason.
+ * @param only the requested table, if the verification was limited to one
+ */
 export function uncomparedTables(
   { installed, parkedTables }: Engine,
   found: Verified,

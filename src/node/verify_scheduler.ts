@@ -1,4 +1,7 @@
-/** Lets one node after the other compare all tables with those of all nodes: at low priority by itself, and at once when asked. */
+/**
+ * Schedules verification, which compares tables across all nodes. One node at a time runs it periodically at low
+ * priority, and `marmot verify` starts it on request. See docs/internals/repair.md.
+ */
 import { errorMessage } from "../core/errors.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { Difference, Verified } from "../replication/repair/verification.ts";
@@ -16,43 +19,46 @@ import { plainValue } from "../wire/change.ts";
 const NEVER: Turns = { time: 0 };
 const TURNS = jsonKey("verify", NEVER);
 const REQUEST = jsonKey<Partial<VerifyRequest>>("verify-request", {});
-/** How often a node looks whether it is due: a part of the time between two, at most this, ms; who is asked hears of it at once */
+/**
+ * A node checks whether verification is due several times per interval, and at least this often. Requests are watched,
+ * so they take effect immediately.
+ */
 const LOOK_MS = 60_000;
 const LOOKS = 10;
-/** A node that compares says so again before this is over; otherwise another one begins anew, ms */
+/** The duration of the lease. If the verifying node does not renew it, another node starts over. */
 const CLAIM_MS = 180_000;
-/** What is said of its progress is written this often, ms */
+/** How often a requested verification writes its progress. */
 const SAY_MS = 250;
-/** … and where nobody reads it, it is only looked whether the node is still the same process, ms */
+/** How often a periodic verification checks whether it must be aborted. It writes no progress. */
 const FOLLOW_MS = 1_000;
-/** By itself it works for one part of so many of the time */
+/** Limits periodic verification to about 5% of elapsed time. */
 const REST = 20;
-/** A request that nobody has taken up in this time is void, ms */
+/** A request expires if its node has not accepted it within this time. */
 const REQUEST_MS = 10_000;
-/** Rows that one node decides about are compared until they are equal, at most so often */
+/** Maximum number of compare-and-repair rounds for `verify --repair`. */
 const REPAIRS = 4;
 const REPAIR_MS = 1_000;
-/** Nothing can be compared on a shard that stands still here for so long, ms */
+/** Verification is aborted if a local shard has been stopped for this long. */
 const STANDS_MS = 30_000;
 
-/** What `marmot verify` asks of the node that runs on its database. */
+/** A request from `marmot verify` to the node that runs on its database, as stored in the registry. */
 export interface VerifyRequest {
   readonly id: string;
   readonly node: string;
-  /** ms since 1970 */
+  /** The time of the request, in milliseconds since 1970. */
   readonly time: number;
   readonly table?: string | undefined;
-  /** id of the node whose rows go to all */
+  /** For a repair, the ID of the node whose rows replace those of the other nodes. */
   readonly from?: string | undefined;
 }
 
-/** Times are those of the nodes' clocks, ms since 1970. */
+/** The registry entry that schedules verification. Times are milliseconds since 1970 by the writing node's clock. */
 interface Turns {
-  /** when the last one began */
+  /** The start time of the last verification. */
   readonly time: number;
   readonly claim?: Claim | undefined;
   readonly last?: LastVerified;
-  /** by shard, the last sequence when that was over */
+  /** The last sequence of each shard when the last verification ended. */
   readonly ends?: readonly number[];
 }
 
@@ -70,7 +76,10 @@ interface Running {
   readonly ended: Promise<void>;
 }
 
-/** Asks a node; again with the same id until it has taken it up. Without a request, whoever compares for the last one ends. */
+/**
+ * Stores a verification request. Repeat the call with the same ID until the node accepts it. Passing undefined cancels
+ * the requested verification.
+ */
 export async function requestVerify(
   registry: Registry,
   request: Omit<VerifyRequest, "time"> | undefined,
@@ -78,7 +87,7 @@ export async function requestVerify(
   await REQUEST.set(registry, request === undefined ? {} : { ...request, time: Date.now() });
 }
 
-/** Until the signal is aborted. */
+/** Runs periodic and requested verifications until the signal is aborted. */
 export async function keepVerifying(broker: Broker, node: Surroundings, everyMs: number): Promise<void> {
   const { registry } = broker;
   if (!supportsWatch(registry) || registry.isLeased === undefined) return;
@@ -87,7 +96,7 @@ export async function keepVerifying(broker: Broker, node: Surroundings, everyMs:
 
 class Verifier {
   private running: Running | undefined;
-  /** requests that were taken up */
+  /** The ID of the last accepted request. */
   private taken: string | undefined;
   private readonly commits = new OtherCommits();
   private readonly lastRunTime = new TimestampClamp();
@@ -110,7 +119,7 @@ class Verifier {
       signal,
       poll: { clock, intervalMs: Math.min(LOOK_MS, this.everyMs / LOOKS) },
       handle: () => this.look(),
-      onError: (error) => log.debug("tables are not compared for now", { error: String(error) }),
+      onError: (error) => log.debug("failed to check the verification schedule; will retry", { error: String(error) }),
     });
     this.running?.stop.abort(signal.reason);
     await this.running?.ended;
@@ -120,10 +129,10 @@ class Verifier {
     const request = await REQUEST.get(this.registry);
     const { nodeId } = this.node.engine().installed;
     const isMine = request.node === nodeId && Date.now() - request.time! < REQUEST_MS;
-    // whoever has asked is gone, or somebody else comes first
+    // The request was cancelled or replaced by another request.
     const isOver = this.running?.request !== undefined && this.running.request !== request.id;
     if (isOver || isMine && request.id !== this.taken) {
-      this.running?.stop.abort(new Error("it was ended by another request"));
+      this.running?.stop.abort(new Error("the verification was cancelled or replaced by another request"));
       await this.running?.ended;
     }
     if (isMine && request.id !== this.taken) {
@@ -145,8 +154,9 @@ class Verifier {
   }
 
   /**
-   * Questions are messages of the streams, which go by age: while nobody writes, a node that is away would miss nothing else.
-   * Every process of a node begins with a message, so that what was written while it was down is compared.
+   * Returns true if nothing has been published since the last verification. An idle cluster skips verification, because
+   * its messages would expire and force offline nodes to resync. Every node publishes a message when it starts, so
+   * writes made while it was stopped are still verified.
    */
   private async areStreamsAt(ends: Turns["ends"]): Promise<boolean> {
     if (ends === undefined) return false;
@@ -162,7 +172,7 @@ class Verifier {
     const stop = new AbortController();
     const signal = AbortSignal.any([stop.signal, this.node.signal]);
     const ended = this.compare(request, stop, signal).catch((error) => {
-      this.node.runtime.log.debug("what was compared can't be kept", { error: String(error) });
+      this.node.runtime.log.debug("verification failed or its result could not be stored", { error: String(error) });
     }).finally(() => this.running = undefined);
     this.running = { request: request?.id, stop, ended };
   }
@@ -171,7 +181,7 @@ class Verifier {
     const began = Date.now();
     const nodes = await this.members(signal);
     if (request === undefined && nodes.filter(({ runs }) => runs).length < 2) {
-      // there is nobody to compare with: another time
+      // There is no peer to compare with, so wait for the next interval.
       await TURNS.update(this.registry, (turns) => ({ ...turns, claim: undefined, time: began }));
       return;
     }
@@ -199,7 +209,9 @@ class Verifier {
     for (const { table, node } of report.settled) problems.recordEvent("nodeDiverged", { table, node });
   }
 
-  /** Nodes of the first version don't answer the roll call, but hold a lease while they run. */
+  /**
+   * Lists the nodes to compare. Version 0.1 nodes do not respond to status polls, so they are found by their leases.
+   */
   private async members(signal: AbortSignal): Promise<readonly Member[]> {
     const { runtime } = this.node;
     const { applier, installed: { nodeId } } = this.node.engine();
@@ -215,13 +227,13 @@ class Verifier {
   }
 }
 
-/** Whether applications have committed here since the last comparison: perhaps what no trigger saw. */
+/** Detects local commits since the last verification, including commits that bypassed the triggers. */
 class OtherCommits {
   private engine: Engine | undefined;
   private finished: string | undefined;
-  /** the database's version before the last comparison */
+  /** The database's data version before the last verification started. */
   private then = 0;
-  /** … and when it was looked last while there was none */
+  /** The data version at the last check during which no verification was running. */
   private now = 0;
 
   areThereSince({ last, claim }: Turns, engine: Engine): boolean {
@@ -229,7 +241,7 @@ class OtherCommits {
     if (engine !== this.engine) this.then = this.now = version;
     else if (last?.finished !== this.finished) this.then = this.now;
     [this.engine, this.finished] = [engine, last?.finished];
-    // it may take hours, in which rows are written that it has passed
+    // Verification may take hours, and misses writes to rows that it has already passed.
     if (claim === undefined) this.now = version;
     return version !== this.then;
   }
@@ -241,7 +253,7 @@ interface Member {
   readonly runs: boolean;
 }
 
-/** One comparison, and what is said of it. */
+/** One verification run and its progress reports. */
 class Run {
   private published = 0;
 
@@ -252,7 +264,10 @@ class Run {
     private readonly say: (report: VerifyReport) => void,
   ) {}
 
-  /** @param meanwhile called now and then */
+  /**
+   * Runs the verification to completion and returns its report.
+   * @param onTick called after each progress report
+   */
   async end(signal: AbortSignal, stop: AbortController, meanwhile: () => Promise<void>): Promise<VerifyReport> {
     const { clock } = this.node.runtime;
     const engine = this.node.engine();
@@ -265,12 +280,12 @@ class Run {
     const pause = () => clock.sleep(this.request === undefined ? FOLLOW_MS : SAY_MS, signal);
     do {
       this.say(this.reportOf(found, null, null));
-      // the database was replaced, or this node heals: another process of it reads the streams
-      if (this.node.engine() !== engine) stop.abort(new Error("the node has started again on its database"));
+      // The database was replaced or is being resynced, so a different engine now reads the streams.
+      if (this.node.engine() !== engine) stop.abort(new Error("the node reopened its database"));
       const still = this.node.problems.lasting.find(({ subject, stands, since }) =>
         subject === "shard" && stands && msSince(since) > STANDS_MS
       );
-      if (still !== undefined) stop.abort(new Error(`${still.name} stands still on this node: ${still.reason}`));
+      if (still !== undefined) stop.abort(new Error(`${still.name} has stopped on this node: ${still.reason}`));
       await meanwhile();
     } while (!await Promise.race([over, pause().then(() => false, () => over)]));
     const report = this.reportOf(found, failure === null ? new Date().toISOString() : null, failure);

@@ -1,4 +1,4 @@
-/** The command `marmot conflicts`: shows changes that lost against later ones, and writes them back as ordinary changes. */
+/** Implements `marmot conflicts`, which lists rows that lost a conflict and restores them as ordinary writes. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem, findDatabase } from "../../state/data_directory.ts";
@@ -15,14 +15,14 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
 import { plainValue, type TableChanges } from "../../wire/change.ts";
 
-/** How long another process's lock is waited for, ms */
+/** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
 const SHOWN_TEXT = 60;
 
-/** A conflict as `--json` prints it. */
+/** A conflict in the format of `marmot conflicts --json`. */
 export interface ConflictReport {
   readonly id: string;
-  /** ISO 8601 */
+  /** The time of the conflict, in ISO 8601 format. */
   readonly time: string;
   readonly table: string;
   readonly kind: Conflict["kind"];
@@ -31,17 +31,20 @@ export interface ConflictReport {
 }
 
 export interface ConflictSide {
-  /** id of the node */
+  /** The ID of the node that made the change. */
   readonly node: string;
-  /** column → value; null where the row was deleted. A blob is {"hex": …} */
+  /** The row by column name, or null for a deletion. A blob is represented as {"hex": …}. */
   readonly row: Readonly<Record<string, unknown>> | null;
 }
 
-/** @throws MarmotError when the database is not there, can't be read, or is locked; and (usage) for a table that is not replicated */
+/**
+ * Lists the conflicts in a database's conflict log.
+ * @throws MarmotError if the database is missing, unreadable or locked, or (usage) if the table is not replicated
+ */
 export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<readonly ConflictReport[]> {
   return Promise.resolve(withDatabase(dbPath, true, (db) => {
     const found = readConflicts(db, filter);
-    // one that was dropped since may have some
+    // Check the table only if nothing was found, because a dropped table can still have conflicts.
     if (found.length === 0 && filter.table !== undefined) requireReplicated(db, filter.table);
     return found.map(reportOf);
   }));
@@ -54,23 +57,23 @@ export function droppedConflicts(dbPath: string): number {
 
 function requireReplicated(db: Database, table: string): void {
   if (readCaptured(db).tables.some(({ name }) => fold(name) === fold(table))) return;
-  throw new MarmotError(`Cannot list conflicts: ${table} is not a table that is replicated.`, EXIT.usage);
+  throw new MarmotError(`Cannot list conflicts: ${table} is not a replicated table.`, EXIT.usage);
 }
 
 /**
- * Writes what lost back to its table, as the application would: it is captured and reaches all nodes. Of two rows that were
- * inserted under one id that the database gave, the lost one becomes a new row.
- * @returns what was written
- * @throws MarmotError (refused) when there is no such conflict, or nothing to write back
+ * Writes the losing row back to its table as an ordinary change, which replicates to all nodes. If two rows were
+ * inserted with the same database-assigned ID, the losing row is inserted as a new row.
+ * @returns a description of what was written
+ * @throws MarmotError (refused) if the conflict does not exist or has no row to restore
  */
 export async function restoreConflict(dbPath: string, id: string): Promise<string> {
   const [written] = await restoreConflicts(dbPath, [id]);
   return written!;
 }
 
-/** The same for several, in this order. Nothing is written where one of them can't be. */
+/** Restores several conflicts in order, in one transaction. If any of them fails, nothing is written. */
 export function restoreConflicts(dbPath: string, ids: readonly string[]): Promise<string[]> {
-  // one that is named twice would become two rows
+  // Restoring an ID twice could insert two rows.
   const each = [...new Set(ids)];
   return Promise.resolve(
     withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => each.map((id) => restoreOne(db, id)))),
@@ -81,13 +84,13 @@ function restoreOne(db: Database, id: string): string {
   const [conflict] = readConflicts(db, { id });
   if (conflict === undefined) {
     throw new MarmotError(
-      `Cannot restore ${id}: there is no such conflict. \`marmot conflicts\` lists them.`,
+      `Cannot restore ${id}: no such conflict. Run \`marmot conflicts\` to list the conflicts.`,
       EXIT.refused,
     );
   }
   if (conflict.loser === undefined) {
     throw new MarmotError(
-      `Cannot restore ${id}: what lost is a deletion. Delete the row if that is wanted.`,
+      `Cannot restore ${id}: the losing change was a deletion. To repeat it, delete the row yourself.`,
       EXIT.refused,
     );
   }
@@ -99,7 +102,9 @@ function withDatabase<T>(dbPath: string, readOnly: boolean, action: (db: Databas
   try {
     const db = openDatabase(path, { readOnly, busyTimeoutMs: BUSY_TIMEOUT_MS });
     try {
-      if (!hasOwnTables(db)) throw new MarmotError(`Cannot read ${dbPath}: Marmot never ran on it.`, EXIT.refused);
+      if (!hasOwnTables(db)) {
+        throw new MarmotError(`Cannot read ${dbPath}: Marmot has never run on this database.`, EXIT.refused);
+      }
       return action(db);
     } finally {
       db.close();
@@ -127,12 +132,13 @@ function rowOf(changes: TableChanges | undefined): Record<string, unknown> | nul
 }
 
 const MEANINGS: Readonly<Record<Conflict["kind"], string>> = {
-  "insert/insert": "two nodes inserted a row with the same id: one of two records is gone from the table",
-  "update/update": "two nodes changed the row",
-  "update/delete": "one node changed the row, the other one deleted it",
+  "insert/insert": "two nodes inserted rows with the same ID; one row was overwritten",
+  "update/update": "two nodes updated the same row",
+  "update/delete": "one node updated the row and another deleted it",
   "displaced": "another row has the same UNIQUE value",
 };
 
+/** Formats conflicts as the text that `marmot conflicts` prints. */
 export function formatConflicts(conflicts: readonly ConflictReport[]): string {
   if (conflicts.length === 0) return "No conflicts.";
   const text = ({ node, row }: ConflictSide) => {
@@ -143,8 +149,8 @@ export function formatConflicts(conflicts: readonly ConflictReport[]): string {
   };
   const lines = conflicts.flatMap((conflict) => [
     `${conflict.id}  ${conflict.time}  ${conflict.table}: ${MEANINGS[conflict.kind]}`,
-    `  stayed  ${text(conflict.winner)}`,
-    `  lost    ${text(conflict.loser)}`,
+    `  winner  ${text(conflict.winner)}`,
+    `  loser   ${text(conflict.loser)}`,
   ]);
-  return [...lines, "", "`marmot conflicts --restore ID` writes what lost back."].join("\n");
+  return [...lines, "", "To restore a losing row, run `marmot conflicts --restore ID`."].join("\n");
 }

@@ -1,4 +1,4 @@
-/** How each table gets its ids, and the cure where two nodes may give the same. */
+/** Implements `marmot ids`, which reports how each table gets its IDs and adds AUTOINCREMENT where they can collide. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { commandProblem, findDatabase } from "../../state/data_directory.ts";
 import { addAutoincrement, integrityOf } from "../../sqlite/catalog/autoincrement.ts";
@@ -9,21 +9,27 @@ import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { Database } from "../../core/database_interface.ts";
 
-/** How long another process's lock is waited for, ms */
+/** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
 
 export interface TableIds {
   readonly table: string;
   /**
-   * given: by the application. apart: by the database, from the node's own lane. colliding: by the database, the same on two
-   * nodes sooner or later. local: the table is not replicated
+   * How the table gets its IDs:
+   * - "given": the application supplies them.
+   * - "apart": SQLite assigns them from this node's ID partition.
+   * - "colliding": SQLite assigns them without a partition, so two nodes will eventually use the same ID.
+   * - "local": the table is not replicated.
    */
   readonly kind: "given" | "apart" | "colliding" | "local";
-  /** where the database gives them, and never one twice */
+  /** The next ID that SQLite will assign. Only set for kind "apart". */
   readonly next?: bigint | undefined;
 }
 
-/** @throws MarmotError (database) */
+/**
+ * Reports how each table gets its IDs, sorted by table name.
+ * @throws MarmotError (database) if the database cannot be read
+ */
 export function readIds(dbPath: string): TableIds[] {
   return withDatabase(dbPath, { readOnly: true }, (db) => {
     const next = nextIds(db);
@@ -44,15 +50,17 @@ export function readIds(dbPath: string): TableIds[] {
 }
 
 /**
- * Gives a table AUTOINCREMENT, while applications and Marmot go on.
- * @throws MarmotError (usage) for a table that can't have it, (refused) for one whose text is not understood
+ * Adds AUTOINCREMENT to a table. Applications and Marmot can keep running.
+ * @throws MarmotError (usage) if the table is not eligible, or (refused) if its definition cannot be parsed
  */
 export function makeAutoincrement(dbPath: string, name: string): void {
   withDatabase(dbPath, { editsSchema: true }, (db) => {
     const table = readSchema(db, false).tables.get(fold(name));
-    if (table === undefined) throw usage(name, "there is no such table with a primary key");
-    if (!table.assignedKey) throw usage(name, "its key is not INTEGER PRIMARY KEY, so the application gives it");
-    if (isAutoincrement(table)) throw usage(name, "it has that already");
+    if (table === undefined) throw usage(name, "the table does not exist or has no primary key");
+    if (!table.assignedKey) {
+      throw usage(name, "its key is not an INTEGER PRIMARY KEY, so the application supplies the IDs");
+    }
+    if (isAutoincrement(table)) throw usage(name, "the table already uses AUTOINCREMENT");
     const steer = () => {
       if (!hasOwnTables(db)) return;
       const { tables, names } = readCaptured(db);
@@ -60,13 +68,18 @@ export function makeAutoincrement(dbPath: string, name: string): void {
     };
     if (!addAutoincrement(db, table.name, table.sql, steer)) {
       throw new MarmotError(
-        `Cannot add AUTOINCREMENT to ${name}: the text of its CREATE TABLE is not understood. Rebuild the table with your ` +
+        `Cannot add AUTOINCREMENT to ${name}: its CREATE TABLE statement could not be parsed. Rebuild the table with your ` +
           "migration tool.",
         EXIT.refused,
       );
     }
     const state = integrityOf(db);
-    if (state !== "ok") throw new MarmotError(`Cannot trust ${dbPath}: ${state}. Restore a backup.`, EXIT.database);
+    if (state !== "ok") {
+      throw new MarmotError(
+        `Cannot use ${dbPath}: the integrity check failed (${state}). Restore a backup.`,
+        EXIT.database,
+      );
+    }
   });
 }
 
@@ -89,5 +102,8 @@ function withDatabase<T>(
 }
 
 function usage(table: string, reason: string): MarmotError {
-  return new MarmotError(`Cannot add AUTOINCREMENT to ${table}: ${reason}. See marmot ids.`, EXIT.usage);
+  return new MarmotError(
+    `Cannot add AUTOINCREMENT to ${table}: ${reason}. Run \`marmot ids\` to list the tables.`,
+    EXIT.usage,
+  );
 }
