@@ -63,7 +63,7 @@ export class ApplyScheduler {
     windows.committed(subscribers.some(({ queue }) => queue.length > 0));
     const end = clock.now();
     commits.wrote(end, changes);
-    if (!isCut && ms > LONG_APPLY_MS) log.info("a large batch was applied", { changes, ms: Math.round(ms) });
+    if (!isCut && ms > LONG_APPLY_MS) log.info("large batch applied", { changes, ms: Math.round(ms) });
     this.applyAfter = nextTransaction(pace, start, end, isCut);
     return 0;
   }

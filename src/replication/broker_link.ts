@@ -7,8 +7,8 @@ import type { Engine } from "./engine.ts";
 import { watchSizes } from "./stream/size_monitor.ts";
 import { Subscriber } from "./stream/subscriber.ts";
 
-const AWAY = "broker is away: changes are captured and wait";
-const REFUSED = "the broker refuses this node: changes are captured and wait";
+const AWAY = "broker unreachable; queuing changes locally";
+const REFUSED = "broker rejected this node; queuing changes locally";
 
 export interface BrokerLinkOptions {
   readonly runtime: Runtime;
@@ -27,6 +27,7 @@ export class BrokerLink {
   subscribers: readonly Subscriber[] = [];
   /** The most recently fetched state of each stream. */
   readonly streamStates = new Map<ChangeStream, StreamState>();
+  /** Raised while the connection is lost. */
   readonly away: Cause;
   /** Raised when the broker rejects a node that started during an outage. */
   readonly refused: Cause;
@@ -52,7 +53,7 @@ export class BrokerLink {
     const unsubscribe = broker.onConnection((isConnected) => {
       if (isConnected) this.away.over();
       else this.away.met("the connection was lost", { broker: broker.description });
-      if (isConnected && !this.isConnected) log.info("broker is there", { broker: broker.description });
+      if (isConnected && !this.isConnected) log.info("broker connection established", { broker: broker.description });
       this.isConnected = isConnected;
       if (!isConnected) engine.restartPublishers("the connection was lost");
       wake();

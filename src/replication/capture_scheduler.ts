@@ -17,7 +17,7 @@ const PUBLISHER_POLL_MS = 250;
 /** Delay before table placements are requested again. */
 const AGREEMENT_RETRY_MS = 1_000;
 
-export const WENT_BACK = "the database went back to an older copy";
+export const WENT_BACK = "the database was replaced by an older copy";
 
 export interface CaptureSchedulerOptions {
   readonly db: Database;
@@ -151,7 +151,7 @@ export class CaptureScheduler {
     if (broker === undefined || !isConnected) return;
     agreement.ask(broker.registry, engine.installed).then(
       (answered) => answered && wake(),
-      (error) => runtime.log.debug("placements are not known yet", { error: String(error) }),
+      (error) => runtime.log.debug("table placement request failed; retrying", { error: String(error) }),
     );
   }
 }

@@ -1,6 +1,6 @@
 /**
- * What a node does, in steps without a timer: install, scan, publish, apply. The loop of loop.ts drives it, and so do
- * tests.
+ * Provides the steps of replication for one database: install, scan, publish and apply. The engine has no timers. It is
+ * driven by the loop in loop.ts, by backup replay and by tests.
  */
 import { ReadBack } from "./ack_waiters.ts";
 import { InstallNotes } from "./event_logging.ts";
@@ -45,7 +45,7 @@ import type { TablePatterns } from "../core/table_filter.ts";
 
 export interface EngineOptions {
   readonly db: Database;
-  /** beside the database, where it is noted what was sent; left out where nobody asks for that */
+  /** The data directory, which holds the logs of sent messages. Without it, sent messages are not recorded. */
   readonly folder?: string;
   readonly nonce: string;
   readonly clock: Clock;
@@ -54,24 +54,24 @@ export interface EngineOptions {
   readonly random: Random;
   readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
   readonly shards: number;
-  /** see Capture */
+  /** The uncompressed size at which a frame is full. One row may exceed it. */
   readonly frameBytes?: number | undefined;
-  /** see ApplierOptions */
+  /** See `ApplierOptions.maxLockMs`. */
   readonly maxLockMs?: number | undefined;
-  /** by folded name, where the rows of the tables go that are agreed about; may grow later */
+  /** Returns the table placements agreed so far, by folded table name. The map may gain entries later. */
   readonly agreements: (installed: Installed) => ReadonlyMap<string, Agreement>;
-  /** something is skipped or parked */
+  /** Called when changes to a table are skipped or parked. */
   readonly notice: (table: string, reason: string, parked: boolean) => void;
-  /** does a shard receive what it needs? One that is stopped publishes nothing either */
+  /** Returns false if the shard is stopped, in which case nothing may be published to it either. */
   readonly receives: (shard: number) => boolean;
-  /** there is something to do again */
+  /** Tells the caller that there is new work. */
   readonly wake: () => void;
-  /** may rows be changed that refer to a displaced one? Never when left out */
+  /** Returns true if foreign keys to displaced rows may be repaired. Without this option they never are. */
   readonly mendsReferences?: () => boolean;
 }
 
-const EMPTIED = { says: "table came back empty: its rows are left on other nodes", level: "warn" } as const;
-/** Tables of which rows are kept in one transaction */
+const EMPTIED = { says: "table was recreated empty; other nodes still have its rows", level: "warn" } as const;
+/** The maximum number of tables whose rows are sampled in one transaction. */
 const SAMPLED_AT_ONCE = 20;
 /** DDL statements per transaction. Each scans sqlite_schema, which takes 1 to 2 ms with 1,000 captured tables. */
 export const DDL_BATCH_STATEMENTS = 200;
@@ -94,11 +94,11 @@ export class Engine {
   readonly capture: Capture;
   readonly ids: IdLanes;
   readonly arrivals: Arrivals;
-  /** by shard, what was sent */
+  /** The logs of sent messages, indexed by shard. */
   readonly sentLogs: readonly SentLog[];
-  /** by shard; none before the broker is there */
+  /** Indexed by shard. Empty until `connect` is called. */
   publishers: readonly Publisher[] = [];
-  /** Created by the first installation, if `mendsReferences` is set. */
+  /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
   references: References | undefined;
   /** Set by the first installation, which creates the tables that the applier reads. */
   private loaded: LoadedSchema | undefined;
@@ -107,13 +107,13 @@ export class Engine {
   private readonly installNotes: InstallNotes;
   private readonly readBack = new ReadBack();
   private readonly late: LateChanges;
-  /** a batch is applied in several transactions, and not at its end */
+  /** True while a batch is being applied in several transactions. */
   private isCutting = false;
-  /** tables of which enough rows are kept */
+  /** The tables that have enough sample rows. */
   private readonly sampled = new Set<string>();
-  /** which of the others are next */
+  /** The index of the next table to sample, among those that lack rows. */
   private samplesFrom = 0;
-  /** what install left, until all of it is taken up: logs may have other names than capture and apply know */
+  /** An installed schema that is not fully loaded yet. Capture and apply may still use outdated log names. */
   private untaken: Installed | undefined;
 
   constructor(private readonly options: EngineOptions) {
@@ -166,40 +166,44 @@ export class Engine {
     return { cursor: applier.cursor(shard), seen: applier.allSeen(shard), ahead: applier.cursors.ahead.get(shard) };
   }
 
-  /** Is there something of the last install that a lock kept from being taken up? */
+  /** True if an error, such as a lock, kept the last installation from being loaded. Call `install` again. */
   get isBehind(): boolean {
     return this.untaken !== undefined;
   }
 
-  /** Another number after each commit of an application. */
+  /** SQLite's `data_version`, which changes whenever another connection commits. */
   get versionOfOthers(): number {
     return Number(dataVersion(this.options.db).get()![0]);
   }
 
-  /** By shard, the last sequence that was applied; none before the broker is there. */
+  /** The last applied sequence of each shard. Empty until `connect` is called. */
   get cursors(): readonly number[] {
     return this.publishers.map((_, shard) => this.applier.cursor(shard).sequence);
   }
 
-  /** Where each shard stands, while nothing else belongs to that: no changes that wait, and no question of another node. */
+  /**
+   * The cursor and acceptance state of each shard, if they alone are enough to resume replication. Undefined before
+   * `connect`, and while there are parked changes, stored parts or open repair requests from other nodes.
+   */
   get positions(): Remembered["shards"] {
     const { applier, publishers, installed: { nodeId } } = this;
     const shards = publishers.map((_, shard) => ({ cursor: applier.cursor(shard), seen: applier.allSeen(shard) }));
     const { questions } = applier.comparisons;
-    // this node's own are asked anew then
+    // This node's own requests do not count, because it would send them again.
     const isAsked = shards.some((_, shard) => questions.onShard(shard).some(({ origin }) => origin !== nodeId));
     const isAll = shards.length > 0 && applier.waiting.isEmpty && applier.cursors.isBetweenBatches && !isAsked;
     return isAll ? shards : undefined;
   }
 
-  /** What this process knows without Marmot's tables, if somebody has dropped them. */
+  /** The in-memory state from which Marmot's internal tables can be recreated if they are dropped. */
   get remembered(): Remembered {
     const sent = this.publishers.flatMap(({ onTheirWay }) => onTheirWay.flatMap((frame) => decodeFrame(frame)));
     return { shards: this.positions, sent };
   }
 
   /**
-   * Puts change logs and triggers right, after the change if there is one, and takes up the schema. Throws what SQLite throws.
+   * Runs the optional schema change, updates the change logs and triggers, and loads the resulting schema. SQLite
+   * errors are passed on to the caller.
    * @returns false if it stopped at `maxStatements`. Nothing may be published until another call has returned true
    */
   install(change?: SchemaChange, maxStatements: number = Infinity): boolean {
@@ -225,7 +229,7 @@ export class Engine {
     const mapping = new TableMapping(db, installed, tables, this.arrivals);
     const applier = this.loaded?.applier ?? this.makeApplier(mapping);
     applier.useSchema(mapping);
-    // both or none: a lock may be in the way of what a table needs, and it is all done again
+    // Set both together. A lock can fail either of the steps above, and the installation is then repeated.
     this.loaded = { applier, mapping };
     this.arrivals.useSchema(installed);
     this.capture.useSchema(mapping.logs, this.options.agreements(installed), installed.version);
@@ -245,9 +249,10 @@ export class Engine {
   }
 
   /**
-   * Ids of this lane from now on. The application may be at work: the lock is held for much less time than install needs.
+   * Switches ID assignment to a partition. This holds the lock much more briefly than `install`, so it is safe while
+   * the application is running.
    * @returns false if only a batch of the triggers was replaced, so that another call is needed
-   * @throws BusyError, and nothing has changed, while the schema is not taken up
+   * @throws BusyError, with nothing changed, if a schema change has not been installed and loaded yet
    */
   useLane(lane: Lane, floor: Highest): boolean {
     const { options: { db }, ids, installed } = this;
@@ -275,7 +280,7 @@ export class Engine {
     }
   }
 
-  /** Marks what was committed since the last scan. */
+  /** Finds the entries that were committed since the last scan and makes them available for publishing. */
   scan(): Scan {
     this.applier.notes.lookAgain();
     return this.capture.scan();
@@ -317,9 +322,9 @@ export class Engine {
   }
 
   /**
-   * Goes on with a publisher's start, or sends a part.
-   * @param mayRead entries may be read now
-   * @returns whether a part was sent
+   * Advances a shard's publisher through its startup, and sends the next part if it is ready.
+   * @param mayRead false if change log entries must not be read now
+   * @returns true if a part was sent
    */
   publish(shard: number, mayRead = true): boolean {
     const publisher = this.publishers[shard]!;
@@ -332,7 +337,7 @@ export class Engine {
     return true;
   }
 
-  /** One transaction: applies as much of the queues as fits it, and takes what it passed from them. */
+  /** Applies as many queued messages as fit in one transaction. The caller removes them from the queues. */
   applyNext(queues: Queues, pace: Pace = FULL_PACE): Applied {
     const selected = this.late.select(queues);
     for (const message of selected.late) this.late.preserveRows(message);
@@ -348,16 +353,16 @@ export class Engine {
   }
 
   /**
-   * Goes on comparing tables with those of other nodes, to settle what was written without triggers.
-   * @returns how long there is nothing to do, ms
+   * Advances gap repair and foreign key repair.
+   * @returns the time until the next call is due, in milliseconds
    */
   settleGaps(between: Between = (action) => action()): number {
     if (this.applier.isHalfApplied) return Infinity;
     try {
       const now = this.options.clock.now();
       const pause = Math.min(this.compare.step(now, between), this.references?.step(now, between) ?? Infinity);
-      const reason = "other nodes have rows in it. On one of them, run DELETE FROM it to delete these everywhere, " +
-        "or UPDATE it SET id = id, with any column, to have them here again";
+      const reason = "other nodes still have rows in this table. On one of them, run `DELETE FROM t` to delete the " +
+        "rows everywhere, or `UPDATE t SET id = id` (with any column) to send them back to this node";
       this.options.problems.tablesAre(EMPTIED, this.compare.undecided.map((table) => ({ table, reason })));
       return pause;
     } catch (error) {
@@ -366,18 +371,18 @@ export class Engine {
     }
   }
 
-  /** Compares tables with those of the other nodes: see Verification. */
+  /** Creates a verification, which compares the tables with those on other nodes. */
   verification(plan: VerificationPlan): Verification {
     return this.compare.verification(plan, this.options.clock);
   }
 
-  /** Keeps some rows of tables that had none, or few, when the schema was taken up. */
+  /** Samples rows from tables that do not have enough samples yet. Samples reveal column renames after a rebuild. */
   takeSamples(): void {
     const { db } = this.options;
     const { captured, schema, version } = this.installed;
     const few = [...captured].filter(([name]) => !this.sampled.has(name));
     if (few.length === 0) return;
-    // all have their turn, also where the first ones never have enough rows
+    // Rotate through the tables, so that all are sampled even if the first ones never have enough rows.
     const from = this.samplesFrom < few.length ? this.samplesFrom : 0;
     this.samplesFrom = from + SAMPLED_AT_ONCE;
     transaction(db, "IMMEDIATE", () => {
@@ -388,7 +393,7 @@ export class Engine {
     });
   }
 
-  /** Tells the other nodes of conflicts and restores, behind the changes that they are about. */
+  /** Publishes restore barriers and conflict records, after the changes that they refer to. */
   publishNotes(): void {
     this.late.tell(this.options.clock.now(), this.options.receives);
     const [publisher] = this.publishers;

@@ -1,4 +1,4 @@
-/** What happens to a node without being in its way: what install did to tables, and conflicts. It is logged each time. */
+/** Logs events that do not stop replication: the effects of schema installation on tables, and conflicts. */
 import type { Problems } from "../core/problems.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
@@ -8,13 +8,13 @@ const NOT_REPLICATED = "table is not replicated";
 const IDS_MAY_COLLIDE =
   "two nodes may assign the same ID in these tables, and the row published last would overwrite " +
   "the other; run `marmot ids --autoincrement TABLE` to prevent this";
-/** The log has one line about conflicts in so long, ms */
+/** The minimum interval between log messages about conflicts. */
 const CONFLICTS_MS = 60_000;
 const CONFLICTS =
-  "changes of two nodes met, and neither had seen the other one's: the later one stays, `marmot conflicts` lists what lost";
-const SAME_ID =
-  "two nodes inserted a row with the same id: one of two records is gone from its table, `marmot conflicts` lists it";
+  "conflicting changes from two nodes; the change published last was kept, and `marmot conflicts` lists the other";
+const SAME_ID = "two nodes inserted rows with the same ID; one row was overwritten, and `marmot conflicts` lists it";
 
+/** Turns the notes of each schema installation into log messages, events and problems. */
 export class InstallNotes {
   private known: ReadonlySet<string> = new Set();
   private found = new Set<string>();
@@ -43,7 +43,7 @@ export class InstallNotes {
     this.found.add(state);
   }
 
-  /** An install has said all. */
+  /** Ends an installation and updates the problems for tables that could not be captured. */
   end(): void {
     [this.known, this.found] = [this.found, new Set()];
     this.problems.tablesAre({ says: NOT_REPLICATED, level: "warn" }, this.refused);
@@ -51,12 +51,16 @@ export class InstallNotes {
   }
 }
 
+/** Logs a periodic summary of conflicts. */
 export class ConflictLog {
   private after = 0;
 
   constructor(private readonly log: Log) {}
 
-  /** @param takeMet gives how many there were since its last call, by kind */
+  /**
+   * Logs the conflict counts if there are any and the interval has passed.
+   * @param takeCounts returns the number of conflicts by kind since its previous call
+   */
   look(now: number, takeMet: () => ReadonlyMap<ConflictKind, number>): void {
     if (now < this.after) return;
     const met = takeMet();

@@ -1,6 +1,6 @@
 /**
- * Moves changes along the path, for all shards of a node: one loop that scans, publishes and applies in short steps, so
- * that neither side waits long for the other and the application waits for neither.
+ * Runs replication for all shards of a node. One loop scans, publishes and applies in short steps, so that neither
+ * direction delays the other for long and neither blocks the application.
  */
 import { Alarm, sleepUnless } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
@@ -26,14 +26,14 @@ import { ConflictLog } from "./event_logging.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { FailedSteps } from "./step_errors.ts";
 
-/** Rows of tables that had few are kept this often, ms */
+/** The interval at which tables without enough sample rows are sampled again. */
 const SAMPLE_MS = 60_000;
-/** While changes follow each other all else is done this often, ms */
+/** The interval between maintenance steps while there are changes to publish or apply continuously. */
 const UPKEEP_MS = 20;
 
-const TABLES_LOST = "a tool has dropped Marmot's tables";
+const TABLES_LOST = "Marmot's internal tables were dropped by another process";
 
-/** What one process of a node goes on with, once its database is found. */
+/** The settings and callbacks for replicating one open database. */
 export interface ReplicationOptions {
   readonly db: Database;
   readonly place: NodePlace;
@@ -42,13 +42,18 @@ export interface ReplicationOptions {
   readonly problems: Problems;
   readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
   readonly shards: number;
-  /** see Capture */
+  /** See `EngineOptions.frameBytes`. */
   readonly frameBytes: number | undefined;
   readonly maxLockMs: number | undefined;
+  /** Called when another process publishes with this node's ID. */
   readonly conflict: (reason: string) => void;
-  /** the file is not the one this process left: it must start anew on it */
+  /** Called when the database file was replaced or lost its internal tables. Replication must restart on it. */
   readonly replaced: (reason: string) => void;
-  /** the streams no longer have what this node needs, or (`hasLostEnd`) what it has applied. @returns why nobody helps yet */
+  /**
+   * Called when a stream no longer holds the messages that this node needs or, if `isTruncated`, messages that it has
+   * already applied.
+   * @returns the reason why the node cannot recover yet, if there is one
+   */
   readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
 }
 
@@ -56,6 +61,7 @@ export class Replication {
   readonly engine: Engine;
   readonly schema: TravellingSchema;
   readonly link: BrokerLink;
+  /** Runs a write transaction between the application's transactions. Throws BusyError if there is no window. */
   readonly between: CommitWindows["between"];
   private readonly capture: CaptureScheduler;
   private readonly apply: ApplyScheduler;
@@ -125,7 +131,7 @@ export class Replication {
     return this.engine.nodeId;
   }
 
-  /** Puts change logs and triggers right, and takes up the schema. Throws what SQLite throws. */
+  /** Updates the change logs and triggers and loads the schema. See `Engine.install`. */
   install(): boolean {
     return this.capture.install();
   }
@@ -140,7 +146,7 @@ export class Replication {
     return this.between(() => this.engine.useLane(...lane));
   }
 
-  /** The broker is there: streams are read and written from now on. */
+  /** Starts publishing to and subscribing to the broker's streams. */
   connect(broker: Broker): void {
     if (this.ended.signal.aborted) return;
     this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`));
@@ -148,7 +154,7 @@ export class Replication {
     this.link.start(broker, this.engine, this.ended.signal);
   }
 
-  /** Runs until aborted. */
+  /** Runs the loop until the signal is aborted, `close` is called or the database is replaced. */
   run(signal: AbortSignal): Promise<void> {
     const { ended } = this;
     signal.addEventListener("abort", () => ended.abort(signal.reason), { once: true });
@@ -168,13 +174,13 @@ export class Replication {
     this.options.problems.forget();
   }
 
-  /** Waits until what is captured was sent and answered, if it can be. */
+  /** Prepares for shutdown. If the broker is reachable, waits until the captured changes have been read back. */
   async drain(signal: AbortSignal): Promise<void> {
     this.capture.isStopping = true;
     if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) await this.settled(signal);
   }
 
-  /** Resolves when all that was committed before was read back from the stream. */
+  /** Resolves when all changes committed before the call have been read back from the stream. */
   settled(signal: AbortSignal): Promise<void> {
     return this.capture.waitUntilAcknowledged(AbortSignal.any([signal, this.ended.signal]));
   }
@@ -201,12 +207,12 @@ export class Replication {
     }
   }
 
-  /** One round. @returns how long nothing needs to be done, ms; 0 when there is more to do */
+  /** Runs one iteration. Returns the time until the next is due, in milliseconds, or 0 if there is more work. */
   private step(): number {
     const { clock } = this.options.runtime;
     const now = clock.now();
     try {
-      // before the scan: what is read after it belongs to it
+      // Get the delay before the scan, so that the scan's own read time does not postpone publishing what it finds.
       const rest = this.engine.capture.reading.rest(this.commits.isWriting(now));
       // Wait until the tool has stopped dropping tables, or it would drop the recreated ones too.
       if (this.failedSteps.hasLostTables && this.commits.schemaChanged(now) === 0) throw new ReplacedError(TABLES_LOST);
@@ -217,7 +223,7 @@ export class Replication {
         return looked;
       }
       const pause = Math.min(looked, this.capture.publish(rest), this.apply.step(this.link.subscribers));
-      // what was sent leaves this process after the step
+      // While busy, postpone maintenance, because published messages leave the process only after the step ends.
       this.upkeepAfter = pause > 0 ? now : Math.min(this.upkeepAfter, now + UPKEEP_MS);
       return now < this.upkeepAfter ? 0 : this.upkeep(now, pause);
     } catch (error) {
@@ -230,7 +236,11 @@ export class Replication {
     }
   }
 
-  /** What can wait for a moment; it goes on at the next step if it has more to do. @param rest how long changes have nothing, ms */
+  /**
+   * Runs the work that can be postponed briefly. Unfinished work continues in the next step.
+   * @param idleMs the time until capture or apply needs another step
+   * @returns the time until the next step is due, in milliseconds
+   */
   private upkeep(now: number, rest: number): number {
     this.upkeepAfter = Infinity;
     const parked = this.parked.step(this.engine.applier, now, this.commits.isWriting(now));

@@ -1,40 +1,40 @@
-/** What to do about a step of the loop that SQLite refused: a lock, a full disk. It is tried again, never an end. */
+/** Handles errors in a step of the replication loop, such as a lock or a full disk. The step is always retried. */
 import { errorMessage } from "../core/errors.ts";
 import type { Cause, Problems } from "../core/problems.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { namesLostTable } from "../sqlite/install/restore_internal_tables.ts";
 
-/** Pause after a step that met a lock, ms */
+/** The retry delay when the database is locked. */
 const BUSY_MS = 3;
-/** Pause after a step that met trouble which does not pass at once (a full disk), ms */
+/** The retry delay after an error that is unlikely to clear immediately, such as a full disk. */
 const TROUBLE_MS = 1_000;
-/** While somebody drops Marmot's tables, this is looked at so often, ms */
+/** The retry delay while another process is dropping Marmot's internal tables. */
 const LOST_MS = 10;
-/** A lock that is held this long is a problem, ms */
+/** A lock that is held for this long is reported as a problem. */
 const LOCK_LIMIT_MS = 10_000;
 
 export class FailedSteps {
-  /** somebody has dropped tables of Marmot */
+  /** True once a step has failed because an internal table was dropped. */
   hasLostTables = false;
   private readonly lock: Cause;
   private readonly trouble: Cause;
   private lockedSince: number | undefined;
-  /** how often another process's lock was in the way, and for how long it was waited, ms */
+  /** The number of waits for another process's lock, and their total retry delay in milliseconds. */
   readonly locks = { waits: 0, ms: 0 };
 
   constructor(problems: Problems) {
     this.lock = problems.cause({ subject: "node", says: "the database is locked", level: "warn" });
-    this.trouble = problems.cause({ subject: "node", says: "cannot go on for now" });
+    this.trouble = problems.cause({ subject: "node", says: "replication step failed; retrying" });
   }
 
-  /** A step went well. */
+  /** Clears the problems after a successful step. */
   over(): void {
     this.lock.over();
     this.trouble.over();
     this.lockedSince = undefined;
   }
 
-  /** @returns the pause before the next try, ms */
+  /** Records a failed step and returns the delay before the retry, in milliseconds. */
   met(error: unknown, now: number): number {
     const problem = sqliteProblem(error);
     if (problem === "busy") return this.locked(now);
@@ -53,7 +53,7 @@ export class FailedSteps {
     this.lockedSince ??= now;
     this.locks.ms += BUSY_MS;
     if (now - this.lockedSince >= LOCK_LIMIT_MS) {
-      this.lock.met("another process holds the database's lock: what needs it waits until it lets go");
+      this.lock.met("another process is holding the database lock; replication resumes when the lock is released");
     }
     return BUSY_MS;
   }

@@ -1,13 +1,14 @@
 /**
- * Entries of this node that come back through the stream. They are known by number and stamp, and by nothing else: a file
- * may go back in time, and then an old message has the number of a new entry.
+ * Matches this node's messages against its change logs to find the entries that they acknowledge. Both the number and
+ * the stamp must match, because the database may roll back and reuse the number of an entry that was already published
+ * (I8).
  */
 import type { Change, TableChanges } from "../../wire/change.ts";
 import { readFrameSeqs } from "../../wire/message_codec.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { TableMapping } from "./table_mapping.ts";
 
-/** Entries of a change log. */
+/** A set of entry numbers in one change log. */
 class Entries {
   readonly lowest: number;
   readonly highest: number;
@@ -22,23 +23,24 @@ class Entries {
     return (this.set ??= new Set(this.seqs)).has(seq);
   }
 
-  /** Messages follow each other as a rule, so that their numbers do. */
+  /** Returns true if the sets share an entry. Comparing bounds usually suffices, since messages are in entry order. */
   overlaps(other: Entries): boolean {
     if (this.lowest > other.highest || other.lowest > this.highest) return false;
     return this.seqs.some((seq) => other.has(seq));
   }
 }
 
+/** The pending entries that one frame published by this node acknowledges. */
 export class OwnEntries {
-  /** the entries of a frame that are pending here, by change log */
+  /** The frame's entries that are still pending, by change log. */
   private readonly found = new Map<ChangeLog, Entries>();
-  /** logs of those whose rows may be others than they say */
+  /** The logs whose rows may differ from the matched entries. See `ChangeLog.mayDifferFromRows`. */
   private readonly differing = new Set<ChangeLog>();
-  /** nothing else is in the frame, and all it says is in the tables */
+  /** True if every change in the frame is pending and already reflected in its table, so no row has to be written. */
   isAll = true;
-  /** how many the frame names */
+  /** The number of entries in the frame, whether pending or not. */
   count = 0;
-  /** by table, the newest entry that the frame names */
+  /** The frame's newest entry for each table. */
   private readonly newest: { readonly table: string; readonly seq: number; readonly stamp: bigint }[] = [];
 
   constructor(private readonly mapping: TableMapping, frame: Uint8Array) {
@@ -61,8 +63,9 @@ export class OwnEntries {
   }
 
   /**
-   * Is all of it still pending, if no other message has acknowledged a part of it since this was made? A file that has
-   * its newest entry has those before it, too.
+   * Returns true if the frame still only acknowledges entries, provided that no other message has acknowledged some of
+   * them since this object was created. Checking the newest entries is enough, because a rollback that keeps an entry
+   * also keeps the earlier ones.
    */
   isAllStill(): boolean {
     return this.isAll && this.newest.every(({ table, seq, stamp }) => {
@@ -70,14 +73,17 @@ export class OwnEntries {
     });
   }
 
-  /** What a frame changes besides acknowledging: all of a table, in order, where some of its rows may differ. */
+  /**
+   * Returns the changes that match no pending entry and must therefore be applied. If some of the table's rows may
+   * differ from their entries, returns all of its changes, so that they are reapplied in order.
+   */
   notInTable({ table, changes }: TableChanges): readonly Change[] {
     const logs = this.mapping.logsNamed(table).filter((log) => this.found.has(log));
     if (logs.length === 0 || logs.some((log) => this.differing.has(log))) return changes;
     return changes.filter(({ seq }) => !logs.some((log) => this.found.get(log)!.has(seq)));
   }
 
-  /** Is one of a table's changes pending? */
+  /** Returns true if any of a table's changes matches a pending entry. */
   hasSomeOf({ table, changes }: TableChanges): boolean {
     const found = this.mapping.logsNamed(table).flatMap((log) => this.found.get(log) ?? []);
     return changes.some(({ seq }) => found.some((entries) => entries.has(seq)));
@@ -89,7 +95,7 @@ export class OwnEntries {
   }
 }
 
-/** What some messages acknowledge together. */
+/** Collects the entries that the messages of one transaction acknowledge. */
 export class Acknowledged {
   private readonly logs = new Map<ChangeLog, { highest: number; readonly all: Entries[] }>();
 
@@ -102,7 +108,10 @@ export class Acknowledged {
     }
   }
 
-  /** An entry that was published twice comes back twice. Numbers grow, so that there is nothing to look for as a rule. */
+  /**
+   * Returns true if an earlier message acknowledges one of the same entries, which happens when an entry was published
+   * twice. Entry numbers normally increase, so the search is rarely needed.
+   */
   overlaps({ logs }: OwnEntries): boolean {
     return logs.entries().some(([log, entries]) => {
       const before = this.logs.get(log);

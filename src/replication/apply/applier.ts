@@ -1,7 +1,7 @@
 /**
- * Apply: lays accepted messages on the tables. Rows, cursor, accepted numbers and acknowledgements move in one
- * transaction (I2, I3). An own entry that comes back is known by its number and stamp, and by nothing else: found in its
- * change log it is deleted, and its row is in the table already; not found it is applied like anyone's.
+ * Applies accepted messages to the tables. Rows, cursors, acceptance state and acknowledgements commit in one
+ * transaction (I2, I3). A local change whose number and stamp match a pending entry is already in its table, so the
+ * entry is deleted. A local change without a match is applied like a remote change (I8).
  */
 import type { Delivery, Seen } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
@@ -33,15 +33,16 @@ export interface ApplierOptions {
   readonly nonce: string;
   readonly shards: number;
   readonly clock: Clock;
-  /** a batch that would hold the write lock for longer is applied in several transactions; in one without it */
+  /** A batch that would hold the write lock for longer is split into several transactions. Unlimited by default. */
   readonly maxLockMs?: number | undefined;
+  /** Computes the message digest that is stored with a cursor. */
   readonly digest: (data: Uint8Array) => string;
   readonly arrivals: Arrivals;
-  /** as they were when it was decided which messages are applied */
+  /** The cluster restores that were known when the messages were selected. */
   readonly restores: Restores;
-  /** entries of a table's log were deleted: the oldest that is left, undefined when none is */
+  /** Called after a commit that deleted entries of a table. `lowest` is its oldest remaining entry, if any. */
   readonly acknowledged: (table: string, lowest: number | undefined) => void;
-  /** called now and then in what takes long, outside of transactions */
+  /** Called periodically during long preparations, outside any transaction. */
   readonly meanwhile: () => void;
   readonly notice: Notice;
 }
@@ -59,11 +60,11 @@ export type Applied =
   | { readonly kind: Obstacle }
   | {
     readonly kind: "applied";
-    /** by shard, how many of its messages were passed */
+    /** The number of messages that the cursor moved past, by shard. This includes dropped messages. */
     readonly messages: ReadonlyMap<number, number>;
     readonly changes: number;
     readonly ms: number;
-    /** a batch was too large for one transaction, and the rest of it comes next */
+    /** True if a batch was split to respect `maxLockMs`. A later transaction applies the rest. */
     readonly isCut: boolean;
     readonly events: readonly ControlEvent[];
   };
@@ -78,10 +79,10 @@ export class Applier {
   readonly comparisons: Comparisons;
   readonly notes: ConflictNotes;
   readonly waiting: WaitingTables;
-  /** since this process started */
+  /** Rows received and published since this applier was created. */
   readonly traffic = new Traffic();
   private readonly shards: Shard[];
-  /** those of which a batch is in the tables by half */
+  /** The shards that have a partially applied batch. */
   private readonly half: Set<number>;
   private readonly preparation: Preparation;
 
@@ -92,7 +93,7 @@ export class Applier {
     this.comparisons = new Comparisons(options.db, options.nodeId, this.notes);
     this.preparation = new Preparation(options, mapping, this.cursors, this.waiting, this.comparisons);
     this.half = new Set(readHalfApplied(options.db));
-    this.shards = Array.from({ length: options.shards }, (_, shard) => {
+    this.shards = Array.from({ length: options.shards }, (_, shard): Shard => {
       return { cursor: this.cursors.read(shard), seen: this.cursors.readOrigins(shard) };
     });
   }
@@ -104,7 +105,7 @@ export class Applier {
     this.comparisons.questions.load();
   }
 
-  /** The tables have a part of a batch: what is read from them is true of no moment. */
+  /** True while a batch is partially applied. Reads may see an incomplete transaction. */
   get isHalfApplied(): boolean {
     return this.half.size > 0;
   }
@@ -113,6 +114,7 @@ export class Applier {
     return this.shards[shard]!.cursor;
   }
 
+  /** Returns the last message accepted from an origin, as of the shard's cursor. */
   seen(shard: number, origin: string): Seen | undefined {
     return this.shards[shard]!.seen.get(origin);
   }
@@ -121,19 +123,19 @@ export class Applier {
     return this.shards[shard]!.seen;
   }
 
-  /** of the newest message that was applied, ms since 1970 */
+  /** The time of the newest applied message, in milliseconds since the Unix epoch. */
   private get time(): number {
     return Math.trunc(this.shards.reduce((newest, { cursor }) => Math.max(newest, cursor.time), 0));
   }
 
-  /** Does the file still hold the cursors that this process wrote? */
+  /** Returns true if the database still holds the cursors that this process last wrote. */
   isSameFile(): boolean {
     return this.cursors.standAt(this.shards);
   }
 
   /**
-   * Applies as much of the queues as fits one transaction. Throws what SQLite throws (busy, full); nothing has changed
-   * then.
+   * Applies as many queued messages as fit in one transaction. If a table rejects a row, the transaction is retried
+   * with that table parked. Other errors, such as a lock or a full disk, roll the transaction back and are rethrown.
    */
   applyMessages(queues: Queues, pace = FULL_PACE): Applied {
     for (;;) {
@@ -148,7 +150,7 @@ export class Applier {
   private tryApplyMessages(queues: Queues, pace: Pace): Applied {
     const start = this.options.clock.now();
     const prepared = this.preparation.prepare(queues, pace);
-    // what only acknowledges can wait
+    // Acknowledgements are not urgent, so they do not compete for the lock.
     const tries = prepared.some(({ isRead }) => isRead) ? pace.tries : 1;
     const undoParked = this.waiting.undo();
     let work: ApplyTransaction | Obstacle;
@@ -174,7 +176,7 @@ export class Applier {
     for (const one of prepared) {
       const progress = work.shards.get(one.shard) ?? new Progress();
       const isLate = this.options.clock.now() - locked >= pace.ms;
-      // a table was parked since it was prepared: its changes wait behind the others
+      // A table was parked or a repair request opened after this message was prepared, so it must be prepared again.
       const isUnread = !one.isRead && this.preparation.mustLookInside(one.shard) && takesEffect(one.delivery);
       if (work.shards.size > 0 && (isLate || isUnread)) return;
       if (!this.applyMessage(one, work, progress, locked)) return;
@@ -183,13 +185,19 @@ export class Applier {
     }
   }
 
-  /** Does a message that waits acknowledge own entries, and most likely nothing else? Not so a marker: the publisher waits. */
+  /**
+   * Returns true if a queued message probably only acknowledges local entries and can therefore be delayed. A marker
+   * does not qualify, because the publisher is waiting for it.
+   */
   readonly onlyAcknowledges = (shard: number, { message }: Delivery): boolean => {
     const isOwn = message.origin === this.options.nodeId && message.nonce === this.options.nonce;
     return isOwn && message.kind === "changes" && message.number > 1 && !this.preparation.mustLookInside(shard);
   };
 
-  /** @returns whether all of it was taken, or a batch was cut, as nothing but a very large one is */
+  /**
+   * Stores a part, or applies the batch that the message completes. Dropped messages have no effect.
+   * @returns false if the batch was split and only its first frames were applied
+   */
   private applyMessage(
     { shard, delivery, frames }: Prepared,
     work: ApplyTransaction,
@@ -217,7 +225,7 @@ export class Applier {
     return true;
   }
 
-  /** Would another frame hold the lock for too long? */
+  /** Returns true if one more frame of average duration would exceed `maxLockMs`. */
   private isTooLong(since: number, frames: number): boolean {
     const held = this.options.clock.now() - since;
     return held + held / frames > (this.options.maxLockMs ?? Infinity);
@@ -323,6 +331,7 @@ export class Applier {
     return { sequence, digest: this.options.digest(data), time };
   }
 
+  /** Updates the in-memory state after a commit. */
   private committed({ shards, acknowledged, cut, traffic }: ApplyTransaction): void {
     this.traffic.add(traffic);
     if (cut !== undefined) this.half.add(cut.shard);
@@ -340,16 +349,16 @@ export class Applier {
   }
 
   /**
-   * One transaction outside of the streams' order.
-   * @returns false, with nothing changed, when schema or file are not as this process left them
+   * Runs a write transaction that does not correspond to a stream message.
+   * @returns false, with nothing changed, if the schema has changed or the database file was replaced
    */
   applyOutOfBand(body: (work: ApplyTransaction) => void): boolean {
     return this.runTransaction(1, (work) => void body(work)) instanceof ApplyTransaction;
   }
 
   /**
-   * Lays on changes that waited for a schema which is there now, in one transaction.
-   * @returns whether there may be more to do at once
+   * Applies parked changes that have become applicable, in at most one transaction.
+   * @returns true if the caller should call again because more changes may be ready
    */
   applyParked(pace = FULL_PACE): boolean {
     const { clock } = this.options;

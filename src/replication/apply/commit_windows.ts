@@ -1,64 +1,77 @@
 /**
- * Puts Marmot's transactions between those of the application. SQLite refuses, at once and whatever the timeout, a
- * transaction that has read and wants to write after somebody else has committed.
+ * Schedules Marmot's write transactions in the gaps (windows) between the application's transactions. If Marmot commits
+ * after a deferred transaction has read, SQLite fails that transaction's first write immediately, regardless of its
+ * busy timeout.
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
 
-/** Pause before a window is looked for again, ms; longer after a long wait, by this part of it: then each look matters less */
+/**
+ * The delay between checks for a window. It grows to POLL_BACKOFF_RATIO of the time already waited, because each
+ * further check is less likely to succeed.
+ */
 const LOOK_MS = 1;
 const LOOK_PART = 0.02;
-/** Whoever reads a few rows only is gone after so many looks, of some 10 µs each */
+/** A reader of only a few rows finishes within this many probes, each of which takes about 10 µs. */
 const BRIEF_LOOKS = 15;
-/** A transaction that stays open is waited for so long, ms */
+/** The maximum wait for a single transaction that stays open. */
 const PATIENCE_MS = 1_000;
 /**
- * An application that begins its next transaction at once leaves no window. One of so many is refused then, or one in so long,
- * ms, where they take longer.
+ * An application that runs transactions back to back leaves no window. Marmot then commits anyway, failing one
+ * transaction, after this many application commits or after MAX_TOTAL_WAIT_MS, whichever comes first.
  */
 const COMMITS = 200;
 const WITHOUT_WINDOW_MS = 5_000;
 /**
- * What had to wait for longer than this, ms, for one transaction after the other is taken together, and what comes next is
- * gathered for as long.
+ * After waiting this long across several application transactions, Marmot applies as much as it can at once, and then
+ * lets new messages accumulate for the same time.
  */
 const GATHER_MS = 500;
-/** Where more has piled up than one transaction could take, each waits no longer than this, ms, or it would never end. */
+/** The maximum wait while a backlog exceeds one transaction. With longer waits the backlog would never clear. */
 const BEHIND_MS = 10;
 /**
- * Each try holds the write lock for a moment. After somebody came before the commit, a window is used only if it lasts for so
- * many looks, since there are applications that come at once each time. That is so for a while, ms, twice as long each time.
+ * Some applications always start a transaction right after the previous one, and each interrupted attempt holds the
+ * write lock for nothing. After an interruption, a window is therefore used only if it lasts for this many probes. This
+ * caution lasts for MIN_CAUTION_MS and doubles with each interruption, up to MAX_CAUTION_MS.
  */
 const LASTING_LOOKS = 50;
 const WARY_MS = 100;
 const WARY_LIMIT_MS = 1_000;
 
-/** After a transaction that took longer than this, ms, nobody is looked for before its commit: it would hold the lock as long again. */
+/**
+ * A transaction that ran this long commits without checking for readers, because a retry would hold the lock for as
+ * long again.
+ */
 const LONG_MS = 250;
 
+/** Rolls back a transaction because the application started one before the commit. */
 class InterruptedError extends Error {}
 
-/** What is in the way of a transaction that waits. */
+/** The state of an ongoing wait for a window. */
 interface Obstacle {
   readonly since: number;
-  /** the last commit then */
+  /** The commit that the application was reading when the wait began. */
   readonly commit: number;
-  /** the last commit that was read by whoever is inside now, and since when that is known */
+  /** The commit that the application was last seen reading. `readingSince` is when that was first observed. */
   reading: number;
   readingSince: number;
 }
 
 export class CommitWindows {
-  /** undefined where nobody can tell */
+  /** Undefined if the platform cannot detect other processes' transactions. */
   private readonly others: OpenTransactions | undefined;
   private readonly clock: Clock;
   private obstacle: Obstacle | undefined;
-  /** the transaction that is made waits no longer, and somebody is refused */
+  /**
+   * True if the wait has reached its limit, so the current transaction proceeds and may fail one of the application's.
+   */
   private isDue = false;
+  /** True if the last attempt was told to apply as much as possible. */
   private tookAll = false;
+  /** True from when such an attempt leaves messages queued until the queues are empty. */
   private isBehind = false;
-  /** nothing is tried before */
+  /** No transaction starts before this time. */
   private after = -Infinity;
   private waryMs = 0;
   private waryUntil = -Infinity;
@@ -68,9 +81,10 @@ export class CommitWindows {
   }
 
   /**
-   * Runs `action`, which makes one transaction, if nobody is inside of another one.
-   * @param action is told whether to take all it can, since the next one may have to wait again
-   * @returns undefined when somebody is, or came before the commit: nothing was changed then
+   * Runs `action`, which performs one transaction, if there is a window or the wait for one has reached its limit.
+   * @param action receives true if it should apply as much as possible, because the next window may be far off
+   * @returns undefined, with nothing changed, if the application is in a transaction or started one before the commit,
+   * or if messages are being left to accumulate
    */
   take<T>(action: (takesAll: boolean) => T): T | undefined {
     this.isDue = false;
@@ -79,10 +93,11 @@ export class CommitWindows {
     this.db.beforeCommit = () => {
       const mayWait = !this.isBehind && this.clock.now() - start < LONG_MS;
       if (mayWait && !this.isFree()) {
-        throw new InterruptedError("somebody began a transaction");
+        throw new InterruptedError("the application started a transaction");
       }
     };
-    // whoever is refused is so for as much as possible; the rest of a backlog leaves the lock to the application
+    // If an application transaction has to fail, get as much done as possible in return. The rest of a backlog is
+    // throttled as usual.
     this.tookAll = this.isDue || (!this.isBehind && this.hasWaited);
     try {
       return action(this.tookAll);
@@ -97,8 +112,8 @@ export class CommitWindows {
   }
 
   /**
-   * Runs `action`, which makes one transaction that has nothing to do with those that are taken.
-   * @throws BusyError when somebody is inside of another one: nothing was changed then
+   * Like `tryRun`, for a transaction that does not apply queued messages.
+   * @throws BusyError, with nothing changed, if there is no window
    */
   between<T>(action: () => T): T {
     const done = this.take(() => [action()] as const);
@@ -107,13 +122,16 @@ export class CommitWindows {
     return done[0];
   }
 
-  /** When to try again what was not taken, ms from now */
+  /** The delay before the next attempt after `tryRun` has returned undefined. */
   get pauseMs(): number {
     const now = this.clock.now();
     return Math.max(LOOK_MS, this.after - now, LOOK_PART * (now - (this.obstacle?.since ?? now)));
   }
 
-  /** @param isMore was something left to apply? */
+  /**
+   * Ends the wait after an apply transaction has committed.
+   * @param hasMore true if messages are still queued
+   */
   committed(isMore: boolean): void {
     const { hasWaited } = this;
     this.after = hasWaited && !isMore ? this.clock.now() + GATHER_MS : -Infinity;
@@ -122,12 +140,14 @@ export class CommitWindows {
     this.obstacle = undefined;
   }
 
+  /** True if the wait has lasted at least ACCUMULATE_MS and the application has committed during it. */
   private get hasWaited(): boolean {
     const { obstacle } = this;
     if (obstacle === undefined || obstacle.reading === obstacle.commit) return false;
     return this.clock.now() - obstacle.since >= GATHER_MS;
   }
 
+  /** Like `mayCommit`, but after a recent interruption the window must also last for CAUTIOUS_PROBES. */
   private isWindow(): boolean {
     if (!this.isFree()) return false;
     if (this.others === undefined || this.isDue || this.clock.now() >= this.waryUntil) return true;
@@ -137,6 +157,7 @@ export class CommitWindows {
     return true;
   }
 
+  /** Returns true if a commit would fail no application transaction, or if the wait has reached its limit. */
   private isFree(): boolean {
     if (this.others === undefined) return true;
     let reading: number | undefined;
@@ -147,7 +168,10 @@ export class CommitWindows {
     return this.isDue = this.isLongEnough(reading!, this.clock.now());
   }
 
-  /** @param reading what somebody who is inside has read */
+  /**
+   * Updates the wait and returns true if it has reached one of its limits.
+   * @param reading the commit that an open application transaction has read
+   */
   private isLongEnough(reading: number, now: number): boolean {
     const obstacle = this.obstacle ??= { since: now, commit: reading, reading, readingSince: now };
     if (obstacle.reading !== reading) [obstacle.reading, obstacle.readingSince] = [reading, now];

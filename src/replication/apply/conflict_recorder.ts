@@ -1,4 +1,7 @@
-/** Notes the changes of other nodes that this node's application has written over: it had not seen them, nor they what it wrote. */
+/**
+ * Records conflicts and hands the records to the publisher. A conflict is a remote change that was superseded by a
+ * local change made without having seen it.
+ */
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { CONFLICT_SHAPE, type ConflictKind, Conflicts, hasDisplaced } from "../../sqlite/metadata/conflicts.ts";
@@ -17,10 +20,11 @@ import { hashKey } from "../../wire/row_key.ts";
 import type { LocalTable, Mapping } from "./table_mapping.ts";
 import type { Source, Winner } from "./parked_conflicts.ts";
 
-/** How often it is looked whether a command has left a row to be sent, ms */
+/** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
 const LOOK_MS = 1_000;
+/** The length of the node ID prefix in a conflict ID. */
 const DIGITS = 8;
-/** Notes of one message */
+/** The maximum number of conflict records in one message. */
 const SENT_AT_ONCE = 100;
 const FRAME_BYTES = 512 * 1024;
 
@@ -30,7 +34,7 @@ interface MessageIdentity {
   readonly base: number;
 }
 
-/** A row by the table's columns, and the one that stayed. */
+/** The two rows of a conflict, in table column order. A row is undefined if it was deleted. */
 interface Lost {
   readonly id: string;
   readonly source: Source;
@@ -48,20 +52,20 @@ interface Budget {
 
 export class ConflictNotes {
   readonly conflicts: Conflicts;
-  /** since this was asked for last, by kind; also those that were not noted */
+  /** Conflicts by kind since the last call of `takeCounts`, including dropped conflicts. */
   private met = new Map<ConflictKind, number>();
   private budget: Budget | undefined;
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
-  /** there may be some that the other nodes don't have yet */
+  /** False only if all records are known to have been published and read back. */
   private isUnsent = true;
   private lookAfter = 0;
   private isLookedAt = false;
-  /** Grows when notes of displaced rows come, here or from other nodes. */
+  /** Incremented whenever displaced rows are recorded or received, so that foreign key repair can detect new ones. */
   displaced = 0;
   /**
-   * The message in which some are on their way, by its publisher's epoch and its place. Those of before don't count: a file that
-   * went back reads them all again, and would send as many.
+   * Identifies the message of records that is in flight. Older local messages must not count as its acknowledgement:
+   * after a database rollback they are all read again, and each would cause another message.
    */
   private sent: Pick<MessageIdentity, "epoch" | "base"> | undefined;
 
@@ -85,16 +89,17 @@ export class ConflictNotes {
     this.begin();
   }
 
-  /** Another process has committed something: it may be a command, which has left a row to be sent. */
+  /** Schedules a check for unpublished records after a commit by another process, which may be a Marmot command. */
   lookAgain(): void {
     this.isLookedAt = false;
   }
 
   /**
-   * The frame of some that the other nodes don't have yet, once those before them came back.
-   * @param epoch of the publisher
-   * @param base the cursor
-   * @param bytes it gets no further note when it is as large
+   * Returns a frame of unpublished records, or undefined if there are none or this epoch's previous frame has not been
+   * read back yet.
+   * @param epoch the publisher's current epoch
+   * @param base the shard's cursor
+   * @param maxBytes no further record is added once the frame reaches this size
    */
   due(epoch: number, base: number, bytes = FRAME_BYTES): Uint8Array | undefined {
     const now = this.clock.now();
@@ -117,7 +122,7 @@ export class ConflictNotes {
     return encoder.finish(false);
   }
 
-  /** Notes came back, or those of others came. */
+  /** Stores records that arrived in the stream, from this node or another. */
   take(changes: TableChanges, message?: MessageIdentity): void {
     this.conflicts.take(changes);
     if (hasDisplaced(changes)) this.displaced++;
@@ -126,14 +131,17 @@ export class ConflictNotes {
     if (isBack) this.sent = undefined;
   }
 
-  /** How many there were since the last call, by kind. */
+  /** Returns the number of conflicts by kind since the previous call. */
   takeMet(): ReadonlyMap<ConflictKind, number> {
     const met = this.met;
     this.met = new Map();
     return met;
   }
 
-  /** A change has lost. @param seq the newest pending entry about its row; undefined: one has its UNIQUE value */
+  /**
+   * Records a remote change that a pending entry supersedes.
+   * @param seq the row's newest pending entry, or undefined if another row holds one of the change's UNIQUE values
+   */
   note(
     change: Change,
     key: readonly SqlValue[],
@@ -147,7 +155,10 @@ export class ConflictNotes {
     this.noteLost(change, key, { theirs: change.op, ours, seq, row: winner }, source, local, mapping);
   }
 
-  /** A change has lost against what this node did with its row, or with another one that has its UNIQUE value. */
+  /**
+   * Records a remote change that lost to a local change to the same row or to a row with the same UNIQUE value. It is
+   * not a conflict if both nodes deleted the row or wrote the same values. If the log is full, it is only counted.
+   */
   noteLost(
     change: Change,
     key: readonly SqlValue[],
@@ -161,7 +172,7 @@ export class ConflictNotes {
     const budget = this.budget ??= { ...this.conflicts.capacity(), recorded: new Map<string, number>() };
     const id = this.idOf(key, ours === undefined ? undefined : seq, local);
     const isNoted = !isRowOmitted && (budget.recorded.size < budget.entries || budget.recorded.has(id));
-    // looked up only for recorded conflicts: it may take as long as a hundred rows
+    // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
     if (isNoted && theirs === OP_INSERT && ours === OP_UPDATE && local.log.hasInserted(seq!)) kind = "insert/insert";
     this.met.set(kind, (this.met.get(kind) ?? 0) + 1);
     if (!isNoted) return this.drop(source);
@@ -174,7 +185,7 @@ export class ConflictNotes {
     budget.bytes = maxBytes - bytes;
   }
 
-  /** Two rows have become the same record, and this node has one of them deleted. */
+  /** Records that this node deleted a row because foreign key repair made it a duplicate of another row. */
   joined(
     { gone, stayed }: { gone: readonly SqlValue[]; stayed: readonly SqlValue[] },
     time: number,
@@ -188,6 +199,7 @@ export class ConflictNotes {
     );
   }
 
+  /** Writes a record. Returns its size in bytes, or undefined if it exceeds `maxBytes` and was not written. */
   private put(
     kind: ConflictKind,
     { id, source, winner, loser }: Lost,
@@ -217,7 +229,7 @@ export class ConflictNotes {
   }
 
   private idOf(key: readonly SqlValue[], seq: number | undefined, { table, log }: LocalTable): string {
-    // several rows may be displaced at once
+    // A displacement has no entry number. The key hash distinguishes rows that are displaced at the same time.
     const suffix = seq ?? `${log.highest()}u${hashKey(table.name, key, table.collations).toString(16)}`;
     return `${this.nodeId.slice(0, DIGITS)}-${table.name}-${suffix}`;
   }
@@ -227,6 +239,7 @@ export class ConflictNotes {
   }
 }
 
+/** Returns the kind of a conflict, or undefined if both nodes deleted the row. */
 function kindOf(theirs: Op, ours: Op | undefined): ConflictKind | undefined {
   if (ours === undefined) return "displaced";
   const deletes = [theirs, ours].filter((op) => op === OP_DELETE).length;
@@ -234,7 +247,7 @@ function kindOf(theirs: Op, ours: Op | undefined): ConflictKind | undefined {
   return theirs === OP_INSERT && ours === OP_INSERT ? "insert/insert" : "update/update";
 }
 
-/** Both have written the same. */
+/** Returns true if the row already has every value that the change would write. */
 function isSaid({ op, values }: Change, row: readonly SqlValue[], { carried }: Mapping): boolean {
   return op !== OP_DELETE && carried.columns.every((column, i) => same(row[column]!, values[carried.places[i]!]!));
 }

@@ -3,7 +3,10 @@ import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
 import type { Answer, Question } from "../../wire/gap_repair_codec.ts";
 import type { PieceNote } from "../../wire/verify_codec.ts";
 
-/** Must be handled after the commit and before the next transaction, because handlers read tables at that stream position. */
+/**
+ * An event must be handled after the commit and before the next transaction, because its handler reads the tables at
+ * that stream position.
+ */
 export type ControlEvent =
   | {
     readonly kind: "repair request";

@@ -1,6 +1,6 @@
 /**
- * Changes of other nodes that wait for a table, and that this node's application has written over since: it had not seen them.
- * The change behind them stays, as always, and they are conflicts.
+ * Detects conflicts among a table's parked changes. The application cannot see a parked remote change, so a later local
+ * change to the same row or UNIQUE value conflicts with it. The later change wins, as it does everywhere.
  */
 import { MAX_CONFLICT_LIMIT } from "../../core/defaults.ts";
 import type { Parked, ParkedPiece } from "../../sqlite/metadata/parked_changes.ts";
@@ -9,57 +9,67 @@ import { rowName } from "../../wire/row_key.ts";
 import { placeOf, STEP_CHANGES } from "./parked_lookahead.ts";
 import { keyOf, type LocalTable, type Mapping, type TableMapping } from "./table_mapping.ts";
 
-/** Where a change came from. */
+/** The origin and time of a remote change. */
 export interface Source {
   readonly origin: string;
-  /** ms since 1970 */
+  /** Milliseconds since the Unix epoch. */
   readonly time: number;
 }
 
-/** What a change of another node lost against. An insert stays one when its node has changed the row since. */
+/** The local change that superseded a remote change. */
 export interface Winner {
+  /** The remote operation. On either side, an insert followed by updates counts as an insert. */
   readonly theirs: Op;
-  /** undefined: it is about another row, with the same UNIQUE value */
+  /** The local operation, or undefined if it affected another row with the same UNIQUE value. */
   readonly ours: Op | undefined;
-  /** the entry of this node */
+  /** The number of the local entry. */
   readonly seq: number | undefined;
-  /** by the table's columns; undefined: deleted */
+  /** The winning row in table column order, or undefined if it was deleted. */
   readonly row: readonly SqlValue[] | undefined;
   /** The row was not kept in memory because no conflict log can hold that many. The conflict counts as dropped. */
   readonly isRowOmitted?: boolean;
 }
 
-/** Of changes that are laid. */
+/** The information needed to record conflicts while parked changes are applied. */
 export interface Unseen {
-  /** undefined for those of this node */
+  /** Undefined for local changes. */
   readonly source: Source | undefined;
+  /** Maps each superseded change to the local change that superseded it. */
   readonly lost: ReadonlyMap<Change, Winner>;
 }
 
-/** What another node said of a row last. */
+/** The latest remote change to a row. */
 interface Said {
   readonly place: number;
   readonly op: Op;
-  /** its UNIQUE values */
+  /** The row's UNIQUE values after the change, in canonical form. */
   readonly uniques: readonly string[];
 }
 
 export class UnseenChanges {
   private readonly said = new Map<string, Said>();
-  /** UNIQUE value → rows that other nodes gave it: where they have no such constraint, several */
+  /**
+   * Maps a UNIQUE value to the rows that remote changes gave it to. There can be several if the origin lacks the
+   * constraint.
+   */
   private readonly holders = new Map<string, Set<string>>();
-  /** by place of the change that lost */
+  /** Keyed by the position of the superseded change. */
   private readonly winners = new Map<number, Winner>();
-  /** origin → its last piece that does not fit the schema here */
+  /** The ID of each origin's last batch that was skipped because it does not match the local schema. */
   readonly skipped = new Map<string, bigint>();
   private takenTo = 0n;
-  /** without a change of this node none has lost */
+  /**
+   * True once a local change that was pending is parked. Until then there can be no conflict, and nothing is indexed.
+   */
   private hasOwn = false;
   private lookedTo = 0n;
 
   constructor(private readonly parked: Parked, private readonly name: string, private readonly mapping: TableMapping) {}
 
-  /** Takes in some of what has come since, outside of transactions. @returns whether that is all */
+  /**
+   * Indexes some of the newly parked batches. Must be called outside a transaction.
+   * @returns true if the index is up to date
+   */
   step(): boolean {
     if (!this.hasOwn) this.lookForOwn();
     if (!this.hasOwn) return true;
@@ -82,7 +92,10 @@ export class UnseenChanges {
     this.lookedTo = newest;
   }
 
-  /** Those of a piece that lost, with what they lost against. @param changes of one of its tables */
+  /**
+   * Returns the changes in a batch that a local change superseded, each with its winner.
+   * @param changes all changes to one of the batch's tables
+   */
   lostOf(piece: ParkedPiece, changes: readonly Change[]): ReadonlyMap<Change, Winner> {
     const lost = new Map<Change, Winner>();
     if (this.winners.size === 0) return lost;
@@ -93,7 +106,10 @@ export class UnseenChanges {
     return lost;
   }
 
-  /** @returns how many changes it holds. Those that do not fit the schema here wait for another one, and all is taken in anew then */
+  /**
+   * Indexes a batch and returns its number of changes. Changes that do not match the local schema are skipped. Once
+   * they match, the owner discards this index and builds a new one.
+   */
   private take(piece: ParkedPiece): number {
     let count = 0;
     for (const { changes, ...shape } of piece.tables) {
@@ -118,7 +134,7 @@ export class UnseenChanges {
   private takeOther(change: Change, row: string, place: number, local: LocalTable, mapping: Mapping): void {
     const before = this.said.get(row);
     const winner = before && this.winners.get(before.place);
-    // it is said anew what was gone for another row's UNIQUE value
+    // This change brings a displaced row back, so its displacement is no longer a conflict.
     if (winner !== undefined && winner.ours === undefined) this.winners.delete(before!.place);
     this.forget(row);
     const laid = local.table.uniques.length === 0 ? undefined : rowAfter(change, local, mapping);
@@ -163,18 +179,18 @@ export class UnseenChanges {
     this.said.delete(row);
   }
 
-  /** The row does not have its UNIQUE values any more. */
+  /** Removes a row from the holders of its UNIQUE values. */
   private release(row: string, said: Said | undefined): void {
     for (const name of said?.uniques ?? []) this.holders.get(name)?.delete(row);
   }
 }
 
-/** What two changes of one node that follow each other do together. */
+/** Returns the combined operation of two consecutive changes to a row by one node. */
 function followedBy(first: Op | undefined, second: Op): Op {
   return first === OP_INSERT && second === OP_UPDATE ? OP_INSERT : second;
 }
 
-/** By the table's columns; undefined when it is deleted. */
+/** Returns the row that a change produces, in table column order, or undefined for a delete. */
 function rowAfter(
   change: Change,
   { table, writer }: LocalTable,

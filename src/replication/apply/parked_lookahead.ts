@@ -1,6 +1,7 @@
 /**
- * What the changes that wait for a table say behind those that are laid. These go under them: a row that does not fit may have
- * been mended since, and what this node has written itself is in its rows already.
+ * Indexes a table's parked changes by row and UNIQUE value, so that later changes can take precedence over the change
+ * being applied. This serves two purposes. A row that the table rejects may have been corrected by a later change, and
+ * this node's own parked changes are already in the table and must not be overwritten.
  */
 import { isUniqueViolation } from "../../sqlite/writer/row_writer.ts";
 import type { Parked, ParkedPiece } from "../../sqlite/metadata/parked_changes.ts";
@@ -9,34 +10,39 @@ import { rowName } from "../../wire/row_key.ts";
 import type { Moved, Newer } from "./row_applier.ts";
 import { keyOf, type LocalTable, type TableMapping } from "./table_mapping.ts";
 
-/** Changes taken in at once: 60 ms where each came in a message of its own */
+/** The number of changes indexed per step. A step takes 60 ms if each change arrived in its own message. */
 export const STEP_CHANGES = 1_000;
 
-/** Where a change of a piece is among all that wait: between the number of the piece and the next one. */
+/** Returns a change's position among all parked changes: its batch ID plus a fraction for its index in the batch. */
 export const placeOf = ({ id }: ParkedPiece, change: number, changes: number): number => Number(id) + change / changes;
 
+/** A row that parked changes affect, as of the last of them. */
 export interface SpokenRow {
   readonly key: readonly SqlValue[];
   readonly isDeleted: boolean;
 }
 
-/** The last change about a row. */
+/** The last parked change to a row. */
 interface Last extends SpokenRow {
   readonly place: number;
-  /** the columns that it leaves as they are */
+  /** The indexes of the columns that the change does not set. */
   readonly open: readonly number[];
 }
 
 export class LaterChanges {
   private readonly rows = new Map<string, Last>();
-  /** name of a UNIQUE value → the place of the last change that has it */
+  /** Maps a canonical UNIQUE value to the position of the last change that writes it. */
   private readonly uniques = new Map<string, number>();
   private takenTo = 0n;
   private local: LocalTable | undefined;
-  /** rows that hand on their values to each other mostly came together */
+  /** The batch that `applyEarly` last read. Rows that exchange UNIQUE values are usually in the same batch. */
   private settled: ParkedPiece | undefined;
 
-  /** @param origin of the changes that matter; left out: all, up to the first one that does not fit the schema here */
+  /**
+   * Creates an empty index, which `step` fills.
+   * @param origin restricts the index to one node's changes. Without it, the index covers all changes up to the first
+   * batch that does not match the local schema.
+   */
   constructor(
     private readonly parked: Parked,
     private readonly name: string,
@@ -45,8 +51,9 @@ export class LaterChanges {
   ) {}
 
   /**
-   * Takes in some of what has come since. Outside of transactions, so that nothing is known that a rollback undoes.
-   * @returns whether that is all
+   * Indexes some of the newly parked batches. Must be called outside a transaction, so that the index never contains
+   * changes that are rolled back.
+   * @returns true if there is nothing more that can be indexed
    */
   step(): boolean {
     let left = STEP_CHANGES;
@@ -59,29 +66,30 @@ export class LaterChanges {
       this.takenTo = piece.id;
       left -= taken ?? 1;
     }
-    // those of other nodes are not looked at again
+    // Skip past other origins' batches, so that they are not scanned again.
     this.takenTo = newest;
     return true;
   }
 
-  /** Does all that waits fit the schema here, and was taken in? */
+  /** True if the index has reached the newest parked batch. */
   get isWhole(): boolean {
     return this.takenTo >= this.parked.newest(this.name);
   }
 
-  /** The rows that are spoken of, as it is now. */
+  /** The rows that the indexed changes affect, by canonical key. This is a live view. */
   get spoken(): ReadonlyMap<string, SpokenRow> {
     return this.rows;
   }
 
-  /** What is said from a place on. */
+  /** Returns the indexed changes at or after a position, or undefined if none have been indexed. */
   from(place: number): Newer | undefined {
     const { local } = this;
     if (local === undefined) return undefined;
     const lastOf = (key: readonly SqlValue[]) => {
       const last = this.rows.get(rowName(key, local.table.collations));
       if (last === undefined || last.place < place) return undefined;
-      // after a file went back in time an own row may be missing, and what is left open needs one to be in
+      // After a database rollback, the row of a local change may be missing. If that change leaves columns unset, it
+      // must not supersede the earlier changes, whose values for those columns would have no row to go into.
       const isLost = this.origin !== undefined && last.open.length > 0 && local.writer.read(key) === undefined;
       return isLost ? undefined : last;
     };
@@ -95,7 +103,7 @@ export class LaterChanges {
     };
   }
 
-  /** @returns how many changes it holds; undefined if it does not fit the schema here */
+  /** Indexes a batch. Returns its number of changes, or undefined if it does not match the local schema. */
   private take(piece: ParkedPiece): number | undefined {
     let count = 0;
     for (const { changes, ...shape } of piece.tables) {
@@ -114,9 +122,9 @@ export class LaterChanges {
           place,
           open: op === OP_DELETE ? [] : missing,
         });
-        // a row without all columns may have no value yet in one that must have one
+        // UNIQUE values are not computed for a partial row, which may lack a value for a NOT NULL column.
         if (missing.length > 0 || op === OP_DELETE || table.uniques.length === 0) continue;
-        // where its origin lacks a constraint, both rows are there, side by side
+        // Index only constraints that the origin had. Under any other, the row displaces nothing.
         const names = target.local.pending.uniqueNames(writer.laidOn(undefined, carried, values), displaces);
         for (const name of names) this.uniques.set(name, place);
       }
@@ -125,6 +133,7 @@ export class LaterChanges {
     return count;
   }
 
+  /** See `NewerChanges.applyEarly`. */
   private settle(key: readonly SqlValue[], { place }: Last, { writer }: LocalTable): Moved | undefined {
     const id = BigInt(Math.floor(place));
     const piece = this.settled?.id === id ? this.settled : this.parked.read(id, this.name)!;

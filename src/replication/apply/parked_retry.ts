@@ -1,39 +1,42 @@
-/** When tables whose changes wait are tried again: the schema may fit now, or a row may have been mended. */
+/**
+ * Decides when to retry parked tables, and reports them as problems. A retry can succeed after a schema change, or
+ * after the row that blocked the table was corrected.
+ */
 import type { Applier } from "./applier.ts";
 import { nextTransaction, paceFor } from "./throttle.ts";
 import { NO_TABLE } from "./table_mapping.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 
-/** They are tried again without a change of the schema, ms */
+/** The interval between retries when the schema has not changed. */
 const RETRY_MS = 30_000;
-/** … and so long after changes came to those that wait, ms */
+/** The maximum delay before a retry after more changes were parked. */
 const GROWN_RETRY_MS = 1_000;
 
-const PARKED = { says: "table is parked: its changes wait", level: "warn" } as const;
-const MAKE_IT =
-  `${NO_TABLE}: run the migration here, too (\`marmot schema --db-path FILE replicated\` lets later ones travel)`;
+const PARKED = { says: "table is parked; its changes cannot be applied yet", level: "warn" } as const;
+const MAKE_IT = `${NO_TABLE}; run the migration on this node too ` +
+  "(to replicate future schema changes, run `marmot schema --db-path FILE replicated`)";
 
 export class ParkedTables {
   private isWanted = true;
   private after = 0;
   private nextAfter = 0;
 
-  /** @param travels whether a table that one node makes comes to all */
   constructor(
     private readonly problems: Problems,
     private readonly clock: Clock,
     private readonly travels: () => boolean,
   ) {}
 
-  /** The schema is another. */
+  /** Requests an immediate retry of all tables after a schema change. */
   tryAll(): void {
     this.isWanted = true;
   }
 
   /**
-   * @param isWriting does the application write? It gets the lock as often as when changes of that age are applied
-   * @returns how long there is nothing to do, ms
+   * Updates the reported problems and runs at most one transaction of parked changes.
+   * @param isWriting true if the application is writing, in which case the limits for the longest lag apply
+   * @returns the time until the next call is due, in milliseconds
    */
   step(applier: Applier, now: number, isWriting: boolean): number {
     const { waiting } = applier;

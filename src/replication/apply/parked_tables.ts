@@ -1,6 +1,6 @@
 /**
- * Tables whose changes wait, because the schema here does not fit them yet, or a row of them can't be laid. They are kept in
- * order, and all later changes of the table wait behind them.
+ * Parks a table's changes and applies them later. A table is parked when a change does not match the local schema or
+ * the table rejects a row. All later changes to the table are parked too, which preserves their order.
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
@@ -14,43 +14,47 @@ import type { TableMapping, Target } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 import { UnseenChanges } from "./parked_conflicts.ts";
 
-/** Parked pieces laid on in one transaction, at most */
+/** The maximum number of parked batches applied in one transaction. */
 const PIECES = 16;
 
 const NOTHING: ReadonlyMap<string, SpokenRow> = new Map();
 
 /**
- * Runs `body` in a transaction, which tells it whether the lock was held for long enough.
- * @returns false if the schema, or the file, is another: nothing was done
+ * Runs `body` in a write transaction. `isOutOfTime` returns true once the lock has been held for long enough.
+ * @returns false, with nothing changed, if the schema has changed or the database file was replaced
  */
 export type InTransaction = (body: (work: ApplyTransaction, isLate: () => boolean) => void) => boolean;
 
-/** Something is skipped or parked; called once for each table and reason until the schema changes. */
+/** Reports that changes were skipped or parked. It is called once per table and reason until the schema changes. */
 export type Notice = (table: string, reason: string, parked: boolean) => void;
 
-/** What waits behind the changes that are laid. */
+/** The indexes over a table's parked changes that are consulted while a batch is applied. */
 interface Behind {
+  /** This node's own parked changes. Undefined for a table with UNIQUE constraints. */
   readonly own: LaterChanges | undefined;
   readonly unseen: UnseenChanges;
-  /** looked at once a row does not fit */
+  /** All parked changes. This index is used only after the table has rejected a row. */
   readonly later?: LaterChanges;
 }
 
 export class WaitingTables {
   private readonly parked: Parked;
-  /** tables whose changes failed here, until they are tried again: folded name → reason */
+  /** The reason for each table that has rejected a row since the last retry, by folded name. */
   private readonly failing = new Map<string, string>();
   /** The code of each parked table's reason, by folded name. A table has no entry until its code is known. */
   private readonly codes = new Map<string, ProblemCode | undefined>();
   private readonly said = new Set<string>();
-  /** what waits, by folded name of the table: this node's own changes, and all */
+  /** This index and the next two are keyed by folded table name. See `ParkedIndexes`. */
   private readonly own = new Map<string, LaterChanges>();
   private readonly later = new Map<string, LaterChanges>();
   private readonly unseen = new Map<string, UnseenChanges>();
-  /** changes came to those that wait, which may mend what is in their way */
+  /** True if changes were parked since the last retry. They may correct a row that blocks their table. */
   hasGrown = false;
 
-  /** @param time that the stream tells, ms since 1970 */
+  /**
+   * Loads the parked tables from the database.
+   * @param getStreamTime returns the time of the newest applied message, in milliseconds since the Unix epoch
+   */
   constructor(
     db: Database,
     private mapping: TableMapping,
@@ -98,34 +102,38 @@ export class WaitingTables {
     return this.parked.tables.has(fold(table)) || this.failing.has(fold(table));
   }
 
-  /** The rows of which the changes speak that wait for a table; undefined while that is not known, and where some fit no schema of here. */
+  /**
+   * Returns the rows that a table's parked changes affect. Returns undefined while the index is still being built, or
+   * if some of the changes do not match the local schema.
+   */
   spokenIn(table: string): ReadonlyMap<string, SpokenRow> | undefined {
     if (!this.parked.tables.has(fold(table))) return NOTHING;
     const later = this.laterOf(fold(table));
     return later.step() && later.isWhole ? later.spoken : undefined;
   }
 
-  /** A table refuses a row. @returns whether that is new */
+  /** Marks a table as having rejected a row, so that its changes are parked. Returns false if it was already marked. */
   fail({ table, reason }: TableProblem): boolean {
     if (this.failing.has(fold(table))) return false;
     this.failing.set(fold(table), reason);
     return true;
   }
 
-  /** Tables that refused rows may take them now. */
+  /** Allows tables that rejected a row to be tried again. */
   retry(): void {
     this.failing.clear();
     this.hasGrown = false;
   }
 
-  /** @returns what takes back all that is said here from now on, for a transaction that is undone */
+  /** Returns a function that restores the current list of parked tables after a rollback. */
   undo(): () => void {
     return this.parked.undo();
   }
 
   /**
-   * @param wasPending of this node's changes: their entries were there until now
-   * @returns whether the changes wait
+   * Parks changes if they cannot be applied now or their table is already parked.
+   * @param wasPending returns true for local changes whose entries were pending until this message
+   * @returns true if the changes were parked
    */
   takes(changes: TableChanges, target: Target, origin: string, wasPending: () => boolean): boolean {
     const waiting = this.waiting(target);
@@ -133,7 +141,7 @@ export class WaitingTables {
     this.say(waiting.table, waiting.reason, true);
     const fits = target.kind === "write";
     const skipped = this.unseen.get(fold(waiting.table))?.skipped.get(origin);
-    // what its origin sent before fits now, too
+    // The origin now uses a known schema, so its skipped batches may have become applicable. Rebuild the index.
     if (fits && skipped !== undefined && skipped > this.parked.lastFitting(waiting.table, origin)) {
       this.unseen.delete(fold(waiting.table));
     }
@@ -149,7 +157,7 @@ export class WaitingTables {
     this.say(table, reason, false);
   }
 
-  /** The table that changes must wait for: its schema does not fit, or older changes wait. */
+  /** Returns the table name and reason to park changes under, or undefined if they need not be parked. */
   private waiting(target: Target): { table: string; reason: string } | undefined {
     if (target.kind === "skip") return undefined;
     if (target.kind === "park") return target;
@@ -159,8 +167,8 @@ export class WaitingTables {
   }
 
   /**
-   * Lays on changes whose schema is there now, some pieces at a time.
-   * @returns whether there may be more to do at once
+   * Applies a few parked batches of the first table that can make progress.
+   * @returns true if the caller should call again because more changes may be ready
    */
   applyReady(inTransaction: InTransaction): boolean {
     for (const name of this.parked.tables.keys()) {
@@ -169,7 +177,7 @@ export class WaitingTables {
         this.parked.tables.delete(name);
         return true;
       }
-      // an older Marmot did not know what they are
+      // An older version parked conflict records as changes to an unknown table.
       if (name === fold(CONFLICT_SHAPE.table)) {
         return inTransaction(({ notes }) => {
           for (const changes of pieces.flatMap(({ tables }) => tables)) notes.take(changes);
@@ -198,7 +206,7 @@ export class WaitingTables {
     } catch (error) {
       if (!(error instanceof TableProblem)) throw error;
     }
-    // a row that does not fit may have been mended since
+    // A later change may have corrected the rejected row, so retry with later changes taking precedence.
     const later = this.laterOf(name);
     if (!later.step()) return true;
     try {
@@ -213,9 +221,9 @@ export class WaitingTables {
   }
 
   /**
-   * What this node has written is in its rows already, and stays there: its application would see it disappear, and the next
-   * migration would miss it. Rows that displace each other by a UNIQUE value are laid in the order of the stream, though: in
-   * between, one may be gone.
+   * Returns the index of this node's own parked changes. They are already in the table and must stay there, or the
+   * application would see its writes disappear and the next migration would miss them. Returns undefined for a table
+   * with UNIQUE constraints, whose changes must follow stream order because an intermediate change may displace a row.
    */
   private ownOf(name: string, { tables, outlived }: ParkedPiece): LaterChanges | undefined {
     const target = this.mapping.of(tables[0]!, outlived);
@@ -249,7 +257,8 @@ export class WaitingTables {
         work.noteLost();
         this.parked.removeFirst(name, laid);
       });
-      // at once: while others write, one more change may come before each step, and would wait, too
+      // Unpark the table immediately. Otherwise, under steady remote writes, a new change could be parked before every
+      // step and the table would never leave this state.
       if (this.parked.tables.get(name)?.changes === 0) this.forgetPieces(name);
       return isDone;
     } catch (error) {
@@ -262,7 +271,7 @@ export class WaitingTables {
     const { origin } = piece;
     const source = origin === this.nodeId ? undefined : { origin, time: this.time() };
     for (const { changes, ...shape } of piece.tables) {
-      // the table may not have been here when they came
+      // The table may not have existed when these changes arrived, so their IDs may not have been recorded.
       this.mapping.installed.ids?.saw({ ...shape, changes });
       const target = this.mapping.of(shape, piece.outlived);
       if (target.kind !== "write") continue;
@@ -286,7 +295,7 @@ export class WaitingTables {
     this.codes.set(name, code);
   }
 
-  /** None is left, and their numbers begin anew. */
+  /** Removes a table that has no parked changes left. Its indexes are discarded because batch IDs may be reused. */
   private forgetPieces(name: string): void {
     this.parked.tables.delete(name);
     this.own.delete(name);

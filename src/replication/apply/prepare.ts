@@ -1,4 +1,7 @@
-/** What is done for messages before the write lock is taken: which own entries they acknowledge, and what they need to be laid. */
+/**
+ * Selects the messages for an apply transaction and does as much work as possible before the write lock is taken:
+ * matching acknowledgements, decoding frames, compiling statements and updating the index of pending rows.
+ */
 import { Acknowledged, OwnEntries } from "./acknowledgements.ts";
 import { decodeItems, type FrameItem, tablesIn } from "./frame_items.ts";
 import type { Comparisons } from "./repair_messages.ts";
@@ -10,32 +13,35 @@ import type { Cursors } from "../../sqlite/metadata/cursors.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { readFrameShapes, unpackedSize } from "../../wire/message_codec.ts";
 
-/** Messages prepared for one transaction, and their bytes, once decoded */
+/** The maximum number of messages, and of received plus decoded bytes, prepared for one transaction. */
 const TRANSACTION_MESSAGES = 2_000;
 const TRANSACTION_BYTES = 4 * 1024 * 1024;
-/** … after one that had no time for all, so many times as many as it took, at least these: the others are prepared anew */
+/**
+ * Messages that a transaction has no time for must be prepared again. The next limit is then this multiple of the
+ * number that it applied, but at least MIN_TRANSACTION_MESSAGES.
+ */
 const MORE_MESSAGES = 2;
 const LEAST_MESSAGES = 16;
-/** No machine applies more changes in a ms: what can't be reached in a transaction of limited length is not prepared for it. */
+/** An upper bound on apply speed on any machine. Frames that cannot be reached within `maxLockMs` are not prepared. */
 const MOST_CHANGES_A_MS = 2_500;
 
 export interface PreparedFrame {
-  /** undefined for a message of another node */
+  /** Undefined unless the frame is from one of this node's own change messages. */
   readonly own: OwnEntries | undefined;
-  /** there is more to do than to acknowledge */
+  /** False if the frame only acknowledges entries and does not have to be decoded. */
   readonly isRead: boolean;
   /** Undefined for a multipart batch, whose frames are decoded one at a time during the transaction. */
   readonly items: readonly FrameItem[] | undefined;
   readonly entries: number;
-  /** once decoded */
+  /** The decoded size, or 0 if the frame does not count toward the byte limit. */
   readonly bytes: number;
 }
 
-/** A delivery, with what was found out about it. */
+/** A message that is ready to be applied. */
 export interface Prepared {
   readonly shard: number;
   readonly delivery: Delivery;
-  /** those of a batch that takes effect; of a very large one the first, if it may be cut */
+  /** The frames of the batch that the message completes, if any. Only the first ones if the batch will be split. */
   readonly frames: readonly PreparedFrame[];
   readonly isRead: boolean;
 }
@@ -43,12 +49,12 @@ export interface Prepared {
 export interface PreparationOptions {
   readonly nodeId: string;
   readonly maxLockMs?: number | undefined;
-  /** called now and then in what takes long, outside of transactions */
+  /** Called periodically during long preparations, outside any transaction. */
   readonly meanwhile: () => void;
 }
 
 export class Preparation {
-  /** by frame: a message is prepared again and again while the application holds the lock */
+  /** Caches matches by frame, because a message is prepared repeatedly while the application holds the lock. */
   private known = new WeakMap<Uint8Array, OwnEntries>();
   private messages = TRANSACTION_MESSAGES;
 
@@ -65,7 +71,10 @@ export class Preparation {
     this.known = new WeakMap();
   }
 
-  /** A batch in several parts comes first in its transaction, when all its other parts are stored. */
+  /**
+   * Prepares the messages for one transaction. A repair message gets a transaction to itself. The last part of a
+   * multipart batch always comes first, because its other parts must already be stored.
+   */
   prepare(queues: Queues, pace: Pace): Prepared[] {
     const prepared: Prepared[] = [];
     const acknowledged = new Acknowledged();
@@ -75,7 +84,8 @@ export class Preparation {
       if (isAlone && prepared.length > 0) break;
       if (changes >= pace.changes || bytes >= TRANSACTION_BYTES || prepared.length >= this.messages) break;
       const frames = takesEffect(delivery) ? this.framesOf(shard, delivery) : [];
-      // for the second message with an entry it must be gone: that one waits for the next transaction
+      // An entry that was published twice must be deleted before its second message is matched, so that message waits
+      // for the next transaction.
       if (frames.some(({ own }) => own !== undefined && acknowledged.overlaps(own))) {
         this.known = new WeakMap();
         break;
@@ -91,13 +101,16 @@ export class Preparation {
     return prepared;
   }
 
-  /** A transaction took so many messages of those that were prepared for it. */
+  /** Adjusts the message limit after a transaction has applied `messages` of the `prepared` messages. */
   took(messages: number, prepared: number): void {
     const most = Math.max(LEAST_MESSAGES, MORE_MESSAGES * messages, messages < prepared ? 0 : this.messages);
     this.messages = Math.min(TRANSACTION_MESSAGES, most);
   }
 
-  /** Does a message hold something to do although its entries are this node's, and pending? */
+  /**
+   * Returns true if even frames that only acknowledge entries must be decoded. Their changes may have to be parked or
+   * tracked for an open repair request.
+   */
   mustLookInside(shard: number): boolean {
     return !this.waiting.isEmpty || this.comparisons.listens(shard);
   }
@@ -143,6 +156,7 @@ export class Preparation {
   }
 }
 
+/** Returns true if the message is accepted and is the last part of its batch. */
 export function takesEffect({ message, verdict }: Delivery): boolean {
   return verdict.accepted && message.last;
 }

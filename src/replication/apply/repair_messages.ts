@@ -1,7 +1,7 @@
 /**
- * What apply does for nodes that compare a table, to settle a gap: it keeps the questions, and the last word on each row since,
- * and lays the rows of a range under what others have said meanwhile. All of it depends on nothing but the stream's prefix, so
- * that every node does the same.
+ * Applies the messages of gap repair and verification. While a repair request is open, the last change to each row of
+ * its table is tracked, so that changes from other nodes take precedence over the requester's ranges. The tracked state
+ * depends only on earlier messages, so it is the same on every node.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { forgetGap, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
@@ -18,7 +18,7 @@ import type { RepairRange, RepairRequest } from "./frame_items.ts";
 import type { TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
-/** A range that comes so many messages behind its question is refused, and the table is asked about again. */
+/** A request expires after this many messages. Its later ranges are ignored, and the requester starts over. */
 const LATEST_RANGE = 1_000_000;
 
 export class Comparisons {
@@ -34,12 +34,12 @@ export class Comparisons {
     this.restores = new Restores(db);
   }
 
-  /** Somebody has asked about a table of this shard: what is said of it must be read. */
+  /** Returns true if a repair request is open on the shard, in which case every change must be tracked. */
   listens(shard: number): boolean {
     return this.questions.onShard(shard).length > 0;
   }
 
-  /** Does a node compare a table, since something was written there without triggers? */
+  /** Returns true if some node has an open request to repair a capture gap in the table. */
   isCompared(shard: number, table: string): boolean {
     return this.questions.onShard(shard).some((question) =>
       question.table === table && !question.id.startsWith(OF_NO_GAP)
@@ -47,8 +47,9 @@ export class Comparisons {
   }
 
   /**
-   * Keeps the last word on each row that somebody has asked about.
-   * @param settling the question that a range belongs to: none of its rows comes in another one
+   * Records the changes for each open request on their table, and closes expired requests.
+   * @param rangeRequest for the changes of a range, their own request. They are not recorded for it, because no row
+   * occurs in two of its ranges.
    */
   hear(
     shard: number,
@@ -69,7 +70,10 @@ export class Comparisons {
     for (const question of asked) for (const word of words) this.questions.say(question, word);
   }
 
-  /** What others say of a table under a name that it has yet to get here, under the one that it has, if somebody asked about it. */
+  /**
+   * If the changes use a table name that this node does not have yet, returns them under the local name, which is known
+   * from an open request. Otherwise returns them unchanged.
+   */
   private asCalledHere(changes: TableChanges, shard: number, mapping: TableMapping): TableChanges {
     const [table, { captured }] = [tableOf(changes, mapping), mapping.installed];
     if (captured.has(table)) return changes;
@@ -139,27 +143,30 @@ export class Comparisons {
       this.questions.close(question);
       work.events.push({ kind: "repair finished", table: question.table });
     }
-    // nobody has written the rows of such a range: what was written without triggers is newer, and the range comes again
+    // A range without a gap holds no application writes, so the uncaptured writes of a gap take precedence over it. Its
+    // origin sends the range again later.
     if (head.gap === NO_GAP && this.isCompared(shard, question.table)) return [];
     for (const changes of tables) this.hear(shard, message.origin, sequence, changes, mapping, question);
     if (!isOwn && head.gap !== NO_GAP) return tables;
     const gaps = readGaps(this.db).filter((gap) => gap.shard === shard);
     if (head.gap === NO_GAP) return gaps.some(({ table }) => table === question.table) ? [] : tables;
-    // without triggers again since then: what was written meanwhile comes with another range
+    // If the table has had another gap since, this node's own range is stale. A later range covers the newer writes.
     const isCurrent = gaps.some(({ id }) => id === head.gap);
     if (isCurrent && head.isLast) forgetGap(this.db, shard, head.gap);
     return isCurrent ? tables : [];
   }
 }
 
+/** Returns the folded current name of a table, following any renames. */
 function tableOf({ table }: { readonly table: string }, { installed: { names } }: TableMapping): string {
   return fold(names.current(table)?.name ?? table);
 }
 
 /**
- * A row of which another node had the last word stays; one whose UNIQUE value another node has given to a row goes.
- * @param said by the changes, one after the other
- * @param gone is told of those
+ * Gives other nodes' changes since the request precedence over a range. A change to a row that another node changed
+ * last is omitted. An upsert whose UNIQUE value another node has given to a different row becomes a delete.
+ * @param rangeRows the key and UNIQUE values of each change, in the same order
+ * @param onDisplaced called for each upsert that becomes a delete
  */
 function underNewer(
   changes: TableChanges,
@@ -179,6 +186,7 @@ function underNewer(
   return { ...changes, changes: left };
 }
 
+/** Returns the canonical key and UNIQUE values of each change. */
 function wordsOf({ changes, ...shape }: TableChanges, origin: string, mapping: TableMapping): Word[] {
   const target = mapping.of(shape);
   const local = target.kind === "write" ? target.local : undefined;
@@ -186,7 +194,7 @@ function wordsOf({ changes, ...shape }: TableChanges, origin: string, mapping: T
   return changes.map(({ op, values }) => {
     const isDeleted = op === OP_DELETE;
     const row = rowName(isDeleted ? values : shape.key.map((column) => values[column]!), collations);
-    // a row without all columns may have no value yet in one that must have one
+    // UNIQUE values are not computed for a partial row, which may lack a value for a NOT NULL column.
     const isWhole = target.kind === "write" &&
       target.mapping.carried.columns.length === target.local.table.columns.length;
     if (isDeleted || !isWhole) return { row, origin, uniques: [] };

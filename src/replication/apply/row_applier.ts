@@ -1,39 +1,44 @@
 /**
- * Lays changes on the rows of a table, under whatever is newer: what is pending here wins where it speaks, so that the
- * application never sees its own write disappear, and every table is the accepted prefix of the stream with this node's
- * pending entries on top (I1). Nothing is written twice.
+ * Applies changes to the rows of one table. Newer changes take precedence for the columns that they set, so the
+ * application never sees its own write disappear, and the table equals the accepted messages with this node's pending
+ * entries on top (I1). No row is written twice to achieve this.
  */
 import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { refusalOf, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { type Carried, type Displacing, isUniqueViolation, type OpenColumns } from "../../sqlite/writer/row_writer.ts";
 import { keyOf, type LocalTable, type Mapping } from "./table_mapping.ts";
 
-/** A table's changes can't be applied; the transaction is run again with the table parked. */
+/** Thrown when a table rejects a change. The transaction is rolled back and retried with the table parked. */
 export class TableProblem extends Error {
   constructor(readonly table: string, readonly reason: string) {
     super(`${table}: ${reason}`);
   }
 }
 
-/** Changes of a table that the ones which are laid go under. */
+/** Newer changes that take precedence over the changes being applied: pending entries or later parked changes. */
 export interface Newer {
+  /** Returns the columns that the newest change to a row does not set, or undefined if the row has no newer change. */
   readonly openColumns: OpenColumns;
-  /** does an upsert among them hold one of a row's UNIQUE values? `row` by the table's columns */
+  /** Returns true if a newer upsert has one of the UNIQUE values of `row`, which is in table column order. */
   holdsUniqueOf(row: readonly (SqlValue | undefined)[]): boolean;
   /**
-   * Where they wait: gives a row ahead of its turn what is said of it there, so that it may make way for another one.
-   * @returns the row, if others are in its way: it is taken out of the table until they have moved
+   * Applies a row's last parked change ahead of its position, so that the row may free a UNIQUE value for another row.
+   * Only parked changes support this.
+   * @returns the new row if it conflicts with other rows. It has been deleted, and the caller must write it once they
+   * have moved.
    */
   settle?(key: readonly SqlValue[]): Moved | undefined;
 }
 
+/** A row that is written only after the rows that hold its UNIQUE values have moved. */
 export interface Moved {
-  /** by the table's columns */
+  /** The values in table column order. */
   readonly row: readonly (SqlValue | undefined)[];
-  /** constraints by which it displaces others */
+  /** For each UNIQUE constraint, true if the row may displace others through it. */
   readonly by: readonly boolean[];
 }
 
+/** Combines two sets of newer changes, consulting `first` before `second`. A combination has no `applyEarly`. */
 export function both(one: Newer | undefined, other: Newer | undefined): Newer | undefined {
   if (one === undefined || other === undefined) return one ?? other;
   return {
@@ -42,12 +47,13 @@ export function both(one: Newer | undefined, other: Newer | undefined): Newer | 
   };
 }
 
-/** A change goes under newer ones. */
+/** Called for each change that a newer change supersedes. */
 export type Lost = (change: Change, key: readonly SqlValue[]) => void;
 
 /**
- * @param waiting what waits behind them
- * @throws TableProblem for a row that the table refuses
+ * Applies changes in order, giving precedence to `pending` and `laterParked`.
+ * @param laterParked the parked changes that follow `changes`
+ * @throws RowRejectedError if the table rejects a row
  */
 export function applyChanges(
   changes: readonly Change[],
@@ -82,7 +88,7 @@ class RowChanges {
     this.displacing = { newer: pending?.openColumns ?? (() => undefined), by: mapping.displaces };
   }
 
-  /** Runs of upserts, or deletes, with one statement where nothing has to be looked at before, the others one by one. */
+  /** Writes each run of upserts or deletes with one statement where possible, and all other changes one at a time. */
   applyRows(changes: readonly Change[]): void {
     const { writer, hasTriggers } = this.local;
     let oneByOne = !hasTriggers && writer.takesRuns ? 0 : changes.length;
@@ -94,7 +100,7 @@ class RowChanges {
     }
   }
 
-  /** @returns false, with nothing changed, when one of them must be looked at */
+  /** Writes a run. Returns false, with nothing changed, if any of its changes needs individual handling. */
   private applyRun(run: readonly Change[]): boolean {
     const { writer, table } = this.local;
     const keys = run.map((change) => this.keyOf(change));
@@ -119,7 +125,7 @@ class RowChanges {
     else this.write(change, key);
   }
 
-  /** Is there something newer about its row, or with one of its UNIQUE values? */
+  /** Returns true if a newer change affects the same row or has one of the upsert's UNIQUE values. */
   private isUnder(change: Change, key: readonly SqlValue[]): boolean {
     if (this.newer === undefined) return false;
     if (this.openColumns(key) !== undefined) return true;
@@ -127,7 +133,12 @@ class RowChanges {
       this.newer.holdsUniqueOf(this.rowOf(change, key));
   }
 
-  /** The rows that it displaced are gone all the same, and it says what the newer ones leave open. */
+  /**
+   * Applies the effects that a superseded change still has on the nodes that apply it in stream order:
+   * - An upsert displaces other rows, and sets the columns that the newer change does not set.
+   * - A delete resets those columns to their defaults.
+   * - If only a UNIQUE value is contested, the newer change displaces the upserted row, so that row is deleted.
+   */
   private applySupersededRow(change: Change, key: readonly SqlValue[]): void {
     const { writer, table } = this.local;
     const open = this.openColumns(key);
@@ -147,14 +158,15 @@ class RowChanges {
     const { writer, hasTriggers } = this.local;
     const before = hasTriggers ? writer.read(key) : undefined;
     if (!writer.remove(key) && before !== undefined) {
-      throw new Error("a trigger of the application keeps the row from being deleted");
+      throw new Error("an application trigger prevents the row from being deleted");
     }
   }
 
   private write(change: Change, key: readonly SqlValue[]): void {
     const { writer, table, hasTriggers } = this.local;
     const { carried } = this.mapping;
-    // a trigger may undo what is written, and must not run where nothing changes
+    // Read the row first: a trigger may cancel the write and must not fire for an unchanged row, and a key that
+    // contains NULL never causes an ON CONFLICT.
     if (hasTriggers || (table.nullableKey && key.includes(null))) {
       this.upsert(change, key);
       return;
@@ -170,8 +182,9 @@ class RowChanges {
   }
 
   /**
-   * Rows that hold one of its UNIQUE values may have given it up since, or be gone. Where rows hand their values on to each
-   * other, all that are in the way are taken out first.
+   * Writes a row, resolving UNIQUE conflicts. With later parked changes, the rows that hold its UNIQUE values are first
+   * advanced to their final state, which may free the values or delete the rows. If rows exchange values, all of the
+   * conflicting rows are removed before any is written.
    */
   private upsert(change: Change, key: readonly SqlValue[]): void {
     const { writer, table } = this.local;
@@ -202,7 +215,7 @@ class RowChanges {
     return keyOf(change, this.mapping);
   }
 
-  /** The row as the change leaves it; what it does not carry is as it is here. */
+  /** Returns the row that an upsert produces. Columns that the change lacks keep their current values. */
   private rowOf({ values }: Change, key: readonly SqlValue[]): (SqlValue | undefined)[] {
     const { writer, table } = this.local;
     const { carried } = this.mapping;
@@ -216,7 +229,7 @@ function only({ columns, places }: Carried, some: readonly number[]): Carried {
   return { columns: kept.map((place) => columns[place]!), places: kept.map((place) => places[place]!) };
 }
 
-/** Is this about the row and its table, rather than about the file or a lock? */
+/** Returns true if an error is caused by the row or its table, and not by the database file or a lock. */
 function isRowProblem(error: unknown): boolean {
   return error instanceof Error && !(error instanceof TableProblem) && sqliteProblem(error) === "other";
 }

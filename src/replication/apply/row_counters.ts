@@ -1,4 +1,4 @@
-/** Counts the rows that went to other nodes, and came from them, by table. */
+/** Counts the rows received from other nodes ("in") and published by this node ("out"), by table. */
 export class Traffic {
   private readonly tables = new Map<string, { in: number; out: number }>();
 
@@ -8,7 +8,7 @@ export class Traffic {
     this.tables.set(table, known);
   }
 
-  /** Adds what a transaction has counted, once it is committed. */
+  /** Adds the counts of a committed transaction. */
   add(other: Traffic): void {
     for (const [table, rows] of other.tables) {
       this.count("in", table, rows.in);
@@ -16,7 +16,6 @@ export class Traffic {
     }
   }
 
-  /** By table. */
   get all(): { readonly table: string; readonly in: number; readonly out: number }[] {
     return [...this.tables].map(([table, rows]) => ({ table, ...rows }));
   }

@@ -1,10 +1,13 @@
-/** Messages that wait for apply, of all shards, and the order in which a transaction takes them. */
+/** Determines the order in which a transaction applies the queued messages of several shards. */
 import type { Delivery } from "../../wire/acceptance.ts";
 
-/** By shard, in order; whose turn it is comes first. None is empty. */
+/** The queued messages of each shard, in stream order. Shards are in round-robin order, and no queue is empty. */
 export type Queues = ReadonlyMap<number, readonly Delivery[]>;
 
-/** @param turn the shard that comes first, if it has something: a transaction may have time for few */
+/**
+ * Returns the non-empty queues, starting at `firstShard`. The start rotates because a transaction may have time for
+ * only a few messages.
+ */
 export function fromTurn(queues: readonly (readonly Delivery[])[], turn: number): Queues {
   const waiting = new Map<number, readonly Delivery[]>();
   for (let place = 0; place < queues.length; place++) {
@@ -15,8 +18,9 @@ export function fromTurn(queues: readonly (readonly Delivery[])[], turn: number)
 }
 
 /**
- * A message of each shard in turn: what was made together comes together, and is close to each other in the file. Where a
- * batch in several parts ends, and takes effect, it is the first of its transaction, or the shard waits for the next one.
+ * Yields one message from each shard in rotation. Changes that were captured together are thus applied together, and
+ * their log entries are neighbors in the file. The last part of a multipart batch must come first in its transaction.
+ * If it would come later, its shard waits for the next transaction.
  */
 export function* inTurn(queues: Queues): Generator<[shard: number, delivery: Delivery]> {
   const left = new Map(queues);

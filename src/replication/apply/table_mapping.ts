@@ -1,4 +1,6 @@
-/** Where changes of a table as its origin has it go on this node: to which columns, or nowhere, and why. */
+/**
+ * Maps the origin's table and columns to the local schema, and decides whether changes are written, skipped or parked.
+ */
 import { errorMessage } from "../../core/errors.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -17,29 +19,30 @@ import type { Carried, RowWriter } from "../../sqlite/writer/row_writer.ts";
 import { constraintName, type Table } from "../../sqlite/catalog/introspect.ts";
 import { TriggerPolicy } from "../../sqlite/writer/trigger_policy.ts";
 
-export const NO_TABLE = "this node has no such table";
+export const NO_TABLE = "the table does not exist on this node";
 
-/** All that apply needs for one captured table. */
+/** The objects needed to apply changes to one captured table. */
 export interface LocalTable {
   readonly table: Table;
   readonly writer: RowWriter;
   readonly log: ChangeLog;
   readonly pending: PendingIndex;
-  /** a trigger of the application fires on it: look before writing */
+  /** True if application triggers fire on the table, in which case each row is read before it is written. */
   readonly hasTriggers: boolean;
 }
 
+/** Maps the values in an origin's changes to the columns of the local table. */
 export interface Mapping {
   readonly carried: Carried;
-  /** for each local key column its place in the values of an upsert */
+  /** For each local key column, the index of its value in an upsert. */
   readonly upsertKey: readonly number[];
-  /** … and in the values of a delete */
+  /** For each local key column, the index of its value in a delete. */
   readonly deleteKey: readonly number[];
-  /** for each of the table's UNIQUE constraints whether the origin had it: by no other one does a row displace others */
+  /** For each local UNIQUE constraint, true if the origin had it too. Only those constraints can displace rows. */
   readonly displaces: readonly boolean[];
 }
 
-/** The key of the row that a change is about, as it is here. */
+/** Returns the primary key of the changed row, in local key column order. */
 export function keyOf({ op, values }: Change, { deleteKey, upsertKey }: Mapping): SqlValue[] {
   return (op === OP_DELETE ? deleteKey : upsertKey).map((place) => values[place]!);
 }
@@ -47,15 +50,16 @@ export function keyOf({ op, values }: Change, { deleteKey, upsertKey }: Mapping)
 export type Target =
   | { readonly kind: "write"; readonly local: LocalTable; readonly mapping: Mapping }
   | { readonly kind: "skip"; readonly reason: string }
-  /** the schema here does not fit: the changes wait. `table` is the name they wait under. */
+  /** The changes cannot be applied under the local schema. They are parked under the name `table`. */
   | { readonly kind: "park"; readonly table: string; readonly reason: string; readonly code: ProblemCode | undefined };
 
+/** The mapping for one installed schema. It is replaced after every schema change. */
 export class TableMapping {
   private readonly mapping = new Map<string, Target>();
   private readonly locals = new Map<string, LocalTable | string>();
   private readonly named = new Map<string, readonly ChangeLog[]>();
   private readonly policy: TriggerPolicy;
-  /** logs of captured tables, and of dropped and excluded ones that still hold entries */
+  /** The change logs by folded table name, including those of dropped or excluded tables that still hold entries. */
   readonly logs = new Map<string, ChangeLog>();
 
   constructor(
@@ -100,15 +104,19 @@ export class TableMapping {
     }
   }
 
-  /** Entries of a table's log were deleted. @param lowest the oldest that is left, undefined when none is */
+  /**
+   * Updates a table's index of pending rows after entries were deleted.
+   * @param lowest the oldest remaining entry, or undefined if the log is empty
+   */
   acknowledged(name: string, lowest: number | undefined): void {
     const local = this.locals.get(name);
     if (local !== undefined && typeof local !== "string") local.pending.acknowledged(lowest);
   }
 
   /**
-   * Where own entries of a table may be that a message names: in the log of the one that has the name now, and in those of
-   * tables that had it first, since entries stay in the log of their table.
+   * Returns the change logs that may hold the entries that a local message lists under a table name. Entries follow
+   * their table through renames, so these are the log of the table that the name resolves to now and the logs of tables
+   * that originally had the name.
    */
   logsNamed(table: string): readonly ChangeLog[] {
     let logs = this.named.get(table);
@@ -122,8 +130,10 @@ export class TableMapping {
   }
 
   /**
-   * Outside of transactions: the first call for a table compiles statements and makes TEMP objects.
-   * @param outlived the origin has had a schema that is known here since: a fingerprint in between is not waited for
+   * Determines how to handle changes with the given shape. The first call for a table must be made outside a
+   * transaction, because it compiles statements and creates TEMP objects.
+   * @param originSchemaKnown true if the origin has since used a schema that this node knows. An unknown fingerprint
+   * then belongs to an intermediate schema and does not park the changes.
    */
   of(shape: TableShape, outlived = false): Target {
     const key = `${outlived}\n${shape.table}\n${shape.fingerprint}\n${shape.affinities.join()}\n${
@@ -143,17 +153,17 @@ export class TableMapping {
       return { kind: "park", table: known?.name ?? shape.table, reason, code };
     };
     if (known === undefined) return park(NO_TABLE, "missing_table");
-    if (known.state === "dropped") return { kind: "skip", reason: "the table was dropped here" };
-    if (known.state === "excluded") return { kind: "skip", reason: "the table is excluded here" };
+    if (known.state === "dropped") return { kind: "skip", reason: "the table was dropped on this node" };
+    if (known.state === "excluded") return { kind: "skip", reason: "the table is excluded on this node" };
     const table = captured.get(fold(known.name));
     if (table === undefined) {
       const skipped = schema.skipped.find(({ name }) => fold(name) === fold(known.name));
       if (skipped === undefined) return park(NO_TABLE, "missing_table");
-      return park(`it is not captured here: ${skipped.reason}`);
+      return park(`the table is not captured on this node: ${skipped.reason}`);
     }
     const differs = shape.fingerprint !== table.fingerprint && !names.hadFingerprint(table.name, shape.fingerprint);
     if (differs && !outlived) {
-      return park("its primary key or UNIQUE constraints differ from those at the origin", "schema_mismatch");
+      return park("the primary key or UNIQUE constraints differ from those on the origin node", "schema_mismatch");
     }
     const mapping = this.map(shape, table);
     if (typeof mapping === "string") return park(mapping, "schema_mismatch");
@@ -165,6 +175,7 @@ export class TableMapping {
     return columns.map((column) => this.installed.names.affinities(table, column));
   }
 
+  /** Returns the column mapping, or the reason why the changes must be parked. */
   private map(shape: TableShape, table: Table): Mapping | string {
     const byName = new Map(table.columns.map((column, place) => [fold(column), place]));
     const present = new Set(byName.keys());
@@ -173,15 +184,17 @@ export class TableMapping {
     const placeOf = new Map<number, number>();
     for (const [place, name] of shape.columns.entries()) {
       const now = this.installed.names.currentColumn(table.name, name, present);
-      if (now === undefined) return `this node has no column ${name}`;
+      if (now === undefined) return `column ${name} does not exist on this node`;
       const origin = shape.affinities[place]!;
       const follows = hasFollowed(origin, this.installed.names.affinities(table.name, now ?? name));
-      if (now === null && !follows) return `its column ${name} is another one at the origin`;
+      if (now === null && !follows) {
+        return `column ${name} was dropped on this node but has a different type on the origin node`;
+      }
       if (now === null) continue;
       const column = byName.get(now)!;
       const here = table.affinities[column]!;
       if (!follows && here !== NO_AFFINITY) {
-        return `its column ${name} is ${typeOf(origin.at(-1)!)} at the origin, and ${typeOf(here)} here`;
+        return `column ${name} is ${typeOf(origin.at(-1)!)} on the origin node but ${typeOf(here)} on this node`;
       }
       columns.push(column);
       places.push(place);
@@ -189,7 +202,9 @@ export class TableMapping {
     }
     const upsertKey = table.keyIndexes.map((column) => placeOf.get(column) ?? -1);
     const deleteKey = upsertKey.map((place) => shape.key.indexOf(place));
-    if (upsertKey.includes(-1) || deleteKey.includes(-1)) return "its primary key has other columns at the origin";
+    if (upsertKey.includes(-1) || deleteKey.includes(-1)) {
+      return "the primary key has different columns on the origin node";
+    }
     return { carried: { columns, places }, upsertKey, deleteKey, displaces: this.displaces(shape, table) };
   }
 
@@ -199,7 +214,10 @@ export class TableMapping {
     return table.uniques.map((unique) => known === undefined || known.includes(constraintName(unique)));
   }
 
-  /** @returns why changes can't be applied to the table, if so. Throws what passes by itself: a lock, a full disk. */
+  /**
+   * Returns the objects for applying changes to a table, or the reason why that is impossible. Transient errors, such
+   * as a lock or a full disk, are thrown and not cached.
+   */
   private local(table: Table): LocalTable | string {
     let local = this.locals.get(fold(table.name));
     if (local === undefined) this.locals.set(fold(table.name), local = this.build(table));

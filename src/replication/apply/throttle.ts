@@ -1,80 +1,88 @@
-/** How capture and apply share the machine, and the write lock, with the application, which comes first (I6). */
+/** Limits the length and frequency of apply transactions, so that the application keeps priority (I6). */
 import type { Delivery } from "../../wire/acceptance.ts";
 import type { Queues } from "./shard_queues.ts";
 
+/** The limits for one apply transaction and the pause after it. */
 export interface Pace {
-  /** a transaction takes whole batches until it has run this long, ms */
+  /** The transaction applies whole batches until it has held the lock for this long. */
   readonly ms: number;
-  /** changes that are prepared for it before the lock is taken */
+  /** No further message is prepared once this many changes are ready. */
   readonly changes: number;
-  /** how often the lock is tried without a pause: see `transaction` */
+  /** How many times to try the lock without sleeping. See `transaction`. */
   readonly tries: number;
-  /** the next transaction begins at least so long after this one began, ms, */
+  /** The minimum time from the start of this transaction to the start of the next. */
   readonly apartMs: number;
-  /** and after this one ended so many times as long as it took: all takes longer when the machine is crowded */
+  /** The pause after the transaction as a multiple of its duration, so that pauses grow on a loaded machine. */
   readonly rests: number;
 }
 
-/** Nobody else writes. */
+/** The limits while the application is not writing. */
 export const FULL_PACE: Pace = { ms: 10, changes: 5_000, tries: 1, apartMs: 0, rests: 0 };
 
 /**
- * The application writes. A commit of its own that has to wait tries again after 1, 3, 8 and 18 ms (SQLite's busy handler),
- * and one that upgrades a read transaction fails: the lock is free nine times out of ten. That is enough for some 30,000
- * rows a second; what more comes waits in the stream. Between transactions of a writer that never rests the lock is free
- * for some microseconds; 100 tries take about 2 ms.
+ * The limits while the application is writing. They leave the lock free about 90% of the time, because a blocked
+ * application retries only after 1, 3, 8 and 18 ms (SQLite's busy handler), and one that upgrades a read transaction
+ * fails. This allows about 30,000 rows per second; any excess waits in the stream. A continuous writer releases the
+ * lock for only microseconds at a time, and 100 attempts take about 2 ms.
  */
 const GENTLE_PACE: Pace = { ms: 1, changes: 250, tries: 100, apartMs: 5, rests: 8 };
 
-/** The application has left no pause for too long, and is refused or waits now: so it is for all that there is. */
+/**
+ * The limits after the application has left no commit window for too long. It may be failed or blocked regardless, so
+ * the transaction applies as much as possible.
+ */
 export const DUE_PACE: Pace = { ...FULL_PACE, tries: GENTLE_PACE.tries };
 
 /**
- * On a machine that has too much to do each transaction takes long, whatever is in it. A node that falls behind writes over what it
- * has not seen, and all of that becomes conflicts: so it gets more of the lock the longer something waits, ms.
+ * The limits under lag, longest lag first. On an overloaded machine every transaction is slow, whatever it contains. A
+ * lagging node overwrites changes that it has not seen, which causes conflicts, so its share of the lock grows with the
+ * lag.
  */
 const HURRIED_PACES: readonly (readonly [waitedMs: number, pace: Pace])[] = [
   [15_000, { ms: 10, changes: 5_000, tries: 100, apartMs: 5, rests: 1 }],
   [3_000, { ms: 3, changes: 1_000, tries: 100, apartMs: 5, rests: 4 }],
 ];
 
-/** A pause is no longer than this, ms: where pending entries make each transaction long, a node would never catch up. */
+/** Caps the pause. Otherwise a node whose pending entries make every transaction slow would never catch up. */
 const REST_LIMIT_MS = 100;
 
 /**
- * Whoever has waited for the lock for long looks for it every 100 ms (SQLite's busy handler): after a transaction that was as
- * long as this, or cut, it stays free for longer than that, ms.
+ * After a long wait, SQLite's busy handler tries the lock only every 100 ms. A transaction that took at least this
+ * long, or that split a batch, is therefore followed by a pause of BUSY_HANDLER_PAUSE_MS.
  */
 const LONG_MS = 1_000;
 const LET_IN_MS = 150;
 
-/** @returns when the next transaction may begin, after one from `start` to `end` */
+/** Returns the earliest start of the next transaction, after one that ran from `start` to `end`. */
 export function nextTransaction(pace: Pace, start: number, end: number, isCut = false): number {
   const letIn = isCut || end - start >= LONG_MS ? LET_IN_MS : 0;
   return Math.max(start + pace.apartMs, end + Math.max(letIn, Math.min(REST_LIMIT_MS, pace.rests * (end - start))));
 }
 
-/** @param waitedMs how long something has been waiting to be applied */
+/**
+ * Returns the limits for the next transaction.
+ * @param lagMs how long the oldest queued message has waited
+ */
 export function paceFor(isWriting: boolean, waitedMs: number): Pace {
   if (!isWriting) return FULL_PACE;
   return HURRIED_PACES.find(([after]) => waitedMs >= after)?.[1] ?? GENTLE_PACE;
 }
 
-/** How often it is noted which messages are there, ms */
+/** The interval at which the end of each queue is sampled. */
 const NOTED_MS = 500;
 
-/** The last message that was there at some time. */
+/** The sequence of a queue's last message at the time `since`. */
 interface Mark {
   readonly sequence: number;
   readonly since: number;
 }
 
-/** Tells how long messages wait, of which some are always there where much is written. */
+/** Estimates how long messages stay queued. Under load the queues are never empty, so it follows sampled messages. */
 export class Backlog {
-  /** by shard, the oldest first: those that were not passed */
+  /** The samples whose messages are still queued, by shard and oldest first. */
   private readonly marks = new Map<number, Mark[]>();
 
-  /** @returns how long one of the messages has been there at least, ms */
+  /** Samples the queues and returns a lower bound for the wait of the oldest queued message, in milliseconds. */
   waited(now: number, queues: Queues): number {
     let since = now;
     for (const [shard, deliveries] of queues) {
@@ -91,20 +99,20 @@ export class Backlog {
 }
 
 /**
- * What only acknowledges own entries waits for more of it, so long, ms, and up to so many messages, and bytes of them: each
- * transaction takes the lock from the application, and refuses those of its read transactions that want to write next.
+ * Messages that only acknowledge local entries are delayed and applied together, up to these limits. Every transaction
+ * takes the lock from the application and fails its read transactions that are about to write.
  */
 const ACKNOWLEDGE_MS = 50;
 const ACKNOWLEDGE_MESSAGES = 64;
 const ACKNOWLEDGE_BYTES = 128 * 1024;
 
-/** When to take a transaction that changes no rows. */
+/** Delays transactions that would only acknowledge entries. */
 export class AcknowledgingPace {
   private since: number | undefined;
 
   /**
-   * @param onlyAcknowledges does a message that waits need no more than that?
-   * @returns how long the messages that wait can go on doing so, ms; 0 when they are to be taken now
+   * Returns how much longer the queued messages may wait, in milliseconds, or 0 if they must be applied now.
+   * @param isAckOnly returns true if a message is expected only to acknowledge entries
    */
   wait(now: number, queues: Queues, onlyAcknowledges: (shard: number, delivery: Delivery) => boolean): number {
     this.since ??= now;
@@ -112,7 +120,7 @@ export class AcknowledgingPace {
     return left > 0 && this.isLittle(queues, onlyAcknowledges) ? left : 0;
   }
 
-  /** A transaction was committed. */
+  /** Ends the current delay. Call this after each commit. */
   applied(): void {
     this.since = undefined;
   }

@@ -1,4 +1,4 @@
-/** What one transaction of apply has done so far, for one shard or several; thrown away when it rolls back. */
+/** Holds the state of one apply transaction, which may span several shards. It is discarded on rollback. */
 import type { Delivery, Seen } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
@@ -11,66 +11,70 @@ import type { Source, Unseen } from "./parked_conflicts.ts";
 import { Traffic } from "./row_counters.ts";
 
 /**
- * Own entries that are deleted at once: it takes 0.4 µs for one, to some 20 where they are large. Those of one message are
- * neighbours; with several shards it takes the messages of all of them before they are.
+ * The number of acknowledged entries that are collected and deleted together. Deleting one takes 0.4 µs, or about 20 µs
+ * if it is large. With one shard, the entries of a message are neighbors in the log. With several, neighbors are spread
+ * over the messages of all shards, so more are collected.
  */
 const DELETED_AT_ONCE = 500;
 const DELETED_AT_ONCE_SHARDED = 2_000;
 
-/** How far a shard came in it. */
+/** A shard's progress within one transaction. */
 export class Progress {
   messages = 0;
   last: Delivery | undefined;
   cursor: Cursor | undefined;
-  /** accepted last, by origin */
+  /** The last accepted message of each origin. */
   readonly seen = new Map<string, Seen>();
 }
 
-/** A batch that is in the tables up to one of its parts, and no further. */
+/** A batch that has been applied only up to and including the stored part with the ID `part`. */
 export interface Cut {
   readonly shard: number;
-  /** its last message */
+  /** The batch's last message. */
   readonly delivery: Delivery;
   readonly part: bigint;
 }
 
 export class ApplyTransaction {
   cut: Cut | undefined;
-  /** how many changes were laid */
+  /** The number of changes applied, including superseded changes. */
   changes = 0;
   readonly traffic = new Traffic();
   readonly events: ControlEvent[] = [];
   /** Set by a verification request. Tables are read at its stream position, so no later message may join the transaction. */
   mustCommit = false;
-  /** by shard */
+  /** The progress of each shard whose cursor moves. */
   readonly shards = new Map<number, Progress>();
-  /** logs whose entries were deleted, with the oldest that is left: undefined when none is */
+  /** The logs that had entries acknowledged. After `finish`, each maps to its oldest remaining entry, if any. */
   readonly acknowledged = new Map<ChangeLog, number | undefined>();
-  /** entries that are deleted before pending ones are looked at: neighbours that came back to several shards at once */
+  /**
+   * Acknowledged entries that have not been deleted yet. They must be deleted before a row can be considered pending.
+   */
   private readonly deletions = new Map<ChangeLog, number[]>();
   private deleting = 0;
   private readonly deleteAtOnce: number;
+  /** The last result of `findNewestPending`. */
   private asked: { readonly key: readonly SqlValue[]; readonly seq: number | undefined } | undefined;
-  /** notes of changes that have waited, and lost */
+  /** Deferred calls that record the conflicts of parked changes. */
   private readonly lost: (() => void)[] = [];
-  /** their oldest entries, since some were deleted last */
+  /** Caches each table's oldest pending entry until the next deletion. */
   private readonly oldest = new Map<LocalTable, number>();
-  /** tables that have pending entries, or none */
+  /** Caches each table's pending entries. The value is undefined for a table without any. */
   private readonly pending = new Map<LocalTable, Newer | undefined>();
 
-  /** @param shards of the node */
   constructor(shards: number, readonly notes: ConflictNotes) {
     this.deleteAtOnce = shards > 1 ? DELETED_AT_ONCE_SHARDED : DELETED_AT_ONCE;
     notes.begin();
   }
 
+  /** Moves a shard's progress past a message. */
   passed(shard: number, progress: Progress, delivery: Delivery): void {
     progress.messages++;
     progress.last = delivery;
     this.shards.set(shard, progress);
   }
 
-  /** Own entries have come back. */
+  /** Schedules the deletion of local entries that have been read back from the stream. */
   delete(log: ChangeLog, seqs: readonly number[]): void {
     const before = this.deletions.get(log);
     if (before === undefined) this.deletions.set(log, [...seqs]);
@@ -82,9 +86,9 @@ export class ApplyTransaction {
   }
 
   /**
-   * Lays changes that have just come under what is pending here.
-   * @param source of another node's changes: those which lose are noted
-   * @throws TableProblem for a row that the table refuses
+   * Applies newly received changes. Pending entries take precedence.
+   * @param source given for remote changes, which are recorded as conflicts if they are superseded
+   * @throws RowRejectedError if the table rejects a row
    */
   applyChanges(changes: readonly Change[], local: LocalTable, mapping: Mapping, source?: Source): void {
     this.applyUnderPending(changes, local, mapping, (change, key) => {
@@ -96,8 +100,9 @@ export class ApplyTransaction {
   }
 
   /**
-   * Lays changes that have waited, also under those that wait behind them. What this node has written over is noted.
-   * @throws TableProblem for a row that the table refuses
+   * Applies parked changes. Pending entries and `laterParked` take precedence. Remote changes that a local change
+   * superseded are collected for `recordParkedConflicts`.
+   * @throws RowRejectedError if the table rejects a row
    */
   applyParkedChanges(
     changes: readonly Change[],
@@ -118,7 +123,7 @@ export class ApplyTransaction {
         this.lost.push(() => this.notes.noteLost(change, key, winner, source, local, mapping));
         continue;
       }
-      // what its node has said since is noted instead
+      // A later parked change to the same row is recorded instead of this one.
       if (winner === undefined && waiting?.openColumns(key) !== undefined) continue;
       if (seq !== undefined || this.isDisplaced(change, local, mapping)) {
         this.lost.push(() => this.notes.note(change, key, seq, source, local, mapping));
@@ -126,13 +131,16 @@ export class ApplyTransaction {
     }
   }
 
-  /** Does a pending row have one of its UNIQUE values? */
+  /** Returns true if a pending row has one of the change's UNIQUE values. Partial rows are not checked. */
   private isDisplaced({ op, values }: Change, local: LocalTable, { carried }: Mapping): boolean {
     if (op === OP_DELETE || carried.columns.length < local.table.columns.length) return false;
     return this.pendingIn(local)?.holdsUniqueOf(local.writer.laidOn(undefined, carried, values)) === true;
   }
 
-  /** Once all that have waited are laid: a row that the table refuses would have them all counted again. */
+  /**
+   * Records the collected conflicts. Call this after all parked changes are applied: a rejected row causes a retry,
+   * which would count the conflicts again.
+   */
   noteLost(): void {
     for (const note of this.lost.splice(0)) note();
   }
@@ -149,18 +157,18 @@ export class ApplyTransaction {
     this.changes += changes.length;
   }
 
-  /** What the change logs still hold, before the commit. */
+  /** Completes deferred writes and reads each log's oldest remaining entry. Must be called just before the commit. */
   finish(): void {
     this.notes.finish();
     this.flush();
     for (const log of this.acknowledged.keys()) this.acknowledged.set(log, log.lowest());
   }
 
-  /** undefined when nothing is pending in the table. The write lock is held, so that nothing is added to it. */
+  /** Returns a table's pending entries, or undefined if it has none. The write lock prevents new entries. */
   private pendingIn(local: LocalTable): Newer | undefined {
     if (!this.pending.has(local)) {
       const isPending = local.log.lowest() !== undefined;
-      // what the index does not have now is not pending
+      // Bring the index fully up to date, so that a row missing from it is known not to be pending.
       if (isPending) { while (!local.pending.step()); }
       this.pending.set(local, isPending ? this.newerIn(local) : undefined);
     }
@@ -177,7 +185,9 @@ export class ApplyTransaction {
     };
   }
 
-  /** The newest pending entry about a row. Of a change that loses it is asked several times. */
+  /**
+   * Returns a row's newest pending entry. The last result is cached, because a superseded change needs it repeatedly.
+   */
   private newestAbout(key: readonly SqlValue[], local: LocalTable): number | undefined {
     if (this.asked?.key !== key) {
       this.asked = { key, seq: local.pending.newestAbout(key, () => this.oldestIn(local)) };
@@ -185,7 +195,7 @@ export class ApplyTransaction {
     return this.asked.seq;
   }
 
-  /** The oldest entry that is left once those are gone that have come back. */
+  /** Deletes the acknowledged entries and returns the table's oldest remaining entry, or Infinity if there is none. */
   private oldestIn(local: LocalTable): number {
     this.flush();
     let oldest = this.oldest.get(local);
