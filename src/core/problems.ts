@@ -1,11 +1,11 @@
 /**
- * The one place that knows what keeps the node, a shard or a table from going on. The log, `status` and what monitoring asks
- * read it here. What just happens, and is over at once, is an event: it is logged each time, and counted.
+ * Tracks a node's active problems and counts its events, for the log, `marmot status` and monitoring. A problem is an
+ * ongoing condition that affects the node, the broker, a shard or a table. An event occurs at one point in time.
  */
 import { type EventCode, EVENTS } from "./events.ts";
 import type { Clock, Log, LogFields } from "./runtime_interface.ts";
 
-/** Lines that one cause may write into the log within SAID_MS, whatever its reasons, and however often it comes back */
+/** Limits the lines that one condition logs per window, however often it recurs or changes its reason. */
 const MOST_SAID = 10;
 const SAID_MS = 600_000;
 
@@ -16,7 +16,7 @@ interface Surroundings {
 
 export interface Subject {
   readonly subject: "node" | "broker" | "shard" | "table";
-  /** of the shard's stream, or of the table */
+  /** The name of the shard's stream or of the table. */
   readonly name?: string;
 }
 
@@ -27,48 +27,48 @@ export type ProblemCode =
   /** Changes are parked because the table's columns or constraints differ from those at their origin. */
   | "schema_mismatch";
 
-/** A problem that lasts, as `status --json` prints it. */
+/** An active problem in the format of `marmot status --json`. */
 export interface Problem {
   readonly subject: Subject["subject"];
   readonly name: string | null;
   readonly reason: string;
   /** Absent for problems that have no code. */
   readonly code?: ProblemCode;
-  /** ISO 8601 */
+  /** The time at which the problem began, in ISO 8601 format. */
   readonly since: string;
-  /** how often it came since this Marmot started */
+  /** The number of times that it has occurred since the node started. */
   readonly times: number;
-  /** whether its subject waits for the end of it; if not, it is only a warning */
+  /** True if the problem blocks its subject, and false if it is only a warning. */
   readonly stands: boolean;
 }
 
 export interface EventCount {
   readonly event: string;
-  /** since this Marmot started */
+  /** The number of occurrences since the node started. */
   readonly times: number;
-  /** ISO 8601 */
+  /** The time of the last occurrence, in ISO 8601 format. */
   readonly last: string;
 }
 
 export interface CauseOptions extends Subject {
-  /** the line of the log, whatever the reason */
+  /** The log message. The reason is logged as a separate field. */
   readonly says: string;
-  /** of that line; "error" when left out */
+  /** The log level. Defaults to "error". */
   readonly level?: "warn" | "error";
-  /** its subject goes on all the same */
+  /** True if the condition does not block its subject. */
   readonly warnsOnly?: boolean;
-  /** whoever meets it says so only once, so each time counts, however often it comes */
+  /** True if the caller reports each occurrence only once, which exempts it from the log rate limit. */
   readonly saidOnce?: boolean;
 }
 
-/** Something that can be in the way. Whoever finds it there says so, as often as it likes, and says when it is over. */
+/** A problem that can persist. Call `raise` each time it is detected and `clear` when it ends. */
 export class Cause {
-  /** why its subject does not go on; undefined while it does */
+  /** The current reason, or undefined if the condition is not active. */
   reason: string | undefined;
   private code: ProblemCode | undefined;
   private since = "";
   private times = 0;
-  /** reasons that were logged while it lasts */
+  /** The reasons already logged during the current occurrence. */
   private readonly said = new Set<string>();
   private lines = 0;
   private linesSince = -Infinity;
@@ -101,7 +101,7 @@ export class Cause {
     return { subject, name, reason, ...code === undefined ? {} : { code }, since, times, stands: !warnsOnly };
   }
 
-  /** A reason with a number that is always another one must not fill the disk. */
+  /** Applies the rate limit, which keeps a reason that contains a changing number from filling the disk. */
   private mayBeSaid(): boolean {
     const now = this.around.clock.now();
     if (now - this.linesSince > SAID_MS) [this.lines, this.linesSince] = [0, now];
@@ -115,9 +115,9 @@ export class Problems {
 
   constructor(private readonly around: Surroundings) {}
 
-  /** @returns the same one for the same subject and line of the log */
+  /** Returns the condition with this subject and log message, creating it on first use. */
   cause(options: CauseOptions): Cause {
-    // SQLite compares names of tables without regard to case
+    // SQLite table names are case-insensitive.
     const key = [options.subject, options.name, options.says].join("\n").toLowerCase();
     const known = this.causes.get(key) ?? new Cause(options, this.around);
     this.causes.set(key, known);
@@ -132,7 +132,7 @@ export class Problems {
     this.eventCounts.set(event, { event, times, last: new Date().toISOString() });
   }
 
-  /** What has several consequences, such as a store that can't be written, is there once. */
+  /** The active problems. Conditions with the same subject and reason, such as an unwritable store, are listed once. */
   get lasting(): Problem[] {
     const all = [...this.causes.values()].flatMap(({ problem }) => problem ?? []);
     const first = new Map<string, Problem>();
@@ -147,7 +147,7 @@ export class Problems {
     return [...this.eventCounts.values()];
   }
 
-  /** These tables have this problem now, and no others. */
+  /** Raises a condition for the given tables, and clears it for all other tables. */
   tablesAre(
     options: Omit<CauseOptions, "subject" | "name">,
     tables: readonly { readonly table: string; readonly reason: string; readonly code?: ProblemCode | undefined }[],
@@ -163,13 +163,13 @@ export class Problems {
     }
   }
 
-  /** The process of the node that found them has ended. What is still there will be found again. */
+  /** Clears all conditions when a database session ends. The next session raises any that still apply. */
   forget(): void {
     for (const cause of this.causes.values()) cause.over();
   }
 }
 
-/** @param time as files and reports have it: by the clock that people set. @returns ms */
+/** Returns the milliseconds that have elapsed since a wall-clock time. */
 export function msSince(time: string | Date | number): number {
   return Date.now() - new Date(time).getTime();
 }

@@ -1,4 +1,4 @@
-/** The page of --http. It asks /state again and again, and puts every text of a user in place as text. */
+/** Contains the HTML dashboard. It polls /state and inserts all user data as text, never as markup. */
 const STYLE = `
 :root {
   color-scheme: light dark; --ground: #f6f7f9; --card: #fff; --line: #d9dde3; --text: #1b1f24; --soft: #5b6470;
@@ -48,26 +48,26 @@ polyline { fill: none; stroke-width: 2; vector-effect: non-scaling-stroke; strok
 const TOOLS = `
 const find = (id) => document.getElementById(id);
 function element(tag, content, kind) {
-  const made = document.createElement(tag);
-  if (Array.isArray(content)) made.append(...content);
-  else if (content !== undefined) made.textContent = content;
-  if (kind !== undefined) made.className = kind;
-  return made;
+  const created = document.createElement(tag);
+  if (Array.isArray(content)) created.append(...content);
+  else if (content !== undefined) created.textContent = content;
+  if (kind !== undefined) created.className = kind;
+  return created;
 }
 function list(pairs) {
   return element("dl", pairs.flatMap(([name, value, kind]) => [element("dt", name), element("dd", value, kind)]));
 }
-function lasts(seconds) {
+function formatDuration(seconds) {
   if (seconds < 120) return Math.round(seconds) + " s";
   if (seconds < 7200) return Math.round(seconds / 60) + " min";
   return seconds < 172800 ? Math.round(seconds / 3600) + " h" : Math.round(seconds / 86400) + " days";
 }
-/** for a shell */
-const quoted = (word) => /^[\\w@%+=:,./-]+$/.test(word) ? word : "'" + word.replaceAll("'", "'\\\\''") + "'";
+/** Quotes a word for a POSIX shell. */
+const shellQuote = (word) => /^[\\w@%+=:,./-]+$/.test(word) ? word : "'" + word.replaceAll("'", "'\\\\''") + "'";
 const secondsSince = (time) => Math.max(0, (Date.now() - Date.parse(time)) / 1000);
-const ago = (time) => lasts(secondsSince(time)) + " ago";
-const count = (number, one) => number.toLocaleString("en") + " " + one + (number === 1 ? "" : "s");
-function size(bytes) {
+const ago = (time) => formatDuration(secondsSince(time)) + " ago";
+const count = (number, noun) => number.toLocaleString("en") + " " + noun + (number === 1 ? "" : "s");
+function formatBytes(bytes) {
   const power = Math.min(4, Math.floor(Math.log(Math.max(1, bytes)) / Math.log(1000)));
   return Number((bytes / 1000 ** power).toPrecision(3)) + " " + ["B", "KB", "MB", "GB", "TB"][power];
 }
@@ -80,134 +80,134 @@ function section(id, title, parts) {
 const CARDS = `
 function problemCard({ subject, name, reason, code, since, stands }) {
   const where = { node: "This node", broker: "Broker", shard: "Stream " + name, table: "Table " + name }[subject];
-  const card = element("div", [element("h3", [element("span", where), element("span", "for " + lasts(secondsSince(since)), "soft")])]);
-  const rest = subject === "broker" ? ". What is written meanwhile is kept, and published when it is back." : "";
+  const card = element("div", [element("h3", [element("span", where), element("span", "for " + formatDuration(secondsSince(since)), "soft")])]);
+  const rest = subject === "broker" ? ". Local writes are queued and will be published when the broker is available." : "";
   const advice = code === "missing_table" || code === "schema_mismatch"
-    ? ": run the migration here that another node has had"
+    ? ": run the missing migration on this node"
     : "";
   card.append(element("p", reason + rest + advice));
   card.className = "card " + (stands ? "trouble" : "warning");
   return card;
 }
-function whyBehind({ state, stops, behind }) {
-  if (state === "stopped") return "it was stopped";
-  if (state === "silent") return "it does not answer: it has ended, or can't reach the broker";
-  return stops.length > 0 ? stops.join("; ") : behind.messages > 0 ? "it is catching up" : undefined;
+function describeLag({ state, stops, behind }) {
+  if (state === "stopped") return "shut down";
+  if (state === "silent") return "the node has exited or cannot reach the broker";
+  return stops.length > 0 ? stops.join("; ") : behind.messages > 0 ? "catching up" : undefined;
 }
-function nodeCard(node, own) {
-  const at = node.name.indexOf(":");
-  const path = node.name.slice(at + 1);
-  const file = path.slice(path.lastIndexOf("/") + 1) + (node.id === own ? " (this one)" : "");
-  const machine = at < 0 ? "" : node.name.slice(0, at) + ": ";
+function nodeCard(node, ownId) {
+  const colon = node.name.indexOf(":");
+  const path = node.name.slice(colon + 1);
+  const file = path.slice(path.lastIndexOf("/") + 1) + (node.id === ownId ? " (this node)" : "");
+  const machine = colon < 0 ? "" : node.name.slice(0, colon) + ": ";
   const runs = node.state === "runs";
-  const state = element("span", runs ? "runs" : node.state, "state " + (runs ? "good" : "bad"));
+  const state = element("span", runs ? "running" : node.state === "silent" ? "not responding" : node.state, "state " + (runs ? "good" : "bad"));
   const { messages, seconds } = node.behind;
-  const why = whyBehind(node);
+  const reason = describeLag(node);
   return element("div", [
     element("h3", [element("span", machine + file), state]),
     list([
-      ["behind", messages === 0 ? "no" : lasts(seconds) + ", " + count(messages, "message"), messages === 0 ? undefined : "warn"],
-      ...why === undefined ? [] : [["why", why, node.stops.length > 0 ? "bad" : undefined]],
-      ["unpublished", node.pending === 0 ? "nothing" : count(node.pending, "change"), node.pending === 0 ? undefined : "warn"],
-      ...runs ? [] : [["last heard", ago(node.time)]],
-      ["where", path, "soft"],
+      ["lag", messages === 0 ? "none" : formatDuration(seconds) + ", " + count(messages, "message"), messages === 0 ? undefined : "warn"],
+      ...reason === undefined ? [] : [["reason", reason, node.stops.length > 0 ? "bad" : undefined]],
+      ["pending", node.pending === 0 ? "none" : count(node.pending, "change"), node.pending === 0 ? undefined : "warn"],
+      ...runs ? [] : [["last seen", ago(node.time)]],
+      ["path", path, "soft"],
       ["version", node.version, "soft"],
     ]),
   ], "card");
 }
-const MEANING = {
-  "insert/insert": "two nodes inserted a row with one id",
-  "update/update": "two nodes changed the row",
-  "update/delete": "one node changed the row, another one deleted it",
+const CONFLICT_DESCRIPTIONS = {
+  "insert/insert": "two nodes inserted rows with the same ID",
+  "update/update": "two nodes updated the same row",
+  "update/delete": "one node updated the row and another deleted it",
   "displaced": "another row has the same UNIQUE value",
 };
 function conflictCard({ id, table, kind, time, winner, loser }, database) {
   const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
-  const shown = (row, column) => row === null ? "deleted" : column in row ? typeof row[column] === "string" ? row[column] : JSON.stringify(row[column]) : "";
+  const cellText = (row, column) => row === null ? "deleted" : column in row ? typeof row[column] === "string" ? row[column] : JSON.stringify(row[column]) : "";
   const rows = columns.map((column) => {
-    const [stayed, lost] = [shown(winner.row, column), shown(loser.row, column)];
-    return element("tr", [element("td", column, "soft name"), element("td", stayed), element("td", lost, stayed === lost ? undefined : "lost")]);
+    const [won, lost] = [cellText(winner.row, column), cellText(loser.row, column)];
+    return element("tr", [element("td", column, "soft name"), element("td", won), element("td", lost, won === lost ? undefined : "lost")]);
   });
-  const head = element("tr", ["", "stayed", "lost"].map((title) => element("th", title)));
+  const head = element("tr", ["", "winner", "loser"].map((title) => element("th", title)));
   return element("div", [
     element("h3", [element("span", table), element("span", ago(time), "soft")]),
-    element("span", MEANING[kind] ?? kind, "soft"),
+    element("span", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
     element("table", [head, ...rows]),
-    ...loser.row === null ? [] : [element("p", ["To write back what lost: ", element("code", "marmot conflicts " + quoted(database) + " --restore " + id)])],
+    ...loser.row === null ? [] : [element("p", ["To restore the losing row: ", element("code", "marmot conflicts " + shellQuote(database) + " --restore " + id)])],
   ], "card");
 }
 function tableCard(titles, rows) {
-  const cell = (tag) => (text, place) => element(tag, text, place > 0 ? "number" : undefined);
+  const cell = (tag) => (text, index) => element(tag, text, index > 0 ? "number" : undefined);
   const all = [element("tr", titles.map(cell("th"))), ...rows.map((row) => element("tr", row.map(cell("td"))))];
   return element("div", [element("table", all)], "card");
 }
 `;
 
 const LOOK = `
-const LOOK_MS = 2000;
-const KEPT = 90;
+const POLL_INTERVAL_MS = 2000;
+const MAX_SAMPLES = 90;
 const NAMESPACE = "http://www.w3.org/2000/svg";
-/** rows a second, the newest last */
+/** Samples of rows per second, oldest first. */
 const rates = [];
 let last;
-function takeRates({ rows }) {
-  const sum = (way) => rows.reduce((all, row) => all + row[way], 0);
+function sampleRates({ rows }) {
+  const sum = (direction) => rows.reduce((all, row) => all + row[direction], 0);
   const now = { time: performance.now(), in: sum("in"), out: sum("out") };
   if (last !== undefined) {
-    const rate = (way) => Math.max(0, now[way] - last[way]) * 1000 / (now.time - last.time);
+    const rate = (direction) => Math.max(0, now[direction] - last[direction]) * 1000 / (now.time - last.time);
     rates.push({ in: rate("in"), out: rate("out") });
-    if (rates.length > KEPT) rates.shift();
+    if (rates.length > MAX_SAMPLES) rates.shift();
   }
   last = now;
 }
 function rateCard() {
-  const most = Math.max(1, ...rates.flatMap((rate) => [rate.in, rate.out]));
+  const peak = Math.max(1, ...rates.flatMap((rate) => [rate.in, rate.out]));
   const chart = document.createElementNS(NAMESPACE, "svg");
-  chart.setAttribute("viewBox", "0 0 " + (KEPT - 1) + " 100");
+  chart.setAttribute("viewBox", "0 0 " + (MAX_SAMPLES - 1) + " 100");
   chart.setAttribute("preserveAspectRatio", "none");
-  for (const way of ["in", "out"]) {
+  for (const direction of ["in", "out"]) {
     const line = document.createElementNS(NAMESPACE, "polyline");
-    line.setAttribute("class", way);
-    line.setAttribute("points", rates.map((rate, place) => KEPT - rates.length + place + "," + (98 - 96 * rate[way] / most)).join(" "));
+    line.setAttribute("class", direction);
+    line.setAttribute("points", rates.map((rate, index) => MAX_SAMPLES - rates.length + index + "," + (98 - 96 * rate[direction] / peak)).join(" "));
     chart.append(line);
   }
   const now = rates.at(-1) ?? { in: 0, out: 0 };
-  const told = (way, text) => element("span", text + " " + Math.round(now[way]).toLocaleString("en"), way);
-  return element("div", [element("h3", [told("in", "from other nodes"), told("out", "to them")]), chart], "card");
+  const legend = (direction, text) => element("span", text + " " + Math.round(now[direction]).toLocaleString("en"), direction);
+  return element("div", [element("h3", [legend("in", "received"), legend("out", "sent")]), chart], "card");
 }
-function show({ report, nodes, conflicts, snapshots, ready }) {
-  find("state").textContent = report === null ? "starts" : ready ? "replicates" : "needs you";
+function render({ report, nodes, conflicts, snapshots, ready }) {
+  find("state").textContent = report === null ? "starting" : ready ? "replicating" : "needs attention";
   find("state").className = "state " + (ready ? "good" : report === null ? "warn" : "bad");
   if (report === null) return;
   find("database").textContent = report.db;
-  takeRates(report);
-  section("problems", "In the way", report.problems.toSorted((a, b) => b.stands - a.stands).map(problemCard));
+  sampleRates(report);
+  section("problems", "Problems", report.problems.toSorted((a, b) => b.stands - a.stands).map(problemCard));
   section("nodes", "Nodes", nodes.map((node) => nodeCard(node, report.node)));
   const busy = report.rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, 8);
   const rows = busy.map((row) => [row.table, row.in.toLocaleString("en"), row.out.toLocaleString("en")]);
-  section("rows", "Rows per second", [rateCard(), ...rows.length === 0 ? [] : [tableCard(["since the start", "in", "out"], rows)]]);
+  section("rows", "Rows per second", [rateCard(), ...rows.length === 0 ? [] : [tableCard(["total since startup", "received", "sent"], rows)]]);
   section("conflicts", "Conflicts", conflicts.map((conflict) => conflictCard(conflict, report.db)));
-  const stored = snapshots.map(({ time, bytes, stored }) => [ago(time), size(bytes), size(stored)]);
-  section("snapshots", "Snapshots", stored.length === 0 ? [] : [tableCard(["made", "database", "stored"], stored)]);
-  section("events", "Since the start", report.events.length === 0 ? [] : [
-    tableCard(["", "times", "last"], report.events.map(({ event, times, last }) => [event, String(times), ago(last)])),
+  const stored = snapshots.map(({ time, bytes, stored }) => [ago(time), formatBytes(bytes), formatBytes(stored)]);
+  section("snapshots", "Snapshots", stored.length === 0 ? [] : [tableCard(["created", "database size", "stored size"], stored)]);
+  section("events", "Events since startup", report.events.length === 0 ? [] : [
+    tableCard(["event", "count", "last"], report.events.map(({ event, times, last }) => [event, String(times), ago(last)])),
   ]);
   section("excluded", "Not replicated", report.excluded.length === 0 ? [] : [
     element("div", [list(report.excluded.map(({ name, reason }) => [name, reason]))], "card"),
   ]);
 }
-async function look() {
+async function poll() {
   try {
-    const answer = await fetch("state");
-    if (!answer.ok) throw new Error(await answer.text());
-    show(await answer.json());
+    const response = await fetch("state");
+    if (!response.ok) throw new Error(await response.text());
+    render(await response.json());
   } catch (error) {
-    find("state").textContent = "does not answer";
+    find("state").textContent = "not responding";
     find("state").className = "state bad";
   }
-  setTimeout(look, LOOK_MS);
+  setTimeout(poll, POLL_INTERVAL_MS);
 }
-look();
+poll();
 `;
 
 export const PAGE = `<!doctype html>
@@ -216,7 +216,7 @@ export const PAGE = `<!doctype html>
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <title>Marmot</title>
 <style>${STYLE}</style>
-<header><h1>Marmot</h1><span id="state" class="state warn" role="status">asks</span><span id="database" class="soft"></span></header>
+<header><h1>Marmot</h1><span id="state" class="state warn" role="status">loading</span><span id="database" class="soft"></span></header>
 <main>
 <section id="problems"></section>
 <section id="nodes"></section>
