@@ -19,6 +19,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 const DOCS = [
   "README.md",
   "CHANGELOG.md",
+  "CONTRIBUTING.md",
   ...readdirSync(join(PROJECT, "docs"), { recursive: true, encoding: "utf8" }).map((name) => `docs/${name}`),
 ].filter((name) => name.endsWith(".md"));
 const STOP_TIMEOUT_MS = 2_000;
@@ -48,10 +49,11 @@ async function assertStopsOnCtrlC(marmot: Program): Promise<void> {
 test("the README's quick start creates two nodes and replicates a row", async (context) => {
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   await using folder = await tempFolder();
-  const [[start], block] = blocksOf(readDocument("README.md")) as [[string], string[]];
+  const [[start], tests, block] = blocksOf(readDocument("README.md")) as [[string], string[], string[]];
+  assert.deepEqual(tests, [START.replace("start ", "test")]);
   assert.ok(start.startsWith(START), start);
   await using first = await startMarmot(wordsOf(start.slice(START.length)), folder);
-  const [, ...printed] = await first.waitFor(/Another node joins this one with\nmarmot (.*)\nmarmot (.*)\n/);
+  const [, ...printed] = await first.waitFor(/to add another node, run:\nmarmot (.*)\nmarmot (.*)\n/);
   const joining = printed.map((command) => `marmot ${command.replaceAll(`${folder.path}/`, "")}`);
   const port = /127\.0\.0\.1:\d+/.exec(joining[1]!)![0];
 
@@ -85,12 +87,14 @@ test("the example in mod.ts runs, and its write is published when settled() reso
   }
 });
 
-test("the README's commands and exit codes match the help", async () => {
+test("the command-line reference's commands and exit codes match the help", async () => {
   const { stdout: help } = await runProgram([...marmotCommand(), "--help", "--all"]);
-  const codes = [...readDocument("README.md").matchAll(/^\| (\d) +\| (.*?) +\|$/gm)];
-  const listed = codes.map(([, code, meaning]) => `  ${code}  ${meaning}\n`).join("");
+  const reference = readDocument("docs/reference/cli.md");
+  // The reference prints each meaning as a sentence, whereas the help has no initial capital or final period.
+  const codes = [...reference.matchAll(/^\| (\d) \| (.)(.*)\. \|$/gm)];
+  const listed = codes.map(([, code, initial, rest]) => `  ${code}  ${initial!.toLowerCase()}${rest}\n`).join("");
   assert.ok(codes.length > 0 && help.includes(`Exit codes:\n${listed}`), listed);
-  const named = [...readDocument("README.md").matchAll(/^\| `marmot (?!--)([\w-]+)/gm)].map(([, name]) => name);
+  const named = [...reference.matchAll(/^### marmot ([\w-]+)$/gm)].map(([, name]) => name);
   const commands = [
     "cleanup",
     "clone",
@@ -98,15 +102,19 @@ test("the README's commands and exit codes match the help", async () => {
     "config",
     "conflicts",
     "diagnose",
+    "forget",
     "ids",
     "invite",
     "join-command",
     "nodes",
+    "restore",
     "run",
     "schema",
     "snapshot",
+    "snapshots",
     "status",
     "verify",
+    "version",
     "wait",
   ];
   assert.deepEqual(named.toSorted(), commands);

@@ -201,7 +201,7 @@ test("marmot diagnose writes one file that has no rows and no secrets", async (c
   await a.app.script("CREATE TABLE codes(id INTEGER PRIMARY KEY, code TEXT DEFAULT 'geheim-default')");
   await a.app.run("INSERT INTO notes VALUES (1, 'geheim-row')");
   await converged({ nodes: [a] });
-  assert.match(await shell("Is it well?", cluster), /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicated\.\n$/);
+  assert.match(await shell("Check node health", cluster), /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicated\.\n$/);
   assert.match(await shell("Report a bug", cluster), /^Wrote \S+\/marmot-diagnosis\.json\. /);
   const file = folder.file("report.json");
   const env = { MARMOT_STORE_SECRET: "geheim-secret", MARMOT_NATS_URL: "nats://me:geheim-password@127.0.0.1:1" };

@@ -102,7 +102,7 @@ test("a NATS server that is set up as the guide has it serves nodes, and leaf no
   const [port, leafPort] = [await freePort(), await freePort()];
   const here = (line: string) =>
     line.replaceAll("nats.example:4222", `127.0.0.1:${port}`).replaceAll("nats.example:7422", `127.0.0.1:${leafPort}`);
-  const [settings] = chapter("NATS servers of your own", "") as [string[]];
+  const [settings] = chapter("External NATS servers", "") as [string[]];
   const text = settings.join("\n").replace("0.0.0.0:4222", `127.0.0.1:${port}`)
     .replace("0.0.0.0:7422", `127.0.0.1:${leafPort}`).replace("/var/lib/nats", folder.file("store"));
   writeFileSync(folder.file("nats.conf"), text);
@@ -111,7 +111,7 @@ test("a NATS server that is set up as the guide has it serves nodes, and leaf no
   const [, password = ""] = /password: "(.*)"/.exec(text)!;
   for (const machine of [first, second]) writeFileSync(join(machine, "nats.password"), password, { mode: 0o600 });
 
-  const [[clone, start]] = chapter("NATS servers of your own") as [[string, string]];
+  const [[clone, start]] = chapter("External NATS servers") as [[string, string]];
   await using _first = await startLine(here(start), first);
   await runLines([here(clone)], second);
   await using _second = await startLine(here(start), second);
