@@ -10,9 +10,9 @@
  * Options marked with … can be repeated. Each round measures every selected system. Results are printed as tables and
  * written as JSON to dist/bench, or to the --out directory.
  *
- * --save also stores the results in docs/benchmarks/ and regenerates the documentation from them. --document only
- * regenerates the documentation. --check takes about two minutes, and fails if a throughput ratio to bare SQLite is
- * less than half of the baseline that --record stored.
+ * --save also stores the results of documented scenarios in docs/benchmarks/ and regenerates the documentation from
+ * them. --document only regenerates the documentation. --check takes about two minutes, and fails if a throughput ratio
+ * to bare SQLite is less than half of the baseline that --record stored.
  */
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";

@@ -1,35 +1,26 @@
 /** Generates the performance summary in README.md. */
-import { type FigureName, median } from "./results.ts";
 import type { Report } from "./report.ts";
+import type { FigureName } from "./results.ts";
+import { roundedFigure } from "./tables.ts";
 
-const DIGITS = 2;
+const MISSING = "NaN";
 
 /** Returns the summary paragraph, or undefined if a scenario that it quotes has not been measured. */
 export function headline(reports: readonly Report[]): string | undefined {
-  const figure = (scenario: string, variant: string, name: FigureName): number => {
-    const results = reports.find((report) => report.scenario === scenario)?.results ?? [];
-    return median(results.find((result) => result.variant === variant)?.figures[name] ?? []);
+  const reportOf = (name: string) => reports.find(({ scenario }) => scenario === name);
+  const figure = (scenario: string, variant: string, name: FigureName): string => {
+    const result = reportOf(scenario)?.results.find((result) => result.variant === variant);
+    return (result && roundedFigure(result, name)) ?? MISSING;
   };
-  const [alone, together] = ["single rows", "transactions of 100"];
-  const percent = (share: number) => `${rounded(100 * share)} %`;
-  const cores = reports.find(({ scenario }) => scenario === "insert")?.machine.cores;
-  const text = [
-    `Measured on ${cores} cores shared by the applications, nodes and broker ([full results](docs/BENCHMARKS.md)):`,
-    `the median time from commit to visibility on another node is ${
-      rounded(figure("latency", "100 rows a second", "visibleP50"))
-    } ms.`,
-    `Marmot replicates ${rounded(figure("insert", alone, "endToEnd"))} rows per second with single-row transactions`,
-    `and ${rounded(figure("insert", together, "endToEnd"))} with 100-row transactions, while the application writes at`,
-    `${percent(figure("insert", alone, "replicatedRatio"))} and ${
-      percent(figure("insert", together, "replicatedRatio"))
-    }`,
-    "of bare SQLite's throughput, respectively. An idle node uses",
-    `${percent(figure("idle", "3 tables", "idleCpu"))} of a core and`,
-    `${rounded(figure("idle", "3 tables", "resident"))} MB of memory.`,
-  ].join(" ");
-  return text.includes("NaN") ? undefined : text;
-}
-
-function rounded(value: number): string {
-  return Number(value.toPrecision(DIGITS)).toLocaleString("en-US");
+  const single = (name: FigureName) => figure("insert", "single rows", name);
+  const bulk = (name: FigureName) => figure("insert", "transactions of 100", name);
+  const idle = (name: FigureName) => figure("idle", "3 tables", name);
+  const latency = figure("latency", "100 rows a second", "visibleP50");
+  const text = `Measured on ${reportOf("insert")?.machine.cores} cores shared by the applications, nodes and broker ` +
+    `([method and full results](docs/reference/benchmarks.md)): a commit is visible on another node after a median ` +
+    `of ${latency}. Marmot replicates ${single("endToEnd")} inserts per second in single-row transactions and ` +
+    `${bulk("endToEnd")} in 100-row transactions, while the application writes at ${single("replicatedRatio")} and ` +
+    `${bulk("replicatedRatio")} of bare SQLite's speed, respectively. An idle node uses ${idle("idleCpu")} of a core ` +
+    `and ${idle("resident")} of memory.\n`;
+  return text.includes(MISSING) ? undefined : text;
 }

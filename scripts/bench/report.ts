@@ -1,4 +1,4 @@
-/** Generates the benchmark page's tables and charts, and the summary in README.md, from saved results. */
+/** Saves benchmark results, and generates the benchmark page's tables and the summary in README.md from them. */
 import { execFile } from "node:child_process";
 import { mkdir, readdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -6,18 +6,17 @@ import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { headline } from "./headline.ts";
-import { barChart, type Chart } from "./charts.ts";
-import type { Result } from "./results.ts";
+import type { FigureName, Result } from "./results.ts";
 import type { Surroundings } from "./environment.ts";
-import { costTable, speedTable } from "./tables.ts";
+import { type Column, cpuColumn, figureColumn, markdownTable, nodeMemoryColumn, rateColumn } from "./tables.ts";
 
-const FOLDER = fileURLToPath(new URL("../../docs/benchmarks/", import.meta.url));
-const DOCUMENTS = ["docs/BENCHMARKS.md", "README.md"].map((path) =>
-  fileURLToPath(new URL(`../../${path}`, import.meta.url))
-);
+const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
+const FOLDER = join(PROJECT, "docs/benchmarks");
+/** The documents that contain generated blocks, relative to the project root. */
+export const DOCUMENTS = ["docs/reference/benchmarks.md", "README.md"];
 /** Matches a generated block, including its start and end markers. */
-const BLOCK = /<!-- (scenario|machine|headline) ?([\w-]*) -->\n.*?<!-- end -->/gs;
-const FIRST_OF_LATENCIES_MS = 0.01;
+const BLOCK = /<!-- (headline|runs|table [\w-]+) -->\n.*?<!-- end -->/gs;
+const NOT_MEASURED = "Not measured yet.\n";
 
 /** The results of one scenario and the environment that they were measured in. Stored as JSON. */
 export interface Report extends Surroundings {
@@ -28,43 +27,95 @@ export interface Report extends Surroundings {
   readonly results: readonly Result[];
 }
 
-const SHARES: Chart["figures"] = ["capturedRatio", "replicatedRatio", "endToEndRatio"];
-/** The chart for each scenario that has one. */
-const CHARTS: Readonly<Record<string, Chart>> = {
-  insert: { title: "Insert throughput relative to bare SQLite", figures: SHARES },
-  update: { title: "Update throughput relative to bare SQLite", figures: SHARES },
-  latency: { title: "Latency from commit to visibility on another node", figures: ["visibleP50", "visibleP99"] },
-  backlog: { title: "Catch-up throughput by backlog size", figures: ["catchUp"] },
-  "table-size": { title: "Update throughput by table size", figures: ["replicated", "endToEnd"] },
-  application: {
-    title: "Application commit latency, 99th percentile (logarithmic scale)",
-    figures: ["bareP99", "commitP99"],
-    logarithmicFrom: FIRST_OF_LATENCIES_MS,
+/** A table on the benchmark page. It has one row for each result of its scenarios. */
+interface Table {
+  readonly scenarios: readonly string[];
+  /** The heading of the first column, which names the result. */
+  readonly heading: string;
+  readonly columns: readonly Column[];
+}
+
+function figures(headings: Readonly<Partial<Record<FigureName, string>>>): Column[] {
+  return Object.entries(headings).map(([name, heading]) => figureColumn(heading, name as FigureName));
+}
+
+const ROWS: Column = { heading: "Rows", cell: ({ rows }) => rows.toLocaleString("en-US") };
+
+/** The tables by the name in their `<!-- table NAME -->` marker. */
+const TABLES: Readonly<Record<string, Table>> = {
+  throughput: {
+    scenarios: ["insert", "update", "delete", "together"],
+    heading: "Workload",
+    columns: [
+      figureColumn("Bare SQLite", "bare"),
+      figureColumn("Capture only", "capturedRatio"),
+      rateColumn("Replicating", "replicated", "replicatedRatio"),
+      ...figures({ endToEnd: "End to end", lag: "Lag" }),
+    ],
   },
-  nodes: { title: "Throughput by number of nodes, all on the same two cores", figures: ["replicated", "endToEnd"] },
+  latency: {
+    scenarios: ["latency"],
+    heading: "Load",
+    columns: figures({
+      visibleP50: "Median",
+      visibleP99: "p99",
+      answerP50: "Broker alone, median",
+      syncP50: "One fsync, median",
+    }),
+  },
+  application: {
+    scenarios: ["application"],
+    heading: "Load",
+    columns: figures({
+      bareP50: "Bare median",
+      bareP99: "Bare p99",
+      commitP50: "Median",
+      commitP99: "p99",
+      commitMax: "Maximum",
+      waitP99: "Lock wait p99",
+      busy: "Failed upgrades",
+    }),
+  },
+  "catch-up": {
+    scenarios: ["pending"],
+    heading: "Backlog",
+    columns: [ROWS, figureColumn("Rows/s", "catchUp"), nodeMemoryColumn("Peak node memory")],
+  },
+  resources: {
+    scenarios: ["insert"],
+    heading: "Inserts",
+    columns: [
+      cpuColumn("Origin CPU", "node a"),
+      cpuColumn("Receiver CPU", "node b"),
+      cpuColumn("Broker CPU", "broker"),
+      nodeMemoryColumn("Peak node memory"),
+    ],
+  },
+  idle: {
+    scenarios: ["idle"],
+    heading: "Schema",
+    columns: figures({ idleCpu: "Share of one core", resident: "Memory", start: "Restart to first change" }),
+  },
+  snapshots: {
+    scenarios: ["snapshots"],
+    heading: "Database",
+    columns: figures({
+      copied: "`cp`",
+      snapshot: "Snapshot",
+      restored: "Restore",
+      joined: "Join",
+      snapshotMemory: "Snapshot memory",
+      commitP99: "Commit p99",
+    }),
+  },
+  failover: { scenarios: ["failover"], heading: "Event", columns: figures({ longest: "Longest row delay" }) },
 };
 
-/** Stores a scenario's report in docs/benchmarks/. */
+/** Stores a scenario's report in docs/benchmarks/, unless no table shows that scenario. */
 export async function saveReport(report: Report): Promise<void> {
+  if (!Object.values(TABLES).some(({ scenarios }) => scenarios.includes(report.scenario))) return;
   await mkdir(FOLDER, { recursive: true });
   await writeFile(join(FOLDER, `${report.scenario}.json`), `${JSON.stringify(report)}\n`);
-}
-
-/** Regenerates the charts, and the generated blocks of the documents, from all saved reports. */
-export async function writeDocument(): Promise<void> {
-  const reports = await savedReports();
-  for (const report of reports) {
-    const drawn = picture(report);
-    if (drawn !== undefined) await writeFile(join(FOLDER, `${report.scenario}.svg`), drawn);
-  }
-  for (const document of DOCUMENTS) await writeFile(document, filled(await readFile(document, "utf8"), reports));
-  await promisify(execFile)(process.execPath, ["fmt", "--quiet", ...DOCUMENTS]);
-}
-
-/** Returns the report's chart as SVG, or undefined if the scenario has no chart. */
-export function picture({ scenario, results }: Report): string | undefined {
-  const chart = CHARTS[scenario];
-  return chart === undefined ? undefined : barChart(chart, results);
 }
 
 export async function savedReports(): Promise<Report[]> {
@@ -74,40 +125,59 @@ export async function savedReports(): Promise<Report[]> {
   }));
 }
 
+/** Regenerates the generated blocks of the documents from all saved reports. */
+export async function writeDocument(): Promise<void> {
+  const reports = await savedReports();
+  const paths = DOCUMENTS.map((name) => join(PROJECT, name));
+  for (const path of paths) await writeFile(path, renderBlocks(await readFile(path, "utf8"), reports));
+  await promisify(execFile)(process.execPath, ["fmt", "--quiet", ...paths]);
+}
+
 /** Returns the document with its generated blocks rendered from `reports`. */
-export function filled(document: string, reports: readonly Report[]): string {
-  return document.replace(BLOCK, (_, kind: string, name: string) => {
-    const report = reports.find(({ scenario }) => scenario === name);
-    const content = kind === "machine"
-      ? machineTable(reports)
-      : kind === "headline"
-      ? `${headline(reports) ?? "Not measured yet."}\n`
-      : report === undefined
-      ? "Not measured yet.\n"
-      : section(report);
-    return `<!-- ${kind}${name === "" ? "" : ` ${name}`} -->\n\n${content}\n<!-- end -->`;
+export function renderBlocks(document: string, reports: readonly Report[]): string {
+  return document.replace(BLOCK, (_, name: string) => {
+    return `<!-- ${name} -->\n\n${renderBlock(name, reports) ?? NOT_MEASURED}\n<!-- end -->`;
   });
 }
 
-function section(report: Report): string {
-  const { scenario, about, results } = report;
-  const chart = CHARTS[scenario];
-  const pictures = chart === undefined ? [] : [`![${chart.title}](benchmarks/${scenario}.svg)`];
-  const made = `\`deno task bench --scenario ${scenario}\`, ${report.rounds} rounds on ${report.date}, ` +
-    `commit ${report.commit}${report.quick ? ", with --quick (reduced workload)" : ""}.`;
-  return [`${about} ${made}`, ...pictures, speedTable(results), costTable(results)].filter((part) => part !== "")
-    .join("\n\n");
+function renderBlock(name: string, reports: readonly Report[]): string | undefined {
+  if (name === "headline") return headline(reports);
+  if (name === "runs") return renderRuns(reports);
+  const table = TABLES[name.slice("table ".length)];
+  if (table === undefined) throw new Error(`Cannot generate "${name}": it is not defined in scripts/bench/report.ts.`);
+  return renderTable(table, reports);
 }
 
-/** Renders a table of the machines and software versions used, with the scenarios measured on each. */
-function machineTable(reports: readonly Report[]): string {
-  const groups = new Map<string, string[]>();
-  for (const { machine, versions, scenario } of reports) {
-    const { processor, cores, memoryGB, kernel } = machine;
-    const software = Object.entries(versions).map(([name, version]) => `${name} ${version}`).join(", ");
-    const line = `${cores} cores of ${processor}, ${memoryGB} GB, Linux ${kernel} | ${software}`;
-    groups.set(line, [...groups.get(line) ?? [], scenario]);
-  }
-  const lines = [...groups].map(([line, scenarios]) => `| ${line} | ${scenarios.join(", ")} |`);
-  return ["| machine | versions | scenarios |", "| --- | --- | --- |", ...lines, ""].join("\n");
+function renderTable({ scenarios, heading, columns }: Table, reports: readonly Report[]): string | undefined {
+  const results = scenarios.flatMap((name) => reports.find(({ scenario }) => scenario === name)?.results ?? []);
+  if (results.length === 0) return undefined;
+  const hasSeveralSystems = new Set(results.map(({ system }) => system)).size > 1;
+  const rows = results.map((result) => {
+    const label = [
+      ...(scenarios.length > 1 ? [result.scenario] : []),
+      result.variant,
+      ...(hasSeveralSystems ? [result.system] : []),
+      ...(result.failures.length > 0 ? [`${result.failures.length} rounds failed`] : []),
+    ];
+    return [label.join(", "), ...columns.map(({ cell }) => cell(result))];
+  });
+  return markdownTable([heading, ...columns.map((column) => column.heading)], rows);
+}
+
+/** Describes each machine, followed by the commit and options of every scenario that was measured on it. */
+function renderRuns(reports: readonly Report[]): string {
+  return [...Map.groupBy(reports, describeMachine)].map(([machine, measured]) => {
+    const runs = Map.groupBy(measured, ({ commit, rounds, quick }) => {
+      return `${commit} | \`${quick ? "--quick " : ""}--rounds ${rounds}\``;
+    });
+    const rows = [...runs].map(([run, group]) => [group.map(({ scenario }) => `\`${scenario}\``).join(", "), run]);
+    return `${machine}\n\n${markdownTable(["Scenarios", "Commit", "Options"], rows)}`;
+  }).join("\n");
+}
+
+function describeMachine({ machine, versions }: Report): string {
+  const [kernel] = machine.kernel.split("-");
+  return `Measured on ${machine.cores} cores of ${machine.processor} with ${machine.memoryGB} GB of memory and Linux ` +
+    `${kernel}, using Deno ${versions.deno}, nats-server ${versions["nats-server"]}, and Python ${versions.python} ` +
+    `with SQLite ${versions["SQLite of Python"]}:`;
 }

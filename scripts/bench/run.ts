@@ -48,7 +48,7 @@ export interface Run {
 
 export interface Scenario {
   readonly name: string;
-  /** A short description for the generated documentation. */
+  /** A short description, printed before the scenario runs. */
   readonly about: string;
   measure(run: Run): Promise<readonly Measurement[]>;
 }

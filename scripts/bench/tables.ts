@@ -1,9 +1,53 @@
-/** Renders benchmark results as Markdown tables, one for performance and one for resource usage. */
+/** Formats benchmark results: detailed Markdown tables for the terminal, and rounded columns for the documentation. */
 import { type Cost, type FigureName, FIGURES, median, type Result } from "./results.ts";
 
 const SHARE_DIGITS = 1;
 const SIGNIFICANT_DIGITS = 3;
 const BYTES_PER_KB = 1_000;
+/** Rounds differ too much for more digits to be meaningful in the documentation. */
+const DOCUMENTED_DIGITS = 2;
+
+/** A column of a table in the documentation. */
+export interface Column {
+  readonly heading: string;
+  cell(result: Result): string;
+}
+
+export function figureColumn(heading: string, name: FigureName): Column {
+  return { heading, cell: (result) => roundedFigure(result, name) ?? "" };
+}
+
+/** Shows a throughput, followed by its ratio to bare SQLite. */
+export function rateColumn(heading: string, rate: FigureName, ratio: FigureName): Column {
+  return { heading, cell: (result) => `${roundedFigure(result, rate)} (${roundedFigure(result, ratio)})` };
+}
+
+/** Shows the median CPU time of one process per 1,000 rows. */
+export function cpuColumn(heading: string, processName: string): Column {
+  return {
+    heading,
+    cell: ({ costs }) => rounded(median(costs.map(({ cpu }) => cpu[processName] ?? NaN)) * 1000, "ms"),
+  };
+}
+
+/** Shows the highest peak memory of any node in any round. */
+export function nodeMemoryColumn(heading: string): Column {
+  const peaks = ({ peakMemory }: Cost) =>
+    Object.entries(peakMemory).flatMap(([name, megabytes]) => name.startsWith("node") ? [megabytes] : []);
+  return { heading, cell: ({ costs }) => rounded(Math.max(...costs.flatMap(peaks)), "MB") };
+}
+
+/** Formats the median of a figure for the documentation. Returns undefined if the figure was not measured. */
+export function roundedFigure({ figures }: Result, name: FigureName): string | undefined {
+  const values = figures[name];
+  return values === undefined ? undefined : rounded(median(values), FIGURES[name].unit);
+}
+
+function rounded(value: number, unit: string): string {
+  const digits = (number: number) => number.toLocaleString("en-US", { maximumSignificantDigits: DOCUMENTED_DIGITS });
+  if (unit.startsWith("share")) return `${digits(value * 100)}%`;
+  return unit === "rows/s" ? digits(value) : `${digits(value)} ${unit}`;
+}
 
 export function speedTable(results: readonly Result[]): string {
   const measured = (name: FigureName) => results.some(({ figures }) => figures[name] !== undefined);
@@ -20,7 +64,7 @@ export function speedTable(results: readonly Result[]): string {
     ...(withRows ? [count(rows)] : []),
     ...columns.map((name) => cell(name, figures)),
   ]);
-  return table(["", "system", ...(withRows ? ["rows"] : []), ...heads], lines);
+  return markdownTable(["", "system", ...(withRows ? ["rows"] : []), ...heads], lines);
 }
 
 /** For a ratio to bare SQLite, returns the throughput figure that it is derived from. The two share a column. */
@@ -50,7 +94,7 @@ export function costTable(results: readonly Result[]): string {
     significant(median(costs.map((cost) => cost.foreignCores))),
   ]);
   if (lines.length === 0) return "";
-  return table(["per 1,000 rows", "system", ...heads, "peak memory", "unrelated load, cores"], lines);
+  return markdownTable(["per 1,000 rows", "system", ...heads, "peak memory", "unrelated load, cores"], lines);
 }
 
 /** Formats the median CPU time of each process whose name starts with `kind`, excluding readers. */
@@ -67,7 +111,7 @@ function memoryShown(costs: readonly Cost[]): string {
 }
 
 /** Formats the median, followed by the range if there is more than one value. */
-export function spread(values: readonly number[], unit: string): string {
+function spread(values: readonly number[], unit: string): string {
   if (values.length === 0) return "";
   const shown = (value: number) => format(value, unit);
   const middle = shown(median(values));
@@ -75,11 +119,11 @@ export function spread(values: readonly number[], unit: string): string {
   return `${middle} (${shown(Math.min(...values))}–${shown(Math.max(...values))})`;
 }
 
-export function unitShown(unit: string): string {
+function unitShown(unit: string): string {
   return unit === "share" ? "%" : unit === "share of a core" ? "% of a core" : unit;
 }
 
-export function format(value: number, unit: string): string {
+function format(value: number, unit: string): string {
   if (unit.startsWith("share")) return (value * 100).toFixed(SHARE_DIGITS);
   return unit.startsWith("rows") ? count(value) : significant(value);
 }
@@ -92,7 +136,7 @@ function significant(value: number): string {
   return Math.abs(value) >= 100 ? value.toFixed(0) : value.toPrecision(SIGNIFICANT_DIGITS);
 }
 
-function table(heads: readonly string[], lines: readonly (readonly string[])[]): string {
+export function markdownTable(heads: readonly string[], lines: readonly (readonly string[])[]): string {
   const row = (cells: readonly string[]) => `| ${cells.join(" | ")} |`;
   return [row(heads), row(heads.map(() => "---")), ...lines.map(row), ""].join("\n");
 }

@@ -3,12 +3,12 @@ import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { collapsed, recordOf } from "../../scripts/bench/check.ts";
-import { filled, picture, savedReports } from "../../scripts/bench/report.ts";
+import { DOCUMENTS, renderBlocks, savedReports } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
-import { costTable, speedTable } from "../../scripts/bench/tables.ts";
+import { costTable, figureColumn, rateColumn, speedTable } from "../../scripts/bench/tables.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
-/** Rounds of one scenario, whose writer got these shares of the speed of bare SQLite. */
+/** Returns a result with one round for each of the given throughput ratios to bare SQLite. */
 function replicatedAt(...shares: readonly number[]): Measurement {
   const result = new Measurement("insert", "Marmot", "single rows", 1_000);
   for (const share of shares) result.add({ bare: 50_000, replicated: 50_000 * share, replicatedRatio: share });
@@ -19,7 +19,7 @@ function squeezed(text: string): string {
   return text.replace(/-{3,}/g, "---").replace(/\s+/g, " ");
 }
 
-test("less than half of a recorded ratio is a collapse, more is not, and one undisturbed round is enough", () => {
+test("reports a regression only if the best round is below half of the baseline", () => {
   const recorded = recordOf([replicatedAt(0.3, 0.5, 0.4)]);
   assert.deepEqual(recorded, { "insert, single rows": { replicatedRatio: 0.4 } });
   assert.deepEqual(collapsed([replicatedAt(0.21)], recorded), []);
@@ -29,18 +29,18 @@ test("less than half of a recorded ratio is a collapse, more is not, and one und
   ]);
 });
 
-test("what was recorded and is not measured any more counts as a collapse", () => {
+test("reports a baseline figure that is no longer measured", () => {
   const recorded = { "insert, single rows": { endToEndRatio: 0.4 } };
   assert.deepEqual(collapsed([replicatedAt(0.5)], recorded), ["insert, single rows: endToEndRatio was not measured"]);
 });
 
-test("tables show medians with the lowest and highest round, speeds with their share of bare SQLite, and costs", () => {
+test("terminal tables show medians, ranges, ratios to bare SQLite and resource usage", () => {
   const result = replicatedAt(0.3, 0.5, 0.4);
   const cost = { bytesIn: 80_000, bytesOut: 160_000, peakMemory: { "node a": 99.6 }, foreignCores: 0.05 };
   result.costs.push({ cpu: { "node a": 0.012, broker: 0.001, "application a": 0.01 }, ...cost });
   assert.equal(
     speedTable([result]),
-    "|  | system | rows | bare SQLite, rows/s | while replicated |\n| --- | --- | --- | --- | --- |\n" +
+    "|  | system | rows | bare SQLite, rows/s | with replication |\n| --- | --- | --- | --- | --- |\n" +
       "| single rows | Marmot | 1,000 | 50,000 (50,000–50,000) | 20,000 rows/s = 40.0 (30.0–50.0) % of bare |\n",
   );
   assert.match(
@@ -49,16 +49,18 @@ test("tables show medians with the lowest and highest round, speeds with their s
   );
 });
 
-test("the figures of docs/BENCHMARKS.md and README.md, and the pictures, are those of the files that the benchmark saved", async () => {
+test("documentation columns show medians rounded to two digits", () => {
+  const result = replicatedAt(0.3, 0.5, 0.4321);
+  assert.equal(rateColumn("", "replicated", "replicatedRatio").cell(result), "22,000 (43%)");
+  assert.equal(figureColumn("", "lag").cell(result), "");
+});
+
+test("the benchmark page and README.md match the saved results", async () => {
   const reports = await savedReports();
   assert.ok(reports.length > 0);
-  for (const name of ["docs/BENCHMARKS.md", "README.md"]) {
+  for (const name of DOCUMENTS) {
     const document = readFileSync(join(PROJECT, name), "utf8");
-    assert.equal(squeezed(filled(document, reports)), squeezed(document));
-  }
-  for (const report of reports) {
-    const drawn = picture(report);
-    if (drawn === undefined) continue;
-    assert.equal(readFileSync(join(PROJECT, `docs/benchmarks/${report.scenario}.svg`), "utf8"), drawn);
+    assert.notEqual(renderBlocks(document, []), document, `${name} has no generated block`);
+    assert.equal(squeezed(renderBlocks(document, reports)), squeezed(document), "run deno task bench --document");
   }
 });
