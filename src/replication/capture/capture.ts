@@ -1,7 +1,8 @@
 /**
- * Capture: finds out what applications committed, and reads it for the shards. A scan is one read snapshot and marks
- * where it ended, per table, without reading a row: so whole transactions stay together (I4) while the broker is away,
- * at the price of one number per table and snapshot.
+ * Finds committed change log entries and encodes them into batches for each shard.
+ *
+ * A scan records a mark, the end of each change log in one read snapshot, without reading any entries. Batches end at
+ * marks, so transactions stay whole (I4) even during a broker outage, at the cost of one number per table and mark.
  */
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
@@ -19,29 +20,29 @@ import { Restores } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
 /**
- * Changes of one batch, when several snapshots fit: apply has to take it in one transaction, of some 2 ms. With several
- * shards each has its part of them, so there may be more, or there would be a message for every few rows; but not of
- * tables that are on one shard as a whole.
+ * Limits for combining marks into a batch, which receivers apply in one transaction of about 2 ms. With several shards,
+ * each gets only a share of the changes, so the limit is higher to avoid tiny messages. Single-shard tables keep the
+ * lower limit.
  */
 const BATCH_CHANGES = 500;
 const SHARDED_BATCH_CHANGES = 4_000;
-/** Marks that nobody has read yet are joined up to this many changes, so that a long outage needs few of them. */
+/** Consecutive marks are merged up to this many changes, so that a long outage needs few marks. */
 const MARK_CHANGES = 250;
-/** While something takes long there is a scan this often, ms; a long read looks at the clock after so many entries */
+/** The scan interval during long operations, and the number of entries read between checks of the clock. */
 const SCAN_WHILE_WORKING_MS = 5;
 const SCAN_LOOK_CHANGES = 64;
-/** What piled up while Marmot was down is one snapshot, unless it is more than this. */
+/** The backlog written while Marmot was stopped forms one batch, unless it has more changes than this. */
 const BACKLOG_LIMIT = 100_000;
-/** Size of a frame, bytes */
+/** The default frame size before compression. */
 const FRAME_BYTES = 512 * 1024;
 
-/** End of a snapshot: the highest seq of each change log that grew. */
+/** The end of one snapshot: the highest `seq` of each change log that grew. */
 interface Mark {
   readonly ends: Map<string, number>;
   changes: number;
 }
 
-/** A piece of a batch for one shard. */
+/** One part of a batch for one shard. */
 export interface Part {
   readonly frame: Uint8Array;
   readonly base: number;
@@ -49,13 +50,14 @@ export interface Part {
   readonly changes: number;
 }
 
+/** A shard's progress: the last `seq` read from each change log, and the batch that is partially read. */
 interface Reader {
   readonly position: Map<string, number>;
   batch: { readonly ends: Map<string, number>; readonly base: number; sent: boolean } | undefined;
 }
 
 interface Source {
-  /** of the table, folded */
+  /** The case-folded table name. */
   readonly name: string;
   readonly log: ChangeLog;
 }
@@ -68,7 +70,7 @@ export class Capture {
   private readonly readers: Reader[];
   private marks: Mark[] = [];
   private readonly scannedTo = new Map<string, number>();
-  /** by table, the newest entry that was read to be published, while it is there */
+  /** The newest entry read for publishing from each change log. Its stamp reveals a rollback of the database. */
   private readonly lastRead = new Map<string, { readonly seq: number; readonly stamp: bigint }>();
   private heads: { readonly query: Statement; readonly names: readonly string[] }[] = [];
   private version = -1;
@@ -85,7 +87,7 @@ export class Capture {
     private readonly db: Database,
     private readonly shards: number,
     private readonly clock: Clock,
-    /** uncompressed; one row may exceed it */
+    /** The frame size before compression. The last row of a frame may exceed it. */
     private readonly frameBytes = FRAME_BYTES,
   ) {
     this.restores = new Restores(db);
@@ -95,9 +97,12 @@ export class Capture {
   }
 
   /**
-   * Install gave logs other names, or took entries from them. At once, and whatever keeps the rest of it from being taken
-   * up: the next install asks for what was scanned under the names of now. Marks stay where they are, so that transactions
-   * stay whole. What was published must not be read before publishers have started anew.
+   * Updates positions after an installation has renamed change logs or moved their entries. Marks are kept, so that
+   * transactions stay whole.
+   *
+   * Call this immediately, even if the rest of the schema cannot be loaded yet, because the next installation looks up
+   * scan positions under the new names. Restart the publishers before reading again, because reading resumes at the
+   * oldest pending entry.
    */
   follow({ moved, renames }: Pick<Installed, "moved" | "renames">): void {
     if (moved.size === 0) return;
@@ -107,15 +112,15 @@ export class Capture {
   }
 
   /**
-   * Takes up the schema that install left. Positions in logs that are still there are kept.
-   * @param placements looked up when a row is read: with several shards, nothing is before its table is agreed about
+   * Loads a newly installed schema. Positions in change logs that still exist are kept.
+   * @param placements Consulted when entries are read. With several shards, a table's placement must be agreed by then.
    */
   useSchema(
     tables: ReadonlyMap<string, ChangeLog>,
     placements: ReadonlyMap<string, Agreement>,
     version: number,
   ): void {
-    // first, since a lock may be in its way: then nothing has changed, and it is all done again
+    // This can fail on a lock, so do it before changing any state. The caller can then retry.
     this.heads = headQueries(this.db, [...tables.entries()].map(([name, log]) => [name, log.shape.table]));
     this.sources.clear();
     this.shared.clear();
@@ -125,19 +130,22 @@ export class Capture {
     this.version = version;
   }
 
-  /** The schema has another number, and is the same for capture. */
+  /** Accepts a new schema version that does not affect capture. */
   useVersion(version: number): void {
     this.version = version;
   }
 
-  /** highest seq of a table's log that a scan has seen */
+  /** Returns the highest `seq` that a scan has seen in the table's change log. */
   scanned(table: string): number {
     return this.scannedTo.get(table) ?? 0;
   }
 
   /**
-   * Do the logs still hold what was seen in them? An older copy of the file may have the same cursor: numbers that are on
-   * their way would be those of other entries, and entries with numbers that a scan has passed would never be read.
+   * Returns false if the change logs have lost entries that were already seen, which means that the file was rolled
+   * back.
+   *
+   * An older copy can have the same cursor. It would reuse the numbers of entries that are in flight, and its new
+   * entries below the scan position would never be read.
    */
   holdsWhatWasSeen(): boolean {
     const logged = new Set(loggedTables(this.db).map(fold));
@@ -151,13 +159,15 @@ export class Capture {
     return true;
   }
 
-  /** One read snapshot: marks what was committed since the last one. Throws what SQLite throws (busy). */
+  /**
+   * Marks the changes committed since the last scan, in one read snapshot. Throws SQLite errors such as SQLITE_BUSY.
+   */
   scan(): Scan {
     this.scannedAt = this.clock.now();
     const heads = () => schemaVersion(this.db) === this.version ? this.readHeads() : undefined;
     const mark = this.reading.read(() => transaction(this.db, "DEFERRED", heads));
     if (mark === undefined) return { kind: "schema changed" };
-    // first, since a lock may be in its way: then nothing counts as scanned
+    // This can fail on a lock, so do it before advancing the scan positions.
     if (mark.changes > 0) this.addMark(mark);
     for (const [table, end] of mark.ends) this.scannedTo.set(table, end);
     this.first = false;
@@ -165,8 +175,8 @@ export class Capture {
   }
 
   /**
-   * All that is committed between two scans is one snapshot, which apply has to take in one transaction: called now and then
-   * in whatever takes long, outside of transactions.
+   * Scans unless the last scan was recent. Call this regularly during long operations, outside transactions, because
+   * receivers must apply everything between two scans in one transaction.
    */
   scanIfDue(): void {
     if (this.clock.now() - this.scannedAt >= SCAN_WHILE_WORKING_MS) this.scan();
@@ -180,7 +190,7 @@ export class Capture {
         const before = this.scanned(name);
         if (head === null || Number(head) <= before) continue;
         mark.ends.set(name, Number(head));
-        // at the start, what is in front of the oldest entry was published long ago
+        // On the first scan, everything before the oldest pending entry has already been published.
         const published = this.first ? (this.sources.get(name)!.log.lowest() ?? Number(head) + 1) - 1 : before;
         mark.changes += Number(head) - published;
       }
@@ -188,7 +198,9 @@ export class Capture {
     return mark;
   }
 
-  /** Changes of the start's backlog, told once, if it was above the limit and cut, perhaps inside transactions; else 0. */
+  /**
+   * Returns the size of the startup backlog if it was split, possibly within transactions, or 0. Later calls return 0.
+   */
   takeCutBacklog(): number {
     const changes = this.cutBacklog;
     this.cutBacklog = 0;
@@ -196,8 +208,8 @@ export class Capture {
   }
 
   /**
-   * The next piece of a batch for a shard; undefined when everything marked was read.
-   * @param crowded a batch is begun only when it is half full
+   * Returns the next part of a batch for the shard, or undefined if there is nothing to send yet.
+   * @param isCongested If true, a new batch starts only when it would be at least half full.
    */
   read(shard: number, cursor: number, crowded = false): Part | undefined {
     const reader = this.readers[shard]!;
@@ -218,7 +230,7 @@ export class Capture {
     return this.readers[shard]!.batch === undefined;
   }
 
-  /** Were all entries of a table up to `seq` read for a shard, and no batch by halves? */
+  /** Returns true if the shard has read the table's entries up to `seq` and has no partially read batch. */
   hasRead(shard: number, table: string, seq: number): boolean {
     if (!this.isBetweenBatches(shard)) return false;
     const { position } = this.readers[shard]!;
@@ -226,14 +238,17 @@ export class Capture {
     return (position.get(table) ?? 0) >= seq || lowest > seq;
   }
 
-  /** The shard publishes again from its oldest pending entry. */
+  /** Rewinds the shard to its oldest pending entry. */
   restart(shard: number): void {
     this.shared.clear();
     this.readers[shard]!.position.clear();
     this.readers[shard]!.batch = undefined;
   }
 
-  /** Entries of a log were deleted. @param lowest the oldest that is left, undefined when none is */
+  /**
+   * Discards marks for entries that have been acknowledged and deleted.
+   * @param lowest The table's oldest remaining entry, or undefined if there is none.
+   */
   acknowledged(table: string, lowest: number | undefined): void {
     this.marks = this.marks.filter(({ ends }) => {
       const end = ends.get(table);
@@ -276,14 +291,17 @@ export class Capture {
     }
   }
 
-  /** Other shards' entries may be gone from between: then the numbers tell of many more than there are. */
+  /** Counts the actual backlog. Sequence numbers overstate it if other shards have already acknowledged entries. */
   private isLarge({ ends }: Mark): boolean {
     let left = BACKLOG_LIMIT;
     for (const table of ends.keys()) left -= this.sources.get(table)!.log.count(left + 1);
     return left < 0;
   }
 
-  /** Joins whole snapshots, from the first that the reader has not passed, up to a batch. */
+  /**
+   * Combines the reader's next marks into a batch and returns its last `seq` for each table. Returns undefined if the
+   * batch would be empty, or is not full and has fewer than `minChanges` changes.
+   */
   private nextEnds(reader: Reader, least: number): Map<string, number> | undefined {
     const ends = new Map<string, number>();
     let [changes, undivided, isFull] = [0, 0, false];
@@ -304,7 +322,10 @@ export class Capture {
     return ends.size > 0 && (isFull || changes >= least) ? ends : undefined;
   }
 
-  /** Marks that the reader has passed come first, and are many while little comes back. @returns the place of the next */
+  /**
+   * Returns the index of the first unread mark. This is a binary search because read marks accumulate while
+   * acknowledgements lag.
+   */
   private firstAhead({ position }: Reader): number {
     let [low, high] = [0, this.marks.length];
     while (low < high) {
@@ -317,7 +338,7 @@ export class Capture {
     return low;
   }
 
-  /** Encodes entries until the frame is full or the batch ends. Positions move when that worked. */
+  /** Encodes entries until the frame is full or the batch ends. The reader's positions advance only on success. */
   private readPart(reader: Reader, batch: NonNullable<Reader["batch"]>, shard: number): Part & { sent: boolean } {
     const moved = new Map<string, number>();
     let changes = 0;
@@ -379,7 +400,7 @@ export class Capture {
     return this.shardOfRow(name, () => keyOf(change, shape.key), shape.collations);
   }
 
-  /** Not before it is agreed where the rows of the table go. */
+  /** Returns the shard of a row. With several shards, the table's placement must already be agreed. */
   shardOfRow(table: string, key: () => readonly SqlValue[], collations: readonly string[]): number {
     if (this.shards === 1) return 0;
     const { placement, home } = this.placements.get(table)!;
@@ -388,7 +409,7 @@ export class Capture {
   }
 }
 
-/** Names may take each other's place. */
+/** Renames the keys of a map in one pass, because tables may have swapped names. */
 function rename(held: Map<string, unknown>, renames: ReadonlyMap<string, string>): void {
   const entries = [...held].map(([name, value]) => [renames.get(name) ?? name, value] as const);
   held.clear();

@@ -1,4 +1,4 @@
-/** Notices what others do to the database: commits, changes of the schema, and a file that is not the one it was. */
+/** Detects other connections' commits, schema changes and replacement of the database file, and schedules scans. */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { LastCommits } from "../../sqlite/driver/checkpoint.ts";
@@ -9,61 +9,65 @@ import { dataVersion } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
 /**
- * A commit writes to the WAL first, and is visible a moment after that event, or later where its process has to wait for
- * a processor. It is looked for at once, without a timer (which takes 1 to 2 ms at least), ms, then whenever so many times
- * as long has gone by.
+ * A commit becomes visible shortly after its WAL write causes a file event, or later if the writer is descheduled.
+ * Timers take at least 1 to 2 ms, so the watcher first polls without one. It then backs off exponentially until the
+ * event is too old.
  */
 const EVENT_SPIN_MS = 0.2;
 const EVENT_TIMES = 4;
 const EVENT_MS = 100;
-/** Waiting for an event begins anew this often, ms */
+/** The timeout of a single wait for a file event. */
 const WATCH_MS = 60_000;
 /**
- * Scans are at least so far apart, ms: a batch costs each node as much as some hundred changes. They are further apart
- * when there are many changes, and when what followed the last scan took longer while no scan is spared.
+ * The minimum time between scans, because a batch costs each node as much as a few hundred changes. The interval is
+ * longer after a scan with many changes. Without scan credits, it also grows with the work done since the previous
+ * scan.
  */
 const SCANS_APART_MS = 3;
 const BUSY_SCANS_APART_MS = 10;
 const BUSY_CHANGES = 50;
-/** So many at once make a batch that is not joined with others, and takes the lock of each node for as long as it needs. */
+/**
+ * A scan this large forms its own batch, which holds each node's write lock until it is applied. Scan sooner to limit
+ * its size.
+ */
 const CROWDED_SCANS_APART_MS = 5;
 const CROWDED_CHANGES = 500;
-/** Scans that need not be apart, saved up while there were none: commits that come together by chance are not kept waiting. */
+/** Idle time earns up to this many immediate scans, so that a short burst of commits is not delayed. */
 const SPARE_SCANS = 8;
 /**
- * A writer is restless when so many changes come at once, each time so soon after the last, ms. Nothing is watched after
- * so many times; one with fewer changes counts for two of them.
+ * A burst has at least this many changes and follows the previous write within this interval. Each burst scores 1 and
+ * any other write scores -2. At the threshold, the load counts as sustained and polling replaces file events.
  */
 const RESTLESS_CHANGES = 8;
 const RESTLESS_MS = 50;
 const RESTLESS_TIMES = 20;
-/** A commit has several events. Those that come so soon after it was seen, or was our own, are most likely its own, ms */
+/** A commit causes several file events. Events this soon after a known commit most likely belong to it. */
 const SAME_COMMIT_MS = 2;
 /**
- * Looked at this often when no event tells of a commit, ms: while something happens, and once nothing did for a while.
- * Where a commit came without an event (a file system that has none), it stays at the first.
+ * The polling intervals without file events, for an active and an idle database. If a commit ever arrives without an
+ * event, as on some file systems, the shorter interval applies permanently.
  */
 const POLL_MS = 250;
 const IDLE_POLL_MS = 1_000;
 const IDLE_AFTER_MS = 5_000;
-/** The file is looked at this often at most, ms */
+/** The minimum time between checks for a replaced file. */
 const FILE_MS = 10;
-/** and again so soon after somebody wrote to it, ms */
+/** The polling interval after the main database file was modified, until the file has been validated. */
 const DOUBT_MS = 50;
-/** The application counts as writing for this long after a commit, ms */
+/** The application counts as writing for this long after a commit. */
 const WRITING_MS = 200;
-/** and is at rest after this */
+/** The application counts as quiet this long after a commit. */
 const REST_MS = 3;
-/** Dropped internal tables are restored when the schema did not change for this long, or after the limit all the same, ms */
+/** Dropped internal tables are recreated once the schema has been stable for this long, or after the maximum wait. */
 const SCHEMA_QUIET_MS = 100;
 const SCHEMA_LIMIT_MS = 1_000;
 
-/** Does somebody write without rest? */
+/** Detects a sustained high write rate. */
 class Restlessness {
   private times = 0;
   private at = -Infinity;
 
-  /** So many changes were written. */
+  /** Records a write of `changes` changes. */
   add(now: number, changes: number): void {
     const isMuch = changes >= RESTLESS_CHANGES && now < this.at + RESTLESS_MS;
     this.times = Math.max(0, Math.min(2 * RESTLESS_TIMES, this.times + (isMuch ? 1 : -2)));
@@ -80,25 +84,26 @@ export class CommitWatch {
   private readonly dataVersion: Statement;
   private lastDataVersion: number | undefined;
   private eventAt = -Infinity;
-  /** when the last event came, also one of a commit of our own */
+  /** The time of the last file event, including this connection's own, or of the last poll that replaced events. */
   private toldAt = -Infinity;
   private lastCommitAt: number | undefined;
   private ownCommitAt = -Infinity;
+  /** True once a commit has arrived without a file event. */
   private untold = false;
   private sameCommitUntil = -Infinity;
   private writingUntil = 0;
   private schema: { version: number; quietSince: number; first: number } | undefined;
   private fileAfter = -Infinity;
-  /** data version that was read before the file was last seen in its place */
+  /** The last data version read before the file was confirmed to be still at its path. */
   private versionInPlace: number | undefined;
-  /** Somebody wrote to the file itself: with a checkpoint, or by copying another one over it. */
+  /** True after a write to the main database file, which may be a checkpoint or a copy over the file. */
   private isDoubtful = false;
   private isRewritten = false;
   private readonly application = new Restlessness();
   private readonly own = new Restlessness();
   private scannedAt = 0;
   private spareScans = SPARE_SCANS;
-  /** not scanned again before this time, ms */
+  /** The earliest time for the next scan. */
   scanAfter = 0;
 
   constructor(private readonly db: Database) {
@@ -107,8 +112,8 @@ export class CommitWatch {
   }
 
   /**
-   * Whether another file has the place of the one that is open, or was copied over it so that nobody else can write to it.
-   * What is written to the old one meanwhile, cursor and all, is lost with it.
+   * Returns true if another file has taken the database's path, or if the file was overwritten in a way that blocks
+   * other writers. Anything written to the old file is lost, together with its cursor.
    */
   isReplaced(now: number): boolean {
     if (now < this.fileAfter) return false;
@@ -124,7 +129,9 @@ export class CommitWatch {
     return false;
   }
 
-  /** Whether another file has its place, and nobody has committed since: all in the WAL is of the old one. */
+  /**
+   * Returns true if the file was replaced and nothing has committed since, so the whole WAL belongs to the old file.
+   */
   isLeftAlone(): boolean {
     if (!isReplaced(this.db)) return false;
     try {
@@ -134,7 +141,10 @@ export class CommitWatch {
     }
   }
 
-  /** When the application is at rest, ms from now, if it commits nothing more: then what it committed can be acknowledged. */
+  /**
+   * Returns the milliseconds until the application counts as quiet and its changes can be acknowledged, if it commits
+   * no more.
+   */
   restsIn(now: number): number {
     return this.lastCommits.ofOthers + REST_MS - now;
   }
@@ -144,15 +154,15 @@ export class CommitWatch {
   }
 
   /**
-   * Rings at events of the file until aborted. While somebody writes without rest, this process included, there is one for
-   * every write, and to take them is a sixth of what it does (measured on Deno): then it looks from time to time.
+   * Calls `wake` on file events until the signal is aborted. Under sustained writes by any process, it polls instead:
+   * every write causes an event, and handling them is a sixth of this process's work (measured on Deno).
    */
   async follow({ clock, watch }: Runtime, ring: () => void, signal: AbortSignal): Promise<void> {
     try {
       while (!signal.aborted) {
         const watcher = watch(this.db.path);
         try {
-          // what was committed before it watched: no event could tell of it
+          // Commits made before the watch started caused no event.
           this.toldAt = clock.now();
           ring();
           while (!this.isRestless(clock.now())) {
@@ -175,8 +185,8 @@ export class CommitWatch {
   }
 
   /**
-   * A scan that began at `start` found so many changes.
-   * @param spent on all that was done since the scan before it, ms
+   * Records a scan and schedules the next one.
+   * @param workMs The time spent on all work since the previous scan.
    */
   scanned(start: number, changes: number, spent: number): void {
     const busy = changes > BUSY_CHANGES;
@@ -193,20 +203,23 @@ export class CommitWatch {
     return this.application.lasts(now) || this.own.lasts(now);
   }
 
-  /** A file was written to: perhaps by a commit. */
+  /** Records a file event, which may indicate a commit. */
   private event(now: number): void {
     this.toldAt = now;
     this.eventAt = now < this.sameCommitUntil ? now - EVENT_SPIN_MS : now;
   }
 
-  /** This connection has committed so many changes. */
+  /** Records a commit of this connection. */
   wrote(now: number, changes: number): void {
     this.own.add(now, changes);
     this.ownCommitAt = now;
     this.sameCommitUntil = now + SAME_COMMIT_MS;
   }
 
-  /** How soon to look again, ms, when no commit was seen. */
+  /**
+   * Returns the milliseconds until the next check for the commit behind a recent file event, or Infinity if there is
+   * none.
+   */
   patience(now: number): number {
     const since = now - this.eventAt;
     if (since < EVENT_SPIN_MS) return 0;
@@ -214,8 +227,8 @@ export class CommitWatch {
   }
 
   /**
-   * Whether another connection has committed since the last call, or the file was written to: then it may hold anything. The
-   * first call says no: nothing was seen before it.
+   * Returns true if another connection has committed since the last call, or if the main file was modified and may have
+   * any contents. The first call only establishes the baseline.
    */
   committed(now: number): boolean {
     const version = Number(this.dataVersion.get()![0]);
@@ -232,7 +245,7 @@ export class CommitWatch {
     return true;
   }
 
-  /** How long to wait for an event before looking all the same, ms. */
+  /** Returns how long to wait for a file event before polling, in milliseconds. */
   pollMs(now: number): number {
     this.lastCommitAt ??= now;
     if (this.isDoubtful) return DOUBT_MS;
@@ -244,9 +257,8 @@ export class CommitWatch {
   }
 
   /**
-   * A migration changes the schema step by step: it is followed once it is quiet, so as not to be in the way of its
-   * next step.
-   * @returns how long to wait before that, ms
+   * Returns the time to wait before reacting to a schema change, in milliseconds. A migration changes the schema in
+   * steps, and reacting too early would block its next step.
    */
   schemaChanged(now: number): number {
     const version = schemaVersion(this.db);

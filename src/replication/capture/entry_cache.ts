@@ -1,21 +1,21 @@
 /**
- * Several shards read the same entries, and each takes its own. Those that read the same range share what SQLite gave, or
- * a row would be read and hashed once for each shard.
+ * Caches ranges of change log entries, partitioned by shard. All shards read the same ranges, so without the cache each
+ * row would be read and hashed once per shard.
  */
 import { bytesOf, type Change } from "../../wire/change.ts";
 
-/** Longer ranges, and what is more than so many bytes together, are read by each shard for itself. */
+/** A range that is longer than this, or would exceed the total cache size, is read separately by each shard. */
 const RANGE_ENTRIES = 20_000;
 const HELD_BYTES = 8 * 1024 * 1024;
-/** What an entry takes besides its values, about */
+/** The approximate size of an entry without its values. */
 const ENTRY_BYTES = 200;
-/** Shards whose answers come later read one range behind the others. */
+/** Shards whose acknowledgements arrive later read one range behind the others. */
 const TABLE_RANGES = 2;
 
 interface Range {
   readonly after: number;
   readonly to: number;
-  /** by shard; undefined when it is too much to hold */
+  /** The changes by shard, or undefined if the range is too large to cache. */
   readonly changes: ReadonlyMap<number, readonly Change[]> | undefined;
   readonly bytes: number;
 }
@@ -24,21 +24,20 @@ const NONE: readonly Change[] = [];
 const TOO_MUCH = { changes: undefined, bytes: 0 } as const;
 
 export class EntryCache {
-  /** by table, the newest last */
+  /** The cached ranges of each table, oldest first. */
   private readonly ranges = new Map<string, Range[]>();
   private bytes = 0;
 
-  /** A shard reads again what it has read, or entries have changed. */
+  /** Empties the cache. Call this when a shard rewinds or entries have changed. */
   clear(): void {
     this.ranges.clear();
     this.bytes = 0;
   }
 
   /**
-   * Changes of a shard in a range of a table's log.
-   * @param read reads the range
-   * @param shardOf a change
-   * @returns undefined when this shard must read the range for itself
+   * Returns a shard's changes with a `seq` greater than `after` and up to `to`.
+   * @param read Reads the range from the change log on a cache miss.
+   * @returns undefined if the range is too large to cache, in which case the caller must read it.
    */
   of(
     shard: number,
@@ -56,7 +55,7 @@ export class EntryCache {
       this.keep(table, [...this.ranges.get(table)!, range]);
     }
     const changes = range.changes && (range.changes.get(shard) ?? NONE);
-    // a shard whose frame was full goes on inside the range
+    // A shard that stopped at a full frame resumes inside the range.
     return range.after === after ? changes : changes?.filter(({ seq }) => seq > after);
   }
 

@@ -1,30 +1,31 @@
-/** Leaves as much time without a read snapshot as with one, so that the WAL can be checkpointed. */
+/** Limits read snapshots to half of the elapsed time, so that the WAL can be checkpointed. */
 
-/** Read snapshots may be ahead of the pauses between them by so much, ms */
+/** Reading pauses once the time in snapshots exceeds the time between them by this much. */
 const AHEAD_MS = 5;
 
 /**
- * Pauses between read snapshots are as long as these, if not each then some together: a reader that is always there keeps
- * the WAL from being checkpointed. What is done in between, such as encoding and sending, is a pause.
+ * Balances the time in read snapshots against the time between them, on average. A continuous reader would prevent WAL
+ * checkpoints. Work between snapshots, such as encoding and sending, counts as a pause.
  */
 export class ReadPace {
   private ahead = 0;
   private end = 0;
-  /** no entries are to be read before this time, ms */
+  /** No entries may be read before this time. */
   private after = 0;
 
-  /** @param now tells the time, ms */
+  /** @param now Returns the current time in milliseconds. */
   constructor(private readonly now: () => number) {}
 
   /**
-   * @param isWriting does somebody else write? Pauses help nobody otherwise, and are not made up for later
-   * @returns how long no entries are to be read, ms
+   * Returns the time until entries may be read again, in milliseconds.
+   * @param isWriting Whether another connection is writing. If not, pauses are useless and the debt is cleared.
    */
   rest(isWriting: boolean): number {
     if (!isWriting) [this.ahead, this.after] = [0, 0];
     return Math.max(0, this.after - this.now());
   }
 
+  /** Runs `snapshot` and adds its duration to the debt. */
   read<T>(snapshot: () => T): T {
     const start = this.now();
     this.ahead = Math.max(0, this.ahead - (start - this.end));

@@ -1,4 +1,7 @@
-/** Agrees, once for each table and the whole cluster, whether its rows are spread over the shards, and by which name. */
+/**
+ * Agrees with the cluster, once per table, whether its rows are spread across shards and which name they are hashed
+ * under.
+ */
 import type { Agreement, Placement, Registry } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import type { Cause, Problems } from "../../core/problems.ts";
@@ -6,30 +9,30 @@ import type { Installed } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 
-/** Failures in a row, with the broker there, after which they are a problem */
+/** An unreachable registry is reported as a problem after this many consecutive failures. */
 const FAILURES_SAID = 8;
 
 export class ShardAgreement {
   private readonly agreed = new Map<string, Agreement>();
   private asking = false;
   private failures = 0;
-  /** the last that was found to fit what is agreed */
+  /** The last installed schema that was found compatible with the agreed placements. */
   private fitting: Installed | undefined;
-  /** nothing is published: there are tables that can't be placed, or not as the cluster has agreed */
+  /** Raised while publishing is blocked because a placement cannot be agreed or conflicts with a table's schema. */
   readonly trouble: Cause;
 
   constructor(private readonly shards: number, problems: Problems) {
-    this.trouble = problems.cause({ subject: "node", says: "nothing is published" });
+    this.trouble = problems.cause({ subject: "node", says: "publishing blocked by shard placement" });
   }
 
-  /** by folded name, of the tables that are agreed about */
+  /** The agreed placements by case-folded table name. */
   get all(): ReadonlyMap<string, Agreement> {
     return this.agreed;
   }
 
   /**
-   * May rows be published: is it known of all tables where they go, and does that fit them as they are now? Where there is
-   * one shard there is nothing to agree about.
+   * Returns true if rows may be published: every table has an agreed placement that suits its current schema. With one
+   * shard, no agreement is needed.
    */
   fits(installed: Installed): boolean {
     if (this.shards === 1 || this.fitting === installed) return true;
@@ -38,8 +41,10 @@ export class ShardAgreement {
     );
     if (spread !== undefined) {
       this.trouble.met(
-        `table ${spread[1].name} has a UNIQUE constraint or a collation that needs one shard, but the cluster ` +
-          `spreads its rows over ${this.shards}: nothing is published. Drop the constraint, or exclude the table on every node.`,
+        `Cannot publish changes: table ${
+          spread[1].name
+        } has a UNIQUE constraint or a collation that requires a single shard, ` +
+          `but the cluster spreads its rows across ${this.shards} shards. Drop the constraint, or exclude the table on every node.`,
       );
       return false;
     }
@@ -49,7 +54,7 @@ export class ShardAgreement {
     return true;
   }
 
-  /** Asks for those that are missing. @returns whether something is agreed that was not before */
+  /** Agrees on the missing placements through the registry. Returns true if any placement was added. */
   async ask(registry: Registry, installed: Installed): Promise<boolean> {
     if (this.asking) return false;
     this.asking = true;
@@ -63,7 +68,7 @@ export class ShardAgreement {
     } catch (error) {
       const passes = error instanceof BrokerUnreachableError && ++this.failures < FAILURES_SAID;
       if (!passes) {
-        this.trouble.met(`${errorMessage(error)} Nothing is published until then.`);
+        this.trouble.met(`${errorMessage(error)} No changes are published until this is resolved.`);
       }
       throw error;
     } finally {
@@ -73,16 +78,16 @@ export class ShardAgreement {
 
   private async agree(registry: Registry, name: string, { captured, names }: Installed): Promise<void> {
     const table = captured.get(name);
-    // of one that is gone only the entries are left: in one shard they are right, whatever it was
+    // A dropped table may still have pending entries. A single shard is correct for them whatever its schema was.
     const placement = table === undefined ? "whole" : placementOf(table);
     const home = fold(names.homeOf(name));
     const first = await registry.agreePlacement(home, { placement, home });
-    // a node that did not see the rename gets the home of those that did
+    // Also register the current name, so that a node that missed the rename hashes under the original name too.
     this.agreed.set(name, name === home ? first : await registry.agreePlacement(name, first));
   }
 }
 
-/** Rows that can displace each other, or keys that are equal in other bytes, must meet in one shard. */
+/** Requires a single shard if rows can displace each other, or if keys with different bytes can compare equal. */
 function placementOf(table: Table): Placement {
   const binary = table.collations.every((collation) => fold(collation) === "binary");
   return table.uniques.length === 0 && binary ? "rows" : "whole";

@@ -1,27 +1,28 @@
-/** Reads a table through and adds up the digests of its rows, bucket by bucket, so that nodes can tell where they differ. */
+/** Sums row digests into buckets by key hash, so that nodes can locate differences without exchanging rows. */
 import type { SqlValue } from "../../wire/change.ts";
 import { hashKey } from "../../wire/row_key.ts";
 import { rowDigest } from "../../wire/row_digest.ts";
 import type { RowSource } from "./context.ts";
 
-/** Rows read in one step */
+/** The number of rows read in one step. */
 export const STEP_ROWS = 500;
-/** As many as a question may have; halved while there are fewer rows than this for each */
+/** A repair request has at most this many buckets. The number is halved while they average too few rows. */
 const MOST_BUCKETS = 4096;
 const LEAST_ROWS = 16;
-/** Not fewer than this: another node may have many rows where here are few, and tells all of a bucket at once */
+/** A response lists whole buckets, and the responding node may have many more rows than this node. */
 const LEAST_BUCKETS = 256;
 
+/** Describes how to compare local rows with a table shape on one shard. */
 export interface RowPlace {
-  /** of the shape that is compared: its key, and its values */
+  /** These extract the key and the values of a local row, in the column order of the shape. */
   readonly keyOf: (row: readonly SqlValue[]) => SqlValue[];
   readonly valuesOf: (row: readonly SqlValue[]) => SqlValue[];
   readonly collations: readonly string[];
-  /** does a row belong to the shard that is compared? */
+  /** Returns true if the row takes part in the comparison. Rows of other shards do not. */
   readonly isHere: (key: readonly SqlValue[]) => boolean;
 }
 
-/** @param buckets a power of two */
+/** Returns the bucket for a key. `buckets` must be a power of two. */
 export function bucketOf(key: readonly SqlValue[], collations: readonly string[], buckets: number): number {
   return hashKey("bucket", key, collations) & (buckets - 1);
 }
@@ -66,7 +67,7 @@ export class BucketDigests extends BucketSums {
     super(MOST_BUCKETS, place.collations);
   }
 
-  /** Reads on. @returns whether that was all */
+  /** Adds the next rows. Returns true at the end of the table. */
   step(): boolean {
     const rows = this.reader.next(STEP_ROWS);
     const { keyOf, valuesOf, isHere } = this.place;
@@ -77,7 +78,7 @@ export class BucketDigests extends BucketSums {
     return rows.length === 0;
   }
 
-  /** As few buckets as the rows need. */
+  /** Reduces the number of buckets to suit the row count. */
   fold(): void {
     let buckets = MOST_BUCKETS;
     while (buckets > LEAST_BUCKETS && this.count < buckets * LEAST_ROWS) buckets /= 2;

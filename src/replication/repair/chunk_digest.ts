@@ -1,4 +1,4 @@
-/** What this node says of a piece of a table, as it is at one moment. */
+/** Computes this node's response to a verification request by reading a table chunk in one snapshot. */
 import { errorMessage } from "../../core/errors.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -9,11 +9,11 @@ import { rowName } from "../../wire/row_key.ts";
 import { bucketOf, BucketSums, STEP_ROWS } from "./bucket_digests.ts";
 import { type ComparedTable, SchemaChangedError, type Surroundings } from "./context.ts";
 
-/** A piece has as many, so that the rows of one that differ can be told one by one */
+/** The number of buckets per chunk. Each holds few enough rows to list individually if its sums differ. */
 export const PIECE_BUCKETS = 32;
 /**
- * Nothing is applied while a piece is read: what takes longer, ms, or has more rows, is answered in part. That has so many rows at
- * least, or bytes, since on a busy machine time passes without any work.
+ * Reading a chunk blocks apply, so the response is truncated at these time and row limits. The time limit applies only
+ * after a minimum of rows or bytes, because on a busy machine time passes without progress.
  */
 const READ_MS = 25;
 const READ_ROWS = 4_000;
@@ -25,7 +25,7 @@ type Found = Omit<PieceAnswer, "kind" | "id" | "cannot">;
 
 const NOTHING: Found = { rows: [], sums: [], count: 0, states: [], owed: [0, 0], isCut: false };
 
-/** @returns undefined when it can't be told now: whoever asks will ask again */
+/** Builds the response to a request. Returns undefined after a transient error; the requester will retry. */
 export function answerPiece(shard: number, question: PieceQuestion, node: Surroundings): PieceAnswer | undefined {
   const head = { kind: "answer", id: question.id } as const;
   try {
@@ -39,18 +39,19 @@ export function answerPiece(shard: number, question: PieceQuestion, node: Surrou
   }
 }
 
-/** @returns why the table can't be compared, if so */
+/** Returns the local table to compare, or the reason why this node cannot compare it. */
 function comparable(shard: number, { shape }: PieceQuestion, node: Surroundings): ComparedTable | string {
   const found = node.tableOf(shape);
-  if (found === undefined) return "changes of the table wait there, or it has other columns";
+  if (found === undefined) return "the table has parked changes or different columns";
   const { table, columns } = found;
   const isSame = shape.key.every((column, place) => columns[column] === table.keyIndexes[place]) &&
     shape.affinities.every((affinities, column) => affinities.at(-1) === table.affinities[columns[column]!]);
-  if (!isSame) return "its key or the type of a column is another one there";
+  if (!isSame) return "the table has a different primary key or column type";
   const isOwed = node.gaps().some((gap) => gap.table === fold(table.name) && gap.shard === shard);
-  return isOwed ? "it was written to without triggers there, and is being compared for that" : found;
+  return isOwed ? "the table was written without triggers and is being repaired" : found;
 }
 
+/** Reports the state of each requested row, and which pending entries could have displaced a missing row. */
 function statesOf({ rows }: PieceQuestion, { table, columns }: ComparedTable, node: Surroundings): Found {
   const name = fold(table.name);
   const oldest = table.uniques.length === 0 ? 0 : node.oldestPending(name);
@@ -61,6 +62,7 @@ function statesOf({ rows }: PieceQuestion, { table, columns }: ComparedTable, no
   return { ...NOTHING, states, owed: [oldest, node.newest(name)] };
 }
 
+/** Returns the chunk's bucket sums, or the keys and digests in the requested buckets. */
 function readPiece(
   shard: number,
   { kind, shape, rows, before, buckets }: PieceQuestion,
@@ -90,12 +92,12 @@ function readPiece(
       }
       const mayEnd = (read >= LEAST_ROWS || bytes >= LEAST_BYTES) && node.now() - start >= READ_MS;
       if (read < READ_ROWS && !mayEnd) continue;
-      // whether there are more is not looked for: the next row may be large
+      // Do not read ahead to check for more rows, because the next row may be large.
       isCut = rowName(last, table.collations) !== end;
       return;
     }
   });
-  // the last row says where it was cut
+  // The last key of a truncated response marks where reading stopped.
   if (isCut) found.push({ key: last, digest: 0n });
   return { ...NOTHING, rows: found, count, isCut, sums: kind === "keys" ? [] : [...totals.sums].map(digits) };
 }

@@ -1,6 +1,8 @@
 /**
- * Asks all nodes about pieces of tables, and answers others. A question is a message of the stream: a node that has applied what is
- * in front of it, and nothing behind it, reads the piece at once, so that all of them read the same moment.
+ * Exchanges verification requests, responses and publish commands through the stream.
+ *
+ * Each node reads the chunk right after it applies the request and before it applies the next message, so all nodes
+ * compare the same stream position.
  */
 import {
   encodePieceNote,
@@ -12,12 +14,12 @@ import {
 import { answerPiece } from "./chunk_digest.ts";
 import type { Between, Surroundings } from "./context.ts";
 
-/** Whoever has not answered after this is asked again, ms; each time it has twice as long, and then it is left out */
+/** The response timeout, which doubles with each attempt. A node that misses the last attempt is omitted. */
 const ANSWER_MS = 4_000;
 const TRIES = 3;
-/** What waits for the publisher, or for a lock, is tried again after this, ms */
+/** The retry delay while the publisher is ready but cannot accept a message yet. */
 const RETRY_MS = 20;
-/** What a node has to say while it can't send anything is kept up to here; whoever asked will ask again */
+/** Further requests are ignored while this many messages are queued. The requester will retry. */
 const MOST_WAITING = 20;
 
 interface Asking {
@@ -27,9 +29,9 @@ interface Asking {
   readonly answers: Map<string, PieceAnswer>;
   readonly done: (answers: ReadonlyMap<string, PieceAnswer>) => void;
   tries: number;
-  /** the publisher's epoch when it was sent; undefined before */
+  /** The publisher's epoch when the request was sent, or undefined if it has not been sent. */
   epoch: number | undefined;
-  /** it came back: others have it, too */
+  /** True once the request has been read back from the stream, which means that other nodes can receive it. */
   isHeard: boolean;
   until: number;
 }
@@ -37,25 +39,26 @@ interface Asking {
 export class Pieces {
   private asking: Asking | undefined;
   private readonly waiting: { readonly shard: number; readonly note: PieceNote }[] = [];
+  /** Publish commands that this node must execute. */
   private orders: readonly { readonly shard: number; readonly order: PieceOrder }[] = [];
-  /** shards whose end this node had reached before: what it meets there now is new, also if it has lost the broker meanwhile */
+  /**
+   * The shards on which this node has caught up at least once. Later messages are recent, even after a broker outage.
+   */
   private readonly reached = new Set<number>();
-  /** what other nodes were told to do, until that comes back from the stream, and the publisher's epoch when it was sent */
+  /** Publish commands that this node has sent but not yet read back, with the publisher's epoch at the time. */
   private told: readonly { readonly shard: number; readonly note: PieceOrder; readonly epoch: number | undefined }[] =
     [];
 
-  /**
-   * @param wake there is something to do again
-   */
+  /** @param wake Called when `step` has new work. */
   constructor(
     private readonly node: Surroundings,
     private readonly wake: () => void,
   ) {}
 
   /**
-   * Asks about one piece at a time.
-   * @param members ids of the nodes that are waited for, this one among them
-   * @returns the answers by node: one that says nothing is not among them
+   * Sends a request to all nodes. Only one request may be outstanding.
+   * @param members The IDs of the nodes to wait for, including this node.
+   * @returns The responses by node ID, without the nodes that timed out.
    */
   ask(
     shard: number,
@@ -70,16 +73,16 @@ export class Pieces {
     return promise;
   }
 
-  /** Tells a node to do something about some rows, or about a table. */
+  /** Queues a command that instructs one node to republish rows. */
   order(shard: number, order: Omit<PieceOrder, "id">): void {
     this.waiting.push({ shard, note: { ...order, id: this.node.newId() } });
     this.wake();
   }
 
-  /** A message was applied, and nothing behind it yet. */
+  /** Handles a verification message. Call this after applying it and before applying the next message. */
   noted(shard: number, origin: string, note: PieceNote): void {
     const { asking, node } = this;
-    // one that catches up, perhaps from an older copy of its file, meets what was said long ago
+    // A node that is catching up, perhaps from an old copy of its database, must ignore obsolete messages.
     const isPresent = node.epoch(shard) !== undefined;
     if (isPresent) this.reached.add(shard);
     if (note.kind === "answer") {
@@ -88,7 +91,7 @@ export class Pieces {
       if (origin === node.nodeId) this.told = this.told.filter((told) => told.note.id !== note.id);
       if (note.node === node.nodeId && this.reached.has(shard)) this.orders = [...this.orders, { shard, order: note }];
     } else if (origin === node.nodeId) {
-      // that of an earlier process, or one that took too long, is nobody's any more
+      // Ignore a request that has timed out or was sent by an earlier process.
       if (note.id !== asking?.question.id) return;
       asking.isHeard = true;
       const answer = answerPiece(shard, note, node);
@@ -100,10 +103,11 @@ export class Pieces {
     }
   }
 
-  /** @returns how long there is nothing to do, ms */
+  /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, between: Between): number {
     if (this.asking !== undefined) this.askOn(this.asking, now);
-    // newer changes of others may be in front of the stream's end, and its rows would land over them
+    // Execute a command only after catching up. Otherwise the republished rows could overwrite newer, unapplied
+    // changes.
     const next = this.orders.find(({ shard }) => this.node.epoch(shard) !== undefined);
     if (next !== undefined) {
       this.follow(next, between);
@@ -123,7 +127,7 @@ export class Pieces {
     return Math.max(1, Math.min(asking.until - now, ANSWER_MS));
   }
 
-  /** What has not come back when the next epoch begins did not get into the stream. Before that nobody can tell. */
+  /** Requeues lost commands. A command is known to be lost only if the next epoch begins before it is read back. */
   private tellAgain(): void {
     const isOver = ({ shard, epoch }: (typeof this.told)[number]) => {
       const current = this.node.epoch(shard);
@@ -133,18 +137,26 @@ export class Pieces {
     this.told = this.told.filter((told) => !isOver(told));
   }
 
-  /** While the broker is away, or the shard stands still, it may take long. */
+  /**
+   * Returns the retry delay. It is long if the publisher is not ready, because an outage or a stopped shard may last.
+   */
   private retryAfter(shard: number): number {
     return this.node.epoch(shard) === undefined ? ANSWER_MS : RETRY_MS;
   }
 
+  /** Sends the request if it is unsent. After a timeout or a new epoch, resends it under a new ID or gives up. */
   private askOn(asking: Asking, now: number): void {
     const { shard, question } = asking;
     const epoch = this.node.epoch(shard);
     if (asking.epoch !== undefined && (epoch !== asking.epoch || now >= asking.until)) {
-      // while the broker is away nobody is late
+      // An attempt counts only if the request reached the stream, so a broker outage causes no timeouts.
       if (asking.isHeard && asking.tries++ >= TRIES) return this.end(asking);
-      const again = { ...asking, question: { ...question, id: this.node.newId() }, epoch: undefined, isHeard: false };
+      const again: Asking = {
+        ...asking,
+        question: { ...question, id: this.node.newId() },
+        epoch: undefined,
+        isHeard: false,
+      };
       this.asking = { ...again, answers: new Map() };
     }
     const current = this.asking!;
@@ -163,7 +175,10 @@ export class Pieces {
     asking.done(asking.answers);
   }
 
-  /** Does what this node was told to. Throws what a lock is the reason of: then it is tried again. */
+  /**
+   * Republishes the command's rows that are still in the expected state. If a lock causes an error, the command stays
+   * queued.
+   */
   private follow(next: (typeof this.orders)[number], between: Between): void {
     const { shard, order } = next;
     const known = this.node.tableOf(order.shape);

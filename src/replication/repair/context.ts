@@ -1,89 +1,101 @@
-/** What comparing tables asks of the node that it is a part of. */
+/** Defines the operations that gap repair and verification need from the local node. */
 import type { Gap } from "../../sqlite/metadata/capture_gaps.ts";
 import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import type { KeyRange } from "../../sqlite/catalog/table_reader.ts";
 import type { MessageKind, SqlValue, TableShape } from "../../wire/change.ts";
 
-/** Tables are not as install left them: comparing them begins anew after the next one. */
+/** The schema has changed since capture was last installed. Comparisons restart after the next installation. */
 export class SchemaChangedError extends Error {}
 
-/** Runs what makes one transaction where it is in nobody's way. Throws BusyError while it can't. */
+/** Runs one write transaction between the application's transactions. Throws BusyError if it cannot run yet. */
 export type Between = <T>(action: () => T) => T;
 
-/** A table here that fits the shape of another node's. */
+/** A local table that is compatible with a table shape from another node. */
 export interface ComparedTable {
   readonly table: Table;
-  /** for each column of the shape the place of its value in a row here */
+  /** For each column of the shape, the index of its value in a local row. */
   readonly columns: readonly number[];
 }
 
-/** … whose changes may wait: these are the rows that they speak of, by name. */
+/** A compared table and the rows that its parked changes affect, indexed by serialized key. */
 export interface KnownTable extends ComparedTable {
   readonly waiting: ReadonlyMap<string, { readonly key: readonly SqlValue[]; readonly isDeleted: boolean }>;
 }
 
+/** A gap repair request, response or range that is ready to be published. */
 export interface ComparisonMessage {
   readonly kind: Exclude<MessageKind, "changes">;
   readonly frame: Uint8Array;
   readonly base: number;
 }
 
-/** A table, read from its beginning. */
+/** Scans a table from its first row. */
 export interface RowSource {
   readonly table: Table;
-  /** the next rows, `limit` at most, by the table's columns; none at the end */
+  /** Returns up to `limit` rows in the table's column order, or an empty array at the end of the table. */
   next(limit: number): SqlValue[][];
 }
 
+/** The local node as seen by repair and verification. Table names are case-folded unless they come from a shape. */
 export interface Surroundings {
   now(): number;
-  /** 16 hex digits */
+  /** Returns a random ID of 16 hex digits. */
   newId(): string;
   readonly nodeId: string;
-  /** of tables that are captured */
+  /** Returns the unrepaired capture gaps of all captured tables. */
   gaps(): readonly Gap[];
-  /** ids of other nodes that have ever published on a shard */
+  /** Returns the IDs of the other nodes that have ever published on the shard. */
   others(shard: number): readonly string[];
-  /** do all of them ask about a table themselves? Then none knows what the stream says of it */
+  /** Returns true if every peer has an open repair request for the table, so that none can respond authoritatively. */
   isAskedByOthers(shard: number, table: string): boolean;
-  /** undefined when the table is not captured, or its changes wait */
+  /** Returns the table's shape, or undefined if the table is not captured or is parked. */
   shapeOf(table: string): TableShape | undefined;
-  /** what a table was called before, the last name first */
+  /** Returns the table's former names, newest first. */
   formerNames(table: string): readonly string[];
-  /** undefined while changes of that shape must wait here */
+  /** Returns the local table for a shape, or undefined if the shape does not fit it or the table is parked. */
   tableOf(shape: TableShape): ComparedTable | undefined;
-  /** also where changes wait, once it is known what they say */
+  /** Like `resolveTable`, but also returns a parked table once the rows that its parked changes affect are known. */
   knownTable(shape: TableShape): KnownTable | undefined;
   reader(table: Table): RowSource;
   shardOf(table: string, key: readonly SqlValue[]): number;
-  /** the newest number that was given in a table's change log */
+  /** Returns the highest sequence number assigned in the table's change log. */
   newest(table: string): number;
-  /** that of the oldest entry that is pending in it; 0 if none is */
+  /** Returns the sequence number of the table's oldest pending entry, or 0 if there is none. */
   oldestPending(table: string): number;
-  /** were all entries up to a number sent to a shard, and nothing else by halves? */
+  /**
+   * Returns true if a message can be sent on the shard now and would follow the table's entries up to `seq`. This
+   * requires that no batch is partially sent. With a `seq` of 0, the table is irrelevant.
+   */
   hasSent(shard: number, table: string, seq: number): boolean;
-  /** the rows of these keys that no pending entry speaks of, as they are at one moment; undefined for one that is not there */
+  /**
+   * Reads rows by key in one snapshot. Yields "pending" for a row with a pending entry and undefined for a missing row.
+   */
   rowsOf(
     table: string,
     keys: readonly (readonly SqlValue[])[],
   ): readonly (readonly SqlValue[] | undefined | "pending")[];
+  /** Returns a repair request that has been applied from the stream and is still open. */
   question(shard: number, id: string): OpenQuestion | undefined;
+  /** Returns true if any node has changed the row since the request. `row` is a serialized key. */
   isSpoken(question: OpenQuestion, row: string): boolean;
-  /** of the publisher: what was sent comes back while it stays the same */
+  /**
+   * Returns the publisher's epoch, or undefined if it is not ready. Once the epoch changes, a message that has not been
+   * read back is lost.
+   */
   epoch(shard: number): number | undefined;
   send(shard: number, message: ComparisonMessage): void;
 
-  /** folded names of all tables that are captured */
+  /** Returns the case-folded names of all captured tables. */
   tables(): readonly string[];
-  /** on which shards a table has its rows */
+  /** Returns the shards that carry the table's rows. */
   shardsOf(table: string): readonly number[];
-  /** Reads in one snapshot; `next` gives rows in the order of their keys, `limit` at most, and none at the end. */
+  /** Reads a key range in one snapshot. `next` returns up to `limit` rows in key order, or none at the end. */
   readPiece(table: Table, range: KeyRange, read: (next: (limit: number) => SqlValue[][]) => void): void;
-  /** the key so many rows behind another one, or the table's beginning; undefined if there are fewer */
+  /** Returns the key `count` rows past `after` or the start of the table, or undefined if fewer rows remain. */
   keyBehind(table: Table, from: { after: readonly SqlValue[] | undefined; count: number }): SqlValue[] | undefined;
-  /** Sends what nodes say of pieces; `hasSent` tells when. */
+  /** Publishes a verification message. Check `hasSent` first. */
   sendNote(shard: number, frame: Uint8Array): void;
-  /** Publishes rows, as they are now, like changes of the application; those that are not there as deleted. */
+  /** Publishes the current state of the rows as ordinary changes. Missing rows are published as deletes. */
   publishRows(table: Table, keys: readonly (readonly SqlValue[])[], between: Between): void;
 }

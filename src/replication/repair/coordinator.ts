@@ -1,4 +1,4 @@
-/** Compares tables with those of other nodes, to settle gaps: this node's, and theirs. */
+/** Drives table comparisons: repairs of local capture gaps, responses to other nodes' repairs, and verification. */
 import type { Clock } from "../../core/runtime_interface.ts";
 import type { ControlEvent } from "../apply/control_events.ts";
 import { Answers } from "./gap_responder.ts";
@@ -13,28 +13,28 @@ export class Compare {
   private readonly answers: Answers;
 
   /**
-   * @param random gives numbers from 0 to 1
-   * @param wake there is something to do again
+   * @param random Returns a number from 0 to 1.
+   * @param wake Called when `step` has new work.
    */
   constructor(private readonly node: Surroundings, random: () => number, wake: () => void) {
     this.answers = new Answers(node, random);
     this.pieces = new Pieces(node, wake);
   }
 
-  /** Tables have other schemas, or gaps came: what is under way begins anew. */
+  /** Restarts the gap repairs and the response in progress. Call this after a schema change or a new capture gap. */
   restart(): void {
     this.fillers = this.node.gaps().map((gap) => new GapFiller(gap, this.node));
     this.answers.restart();
   }
 
-  /** A gap of a table is settled, here or on another node. */
+  /** Handles the completion of a table's repair, by this node or another node. */
   private settled(table: string): void {
     const left = this.node.gaps();
     this.fillers = this.fillers.filter(({ gap }) => left.some(({ id, shard }) => id === gap.id && shard === gap.shard));
     for (const filler of this.fillers) if (filler.gap.table === table) filler.reconsider();
   }
 
-  /** Tables that came back empty, while another node has rows in them. */
+  /** The tables that were recreated empty on this node while another node still has rows in them. */
   get undecided(): string[] {
     return [...new Set(this.fillers.filter(({ isUndecided }) => isUndecided).map(({ gap }) => gap.table))];
   }
@@ -58,10 +58,10 @@ export class Compare {
     return new Verification({ node: this.node, pieces: this.pieces, clock }, plan);
   }
 
-  /** @returns how long there is nothing to do, ms */
+  /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, between: Between): number {
     const pauses = [this.pieces.step(now, between), this.answers.step(now)];
-    // one table after the other: a step of each would take long where all were replaced at once
+    // Repair one table at a time. If all tables were replaced at once, a step for each would take too long.
     for (const filler of this.fillers) {
       const pause = filler.step(now);
       if (pause <= 0) return 0;

@@ -1,6 +1,6 @@
 /**
- * Knows which rows are gone because another node had inserted the same record under another id, which rows refer to them, and what
- * these are to be. It changes nothing.
+ * Plans foreign key repairs. It identifies rows that were displaced by the same record under another ID, finds the rows
+ * that reference them and computes their new values. It does not write to the database.
  */
 import type { LocalTable, Target } from "../apply/table_mapping.ts";
 import type { ComparedNode, NodeParts } from "./engine_context.ts";
@@ -20,15 +20,15 @@ import {
 } from "../../wire/change.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 
-/** Rows that are looked at together, and about so many bytes */
+/** The limits for one check: rows per foreign key, and the approximate size of all updates. */
 const ROWS_AT_ONCE = 500;
 const BYTES_AT_ONCE = 512 * 1024;
-/** Of rows that are gone, the newest that are known: there may be more all the time */
+/** Only this many of the newest displaced rows are tracked, because conflicts may arrive continuously. */
 const MOST_GONE = 10_000;
 
 type Row = readonly SqlValue[];
 
-/** Columns by which rows of a table refer to another one, and those that they refer to. */
+/** A foreign key, resolved to column indexes in the child and parent tables. */
 interface Reference {
   readonly columns: readonly number[];
   readonly parent: LocalTable;
@@ -37,41 +37,42 @@ interface Reference {
 }
 
 interface ReferringTable {
-  /** folded */
+  /** The case-folded table name. */
   readonly name: string;
   readonly local: LocalTable;
   readonly references: readonly Reference[];
 }
 
-/** A row that is gone, or goes, and the same record that is there instead. */
+/** A row that was or will be deleted, and the duplicate that replaces it. */
 interface Succession {
-  /** folded */
+  /** The case-folded table name. */
   readonly table: string;
   readonly gone: Row;
   readonly stayed: Row;
 }
 
-/** What becomes of a row that refers to what is gone. */
+/** The update or delete that repairs one row. */
 export interface Mend {
   readonly key: Row;
   readonly change: Change;
-  /** it goes, since it has become the same record as another row */
+  /** Set if the row is deleted because it has become a duplicate of another row. */
   readonly joined?: { readonly gone: Row; readonly stayed: Row; readonly local: LocalTable };
 }
 
-/** Successions of a table, by the values that the rows which are gone have in some columns. */
+/** Indexes one table's replacements by the removed rows' values in `columns`. */
 interface Known {
   readonly table: string;
   readonly columns: readonly number[];
   readonly byValues: Map<string, Succession>;
 }
 
+/** A set of replacements, with indexes that are built on first use. */
 class Successions {
   private readonly byColumns = new Map<string, Known>();
   private readonly names = new Set<string>();
   readonly all: Succession[] = [];
 
-  /** @returns whether it is new */
+  /** Adds a replacement. Returns false if it was already present. */
   add(succession: Succession): boolean {
     const { table, gone, stayed } = succession;
     const name = `${table}\n${canonicalKey([...gone, ...stayed], [])}`;
@@ -84,6 +85,7 @@ class Successions {
     return true;
   }
 
+  /** Returns the replacement whose removed row has `values` in `columns`. */
   of(table: string, columns: readonly number[], values: Row): Succession | undefined {
     const name = `${table}\n${columns.join()}`;
     let some = this.byColumns.get(name);
@@ -96,26 +98,29 @@ class Successions {
   }
 }
 
-/** What one look at the tables has found so far. Rows are named by their table and key. */
+/** The findings of one check. Rows are identified by `formatRowId`. */
 class Found {
   readonly mends = new Map<string, Mend & { readonly table: string }>();
   bytes = 0;
-  /** rows that have become the same record as another one */
+  /** The rows that redirection would turn into duplicates of other rows. */
   readonly leaving = new Map<string, Succession>();
-  /** which rows refer to them */
+  /** The references to those rows. */
   readonly referring: { readonly from: string; readonly to: string }[] = [];
-  /** those to which more rows may refer */
+  /** The merges whose removed row may have more references than the check has read. */
   readonly unsure = new Set<Succession>();
   private readonly holders = new Map<string, string>();
 
-  /** Takes UNIQUE values for a row. @returns whether no other row of this look gets them */
+  /** Reserves UNIQUE values for a row. Returns false if another row in this check has reserved one of them. */
   takes(row: string, values: readonly string[]): boolean {
     if (values.some((value) => (this.holders.get(value) ?? row) !== row)) return false;
     for (const value of values) this.holders.set(value, row);
     return true;
   }
 
-  /** Those that leave, and to which nothing refers; or only others that leave, where nothing else is to be done. */
+  /**
+   * The merges whose removed row is unreferenced and can be deleted. If there is no other work, references from rows
+   * that are also being merged are ignored, which breaks cycles.
+   */
   get unneeded(): Succession[] {
     const left = [...this.leaving].filter(([, succession]) => !this.unsure.has(succession));
     const needed = new Set(this.referring.map(({ to }) => to));
@@ -127,18 +132,19 @@ class Found {
 }
 
 export class SameRecords {
+  /** Displaced rows that are confirmed duplicates of their survivors. */
   private gone = new Successions();
-  /** two rows have become the same record: the first one goes once nothing refers to it */
+  /** Pairs of existing rows that have become the same record. One row of each is deleted once it is unreferenced. */
   private leaving = new Successions();
-  /** rows that were displaced, and those that are there instead: the same record, or they may be once those are that they refer to */
+  /** Displacements that are not confirmed as duplicates yet. They may be confirmed once their parent rows are. */
   private alike: Succession[] = [];
-  /** rows that stay as they are: with the new reference, another record would be there twice */
+  /** The rows that cannot be repaired, because redirecting them would collide with a different record. */
   private readonly left = new Set<string>();
-  /** what takes the place of some values that refer to a row */
+  /** Caches the results of `findSuccessor`. */
   private readonly successors = new Map<string, Row | undefined>();
   private known: { readonly mapping: NodeParts["mapping"]; readonly tables: readonly ReferringTable[] } | undefined;
 
-  /** @param refused is told of the table of a row that stays as it is */
+  /** @param onUnrepairable Called with the table name when a row cannot be repaired. */
   constructor(
     private readonly db: Database,
     private readonly node: NodeParts,
@@ -146,7 +152,7 @@ export class SameRecords {
     private readonly refused: (table: string) => void,
   ) {}
 
-  /** @returns whether rows may refer to some of those that were displaced */
+  /** Tracks the rows that these conflicts displaced. Returns true if a foreign key could reference any of them. */
   learn(conflicts: readonly Conflict[]): boolean {
     const some = conflicts.flatMap((conflict) => this.successionOf(conflict) ?? []);
     this.alike = [...this.alike, ...some].slice(-MOST_GONE);
@@ -158,17 +164,17 @@ export class SameRecords {
     return some.length > 0;
   }
 
-  /** Nothing that refers to them comes any more. */
+  /** Forgets all tracked rows. */
   forget(): void {
     [this.gone, this.leaving, this.alike] = [new Successions(), new Successions(), []];
     this.left.clear();
   }
 
-  /** What becomes of rows that refer to what is gone, by folded table: of some of them at least. */
+  /** Returns repairs by case-folded table name. The result is limited in size, so more may remain. */
   mends(): ReadonlyMap<string, readonly Mend[]> {
     if (this.alike.length + this.gone.all.length === 0) return new Map();
     const { compared, tables } = this;
-    // what is being compared with another node's, or waits here, stays as it is
+    // Skip tables that have a capture gap or are parked.
     const gaps = new Set(compared.gaps().map(({ table }) => table));
     const some = tables.filter(({ name }) => !gaps.has(name) && compared.shapeOf(name) !== undefined);
     return compared.atPresent(() => {
@@ -179,6 +185,9 @@ export class SameRecords {
     });
   }
 
+  /**
+   * Plans repairs for the children of displaced rows, then for the children of each row that this causes to be merged.
+   */
   private look(tables: readonly ReferringTable[]): Map<string, Mend[]> {
     const found = new Found();
     this.leaving = new Successions();
@@ -199,7 +208,7 @@ export class SameRecords {
     return Map.groupBy(mends, ({ table }) => table);
   }
 
-  /** Looks at rows of a table that refer to some that are gone, or leave. */
+  /** Examines the rows that reference the removed rows of `replacements` through one foreign key. */
   private lookAt(table: ReferringTable, reference: Reference, some: readonly Succession[], found: Found): void {
     const { parent, parents } = reference;
     const [name, areGone] = [fold(parent.table.name), some === this.gone.all];
@@ -224,9 +233,10 @@ export class SameRecords {
     }
   }
 
+  /** Plans the redirection of one row. If its new values collide with the same record, plans a merge instead. */
   private mend(table: ReferringTable, key: Row, name: string, found: Found): void {
     const { local, local: { writer, pending } } = table;
-    // it may have been looked at before more was known
+    // Discard any earlier plan for this row, because more replacements may be known now.
     found.mends.delete(name);
     const row = readRow(local, key);
     const values = row && !this.left.has(name) ? this.mended(table.references, row) : undefined;
@@ -242,17 +252,18 @@ export class SameRecords {
     if (other === undefined) return;
     const likeness = this.likeness(values, other, table);
     if (likeness === "same") {
-      // several nodes may find the same two: both would be gone if each had another choice
+      // Choose by key order. If several nodes found the same pair and chose differently, both rows would be deleted.
       const [gone, stayed] = own < writer.canonical(holder) ? [other, row] : [row, other];
-      const succession = { table: table.name, gone, stayed };
+      const succession: Succession = { table: table.name, gone, stayed };
       if (this.leaving.add(succession)) this.successors.clear();
       found.leaving.set(nameOf(table, writer.keyOf(gone)), succession);
-    } else if (likeness === "other") {
+    } else if (likeness === "different") {
       this.left.add(name);
       this.refused(local.table.name);
     }
   }
 
+  /** Returns the losing and winning rows of a conflict, or undefined if no foreign key references their table. */
   private successionOf({ table, loser, winner }: Conflict): Succession | undefined {
     const name = fold(this.node.installed.names.current(table)?.name ?? table);
     const isParent = this.tables.some(({ references }) =>
@@ -262,21 +273,21 @@ export class SameRecords {
     return gone === undefined || stayed === undefined ? undefined : { table: name, gone, stayed };
   }
 
-  /** Two rows may be the same record once those are that they refer to. */
+  /** Classifies the candidates until nothing changes, because confirming parent rows can confirm their children. */
   private compareAlike(): void {
     for (let before = Infinity; this.alike.length < before;) {
       before = this.alike.length;
       this.alike = this.alike.filter((succession) => {
         const { table, gone, stayed } = succession;
         const local = this.localOf(table);
-        const likeness = local === undefined ? "other" : this.likeness(gone, stayed, this.tableOf(local));
+        const likeness = local === undefined ? "different" : this.likeness(gone, stayed, this.tableOf(local));
         if (likeness === "same" && this.gone.add(succession)) this.successors.clear();
-        return likeness === "alike";
+        return likeness === "undecided";
       });
     }
   }
 
-  /** The row with references to what is there. @returns undefined when none of them can be mended */
+  /** Returns the row with its foreign keys redirected to surviving rows, or undefined if none of them changes. */
   private mended(references: readonly Reference[], row: Row): SqlValue[] | undefined {
     const mended = [...row];
     for (const { columns, parent, parents } of references) {
@@ -292,7 +303,7 @@ export class SameRecords {
     return this.successors.get(name);
   }
 
-  /** The values that the row which is there instead has in these columns. */
+  /** Follows the chain of replacements to a row that exists, and returns its values in `columns`. */
   private findSuccessor({ table, writer }: LocalTable, columns: readonly number[], values: Row): Row | undefined {
     if (values.includes(null)) return undefined;
     const name = fold(table.name);
@@ -302,7 +313,7 @@ export class SameRecords {
       const next = leaving ?? this.gone.of(name, columns, at);
       if (next === undefined || passed.has(next)) return undefined;
       passed.add(next);
-      // it may have come back
+      // The displaced row may have been written again.
       if (leaving === undefined && writer.read(writer.keyOf(next.gone)) !== undefined) return undefined;
       const now = writer.read(writer.keyOf(next.stayed));
       at = columns.map((column) => (now ?? next.stayed)[column]!);
@@ -311,14 +322,15 @@ export class SameRecords {
   }
 
   /**
-   * Two people who have chosen one name are not one person: all but the ids must be the same. Nor are two orders that got one
-   * number: some word must be among it, or another row that it refers to. Rows are alike when they may become the same record.
+   * Decides whether two rows are the same record. All non-key values must match, because two people can choose the same
+   * name. The values must also include text or a reference, because two orders can receive the same number.
+   * @returns "undecided" if the rows differ only in references, whose parent rows may yet prove to be the same record.
    */
   private likeness(
     some: Row,
     other: Row,
     { local: { table }, references }: ReferringTable,
-  ): "same" | "alike" | "other" {
+  ): "same" | "undecided" | "different" {
     const referring = new Set(references.flatMap(({ columns }) => columns));
     const [one, two] = [this.mended(references, some) ?? some, this.mended(references, other) ?? other];
     const said = table.columns.map((_, column) => column).filter((column) => !table.keyIndexes.includes(column));
@@ -327,10 +339,10 @@ export class SameRecords {
     const isSaid = said.some((column) =>
       one[column] instanceof SqlText || (referring.has(column) && one[column] !== null)
     );
-    return isOther || !isSaid ? "other" : differing.length > 0 ? "alike" : "same";
+    return isOther || !isSaid ? "different" : differing.length > 0 ? "undecided" : "same";
   }
 
-  /** Those that refer to other ones. */
+  /** The tables that have a repairable foreign key. */
   private get tables(): readonly ReferringTable[] {
     const { mapping } = this.node;
     if (this.known?.mapping === mapping) return this.known.tables;
@@ -349,7 +361,10 @@ export class SameRecords {
     return this.tables.find((table) => table.name === name) ?? { name, local, references: [] };
   }
 
-  /** Undefined where it fits no key of its parent, or is a part of the row's own: with another key it would be another row. */
+  /**
+   * Resolves a foreign key. Returns undefined if it does not match the parent's columns, or if it is part of the
+   * child's primary key, because a different key would make it a different row.
+   */
   private referenceOf(
     { table }: LocalTable,
     { to, columns: names, parents: named }: ForeignKey,
@@ -372,7 +387,7 @@ export class SameRecords {
     return target?.kind === "write" ? target : undefined;
   }
 
-  /** A noted row by the columns of the table as it is. */
+  /** Converts a row from the conflict log to the table's current columns. */
   private rowOf(noted: TableChanges | undefined): Row | undefined {
     const target = this.targetOf(noted);
     if (noted === undefined || target === undefined) return undefined;
@@ -385,7 +400,7 @@ function valuesIn(row: Row, columns: readonly number[]): string {
   return canonicalKey(columns.map((column) => row[column]!), []);
 }
 
-/** Undefined while something about it is pending, too. */
+/** Reads a row. Returns undefined if it is missing or has a pending entry. */
 function readRow({ pending, writer }: LocalTable, key: Row): Row | undefined {
   return pending.newestAbout(key) === undefined ? writer.read(key) : undefined;
 }

@@ -1,4 +1,4 @@
-/** A node as comparing tables sees it: see Surroundings. */
+/** Implements RepairContext on top of the replication engine's components. */
 import type { Applier } from "../apply/applier.ts";
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { Agreement } from "../../core/broker_interface.ts";
@@ -28,7 +28,7 @@ import type { SqlValue, TableShape } from "../../wire/change.ts";
 
 const ID_BYTES = 8;
 
-/** The parts of an engine that it needs, as they are now. */
+/** The engine components that repair uses. A schema change can replace them, so do not cache them. */
 export interface NodeParts {
   readonly capture: Capture;
   readonly applier: Applier;
@@ -101,6 +101,7 @@ export class ComparedNode implements Surroundings {
     return waiting && { ...found, waiting };
   }
 
+  /** Maps the shape's columns to a local table. Returns undefined unless the table accepts all of them. */
   private fitting(shape: TableShape): ComparedTable | undefined {
     const target = this.parts.mapping.of(shape);
     if (target.kind !== "write") return undefined;
@@ -171,11 +172,14 @@ export class ComparedNode implements Surroundings {
   publishRows(table: Table, keys: readonly (readonly SqlValue[])[], between: Between): void {
     const { encoding } = this.parts.installed.schema;
     between(() => this.atPresent(() => logRowsOf(this.options.db, table, keys, encoding), "IMMEDIATE"));
-    // nobody else has committed: it would not be looked for
+    // The commit watcher ignores this connection's commits, so scan explicitly.
     this.parts.capture.scan();
   }
 
-  /** Reads in one snapshot, or writes. @throws SchemaChangedError */
+  /**
+   * Runs `action` in a transaction, provided that the installed schema is still current.
+   * @throws SchemaChangedError if it is not.
+   */
   atPresent<T>(action: () => T, kind: "DEFERRED" | "IMMEDIATE" = "DEFERRED"): T {
     const { db } = this.options;
     return transaction(db, kind, () => {

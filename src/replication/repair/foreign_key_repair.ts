@@ -1,10 +1,11 @@
 /**
- * Two nodes have inserted the same record, each under an id of its own, and one of the two rows was displaced by a UNIQUE value.
- * What refers to it refers to the other one from then on: Marmot sends those rows as if no trigger had seen them, in a range, which
- * every node lays under what anybody has said of them meanwhile. So nothing that an application writes is undone, and what was left
- * out is looked at again.
+ * Redirects foreign keys that reference a displaced duplicate row to the surviving row.
  *
- * A node that has noted such a conflict does it. The others look much later: that one may be gone.
+ * If two nodes insert the same record under different IDs, a UNIQUE constraint displaces one of the rows. Its children
+ * are updated through a range, as in gap repair, so concurrent changes take precedence and no application write is
+ * undone. A later check finds any rows that were skipped.
+ *
+ * The node that recorded the conflict does the repair. Other nodes check much later, in case that node has failed.
  */
 import type { ComparedNode, NodeParts } from "./engine_context.ts";
 import type { Database } from "../../core/database_interface.ts";
@@ -18,23 +19,23 @@ import { NO_GAP, OF_NO_GAP, pack, type Question, type Range } from "../../wire/g
 import { encodeFrame } from "../../wire/message_codec.ts";
 import { rowName } from "../../wire/row_key.ts";
 
-/** Rows of other nodes that refer to a displaced one may still be on their way: when they are looked for, ms after it was noted */
+/** The times after a conflict at which to check. Child rows from other nodes may arrive late. */
 const LOOKS_MS = [0, 300, 1_000, 3_000, 10_000, 60_000, 300_000];
-/** … and by nodes that have only heard of it */
+/** The corresponding times for a conflict that another node recorded. */
 const LOOKS_OF_OTHERS_MS = [30_000, 300_000];
-/** At the start, conflicts that are so much older than the newest change are not looked at, ms */
+/** At startup, conflicts that predate the last applied change by more than this are ignored. */
 const OLDEST_MS = 600_000;
-/** Where all rows are being written, or are pending, ms */
+/** The retry delay if no row could be repaired, for example because the application keeps changing them. */
 const BUSY_MS = 1_000;
-/** After a look that leads to nothing there is none for so many times as long as it took: conflicts may come all the time */
+/** After a fruitless check, pause for this multiple of its duration, because conflicts may arrive continuously. */
 const REST = 10;
-/** How often it is looked whether a message came back, ms */
+/** The polling interval while waiting for the publisher or for a message to be read back. */
 const WAIT_MS = 20;
 
 type State =
   | { readonly kind: "idle" }
   | {
-    readonly kind: "asked" | "sent";
+    readonly kind: "requested" | "sent";
     readonly id: string;
     readonly table: string;
     readonly shard: number;
@@ -44,17 +45,19 @@ type State =
 export class References {
   private readonly records: SameRecords;
   private state: State = { kind: "idle" };
-  /** of applier.notes, when conflicts were read last */
+  /** The conflict recorder's count of displaced rows when the conflict log was last read. */
   private displacedBefore = -1;
-  /** when to look for rows that refer to what is gone */
+  /** The scheduled times of the checks for orphaned rows, in ascending order. */
   private looks: readonly number[] = [];
   private notBefore = -Infinity;
   private turn = 0;
-  /** from where on conflicts are looked at, and up to where they were read */
+  /**
+   * Conflict log positions: the start of the conflicts that are still being checked, and the end of those read so far.
+   */
   private lookedFrom: number;
   private readTo: number;
 
-  /** @param isWanted may the rows be changed? Nodes of version 0.1 don't know ranges */
+  /** @param isEnabled Returns true if rows may be repaired. Version 0.1 nodes do not support ranges. */
   constructor(
     private readonly db: Database,
     private readonly node: NodeParts,
@@ -67,11 +70,11 @@ export class References {
       if (!told.has(table)) problems.recordEvent("foreignKeyUnrepaired", { table });
       told.add(table);
     });
-    // later ones may be about changes of long ago: whoever made them, or this node, was away
+    // Filter by age only at startup. After an outage, a newly recorded conflict can concern old changes.
     this.lookedFrom = this.readTo = endOfOldNotes(db, Math.trunc(node.applier.cursor(0).time) - OLDEST_MS);
   }
 
-  /** The schema changed. */
+  /** Discards the work in progress and rereads the conflicts. Call this after a schema change. */
   restart(): void {
     this.state = { kind: "idle" };
     this.records.forget();
@@ -79,29 +82,30 @@ export class References {
     this.readTo = this.lookedFrom;
   }
 
-  /** Does no row refer to what is gone, as far as this node knows? */
+  /** True if repair is disabled, or if no repair is in progress and no repairable row is known. */
   get areWhole(): boolean {
     const isKnown = this.displacedBefore === this.node.applier.notes.displaced;
     return !this.isWanted() || (this.state.kind === "idle" && isKnown && this.findWork() === undefined);
   }
 
-  /** @returns how long there is nothing to do, ms */
+  /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number, between: Between): number {
     if (!this.isWanted()) return Infinity;
     const { state, compared } = this;
     if (state.kind === "idle") return this.begin(now);
     const question = compared.question(state.shard, state.id);
     const isLost = state.epoch !== compared.epoch(state.shard);
-    if (state.kind === "asked") {
+    if (state.kind === "requested") {
       if (question !== undefined) return this.bring(question, between);
       if (isLost) this.state = { kind: "idle" };
     } else if (question === undefined) {
       this.state = { kind: "idle" };
       return 0;
-    } else if (isLost) this.state = { ...state, kind: "asked" };
+    } else if (isLost) this.state = { ...state, kind: "requested" };
     return WAIT_MS;
   }
 
+  /** Runs a check if one is due, and sends a repair request if it finds rows to repair. */
   private begin(now: number): number {
     if (this.node.applier.notes.displaced !== this.displacedBefore) this.readConflicts(now);
     const forgotten = this.forgottenQuestion();
@@ -127,12 +131,12 @@ export class References {
     const { table, shard } = work;
     const shape = this.compared.shapeOf(table);
     if (shape === undefined || !this.compared.hasSent(shard, table, 0)) {
-      // the broker may be away for hours
+      // Throttle the checks, because the broker may be unreachable for hours.
       this.notBefore = rested;
       return WAIT_MS;
     }
     const id = OF_NO_GAP + this.compared.newId();
-    // nothing is asked: from here on, nodes keep what is said of the table's rows
+    // This request covers no buckets. It only makes nodes track later changes to the table.
     const head: Question = {
       id,
       gap: NO_GAP,
@@ -143,10 +147,11 @@ export class References {
       isForAll: false,
     };
     this.compared.send(shard, { kind: "question", frame: pack(head, new Uint8Array(0)), base: 0 });
-    this.state = { kind: "asked", id, table, shard, epoch: this.compared.epoch(shard) };
+    this.state = { kind: "requested", id, table, shard, epoch: this.compared.epoch(shard) };
     return WAIT_MS;
   }
 
+  /** Reads new displacements from the conflict log and schedules checks for them. */
   private readConflicts(now: number): void {
     const { applier, installed: { nodeId } } = this.node;
     this.displacedBefore = applier.notes.displaced;
@@ -158,7 +163,7 @@ export class References {
     );
     const looks = this.records.learn(ours) ? LOOKS_MS : [];
     const later = this.records.learn(others) ? LOOKS_OF_OTHERS_MS : [];
-    // a look is for all conflicts of about one time
+    // Round the times up, so that conflicts that are close together share a check.
     const coming = [...looks, ...later].map((after) => {
       const step = 1 + after / 10;
       return step * Math.ceil((now + after) / step);
@@ -166,7 +171,10 @@ export class References {
     if (coming.length > 0) this.looks = [...new Set([...this.looks, ...coming])].sort((a, b) => a - b);
   }
 
-  /** One that a process of before has asked, or that was on its way when the schema changed or the publisher began anew. */
+  /**
+   * Finds an open request of this node that belongs to no capture gap and must be closed. An earlier process, a schema
+   * change or a publisher restart can leave one behind.
+   */
   private forgottenQuestion(): OpenQuestion | undefined {
     const { node: { publishers, installed: { nodeId }, applier: { comparisons } }, compared } = this;
     const open = [...publishers.keys()].flatMap((shard) => comparisons.questions.onShard(shard));
@@ -176,15 +184,15 @@ export class References {
     return own.find(({ table, shard }) => !gaps.some((gap) => gap.table === table && gap.shard === shard));
   }
 
-  /** A table with rows that refer to what is gone, and one of its shards where such rows are. */
+  /** Returns the table and shard of a row that needs repair, if there is one. */
   private findWork(): { readonly table: string; readonly shard: number } | undefined {
     const found = [...this.records.mends()].flatMap(([table, mends]) => mends.map(({ key }) => ({ table, key })));
-    // each has its turn: some may be written all the time
+    // Rotate through the rows, so that a continuously written row cannot starve the others.
     const next = found[this.turn++ % found.length];
     return next && { table: next.table, shard: this.compared.shardOf(next.table, next.key) };
   }
 
-  /** What becomes of the rows that refer to what is gone, under what was said of them since the question. */
+  /** Publishes the repairs for the request's table and shard, except for rows that have changed since the request. */
   private bring(question: OpenQuestion, between: Between): number {
     const { records, compared, node: { applier: { comparisons }, installed: { captured } } } = this;
     const { shard, table } = question;
@@ -203,7 +211,10 @@ export class References {
     return WAIT_MS;
   }
 
-  /** Rows may refer to those that go, on nodes that are away: all nodes hear of it. */
+  /**
+   * Records merged rows as conflicts. All nodes must learn of them, because offline nodes may still reference the
+   * deleted rows.
+   */
   private note(mends: readonly Mend[], between: Between): void {
     const { compared, node: { applier } } = this;
     const joined = mends.flatMap(({ joined }) => joined ?? []);
@@ -213,6 +224,7 @@ export class References {
     between(() => compared.atPresent(write, "IMMEDIATE"));
   }
 
+  /** Sends the final range of a request, which closes the request. */
   private send({ shard, id, table, sequence }: OpenQuestion, changes: readonly Change[]): void {
     const { compared } = this;
     const shape = compared.shapeOf(table);

@@ -1,6 +1,8 @@
 /**
- * Brings what no trigger saw: asks what the stream says of a table, as of the question, and sends the rows that differ. They go
- * behind all that was captured, and every node lays them under what others have said since the question.
+ * Repairs a local capture gap by comparing the table with another node and publishing the rows that differ.
+ *
+ * The request's stream position is the point of comparison. Differing rows are sent as ranges, after the entries that
+ * were captured before the gap ended. On every node, changes made after the request take precedence over a range.
  */
 import type { Gap } from "../../sqlite/metadata/capture_gaps.ts";
 import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
@@ -19,22 +21,22 @@ import { rowDigest } from "../../wire/row_digest.ts";
 import { BucketDigests, bucketOf, type RowPlace, STEP_ROWS } from "./bucket_digests.ts";
 import type { RowSource, Surroundings } from "./context.ts";
 
-/** A question without an answer is asked again after this, and then after twice as long each time, ms */
+/** The initial time to wait for a response. It doubles with each attempt. */
 const ASK_AGAIN_MS = 3_000;
-/** An answer may take so many times as long as it took to read the table here */
+/** The timeout is at least this multiple of the time that the local table scan took. */
 const ANSWER_TIMES = 4;
-/** Whoever comes later finds the question in the stream: it need not be asked often */
+/** Requests can be infrequent, because a node that starts later finds the request in the stream. */
 const PATIENCE_LIMIT_MS = 600_000;
-/** What another node has to settle first is looked after this often at least, ms */
+/** The maximum delay before a new request, such as while another node must first publish its own rows. */
 const ASK_AGAIN_LIMIT_MS = 60_000;
-/** After so many, nodes that don't know for sure may answer, too; and after this time where no node can know, ms */
+/** Nodes with a gap of their own may respond after this many attempts, or after this delay if every node has a gap. */
 const SURE_TRIES = 3;
 const SURE_MS = 1_000;
-/** What waits for something else is looked after this often, ms */
+/** The polling interval while waiting for the publisher, a parked table or a message to be read back. */
 const LOOK_MS = 100;
-/** A node that is alone looks for others this often, ms */
+/** The polling interval for waits that may be long, such as for the first peer to join. */
 const ALONE_MS = 1_000;
-/** Rows of one message at first, and at most; and about so many bytes: each takes the lock of every node once */
+/** Size limits for a range. Applying one range takes the write lock once on every node. */
 const FIRST_RANGE_ROWS = 20;
 const RANGE_ROWS = 500;
 const RANGE_BYTES = 512 * 1024;
@@ -42,18 +44,20 @@ const RANGE_BYTES = 512 * 1024;
 type State =
   | { readonly kind: "idle"; readonly after: number }
   | { readonly kind: "reading"; readonly digests: BucketDigests; readonly since: number }
-  | { readonly kind: "asked"; readonly id: string; readonly epoch: number | undefined; readonly patience: number }
-  /** the question came back: an answer may come */
-  | { readonly kind: "heard"; readonly id: string; readonly since: number; readonly until: number }
+  | { readonly kind: "requested"; readonly id: string; readonly epoch: number | undefined; readonly patience: number }
+  /** The request has been read back from the stream, so peers can respond. */
+  | { readonly kind: "awaiting response"; readonly id: string; readonly since: number; readonly until: number }
   | { readonly kind: "comparing"; readonly comparing: Comparing }
-  /** another node has rows that are not here: it is asked again when all of these were spoken of, or after some time */
-  | { readonly kind: "left"; readonly question: OpenQuestion; readonly rows: string[]; readonly until: number }
-  /** the last message is sent, and must come back */
+  /**
+   * Only the responding node has these rows. The comparison is repeated when all of them have changed, or at `until`.
+   */
+  | { readonly kind: "unresolved"; readonly question: OpenQuestion; readonly rows: string[]; readonly until: number }
+  /** The final range has been sent and must be read back. */
   | { readonly kind: "sent"; readonly epoch: number | undefined };
 
-/** The rows here beside those of an answer. */
+/** Compares local rows with one response and yields the keys to publish. */
 class Comparing {
-  /** rows of the answer that were not met here */
+  /** The rows in the response that the local scan has not found, by serialized key. */
   private readonly missing = new Map<string, { readonly key: readonly SqlValue[]; readonly digest: bigint }>();
   private readonly differing: (readonly SqlValue[])[] = [];
   private readonly wanted: ReadonlySet<number>;
@@ -75,13 +79,17 @@ class Comparing {
     }
   }
 
-  /** Reads on. @returns keys of rows that differ, once all was read; none when nothing is left */
+  /**
+   * Scans more rows and returns undefined until the scan is complete. After that, each call returns the keys for the
+   * next range, or an empty array if none remain.
+   */
   step(): readonly (readonly SqlValue[])[] | undefined {
     if (!this.isRead) {
       this.isRead = this.wanted.size === 0 || this.read();
       if (!this.isRead) return undefined;
       for (const [name, { key, digest }] of this.missing) {
-        // whoever is not sure may lack what another node wrote without triggers, but knows what the stream says
+        // A response that is not authoritative may include rows that the peer wrote without triggers. Only its parked
+        // rows are known to come from the stream, so only those are deleted. An emptied table deletes nothing.
         if (this.isEmptied || !this.answer.isSure && digest !== WAITS) continue;
         this.differing.push(key);
         this.missing.delete(name);
@@ -90,7 +98,7 @@ class Comparing {
     return this.differing.splice(0, this.rangeRows);
   }
 
-  /** A range was made. @param bytes of its rows */
+  /** Adapts the size of the next range to the row count and uncompressed size of the last one. */
   made(rows: number, bytes: number): void {
     const fitting = Math.floor(rows * RANGE_BYTES / (bytes + 1));
     this.rangeRows = Math.max(1, Math.min(fitting, 2 * rows, RANGE_ROWS));
@@ -100,16 +108,20 @@ class Comparing {
     return this.isRead && this.differing.length === 0;
   }
 
-  /** Names of rows that only the other node has. */
+  /** The serialized keys of the rows that only the responding node has. */
   get left(): string[] {
     return [...this.missing.keys()];
   }
 
-  /** Rows that only the other node has, which is not sure, are brought by that one. A table is not emptied everywhere unasked. */
+  /**
+   * True if rows that only the responding node has were not deleted. That node publishes them if it has a gap of its
+   * own. If the local table was recreated empty, an operator must decide.
+   */
   get isOpen(): boolean {
     return this.missing.size > 0;
   }
 
+  /** Compares the next local rows with the response. Returns true at the end of the table. */
   private read(): boolean {
     const { keyOf, valuesOf, collations, isHere } = this.place;
     const rows = this.reader.next(STEP_ROWS);
@@ -124,23 +136,27 @@ class Comparing {
   }
 }
 
+/** The state machine that repairs one table's capture gap on one shard. */
 export class GapFiller {
   private state: State = { kind: "idle", after: 0 };
   private tries = 0;
-  /** nobody knows for sure what the stream says */
+  /** True if every node has a gap, so that no response can be authoritative. */
   private isForAll = false;
   private buckets = 1;
-  /** buckets in front of it are settled */
+  /** The first bucket of the next request. Earlier buckets have already been compared. */
   private from = 0;
-  /** some rows that another node has in them were left as they are */
+  /** True if any bucket compared in this attempt had unresolved rows. */
   private isOpen = false;
-  /** the table came back empty, and another node has rows in it */
+  /** True if the table was recreated empty while another node still has rows in it. */
   isUndecided = false;
 
   constructor(readonly gap: Gap, private readonly node: Surroundings) {}
 
+  /** Starts comparing rows if the response belongs to the outstanding request. */
   answered(answer: Answer, frame: Uint8Array): void {
-    if ((this.state.kind !== "asked" && this.state.kind !== "heard") || this.state.id !== answer.id) return;
+    if ((this.state.kind !== "requested" && this.state.kind !== "awaiting response") || this.state.id !== answer.id) {
+      return;
+    }
     const { shard, table } = this.gap;
     const question = this.node.question(shard, answer.id);
     const shape = this.node.shapeOf(table);
@@ -158,22 +174,25 @@ export class GapFiller {
     this.state = { kind: "comparing", comparing };
   }
 
-  /** Another node has settled a gap of the table: it may have come back empty there, too. */
+  /**
+   * Repeats an unresolved comparison. Call this when another node has repaired the table, which it may also have
+   * emptied.
+   */
   reconsider(): void {
-    if (this.state.kind === "left") this.state = { kind: "idle", after: 0 };
+    if (this.state.kind === "unresolved") this.state = { kind: "idle", after: 0 };
   }
 
-  /** @returns how long there is nothing to do, ms */
+  /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number): number {
     const { state, node, gap } = this;
-    if (state.kind === "asked" || state.kind === "sent") {
+    if (state.kind === "requested" || state.kind === "sent") {
       if (state.epoch !== node.epoch(gap.shard)) this.pause();
-      else if (state.kind === "asked" && node.question(gap.shard, state.id) !== undefined) {
-        this.state = { kind: "heard", id: state.id, since: now, until: now + state.patience };
+      else if (state.kind === "requested" && node.question(gap.shard, state.id) !== undefined) {
+        this.state = { kind: "awaiting response", id: state.id, since: now, until: now + state.patience };
       }
       return LOOK_MS;
     }
-    if (state.kind === "heard") {
+    if (state.kind === "awaiting response") {
       const isLate = now >= state.since + SURE_MS;
       if (isLate && !this.isForAll && node.isAskedByOthers(gap.shard, gap.table)) {
         this.isForAll = true;
@@ -181,17 +200,17 @@ export class GapFiller {
       } else if (now >= state.until) this.pause(0);
       return Math.max(0, Math.min(isLate ? ALONE_MS : SURE_MS, state.until - now));
     }
-    if (state.kind === "left") {
+    if (state.kind === "unresolved") {
       if (now < state.until && this.isLeft(state)) return state.until === Infinity ? ALONE_MS : LOOK_MS;
       this.state = { kind: "idle", after: 0 };
       return 0;
     }
     const shape = node.shapeOf(gap.table);
-    // nothing is brought while something of the table waits here
+    // Send nothing while the table is parked or entries from before the end of the gap are unsent.
     if (shape === undefined || !node.hasSent(gap.shard, gap.table, gap.logged)) return LOOK_MS;
     if (state.kind === "idle") {
       if (now < state.after) return state.after - now;
-      // whoever was never heard of may come yet, with the table as it was
+      // Keep the gap open, because a node may still join with the table's old contents.
       if (node.others(gap.shard).length === 0) return ALONE_MS;
       const { reader, place } = this.compared(shape);
       this.state = { kind: "reading", digests: new BucketDigests(reader, place), since: now };
@@ -201,21 +220,27 @@ export class GapFiller {
     return 0;
   }
 
-  /** Has nobody decided yet what becomes of some rows? A question that was closed hears of no decision: it is asked again. */
-  private isLeft({ question, rows }: Extract<State, { kind: "left" }>): boolean {
+  /**
+   * Returns true while some of the rows have not changed since the request. Changes are not tracked for a closed
+   * request, so this then returns false to force a new one.
+   */
+  private isLeft({ question, rows }: Extract<State, { kind: "unresolved" }>): boolean {
     if (this.node.question(this.gap.shard, question.id) === undefined) return false;
     while (rows.length > 0 && this.node.isSpoken(question, rows.at(-1)!)) rows.pop();
     return rows.length > 0;
   }
 
-  /** Asks again, later each time. @param left what another node may bring before that */
+  /**
+   * Schedules a new attempt from the first bucket, with exponential backoff by default.
+   * @param unresolved Rows that another node may publish. The wait ends early once all of them have changed.
+   */
   private pause(
     ms = Math.min(ASK_AGAIN_LIMIT_MS, this.patience) - ASK_AGAIN_MS,
     left?: { readonly question: OpenQuestion; readonly rows: string[] },
   ): void {
     this.tries++;
     const after = this.node.now() + ms;
-    this.state = left && left.rows.length > 0 ? { kind: "left", ...left, until: after } : { kind: "idle", after };
+    this.state = left && left.rows.length > 0 ? { kind: "unresolved", ...left, until: after } : { kind: "idle", after };
     [this.from, this.isOpen] = [0, false];
   }
 
@@ -226,7 +251,7 @@ export class GapFiller {
   private compared(shape: TableShape): { reader: RowSource; place: RowPlace } {
     const { table } = this.node.tableOf(shape)!;
     const { shard } = this.gap;
-    const place = {
+    const place: RowPlace = {
       keyOf: (row: readonly SqlValue[]) => table.keyIndexes.map((column) => row[column]!),
       valuesOf: (row: readonly SqlValue[]) => [...row],
       collations: table.collations,
@@ -253,9 +278,10 @@ export class GapFiller {
     const frame = pack(head, writeDigests(digests.sums.subarray(this.from)));
     this.node.send(this.gap.shard, { kind: "question", frame, base: 0 });
     const epoch = this.node.epoch(this.gap.shard);
-    this.state = { kind: "asked", id, epoch, patience: Math.max(this.patience, patience) };
+    this.state = { kind: "requested", id, epoch, patience: Math.max(this.patience, patience) };
   }
 
+  /** Advances the comparison, publishes the next range if there is one, and selects the next state. */
   private bring(shape: TableShape, comparing: Comparing): void {
     const keys = comparing.step();
     if (keys === undefined) return;
@@ -273,7 +299,7 @@ export class GapFiller {
     }
     if (isLast) this.state = { kind: "sent", epoch: this.node.epoch(this.gap.shard) };
     else if (comparing.isOver && this.isUndecided) {
-      this.state = { kind: "left", question, rows: comparing.left, until: Infinity };
+      this.state = { kind: "unresolved", question, rows: comparing.left, until: Infinity };
     } else if (isWhole) this.pause(undefined, { question, rows: comparing.left });
     else if (comparing.isOver) {
       this.from = answer.until;
@@ -281,7 +307,10 @@ export class GapFiller {
     }
   }
 
-  /** What was written since the question has an entry that says the whole row. */
+  /**
+   * Builds the changes for a range. Rows that are pending or have changed since the request are skipped, because that
+   * change carries the whole row.
+   */
   private changesOf(shape: TableShape, question: OpenQuestion, keys: readonly (readonly SqlValue[])[]): Change[] {
     const { collations } = this.node.tableOf(shape)!.table;
     const rows = this.node.rowsOf(this.gap.table, keys);

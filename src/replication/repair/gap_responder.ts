@@ -1,4 +1,4 @@
-/** Answers nodes that ask what the stream says of a table: with the rows of the buckets in which they differ from here. */
+/** Responds to other nodes' repair requests with the keys and digests of the rows in the buckets that differ. */
 import { originOf } from "../../sqlite/metadata/capture_gaps.ts";
 import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -11,23 +11,23 @@ import { BucketDigests, bucketOf, type RowPlace, STEP_ROWS } from "./bucket_dige
 import type { KnownTable, RowSource, Surroundings } from "./context.ts";
 
 /**
- * An answer has about as many rows at most, or such a part of a table where that is more; the rest is asked for again, and both
- * nodes read the whole table each time
+ * A response ends after about this many rows, or this fraction of the table if that is larger. The remainder needs
+ * another request, for which both nodes scan the whole table again.
  */
 const ANSWER_ROWS = 20_000;
 const ANSWER_PART = 1 / 8;
-/** Nodes answer one after the other, the others only if the first doesn't, ms */
+/** Each node delays its response by a random number of slots, so that usually only one node responds. */
 const TURN_MS = 150;
 const TURNS = 4;
 /**
- * A copy of a database that was made while a table had a gap has the same rows. It answers only if all other nodes are such
- * copies, or after so many questions, which takes six minutes: those that were away for longer may lack some rows then
+ * A clone made during a capture gap has the same uncaptured rows as its source. It responds only if all other nodes are
+ * such clones, or after this many requests (six minutes). Nodes that were offline for longer may then lack rows.
  */
 const COPY_TRIES = 8;
-/** A question that can't be answered yet, since the table differs or has a gap here too, is looked after this often, ms */
+/** The polling interval for a request that cannot be served yet, because the local table differs or also has a gap. */
 const UNFIT_MS = 1_000;
 
-/** A question, and the digests that came with it. */
+/** An open repair request, with its decoded header and bucket digests. */
 export interface Asked {
   readonly question: OpenQuestion;
   readonly content: Question;
@@ -36,7 +36,10 @@ export interface Asked {
 
 type Step = "more" | "done" | "waiting";
 
-/** One answer on its way. */
+/**
+ * Builds one response in two table scans: the first sums the buckets, and the second lists the rows of those that
+ * differ.
+ */
 class Answering {
   private readonly digests: BucketDigests;
   private readonly place: RowPlace;
@@ -44,8 +47,9 @@ class Answering {
   private buckets: readonly number[] | undefined;
   private until = 0;
   private readonly rows: Change[] = [];
+  /** The newest change log entry when the scans ended, or undefined until then. */
   private sent: number | undefined;
-  /** keys of rows that changes write which wait here */
+  /** The keys of the rows that have a parked upsert on this node. */
   private readonly unwritten: readonly (readonly SqlValue[])[];
 
   constructor(
@@ -82,7 +86,7 @@ class Answering {
       if (this.buckets.length > 0 && !this.collect(new Set(this.buckets))) return "more";
       this.sent = this.node.newest(question.table);
     }
-    // what was written while it was read is in front of the answer
+    // Writes made during the scans must precede the response in the stream.
     if (!this.node.hasSent(question.shard, question.table, this.sent)) return "waiting";
     const head: Answer = { id: content.id, buckets: this.buckets, until: this.until, isSure: this.isSure };
     const frame = encodeFrame([{ ...content.shape, changes: this.rows }]);
@@ -90,6 +94,7 @@ class Answering {
     return "done";
   }
 
+  /** Selects the buckets whose sums differ from the request's, up to the response size limit. */
   private choose(): void {
     const { from, buckets } = this.asked.content;
     const most = Math.max(ANSWER_ROWS, ANSWER_PART * this.digests.count);
@@ -103,7 +108,7 @@ class Answering {
     [this.buckets, this.until] = [differing, at];
   }
 
-  /** @returns whether that was all */
+  /** Collects the next rows of the selected buckets. Returns true at the end of the table. */
   private collect(wanted: ReadonlySet<number>): boolean {
     const { keyOf, valuesOf, collations, isHere } = this.place;
     const rows = this.reader.next(STEP_ROWS);
@@ -121,17 +126,18 @@ class Answering {
   }
 }
 
+/** Tracks other nodes' repair requests and responds to one at a time. */
 export class Answers {
   private readonly asked = new Map<string, Asked & { readonly after: number }>();
-  /** by shard and a gap that this node has, too, how often each of the others asked about it */
+  /** Counts each peer's requests for a gap that this node shares, keyed by shard and original gap ID. */
   private readonly alike = new Map<string, Map<string, number>>();
-  /** when to look for one that can be answered */
+  /** The earliest time to search for a request that can be served. */
   private lookAfter = 0;
   private answering: { readonly id: string; readonly shard: number; readonly answer: Answering } | undefined;
 
   constructor(private readonly node: Surroundings, private readonly random: () => number) {}
 
-  /** The schema changed: what is under way begins anew. */
+  /** Discards the response in progress, for example after a schema change. */
   restart(): void {
     this.answering = undefined;
     this.lookAfter = 0;
@@ -150,15 +156,15 @@ export class Answers {
     this.alike.set(place, times.set(origin, (times.get(origin) ?? 0) + 1));
   }
 
-  /** Somebody has answered. */
+  /** Drops a request to which any node has responded. */
   answered(id: string): void {
     this.asked.delete(id);
     if (this.answering?.id === id) this.answering = undefined;
   }
 
-  /** Goes on with an answer. @returns how long there is nothing to do, ms */
+  /** Performs one unit of work. Returns the time until the next call is due, in milliseconds. */
   step(now: number): number {
-    // who asked may have asked again meanwhile
+    // A newer request from the same node may have replaced this one.
     if (this.answering && this.node.question(this.answering.shard, this.answering.id) === undefined) this.restart();
     if (this.answering === undefined) {
       if (now < this.lookAfter) return this.lookAfter - now;
@@ -174,7 +180,10 @@ export class Answers {
     return step === "waiting" ? TURN_MS : 0;
   }
 
-  /** Was neither this database a copy of the other one, nor that one of this, when they had the gap already? */
+  /**
+   * Decides whether this node may respond despite its own gap. If the gaps have the same origin, one database is a
+   * clone of the other, and the limits described at CLONE_MIN_REQUESTS apply.
+   */
   private isWitness({ question: { shard, origin }, content }: Asked, own: string): boolean {
     const gap = originOf(content.gap);
     if (gap !== originOf(own)) return true;
@@ -182,20 +191,23 @@ export class Answers {
     return (times?.get(origin) ?? 0) >= COPY_TRIES || this.node.others(shard).every((other) => times?.has(other));
   }
 
+  /** Starts a response to the first request that is due and that this node can serve. */
   private next(now: number): Answers["answering"] {
     for (const [id, asked] of this.asked) {
       const { content } = asked;
-      // its table may have another name by now
+      // Reload the request, because its table may have been renamed.
       const question = this.node.question(asked.question.shard, id);
       if (question === undefined) this.asked.delete(id);
       if (question === undefined || now < asked.after) continue;
       const known = this.node.knownTable(content.shape);
-      // who asks about a table that has another name by now lacks what was said under that: its rows would win over newer ones
+      // If this node has already renamed the table, the requester lacks the changes made under the new name. Its rows
+      // would overwrite newer ones, so wait for it to rename the table too.
       if (known === undefined || fold(known.table.name) !== fold(content.shape.table)) continue;
-      // who owes a range for the table does not know what the stream says of it
+      // A node with its own gap cannot tell which of its rows came from the stream.
       const own = this.node.gaps().find((gap) => gap.table === question.table && gap.shard === question.shard);
       const isSure = own === undefined;
-      // rows that wait, and may displace others, were perhaps mended by a rebuild: nobody knows what becomes of them then
+      // With UNIQUE constraints, the outcome for parked rows is unknown: they may displace other rows, or a rebuild may
+      // have corrected them.
       const isForAll = content.isForAll && (known.waiting.size === 0 || known.table.uniques.length === 0);
       if (isSure || isForAll && this.isWitness(asked, own.id)) {
         return { id, shard: question.shard, answer: new Answering({ ...asked, question }, this.node, known, isSure) };

@@ -1,7 +1,9 @@
 /**
- * What nodes had written before they passed a restore of the cluster goes under it. The node that the restore began on sees to
- * that: before it applies such a change, it logs the rows that the change is about as they are. So the change goes under pending
- * entries there, as any other would, and is noted as a conflict; all other nodes get the rows back behind it.
+ * Makes a cluster restore supersede the changes that other nodes made before they received it.
+ *
+ * Before the restoring node applies such a late change, it logs the current state of the affected rows. These pending
+ * entries supersede the change as usual and record a conflict. Their publication then restores the rows on all other
+ * nodes.
  */
 import type { Queues } from "../apply/shard_queues.ts";
 import { keyOf, type LocalTable } from "../apply/table_mapping.ts";
@@ -18,10 +20,10 @@ import { decodeFrame } from "../../wire/message_codec.ts";
 import { encodePieceNote } from "../../wire/verify_codec.ts";
 import { rowName } from "../../wire/row_key.ts";
 
-/** Messages that are looked at for one transaction of apply, and late ones that it takes */
+/** The limits per shard for one apply transaction: messages examined, and late messages selected. */
 const MOST_MESSAGES = 2_000;
 const MOST_LATE = 100;
-/** How often it is looked whether a restore has begun, ms: that reads the database */
+/** The interval between checks for a new restore. Each check reads the database. */
 const LOOK_MS = 100;
 
 /** A message that its origin sent before it received a restore that started on this node. */
@@ -35,7 +37,7 @@ export interface LateMessage {
 export class LateChanges {
   readonly restores: Restores;
   private lookAfter = 0;
-  /** by restore and shard, the publisher's epoch in which the others were told */
+  /** The publisher's epoch in which each barrier was sent, keyed by restore ID and shard. */
   private readonly told = new Map<string, number | undefined>();
 
   constructor(private readonly db: Database, private readonly node: NodeParts) {
@@ -66,7 +68,7 @@ export class LateChanges {
     return { queues: selected, late };
   }
 
-  /** Tells the other nodes of restores that began here, behind their rows. */
+  /** Publishes the barrier of each local restore on each shard, once the restored rows have been sent. */
   tell(now: number, receives: (shard: number) => boolean): void {
     if (now < this.lookAfter) return;
     this.lookAfter = now + LOOK_MS;
@@ -84,11 +86,13 @@ export class LateChanges {
     }
   }
 
-  /** Logs the rows that a late message is about as they are, unless something newer is pending about them. */
+  /**
+   * Logs the current state of the rows that a late message affects, except for rows that already have a pending entry.
+   */
   preserveRows({ shard, message, restores }: LateMessage): void {
     const { applier, mapping, installed, capture } = this.node;
     const changed = [...applier.cursors.frames(shard, message)].flatMap(({ payload }) => decodeFrame(payload));
-    // outside of the transaction: it may compile statements
+    // Resolve the tables outside the transaction, because this may compile statements.
     const targets = changed.map((changes) => [changes, mapping.of(changes)] as const);
     transaction(this.db, "IMMEDIATE", () => {
       if (schemaVersion(this.db) !== installed.version) return;
@@ -102,29 +106,30 @@ export class LateChanges {
         for (const key of keysOf(changes, target)) keys.set(rowName(key, table.collations), key);
       }
       for (const [{ table, pending }, keys] of touched) {
-        // before anything is logged here: it would keep entries that are gone again if this transaction is undone
+        // Update the pending index before logging. Otherwise it would retain the new entries after a rollback.
         while (!pending.step());
         const left = [...keys.values()].filter((key) => pending.newestAbout(key) === undefined);
         logRowsOf(this.db, table, left, installed.schema.encoding);
       }
     });
-    // nobody else has committed: it would not be looked for
+    // The commit watcher ignores this connection's commits, so scan explicitly.
     capture.scan();
   }
 }
 
+/** Returns true if the delivery completes another node's batch that predates one of the restores. */
 function isLate(own: readonly Restore[], shard: number, delivery: Delivery, { installed }: NodeParts): boolean {
   const { message, verdict } = delivery;
   if (!verdict.accepted || !message.last || message.kind !== "changes") return false;
   return message.origin !== installed.nodeId && own.some((restore) => isBefore(restore, shard, message));
 }
 
-/** Had its node not passed the restore when it read what the message holds? */
+/** Returns true if the origin had not reached the restore's barrier when it read the message's changes. */
 function isBefore({ places }: Restore, shard: number, { base }: Delivery["message"]): boolean {
   return base < (places[shard] ?? Infinity);
 }
 
-/** Of the rows that changes are about, and of those that hold one of their UNIQUE values. */
+/** Returns the keys of the changed rows and of the rows that they would displace through a UNIQUE constraint. */
 function keysOf(
   { changes }: TableChanges,
   { local: { writer, table }, mapping }: Extract<ReturnType<NodeParts["mapping"]["of"]>, { kind: "write" }>,

@@ -1,6 +1,7 @@
 /**
- * Brings the rows of this node's tables to those that a copy of another node's database has, under what is pending here. What
- * differs is looked for without a lock: whatever the application writes meanwhile is pending, and so stays.
+ * Computes the changes that make the local tables equal to another node's snapshot, for a resync.
+ *
+ * The comparison takes no write lock. Concurrent application writes are pending entries, so apply preserves them.
  */
 import type { Database } from "../../core/database_interface.ts";
 import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
@@ -13,13 +14,13 @@ import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/cha
 import type { TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 
-/** Rows that are compared at once */
+/** The number of rows compared at a time. */
 const PIECE_ROWS = 500;
 
-/** Rows that differ, to be laid in one transaction; none where a piece is as it should be. */
+/** Applies the differences of one chunk in a transaction. It is undefined if the chunk has none. */
 export type Difference = ((work: ApplyTransaction) => void) | undefined;
 
-/** A table here, and the same one in the copy. */
+/** A local table and its counterpart in the snapshot. */
 interface Pair {
   readonly own: Table;
   readonly other: Table;
@@ -27,7 +28,7 @@ interface Pair {
 
 export class RowsOfCopy {
   private readonly pairs: readonly Pair[];
-  /** why the copy can't be used, for a table that one of the two lacks, or has otherwise */
+  /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly misfit: string | undefined;
 
   constructor(private readonly db: Database, private readonly copy: Database, private readonly mapping: TableMapping) {
@@ -38,11 +39,11 @@ export class RowsOfCopy {
     );
     this.misfit = odd === undefined
       ? undefined
-      : `the table ${odd} is another one on the node that helps, or is missing`;
+      : `table ${odd} has a different schema on the source node, or exists on only one of the two nodes`;
     this.pairs = odd === undefined ? [...own].map(([name, table]) => ({ own: table, other: others.get(name)! })) : [];
   }
 
-  /** Goes through all tables. Throws what SQLite throws, and for a table that can't be written. */
+  /** Yields the differences of all tables, chunk by chunk. Throws on SQLite errors and if a table cannot be written. */
   *differences(): Generator<Difference> {
     const here = this.mapping.installed.schema.encoding;
     const there = readSchema(this.copy, true).encoding;
@@ -65,8 +66,8 @@ export class RowsOfCopy {
   private laying(table: Table, changes: readonly Change[]): Difference {
     if (changes.length === 0) return undefined;
     const target = this.mapping.of(this.mapping.logs.get(fold(table.name))!.shape);
-    if (target.kind !== "write") throw new Error(`${table.name} can't be written: ${target.reason}`);
-    while (!target.local.pending.step()) { /* until all that is pending is known */ }
+    if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
+    while (!target.local.pending.step()) { /* Index all pending entries. */ }
     return (work) => work.applyChanges(changes, target.local, target.mapping);
   }
 }
@@ -124,7 +125,7 @@ export function isEqual(row: readonly SqlValue[], other: readonly SqlValue[] | u
   return other !== undefined && row.every((value, index) => same(value, other[index]!));
 }
 
-/** Has a table the same key, constraints and columns in both, in whatever order? */
+/** Returns true if both tables exist and have the same key, constraints and columns, in any column order. */
 export function isSame(own: Table | undefined, other: Table | undefined): boolean {
   if (own === undefined || other === undefined) return false;
   const columns = ({ columns, affinities }: Table) =>

@@ -1,4 +1,4 @@
-/** Compares all tables with those of the other nodes, piece by piece, and finds the rows in which they differ. */
+/** Runs a verification: compares tables across nodes chunk by chunk and reports the rows that differ. */
 import type { Clock } from "../../core/runtime_interface.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -9,67 +9,70 @@ import { rowName } from "../../wire/row_key.ts";
 import type { Pieces } from "./chunk_exchange.ts";
 import { SchemaChangedError, type Surroundings } from "./context.ts";
 
-/** Rows of a piece at first, and at most; a piece that takes long to read has fewer */
+/** The initial and maximum chunk size. A chunk shrinks if a node cannot read it in time. */
 const FIRST_ROWS = 200;
 const MOST_ROWS = 2_000;
-/** Rows that are looked at again one by one, in one message */
+/** The maximum number of keys in one row check or publish command. */
 const NAMED_ROWS = 100;
-/** Rows that differ are looked at so often, with a pause in between, ms: what is on its way by halves is no difference */
+/** A differing row is checked this many times, so that a partially replicated change is not reported. */
 const LOOKS = 3;
-/** … or more often, while rows that are missing may have been displaced by what is pending there */
+/** Checks continue up to this limit while a missing row may have been displaced by a pending entry. */
 const MOST_LOOKS = 10;
 const LOOK_AGAIN_MS = 400;
-/** A read that a lock, or a change of the schema, is in the way of is tried again after this, ms */
+/** The delay before retrying a read that failed because of a lock or a schema change. */
 const BUSY_MS = 50;
-/** After so many in a table it is not compared any further: it is another table there, or an old one */
+/**
+ * Unless it is being repaired, a table is abandoned after this many differences. It is probably unrelated or outdated.
+ */
 const MOST_DIFFERENCES = 1_000;
-/** So many are named */
+/** The maximum number of differing rows that the result lists. */
 const MOST_NAMED = 1_000;
 
 type Key = readonly SqlValue[];
 
 export interface VerificationPlan {
-  /** the nodes that run, this one among them */
+  /** The IDs of the running nodes, including this node. */
   readonly members: readonly string[];
-  /** the others, which are not waited for */
+  /** The IDs of offline nodes. They are reported as not responding, without waiting for them. */
   readonly absent?: readonly string[] | undefined;
-  /** all that are captured when left out */
+  /** The table to compare. The default is all captured tables. */
   readonly table?: string | undefined;
-  /** the rows of this node go to all where they differ; nobody's when left out */
+  /** The node that republishes its version of each differing row. If omitted, nothing is repaired. */
   readonly from?: string | undefined;
-  /** so many times as long as it takes to compare a piece nothing is compared after it */
+  /** After each chunk, verification pauses for this multiple of the time that the chunk took. */
   readonly rest: number;
 }
 
-/** A row in which nodes differ. */
+/** A row that differs between nodes. */
 export interface Difference {
   readonly table: string;
-  /** by the names of the key's columns */
+  /** The primary key, as pairs of column name and value. */
   readonly key: readonly (readonly [column: string, value: SqlValue])[];
-  /** by node, a digest of its row, or "missing" */
+  /** Maps each node ID to the digest of its row, or to "missing". */
   readonly rows: Readonly<Record<string, string>>;
 }
 
-/** What was found so far. */
+/** The result of a verification, which is updated as it runs. */
 export interface Verified {
+  /** The table that is being compared. */
   table: string | undefined;
   tablesDone: number;
   rows: number;
-  /** how many rows differ */
+  /** The total number of differing rows. */
   differences: number;
-  /** the first of them */
+  /** The first differing rows, up to MAX_REPORTED_ROWS. */
   readonly differing: Difference[];
-  /** tables that were not compared to their end: too many rows differ */
+  /** Tables whose comparison stopped because too many rows differ. */
   readonly unfinished: string[];
   /** Folded names of tables whose comparison stopped because fewer than two nodes could take part. */
   readonly abandoned: Set<string>;
-  /** rows that were published by the node that decides */
+  /** The number of rows that the `from` node was instructed to republish. */
   published: number;
-  /** nodes that have not answered */
+  /** The nodes that did not respond. */
   readonly silent: Set<string>;
-  /** by table and node, why it was not compared there */
+  /** The reasons why nodes could not compare tables, keyed by table and node. */
   readonly skipped: Map<string, { readonly table: string; readonly node: string; readonly reason: string }>;
-  /** tables in which one node alone has other rows */
+  /** Tables in which a single node differs from all other nodes. Despite the name, they have not been repaired. */
   readonly settled: { readonly table: string; readonly node: string }[];
 }
 
@@ -79,7 +82,7 @@ interface Around {
   readonly clock: Clock;
 }
 
-/** A table on one of its shards, as this node has it. */
+/** A local table and the shard on which it is being compared. */
 interface Place {
   readonly shard: number;
   readonly name: string;
@@ -87,7 +90,7 @@ interface Place {
   readonly collations: readonly string[];
 }
 
-/** A row, and by node what was said of it. */
+/** A row and the state that each node reported for it. */
 interface Looked {
   readonly key: Key;
   readonly rows: Readonly<Record<string, string>>;
@@ -108,18 +111,20 @@ export class Verification {
     settled: [],
   };
 
-  /** nodes whose row is unlike those of all others, in the present table; undefined for a row of which there is none */
+  /** The outlier node of each differing row in the current table. Contains undefined if some row has no outlier. */
   private odd = new Set<string | undefined>();
 
   constructor(private readonly around: Around, private readonly plan: VerificationPlan) {
     for (const node of plan.absent ?? []) this.found.silent.add(node);
   }
 
-  /** Resolves once all is compared; rejects when the signal is aborted. */
+  /** Compares the planned tables and resolves with the result. Rejects if the signal is aborted. */
   async run(signal: AbortSignal): Promise<Verified> {
     const { found, plan, around: { node } } = this;
     const tables = node.tables().filter((table) => plan.table === undefined || table === fold(plan.table));
-    if (tables.length === 0 && plan.table !== undefined) throw new Error(`no table ${plan.table} is replicated here`);
+    if (tables.length === 0 && plan.table !== undefined) {
+      throw new Error(`table ${plan.table} is not replicated on this node`);
+    }
     for (const table of tables) {
       found.table = table;
       this.odd = new Set();
@@ -138,7 +143,7 @@ export class Verification {
     const most = this.found.differences + MOST_DIFFERENCES;
     for (;;) {
       const start = node.now();
-      // at one moment: the table may be dropped while a lock is waited for
+      // Resolve the table on every attempt, because it may be dropped while waiting for a lock.
       const known = await this.reading(() => {
         const shape = node.shapeOf(name);
         if (shape === undefined) return undefined;
@@ -146,7 +151,7 @@ export class Verification {
         return { shape, table, upTo: node.keyBehind(table, { after, count }) };
       }, signal);
       if (known === undefined) {
-        this.skip(name, node.nodeId, "changes of the table wait here, or it is gone");
+        this.skip(name, node.nodeId, "the table has parked changes or no longer exists");
         this.found.abandoned.add(name);
         return;
       }
@@ -165,7 +170,7 @@ export class Verification {
     }
   }
 
-  /** Reads once no lock is in its way. */
+  /** Calls `read` until it no longer fails because of a lock, a schema change or another transient error. */
   private async reading<T>(read: () => T, signal: AbortSignal): Promise<T> {
     for (;;) {
       try {
@@ -177,7 +182,10 @@ export class Verification {
     }
   }
 
-  /** @returns the last key that was compared, undefined at the table's end; nothing where no other node can compare it */
+  /**
+   * Compares one chunk. In the result, `end` is the last key compared, or undefined at the end of the table.
+   * @returns undefined if fewer than two nodes can compare the table.
+   */
   private async comparePiece(
     place: Place,
     after: Key | undefined,
@@ -205,12 +213,12 @@ export class Verification {
         this.found.rows += rows;
         return { end, rows, isCut };
       }
-      // a node has more rows there than it can read at once: all compare what it has read
+      // A node could not read the whole chunk, so repeat the comparison with the part that it did read.
       [end, isCut] = [cut, true];
     }
   }
 
-  /** Rows that differ each time, and always in the same way, are different. */
+  /** Rechecks suspect rows and records those that differ in the same way every time. */
   private async lookAgain(place: Place, keys: readonly Key[], signal: AbortSignal): Promise<void> {
     let left: ReadonlyMap<string, Looked> = new Map(
       keys.map((key) => [rowName(key, place.collations), { key, rows: {} }]),
@@ -243,6 +251,7 @@ export class Verification {
     }
   }
 
+  /** Adds confirmed differences to the result. When repairing, also instructs the `from` node to republish the rows. */
   private differ(
     { shard, shape }: Place,
     rows: readonly Looked[],
@@ -272,8 +281,8 @@ export class Verification {
   }
 
   /**
-   * Where all but one have the same rows, that one is named. It has written without triggers, or its disk has lost a bit: nobody
-   * can tell from here, so nothing is written.
+   * Reports the node that differs if all other nodes agree. Nothing is repaired, because uncaptured writes on that node
+   * cannot be distinguished from disk corruption.
    */
   private async settle(table: string, signal: AbortSignal): Promise<void> {
     const { odd, found, plan, around: { node } } = this;
@@ -284,6 +293,10 @@ export class Verification {
     found.settled.push({ table: shape.table, node: writer });
   }
 
+  /**
+   * Sends a request and returns the usable responses. Records the nodes that did not respond or cannot compare the
+   * table.
+   */
   private async ask(
     { shard, shape }: Place,
     question: Omit<Parameters<Pieces["ask"]>[1], "shape">,
@@ -308,8 +321,9 @@ export class Verification {
 }
 
 /**
- * What nodes say of a row, if it is not the same; nothing is said by those on which something is pending about it.
- * @param before what they said the last time: who was silent then does not count now, and nobody may say anything else
+ * Returns each node's state of a row if the states differ, ignoring nodes on which the row is pending.
+ * @param previous The result of the previous check. Nodes absent from it are ignored, and any changed state discards
+ * the difference.
  */
 function differenceIn(
   answers: ReadonlyMap<string, PieceAnswer>,
@@ -326,12 +340,13 @@ function isSame(values: readonly unknown[]): boolean {
   return values.every((value) => value === values[0]);
 }
 
-/** Up to where all nodes could read a piece, as the one says that read the fewest rows; undefined if all read all of it. */
+/** Returns the last key of the truncated response with the fewest rows, or undefined if no response was truncated. */
 function cutOf(answers: ReadonlyMap<string, PieceAnswer>): Key | undefined {
   const cut = [...answers.values()].filter(({ isCut }) => isCut).toSorted((a, b) => a.count - b.count)[0];
   return cut?.rows.at(-1)?.key;
 }
 
+/** Returns the keys that are missing from some responses or have different digests. */
 function differingIn(answers: ReadonlyMap<string, PieceAnswer>, collations: readonly string[]): Key[] {
   const seen = new Map<string, { readonly key: Key; readonly digest: bigint; times: number; isSame: boolean }>();
   for (const { rows } of answers.values()) {
@@ -345,7 +360,10 @@ function differingIn(answers: ReadonlyMap<string, PieceAnswer>, collations: read
   return [...seen.values()].filter(({ times, isSame }) => times < answers.size || !isSame).map(({ key }) => key);
 }
 
-/** The node whose row differs from that of all others, which are two at least and alike; none if it lacks the row. */
+/**
+ * Returns the node whose row differs while at least two other nodes all agree. A node that lacks the row does not
+ * count.
+ */
 function oddOne(rows: Readonly<Record<string, string>>): string | undefined {
   const nodes = Object.keys(rows);
   const odd = nodes.find((node) => {

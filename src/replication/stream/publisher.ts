@@ -1,8 +1,14 @@
 /**
- * Publish: sends a shard's batches in order, several in flight. It starts, and starts again after a gap, in one way: let
- * apply reach the stream's end, publish an empty marker as number 1 of the next epoch until it or a higher epoch is
- * accepted, then publish from the oldest pending entry. What an older attempt left in the network is either in front of
- * the marker, and then known, or behind it, and refused by everyone.
+ * Publishes one shard's batches in order, with several messages in flight.
+ *
+ * The publisher starts, and recovers from any failure, in three steps:
+ *
+ * 1. Wait until apply reaches the end of the stream.
+ * 2. Publish the marker, the empty first message of the next epoch, until it or a higher epoch is accepted.
+ * 3. Publish from the oldest pending entry.
+ *
+ * A delayed message from an earlier attempt either precedes the marker and is acknowledged before step 3, or follows
+ * the marker and is rejected by every node.
  */
 import type { Delivery, Seen } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
@@ -11,28 +17,31 @@ import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Cause, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 
-/** Messages, and their bytes, that may wait for the stream's answer. */
+/** The limits for messages that await the broker's acknowledgement. */
 const WINDOW_MESSAGES = 128;
 const WINDOW_BYTES = 8 * 1024 * 1024;
-/** Bytes at first, and at least: how many there may be is found out by how soon answers come. */
+/** The byte window adapts to acknowledgement latency, starting from this size. */
 const FIRST_WINDOW_BYTES = 256 * 1024;
 const LEAST_WINDOW_BYTES = 16 * 1024;
-/** Answers that take less let more wait, those that take more let fewer, ms; a link that is silent for 3 s counts as dead */
+/**
+ * Faster acknowledgements grow the window and slower ones shrink it. A link that is silent for 3 seconds counts as
+ * dead.
+ */
 const SOON_MS = 1_000;
 const LATE_MS = 2_000;
-/** While so many wait, a batch is not begun before it is half full: each costs the broker a sync of its disk. */
+/** With this many messages in flight, a batch must be half full to start, because each costs the broker a disk sync. */
 const CROWDED_MESSAGES = 4;
-/** Of what was sent and has not come back, the newest that is remembered */
+/** The size limit for retained frames that have not been read back. The oldest are dropped first. */
 const REMEMBERED_BYTES = 16 * 1024 * 1024;
-/** Pause before the next try after a publish failed, ms */
+/** The delay after a failed publish or a restart. */
 const RETRY_MS = 250;
-/** Failures in a row, with the broker there, after which they are a problem */
+/** This many consecutive failures are reported as a problem. */
 const FAILURES_SAID = 8;
-/** A marker whose answer came but which is not seen is sent again after this, ms */
+/** A marker that has not been read back is resent after this time. */
 const MARKER_RESEND_MS = 2_000;
 
 export type PublisherState =
-  /** apply must pass the stream's end first; undefined until that is known */
+  /** Apply must first reach `end`, the stream's last sequence, which is undefined until the broker has reported it. */
   | { readonly kind: "starting"; end: number | undefined }
   | { readonly kind: "marking"; epoch: number; sentAt: number | undefined }
   | { readonly kind: "ready"; readonly epoch: number; number: number };
@@ -44,17 +53,17 @@ export interface PublisherOptions {
   readonly clock: Clock;
   readonly log: Log;
   readonly problems: Problems;
-  /** called when there is something to do again: an answer came, or a pause is over */
+  /** Called when a broker request completes, because the publisher may be able to continue. */
   readonly wake: () => void;
-  /** capture must read again from the oldest pending entry */
+  /** Called when capture must read again from the oldest pending entry. */
   readonly rewind: () => void;
-  /** another process publishes with this node's id */
+  /** Called with the nonce of another running process that publishes under this node's ID. */
   readonly conflict: (other: string) => void;
-  /** a part of a batch is about to be sent; `number` is that of its last message */
+  /** Called before a part of a batch is sent. `number` is the number of the part's last message. */
   readonly sends?: (part: { nonce: string; epoch: number; number: number; last: boolean }, frame: Uint8Array) => void;
 }
 
-/** What is handed over to be sent: a part of a batch, or a message of another kind. */
+/** A part of a batch, or a message of another kind, to be published. */
 export interface PublishPart {
   readonly kind?: MessageKind;
   readonly frame: Uint8Array;
@@ -69,7 +78,7 @@ interface SentFrame {
 }
 
 export class Publisher {
-  /** changes that were sent, and have not come back */
+  /** The change frames that have been sent but not read back. */
   private readonly sent: SentFrame[] = [];
   private sentBytes = 0;
   private state: PublisherState = { kind: "starting", end: undefined };
@@ -78,16 +87,16 @@ export class Publisher {
   private inFlight = 0;
   private inFlightBytes = 0;
   private windowBytes = FIRST_WINDOW_BYTES;
-  /** messages that have their number, and no place in the window yet */
+  /** Numbered messages that are waiting for room in the window. */
   private unsent: [MessageHeader, Uint8Array][] = [];
   private notBefore = 0;
-  /** answers to messages of an earlier attempt no longer matter */
+  /** Incremented on restart, so that failures from earlier attempts are ignored. */
   private attempt = 0;
   private failures = 0;
-  /** nonce of another process with this node's id */
+  /** The nonce of another process that has published a higher epoch under this node's ID. */
   private outdoneBy: string | undefined;
   private failedAt: PublisherState["kind"] | undefined;
-  /** nothing is published, and that does not pass at once */
+  /** Raised while publishing fails persistently. */
   readonly failing: Cause;
 
   constructor(private readonly options: PublisherOptions) {
@@ -100,39 +109,40 @@ export class Publisher {
   }
 
   /**
-   * What was sent in an epoch comes back, or the next one begins: nobody needs to send it again before that. Undefined while
-   * nothing can be sent.
+   * The current epoch, or undefined while the publisher is not ready. Every message is either read back or followed by
+   * a new epoch, so callers need to resend only after the epoch changes.
    */
   get epoch(): number | undefined {
     return this.state.kind === "ready" ? this.state.epoch : undefined;
   }
 
-  /** May `send` be called? */
+  /** True if `send` may be called. */
   get open(): boolean {
     return this.state.kind === "ready" && this.options.stream.connected && this.inFlight < WINDOW_MESSAGES &&
       this.inFlightBytes < this.windowBytes && this.unsent.length === 0;
   }
 
-  /** Is a batch worth beginning only when there is much to send? */
+  /** True if so many messages are in flight that small batches should wait. */
   get crowded(): boolean {
     return this.inFlight >= CROWDED_MESSAGES;
   }
 
+  /** Abandons the current epoch and returns to step 1. */
   restart(why: string): void {
     if (this.state.kind === "starting" && this.state.end === undefined) return;
-    this.options.log.debug("publisher starts again", { stream: this.options.stream.name, why });
+    this.options.log.debug("restarting publisher", { stream: this.options.stream.name, why });
     this.state = { kind: "starting", end: undefined };
     this.attempt++;
     this.unsent = [];
-    // too much for the link, perhaps: less the next time, until the answers say otherwise
+    // The messages in flight may have overloaded the link. Fast acknowledgements will grow the window again.
     if (this.inFlight > 0) this.windowBytes = Math.max(LEAST_WINDOW_BYTES, this.windowBytes / 4);
     this.notBefore = this.options.clock.now() + RETRY_MS;
   }
 
   /**
-   * Goes on with the start where it can.
-   * @param cursor what apply has reached
-   * @param seen what was accepted last from this node
+   * Advances the startup sequence as far as possible.
+   * @param cursor The last stream sequence that was applied.
+   * @param seen The last accepted message from this node.
    */
   step(cursor: number, seen: Seen | undefined): void {
     if (!this.options.stream.connected || this.options.clock.now() < this.notBefore) return;
@@ -143,7 +153,7 @@ export class Publisher {
     if (this.state.kind === "marking") this.mark(this.state, cursor, seen);
   }
 
-  /** Sends a part as one message, or as several when the frame is larger than a message may be. */
+  /** Sends a part, splitting it into several messages if it exceeds the broker's payload limit or half the window. */
   send(part: PublishPart): void {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
     const allowed = Math.min(this.options.stream.maxPayload, this.windowBytes / 2) - MAX_HEADER_BYTES;
@@ -174,6 +184,7 @@ export class Publisher {
     while (this.sentBytes > REMEMBERED_BYTES) this.sentBytes -= this.sent.shift()!.frame.length;
   }
 
+  /** Releases the retained frames up to a message that has been read back. */
   private returned({ epoch, number }: MessageHeader): void {
     for (let [first] = this.sent; first !== undefined; [first] = this.sent) {
       if (first.epoch > epoch || (first.epoch === epoch && first.number > number)) return;
@@ -181,7 +192,7 @@ export class Publisher {
     }
   }
 
-  /** What was sent, and may still come back, in order. A part that was sent again is there more than once. */
+  /** The frames that were sent and may still be read back, in order. A resent part appears more than once. */
   get onTheirWay(): readonly Uint8Array[] {
     return this.sent.map(({ frame }) => frame);
   }
@@ -194,10 +205,10 @@ export class Publisher {
     }
   }
 
-  /** Called for each message that apply has passed. */
+  /** Checks an applied message for lost messages and rival processes. Call this for every applied message. */
   observe({ message, verdict }: Delivery): void {
     const own = message.origin === this.options.origin;
-    // a marker is small, and goes through where other messages don't
+    // The marker (number 1) does not prove that publishing works, because it may get through when larger messages fail.
     if (own && verdict.accepted && message.nonce === this.options.nonce) {
       if (message.number > 1) this.worked();
       this.returned(message);
@@ -210,12 +221,13 @@ export class Publisher {
     }
     if (verdict.accepted || message.epoch !== epoch) return;
     const seen = verdict.seen;
-    if (seen?.epoch !== epoch || message.number > seen.number) this.restart("a message before this one is missing");
+    if (seen?.epoch !== epoch || message.number > seen.number) this.restart("an earlier message was lost");
   }
 
   /**
-   * A message of another process with this node's id has a higher epoch. One may have been in the network since before this
-   * process began, when the stream has lost what that one had heard; who comes back after an even higher one is alive.
+   * Handles a higher epoch from another process with this node's ID. The first may be a delayed message from a dead
+   * process, if the stream lost messages that it had seen, so the publisher restarts. A process that raises the epoch
+   * again is alive.
    */
   private outdone(other: string): void {
     if (this.outdoneBy === other) return this.options.conflict(other);
@@ -223,7 +235,7 @@ export class Publisher {
     this.restart("another process has a higher epoch");
   }
 
-  /** What all messages of this process have in common. */
+  /** The header fields that identify this process. */
   private get sender(): Pick<MessageHeader, "origin" | "nonce"> {
     return { origin: this.options.origin, nonce: this.options.nonce };
   }
@@ -241,6 +253,7 @@ export class Publisher {
     });
   }
 
+  /** Becomes ready if the marker was accepted. Otherwise sends it, raising its epoch if that epoch is already taken. */
   private mark(state: Extract<PublisherState, { kind: "marking" }>, cursor: number, seen: Seen | undefined): void {
     if (seen !== undefined && seen.epoch >= state.epoch) {
       if (seen.epoch === state.epoch && seen.number === 1 && seen.nonce === this.options.nonce) {
@@ -278,7 +291,7 @@ export class Publisher {
     });
   }
 
-  /** A window of soon answers doubles it, one of late answers halves it. */
+  /** Adapts the window. A full window of fast acknowledgements doubles it, and a full window of slow ones halves it. */
   private answered(bytes: number, ms: number): void {
     if (ms < SOON_MS) this.windowBytes = Math.min(WINDOW_BYTES, this.windowBytes + bytes);
     else if (ms > LATE_MS) this.windowBytes = Math.max(LEAST_WINDOW_BYTES, this.windowBytes - bytes / 2);
@@ -289,10 +302,13 @@ export class Publisher {
     this.failing.over();
   }
 
-  /** A failed publish says nothing about whether the message was stored: only the stream does. */
+  /**
+   * Handles a failed broker request. A failed publish may still have been stored, which only reading the stream can
+   * reveal.
+   */
   private fail(attempt: number, error: unknown): void {
     if (attempt !== this.attempt) return;
-    if (++this.failures >= FAILURES_SAID) this.failing.met(`publishing fails, and is tried again: ${String(error)}`);
+    if (++this.failures >= FAILURES_SAID) this.failing.met(`Cannot publish to the stream (retrying): ${String(error)}`);
     else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
     this.failedAt = this.state.kind;
     this.notBefore = this.options.clock.now() + RETRY_MS;

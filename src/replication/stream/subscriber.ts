@@ -1,4 +1,4 @@
-/** Subscribe: receives a shard's messages in order, judges them by the acceptance rule, and holds them for apply. */
+/** Receives one shard's messages in order, evaluates the acceptance rule for each and queues them for apply. */
 import { createHash } from "node:crypto";
 import { Acceptance, type Delivery, type Seen } from "../../wire/acceptance.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
@@ -15,52 +15,61 @@ import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import { untilAborted } from "../../core/async.ts";
 
-/** Bytes of messages held for apply, and taken at once */
+/** The size limits for the apply queue and for one fetch from the subscription. */
 const QUEUE_BYTES = 4 * 1024 * 1024;
 const TAKE_BYTES = 1024 * 1024;
-/** Pause before the next try, ms: after a passing failure, and after one that somebody must mend */
+/** The retry delays after a transient failure and after a failure that stops the shard. */
 const RETRY_MS = 250;
 const STOPPED_RETRY_MS = 10_000;
-/** Failures in a row, with the broker there, after which they are a problem */
+/** This many consecutive failures while the broker is reachable are reported as a problem. */
 const FAILURES_SAID = 20;
 
-const WAITS = "The application goes on writing, and its changes wait.";
+const WAITS = "The application can still write; its changes are queued locally.";
 
 export interface SubscriberOptions {
   readonly stream: ChangeStream;
   readonly clock: Clock;
   readonly log: Log;
   readonly problems: Problems;
-  /** messages arrived */
+  /** Called when messages have arrived or the subscription's state has changed. */
   readonly wake: () => void;
   /**
-   * Messages that come next are gone from the front of the stream, or (`hasLostEnd`) some that came before from its end: called
-   * again at each try. Returns why nobody helps yet, as far as it is known
+   * Called on every attempt while the next messages have expired, or while the stream lacks messages that were already
+   * applied (`isTruncated`).
+   * @returns The reason why recovery cannot start yet, if one is known.
    */
   readonly leftBehind?: (reason: string, hasLostEnd: boolean) => string | undefined;
-  /** subscribed again: the stream may have lost its tail in between, also what it had acknowledged */
+  /** Called after resubscribing. The stream may have lost its tail in the interval, including acknowledged messages. */
   readonly again: () => void;
-  /** the file may have rows of messages up to this one, which it has not passed yet: of a clone, where its source stood */
+  /**
+   * In a clone, the source's cursor. The file may already contain rows up to this message, which it has not applied
+   * yet.
+   */
   readonly ahead?: Cursor | undefined;
 }
 
 export class Subscriber {
-  /** messages that apply has not passed yet */
+  /** The messages that have not been applied yet. */
   readonly queue: Delivery[] = [];
   private queueBytes = 0;
   private acceptance: Acceptance;
-  /** the last message received */
+  /** The position of the last message received. */
   private at: Cursor;
   private room = Promise.withResolvers<void>();
-  /** somebody must mend something before the shard goes on; it is tried again from time to time */
+  /** Raised while the shard is stopped and needs recovery or an operator. The subscriber keeps retrying. */
   readonly stopped: Cause;
   private subscribed = false;
   private failures = 0;
-  /** nothing is received, and that does not pass at once */
+  /** Raised while subscribing fails persistently. */
   readonly failing: Cause;
-  /** the next message is of another version, or damaged: a subscription alone is no sign that it goes on */
+  /**
+   * True if the next message is corrupt or has an unsupported version. Resubscribing alone does not clear that problem.
+   */
   private unreadable = false;
-  /** the stream has what was applied, and is followed: nothing may be published to one that has lost it */
+  /**
+   * True while subscribed to a stream that has all applied messages. Nothing may be published to a stream that lost
+   * them.
+   */
   isReceiving = false;
 
   constructor(private readonly options: SubscriberOptions, cursor: Cursor, seen: ReadonlyMap<string, Seen>) {
@@ -76,14 +85,14 @@ export class Subscriber {
     return this.at.sequence;
   }
 
-  /** Apply has passed the first `count` messages of the queue. */
+  /** Removes the first `count` messages from the queue after they have been applied. */
   passed(count: number): void {
     for (const { data } of this.queue.splice(0, count)) this.queueBytes -= data.length;
     this.room.resolve();
     this.room = Promise.withResolvers();
   }
 
-  /** Receives until aborted. Never rejects for what the stream does. */
+  /** Receives messages until the signal is aborted. Stream errors are reported and retried, never thrown. */
   async run(signal: AbortSignal): Promise<void> {
     while (!signal.aborted) {
       try {
@@ -98,7 +107,7 @@ export class Subscriber {
   private async receive(signal: AbortSignal): Promise<void> {
     const subscription = await this.options.stream.subscribe(this.at.sequence + 1);
     try {
-      // only now: a stream may lose its tail in between, and a subscription does not live through that
+      // Check only after subscribing. A later truncation ends the subscription, so none can be missed.
       await this.compareIdentity(this.at);
       const { ahead } = this.options;
       if (ahead !== undefined && ahead.sequence > this.at.sequence) await this.compareIdentity(ahead);
@@ -138,7 +147,10 @@ export class Subscriber {
     this.options.wake();
   }
 
-  /** A stream that lost its tail may have grown past a cursor again: the message there must still be the same. */
+  /**
+   * Throws unless the message at the cursor is the one that was applied, or has expired without leaving a gap. A
+   * truncated stream may have grown past the cursor again.
+   */
   private async compareIdentity(cursor: Cursor): Promise<void> {
     if (cursor.sequence === 0 || cursor.digest === null) return;
     const { stream } = this.options;
@@ -148,14 +160,15 @@ export class Subscriber {
       if (state.firstSequence <= cursor.sequence + 1 && cursor.sequence <= state.lastSequence) return;
       throw new StreamGapError(stream.name, cursor.sequence + 1, state.firstSequence, state.lastSequence);
     }
-    // the same message may have come again, behind others: then only its time tells
+    // An identical message may have been stored again after different predecessors. Only its time reveals that.
     if (identity.digest !== cursor.digest || identity.time !== cursor.time) {
       throw new StreamReplacedError(
-        `${stream.name} holds another message at sequence ${cursor.sequence} than this node applied`,
+        `the message at sequence ${cursor.sequence} in ${stream.name} differs from the one that this node applied`,
       );
     }
   }
 
+  /** Reports a failure and waits until the next attempt is due. */
   private async pause(error: unknown, signal: AbortSignal): Promise<void> {
     let reason = stopReason(error, this.options.stream.name);
     this.unreadable = error instanceof MessageFormatError;
@@ -175,36 +188,37 @@ export class Subscriber {
   private lost(error: string): void {
     const { stream, log } = this.options;
     if (stream.connected) this.failures++;
-    if (this.failures >= FAILURES_SAID) this.failing.met(`nothing is received, and it is tried again: ${error}`);
+    if (this.failures >= FAILURES_SAID) this.failing.met(`Cannot receive from the stream (retrying): ${error}`);
     else log.debug("subscription lost", { stream: stream.name, error });
   }
 }
 
-/** The stream was made anew, or lost its tail and grew again. */
+/** The stream was recreated, or was truncated and has grown again. */
 class StreamReplacedError extends Error {}
 
-/** The stream lacks what was applied here already. */
+/** Returns true if the stream has lost its tail, and false if its oldest messages have expired. */
 function hasLostEnd(error: StreamGapError | StreamReplacedError): boolean {
   return error instanceof StreamReplacedError || error.first <= error.wanted;
 }
 
+/** Returns the reason for stopping the shard, or undefined if the error is transient. */
 function stopReason(error: unknown, stream: string): string | undefined {
   if (error instanceof StreamGapError || error instanceof StreamReplacedError) {
     const isReplaced = error instanceof StreamReplacedError;
-    const what = isReplaced ? "the stream lost data or was made anew" : "messages this node needs are gone";
-    // a clone would not have what only this node has
+    const what = isReplaced ? "the stream lost data or was recreated" : "messages that this node needs are missing";
+    // After a truncation, a clone would lack the changes that only this node has.
     const help = hasLostEnd(error)
-      ? "start this one without it."
-      : "make a fresh copy with `marmot clone` on a healthy node.";
-    return `${error.message}: ${what}. ${WAITS} Nodes that run help each other; with --no-heal, ${help}`;
+      ? "restart this node without that option."
+      : "create a new copy with `marmot clone` on a healthy node.";
+    return `${error.message}: ${what}. ${WAITS} Running nodes recover from each other automatically. If this node runs with --no-heal, ${help}`;
   }
   if (error instanceof MessageFormatError) return `${stream}: ${error.message}`;
   if (error instanceof SubscriptionLostError || error instanceof BrokerUnreachableError) return undefined;
-  // the broker refuses, such as for a permission that is missing
+  // The broker rejected the request, for example because of a missing permission.
   return error instanceof MarmotError ? error.message : undefined;
 }
 
-/** First 16 bytes of sha256, in hex: MessageIdentity's digest. */
+/** Computes the digest used in MessageIdentity: the first 16 bytes of the SHA-256 hash, in hex. */
 export function digestOf(data: Uint8Array): string {
   return createHash("sha256").update(data).digest("hex").slice(0, 32);
 }
