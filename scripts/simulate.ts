@@ -6,32 +6,31 @@
  *     … --heal                                                       also purge streams and resync nodes
  *     deno task simulate --mutants [--only NAME]… [--json FILE]      measure how soon each injected bug is detected
  *
- * The --json file is updated every minute. A later run with the same first seed retries the failed seeds and then
- * resumes after the last recorded seed. Results for mutants that a run does not select are preserved, so mutants can be
- * tested over several runs. For a failing history, the script prints the shortest failing prefix and the command that
- * replays it.
+ * --json saves the result and its commit when the run ends, replacing the file. For a failing history, the script
+ * prints the shortest failing prefix and the command that replays it.
  */
 import { spawn } from "node:child_process";
-import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { cpus } from "node:os";
 import process, { execArgv, execPath } from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
+import { commitOf } from "../tests/harness/commit.ts";
 import { Counters } from "../tests/harness/simulation/counters.ts";
 import { type HistoryOptions, type HistoryResult, runHistory } from "../tests/harness/simulation/history.ts";
 import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
 import { type Found, hunt } from "../tests/harness/simulation/mutation.ts";
-import { RunReport, type SeedReport } from "../tests/harness/simulation/report.ts";
+import { saveRun, type SeedReport } from "../tests/harness/simulation/report.ts";
 
 const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;
 /** The maximum number of failing histories to shrink. */
 const SHORTENED = 3;
 const PROGRESS_MS = 10_000;
-const WRITE_MS = 60_000;
 /** Each mutant must be detected within this number of seeds. */
 const MUTANT_SEEDS = 2_000;
+/** A saved run is marked if these paths have uncommitted changes. */
+const TESTED_PATHS = ["src", "tests/harness/simulation"];
 
 /** Applies to every history in this run, and is passed on to worker processes. */
 const HEAL = process.argv.includes("--heal") ? ["--heal"] : [];
@@ -112,22 +111,19 @@ async function huntMutants(
   const waiting = MUTANTS.filter(({ name }) => only === undefined || only.some((part) => name.includes(part)));
   print(`${waiting.length} mutants, starting at seed ${first}`);
   const found: Found[] = [];
-  const known = new Map<string, Found>();
-  if (json !== undefined && existsSync(json)) {
-    const { mutants }: { mutants: readonly Found[] } = JSON.parse(readFileSync(json, "utf8"));
-    for (const one of mutants) known.set(one.name, one);
-  }
+  const commit = commitOf(...TESTED_PATHS);
   const hunter = async () => {
     for (let mutant = waiting.shift(); mutant !== undefined; mutant = waiting.shift()) {
       const result = await hunt(mutant, first, seeds);
       found.push(result);
-      known.set(result.name, result);
-      const mutants = MUTANTS.flatMap(({ name }) => known.get(name) ?? []);
-      if (json !== undefined) writeFileSync(json, `${JSON.stringify({ mutants }, undefined, 2)}\n`);
       print(`${result.name}: ${result.histories ?? "NOT FOUND"} (${result.seconds} s) ${result.shown}`);
     }
   };
   await Promise.all(Array.from({ length: Number(jobs ?? cpus().length) }, hunter));
+  if (json !== undefined) {
+    const historiesToDetect = Object.fromEntries(found.map(({ name, histories }) => [name, histories]));
+    saveRun(json, { commit, firstSeed: first, total: MUTANTS.length, historiesToDetect });
+  }
   const missed = found.filter(({ histories }) => histories === null);
   print(`${found.length - missed.length} of ${found.length} mutants were found`);
   return missed.length === 0 ? 0 : 1;
@@ -139,14 +135,9 @@ async function runMany(
   jobs: number,
   { json, digests, seconds: limit }: { json: string | undefined; digests: boolean; seconds: number },
 ): Promise<number> {
-  const report = json === undefined ? undefined : new RunReport(json, first);
-  const before = report?.histories ?? 0;
-  print(
-    `${seeds} histories from seed ${first}, ${jobs} at a time${before === 0 ? "" : `: ${before} already completed`}`,
-  );
-  if (report !== undefined) await runAgain(report);
+  const commit = commitOf(...TESTED_PATHS);
+  print(`${seeds} histories from seed ${first}, ${jobs} at a time`);
   const started = performance.now();
-  let wroteAt = started;
   const counters = new Counters();
   const failures: SeedReport[] = [];
   let done = 0;
@@ -154,7 +145,6 @@ async function runMany(
   const take = (one: SeedReport) => {
     done++;
     counters.merge(one.counters);
-    report?.take(one);
     if (digests) print(`${one.seed} ${one.digest}`);
     if (one.failure !== undefined) {
       failures.push(one);
@@ -163,43 +153,22 @@ async function runMany(
     const now = performance.now();
     if (now - saidAt > PROGRESS_MS) {
       saidAt = now;
-      print(`${before + done} of ${seeds}, ${failures.length} failed`);
-    }
-    if (now - wroteAt > WRITE_MS) {
-      wroteAt = now;
-      report?.write();
+      print(`${done} of ${seeds}, ${failures.length} failed`);
     }
   };
-  const [from, left] = [first + before, Math.max(0, seeds - before)];
-  try {
-    const parts = Array.from(
-      { length: Math.min(jobs, left) },
-      (_, job) => [from + job, left - job, jobs, limit] as const,
-    );
-    await Promise.all(parts.map((part) => runChild(part, take)));
-  } finally {
-    report?.write();
-  }
+  await Promise.all(Array.from({ length: jobs }, (_, job) => runChild([first + job, seeds - job, jobs, limit], take)));
   const seconds = (performance.now() - started) / 1000;
   for (const failure of failures.sort((a, b) => a.seed - b.seed).slice(0, SHORTENED)) await shorten(failure);
   const counts = Object.fromEntries([...counters.counts].sort(([a], [b]) => a < b ? -1 : 1));
   print(Object.entries(counts).map(([name, count]) => `${name} ${count}`).join(", "));
   const failed = failures.map(({ seed }) => seed);
+  if (json !== undefined) saveRun(json, { commit, firstSeed: first, histories: done, failedSeeds: failed });
   print(
     `${done} histories in ${seconds.toFixed(0)} s, ${failed.length} failed${
       failed.length > 0 ? `: seeds ${failed.join(" ")}` : ""
     }`,
   );
   return failed.length === 0 ? 0 : 1;
-}
-
-/** Retries the seeds that failed in an earlier run, since their bugs may have been fixed. */
-async function runAgain(report: RunReport): Promise<void> {
-  for (const seed of [...report.failed]) {
-    const { failure } = await play({ seed });
-    if (failure === undefined) report.held(seed);
-    print(`seed ${seed} failed previously and ${failure === undefined ? "now passes" : `still fails: ${failure}`}`);
-  }
 }
 
 function runChild(

@@ -8,9 +8,10 @@
  * brokers in an automatically formed cluster and are also destroyed and replaced, but the network is not partitioned.
  *
  * The exit code is 0 only if all invariants hold. Otherwise, the script prints the differences and keeps the databases,
- * journals and logs. --keep always keeps them.
+ * journals and logs. --keep always keeps them. --json saves the result and its commit, replacing the file.
  */
-import { writeFile } from "node:fs/promises";
+import { mkdir, writeFile } from "node:fs/promises";
+import { dirname } from "node:path";
 import process, { env } from "node:process";
 import { parseArgs } from "node:util";
 import { commitOf } from "../tests/harness/commit.ts";
@@ -44,8 +45,10 @@ async function main(): Promise<number> {
   const nodes = values.nodes === undefined ? undefined : Number(values.nodes);
   const result = await torture({ seconds, seed, nodes, embedded: values.embedded, keep: values.keep, say });
   print(describeTorture(result));
-  const figures = { commit, ...result, kept: undefined };
-  if (values.json !== undefined) await writeFile(values.json, `${JSON.stringify(figures, null, 2)}\n`);
+  if (values.json !== undefined) {
+    await mkdir(dirname(values.json), { recursive: true });
+    await writeFile(values.json, `${JSON.stringify({ commit, ...result, kept: undefined }, null, 2)}\n`);
+  }
   return result.violations.length === 0 ? 0 : 1;
 }
 

@@ -1,8 +1,6 @@
 /** Runs whole clusters in virtual time, with seeded network and disk faults. See scripts/simulate.ts. */
 import assert from "node:assert/strict";
-import { mkdtempSync, readFileSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { bunProgram } from "../../scripts/test_runtimes.ts";
 import { MUTANTS } from "../harness/simulation/mutants.ts";
@@ -74,24 +72,18 @@ test("a history that fails is printed with the fewest actions that still fail, a
   }
 });
 
-test("a run that was interrupted goes on behind the last history that it wrote down", async () => {
-  const folder = mkdtempSync(join(tmpdir(), "marmot-runs-"));
-  try {
-    const run = async (seeds: number, file: string) => {
-      const args = ["--seeds", String(seeds), "--seed", "7", "--jobs", "2", "--json", join(folder, file)];
-      const { stdout, stderr } = await runProgram([...scriptCommand("scripts/simulate.ts"), ...args], {
-        timeoutMs: LIMIT_MS,
-      });
-      const [, ran] = /^(\d+) histories in /m.exec(stdout) ?? assert.fail(`${stdout}${stderr}`);
-      const { seconds: _, ...written } = JSON.parse(readFileSync(join(folder, file), "utf8"));
-      return { ran: Number(ran), written };
-    };
-    assert.equal((await run(3, "parts")).ran, 3);
-    const second = await run(8, "parts");
-    assert.equal(second.ran, 5);
-    assert.deepEqual(second.written, (await run(8, "whole")).written);
-  } finally {
-    rmSync(folder, { recursive: true, force: true });
+test("a saved run replaces the previous one and records its commit", async () => {
+  await using folder = await tempFolder();
+  const file = folder.file("results/simulation.json");
+  for (const histories of [3, 2]) {
+    const args = ["--seeds", String(histories), "--seed", "7", "--jobs", "2", "--json", file];
+    const { code, stdout, stderr } = await runProgram([...scriptCommand("scripts/simulate.ts"), ...args], {
+      timeoutMs: LIMIT_MS,
+    });
+    assert.equal(code, 0, `${stdout}${stderr}`);
+    const { commit, ...saved } = JSON.parse(readFileSync(file, "utf8"));
+    assert.match(commit, /^([0-9a-f]{7,}|unknown)/);
+    assert.deepEqual(saved, { firstSeed: 7, histories, failedSeeds: [] });
   }
 });
 

@@ -69,7 +69,7 @@ export class ChangingLaw {
   private at: (Stored | undefined)[] = [];
   /** what Marmot has taken up already */
   private takenUp: { readonly reader: unknown; readonly schema: string } | undefined;
-  /** where rows displace each other, it matters which nodes have the constraint already: said in docs/PROOF.md */
+  /** Tables that gain a UNIQUE constraint. Their rows depend on migration order; see docs/internals/testing.md. */
   private readonly displacing: ReadonlySet<string>;
 
   constructor(

@@ -13,7 +13,7 @@ export interface Victims {
 }
 
 export interface Fault {
-  /** The name under which the fault is counted. It is a key in docs/proof/torture.json. */
+  /** The name under which the fault is counted. It is a key in docs/test-results/torture.json. */
   readonly kind: string;
   /** The resources that the fault needs exclusively. */
   readonly needs: readonly string[];

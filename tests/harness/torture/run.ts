@@ -45,7 +45,7 @@ export interface TortureOptions {
   readonly say: (line: string) => void;
 }
 
-/** The outcome of a run. Its keys are stored in docs/proof/torture.json. See also `JournalCounts` and `Verdict`. */
+/** The outcome of a run. Its keys are stored in docs/test-results/torture.json. See also `JournalCounts` and `Verdict`. */
 export interface TortureResult {
   readonly seed: number;
   readonly seconds: number;
