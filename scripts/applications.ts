@@ -18,11 +18,11 @@ import { basename, join } from "node:path";
 import { arch, env, pid, platform, stderr, stdout } from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { cacheFolder } from "../src/broker/server/find_binary.ts";
+import { getCacheDirectory } from "../src/broker/server/find_binary.ts";
 
 const INSTALL_TIMEOUT_MS = 900_000;
 /** better-sqlite3 crashes on older Node versions. */
-const NODE_MINIMUM = 22;
+const MIN_NODE_VERSION = 22;
 /** These package sets need npm's optional dependencies, which include platform-specific packages and Node. */
 const NEEDS_OPTIONAL = ["schema_tools"];
 
@@ -45,13 +45,13 @@ const run = promisify(execFile);
  */
 export async function ensurePython(
   name: "django" | "alembic" | "linters",
-  say: (line: string) => void,
+  log: (line: string) => void,
 ): Promise<Installed> {
   const pins = fileURLToPath(new URL(`../tests/applications/${name}/requirements.txt`, import.meta.url));
   // python3 in PATH may be a shim that searches for the interpreter on every start, so resolve the real path once.
-  const facts = "import sys; print('%d.%d' % sys.version_info[:2], sys.executable)";
-  const [, version, program = "python3"] = /^(\S+) (.+)/.exec((await run("python3", ["-c", facts])).stdout) ?? [];
-  const folder = await installed(`${name}-python${version}`, [pins], say, async (target) => {
+  const versionScript = "import sys; print('%d.%d' % sys.version_info[:2], sys.executable)";
+  const [, version, program = "python3"] = /^(\S+) (.+)/.exec((await run("python3", ["-c", versionScript])).stdout) ?? [];
+  const folder = await installOnce(`${name}-python${version}`, [pins], log, async (target) => {
     const options = [
       "--quiet",
       "--disable-pip-version-check",
@@ -60,7 +60,7 @@ export async function ensurePython(
       "--require-hashes",
       "--no-deps",
     ];
-    await command([program, "-m", "pip", "install", ...options, "--target", target, "-r", pins]);
+    await runInstaller([program, "-m", "pip", "install", ...options, "--target", target, "-r", pins]);
   });
   return { program, env: { PYTHONPATH: folder, PYTHONDONTWRITEBYTECODE: "1" } };
 }
@@ -69,12 +69,12 @@ export async function ensurePython(
  * Installs better-sqlite3 with either Knex, or Drizzle and Sequelize, and selects a Node that can run them.
  * @throws Error if npm, a package or a suitable Node is unavailable.
  */
-export async function ensureNpm(name: "knex" | "schema_tools", say: (line: string) => void): Promise<Installed> {
-  const fits = await nodeVersion().then((major) => major >= NODE_MINIMUM, () => false);
+export async function ensureNpm(name: "knex" | "schema_tools", log: (line: string) => void): Promise<Installed> {
+  const hasRecentNode = await readNodeMajorVersion().then((major) => major >= MIN_NODE_VERSION, () => false);
   const pins = ["package.json", "package-lock.json"].map((file) => {
     return fileURLToPath(new URL(`../tests/applications/${name}/${file}`, import.meta.url));
   });
-  const folder = await installed(fits ? name : `${name}-with-node`, pins, say, async (target) => {
+  const folder = await installOnce(hasRecentNode ? name : `${name}-with-node`, pins, log, async (target) => {
     const [from, lock] = pins;
     await copyFile(from ?? "", join(target, "package.json"));
     await copyFile(lock ?? "", join(target, "package-lock.json"));
@@ -83,14 +83,14 @@ export async function ensureNpm(name: "knex" | "schema_tools", say: (line: strin
       "--fetch-retries=1",
       "--no-audit",
       "--no-fund",
-      ...(fits && !NEEDS_OPTIONAL.includes(name) ? ["--omit=optional"] : []),
+      ...(hasRecentNode && !NEEDS_OPTIONAL.includes(name) ? ["--omit=optional"] : []),
     ];
-    await command(["npm", "ci", "--prefix", target, ...options]);
+    await runInstaller(["npm", "ci", "--prefix", target, ...options]);
   });
   const modules = join(folder, "node_modules");
-  const program = fits ? "node" : join(modules, `node-${platform}-${arch}`, "bin", "node");
-  if (!fits && !await exists(program)) {
-    throw new Error(`Cannot run ${name}: PATH has no Node ${NODE_MINIMUM} or newer.`);
+  const program = hasRecentNode ? "node" : join(modules, `node-${platform}-${arch}`, "bin", "node");
+  if (!hasRecentNode && !await exists(program)) {
+    throw new Error(`Cannot run ${name}: PATH has no Node ${MIN_NODE_VERSION} or newer.`);
   }
   return { program, env: { NODE_PATH: modules } };
 }
@@ -99,8 +99,8 @@ export async function ensureNpm(name: "knex" | "schema_tools", say: (line: strin
  * Returns the path of a Node that can run Marmot. It is installed with the schema tools.
  * @throws Error if the installation fails.
  */
-export async function ensureNode(say: (line: string) => void): Promise<string> {
-  const { env: { NODE_PATH = "" } } = await ensureNpm("schema_tools", say);
+export async function ensureNode(log: (line: string) => void): Promise<string> {
+  const { env: { NODE_PATH = "" } } = await ensureNpm("schema_tools", log);
   return join(NODE_PATH, `node-${platform}-${arch}`, "bin", "node");
 }
 
@@ -108,28 +108,28 @@ export async function ensureNode(say: (line: string) => void): Promise<string> {
  * Builds PocketBase from its Go module.
  * @throws Error if Go or the module is unavailable.
  */
-export async function ensurePocketBase(say: (line: string) => void): Promise<Installed> {
+export async function ensurePocketBase(log: (line: string) => void): Promise<Installed> {
   const sources = ["go.mod", "go.sum", "main.go"].map((file) => {
     return fileURLToPath(new URL(`../tests/applications/pocketbase/${file}`, import.meta.url));
   });
-  const folder = await installed("pocketbase", sources, say, async (target) => {
+  const folder = await installOnce("pocketbase", sources, log, async (target) => {
     for (const source of sources) await copyFile(source, join(target, basename(source)));
-    await command(["go", "-C", target, "build", "-o", "pocketbase", "."]);
+    await runInstaller(["go", "-C", target, "build", "-o", "pocketbase", "."]);
   });
   return { program: join(folder, "pocketbase"), env: {} };
 }
 
 /** Installs the sqlite3 shell of one of OLD_SQLITE_VERSIONS. @throws Error if micromamba or the package is unavailable */
-export async function ensureSqlite(version: string, say: (line: string) => void): Promise<Installed> {
+export async function ensureSqlite(version: string, log: (line: string) => void): Promise<Installed> {
   const pins = fileURLToPath(new URL(`../tests/applications/old_sqlite/${version}.txt`, import.meta.url));
-  const folder = await installed(`sqlite-${version}`, [pins], say, async (target) => {
+  const folder = await installOnce(`sqlite-${version}`, [pins], log, async (target) => {
     const options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"];
-    await command(["micromamba", "create", ...options, "--prefix", join(target, "env"), "--file", pins]);
+    await runInstaller(["micromamba", "create", ...options, "--prefix", join(target, "env"), "--file", pins]);
   });
   return { program: join(folder, "env", "bin", "sqlite3"), env: {} };
 }
 
-async function nodeVersion(): Promise<number> {
+async function readNodeMajorVersion(): Promise<number> {
   const { stdout: version } = await run("node", ["--version"]);
   return Number(/^v(\d+)/.exec(version)?.[1]);
 }
@@ -138,22 +138,22 @@ async function nodeVersion(): Promise<number> {
  * Returns the cache directory for an application and its pinned versions, installing it if necessary. `install` writes
  * to a temporary directory that is renamed on success, so a partial installation is never used.
  */
-async function installed(
+async function installOnce(
   name: string,
   pins: readonly string[],
-  say: (line: string) => void,
+  log: (line: string) => void,
   install: (target: string) => Promise<void>,
 ): Promise<string> {
   const digest = createHash("sha256");
   for (const file of pins) digest.update(await readFile(file));
   const folder = join(
-    cacheFolder() ?? tmpdir(),
+    getCacheDirectory() ?? tmpdir(),
     "marmot",
     "test-applications",
     `${name}-${digest.digest("hex").slice(0, 12)}`,
   );
   if (await exists(folder)) return folder;
-  say(`installing ${name} into ${folder}`);
+  log(`installing ${name} into ${folder}`);
   const target = `${folder}.${pid}`;
   await rm(target, { recursive: true, force: true });
   await mkdir(target, { recursive: true });
@@ -173,27 +173,27 @@ function exists(path: string): Promise<boolean> {
   return access(path).then(() => true, () => false);
 }
 
-async function command([program = "", ...args]: readonly string[]): Promise<void> {
+async function runInstaller([program = "", ...args]: readonly string[]): Promise<void> {
   // On Windows, npm is a script and requires a shell.
   const options = { env, timeout: INSTALL_TIMEOUT_MS, shell: platform === "win32" };
   await run(program, args, options).catch((error: { stderr?: string; message: string }) => {
-    const told = error.stderr?.split("\n").filter((line) => /^(ERROR:|npm error) ?\S/.test(line)).slice(0, 3).join(" ");
-    const reason = told || error.message;
+    const errorLines = error.stderr?.split("\n").filter((line) => /^(ERROR:|npm error) ?\S/.test(line)).slice(0, 3).join(" ");
+    const reason = errorLines || error.message;
     throw new Error(`${program} ${args.slice(0, 3).join(" ")} failed: ${reason}`);
   });
 }
 
 if (import.meta.main) {
-  const say = (line: string) => void stderr.write(`${line}\n`);
+  const log = (line: string) => void stderr.write(`${line}\n`);
   for (
     const { program, env: variables } of [
-      await ensurePython("django", say),
-      await ensurePython("alembic", say),
-      await ensurePython("linters", say),
-      await ensureNpm("knex", say),
-      await ensureNpm("schema_tools", say),
-      await ensurePocketBase(say),
-      ...await Array.fromAsync(OLD_SQLITE_VERSIONS, (version) => ensureSqlite(version, say)),
+      await ensurePython("django", log),
+      await ensurePython("alembic", log),
+      await ensurePython("linters", log),
+      await ensureNpm("knex", log),
+      await ensureNpm("schema_tools", log),
+      await ensurePocketBase(log),
+      ...await Array.fromAsync(OLD_SQLITE_VERSIONS, (version) => ensureSqlite(version, log)),
     ]
   ) {
     stdout.write(`${program} ${JSON.stringify(variables)}\n`);

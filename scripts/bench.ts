@@ -19,7 +19,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { collapsed, type Recorded, recordOf } from "./bench/check.ts";
+import { findRegressions, type Baseline, createBaseline } from "./bench/check.ts";
 import { findLitestream } from "./bench/litestream.ts";
 import { type Report, saveReport, writeDocument } from "./bench/report.ts";
 import type { Measurement } from "./bench/results.ts";
@@ -34,9 +34,9 @@ import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
 import { ensureNatsServer } from "./nats_server.ts";
-import { checkout, compiled, onBun, onDeno, peer, type System } from "./bench/systems.ts";
-import { surroundings } from "./bench/environment.ts";
-import { costTable, speedTable } from "./bench/tables.ts";
+import { createCheckoutSystem, createCompiledSystem, createBunSystem, createDenoSystem, createPeerSystem, type System } from "./bench/systems.ts";
+import { describeEnvironment } from "./bench/environment.ts";
+import { renderCostTable, renderSpeedTable } from "./bench/tables.ts";
 
 const ROUNDS = 5;
 const QUICK_ROUNDS = 2;
@@ -55,11 +55,11 @@ const SCENARIOS: readonly Scenario[] = [
 ];
 
 /** The scenarios that --check runs. They take about two minutes on two cores. */
-const CHECKED: readonly string[] = ["insert", "together", "catch-up"];
+const CHECK_SCENARIOS: readonly string[] = ["insert", "together", "catch-up"];
 const CHECK_ROUNDS = 3;
-const RECORDED = fileURLToPath(new URL("../docs/benchmarks/recorded.json", import.meta.url));
+const BASELINE_PATH = fileURLToPath(new URL("../docs/benchmarks/recorded.json", import.meta.url));
 
-const say = (line: string) => void process.stderr.write(`${line}\n`);
+const log = (line: string) => void process.stderr.write(`${line}\n`);
 
 async function main(): Promise<void> {
   const { values } = parseArgs({
@@ -81,27 +81,27 @@ async function main(): Promise<void> {
     },
   });
   if (values.document) return await writeDocument();
-  const binary = await ensureNatsServer(process.env.MARMOT_NATS_SERVER, say);
+  const binary = await ensureNatsServer(process.env.MARMOT_NATS_SERVER, log);
   process.env.MARMOT_NATS_SERVER = binary.path;
-  if (values.check) return await check(values.record);
+  if (values.check) return await compareWithStoredBaseline(values.record);
   const run: Run = {
-    systems: await chosenSystems(values),
+    systems: await selectSystems(values),
     rounds: Number(values.rounds ?? (values.quick ? QUICK_ROUNDS : ROUNDS)),
     quick: values.quick,
     large: values.large,
     litestream: await findLitestream(values.litestream),
-    say,
+    log,
   };
   const out = values.out ?? fileURLToPath(new URL("../dist/bench/", import.meta.url));
   await mkdir(out, { recursive: true });
-  for (const scenario of chosenScenarios(values.scenario ?? [])) {
-    say(`${scenario.name}: ${scenario.about}`);
-    const around = await surroundings();
+  for (const scenario of selectScenarios(values.scenario ?? [])) {
+    log(`${scenario.name}: ${scenario.about}`);
+    const environment = await describeEnvironment();
     const results = await scenario.measure(run);
     const { name, about } = scenario;
-    const report: Report = { scenario: name, about, rounds: run.rounds, quick: run.quick, ...around, results };
+    const report: Report = { scenario: name, about, rounds: run.rounds, quick: run.quick, ...environment, results };
     await writeFile(join(out, `${name}.json`), `${JSON.stringify(report, null, 1)}\n`);
-    process.stdout.write(`\n${speedTable(results)}\n${costTable(results)}\n`);
+    process.stdout.write(`\n${renderSpeedTable(results)}\n${renderCostTable(results)}\n`);
     if (results.some(({ failures }) => failures.length > 0)) process.exitCode = 1;
     if (values.save) await saveReport(report);
   }
@@ -109,22 +109,22 @@ async function main(): Promise<void> {
 }
 
 /** Runs a short benchmark and compares it with the baseline. With `record`, stores it as the new baseline. */
-async function check(record: boolean): Promise<void> {
-  const run: Run = { systems: [await onDeno()], rounds: CHECK_ROUNDS, quick: true, large: false, say };
+async function compareWithStoredBaseline(record: boolean): Promise<void> {
+  const run: Run = { systems: [await createDenoSystem()], rounds: CHECK_ROUNDS, quick: true, large: false, log };
   const results: Measurement[] = [];
-  for (const scenario of SCENARIOS.filter(({ name }) => CHECKED.includes(name))) {
+  for (const scenario of SCENARIOS.filter(({ name }) => CHECK_SCENARIOS.includes(name))) {
     results.push(...await scenario.measure(run));
   }
   if (record) {
-    await writeFile(RECORDED, `${JSON.stringify(recordOf(results), null, 2)}\n`);
+    await writeFile(BASELINE_PATH, `${JSON.stringify(createBaseline(results), null, 2)}\n`);
     return;
   }
-  const recorded: Recorded = JSON.parse(await readFile(RECORDED, "utf8"));
-  const found = collapsed(results, recorded);
-  for (const line of found) say(`performance regression: ${line}`);
-  if (found.length === 0) say("no regression: every ratio to bare SQLite is at least half of its baseline");
+  const baseline: Baseline = JSON.parse(await readFile(BASELINE_PATH, "utf8"));
+  const regressions = findRegressions(results, baseline);
+  for (const line of regressions) log(`performance regression: ${line}`);
+  if (regressions.length === 0) log("no regression: every ratio to bare SQLite is at least half of its baseline");
   const failed = results.some(({ failures }) => failures.length > 0);
-  process.exitCode = found.length === 0 && !failed ? 0 : 1;
+  process.exitCode = regressions.length === 0 && !failed ? 0 : 1;
 }
 
 interface SystemOptions {
@@ -135,25 +135,25 @@ interface SystemOptions {
 }
 
 /** Returns the systems to measure. Deno is the default unless --runtime or --program is given. */
-async function chosenSystems(options: SystemOptions): Promise<System[]> {
+async function selectSystems(options: SystemOptions): Promise<System[]> {
   const runtimes = options.runtime ?? (options.program === undefined ? ["deno"] : []);
   const systems: System[] = [];
   for (const runtime of runtimes) {
     if (runtime !== "deno" && runtime !== "bun") throw new Error(`Cannot run on ${runtime}: use deno or bun.`);
-    systems.push(await (runtime === "deno" ? onDeno() : onBun()));
+    systems.push(await (runtime === "deno" ? createDenoSystem() : createBunSystem()));
   }
-  systems.push(...(options.program ?? []).map(compiled));
-  for (const text of options.checkout ?? []) systems.push(await checkout(text));
-  for (const text of options.peer ?? []) systems.push(await peer(text));
+  systems.push(...(options.program ?? []).map(createCompiledSystem));
+  for (const text of options.checkout ?? []) systems.push(await createCheckoutSystem(text));
+  for (const text of options.peer ?? []) systems.push(await createPeerSystem(text));
   return systems;
 }
 
 /** Selects scenarios by exact name, or by substring if a word is not a name. Without words, selects all of them. */
-function chosenScenarios(words: readonly string[]): readonly Scenario[] {
+function selectScenarios(words: readonly string[]): readonly Scenario[] {
   if (words.length === 0) return SCENARIOS;
-  const named = (word: string) => SCENARIOS.some(({ name }) => name === word);
+  const isScenarioName = (word: string) => SCENARIOS.some(({ name }) => name === word);
   const found = SCENARIOS.filter(({ name }) => {
-    return words.some((word) => named(word) ? name === word : name.includes(word));
+    return words.some((word) => isScenarioName(word) ? name === word : name.includes(word));
   });
   if (found.length > 0) return found;
   const names = SCENARIOS.map(({ name }) => name).join(", ");

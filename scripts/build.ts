@@ -15,11 +15,11 @@ import { fileURLToPath } from "node:url";
 import { parseArgs, promisify } from "node:util";
 import { VERSION } from "../src/core/version.ts";
 import { NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
-import { compile, compilingRuntime } from "./build/compile.ts";
-import { componentsOf } from "./build/contents.ts";
-import { goBuildInfo } from "./build/go_build_info.ts";
+import { compile, findCompilerRuntime } from "./build/compile.ts";
+import { listComponents } from "./build/contents.ts";
+import { readGoBuildInfo } from "./build/go_build_info.ts";
 import { checkExecutable } from "./build/inspect.ts";
-import { addToManifest, billOfMaterials, type FileFacts, fileFacts, notices } from "./build/manifest.ts";
+import { addToManifest, renderBillOfMaterials, type ArtifactInfo, describeArtifact, renderNotices } from "./build/manifest.ts";
 import { findTarget, isNative, type RuntimeName, type Target } from "./build/targets.ts";
 import { pinnedNatsServer } from "./nats_server.ts";
 
@@ -35,35 +35,35 @@ async function main(): Promise<void> {
   });
   process.chdir(fileURLToPath(new URL("..", import.meta.url)));
   const target = findTarget(values.target);
-  const name = runtimeName(values.runtime);
+  const name = parseRuntimeName(values.runtime);
   await mkdir(DIST, { recursive: true });
   const natsServer = await pinnedNatsServer(target, print);
-  const { size, sha256 } = await fileFacts(natsServer);
+  const { size, sha256 } = await describeArtifact(natsServer);
   const natsServerBytes = await readFile(natsServer);
-  const info = goBuildInfo(natsServerBytes);
+  const info = readGoBuildInfo(natsServerBytes);
   if (info === undefined) throw new Error(`Cannot build: ${natsServer} is not a Go executable.`);
-  const runtime = await compilingRuntime(name);
+  const runtime = await findCompilerRuntime(name);
 
-  const words = ["marmot", ...(name === "bun" ? ["bun"] : []), ...(isNative(target) ? [] : [target.name])];
-  const stem = join(DIST, words.join("-"));
+  const nameParts = ["marmot", ...(name === "bun" ? ["bun"] : []), ...(isNative(target) ? [] : [target.name])];
+  const stem = join(DIST, nameParts.join("-"));
   const output = target.platform === "win32" ? `${stem}.exe` : stem;
   const record = { version: NATS_SERVER_VERSION, sha256 };
   await compile(
     runtime,
     target,
     { natsServer, natsServerRecord: record },
-    join(DIST, ".build", words.join("-")),
+    join(DIST, ".build", nameParts.join("-")),
     output,
   );
   checkExecutable(await readFile(output), target, natsServerBytes, record);
 
-  const components = await componentsOf(runtime, info);
-  const facts = await fileFacts(output);
-  await writeFile(`${stem}.notices.txt`, notices(components));
-  await writeFile(`${stem}.cdx.json`, billOfMaterials(facts, components));
-  const archive = values.archive === true ? await pack(target, name, stem, output) : undefined;
+  const components = await listComponents(runtime, info);
+  const executable = await describeArtifact(output);
+  await writeFile(`${stem}.notices.txt`, renderNotices(components));
+  await writeFile(`${stem}.cdx.json`, renderBillOfMaterials(executable, components));
+  const archive = values.archive === true ? await createArchive(target, name, stem, output) : undefined;
   await addToManifest({
-    ...facts,
+    ...executable,
     target: target.name,
     runtime: { name, version: runtime.version },
     sqlite: runtime.sqlite,
@@ -71,15 +71,15 @@ async function main(): Promise<void> {
     ...(archive === undefined ? {} : { archive }),
     contents: components.map(({ text: _, ...component }) => component),
   });
-  for (const file of archive === undefined ? [facts] : [facts, archive]) tell(file, `${name} ${runtime.version}`);
+  for (const file of archive === undefined ? [executable] : [executable, archive]) printArtifact(file, `${name} ${runtime.version}`);
 }
 
-function runtimeName(given = "deno"): RuntimeName {
+function parseRuntimeName(given = "deno"): RuntimeName {
   if (given === "deno" || given === "bun") return given;
   throw new Error(`Cannot build with ${given}: unknown runtime. Use --runtime deno or --runtime bun.`);
 }
 
-function tell({ file, size, sha256 }: FileFacts, runtime: string): void {
+function printArtifact({ file, size, sha256 }: ArtifactInfo, runtime: string): void {
   print(`${join(DIST, file)}: ${(size / MEGABYTE).toFixed(1)} MB, ${runtime}, sha256 ${sha256}`);
 }
 
@@ -87,7 +87,7 @@ function tell({ file, size, sha256 }: FileFacts, runtime: string): void {
  * Creates the release archive with the executable, documentation and, on Linux, the systemd unit. The bill of materials
  * is a separate file next to the archive.
  */
-async function pack(target: Target, runtime: RuntimeName, stem: string, program: string): Promise<FileFacts> {
+async function createArchive(target: Target, runtime: RuntimeName, stem: string, program: string): Promise<ArtifactInfo> {
   const title = `marmot-${VERSION}-${target.name}`;
   const folder = join(DIST, ".build", title);
   await rm(folder, { recursive: true, force: true });
@@ -103,12 +103,12 @@ async function pack(target: Target, runtime: RuntimeName, stem: string, program:
   ];
   for (const [from = "", to = ""] of files) await copyFile(from, join(folder, to));
   // On Windows, tar is bsdtar, which can also write zip archives.
-  const ending = target.platform === "win32" ? ".zip" : runtime === "bun" ? ".tar.xz" : ".tar.gz";
-  const archive = join(DIST, `${title}${ending}`);
+  const extension = target.platform === "win32" ? ".zip" : runtime === "bun" ? ".tar.xz" : ".tar.gz";
+  const archive = join(DIST, `${title}${extension}`);
   await run("tar", ["-a", "-cf", archive, "-C", join(DIST, ".build"), title]);
   await rm(folder, { recursive: true });
   await copyFile(`${stem}.cdx.json`, join(DIST, `${title}.cdx.json`));
-  return await fileFacts(archive);
+  return await describeArtifact(archive);
 }
 
 try {

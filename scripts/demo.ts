@@ -16,17 +16,17 @@ import { marmotCommand } from "../tests/harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../tests/harness/tmp.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
-const WRITE_MS = 20;
-const SHOW_MS = 1_000;
-const POLL_MS = 50;
+const WRITE_INTERVAL_MS = 20;
+const PROGRESS_INTERVAL_MS = 1_000;
+const POLL_INTERVAL_MS = 50;
 /** The timeout is generous to allow for slow machines. */
-const WAIT_MS = 300_000;
-const INTERRUPTED = 130;
+const TIMEOUT_MS = 300_000;
+const EXIT_INTERRUPTED = 130;
 const BUSY_TIMEOUT_MS = 10_000;
 
 const started = performance.now();
 const print = (line: string) => void process.stdout.write(`${line}\n`);
-const say = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(6)} s  ${line}`);
+const log = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(6)} s  ${line}`);
 
 /** Simulates one machine with a database, an application and a Marmot process. */
 class DemoNode {
@@ -36,14 +36,14 @@ class DemoNode {
 
   constructor(readonly number: number, readonly path: string, private readonly flags: readonly string[]) {}
 
-  async start(...more: string[]): Promise<void> {
-    this.#marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.flags, ...more]);
-    await this.saying(/ connected broker=/);
+  async start(...extraFlags: string[]): Promise<void> {
+    this.#marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.flags, ...extraFlags]);
+    await this.waitForLog(/ connected broker=/);
     this.#app ??= new DatabaseSync(this.path, { timeout: BUSY_TIMEOUT_MS });
   }
 
-  async saying(line: string | RegExp): Promise<void> {
-    await this.#marmot!.waitFor(line, { timeoutMs: WAIT_MS });
+  async waitForLog(line: string | RegExp): Promise<void> {
+    await this.#marmot!.waitFor(line, { timeoutMs: TIMEOUT_MS });
   }
 
   async kill(): Promise<void> {
@@ -72,14 +72,14 @@ class DemoNode {
   }
 
   /** Counts the rows in this database that the given node wrote. */
-  rowsOf({ number }: DemoNode): number {
+  countRowsFrom({ number }: DemoNode): number {
     const found = this.#app!.prepare("SELECT count(*) AS rows FROM note WHERE body LIKE ?").get(`% of node ${number}`);
     return Number(found?.rows);
   }
 }
 
 async function until(check: () => boolean): Promise<void> {
-  while (!check()) await sleep(POLL_MS);
+  while (!check()) await sleep(POLL_INTERVAL_MS);
 }
 
 async function startFirst(folder: TempFolder, flags: readonly string[]): Promise<DemoNode> {
@@ -90,14 +90,14 @@ async function startFirst(folder: TempFolder, flags: readonly string[]): Promise
   const node = new DemoNode(1, path, [...flags, "--listen", `127.0.0.1:${await freePort()}`]);
   nodes.push(node);
   await node.start();
-  say("Node 1 is running with an empty table.");
+  log("Node 1 is running with an empty table.");
   return node;
 }
 
-async function join(folder: TempFolder, flags: readonly string[], door: string): Promise<DemoNode> {
+async function join(folder: TempFolder, flags: readonly string[], gatewayAddress: string): Promise<DemoNode> {
   const [first, number] = [nodes[0]!, nodes.length + 1];
-  const invite = [...marmotCommand(), "invite", first.path, "--address", door, "--broker-addr", door];
-  const { code, stdout, stderr } = await runProgram(invite, { timeoutMs: WAIT_MS });
+  const invite = [...marmotCommand(), "invite", first.path, "--address", gatewayAddress, "--broker-addr", gatewayAddress];
+  const { code, stdout, stderr } = await runProgram(invite, { timeoutMs: TIMEOUT_MS });
   if (code !== 0) throw new Error(stderr);
   const node = new DemoNode(number, folder.file(`${number}.db`), [
     ...flags,
@@ -105,58 +105,58 @@ async function join(folder: TempFolder, flags: readonly string[], door: string):
   ]);
   nodes.push(node);
   await node.start("--join", stdout.trim());
-  say(`Node ${number} has joined with an invitation and copied the database.`);
+  log(`Node ${number} has joined with an invitation and copied the database.`);
   return node;
 }
 
-async function play(folder: TempFolder): Promise<void> {
+async function runDemo(folder: TempFolder): Promise<void> {
   const flags = ["--nats-server", (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path];
   const first = await startFirst(folder, flags);
-  const writing = setInterval(() => nodes.forEach((node) => node.write()), WRITE_MS);
-  const door = `127.0.0.1:${await freePort()}`;
-  const second = await join(folder, flags, door);
-  const third = await join(folder, flags, door);
-  const showing = setInterval(
-    () => say(nodes.map(({ number, rows }) => `node ${number}: ${rows} rows`).join("   ")),
-    SHOW_MS,
+  const writeTimer = setInterval(() => nodes.forEach((node) => node.write()), WRITE_INTERVAL_MS);
+  const gatewayAddress = `127.0.0.1:${await freePort()}`;
+  const second = await join(folder, flags, gatewayAddress);
+  const third = await join(folder, flags, gatewayAddress);
+  const progressTimer = setInterval(
+    () => log(nodes.map(({ number, rows }) => `node ${number}: ${rows} rows`).join("   ")),
+    PROGRESS_INTERVAL_MS,
   );
-  say("Applications are writing to all three databases. Forming a cluster that tolerates the loss of one node…");
-  await first.saying("Three nodes are a cluster now");
-  say("The cluster is ready.");
+  log("Applications are writing to all three databases. Forming a cluster that tolerates the loss of one node…");
+  await first.waitForLog("Three nodes are a cluster now");
+  log("The cluster is ready.");
   await first.kill();
-  say("KILLED: Marmot and the broker on node 1 (kill -9). Its application keeps writing.");
-  const written = second.rowsOf(second);
-  await until(() => third.rowsOf(second) > written);
-  say("Nodes 2 and 3 continue to replicate without node 1.");
-  await sleep(2 * SHOW_MS);
-  say("Restarting node 1.");
+  log("KILLED: Marmot and the broker on node 1 (kill -9). Its application keeps writing.");
+  const written = second.countRowsFrom(second);
+  await until(() => third.countRowsFrom(second) > written);
+  log("Nodes 2 and 3 continue to replicate without node 1.");
+  await sleep(2 * PROGRESS_INTERVAL_MS);
+  log("Restarting node 1.");
   await first.start();
-  clearInterval(writing);
+  clearInterval(writeTimer);
   await until(() => new Set(nodes.map(({ contents }) => contents)).size === 1);
-  clearInterval(showing);
-  say(`All three databases are identical: ${first.rows} rows.`);
+  clearInterval(progressTimer);
+  log(`All three databases are identical: ${first.rows} rows.`);
 }
 
 const nodes: DemoNode[] = [];
 const folder = await tempFolder();
-let isOver = false;
+let isShuttingDown = false;
 
-async function end(code: number): Promise<void> {
-  if (isOver) return;
-  isOver = true;
+async function shutDown(code: number): Promise<void> {
+  if (isShuttingDown) return;
+  isShuttingDown = true;
   await Promise.all(nodes.map((node) => node.stop()));
   await folder[Symbol.asyncDispose]();
   process.exit(code);
 }
 
-for (const signal of ["SIGINT", "SIGTERM"] as const) process.on(signal, () => void end(INTERRUPTED));
+for (const signal of ["SIGINT", "SIGTERM"] as const) process.on(signal, () => void shutDown(EXIT_INTERRUPTED));
 print(`Starting three nodes, each with its own database, in ${folder.path}. Press Ctrl-C to stop and clean up.\n`);
 try {
-  await play(folder);
+  await runDemo(folder);
   print("\nThe demo is complete. See README.md to get started with your own database.");
-  await end(0);
+  await shutDown(0);
 } catch (error) {
   // Errors during shutdown are expected and not worth reporting.
-  if (!isOver) print(error instanceof Error ? error.message : String(error));
-  await end(1);
+  if (!isShuttingDown) print(error instanceof Error ? error.message : String(error));
+  await shutDown(1);
 }

@@ -17,7 +17,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { arch, platform, stderr, stdout } from "node:process";
 import { promisify } from "node:util";
-import { cacheFolder } from "../src/broker/server/find_binary.ts";
+import { getCacheDirectory } from "../src/broker/server/find_binary.ts";
 
 const DENO_VERSION = "2.6.10";
 const DENORT_SHA256 = "1b136202dc147212ad0b129de0c10eb5f17060917c9754c7921cd68f764ad2e2";
@@ -27,27 +27,27 @@ const WHEELS = [
 ] as const;
 const DOWNLOAD_TIMEOUT_MS = 300_000;
 /** The offsets of the ELF64 header fields e_shoff, e_shentsize and e_shnum, which describe the section table. */
-const SECTIONS_AT = 0x28;
-const SECTION_SIZE_AT = 0x3a;
-const SECTION_COUNT_AT = 0x3c;
+const SECTION_TABLE_OFFSET = 0x28;
+const SECTION_SIZE_OFFSET = 0x3a;
+const SECTION_COUNT_OFFSET = 0x3c;
 
 const run = promisify(execFile);
 
 /** Installs denort if necessary and returns its path. The matching deno is in the same directory. */
-export async function ensureDenort(say: (line: string) => void): Promise<string> {
+export async function ensureDenort(log: (line: string) => void): Promise<string> {
   if (platform !== "linux" || arch !== "x64") {
     throw new Error("Cannot install denort: it is only available for Linux x64.");
   }
-  const folder = join(cacheFolder() ?? tmpdir(), "marmot", `denort-${DENO_VERSION}`);
-  const there = await access(folder).then(() => true, () => false);
-  if (!there) {
-    say(`Downloading Deno ${DENO_VERSION} and its denort from PyPI…`);
-    await make(folder);
+  const folder = join(getCacheDirectory() ?? tmpdir(), "marmot", `denort-${DENO_VERSION}`);
+  const isInstalled = await access(folder).then(() => true, () => false);
+  if (!isInstalled) {
+    log(`Downloading Deno ${DENO_VERSION} and its denort from PyPI…`);
+    await installDenort(folder);
   }
   return join(folder, "denort");
 }
 
-async function make(folder: string): Promise<void> {
+async function installDenort(folder: string): Promise<void> {
   const scratch = await mkdtemp(join(tmpdir(), "marmot-denort-"));
   try {
     const requirements = WHEELS.map(({ requirement }) => requirement);
@@ -62,7 +62,7 @@ async function make(folder: string): Promise<void> {
       await run("python3", ["-m", "zipfile", "-e", join(scratch, wheel ?? ""), unpacked]);
       const paths = await readdir(unpacked, { recursive: true });
       const bytes = await readFile(join(unpacked, paths.find((path) => path.endsWith(member)) ?? ""));
-      await writeFile(join(fresh, name), name === "denort" ? withoutPayload(bytes) : bytes);
+      await writeFile(join(fresh, name), name === "denort" ? stripPayload(bytes) : bytes);
       await chmod(join(fresh, name), 0o755);
     }
     await mkdir(join(folder, ".."), { recursive: true });
@@ -75,9 +75,9 @@ async function make(folder: string): Promise<void> {
 }
 
 /** Truncates a compiled program after its section table, where the original denort ends, and verifies the digest. */
-function withoutPayload(compiled: Buffer): Buffer {
-  const table = Number(compiled.readBigUInt64LE(SECTIONS_AT));
-  const end = table + compiled.readUInt16LE(SECTION_SIZE_AT) * compiled.readUInt16LE(SECTION_COUNT_AT);
+function stripPayload(compiled: Buffer): Buffer {
+  const table = Number(compiled.readBigUInt64LE(SECTION_TABLE_OFFSET));
+  const end = table + compiled.readUInt16LE(SECTION_SIZE_OFFSET) * compiled.readUInt16LE(SECTION_COUNT_OFFSET);
   const denort = compiled.subarray(0, end);
   const digest = createHash("sha256").update(denort).digest("hex");
   if (digest !== DENORT_SHA256) throw new Error(`Cannot use denort: its digest is ${digest}, not ${DENORT_SHA256}.`);

@@ -8,17 +8,17 @@ import { access, mkdir, readdir, rm, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";
 import { VERSION } from "../src/core/version.ts";
-import { startCluster, until } from "../tests/harness/cluster.ts";
+import { startCluster, waitUntil } from "../tests/harness/cluster.ts";
 import {
-  allRows,
-  ARCHIVE,
-  EXPECTED,
+  readAllRows,
+  ARCHIVE_FILE,
+  EXPECTED_FILE,
   type Expected,
   FIXTURE_FLAGS,
-  FIXTURES,
-  LATER,
-  leftFacts,
-  takeUp,
+  FIXTURES_FOLDER,
+  CREATE_MISSING_TABLE,
+  readFixtureState,
+  resumeFixture,
   unpackFixture,
 } from "../tests/harness/fixture.ts";
 import { runProgram } from "../tests/harness/process.ts";
@@ -28,15 +28,15 @@ const TABLES = `PRAGMA journal_mode = WAL;
   CREATE TABLE accounts(id INTEGER PRIMARY KEY, email TEXT UNIQUE COLLATE NOCASE, balance REAL NOT NULL DEFAULT 0);
   CREATE TABLE "odd ""name"(a, b, "select" BLOB, PRIMARY KEY (a, b)) WITHOUT ROWID;
   CREATE TABLE numbered(id INTEGER PRIMARY KEY AUTOINCREMENT, text TEXT)`;
-const FIRST =
+const INITIAL_WRITES =
   `INSERT INTO notes VALUES ('text', 'Grüße 🦫'), ('nul', 'a' || char(0) || 'b'), ('int', 9223372036854775807),
     ('real', 0.1), ('blob', x'00ff'), ('null', NULL), ('gone', 'soon deleted'), ('both', 'of a');
   INSERT INTO accounts VALUES (1, 'ann@example.org', 1.5), (2, 'bob@example.org', -0.0);
   INSERT INTO "odd ""name" VALUES (1, 'one', x'01'), (2, 'two', NULL);
   INSERT INTO numbered(text) VALUES ('first'), ('second')`;
-const OF_B = `INSERT INTO notes VALUES ('of b', 'written on b'); UPDATE notes SET body = 'of b' WHERE id = 'both'`;
+const WRITES_ON_B = `INSERT INTO notes VALUES ('of b', 'written on b'); UPDATE notes SET body = 'of b' WHERE id = 'both'`;
 /** Written while node a is frozen, so these changes are in the stream but not applied on a. */
-const UNSEEN = `BEGIN; INSERT INTO notes VALUES ('unseen', 'not applied at a when it was killed');
+const UNAPPLIED_WRITES = `BEGIN; INSERT INTO notes VALUES ('unseen', 'not applied at a when it was killed');
   UPDATE accounts SET email = 'carol@example.org' WHERE id = 2; COMMIT`;
 /** Written after both Marmot processes are killed, so these changes remain pending. */
 const PENDING_A = `DELETE FROM notes WHERE id = 'gone'; UPDATE accounts SET balance = 2.5 WHERE id = 1;
@@ -46,50 +46,50 @@ const PENDING_B =
   INSERT INTO later VALUES ('pending', 'in a table that a lacks')`;
 
 /** Runs the scenario, archives the files in `target`, and returns each node's replication state at that point. */
-async function leave(target: string): Promise<Expected["left"]> {
+async function createFixture(target: string): Promise<Expected["left"]> {
   await using cluster = await startCluster({ broker: "embedded", prepare: TABLES, args: FIXTURE_FLAGS });
   const { a, b } = cluster;
-  await a.app.script(FIRST);
+  await a.app.script(INITIAL_WRITES);
   await cluster.converged();
-  await b.app.script(OF_B);
+  await b.app.script(WRITES_ON_B);
   await cluster.converged();
-  await b.app.script(LATER);
+  await b.app.script(CREATE_MISSING_TABLE);
   await cluster.captured(["later"], [b]);
   await b.app.run("INSERT INTO later VALUES ('parked', 'before a has the table')");
-  await until("a has parked the change", async () => (await a.app.facts()).parked > 0, { nodes: [a] });
+  await waitUntil("a has parked the change", async () => (await a.app.replicationState()).parked > 0, { nodes: [a] });
 
   a.freeze();
-  await b.app.script(UNSEEN);
-  const pending = async () => Object.keys((await b.app.facts()).pending).length;
-  await until("b's changes are in the stream", async () => await pending() === 0, { nodes: [b] });
+  await b.app.script(UNAPPLIED_WRITES);
+  const pending = async () => Object.keys((await b.app.replicationState()).pending).length;
+  await waitUntil("b's changes are in the stream", async () => await pending() === 0, { nodes: [b] });
   await b.kill();
   await a.kill();
   await a.app.script(PENDING_A);
   await b.app.script(PENDING_B);
   for (const { app } of cluster.nodes) await app.script("PRAGMA wal_checkpoint(TRUNCATE)");
-  const left = await Promise.all(cluster.nodes.map(leftFacts));
+  const left = await Promise.all(cluster.nodes.map(readFixtureState));
   for (const { app } of cluster.nodes) await app[Symbol.asyncDispose]();
 
   const names = (await readdir(cluster.folder.path)).filter((name) => /^[ab]\.db(-marmot)?$/.test(name)).sort();
-  const unneeded = ["--exclude=nats-server.*", "--exclude=lock*"];
-  const args = ["-czf", join(target, ARCHIVE), "-C", cluster.folder.path, ...unneeded, ...names];
+  const exclusions = ["--exclude=nats-server.*", "--exclude=lock*"];
+  const args = ["-czf", join(target, ARCHIVE_FILE), "-C", cluster.folder.path, ...exclusions, ...names];
   const { code, stderr } = await runProgram(["tar", ...args]);
   if (code !== 0) throw new Error(`Cannot archive the fixture: ${stderr}`);
   return left;
 }
 
-const target = join(FIXTURES, VERSION);
+const target = join(FIXTURES_FOLDER, VERSION);
 if (await access(target).then(() => true, () => false)) {
   process.stderr.write(`Cannot create ${target}: it already exists. A release's fixture must not be regenerated.\n`);
   process.exit(1);
 }
 await mkdir(target, { recursive: true });
 try {
-  const left = await leave(target);
+  const left = await createFixture(target);
   await using cluster = await unpackFixture(VERSION);
-  await takeUp(cluster);
-  const expected: Expected = { marmot: VERSION, left, rows: await allRows(cluster.a) };
-  await writeFile(join(target, EXPECTED), `${JSON.stringify(expected, null, 2)}\n`);
+  await resumeFixture(cluster);
+  const expected: Expected = { marmot: VERSION, left, rows: await readAllRows(cluster.a) };
+  await writeFile(join(target, EXPECTED_FILE), `${JSON.stringify(expected, null, 2)}\n`);
 } catch (error) {
   await rm(target, { recursive: true });
   throw error;

@@ -13,19 +13,19 @@ import process, { env } from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { type Cluster, startCluster, type TestNode } from "../tests/harness/cluster.ts";
-import { FIRST_NODE, joined, writing } from "../tests/harness/autocluster.ts";
+import { SEED_NODE_OPTIONS, joinNode, startWriting } from "../tests/harness/autocluster.ts";
 import { runProgram } from "../tests/harness/process.ts";
 import { Random } from "../tests/harness/random.ts";
 import { marmotCommand } from "../tests/harness/runtime.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
 const DEFAULT_ROUNDS = 20;
-const SEEDS = 2 ** 31;
-const GROWN_MS = 300_000;
+const SEED_LIMIT = 2 ** 31;
+const STEP_TIMEOUT_MS = 300_000;
 /** Each poll can start a process, which takes about one second of CPU time. */
-const LOOK_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 /** The possible pauses between a node's writes, so that nodes write at different rates. */
-const PAUSES_MS = [50, 150, 250];
+const WRITE_PAUSES_MS = [50, 150, 250];
 
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
@@ -38,19 +38,19 @@ interface Step {
 
 async function grow(cluster: Cluster, random: Random, five: boolean): Promise<string> {
   const { a } = cluster;
-  const b = await joined(cluster, "b");
-  const write = (node: TestNode) => writing(node, random.pick(PAUSES_MS));
+  const b = await joinNode(cluster, "b");
+  const write = (node: TestNode) => startWriting(node, random.pick(WRITE_PAUSES_MS));
   const writers = [write(a), write(b)];
-  const join = async (name: string) => void writers.push(write(await joined(cluster, name)));
+  const join = async (name: string) => void writers.push(write(await joinNode(cluster, name)));
   await join("c");
-  await a.marmot!.waitFor("The brokers of three nodes become a cluster", { timeoutMs: GROWN_MS });
-  const steps = five ? [toThree(cluster), ...onwards(cluster)] : [toThree(cluster)];
-  const disturbed = random.pick(steps);
+  await a.marmot!.waitFor("The brokers of three nodes become a cluster", { timeoutMs: STEP_TIMEOUT_MS });
+  const steps = five ? [createGrowthStep(cluster), ...createResizeSteps(cluster)] : [createGrowthStep(cluster)];
+  const faultyStep = random.pick(steps);
   for (const step of steps) {
     // Only nodes that have a gateway can run a broker.
     if (step.becomes === "five") { for (const name of ["d", "e"]) await join(name); }
-    const disturbing = step === disturbed ? killOne(cluster, random, step) : undefined;
-    await Promise.all([disturbing, step.run()]);
+    const killing = step === faultyStep ? killOne(cluster, random, step) : undefined;
+    await Promise.all([killing, step.run()]);
   }
   const counts = await Promise.all(writers.map((writer) => writer.stop()));
   await cluster.converged();
@@ -66,32 +66,32 @@ async function killOne({ a, nodes }: Cluster, random: Random, { becomes, spanMs 
   const victim = random.pick(nodes);
   const after = random.below(spanMs);
   await sleep(after);
-  const said = a.log.trimEnd().split("\n").at(-1);
+  const lastLogLine = a.log.trimEnd().split("\n").at(-1);
   await victim.kill();
   await victim.start();
   // The node's tables already exist, so wait for the broker connection instead.
-  await victim.marmot!.waitFor(/ connected broker=/, { timeoutMs: GROWN_MS });
-  print(`  ${victim.name} killed ${after} ms into scaling to ${becomes}; last log line of the first node: ${said}`);
+  await victim.marmot!.waitFor(/ connected broker=/, { timeoutMs: STEP_TIMEOUT_MS });
+  print(`  ${victim.name} killed ${after} ms into scaling to ${becomes}; last log line of the first node: ${lastLogLine}`);
 }
 
-function toThree({ a }: Cluster): Step {
-  const isOver = () => a.log.includes("Three nodes are a cluster now");
-  return { becomes: "three", spanMs: 25_000, run: () => reached("three nodes form a cluster", isOver) };
+function createGrowthStep({ a }: Cluster): Step {
+  const hasFormedCluster = () => a.log.includes("Three nodes are a cluster now");
+  return { becomes: "three", spanMs: 25_000, run: () => waitUntil("three nodes form a cluster", hasFormedCluster) };
 }
 
-function onwards({ a }: Cluster): Step[] {
+function createResizeSteps({ a }: Cluster): Step[] {
   const marmot = async (...words: string[]) => await runProgram([...marmotCommand(), ...words, a.path]);
-  const haveAll = async (count: number) => {
+  const areBrokersCurrent = async (count: number) => {
     const lines = (await marmot("nodes")).stdout.match(/^marmot-\S+ +\w{8} .*$/gm) ?? [];
     return lines.length === count && lines.every((line) => line.endsWith("complete"));
   };
-  const resized = (becomes: string, count: number): Step => ({
+  const createResizeStep = (becomes: string, count: number): Step => ({
     becomes,
     spanMs: 15_000,
     run: async () => {
-      const isTold = async () => (await marmot("cluster", "grow", "--brokers", String(count))).code === 0;
-      await reached(`the cluster accepts the request for ${becomes} brokers`, isTold);
-      await reached(`${becomes} brokers are up to date`, () => haveAll(count));
+      const requestResize = async () => (await marmot("cluster", "grow", "--brokers", String(count))).code === 0;
+      await waitUntil(`the cluster accepts the request for ${becomes} brokers`, requestResize);
+      await waitUntil(`${becomes} brokers are up to date`, () => areBrokersCurrent(count));
     },
   });
   const toOne: Step = {
@@ -99,18 +99,18 @@ function onwards({ a }: Cluster): Step[] {
     spanMs: 15_000,
     run: async () => {
       // Use the command's output: a node that is killed just as it finishes does not log the result again.
-      const isAlone = async () => (await marmot("cluster", "shrink")).stdout.includes("the only one");
-      await reached("one broker remains", isAlone);
+      const requestShrink = async () => (await marmot("cluster", "shrink")).stdout.includes("the only one");
+      await waitUntil("one broker remains", requestShrink);
     },
   };
-  return [resized("five", 5), resized("three again", 3), toOne];
+  return [createResizeStep("five", 5), createResizeStep("three again", 3), toOne];
 }
 
-async function reached(promise: string, isSo: () => boolean | Promise<boolean>): Promise<void> {
+async function waitUntil(description: string, condition: () => boolean | Promise<boolean>): Promise<void> {
   const started = performance.now();
-  while (!await isSo()) {
-    if (performance.now() - started > GROWN_MS) throw new Error(`Timed out waiting until ${promise}`);
-    await sleep(LOOK_MS);
+  while (!await condition()) {
+    if (performance.now() - started > STEP_TIMEOUT_MS) throw new Error(`Timed out waiting until ${description}`);
+    await sleep(POLL_INTERVAL_MS);
   }
 }
 
@@ -125,13 +125,13 @@ async function main(): Promise<number> {
   });
   env.MARMOT_NATS_SERVER = (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path;
   const rounds = Number(values.rounds ?? DEFAULT_ROUNDS);
-  const seed = Number(values.seed ?? Math.floor(Math.random() * SEEDS));
+  const seed = Number(values.seed ?? Math.floor(Math.random() * SEED_LIMIT));
   const random = new Random(seed);
   print(`seed ${seed}`);
   let failed = 0;
   for (let round = 1; round <= rounds; round++) {
     const started = performance.now();
-    await using cluster = await startCluster(FIRST_NODE);
+    await using cluster = await startCluster(SEED_NODE_OPTIONS);
     const outcome = await grow(cluster, random, values.five ?? false).catch((error: Error) => {
       failed++;
       return `FAILED: ${error.message.slice(0, 2_000)}`;

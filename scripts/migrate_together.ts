@@ -11,38 +11,38 @@ import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { emptyCluster, runInstalled } from "../tests/harness/applications.ts";
-import { type Cluster, type TestNode, until } from "../tests/harness/cluster.ts";
+import { createEmptyCluster, runInstalled } from "../tests/harness/applications.ts";
+import { type Cluster, type TestNode, waitUntil } from "../tests/harness/cluster.ts";
 import { tempFolder } from "../tests/harness/tmp.ts";
 import { ensureNpm, ensurePython } from "./applications.ts";
 
-const TIMES = 50;
-const LATEST_MS = 3_000;
-const SHOWN_CHARS = 300;
+const DEFAULT_ATTEMPTS = 50;
+const MAX_DELAY_MS = 3_000;
+const MAX_LINE_CHARS = 300;
 /** Selects the agreed schema version that a node has adopted. */
-const TAKEN = "SELECT (SELECT value FROM __marmot__node WHERE name = 'schema_agreed')";
+const AGREED_SCHEMA_QUERY = "SELECT (SELECT value FROM __marmot__node WHERE name = 'schema_agreed')";
 
-const DANGLING = "SELECT count(*) FROM pragma_foreign_key_check";
+const FOREIGN_KEY_VIOLATIONS_QUERY = "SELECT count(*) FROM pragma_foreign_key_check";
 
 interface Framework {
   /** Tables excluded from comparison because they hold per-node migration timestamps or locks. */
-  readonly own: readonly string[];
+  readonly localTables: readonly string[];
   /** A table or subquery that lists the applied migrations. */
-  readonly ledger: string;
+  readonly historyTable: string;
   /** The expected number of rows in the migration history after each version. */
   readonly migrations: readonly number[];
   migrate(node: TestNode, version: number): Promise<string>;
 }
 
-const say = (line: string) => void process.stdout.write(`${line}\n`);
+const print = (line: string) => void process.stdout.write(`${line}\n`);
 const project = (name: string) => fileURLToPath(new URL(`../tests/applications/${name}`, import.meta.url));
 
 async function django(folder: string): Promise<Framework> {
-  const installed = await ensurePython("django", say);
+  const installed = await ensurePython("django", print);
   await cp(project("django"), folder, { recursive: true });
   return {
-    own: ["django_migrations"],
-    ledger: "(SELECT * FROM django_migrations WHERE app = 'shop')",
+    localTables: ["django_migrations"],
+    historyTable: "(SELECT * FROM django_migrations WHERE app = 'shop')",
     migrations: [1, 2, 3, 4],
     migrate({ path }, version) {
       const env = {
@@ -57,10 +57,10 @@ async function django(folder: string): Promise<Framework> {
 }
 
 async function knex(): Promise<Framework> {
-  const installed = await ensureNpm("knex", say);
+  const installed = await ensureNpm("knex", print);
   return {
-    own: ["knex_migrations", "knex_migrations_lock"],
-    ledger: "knex_migrations",
+    localTables: ["knex_migrations", "knex_migrations_lock"],
+    historyTable: "knex_migrations",
     migrations: [1, 2, 3, 4],
     migrate({ path }, version) {
       const env = { SHOP_DATABASE: path, SHOP_VERSION: String(version) };
@@ -70,19 +70,19 @@ async function knex(): Promise<Framework> {
 }
 
 async function alembic(folder: string): Promise<Framework> {
-  const installed = await ensurePython("alembic", say);
+  const installed = await ensurePython("alembic", print);
   await cp(project("alembic"), folder, { recursive: true });
   const run = (path: string, version: number, ...args: string[]) => {
     const env = { SHOP_DATABASE: path, SHOP_VERSION: String(version), SHOP_KEEPS_MARMOT: "1" };
     return runInstalled(installed, ["-m", "alembic", ...args], { cwd: folder, env });
   };
-  for (const [place, version] of [1, 2].entries()) {
-    await run(`${folder}/model.db`, version, "revision", "--autogenerate", "-m", `m${place}`, "--rev-id", `r${place}`);
+  for (const [index, version] of [1, 2].entries()) {
+    await run(`${folder}/model.db`, version, "revision", "--autogenerate", "-m", `m${index}`, "--rev-id", `r${index}`);
     await run(`${folder}/model.db`, version, "upgrade", "head");
   }
   return {
-    own: [],
-    ledger: "alembic_version",
+    localTables: [],
+    historyTable: "alembic_version",
     migrations: [1, 1],
     migrate: ({ path }, version) => run(path, version, "upgrade", `r${version - 1}`),
   };
@@ -90,10 +90,10 @@ async function alembic(folder: string): Promise<Framework> {
 
 /** Sequelize has no migration history. It compares models with tables and alters them outside a transaction. */
 async function sequelize(): Promise<Framework> {
-  const installed = await ensureNpm("schema_tools", say);
+  const installed = await ensureNpm("schema_tools", print);
   return {
-    own: [],
-    ledger: "(SELECT 1)",
+    localTables: [],
+    historyTable: "(SELECT 1)",
     migrations: [1, 1],
     migrate({ path }, version) {
       const env = { SHOP_DATABASE: path, SHOP_VERSION: String(version) };
@@ -112,46 +112,46 @@ const FRAMEWORKS: Readonly<Record<string, (folder: string) => Promise<Framework>
 
 /** Deploys each version on both nodes, the second `delay` milliseconds later. Rejects if a migration fails. */
 async function migrateBoth(cluster: Cluster, framework: Framework, delay: number, passed: () => void): Promise<void> {
-  const { own, ledger, migrations, migrate } = framework;
+  const { localTables, historyTable, migrations, migrate } = framework;
   let before = new Set<unknown>();
-  for (const [place, count] of migrations.entries()) {
-    const ends = await Promise.allSettled(cluster.nodes.map(async (node, later) => {
-      await sleep(later * delay);
-      await migrate(node, place + 1);
+  for (const [index, count] of migrations.entries()) {
+    const outcomes = await Promise.allSettled(cluster.nodes.map(async (node, nodeIndex) => {
+      await sleep(nodeIndex * delay);
+      await migrate(node, index + 1);
     }));
-    const failed = ends.filter((end) => end.status === "rejected").map(({ reason }) => String(reason));
-    if (failed.length > 0) throw new Error(`version ${place + 1}: ${failed.join("\n")}`);
+    const failed = outcomes.filter((end) => end.status === "rejected").map(({ reason }) => String(reason));
+    if (failed.length > 0) throw new Error(`version ${index + 1}: ${failed.join("\n")}`);
     const agreed = async () => {
-      const taken = new Set(await Promise.all(cluster.nodes.map(({ app }) => app.value(TAKEN))));
-      const isNew = taken.size === 1 && !taken.has(null) && taken.isDisjointFrom(before);
-      if (isNew) before = taken;
+      const versions = new Set(await Promise.all(cluster.nodes.map(({ app }) => app.value(AGREED_SCHEMA_QUERY))));
+      const isNew = versions.size === 1 && !versions.has(null) && versions.isDisjointFrom(before);
+      if (isNew) before = versions;
       return isNew;
     };
-    await until("all nodes have agreed on the new schema", agreed, { nodes: cluster.nodes });
+    await waitUntil("all nodes have agreed on the new schema", agreed, { nodes: cluster.nodes });
     // Rows that reference a displaced row are repaired asynchronously after the schema change.
-    const areWhole = async () => {
-      const isEqual = await cluster.converged({ except: own }).then(() => true, () => false);
-      return isEqual && !(await Promise.all(cluster.nodes.map(({ app }) => app.value(DANGLING)))).some(Boolean);
+    const areConsistent = async () => {
+      const isEqual = await cluster.converged({ except: localTables }).then(() => true, () => false);
+      return isEqual && !(await Promise.all(cluster.nodes.map(({ app }) => app.value(FOREIGN_KEY_VIOLATIONS_QUERY)))).some(Boolean);
     };
-    await until("all nodes have converged with no foreign key violations", areWhole, { nodes: cluster.nodes });
+    await waitUntil("all nodes have converged with no foreign key violations", areConsistent, { nodes: cluster.nodes });
     for (const { app, name } of cluster.nodes) {
-      const ran = await app.value(`SELECT count(*) FROM ${ledger}`);
-      if (ran !== count) throw new Error(`${name} has ${ran} migrations of version ${place + 1}`);
+      const ran = await app.value(`SELECT count(*) FROM ${historyTable}`);
+      if (ran !== count) throw new Error(`${name} has ${ran} migrations of version ${index + 1}`);
     }
     passed();
   }
 }
 
 /** Extracts the relevant lines of an error, omitting the framework's stack trace. */
-function reasonOf(error: unknown): string {
+function summarizeError(error: unknown): string {
   const lines = String(error instanceof Error ? error.message : error).split("\n");
   return lines.filter((line) => /^(version|Timed out|[a-z]+ has|table| {2}only|[\w.]+(Error|Exception):)/.test(line))
-    .map((line) => line.slice(0, SHOWN_CHARS)).join("\n  ");
+    .map((line) => line.slice(0, MAX_LINE_CHARS)).join("\n  ");
 }
 
 async function main(): Promise<number> {
   const { values, positionals } = parseArgs({ allowPositionals: true, options: { times: { type: "string" } } });
-  const times = Number(values.times ?? TIMES);
+  const times = Number(values.times ?? DEFAULT_ATTEMPTS);
   let failures = 0;
   for (const name of positionals.length > 0 ? positionals : Object.keys(FRAMEWORKS)) {
     const make = FRAMEWORKS[name];
@@ -162,16 +162,16 @@ async function main(): Promise<number> {
     const framework = await make(folder.file(name));
     let [passed, failed] = [0, 0];
     while (passed + failed < times) {
-      await using cluster = await emptyCluster(2, ["--create", "--wal", "--schema", "replicated"]);
+      await using cluster = await createEmptyCluster(2, ["--create", "--wal", "--schema", "replicated"]);
       for (const node of cluster.nodes) await node.start();
-      const delay = Math.round((passed + failed) * LATEST_MS / times);
+      const delay = Math.round((passed + failed) * MAX_DELAY_MS / times);
       await migrateBoth(cluster, framework, delay, () => passed++).catch((error) => {
         failed++;
-        say(`${name}, second node delayed by ${delay} ms: ${reasonOf(error)}`);
+        print(`${name}, second node delayed by ${delay} ms: ${summarizeError(error)}`);
         process.stderr.write(`${error instanceof Error ? error.message : error}\n`);
       });
     }
-    say(`${name}: ${passed} of ${passed + failed} migrations passed`);
+    print(`${name}: ${passed} of ${passed + failed} migrations passed`);
     failures += failed;
   }
   return failures === 0 ? 0 : 1;

@@ -12,13 +12,13 @@ import { basename, dirname, join } from "node:path";
 import { arch, argv, env, platform, stderr, stdout } from "node:process";
 import { promisify } from "node:util";
 import {
-  cachedNatsServer,
+  getCachedNatsServerPath,
   findNatsServer,
   NATS_SERVER_VERSION,
   type NatsServerBinary,
-  natsServerVersion,
+  readNatsServerVersion,
 } from "../src/broker/server/find_binary.ts";
-import { goBuildInfo } from "./build/go_build_info.ts";
+import { readGoBuildInfo } from "./build/go_build_info.ts";
 
 const CONNECT_TIMEOUT_MS = 5_000;
 const DOWNLOAD_TIMEOUT_MS = 120_000;
@@ -39,11 +39,11 @@ export interface Machine {
 }
 
 /** Specifies which nats-server to install and its destination path. */
-interface Order {
+interface InstallRequest {
   readonly target: string;
   /** Undefined for this machine. */
   readonly machine?: Machine;
-  readonly say: (line: string) => void;
+  readonly log: (line: string) => void;
 }
 
 /**
@@ -78,14 +78,14 @@ const run = promisify(execFile);
  */
 export async function ensureNatsServer(
   explicit: string | undefined,
-  say: (line: string) => void,
+  log: (line: string) => void,
 ): Promise<NatsServerBinary> {
   const found = await findNatsServer(explicit);
   if (found !== undefined) return found;
-  const target = cachedNatsServer();
+  const target = getCachedNatsServerPath();
   if (target === undefined) throw new Error("Cannot cache nats-server: no home directory. Set XDG_CACHE_HOME.");
   let version: string | undefined;
-  await fetchNatsServer({ target, say }, async () => (version = await natsServerVersion(target)) !== undefined);
+  await fetchNatsServer({ target, log }, async () => (version = await readNatsServerVersion(target)) !== undefined);
   return { path: target, version: version ?? NATS_SERVER_VERSION };
 }
 
@@ -93,31 +93,31 @@ export async function ensureNatsServer(
  * Returns the path of a statically linked nats-server of exactly the pinned version, for any target platform.
  * @throws Error that lists each source tried and suggests a remedy.
  */
-export async function pinnedNatsServer(machine: Machine, say: (line: string) => void): Promise<string> {
+export async function pinnedNatsServer(machine: Machine, log: (line: string) => void): Promise<string> {
   const native = machine.platform === platform && machine.arch === arch;
-  const cached = cachedNatsServer();
+  const cached = getCachedNatsServerPath();
   if (cached === undefined) throw new Error("Cannot cache nats-server: no home directory. Set XDG_CACHE_HOME.");
   const other = `${dirname(cached)}-${machine.platform}-${machine.arch}`;
   const target = native ? cached : join(other, machine.platform === "win32" ? "nats-server.exe" : "nats-server");
-  const fits = async () => isPinned(await readFile(target).catch(() => new Uint8Array()), machine);
-  if (!await fits()) await fetchNatsServer({ target, machine, say }, fits);
+  const isUsable = async () => isPinned(await readFile(target).catch(() => new Uint8Array()), machine);
+  if (!await isUsable()) await fetchNatsServer({ target, machine, log }, isUsable);
   return target;
 }
 
 function isPinned(program: Uint8Array, { go }: Machine): boolean {
-  const info = goBuildInfo(program);
+  const info = readGoBuildInfo(program);
   const setting = (name: string) => info?.settings.get(name);
   return info?.modules[0]?.version === `v${NATS_SERVER_VERSION}` && setting("CGO_ENABLED") === "0" &&
     setting("GOOS") === go.os && setting("GOARCH") === go.arch;
 }
 
-async function fetchNatsServer(order: Order, fits: () => Promise<boolean>): Promise<void> {
-  await mkdir(dirname(order.target), { recursive: true });
+async function fetchNatsServer(request: InstallRequest, isUsable: () => Promise<boolean>): Promise<void> {
+  await mkdir(dirname(request.target), { recursive: true });
   const failures: string[] = [];
-  for (const source of [fromRelease, fromGo]) {
+  for (const source of [installFromRelease, buildFromSource]) {
     try {
-      await source(order);
-      if (await fits()) return;
+      await source(request);
+      if (await isUsable()) return;
       failures.push("the resulting executable has the wrong version or platform");
     } catch (error) {
       failures.push(error instanceof Error ? error.message : String(error));
@@ -130,7 +130,7 @@ async function fetchNatsServer(order: Order, fits: () => Promise<boolean>): Prom
 }
 
 /** Downloads the official archive and verifies its digest before extracting it. */
-async function fromRelease({ target, machine, say }: Order): Promise<void> {
+async function installFromRelease({ target, machine, log }: InstallRequest): Promise<void> {
   const kind = `${machine?.platform ?? platform}-${machine?.arch ?? arch}`;
   const release = OFFICIAL_RELEASES[kind];
   if (release === undefined) {
@@ -141,12 +141,12 @@ async function fromRelease({ target, machine, say }: Order): Promise<void> {
   if (digest !== release.sha256) {
     throw new Error(`the download of ${release.file} was discarded because it has the wrong digest ${digest}`);
   }
-  say(`Downloaded nats-server ${NATS_SERVER_VERSION} (${release.file}, digest checked)`);
-  await inScratchFolder(async (folder) => {
+  log(`Downloaded nats-server ${NATS_SERVER_VERSION} (${release.file}, digest checked)`);
+  await withTempDirectory(async (folder) => {
     await writeFile(join(folder, release.file), archive);
     // On Windows and macOS, tar is bsdtar, which can also read zip archives.
     await run("tar", ["-xf", release.file], { cwd: folder });
-    await place(await findProgram(folder, basename(target)), target);
+    await installAtomically(await findProgram(folder, basename(target)), target);
   });
 }
 
@@ -168,25 +168,25 @@ async function download(url: string): Promise<Uint8Array> {
 }
 
 /** Builds nats-server from the pinned Go module. Go verifies the module's checksum. */
-async function fromGo({ target, machine, say }: Order): Promise<void> {
+async function buildFromSource({ target, machine, log }: InstallRequest): Promise<void> {
   const modules = await run("go", ["env", "GOMODCACHE"]).then(({ stdout }) => stdout.trim(), () => undefined);
   if (modules === undefined) throw new Error("Go is not installed, so it cannot be built from source");
-  say(`Building nats-server ${NATS_SERVER_VERSION} with Go. This takes about a minute and is only needed once…`);
-  await inScratchFolder(async (folder) => {
+  log(`Building nats-server ${NATS_SERVER_VERSION} with Go. This takes about a minute and is only needed once…`);
+  await withTempDirectory(async (folder) => {
     // Go rejects GOBIN when cross-compiling, so let it install to its default location under GOPATH.
-    const places = { GOPATH: folder, GOMODCACHE: modules, GOBIN: "" };
+    const goPaths = { GOPATH: folder, GOMODCACHE: modules, GOBIN: "" };
     const { os, arch } = machine?.go ?? { os: "", arch: "" };
-    const environment = { ...env, ...places, CGO_ENABLED: "0", GOOS: os, GOARCH: arch, GOFLAGS: env.GOFLAGS ?? "" };
+    const environment = { ...env, ...goPaths, CGO_ENABLED: "0", GOOS: os, GOARCH: arch, GOFLAGS: env.GOFLAGS ?? "" };
     const build = ["install", "-trimpath", "-ldflags", "-s -w", `${MODULE}@v${NATS_SERVER_VERSION}`];
     await run("go", build, { env: environment, timeout: BUILD_TIMEOUT_MS }).catch((error: unknown) => {
       const text = error instanceof Error ? error.message : String(error);
       throw new Error(`go install failed: ${text.trim().split("\n").slice(-3).join(" ")}`);
     });
-    await place(await findProgram(folder, basename(target)), target);
+    await installAtomically(await findProgram(folder, basename(target)), target);
   });
 }
 
-async function inScratchFolder(work: (folder: string) => Promise<void>): Promise<void> {
+async function withTempDirectory(work: (folder: string) => Promise<void>): Promise<void> {
   const folder = await mkdtemp(join(tmpdir(), "marmot-nats-server-"));
   try {
     await work(folder);
@@ -203,7 +203,7 @@ async function findProgram(folder: string, name: string): Promise<string> {
 }
 
 /** Installs the file by atomic rename, so concurrent runs never see a partial file or overwrite a running one. */
-async function place(from: string, target: string): Promise<void> {
+async function installAtomically(from: string, target: string): Promise<void> {
   const temporary = `${target}.${Math.random().toString(36).slice(2)}`;
   await copyFile(from, temporary);
   await chmod(temporary, 0o755);

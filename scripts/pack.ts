@@ -12,10 +12,10 @@ import { basename, join, resolve } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs, promisify } from "node:util";
-import { NATS_SERVER_VERSION, natsServerPackage } from "../src/broker/server/find_binary.ts";
+import { NATS_SERVER_VERSION, getNatsServerPackageName } from "../src/broker/server/find_binary.ts";
 import { goComponents } from "./build/contents.ts";
-import { goBuildInfo } from "./build/go_build_info.ts";
-import { notices } from "./build/manifest.ts";
+import { readGoBuildInfo } from "./build/go_build_info.ts";
+import { renderNotices } from "./build/manifest.ts";
 import { findTarget, type Target } from "./build/targets.ts";
 import { pinnedNatsServer } from "./nats_server.ts";
 
@@ -40,7 +40,7 @@ async function main(): Promise<void> {
 async function packMarmot(into: string): Promise<string> {
   await run("npm", ["run", "--silent", "prepare"], NPM);
   const { scripts: _, devDependencies: __, ...description } = JSON.parse(await readFile("package.json", "utf8"));
-  return await inFolder(async (folder) => {
+  return await withTempDirectory(async (folder) => {
     for (const path of ["README.md", "LICENSE", ...description.files]) {
       await cp(path, join(folder, path), { recursive: true });
     }
@@ -50,30 +50,30 @@ async function packMarmot(into: string): Promise<string> {
 
 async function packNatsServer(target: Target, into: string): Promise<string> {
   const program = await pinnedNatsServer(target, print);
-  const info = goBuildInfo(await readFile(program));
+  const info = readGoBuildInfo(await readFile(program));
   if (info === undefined) throw new Error(`Cannot pack ${program}: it is not a Go executable.`);
-  return await inFolder(async (folder) => {
-    const placed = join("bin", basename(program));
+  return await withTempDirectory(async (folder) => {
+    const binPath = join("bin", basename(program));
     await mkdir(join(folder, "bin"));
-    await copyFile(program, join(folder, placed));
-    await chmod(join(folder, placed), EXECUTABLE_MODE);
-    await writeFile(join(folder, "NOTICES.txt"), notices(await goComponents(info)));
+    await copyFile(program, join(folder, binPath));
+    await chmod(join(folder, binPath), EXECUTABLE_MODE);
+    await writeFile(join(folder, "NOTICES.txt"), renderNotices(await goComponents(info)));
     const description = {
-      name: natsServerPackage(target),
+      name: getNatsServerPackageName(target),
       version: NATS_SERVER_VERSION,
       private: true,
       description: "nats-server for Marmot's embedded broker",
       license: "Apache-2.0",
       os: [target.platform],
       cpu: [target.arch],
-      bin: { "nats-server": placed },
+      bin: { "nats-server": binPath },
       preferUnplugged: true,
     };
     return await pack(folder, description, into);
   });
 }
 
-async function inFolder(work: (folder: string) => Promise<string>): Promise<string> {
+async function withTempDirectory(work: (folder: string) => Promise<string>): Promise<string> {
   const folder = await mkdtemp(join(tmpdir(), "marmot-pack-"));
   try {
     return await work(folder);

@@ -1,7 +1,7 @@
 /** Generates docs/config.toml and the command-line and configuration references. Run it with `deno task docs`. */
 import { mkdirSync, writeFileSync } from "node:fs";
 import type { Command, Option } from "commander";
-import { COMMAND_HELP, EXIT_MEANINGS } from "../src/cli/args/help.ts";
+import { COMMAND_HELP, EXIT_DESCRIPTIONS } from "../src/cli/args/help.ts";
 import { createProgram } from "../src/cli/args/parse.ts";
 import { type ConfigOption, OPTIONS } from "../src/config/options.ts";
 import { printTemplate } from "../src/config/print.ts";
@@ -50,7 +50,7 @@ function renderCliPage(): string {
   const notes = commands.map(readHelpNotes);
   const exitCodes = Object.entries(EXIT).map(([name, code]) => [
     String(code),
-    toSentence(EXIT_MEANINGS[name as keyof typeof EXIT]),
+    toSentence(EXIT_DESCRIPTIONS[name as keyof typeof EXIT]),
   ]);
   return renderPage("Command-line reference", [
     renderCodeBlock(`marmot ${program.usage()}`),

@@ -9,8 +9,8 @@ async function runsEmbeddedBroker(): Promise<boolean> {
   try {
     const invocation = parseArguments(process.argv.slice(2));
     if (invocation.command !== "run") return false;
-    const surroundings = { variables: process.env, directory: process.cwd() };
-    const { config } = await readConfig(invocation.flags, surroundings);
+    const context = { variables: process.env, directory: process.cwd() };
+    const { config } = await readConfig(invocation.flags, context);
     return config.natsUrl.length === 0 && config.natsServer === undefined;
   } catch {
     // The CLI reports invalid arguments and configuration itself.
@@ -18,11 +18,11 @@ async function runsEmbeddedBroker(): Promise<boolean> {
   }
 }
 
-const say = (line: string) => void process.stderr.write(`${line}\n`);
+const log = (line: string) => void process.stderr.write(`${line}\n`);
 
 if (await runsEmbeddedBroker()) {
-  await ensureNatsServer(undefined, say).catch((error: unknown) => {
-    say(`marmot: ${error instanceof Error ? error.message : error}`);
+  await ensureNatsServer(undefined, log).catch((error: unknown) => {
+    log(`marmot: ${error instanceof Error ? error.message : error}`);
     process.exit(EXIT.broker);
   });
 }

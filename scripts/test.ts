@@ -196,12 +196,12 @@ function runCommand(
     let output = "";
     const timer = setTimeout(() => {
       output += `\ntimed out after ${timeoutMs / 1000} s\n`;
-      endGroup(group);
+      killGroup(group);
     }, timeoutMs);
     child.stdout.setEncoding("utf8").on("data", (text: string) => output += text);
     child.stderr.setEncoding("utf8").on("data", (text: string) => output += text);
     child.once("error", reject);
-    child.once("exit", () => endGroup(group));
+    child.once("exit", () => killGroup(group));
     child.once("close", (exitCode) => {
       clearTimeout(timer);
       groups.delete(group);
@@ -210,7 +210,7 @@ function runCommand(
   });
 }
 
-function endGroup(group: number): void {
+function killGroup(group: number): void {
   try {
     process.kill(-group, "SIGKILL");
   } catch {
@@ -236,12 +236,12 @@ async function report(runtime: TestRuntime, reports: string, results: readonly F
   }
 }
 
-function endAll(): void {
-  for (const group of groups) endGroup(group);
+function killAllGroups(): void {
+  for (const group of groups) killGroup(group);
 }
 for (const signal of ["SIGINT", "SIGTERM"] as const) {
   process.on(signal, () => {
-    endAll();
+    killAllGroups();
     process.exit(130);
   });
 }

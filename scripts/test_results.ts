@@ -14,7 +14,7 @@ export interface Totals {
   readonly skipped: number;
 }
 
-export interface FileEnd {
+export interface RunnerOutput {
   /** The runner's JUnit report, or undefined if it wrote none. */
   readonly junit: string | undefined;
   /** Null if the runner was terminated by a signal. */
@@ -23,17 +23,17 @@ export interface FileEnd {
   readonly skips: readonly string[];
 }
 
-const NAME_OF_FILE_FAILURE = "(file-level failure: a hook, an import or a leaked resource)";
+const FILE_FAILURE_NAME = "(file-level failure: a hook, an import or a leaked resource)";
 
 /** Returns a file's test cases. Adds a failure if the runner ran no tests, or failed without naming a test. */
-export function testCases(end: FileEnd): TestCase[] {
-  const cases = parseJUnit(end.junit ?? "").map((found) => ({
+export function testCases(output: RunnerOutput): TestCase[] {
+  const cases = parseJUnit(output.junit ?? "").map((found) => ({
     ...found,
-    outcome: found.outcome === "passed" && end.skips.includes(found.name) ? "skipped" as const : found.outcome,
+    outcome: found.outcome === "passed" && output.skips.includes(found.name) ? "skipped" as const : found.outcome,
   }));
-  const named = cases.some((found) => found.outcome === "failed");
-  const failed = end.exitCode !== 0 || cases.length === 0;
-  if (failed && !named) cases.push({ name: NAME_OF_FILE_FAILURE, outcome: "failed", seconds: 0 });
+  const hasFailedTest = cases.some((found) => found.outcome === "failed");
+  const failed = output.exitCode !== 0 || cases.length === 0;
+  if (failed && !hasFailedTest) cases.push({ name: FILE_FAILURE_NAME, outcome: "failed", seconds: 0 });
   return cases;
 }
 

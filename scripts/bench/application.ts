@@ -4,11 +4,11 @@ import { PythonProgram } from "../../tests/harness/python_program.ts";
 
 const PROGRAM = fileURLToPath(new URL("./app.py", import.meta.url));
 
-export type Kind = "insert" | "update" | "delete";
+export type WriteKind = "insert" | "update" | "delete";
 
 /** Describes the rows to write. It is sent to app.py as JSON. */
-export interface Work {
-  readonly kind: Kind;
+export interface Workload {
+  readonly kind: WriteKind;
   /** The ID of the first row. */
   readonly first: number;
   readonly count: number;
@@ -24,7 +24,7 @@ export interface Work {
 }
 
 /** A distribution of durations, in nanoseconds. */
-export interface Spread {
+export interface LatencyDistribution {
   readonly p50: number;
   readonly p90: number;
   readonly p99: number;
@@ -33,24 +33,24 @@ export interface Spread {
 }
 
 /** The result of writing at full speed. Timestamps are CLOCK_MONOTONIC values in nanoseconds. */
-export interface Written {
+export interface WriteResult {
   readonly started: number;
   readonly ended: number;
-  readonly commits: Spread;
+  readonly commits: LatencyDistribution;
   /** The time that each transaction waited for another connection to release the write lock. */
-  readonly waits: Spread;
+  readonly waits: LatencyDistribution;
 }
 
-export interface Paced {
-  readonly commits: Spread;
-  readonly waits: Spread;
+export interface ThrottledWriteResult {
+  readonly commits: LatencyDistribution;
+  readonly waits: LatencyDistribution;
   /** The ID of the first row. */
   readonly first: number;
   /** The time at which each row's commit returned. */
   readonly ends: readonly number[];
 }
 
-export interface Watched {
+export interface WatchResult {
   readonly reached: boolean;
   readonly seen: readonly (readonly [value: number, at: number])[];
 }
@@ -68,66 +68,66 @@ export class Application implements AsyncDisposable {
   }
 
   /** Returns the SQLite and Python versions. */
-  async facts(): Promise<{ sqlite: string; python: string }> {
-    return await this.#ask("facts", {}) as { sqlite: string; python: string };
+  async readVersions(): Promise<{ sqlite: string; python: string }> {
+    return await this.#request("facts", {}) as { sqlite: string; python: string };
   }
 
   /** Returns CLOCK_MONOTONIC in nanoseconds, which the JavaScript runtime cannot read directly. */
   async now(): Promise<number> {
-    return await this.#ask("now", {}) as number;
+    return await this.#request("now", {}) as number;
   }
 
   /** Measures the latency of fsync after each of `count` small appends to the file. */
-  async sync(path: string, count: number): Promise<Spread> {
-    return await this.#ask("sync", { path, count }) as Spread;
+  async measureFsync(path: string, count: number): Promise<LatencyDistribution> {
+    return await this.#request("sync", { path, count }) as LatencyDistribution;
   }
 
   async script(sql: string): Promise<void> {
-    await this.#ask("script", { sql });
+    await this.#request("script", { sql });
   }
 
   async rows(sql: string): Promise<unknown[][]> {
-    return await this.#ask("rows", { sql }) as unknown[][];
+    return await this.#request("rows", { sql }) as unknown[][];
   }
 
   /** Inserts rows without measuring. */
-  async fill(work: Omit<Work, "kind">): Promise<void> {
-    await this.#ask("fill", { ...work });
+  async fill(workload: Omit<Workload, "kind">): Promise<void> {
+    await this.#request("fill", { ...workload });
   }
 
   /** Writes at full speed, `per` rows per transaction. The last one also inserts `mark`, if given, into `mark`. */
-  async write(work: Work, per: number, mark: number | null = null): Promise<Written> {
-    return await this.#ask("write", { ...work, per, mark }) as Written;
+  async write(workload: Workload, per: number, mark: number | null = null): Promise<WriteResult> {
+    return await this.#request("write", { ...workload, per, mark }) as WriteResult;
   }
 
   /** Writes one row per transaction for at most `seconds`, with random pauses that average `pause` seconds. */
-  async paced(work: Work, pause: number, seconds: number): Promise<Paced> {
-    return await this.#ask("paced", { ...work, pause, seconds }) as Paced;
+  async writeThrottled(workload: Workload, pause: number, seconds: number): Promise<ThrottledWriteResult> {
+    return await this.#request("paced", { ...workload, pause, seconds }) as ThrottledWriteResult;
   }
 
   /** Runs deferred transactions that read and then write. Of the `done` attempts, `busy` failed with SQLITE_BUSY. */
-  async upgrading(work: Work, pause: number, seconds: number): Promise<{ busy: number; done: number }> {
-    return await this.#ask("upgrading", { ...work, pause, seconds }) as { busy: number; done: number };
+  async runDeferredTransactions(workload: Workload, pause: number, seconds: number): Promise<{ busy: number; done: number }> {
+    return await this.#request("upgrading", { ...workload, pause, seconds }) as { busy: number; done: number };
   }
 
   /** Polls a numeric query every `pause` seconds until its value is at least `until`, or `seconds` have passed. */
-  async watch(sql: string, until: number, pause: number, seconds: number): Promise<Watched> {
-    return await this.#ask("watch", { sql, until, pause, seconds }) as Watched;
+  async watch(sql: string, until: number, pause: number, seconds: number): Promise<WatchResult> {
+    return await this.#request("watch", { sql, until, pause, seconds }) as WatchResult;
   }
 
   /**
    * Polls a query until it returns `row`.
    * @returns The time at which the matching read started, or null on timeout.
    */
-  async equal(sql: string, row: readonly unknown[], pause: number, seconds: number): Promise<number | null> {
-    return await this.#ask("equal", { sql, row, pause, seconds }) as number | null;
+  async waitForRow(sql: string, row: readonly unknown[], pause: number, seconds: number): Promise<number | null> {
+    return await this.#request("equal", { sql, row, pause, seconds }) as number | null;
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.program.end();
   }
 
-  #ask(op: string, request: Readonly<Record<string, unknown>>): Promise<unknown> {
-    return this.program.ask({ op, ...request });
+  #request(op: string, request: Readonly<Record<string, unknown>>): Promise<unknown> {
+    return this.program.send({ op, ...request });
   }
 }

@@ -7,8 +7,8 @@ import { freePort, type NatsServer, startNatsServer } from "../../tests/harness/
 /** Each stream reserves its maximum size, and 16 streams would otherwise reserve more than the disk holds. */
 const STORE_LIMIT = "10TB";
 /** The stream that measures the broker without Marmot. Its messages are about the size of one row. */
-const ALONE = "alone";
-const ALONE_BYTES = 200;
+const PROBE_STREAM = "alone";
+const PROBE_MESSAGE_BYTES = 200;
 
 export interface Traffic {
   /** The bytes that clients sent to the broker. */
@@ -37,20 +37,20 @@ export async function startBroker(folder: string): Promise<Broker> {
  * Measures the time from publish to acknowledgement on a separate stream, in milliseconds.
  * @param pauseMs The average pause between publishes.
  */
-export async function answerTimes(url: string, count: number, pauseMs: number): Promise<number[]> {
+export async function measurePublishLatency(url: string, count: number, pauseMs: number): Promise<number[]> {
   const connection = await connect({ servers: url });
   try {
     const manager = await jetstreamManager(connection);
-    await manager.streams.add({ name: ALONE, subjects: [ALONE] });
+    await manager.streams.add({ name: PROBE_STREAM, subjects: [PROBE_STREAM] });
     const stream = manager.jetstream();
     const times: number[] = [];
     while (times.length < count) {
       await sleep(2 * pauseMs * Math.random());
       const before = performance.now();
-      await stream.publish(ALONE, new Uint8Array(ALONE_BYTES));
+      await stream.publish(PROBE_STREAM, new Uint8Array(PROBE_MESSAGE_BYTES));
       times.push(performance.now() - before);
     }
-    await manager.streams.delete(ALONE);
+    await manager.streams.delete(PROBE_STREAM);
     return times;
   } finally {
     await connection.close();
@@ -58,9 +58,9 @@ export async function answerTimes(url: string, count: number, pauseMs: number): 
 }
 
 async function traffic(port: number): Promise<Traffic> {
-  const answer: unknown = await (await fetch(`http://127.0.0.1:${port}/varz`)).json();
-  if (typeof answer !== "object" || answer === null || !("in_bytes" in answer) || !("out_bytes" in answer)) {
+  const response: unknown = await (await fetch(`http://127.0.0.1:${port}/varz`)).json();
+  if (typeof response !== "object" || response === null || !("in_bytes" in response) || !("out_bytes" in response)) {
     throw new Error("Cannot read the broker's traffic: /varz has no in_bytes and out_bytes");
   }
-  return { received: Number(answer.in_bytes), sent: Number(answer.out_bytes) };
+  return { received: Number(response.in_bytes), sent: Number(response.out_bytes) };
 }

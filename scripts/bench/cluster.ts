@@ -7,9 +7,9 @@ import { type Broker, startBroker } from "./broker.ts";
 import type { System } from "./systems.ts";
 
 const READY_TIMEOUT_S = 120;
-const READY_PAUSE_S = 0.02;
+const READY_POLL_INTERVAL_S = 0.02;
 const DRAIN_TIMEOUT_S = 600;
-const DRAIN_PAUSE_S = 0.005;
+const DRAIN_POLL_INTERVAL_S = 0.005;
 
 export const TABLE = "rows";
 /** The `mark` table records a writer's progress. The `probe` table tests that nodes replicate to each other. */
@@ -21,14 +21,14 @@ export const SCHEMA = `
 `;
 
 /** The number of tables in SCHEMA. */
-export const TABLES = 3;
+export const TABLE_COUNT = 3;
 
 /** A database and the application that uses it, without replication. */
 export class Database implements AsyncDisposable {
   protected constructor(readonly path: string, readonly app: Application) {}
 
   /** Creates the database and runs the SQL in `schema`. */
-  static async make(path: string, schema = SCHEMA): Promise<Database> {
+  static async create(path: string, schema = SCHEMA): Promise<Database> {
     const database = new Database(path, await Application.start(path));
     await database.app.script(schema);
     return database;
@@ -70,20 +70,20 @@ export class Node implements AsyncDisposable {
   }
 
   /** Starts the replication process and waits until it captures `tables` tables. The reader must be idle. */
-  async start(tables = TABLES): Promise<void> {
+  async start(tables = TABLE_COUNT): Promise<void> {
     const started = await this.spawn();
     const captures = `SELECT count(DISTINCT tbl_name) >= ${tables} FROM sqlite_schema WHERE type = 'trigger'`;
     const ended = started.exited.then(() => Promise.reject(new Error(`${this.name} exited:\n${started.output}`)));
     ended.catch(() => {/* The race below reports an early exit. */});
-    const ready = this.reader.equal(captures, [1], READY_PAUSE_S, READY_TIMEOUT_S);
+    const ready = this.reader.waitForRow(captures, [1], READY_POLL_INTERVAL_S, READY_TIMEOUT_S);
     if (await Promise.race([ready, ended]) === null) throw new Error(`${this.name} is not ready:\n${started.output}`);
   }
 
   /** Waits until every table's change log is empty. */
-  async drained(): Promise<void> {
+  async waitUntilDrained(): Promise<void> {
     for (const table of [TABLE, "mark", "probe"]) {
       const pending = `SELECT EXISTS (SELECT 1 FROM "__marmot__${table}_change_log" WHERE op > 0)`;
-      if (await this.reader.equal(pending, [0], DRAIN_PAUSE_S, DRAIN_TIMEOUT_S) === null) {
+      if (await this.reader.waitForRow(pending, [0], DRAIN_POLL_INTERVAL_S, DRAIN_TIMEOUT_S) === null) {
         throw new Error(`Timed out waiting for ${this.name} to publish its pending changes:\n${this.process?.output}`);
       }
     }
@@ -124,29 +124,29 @@ export class Cluster implements AsyncDisposable {
     private readonly folder: TempFolder,
   ) {}
 
-  node(place: number): Node {
-    const node = this.nodes[place];
-    if (node === undefined) throw new RangeError(`The cluster has no node at index ${place}`);
+  node(index: number): Node {
+    const node = this.nodes[index];
+    if (node === undefined) throw new RangeError(`The cluster has no node at index ${index}`);
     return node;
   }
 
   /** Waits until a write on each node has reached all other nodes. */
-  async connected(): Promise<void> {
+  async waitUntilReplicating(): Promise<void> {
     for (const from of this.nodes) {
       const id = ++this.#probes;
       await from.app.script(`INSERT INTO probe VALUES (${id}, 0)`);
       for (const to of this.nodes) {
-        const arrived = `SELECT count(*) FROM probe WHERE id = ${id}`;
-        if (await to.reader.equal(arrived, [1], READY_PAUSE_S, READY_TIMEOUT_S) !== null) continue;
+        const probeQuery = `SELECT count(*) FROM probe WHERE id = ${id}`;
+        if (await to.reader.waitForRow(probeQuery, [1], READY_POLL_INTERVAL_S, READY_TIMEOUT_S) !== null) continue;
         throw new Error(`Timed out replicating a row from ${from.name} to ${to.name}:\n${from.process?.output}`);
       }
     }
-    await this.drained();
+    await this.waitUntilDrained();
   }
 
-  async drained(): Promise<void> {
-    if (!this.system.drains) return;
-    for (const node of this.nodes) if (node.process !== undefined) await node.drained();
+  async waitUntilDrained(): Promise<void> {
+    if (!this.system.hasChangeLogs) return;
+    for (const node of this.nodes) if (node.process !== undefined) await node.waitUntilDrained();
   }
 
   /** Stops the replication processes gracefully. The databases and the broker remain available. */
@@ -162,7 +162,7 @@ export class Cluster implements AsyncDisposable {
 }
 
 /** Creates the databases and starts the broker, but does not start replication. */
-export async function makeCluster(options: ClusterOptions): Promise<Cluster> {
+export async function createCluster(options: ClusterOptions): Promise<Cluster> {
   const { system, nodes: count = 2, shards = 1, schema } = options;
   const folder = await tempFolder();
   await mkdir(folder.file("jetstream"));
@@ -173,7 +173,7 @@ export async function makeCluster(options: ClusterOptions): Promise<Cluster> {
     for (let number = 1; number <= count; number++) {
       const name = String.fromCharCode("a".charCodeAt(0) + number - 1);
       const path = folder.file(`${name}.db`);
-      const database = await Database.make(path, schema);
+      const database = await Database.create(path, schema);
       await options.prepare?.(database.app);
       const command = await system.command({ database: path, number, brokerUrl: broker.server.url, shards });
       nodes.push(new Node(database, await Application.start(path), name, command));
@@ -189,11 +189,11 @@ export async function makeCluster(options: ClusterOptions): Promise<Cluster> {
  * Creates a cluster, starts its nodes and waits until they replicate to each other.
  * @param tables The number of tables in the schema.
  */
-export async function startCluster(options: ClusterOptions, tables = TABLES): Promise<Cluster> {
-  const cluster = await makeCluster(options);
+export async function startCluster(options: ClusterOptions, tables = TABLE_COUNT): Promise<Cluster> {
+  const cluster = await createCluster(options);
   try {
     for (const node of cluster.nodes) await node.start(tables);
-    await cluster.connected();
+    await cluster.waitUntilReplicating();
   } catch (error) {
     await cluster[Symbol.asyncDispose]();
     throw error;

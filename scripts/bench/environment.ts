@@ -13,7 +13,7 @@ import { Application } from "./application.ts";
 const BYTES_PER_GB = 2 ** 30;
 const run = promisify(execFile);
 
-export interface Surroundings {
+export interface BenchmarkEnvironment {
   readonly date: string;
   readonly machine: {
     readonly processor: string;
@@ -26,9 +26,9 @@ export interface Surroundings {
   readonly commit: string;
 }
 
-export async function surroundings(): Promise<Surroundings> {
+export async function describeEnvironment(): Promise<BenchmarkEnvironment> {
   await using application = await Application.start(":memory:");
-  const { sqlite, python } = await application.facts();
+  const { sqlite, python } = await application.readVersions();
   const processors = cpus();
   return {
     date: new Date().toISOString().slice(0, 10),

@@ -6,7 +6,7 @@ import { roundedFigure } from "./tables.ts";
 const MISSING = "NaN";
 
 /** Returns the summary paragraph, or undefined if a scenario that it quotes has not been measured. */
-export function headline(reports: readonly Report[]): string | undefined {
+export function renderHeadline(reports: readonly Report[]): string | undefined {
   const reportOf = (name: string) => reports.find(({ scenario }) => scenario === name);
   const figure = (scenario: string, variant: string, name: FigureName): string => {
     const result = reportOf(scenario)?.results.find((result) => result.variant === variant);

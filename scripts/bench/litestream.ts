@@ -1,7 +1,7 @@
 /** Locates Litestream, which the snapshot benchmark compares with Marmot if it is installed. */
 import { runProgram } from "../../tests/harness/process.ts";
 
-const ON_PATH = "litestream";
+const DEFAULT_PROGRAM = "litestream";
 
 export interface Litestream {
   readonly program: string;
@@ -14,11 +14,11 @@ export interface Litestream {
  * @returns undefined if no path is given and PATH has no Litestream.
  */
 export async function findLitestream(path?: string): Promise<Litestream | undefined> {
-  const program = path ?? ON_PATH;
-  const answer = await runProgram([program, "version"]).catch((error: Error) => error);
-  if (!(answer instanceof Error) && answer.code === 0) {
-    return { program, name: `Litestream ${answer.stdout.trim().replace(/^v/, "")}` };
+  const program = path ?? DEFAULT_PROGRAM;
+  const result = await runProgram([program, "version"]).catch((error: Error) => error);
+  if (!(result instanceof Error) && result.code === 0) {
+    return { program, name: `Litestream ${result.stdout.trim().replace(/^v/, "")}` };
   }
   if (path === undefined) return undefined;
-  throw new Error(`Cannot run ${path}: ${answer instanceof Error ? answer.message : answer.stderr}`);
+  throw new Error(`Cannot run ${path}: ${result instanceof Error ? result.message : result.stderr}`);
 }

@@ -14,14 +14,14 @@ const IDLE_FIELDS = [3, 4];
 const COUNTED_FIELDS = 8;
 
 /** Returns the user and system CPU time of a process, including exited threads. The resolution is 10 ms. */
-export async function cpuSeconds(pid: number): Promise<number> {
+export async function readCpuSeconds(pid: number): Promise<number> {
   const stat = await readFile(`/proc/${pid}/stat`, "utf8");
   const fields = stat.slice(stat.lastIndexOf(")") + 2).split(" ");
   return (Number(fields[UTIME]) + Number(fields[STIME])) / TICKS_PER_SECOND;
 }
 
 /** Returns the CPU seconds of each live thread by thread ID, with the nanosecond resolution that idle nodes need. */
-export async function threadSeconds(pid: number): Promise<ReadonlyMap<string, number>> {
+export async function readThreadCpuSeconds(pid: number): Promise<ReadonlyMap<string, number>> {
   const tasks = await readdir(`/proc/${pid}/task`);
   return new Map(
     await Promise.all(tasks.map(async (task): Promise<[string, number]> => {
@@ -32,27 +32,27 @@ export async function threadSeconds(pid: number): Promise<ReadonlyMap<string, nu
 }
 
 /** Returns the CPU time used between two samples, excluding threads that exited in between. */
-export function secondsBetween(before: ReadonlyMap<string, number>, after: ReadonlyMap<string, number>): number {
+export function diffCpuSeconds(before: ReadonlyMap<string, number>, after: ReadonlyMap<string, number>): number {
   return [...after].reduce((sum, [task, seconds]) => sum + seconds - (before.get(task) ?? 0), 0);
 }
 
-export interface Memory {
+export interface MemoryUsage {
   /** The current resident set size in MB. */
   readonly resident: number;
   /** The peak resident set size in MB. */
   readonly peak: number;
 }
 
-export async function memoryOf(pid: number): Promise<Memory> {
+export async function readMemoryUsage(pid: number): Promise<MemoryUsage> {
   const status = await readFile(`/proc/${pid}/status`, "utf8");
   const megabytes = (name: string) => Number(new RegExp(`^${name}:\\s+(\\d+) kB`, "m").exec(status)?.[1]) / KB_PER_MB;
   return { resident: megabytes("VmRSS"), peak: megabytes("VmHWM") };
 }
 
 /** Returns the CPU time used by all processes and the kernel since boot. */
-export async function machineCpuSeconds(): Promise<number> {
+export async function readMachineCpuSeconds(): Promise<number> {
   const [line = ""] = (await readFile("/proc/stat", "utf8")).split("\n");
   const fields = line.split(/\s+/).slice(1, 1 + COUNTED_FIELDS).map(Number);
-  const busy = fields.filter((_, place) => !IDLE_FIELDS.includes(place));
+  const busy = fields.filter((_, index) => !IDLE_FIELDS.includes(index));
   return busy.reduce((sum, ticks) => sum + ticks, 0) / TICKS_PER_SECOND;
 }

@@ -5,9 +5,9 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { headline } from "./headline.ts";
+import { renderHeadline } from "./headline.ts";
 import type { FigureName, Result } from "./results.ts";
-import type { Surroundings } from "./environment.ts";
+import type { BenchmarkEnvironment } from "./environment.ts";
 import { type Column, cpuColumn, figureColumn, markdownTable, nodeMemoryColumn, rateColumn } from "./tables.ts";
 
 const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
@@ -19,7 +19,7 @@ const BLOCK = /<!-- (headline|runs|table [\w-]+) -->\n.*?<!-- end -->/gs;
 const NOT_MEASURED = "Not measured yet.\n";
 
 /** The results of one scenario and the environment that they were measured in. Stored as JSON. */
-export interface Report extends Surroundings {
+export interface Report extends BenchmarkEnvironment {
   readonly scenario: string;
   readonly about: string;
   readonly rounds: number;
@@ -39,7 +39,7 @@ function figures(headings: Readonly<Partial<Record<FigureName, string>>>): Colum
   return Object.entries(headings).map(([name, heading]) => figureColumn(heading, name as FigureName));
 }
 
-const ROWS: Column = { heading: "Rows", cell: ({ rows }) => rows.toLocaleString("en-US") };
+const ROWS: Column = { heading: "Rows", renderCell: ({ rows }) => rows.toLocaleString("en-US") };
 
 /** The tables by the name in their `<!-- table NAME -->` marker. */
 const TABLES: Readonly<Record<string, Table>> = {
@@ -118,7 +118,7 @@ export async function saveReport(report: Report): Promise<void> {
   await writeFile(join(FOLDER, `${report.scenario}.json`), `${JSON.stringify(report)}\n`);
 }
 
-export async function savedReports(): Promise<Report[]> {
+export async function loadReports(): Promise<Report[]> {
   const names = (await readdir(FOLDER)).filter((name) => name.endsWith(".json") && name !== "recorded.json").sort();
   return await Promise.all(names.map(async (name): Promise<Report> => {
     return JSON.parse(await readFile(join(FOLDER, name), "utf8"));
@@ -127,7 +127,7 @@ export async function savedReports(): Promise<Report[]> {
 
 /** Regenerates the generated blocks of the documents from all saved reports. */
 export async function writeDocument(): Promise<void> {
-  const reports = await savedReports();
+  const reports = await loadReports();
   const paths = DOCUMENTS.map((name) => join(PROJECT, name));
   for (const path of paths) await writeFile(path, renderBlocks(await readFile(path, "utf8"), reports));
   await promisify(execFile)(process.execPath, ["fmt", "--quiet", ...paths]);
@@ -141,7 +141,7 @@ export function renderBlocks(document: string, reports: readonly Report[]): stri
 }
 
 function renderBlock(name: string, reports: readonly Report[]): string | undefined {
-  if (name === "headline") return headline(reports);
+  if (name === "headline") return renderHeadline(reports);
   if (name === "runs") return renderRuns(reports);
   const table = TABLES[name.slice("table ".length)];
   if (table === undefined) throw new Error(`Cannot generate "${name}": it is not defined in scripts/bench/report.ts.`);
@@ -159,7 +159,7 @@ function renderTable({ scenarios, heading, columns }: Table, reports: readonly R
       ...(hasSeveralSystems ? [result.system] : []),
       ...(result.failures.length > 0 ? [`${result.failures.length} rounds failed`] : []),
     ];
-    return [label.join(", "), ...columns.map(({ cell }) => cell(result))];
+    return [label.join(", "), ...columns.map(({ renderCell }) => renderCell(result))];
   });
   return markdownTable([heading, ...columns.map((column) => column.heading)], rows);
 }

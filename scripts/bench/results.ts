@@ -1,6 +1,6 @@
 /** Defines benchmark results: the figures measured in each round and the resources used. */
 
-interface FigureKind {
+interface FigureDefinition {
   /** The column heading. Abbreviated headings, such as "p99", continue the previous column's heading. */
   readonly title: string;
   readonly unit: string;
@@ -47,7 +47,7 @@ export const FIGURES = {
   joined: { title: "new node join", unit: "s" },
   snapshotMemory: { title: "snapshot memory", unit: "MB" },
   wal: { title: "peak WAL size", unit: "MB" },
-} as const satisfies Record<string, FigureKind>;
+} as const satisfies Record<string, FigureDefinition>;
 
 export type FigureName = keyof typeof FIGURES;
 

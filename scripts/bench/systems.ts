@@ -11,7 +11,7 @@ const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
 /** The Go predecessor deletes the oldest messages beyond this limit, even if they have not been delivered. */
 const PEER_STREAM_ENTRIES = 100_000_000;
 /** The Go predecessor replicates only a few hundred rows per second, so it gets this fraction of the workload. */
-const PEER_SHARE_OF_ROWS = 1 / 50;
+const PEER_WORKLOAD_FRACTION = 1 / 50;
 
 export interface NodeOptions {
   readonly database: string;
@@ -24,20 +24,20 @@ export interface NodeOptions {
 export interface System {
   readonly name: string;
   /** The fraction of a scenario's rows that this system gets. */
-  readonly share: number;
+  readonly workloadFraction: number;
   /** True if the system's change log tables show whether all changes have been published. */
-  readonly drains: boolean;
+  readonly hasChangeLogs: boolean;
   /** Returns the command line that starts a node, after writing its configuration file if it needs one. */
   command(node: NodeOptions): Promise<readonly string[]>;
 }
 
 const run = promisify(execFile);
 
-function marmot(name: string, program: readonly string[]): System {
+function createMarmotSystem(name: string, program: readonly string[]): System {
   return {
     name,
-    share: 1,
-    drains: true,
+    workloadFraction: 1,
+    hasChangeLogs: true,
     command: ({ database, brokerUrl, shards }) =>
       Promise.resolve([...program, "--db-path", database, "--nats-url", brokerUrl, "--shards", String(shards)]),
   };
@@ -51,34 +51,34 @@ async function denoCommand(folder: string): Promise<string[]> {
   return [execPath, ...options, `${folder}/cli.ts`];
 }
 
-export async function onDeno(): Promise<System> {
-  return marmot(`Marmot, Deno ${versions.deno}`, await denoCommand(PROJECT.replace(/\/$/, "")));
+export async function createDenoSystem(): Promise<System> {
+  return createMarmotSystem(`Marmot, Deno ${versions.deno}`, await denoCommand(PROJECT.replace(/\/$/, "")));
 }
 
-export async function onBun(): Promise<System> {
-  return marmot(`Marmot, Bun ${BUN_VERSION}`, [await bunProgram(), `${PROJECT}cli.ts`]);
+export async function createBunSystem(): Promise<System> {
+  return createMarmotSystem(`Marmot, Bun ${BUN_VERSION}`, [await bunProgram(), `${PROJECT}cli.ts`]);
 }
 
 /** Describes a compiled Marmot executable. */
-export function compiled(path: string): System {
-  return marmot(`Marmot, ${path}`, [resolve(path)]);
+export function createCompiledSystem(path: string): System {
+  return createMarmotSystem(`Marmot, ${path}`, [resolve(path)]);
 }
 
 /**
  * Describes another checkout of this project, run on Deno.
  * @param text The option value, NAME=FOLDER.
  */
-export async function checkout(text: string): Promise<System> {
-  const [name, folder] = named(text, "--checkout");
-  return marmot(name, await denoCommand(resolve(folder)));
+export async function createCheckoutSystem(text: string): Promise<System> {
+  const [name, folder] = parseNamedPath(text, "--checkout");
+  return createMarmotSystem(name, await denoCommand(resolve(folder)));
 }
 
 /**
  * Describes an executable of the Go predecessor.
  * @param text The option value, NAME=PATH.
  */
-export async function peer(text: string): Promise<System> {
-  const [name, path] = named(text, "--peer");
+export async function createPeerSystem(text: string): Promise<System> {
+  const [name, path] = parseNamedPath(text, "--peer");
   const program = resolve(path);
   const { stdout, stderr } = await run(program, ["-help"]).catch((error: { stdout?: string; stderr?: string }) =>
     error
@@ -88,8 +88,8 @@ export async function peer(text: string): Promise<System> {
   }
   return {
     name,
-    share: PEER_SHARE_OF_ROWS,
-    drains: false,
+    workloadFraction: PEER_WORKLOAD_FRACTION,
+    hasChangeLogs: false,
     command: async (node) => {
       const file = `${node.database}.toml`;
       await writeFile(file, peerConfiguration(node));
@@ -122,7 +122,7 @@ function peerConfiguration({ database, number, brokerUrl, shards }: NodeOptions)
   ].join("\n");
 }
 
-function named(text: string, option: string): [name: string, path: string] {
+function parseNamedPath(text: string, option: string): [name: string, path: string] {
   const at = text.indexOf("=");
   if (at <= 0) throw new Error(`Cannot parse ${option} ${text}: expected NAME=PATH.`);
   return [text.slice(0, at), text.slice(at + 1)];

@@ -13,7 +13,7 @@ const OUTPUT_LIMIT_BYTES = 16 * 1024 * 1024;
 const BUNDLE = "cli.js";
 
 /** The files embedded next to the bundle, where src/broker/server/bundled_binary.ts reads them. */
-const INSIDE = ["nats-server", "nats-server.json"];
+const EMBEDDED_FILES = ["nats-server", "nats-server.json"];
 
 /**
  * The Deno executable has all permissions. It must start subprocesses, which are not sandboxed anyway, and with fewer
@@ -31,7 +31,7 @@ export interface Runtime {
   readonly program: string;
 }
 
-export interface Parts {
+export interface EmbeddedAssets {
   readonly natsServer: string;
   readonly natsServerRecord: { readonly version: string; readonly sha256: string };
 }
@@ -39,8 +39,8 @@ export interface Parts {
 const run = promisify(execFile);
 
 /** Finds the runtime to compile with. If DENORT_BIN is set, prefers the Deno next to it, as versions must match. */
-export async function compilingRuntime(name: RuntimeName): Promise<Runtime> {
-  const program = name === "bun" ? await bunProgram() : await compilingDeno();
+export async function findCompilerRuntime(name: RuntimeName): Promise<Runtime> {
+  const program = name === "bun" ? await bunProgram() : await findDenoCompiler();
   const script = `import { DatabaseSync } from "node:sqlite"; import { versions } from "node:process";
     const [sqlite] = Object.values(new DatabaseSync(":memory:").prepare("SELECT sqlite_version()").get());
     console.log(JSON.stringify({ version: versions.${name}, sqlite, engine: versions.v8 ?? versions.webkit }));`;
@@ -52,11 +52,11 @@ export async function compilingRuntime(name: RuntimeName): Promise<Runtime> {
   return { name, program, ...found };
 }
 
-async function compilingDeno(): Promise<string> {
+async function findDenoCompiler(): Promise<string> {
   const denort = env.DENORT_BIN;
   if (denort === undefined || denort === "") return process.execPath;
-  const beside = join(dirname(resolve(denort)), process.platform === "win32" ? "deno.exe" : "deno");
-  return await access(beside).then(() => beside, () => process.execPath);
+  const sibling = join(dirname(resolve(denort)), process.platform === "win32" ? "deno.exe" : "deno");
+  return await access(sibling).then(() => sibling, () => process.execPath);
 }
 
 /**
@@ -66,7 +66,7 @@ async function compilingDeno(): Promise<string> {
 export async function compile(
   runtime: Runtime,
   target: Target,
-  parts: Parts,
+  assets: EmbeddedAssets,
   staging: string,
   output: string,
 ): Promise<void> {
@@ -74,20 +74,20 @@ export async function compile(
   await mkdir(staging, { recursive: true });
   // With code splitting, each command loads only its own chunks, and modules need no lazy wrappers that hide their
   // constants from V8. This saves 7% of CPU time per row. Bun's compiler would merge the chunks again.
-  const pieces = runtime.name === "deno"
+  const bundleOptions = runtime.name === "deno"
     ? ["--code-splitting", `--outdir=${staging}`]
     : [`--output=${join(staging, BUNDLE)}`];
-  await run(process.execPath, ["bundle", "--quiet", "--platform=deno", ...pieces, "cli.ts"]);
-  await copyFile(parts.natsServer, join(staging, "nats-server"));
-  await writeFile(join(staging, "nats-server.json"), JSON.stringify(parts.natsServerRecord));
+  await run(process.execPath, ["bundle", "--quiet", "--platform=deno", ...bundleOptions, "cli.ts"]);
+  await copyFile(assets.natsServer, join(staging, "nats-server"));
+  await writeFile(join(staging, "nats-server.json"), JSON.stringify(assets.natsServerRecord));
   // Compile under the final name, because Bun includes it in messages.
-  const made = target.platform === "win32" ? "marmot.exe" : "marmot";
-  const args = runtime.name === "deno" ? denoArguments(target, made) : bunArguments(target, made);
+  const executableName = target.platform === "win32" ? "marmot.exe" : "marmot";
+  const args = runtime.name === "deno" ? denoArguments(target, executableName) : bunArguments(target, executableName);
   const options = { cwd: staging, timeout: COMPILE_TIMEOUT_MS, maxBuffer: OUTPUT_LIMIT_BYTES };
   await run(runtime.program, args, options).catch((error: { stderr?: string; message: string }) => {
-    throw new Error(explain(runtime, error.stderr || error.message));
+    throw new Error(describeCompileError(runtime, error.stderr || error.message));
   });
-  await rename(join(staging, made), output);
+  await rename(join(staging, executableName), output);
   await rm(staging, { recursive: true });
 }
 
@@ -97,28 +97,28 @@ export async function compile(
  * survive into the old one: at 2 MB, the receiver used 20 to 25% more CPU per row and up to 35 MB more memory.
  * Concurrent sweeping keeps freed buffers in the process longer, which costs about 15 MB at full speed.
  */
-const HEAP = "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50,--no-concurrent-array-buffer-sweeping";
+const V8_HEAP_FLAGS = "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50,--no-concurrent-array-buffer-sweeping";
 
-function denoArguments(target: Target, made: string): string[] {
+function denoArguments(target: Target, executableName: string): string[] {
   if (target.deno === undefined) {
     throw new Error(`Cannot compile for ${target.name}: Deno has no runtime for it. Use --runtime bun.`);
   }
   // Disable the code cache, which would be a file with a predictable name in the shared temporary directory.
   const plain = ["--quiet", "--no-check", "--no-config", "--no-lock", "--no-code-cache"];
   const cross = isNative(target) ? [] : ["--target", target.deno];
-  const include = INSIDE.flatMap((name) => ["--include", name]);
-  return ["compile", ...plain, HEAP, ...PERMISSIONS, ...cross, ...include, "--output", made, BUNDLE];
+  const include = EMBEDDED_FILES.flatMap((name) => ["--include", name]);
+  return ["compile", ...plain, V8_HEAP_FLAGS, ...PERMISSIONS, ...cross, ...include, "--output", executableName, BUNDLE];
 }
 
-function bunArguments(target: Target, made: string): string[] {
+function bunArguments(target: Target, executableName: string): string[] {
   const cross = isNative(target) ? [] : [`--target=${target.bun}`];
   // By default, the executable would load these files from its working directory.
-  const unread = ["dotenv", "bunfig", "tsconfig", "package-json"].map((name) => `--no-compile-autoload-${name}`);
-  const include = INSIDE.flatMap((name) => ["--asset", name]);
-  return ["build", "--compile", ...unread, ...cross, ...include, "--outfile", made, BUNDLE];
+  const noAutoload = ["dotenv", "bunfig", "tsconfig", "package-json"].map((name) => `--no-compile-autoload-${name}`);
+  const include = EMBEDDED_FILES.flatMap((name) => ["--asset", name]);
+  return ["build", "--compile", ...noAutoload, ...cross, ...include, "--outfile", executableName, BUNDLE];
 }
 
-function explain({ name, version }: Runtime, output: string): string {
+function describeCompileError({ name, version }: Runtime, output: string): string {
   if (name === "deno" && /denort|download|dns error|error sending request/i.test(output)) {
     return `Cannot compile with Deno ${version}: its runtime could not be downloaded. Set DENORT_BIN to a local copy. ` +
       `On Linux x64, \`deno run --allow-all scripts/denort.ts\` creates one for testing.\n${output}`;

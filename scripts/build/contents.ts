@@ -30,7 +30,7 @@ const run = promisify(execFile);
  * Lists all components, starting with Marmot.
  * @throws Error if a component's licence cannot be identified.
  */
-export async function componentsOf(runtime: Runtime, natsServer: GoBuildInfo): Promise<Component[]> {
+export async function listComponents(runtime: Runtime, natsServer: GoBuildInfo): Promise<Component[]> {
   const text = await readFile("LICENSE", "utf8");
   const marmot = { name: "marmot", version: VERSION, licence: "MIT", purl: `pkg:generic/marmot@${VERSION}`, text };
   return [marmot, ...await runtimeComponents(runtime), ...await npmComponents(), ...await goComponents(natsServer)];
@@ -38,12 +38,12 @@ export async function componentsOf(runtime: Runtime, natsServer: GoBuildInfo): P
 
 async function runtimeComponents({ name, version, sqlite, engine }: Runtime): Promise<Component[]> {
   const text = await readFile(join("packaging", "licences", `${name}.txt`), "utf8");
-  const inside = `See the notice for ${name}.\n`;
+  const seeRuntimeNotice = `See the notice for ${name}.\n`;
   const [engineName, licence] = name === "deno" ? ["v8", "BSD-3-Clause"] : ["JavaScriptCore", "LGPL-2.0-or-later"];
   return [
     { name, version, licence: "MIT", purl: `pkg:generic/${name}@${version}`, text },
-    { name: engineName, version: engine, licence, purl: `pkg:generic/${engineName}@${engine}`, text: inside },
-    { name: "sqlite", version: sqlite, licence: "blessing", purl: `pkg:generic/sqlite@${sqlite}`, text: inside },
+    { name: engineName, version: engine, licence, purl: `pkg:generic/${engineName}@${engine}`, text: seeRuntimeNotice },
+    { name: "sqlite", version: sqlite, licence: "blessing", purl: `pkg:generic/sqlite@${sqlite}`, text: seeRuntimeNotice },
   ];
 }
 
@@ -55,13 +55,13 @@ async function npmComponents(): Promise<Component[]> {
   const locked = new Map(Object.keys(npm).map((key) => [/^(@?[^@]+)@/.exec(key)?.[1] ?? key, key]));
   const found = new Map<string, Component>();
   // Type packages are only used to check programs that import the library, and are not in the executable.
-  const waiting = Object.keys(dependencies).filter((name) => !name.startsWith("@types/"));
-  for (let name = waiting.pop(); name !== undefined; name = waiting.pop()) {
+  const queue = Object.keys(dependencies).filter((name) => !name.startsWith("@types/"));
+  for (let name = queue.pop(); name !== undefined; name = queue.pop()) {
     const key = locked.get(name);
     if (key === undefined) throw new Error(`Cannot list the packages: deno.lock has no ${name}. Run \`deno install\`.`);
     if (found.has(name)) continue;
     found.set(name, await npmComponent(name, key.slice(name.length + 1).replace(/_.*/, "")));
-    waiting.push(...(npm[key]?.dependencies ?? []).map((dependency) => dependency.replace(/(?<=.)@.*/, "")));
+    queue.push(...(npm[key]?.dependencies ?? []).map((dependency) => dependency.replace(/(?<=.)@.*/, "")));
   }
   return [...found.values()].sort((a, b) => a.name < b.name ? -1 : 1);
 }
@@ -72,7 +72,7 @@ async function npmComponent(name: string, version: string): Promise<Component> {
   const { license }: { license?: string } = JSON.parse(await readFile(join(folder, "package.json"), "utf8"));
   const text = await licenceText(folder);
   const purl = `pkg:npm/${name.replace("@", "%40")}@${version}`;
-  return { name, version, licence: license ?? spdxOf(text, name), purl, text };
+  return { name, version, licence: license ?? detectLicence(text, name), purl, text };
 }
 
 /** Lists the linked Go modules and the Go standard library. Licences come from Go's module cache or proxy. */
@@ -84,7 +84,7 @@ export async function goComponents({ go, modules }: GoBuildInfo): Promise<Compon
     const { Dir }: { Dir: string } = JSON.parse(stdout);
     const text = await licenceText(Dir);
     const purl = `pkg:golang/${path}@${version}`;
-    components.push({ name: path, version, licence: spdxOf(text, path), purl, text });
+    components.push({ name: path, version, licence: detectLicence(text, path), purl, text });
   }
   const { stdout } = await run("go", ["env", "GOROOT"]);
   const version = go.replace(/^go/, "");
@@ -100,7 +100,7 @@ async function licenceText(folder: string): Promise<string> {
 }
 
 /** Identifies a licence by its characteristic phrases. */
-function spdxOf(text: string, name: string): string {
+function detectLicence(text: string, name: string): string {
   if (/Apache License,?\s+Version 2\.0/.test(text)) return "Apache-2.0";
   if (/Permission is hereby granted, free of charge/.test(text)) return "MIT";
   if (/Redistribution and use in source and binary forms/.test(text)) {

@@ -22,7 +22,7 @@ export interface GoBuildInfo {
 }
 
 /** Parses the build information. Returns undefined if `program` is not a Go executable. */
-export function goBuildInfo(program: Uint8Array): GoBuildInfo | undefined {
+export function readGoBuildInfo(program: Uint8Array): GoBuildInfo | undefined {
   const bytes = Buffer.from(program.buffer, program.byteOffset, program.length);
   const at = bytes.indexOf(Buffer.from(MAGIC, "latin1"));
   if (at < 0) return undefined;

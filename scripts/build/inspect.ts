@@ -10,10 +10,10 @@ const MACHINES = {
 } as const;
 const FORMATS: Readonly<Record<string, keyof typeof MACHINES>> = { linux: "elf", darwin: "macho", win32: "pe" };
 /** The offset of the DOS header field that points to the PE header. */
-const PE_HEADER_AT = 0x3c;
+const PE_HEADER_OFFSET = 0x3c;
 /** The ELF64 offsets of e_phoff and e_phentsize (which e_phnum follows), and the PT_INTERP segment type. */
-const ELF_PROGRAM_HEADERS_AT = 0x20;
-const ELF_HEADER_SIZE_AT = 0x36;
+const ELF_PROGRAM_HEADERS_OFFSET = 0x20;
+const ELF_HEADER_SIZE_OFFSET = 0x36;
 const ELF_INTERPRETER = 3;
 
 /**
@@ -27,13 +27,13 @@ export function checkExecutable(
   record: { readonly sha256: string },
 ): void {
   const bytes = Buffer.from(program.buffer, program.byteOffset, program.length);
-  const wrong = wrongMachine(bytes, target) ?? wrongContent(bytes, natsServer, record.sha256);
-  if (wrong !== undefined) throw new Error(`Cannot use the executable built for ${target.name}: ${wrong}.`);
+  const problem = findPlatformMismatch(bytes, target) ?? findMissingContent(bytes, natsServer, record.sha256);
+  if (problem !== undefined) throw new Error(`Cannot use the executable built for ${target.name}: ${problem}.`);
 }
 
-function wrongMachine(bytes: Buffer, target: Target): string | undefined {
+function findPlatformMismatch(bytes: Buffer, target: Target): string | undefined {
   const format = FORMATS[target.platform];
-  const found = machineOf(bytes);
+  const found = readMachineType(bytes);
   const wanted = format === undefined ? undefined : MACHINES[format][target.arch === "arm64" ? "arm64" : "x64"];
   if (found?.format !== format || found?.machine !== wanted) {
     return `it is ${
@@ -41,25 +41,25 @@ function wrongMachine(bytes: Buffer, target: Target): string | undefined {
     }`;
   }
   if (format !== "elf") return undefined;
-  const loader = elfLoader(bytes);
+  const loader = readElfLoader(bytes);
   const musl = loader.includes("ld-musl-");
   return musl === (target.musl === true) ? undefined : `its loader is ${loader}`;
 }
 
-function machineOf(bytes: Buffer): { format: keyof typeof MACHINES; machine: number } | undefined {
+function readMachineType(bytes: Buffer): { format: keyof typeof MACHINES; machine: number } | undefined {
   const magic = bytes.readUInt32LE(0);
   if (magic === 0x464c457f) return { format: "elf", machine: bytes.readUInt16LE(0x12) };
   if (magic === 0xfeedfacf) return { format: "macho", machine: bytes.readUInt32LE(4) };
   if ((magic & 0xffff) !== 0x5a4d) return undefined;
-  const header = bytes.readUInt32LE(PE_HEADER_AT);
+  const header = bytes.readUInt32LE(PE_HEADER_OFFSET);
   return { format: "pe", machine: bytes.readUInt16LE(header + 4) };
 }
 
 /** Returns the path of the dynamic loader, for example /lib64/ld-linux-x86-64.so.2. */
-function elfLoader(bytes: Buffer): string {
-  const start = Number(bytes.readBigUInt64LE(ELF_PROGRAM_HEADERS_AT));
-  const size = bytes.readUInt16LE(ELF_HEADER_SIZE_AT);
-  const count = bytes.readUInt16LE(ELF_HEADER_SIZE_AT + 2);
+function readElfLoader(bytes: Buffer): string {
+  const start = Number(bytes.readBigUInt64LE(ELF_PROGRAM_HEADERS_OFFSET));
+  const size = bytes.readUInt16LE(ELF_HEADER_SIZE_OFFSET);
+  const count = bytes.readUInt16LE(ELF_HEADER_SIZE_OFFSET + 2);
   for (let at = start; at < start + size * count; at += size) {
     if (bytes.readUInt32LE(at) !== ELF_INTERPRETER) continue;
     const offset = Number(bytes.readBigUInt64LE(at + 8));
@@ -69,7 +69,7 @@ function elfLoader(bytes: Buffer): string {
   return "none";
 }
 
-function wrongContent(bytes: Buffer, natsServer: Uint8Array, sha256: string): string | undefined {
+function findMissingContent(bytes: Buffer, natsServer: Uint8Array, sha256: string): string | undefined {
   if (!bytes.includes(natsServer)) return "it does not contain the complete nats-server";
   return bytes.includes(sha256) ? undefined : "it does not contain the digest of its nats-server";
 }

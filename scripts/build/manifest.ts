@@ -7,14 +7,14 @@ import type { Component } from "./contents.ts";
 
 const MANIFEST = "dist/manifest.json";
 
-export interface FileFacts {
+export interface ArtifactInfo {
   readonly file: string;
   /** The size in bytes. */
   readonly size: number;
   readonly sha256: string;
 }
 
-export interface Build extends FileFacts {
+export interface Build extends ArtifactInfo {
   readonly target: string;
   readonly runtime: { readonly name: string; readonly version: string };
   readonly sqlite: string;
@@ -24,7 +24,7 @@ export interface Build extends FileFacts {
     readonly size: number;
     readonly sha256: string;
   };
-  readonly archive?: FileFacts;
+  readonly archive?: ArtifactInfo;
   readonly contents: readonly Omit<Component, "text">[];
 }
 
@@ -33,7 +33,7 @@ export interface Manifest {
   readonly builds: readonly Build[];
 }
 
-export async function fileFacts(path: string): Promise<FileFacts> {
+export async function describeArtifact(path: string): Promise<ArtifactInfo> {
   const digest = createHash("sha256").update(await readFile(path)).digest("hex");
   return { file: basename(path), size: (await stat(path)).size, sha256: digest };
 }
@@ -47,7 +47,7 @@ export async function addToManifest(build: Build): Promise<void> {
 }
 
 /** Renders the licence notices. Components with identical licence texts share one entry. */
-export function notices(components: readonly Component[]): string {
+export function renderNotices(components: readonly Component[]): string {
   const byText = new Map<string, Component[]>();
   for (const component of components) {
     const text = component.text.replaceAll("\r\n", "\n").trim();
@@ -61,7 +61,7 @@ export function notices(components: readonly Component[]): string {
 }
 
 /** Renders a bill of materials in CycloneDX format. See https://cyclonedx.org/docs/1.6/json/. */
-export function billOfMaterials(build: FileFacts, [marmot, ...inside]: readonly Component[]): string {
+export function renderBillOfMaterials(build: ArtifactInfo, [marmot, ...dependencies]: readonly Component[]): string {
   const component = (type: string, { name, version, licence, purl }: Component) => ({
     type,
     "bom-ref": purl,
@@ -77,8 +77,8 @@ export function billOfMaterials(build: FileFacts, [marmot, ...inside]: readonly 
     specVersion: "1.6",
     version: 1,
     metadata: { component: program },
-    components: inside.map((found) => component("library", found)),
-    dependencies: [{ ref: marmot.purl, dependsOn: inside.map(({ purl }) => purl) }],
+    components: dependencies.map((found) => component("library", found)),
+    dependencies: [{ ref: marmot.purl, dependsOn: dependencies.map(({ purl }) => purl) }],
   };
   return `${JSON.stringify(bom, null, 2)}\n`;
 }

@@ -11,18 +11,18 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { type BrokerOptions, connectBroker, type NatsBroker } from "../nats/jetstream_broker.ts";
 import type { NatsAuth } from "../nats/credentials.ts";
-import { PlanFolder } from "../broker/server/cluster_topology.ts";
-import { freeBytes } from "../broker/server/disk_space.ts";
-import { hostPort } from "../broker/server/server_config.ts";
+import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
+import { readFreeBytes } from "../broker/server/disk_space.ts";
+import { formatHostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { EVERY_ADDRESS } from "./local_addresses.ts";
-import { joinCommands, type JoinInfo, joinInfo, rememberJoin } from "./join_info.ts";
-import { MemberSource } from "./member_broker.ts";
-import { OwnServer, type OwnServerOptions } from "./embedded_broker.ts";
-import { natsAuth } from "./resolve_config.ts";
+import { WILDCARD_HOSTS } from "./local_addresses.ts";
+import { formatJoinCommands, type JoinInfo, buildJoinInfo, saveJoinInfo } from "./join_info.ts";
+import { MemberBrokerProvider } from "./member_broker.ts";
+import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";
+import { resolveNatsAuth } from "./resolve_config.ts";
 
-export interface BrokerSource {
+export interface BrokerProvider {
   /**
    * Connects to the broker. Rejects with BrokerUnreachableError if a retry may succeed, or another MarmotError if not.
    */
@@ -32,38 +32,38 @@ export interface BrokerSource {
 }
 
 /** Returns the provider that the configuration selects. */
-export function brokerSource(effective: EffectiveConfig, log: Log): BrokerSource {
-  const announce = announcement(log);
+export function createBrokerProvider(effective: EffectiveConfig, log: Log): BrokerProvider {
+  const announce = createAnnouncer(log);
   if (effective.config.natsUrl.length === 0) {
-    const embedded = new EmbeddedSource(effective, log, announce);
+    const embedded = new EmbeddedBrokerProvider(effective, log, announce);
     return { connect: (place, signal) => embedded.connect(place, signal), close: () => embedded.close() };
   }
   const connect = async (place: NodePlace, signal: AbortSignal, urls?: readonly string[]) => {
     const { config } = effective;
     const natsUrl = [...urls ?? config.natsUrl];
     const broker = await connectServer({ ...effective, config: { ...config, natsUrl } }, log, signal);
-    announce(place, joinInfo(effective));
+    announce(place, buildJoinInfo(effective));
     return broker;
   };
-  if (!effective.config.natsUrl.some(isDoor)) {
+  if (!effective.config.natsUrl.some(isGatewayUrl)) {
     return { connect: (place, signal) => connect(place, signal), close: () => Promise.resolve() };
   }
-  const member = new MemberSource(effective, log, connect, (other, signal) => connectServer(other, log, signal));
+  const member = new MemberBrokerProvider(effective, log, connect, (other, signal) => connectServer(other, log, signal));
   return { connect: (place, signal) => member.connect(place, signal), close: () => member.close() };
 }
 
-function isDoor(url: string): boolean {
+function isGatewayUrl(url: string): boolean {
   return url.startsWith("marmot://");
 }
 
 type Announce = (place: NodePlace, info: JoinInfo) => void;
 
 /** Returns a function that saves the join information for `marmot join-command` and, on its first call, logs it. */
-function announcement(log: Log): Announce {
-  let done = false;
+function createAnnouncer(log: Log): Announce {
+  let hasAnnounced = false;
   return ({ dbPath, folder }, info) => {
     try {
-      rememberJoin(folder, info);
+      saveJoinInfo(folder, info);
     } catch (error) {
       // A full disk must not prevent the node from connecting.
       log.warn("cannot save the join information for `marmot join-command`", {
@@ -71,23 +71,23 @@ function announcement(log: Log): Announce {
       });
     }
     // Members log no join commands, because further nodes join by invitation from a node that runs a broker.
-    const isMember = info.flags.some(isDoor);
-    if (!done && !isMember) log.info(`to add another node, run:\n${joinCommands(dbPath, info)}`);
-    done = true;
+    const isMember = info.flags.some(isGatewayUrl);
+    if (!hasAnnounced && !isMember) log.info(`to add another node, run:\n${formatJoinCommands(dbPath, info)}`);
+    hasAnnounced = true;
   };
 }
 
 /** Connects to the NATS servers listed in `nats_url`. */
 export async function connectServer(effective: EffectiveConfig, log: Log, signal: AbortSignal): Promise<NatsBroker> {
   const { config } = effective;
-  const auth = await natsAuth(effective);
-  const options = { ...brokerOptions(effective), urls: config.natsUrl, auth, tls: tls(config) };
+  const auth = await resolveNatsAuth(effective);
+  const options = { ...buildBrokerOptions(effective), urls: config.natsUrl, auth, tls: buildClientTls(config) };
   return await connectUnlessAborted(options, log, signal);
 }
 
 /** Starts the embedded broker on demand and connects to it. */
-class EmbeddedSource {
-  readonly #own: OwnServer;
+class EmbeddedBrokerProvider {
+  readonly #embedded: EmbeddedBroker;
 
   constructor(
     private readonly effective: EffectiveConfig,
@@ -96,36 +96,36 @@ class EmbeddedSource {
   ) {
     const { config } = effective;
     // Leaf nodes address JetStream by its domain, and an automatically formed cluster has no domain.
-    const grows = config.broker === "auto" && config.clusterAddr === undefined && config.leafUrl.length === 0 &&
+    const canGrow = config.broker === "auto" && config.clusterAddr === undefined && config.leafUrl.length === 0 &&
       config.leafAddr === undefined && !(config.tlsCert !== undefined && config.listen !== undefined);
-    const { flags } = joinInfo(effective);
-    this.#own = new OwnServer(
-      { server: serverOptions(config), grows, replaceAfterMs: config.replaceAfter, flags },
+    const { flags } = buildJoinInfo(effective);
+    this.#embedded = new EmbeddedBroker(
+      { server: buildServerOptions(config), canGrow, replaceAfterMs: config.replaceAfter, flags },
       log,
     );
   }
 
   async connect(place: NodePlace, signal: AbortSignal): Promise<Broker> {
     const { config } = this.effective;
-    requireOwnCluster(config, place);
-    const { server, caretaker } = await unlessAborted(signal, this.#own.start(place), () => {});
+    rejectTlsInAutoCluster(config, place);
+    const { server, monitor } = await unlessAborted(signal, this.#embedded.start(place), () => {});
     const { credentialsFile } = server;
     const auth: NatsAuth = { kind: "credentials", file: credentialsFile };
-    await caretaker?.requireMajority();
-    const options = { ...brokerOptions(this.effective), urls: [server.url], auth, tls: server.tls };
+    await monitor?.requireQuorum();
+    const options = { ...buildBrokerOptions(this.effective), urls: [server.url], auth, tls: server.tls };
     const broker = await connectUnlessAborted(options, this.log, signal).catch(async (error) => {
-      throw await caretaker?.explain(error) ?? error;
+      throw await monitor?.explainError(error) ?? error;
     });
     const caFile = server.tls?.caFile;
-    this.announce(place, joinInfo(this.effective, { url: urlForOthers(server, config), credentialsFile, caFile }));
-    this.#own.found(place, broker.registry);
-    await this.#own.followRevocations(place, broker.registry);
+    this.announce(place, buildJoinInfo(this.effective, { url: buildAdvertisedUrl(server, config), credentialsFile, caFile }));
+    this.#embedded.startSeed(place, broker.registry);
+    await this.#embedded.followRevocations(place, broker.registry);
     return {
       ...broker,
       description: `embedded ${broker.description}`,
-      server: () => this.#own.name,
-      freeBytes: async () => config.leafUrl.length > 0 ? undefined : await freeBytes(place.folder),
-      onTrouble: (listener) => this.#own.trouble.listen(listener),
+      server: () => this.#embedded.name,
+      freeBytes: async () => config.leafUrl.length > 0 ? undefined : await readFreeBytes(place.folder),
+      onTrouble: (listener) => this.#embedded.trouble.subscribe(listener),
       close: async () => {
         await broker.close();
         await this.close();
@@ -134,11 +134,11 @@ class EmbeddedSource {
   }
 
   close(): Promise<void> {
-    return this.#own.close();
+    return this.#embedded.close();
   }
 }
 
-function brokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions, "urls"> {
+function buildBrokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions, "urls"> {
   const { streamPrefix, subjectPrefix, shards, replicas, retentionAge, retentionBytes, updateStreams } = config;
   return {
     streamPrefix,
@@ -153,7 +153,7 @@ function brokerOptions({ config, origins }: EffectiveConfig): Omit<BrokerOptions
   };
 }
 
-function tls({ natsCa, natsCert, natsKey }: Config): BrokerOptions["tls"] {
+function buildClientTls({ natsCa, natsCert, natsKey }: Config): BrokerOptions["tls"] {
   if (natsCa === undefined && natsCert === undefined) return undefined;
   return {
     ...(natsCa === undefined ? {} : { caFile: natsCa }),
@@ -162,7 +162,7 @@ function tls({ natsCa, natsCert, natsKey }: Config): BrokerOptions["tls"] {
   };
 }
 
-function serverOptions(config: Config): OwnServerOptions["server"] {
+function buildServerOptions(config: Config): EmbeddedBrokerOptions["server"] {
   const address = (text: string | undefined) => text === undefined ? undefined : parseHostPort(text);
   const clusterListen = address(config.clusterAddr);
   return {
@@ -171,13 +171,13 @@ function serverOptions(config: Config): OwnServerOptions["server"] {
     cluster: clusterListen && { name: config.clusterName, listen: clusterListen, peers: config.clusterPeers },
     leaf: config.leafUrl.length === 0
       ? undefined
-      : { urls: config.leafUrl, credentialsFile: config.natsCredentials, tls: tls(config) },
+      : { urls: config.leafUrl, credentialsFile: config.natsCredentials, tls: buildClientTls(config) },
     leafListen: address(config.leafAddr),
-    tls: ownCertificate(config),
+    tls: buildServerTls(config),
   };
 }
 
-function ownCertificate({ tlsCert, tlsKey, tlsCa }: Config): OwnServerOptions["server"]["tls"] {
+function buildServerTls({ tlsCert, tlsKey, tlsCa }: Config): EmbeddedBrokerOptions["server"]["tls"] {
   if (tlsCert === undefined || tlsKey === undefined || tlsCa === undefined) return undefined;
   return { certFile: tlsCert, keyFile: tlsKey, caFile: tlsCa };
 }
@@ -186,8 +186,8 @@ function ownCertificate({ tlsCert, tlsKey, tlsCa }: Config): OwnServerOptions["s
  * Rejects --tls-cert for an automatically formed cluster, whose brokers generate their own certificates and accept only
  * local clients.
  */
-function requireOwnCluster({ tlsCert }: Config, { folder }: NodePlace): void {
-  const plan = tlsCert === undefined ? undefined : new PlanFolder(folder).read();
+function rejectTlsInAutoCluster({ tlsCert }: Config, { folder }: NodePlace): void {
+  const plan = tlsCert === undefined ? undefined : new ClusterPlanStore(folder).read();
   if (plan?.ready !== true || plan.members.length < 2) return;
   throw new MarmotError(
     "Cannot use --tls-cert: this node's broker belongs to a cluster formed by invitation, which already encrypts all " +
@@ -200,14 +200,14 @@ function requireOwnCluster({ tlsCert }: Config, { folder }: NodePlace): void {
  * Returns the URL for other nodes. A wildcard address is replaced by the host name, or by a name that the certificate
  * covers.
  */
-function urlForOthers({ url, tls, certificate }: EmbeddedServer, { listen }: Config): string {
-  const asked = listen === undefined ? undefined : parseHostPort(listen);
-  if (asked === undefined) return url;
-  const host = EVERY_ADDRESS.includes(asked.host) ? hostname() : asked.host;
+function buildAdvertisedUrl({ url, tls, certificate }: EmbeddedServer, { listen }: Config): string {
+  const configured = listen === undefined ? undefined : parseHostPort(listen);
+  if (configured === undefined) return url;
+  const host = WILDCARD_HOSTS.includes(configured.host) ? hostname() : configured.host;
   if (tls !== undefined && certificate !== undefined) {
-    return `tls://${hostPort({ host: certificate.isFor(host) ? host : certificate.name, port: asked.port })}`;
+    return `tls://${formatHostPort({ host: certificate.isFor(host) ? host : certificate.name, port: configured.port })}`;
   }
-  return EVERY_ADDRESS.includes(asked.host) ? `nats://${host}:${asked.port}` : url;
+  return WILDCARD_HOSTS.includes(configured.host) ? `nats://${host}:${configured.port}` : url;
 }
 
 function connectUnlessAborted(options: BrokerOptions, log: Log, signal: AbortSignal): Promise<NatsBroker> {

@@ -4,34 +4,34 @@
 import type { Registry } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
-import { Door } from "../broker/gateway/server.ts";
-import { DoorFolder } from "../broker/gateway/store.ts";
-import { bringStoreHome, ClusterBroker } from "../broker/autocluster/clustered_server.ts";
-import { comeBack, findForgotten } from "../broker/autocluster/seed_rejoin.ts";
-import { Founder } from "../broker/autocluster/seed.ts";
-import { type ClusterPlan, PlanFolder } from "../broker/server/cluster_topology.ts";
-import { findTaker } from "../broker/autocluster/candidates.ts";
-import { Caretaker, Trouble } from "../broker/server/cluster_monitor.ts";
+import { Gateway } from "../broker/gateway/server.ts";
+import { GatewayStore } from "../broker/gateway/store.ts";
+import { convertToStandaloneStore, ClusterBroker } from "../broker/autocluster/clustered_server.ts";
+import { prepareRejoin, findClusterToRejoin } from "../broker/autocluster/seed_rejoin.ts";
+import { ClusterSeed } from "../broker/autocluster/seed.ts";
+import { type ClusterPlan, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
+import { findTakeoverNode } from "../broker/autocluster/candidates.ts";
+import { ClusterMonitor, QuorumStatus } from "../broker/server/cluster_monitor.ts";
 import type { HostPort } from "../broker/server/server_config.ts";
-import { brokerFiles, publicKeyOf, readState, writeState } from "../broker/server/files.ts";
+import { getBrokerFiles, loadOrCreatePublicKey, readBrokerState, writeBrokerState } from "../broker/server/files.ts";
 import { DEFAULT_LISTEN, type EmbeddedServer, type ServerOptions, startServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { supportsKeys } from "../core/registry_client.ts";
-import { addressesOf, nameOfHere } from "./local_addresses.ts";
+import { listAdvertisedAddresses, formatNodeName } from "./local_addresses.ts";
 
-const RETRY_MS = 1_000;
+const RETRY_INTERVAL_MS = 1_000;
 
 export interface RunningServer {
   readonly server: EmbeddedServer;
   /** The cluster monitor, if the broker is part of a cluster. */
-  readonly caretaker?: Caretaker | undefined;
+  readonly monitor?: ClusterMonitor | undefined;
   stop(): Promise<void>;
 }
 
-export interface OwnServerOptions {
+export interface EmbeddedBrokerOptions {
   readonly server: Omit<ServerOptions, "folder" | "signal">;
   /** Whether the broker may form a cluster automatically with invited nodes. */
-  readonly grows: boolean;
+  readonly canGrow: boolean;
   /** How long a broker of an automatic cluster may be offline before it is replaced. */
   readonly replaceAfterMs: number;
   /** The command-line flags that the gateway passes to joining nodes. */
@@ -39,16 +39,16 @@ export interface OwnServerOptions {
 }
 
 /** Owns the broker process, the gateway and the seed node's role in forming a cluster. */
-export class OwnServer {
-  readonly trouble = new Trouble();
+export class EmbeddedBroker {
+  readonly trouble = new QuorumStatus();
   #running: RunningServer | undefined;
   #starting: Promise<RunningServer> | undefined;
-  #door: Door | undefined;
-  #founder: Founder | undefined;
+  #gateway: Gateway | undefined;
+  #seed: ClusterSeed | undefined;
   /** Aborts a startup, which can be slow if the server has gigabytes of streams to read. */
-  #giveUp = new AbortController();
+  #abortStartup = new AbortController();
 
-  constructor(private readonly options: OwnServerOptions, private readonly log: Log) {}
+  constructor(private readonly options: EmbeddedBrokerOptions, private readonly log: Log) {}
 
   /**
    * Starts the broker and the gateway. Concurrent and repeated calls share one broker, and a failed start can be
@@ -57,21 +57,21 @@ export class OwnServer {
   async start({ folder }: NodePlace): Promise<RunningServer> {
     if (this.#running !== undefined) return this.#running;
     if (this.#starting === undefined) {
-      this.#giveUp = new AbortController();
-      this.#starting = refuseOld(folder, this.log).then(() => this.#launch(folder));
+      this.#abortStartup = new AbortController();
+      this.#starting = checkStaleBroker(folder, this.log).then(() => this.#launch(folder));
     }
     try {
       const running = this.#running = await this.#starting;
       // A static cluster or a hub may have recorded revocations while this node was down.
       const { cluster, leaf } = this.options.server;
-      const isStale = () => (cluster ?? leaf) !== undefined && this.#door?.revocations.hasSynced !== true;
+      const isStale = () => (cluster ?? leaf) !== undefined && this.#gateway?.revocations.hasSynced !== true;
       const address = async () => ({
-        clients: isStale() ? undefined : addressOf(running.server),
+        clients: isStale() ? undefined : parseServerAddress(running.server),
         tls: running.server.tls,
-        routes: (await new PlanFolder(folder).ports()).routes,
+        routes: (await new ClusterPlanStore(folder).ports()).routes,
       });
       const host = { address, reload: async () => await this.#running?.server.reload() };
-      this.#door ??= new Door(folder, host, this.options.flags, this.log);
+      this.#gateway ??= new Gateway(folder, host, this.options.flags, this.log);
       return running;
     } finally {
       this.#starting = undefined;
@@ -80,22 +80,22 @@ export class OwnServer {
 
   /** Makes the gateway apply the cluster's revocations. Call this whenever the node has a new connection. */
   async followRevocations({ folder, dbPath }: NodePlace, registry: Registry): Promise<void> {
-    const key = await publicKeyOf(brokerFiles(folder).credentials);
-    this.#door?.revocations.follow({ registry, key, name: nameOfHere(dbPath), isSeed: true });
+    const key = await loadOrCreatePublicKey(getBrokerFiles(folder).credentials);
+    this.#gateway?.revocations.follow({ registry, key, name: formatNodeName(dbPath), isSeed: true });
   }
 
   /** Starts watching for two other nodes with which to form a cluster. Call this once the node is connected. */
-  found({ folder, dbPath }: NodePlace, registry: Registry): void {
+  startSeed({ folder, dbPath }: NodePlace, registry: Registry): void {
     // Even if growth is disabled, the seed of an existing cluster must keep publishing the members that it admits.
-    if (!this.options.grows && new PlanFolder(folder).read()?.ready !== true) return;
+    if (!this.options.canGrow && new ClusterPlanStore(folder).read()?.ready !== true) return;
     if (!supportsKeys(registry)) return;
-    this.#founder ??= new Founder({
+    this.#seed ??= new ClusterSeed({
       folder,
-      name: nameOfHere(dbPath),
+      name: formatNodeName(dbPath),
       program: this.options.server.program,
       registry,
-      addressesOf,
-      exchange: (move) => this.#exchange(folder, move),
+      addressesOf: listAdvertisedAddresses,
+      restartBroker: (move) => this.#restartAround(folder, move),
       server: () => this.#running?.server,
       reload: async () => await this.#running?.server.reload(),
       replaceAfterMs: this.options.replaceAfterMs,
@@ -108,14 +108,14 @@ export class OwnServer {
   }
 
   async close(): Promise<void> {
-    this.#giveUp.abort();
-    await this.#founder?.close();
+    this.#abortStartup.abort();
+    await this.#seed?.close();
     const running = this.#running ?? await this.#starting?.catch(() => undefined);
-    const door = this.#door;
-    this.#running = this.#door = this.#founder = undefined;
+    const gateway = this.#gateway;
+    this.#running = this.#gateway = this.#seed = undefined;
     // Close the gateway last, because the other brokers connect through it while this broker hands over its streams.
     await running?.stop();
-    await door?.close();
+    await gateway?.close();
   }
 
   /**
@@ -123,39 +123,39 @@ export class OwnServer {
    * @param address The previous listen address, reused on a restart so that clients can reconnect.
    */
   async #launch(folder: string, address?: HostPort): Promise<RunningServer> {
-    const { server: given } = this.options;
-    const plan = given.cluster === undefined ? await planOf(folder, this.log) : undefined;
-    const listen = address ?? given.listen;
+    const { server: serverOptions } = this.options;
+    const plan = serverOptions.cluster === undefined ? await loadClusterPlan(folder, this.log) : undefined;
+    const listen = address ?? serverOptions.listen;
     if (plan?.ready === true) {
-      const files = brokerFiles(folder);
-      const key = await publicKeyOf(files.credentials);
-      const state = await readState(files);
-      if (state !== undefined && state.mode !== "moved") writeState(files, { ...state, mode: "moved" });
-      const before = { ...DEFAULT_LISTEN, port: state?.port ?? DEFAULT_LISTEN.port };
-      const admitted = () => new DoorFolder(folder).members().map((member) => member.key);
-      const users = () => [...new Set([...new PlanFolder(folder).read()?.users ?? [], ...admitted()])];
-      const options = { folder, key, plan, program: given.program, listen: listen ?? before, users };
+      const files = getBrokerFiles(folder);
+      const key = await loadOrCreatePublicKey(files.credentials);
+      const state = await readBrokerState(files);
+      if (state !== undefined && state.mode !== "moved") writeBrokerState(files, { ...state, mode: "moved" });
+      const previousAddress = { ...DEFAULT_LISTEN, port: state?.port ?? DEFAULT_LISTEN.port };
+      const admitted = () => new GatewayStore(folder).members().map((member) => member.key);
+      const users = () => [...new Set([...new ClusterPlanStore(folder).read()?.users ?? [], ...admitted()])];
+      const options = { folder, key, plan, program: serverOptions.program, listen: listen ?? previousAddress, users };
       const broker = await ClusterBroker.start(options, this.log);
-      broker.caretaker.trouble.listen((reason) => this.trouble.is(reason));
+      broker.monitor.quorumStatus.subscribe((reason) => this.trouble.update(reason));
       return broker;
     }
-    const server = await startServer({ ...given, listen, folder, signal: this.#giveUp.signal }, this.log);
-    const caretaker = given.cluster && new Caretaker(server, given.cluster, this.log);
-    caretaker?.trouble.listen((reason) => this.trouble.is(reason));
+    const server = await startServer({ ...serverOptions, listen, folder, signal: this.#abortStartup.signal }, this.log);
+    const monitor = serverOptions.cluster && new ClusterMonitor(server, serverOptions.cluster, this.log);
+    monitor?.quorumStatus.subscribe((reason) => this.trouble.update(reason));
     const stop = async () => {
-      await caretaker?.close();
+      await monitor?.close();
       await server.stop();
     };
-    return { server, caretaker, stop };
+    return { server, monitor, stop };
   }
 
   /** Stops the broker, runs `move` and restarts the broker at the same address, even if `move` fails. */
-  async #exchange(folder: string, move: () => Promise<void>): Promise<void> {
-    const { signal } = this.#giveUp;
-    const before = this.#running!;
-    const address = addressOf(before.server);
+  async #restartAround(folder: string, move: () => Promise<void>): Promise<void> {
+    const { signal } = this.#abortStartup;
+    const previous = this.#running!;
+    const address = parseServerAddress(previous.server);
     const started = performance.now();
-    await before.stop();
+    await previous.stop();
     try {
       await move();
     } finally {
@@ -171,7 +171,7 @@ export class OwnServer {
             this.log.error("cannot restart the embedded broker; retrying", { reason });
           }
           failure = reason;
-          await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+          await new Promise((resolve) => setTimeout(resolve, RETRY_INTERVAL_MS));
         }
       }
     }
@@ -179,10 +179,10 @@ export class OwnServer {
 }
 
 /** Reads the cluster plan. If the cluster has shrunk to this broker, moves its store back and returns undefined. */
-async function planOf(folder: string, log: Log): Promise<ClusterPlan | undefined> {
-  const plan = new PlanFolder(folder).read();
+async function loadClusterPlan(folder: string, log: Log): Promise<ClusterPlan | undefined> {
+  const plan = new ClusterPlanStore(folder).read();
   if (plan?.ready !== true || plan.members.length > 1) return plan;
-  await bringStoreHome(folder, log);
+  await convertToStandaloneStore(folder, log);
   return undefined;
 }
 
@@ -191,27 +191,27 @@ async function planOf(folder: string, log: Log): Promise<ClusterPlan | undefined
  * would accept changes that the other nodes never receive.
  * @throws MarmotError if the broker cannot rejoin automatically
  */
-async function refuseOld(folder: string, log: Log): Promise<void> {
-  const plan = new PlanFolder(folder).read();
+async function checkStaleBroker(folder: string, log: Log): Promise<void> {
+  const plan = new ClusterPlanStore(folder).read();
   if (plan?.ready !== true) {
-    const { by, part } = await findForgotten(folder) ?? {};
-    if (part === "too old") throw fromBefore(folder, by!, "the brokers formed a cluster");
-    if (part !== undefined) await comeBack(folder, part, log);
+    const { by, part } = await findClusterToRejoin(folder) ?? {};
+    if (part === "too old") throw staleDirectoryError(folder, by!, "the brokers formed a cluster");
+    if (part !== undefined) await prepareRejoin(folder, part, log);
   } else if (plan.members.length > 1) {
-    const taker = await findTaker(plan, await publicKeyOf(brokerFiles(folder).credentials));
-    if (taker !== undefined) throw fromBefore(folder, taker.name, `${taker.name} took over the cluster`);
+    const successor = await findTakeoverNode(plan, await loadOrCreatePublicKey(getBrokerFiles(folder).credentials));
+    if (successor !== undefined) throw staleDirectoryError(folder, successor.name, `${successor.name} took over the cluster`);
   }
 }
 
-function fromBefore(folder: string, successor: string, before: string): MarmotError {
+function staleDirectoryError(folder: string, successor: string, event: string): MarmotError {
   return new MarmotError(
-    `Cannot start the embedded broker: ${folder} is out of date, because it dates from before ${before}. ` +
+    `Cannot start the embedded broker: ${folder} is out of date, because it dates from before ${event}. ` +
       `Remove that directory, run \`marmot invite\` on ${successor}, and start this node with --join.`,
     EXIT.refused,
   );
 }
 
-function addressOf({ url }: EmbeddedServer): HostPort {
+function parseServerAddress({ url }: EmbeddedServer): HostPort {
   const { hostname, port } = new URL(url);
   return { host: hostname, port: Number(port) };
 }

@@ -4,20 +4,20 @@ import { existsSync, lstatSync, mkdirSync, readFileSync, readlinkSync, realpathS
 import { basename, dirname, join, resolve } from "node:path";
 import { nkeys } from "@nats-io/transport-node";
 import type { Broker } from "../core/broker_interface.ts";
-import { embeddedOnly } from "../config/validate.ts";
+import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
-import { formerInvitation, type MemberFile, readMember, retireMember } from "../state/membership_file.ts";
-import { enter, GatewayUnavailableError, type Membership, RevokedKeyError } from "../broker/gateway/client.ts";
+import { readFormerInvitation, type MemberFile, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
+import { requestMembership, GatewayUnavailableError, type Membership, RevokedKeyError } from "../broker/gateway/client.ts";
 import { type Invitation, parseInvitation } from "../broker/gateway/invitation.ts";
-import { PlanFolder } from "../broker/server/cluster_topology.ts";
-import { isRunning, readIfThere, removeDatabase } from "../state/data_directory.ts";
+import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
+import { isRunning, readIfExists, removeDatabase } from "../state/data_directory.ts";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
-import { cloneFromCluster, isEmpty } from "../backup/transfer/clone_from_cluster.ts";
+import { cloneFromCluster, isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
-import { hasOwnTables } from "../sqlite/catalog/internal_tables.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { connectServer } from "./broker_provider.ts";
-import { AUTHORITY_FILE, rememberInvitation } from "./known_gateways.ts";
+import { AUTHORITY_FILE, saveMembership } from "./known_gateways.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** The file in the data directory that contains the member's private key. */
@@ -25,43 +25,43 @@ export const KEY_FILE = "member.nkey";
 const FOLDER_MODE = 0o700;
 const STANDARD_INPUT = 0;
 /** How long to retry a rejected connection. The broker rejects a new member until it has loaded the member's key. */
-const KNOWN_AFTER_MS = 10_000;
+const REJECTION_GRACE_MS = 10_000;
 /**
  * How long to wait before warning of an unreachable broker. A broker that has just started needs time to read its
  * streams.
  */
-const READY_AFTER_MS = 3_000;
-const SAY_AGAIN_MS = 60_000;
-const RETRY_MS = 250;
+const WARN_AFTER_MS = 3_000;
+const WARN_INTERVAL_MS = 60_000;
+const RETRY_INTERVAL_MS = 250;
 
 /** The paths of a database, which may not exist yet, and of its data directory. */
-interface Place {
+interface DatabasePaths {
   readonly dbPath: string;
   readonly folder: string;
 }
 
 /** Resolves the paths of a database and its data directory, following symbolic links. The database need not exist. */
-export function placeOf(dbPath: string): Place {
-  const full = realPath(dbPath);
+export function resolveDatabasePaths(dbPath: string): DatabasePaths {
+  const full = resolveRealPath(dbPath);
   return { dbPath: full, folder: `${full}-marmot` };
 }
 
-function realPath(dbPath: string): string {
+function resolveRealPath(dbPath: string): string {
   if (existsSync(dbPath)) return realpathSync(dbPath);
-  const full = join(realFolder(dbPath), basename(dbPath));
+  const full = join(resolveParentDirectory(dbPath), basename(dbPath));
   // SQLite creates the target of a dangling symbolic link.
   const isLink = lstatSync(full, { throwIfNoEntry: false })?.isSymbolicLink() === true;
-  return isLink ? realPath(resolve(dirname(full), readlinkSync(full))) : full;
+  return isLink ? resolveRealPath(resolve(dirname(full), readlinkSync(full))) : full;
 }
 
-function realFolder(dbPath: string): string {
+function resolveParentDirectory(dbPath: string): string {
   const folder = dirname(resolve(dbPath));
   if (existsSync(folder)) return realpathSync(folder);
   throw new MarmotError(`Cannot create ${dbPath}: its directory does not exist.`, EXIT.database);
 }
 
 /** The connection settings of a cluster member. */
-export interface Joined {
+export interface MemberConnection {
   /** The command-line flags for connecting to the cluster's broker. */
   readonly flags: readonly string[];
   /** Reverts the join if the cluster rejects the node. Does nothing if no invitation was redeemed. */
@@ -72,65 +72,65 @@ export interface Joined {
  * Redeems the configured invitation if it is new, or else loads the saved membership.
  * @returns undefined if the node is not a member by invitation, or if `nats_url` is set explicitly
  */
-export async function joinedBy(
+export async function resolveMembership(
   effective: EffectiveConfig,
   log: Log,
   signal: AbortSignal,
-): Promise<Joined | undefined> {
+): Promise<MemberConnection | undefined> {
   const { config, origins } = effective;
   if (config.dbPath === undefined || origins.has("natsUrl")) return undefined;
-  const { folder, dbPath } = placeOf(config.dbPath);
-  if (new PlanFolder(folder).isAlone) retireMember(folder);
-  const before = readMember(folder);
-  const remembered = before && { flags: flagsOf(folder, before), undo: () => {} };
+  const { folder, dbPath } = resolveDatabasePaths(config.dbPath);
+  if (new ClusterPlanStore(folder).isSoleMember) retireMemberFile(folder);
+  const before = readMemberFile(folder);
+  const existing = before && { flags: buildMemberFlags(folder, before), undo: () => {} };
   if (config.join === undefined) {
-    if (remembered !== undefined) requireNoBrokerOptions(effective);
-    return remembered;
+    if (existing !== undefined) requireNoBrokerOptions(effective);
+    return existing;
   }
-  const former = formerInvitation(folder);
-  const invitation = invitationOf(config.join, remembered !== undefined || former !== undefined);
-  const mark = createHash("sha256").update(invitation?.secret ?? "").digest("hex");
+  const former = readFormerInvitation(folder);
+  const invitation = readInvitation(config.join, existing !== undefined || former !== undefined);
+  const invitationHash = createHash("sha256").update(invitation?.secret ?? "").digest("hex");
   // The node has since become the only broker, so a leftover --join flag is ignored.
-  if (before === undefined && former !== undefined && (invitation === undefined || former === mark)) return undefined;
+  if (before === undefined && former !== undefined && (invitation === undefined || former === invitationHash)) return undefined;
   requireNoBrokerOptions(effective);
-  if (invitation === undefined || before?.invitation === mark) return remembered;
+  if (invitation === undefined || before?.invitation === invitationHash) return existing;
   requireNoBroker({ dbPath, folder });
   requireNoOtherCluster({ dbPath, folder }, invitation);
   mkdirSync(folder, { recursive: true, mode: FOLDER_MODE });
   try {
     const { key, addresses, flags } = await redeemInvitation(invitation, { dbPath, folder }, log, signal);
-    const undo = rememberInvitation(folder, invitation, { key, invitation: mark, addresses, flags });
+    const undo = saveMembership(folder, invitation, { key, invitation: invitationHash, addresses, flags });
     log.info("joined the cluster", { broker: addresses[0] });
-    return { flags: flagsOf(folder, readMember(folder)!), undo };
+    return { flags: buildMemberFlags(folder, readMemberFile(folder)!), undo };
   } catch (error) {
-    if (remembered === undefined || !(error instanceof BrokerUnreachableError)) throw error;
+    if (existing === undefined || !(error instanceof BrokerUnreachableError)) throw error;
     log.warn("cannot redeem the new invitation; continuing with the existing membership", {
       reason: error.message,
     });
-    return remembered;
+    return existing;
   }
 }
 
 /** Joins with this node's key, or with a new key if the cluster has revoked it. */
 async function redeemInvitation(
   invitation: Invitation,
-  { dbPath, folder }: Place,
+  { dbPath, folder }: DatabasePaths,
   log: Log,
   signal: AbortSignal,
 ): Promise<Membership & { readonly key: string }> {
   const keyFile = join(folder, KEY_FILE);
   for (let isKeyReplaced = false;;) {
-    const key = publicKeyOf(keyFile);
+    const key = loadOrCreatePublicKey(keyFile);
     try {
-      return { key, ...await enter(invitation, key, dbPath, signal) };
+      return { key, ...await requestMembership(invitation, key, dbPath, signal) };
     } catch (error) {
       if (error instanceof RevokedKeyError && !isKeyReplaced) {
         log.info("this node's key was revoked; joining with a new key");
         // A broker role that the node had belongs to the old key.
-        new PlanFolder(folder).retire();
+        new ClusterPlanStore(folder).retire();
         rmSync(keyFile);
         isKeyReplaced = true;
-      } else if (error instanceof GatewayUnavailableError && readMember(folder) === undefined) {
+      } else if (error instanceof GatewayUnavailableError && readMemberFile(folder) === undefined) {
         // The gateway waits several seconds before it sends this response, which paces the retries.
         log.warn("cannot join yet; retrying", { reason: error.message });
       } else throw error;
@@ -139,7 +139,7 @@ async function redeemInvitation(
 }
 
 /** Returns the command-line flags with which a member connects to its cluster. */
-export function flagsOf(folder: string, { addresses, flags }: MemberFile): readonly string[] {
+export function buildMemberFlags(folder: string, { addresses, flags }: MemberFile): readonly string[] {
   return [
     ...addresses.flatMap((address) => ["--nats-url", `marmot://${address}`]),
     ...["--nats-credentials", join(folder, KEY_FILE), "--nats-ca", join(folder, AUTHORITY_FILE)],
@@ -149,7 +149,7 @@ export function flagsOf(folder: string, { addresses, flags }: MemberFile): reado
 
 /** Rejects options for a standalone embedded broker, because a member uses its cluster's broker. */
 function requireNoBrokerOptions(effective: EffectiveConfig): void {
-  const names = embeddedOnly(effective).map((key) => nameAsGiven(effective, key)).join(" and ");
+  const names = findEmbeddedOnlyOptions(effective).map((key) => nameAsGiven(effective, key)).join(" and ");
   if (names === "") return;
   const why = effective.config.join === undefined
     ? ": this node joined by invitation and uses"
@@ -160,24 +160,24 @@ function requireNoBrokerOptions(effective: EffectiveConfig): void {
 /**
  * Rejects a node that is running or hosts its own cluster's broker. Joining would cut off that cluster's other nodes.
  */
-function requireNoBroker({ dbPath, folder }: Place): void {
-  const cannot = (state: string, exitCode: ExitCode) =>
-    new MarmotError(`Cannot join with ${dbPath}: ${state}`, exitCode);
+function requireNoBroker({ dbPath, folder }: DatabasePaths): void {
+  const joinError = (reason: string, exitCode: ExitCode) =>
+    new MarmotError(`Cannot join with ${dbPath}: ${reason}`, exitCode);
   if (!existsSync(dbPath)) return;
   if (isRunning({ dbPath, folder, created: false })) {
-    throw cannot(
+    throw joinError(
       "Marmot is already running on it. Use the invitation for a new node on another machine.",
       EXIT.conflict,
     );
   }
-  if (!existsSync(join(folder, "nats")) || isEmpty(dbPath)) return;
+  if (!existsSync(join(folder, "nats")) || isEmptyFile(dbPath)) return;
   const db = openDatabase(dbPath, { readOnly: true });
   try {
-    if (!hasOwnTables(db)) return;
+    if (!hasInternalTables(db)) return;
   } finally {
     db.close();
   }
-  throw cannot(
+  throw joinError(
     "this node already runs its own cluster's broker. Start it without --join, or first remove it from that cluster " +
       "with `marmot --cleanup`.",
     EXIT.refused,
@@ -185,8 +185,8 @@ function requireNoBroker({ dbPath, folder }: Place): void {
 }
 
 /** Rejects an invitation from another cluster if this node runs a broker on which its current cluster depends. */
-function requireNoOtherCluster({ dbPath, folder }: Place, { authority }: Invitation): void {
-  const plan = new PlanFolder(folder).read();
+function requireNoOtherCluster({ dbPath, folder }: DatabasePaths, { authority }: Invitation): void {
+  const plan = new ClusterPlanStore(folder).read();
   if (plan?.ready !== true || plan.members.some((member) => member.authority === authority)) return;
   throw new MarmotError(
     `Cannot join with ${dbPath}: this node runs one of another cluster's brokers. Join with a different file, or ` +
@@ -199,16 +199,16 @@ function requireNoOtherCluster({ dbPath, folder }: Place, { authority }: Invitat
  * Reads an invitation from the value of --join: the invitation itself, a file path, or "-" for standard input.
  * @returns undefined if the invitation is unreadable but the node is already a member and no longer needs it
  */
-function invitationOf(given: string, isMember: boolean): Invitation | undefined {
+function readInvitation(given: string, isMember: boolean): Invitation | undefined {
   try {
-    return parseInvitation(textOf(given));
+    return parseInvitation(readInvitationText(given));
   } catch (error) {
     if (isMember) return undefined;
     throw error;
   }
 }
 
-function textOf(given: string): string {
+function readInvitationText(given: string): string {
   if (given === "-") return readFileSync(STANDARD_INPUT, "utf8");
   return existsSync(given) && statSync(given).isFile() ? readFileSync(given, "utf8") : given;
 }
@@ -217,21 +217,21 @@ function textOf(given: string): string {
  * Returns the node's public key, creating the key file on first use. Because retries reuse the key, they count as a
  * single use of the invitation.
  */
-function publicKeyOf(file: string): string {
-  const known = readIfThere(file)?.trim();
-  const pair = known === undefined ? nkeys.createUser() : nkeys.fromSeed(new TextEncoder().encode(known));
-  if (known === undefined) writeFileAtomic(file, `${new TextDecoder().decode(pair.getSeed())}\n`);
+function loadOrCreatePublicKey(file: string): string {
+  const savedSeed = readIfExists(file)?.trim();
+  const pair = savedSeed === undefined ? nkeys.createUser() : nkeys.fromSeed(new TextEncoder().encode(savedSeed));
+  if (savedSeed === undefined) writeFileAtomic(file, `${new TextDecoder().decode(pair.getSeed())}\n`);
   return pair.getPublicKey();
 }
 
 /** Downloads the database from the cluster if a member's file is missing or empty, as on its first start. */
-export async function bringDatabaseOfMember(
+export async function downloadMemberDatabase(
   effective: EffectiveConfig,
   runtime: Runtime,
   signal: AbortSignal,
 ): Promise<void> {
-  const { dbPath } = placeOf(effective.config.dbPath!);
-  if (existsSync(dbPath) && !isEmpty(dbPath)) return;
+  const { dbPath } = resolveDatabasePaths(effective.config.dbPath!);
+  if (existsSync(dbPath) && !isEmptyFile(dbPath)) return;
   // Remove any leftover WAL or journal, as SQLite does when the database is missing.
   if (!existsSync(dbPath)) removeDatabase(dbPath);
   const broker = await connectNewMember(effective, runtime, signal);
@@ -252,18 +252,18 @@ async function connectNewMember(
   signal: AbortSignal,
 ): Promise<Broker> {
   const start = clock.now();
-  for (let sayAt = start + READY_AFTER_MS;;) {
+  for (let nextWarningAt = start + WARN_AFTER_MS;;) {
     try {
       return await connectServer(effective, log, signal);
     } catch (error) {
-      const isAway = error instanceof BrokerUnreachableError;
-      const mayPass = error instanceof MarmotError && error.exitCode === EXIT.broker;
-      if (!isAway && !(mayPass && clock.now() - start <= KNOWN_AFTER_MS)) throw error;
-      if (isAway && clock.now() >= sayAt) {
+      const isUnreachable = error instanceof BrokerUnreachableError;
+      const isRejected = error instanceof MarmotError && error.exitCode === EXIT.broker;
+      if (!isUnreachable && !(isRejected && clock.now() - start <= REJECTION_GRACE_MS)) throw error;
+      if (isUnreachable && clock.now() >= nextWarningAt) {
         log.warn("waiting for a broker to download the database from", { reason: error.message });
-        sayAt = clock.now() + SAY_AGAIN_MS;
+        nextWarningAt = clock.now() + WARN_INTERVAL_MS;
       }
-      await clock.sleep(RETRY_MS, signal);
+      await clock.sleep(RETRY_INTERVAL_MS, signal);
     }
   }
 }

@@ -4,9 +4,9 @@ import { join, parse } from "node:path";
 import * as v from "valibot";
 import { type Config, type ConfigOption, OPTIONS } from "../config/options.ts";
 import type { EffectiveConfig } from "../config/effective.ts";
-import { writtenValue } from "../config/print.ts";
+import { toDisplayValue } from "../config/print.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { findDatabase, readIfThere } from "../state/data_directory.ts";
+import { findDatabase, readIfExists } from "../state/data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** The file in the data directory that contains the join information. */
@@ -30,16 +30,16 @@ export type JoinInfo = v.InferOutput<typeof joinSchema>;
  * Derives the join information from the configuration.
  * @param embedded The connection settings of the embedded broker, if it is running. `caFile` is set if it uses TLS.
  */
-export function joinInfo(
+export function buildJoinInfo(
   { config, origins }: EffectiveConfig,
   embedded?: { readonly url: string; readonly credentialsFile: string; readonly caFile?: string | undefined },
 ): JoinInfo {
   const values = embedded === undefined
     ? config
-    : { ...config, natsUrl: [embedded.url], natsCredentials: embedded.credentialsFile, ...tlsOf(embedded) };
+    : { ...config, natsUrl: [embedded.url], natsCredentials: embedded.credentialsFile, ...buildEmbeddedTls(embedded) };
   const secrets = OPTIONS.filter(({ key, secret }) => secret && origins.has(key));
   return {
-    flags: OPTIONS.filter(({ shared }) => shared).flatMap((option) => flagsOf(option, values[option.key])),
+    flags: OPTIONS.filter(({ shared }) => shared).flatMap((option) => formatOptionFlags(option, values[option.key])),
     variables: secrets.map((option) => option.variable),
     door: config.brokerAddr,
     isOwn: embedded !== undefined,
@@ -50,25 +50,25 @@ export function joinInfo(
  * Returns the embedded broker's TLS settings. They replace the node's own client settings, which are for its leaf node
  * hub.
  */
-function tlsOf({ caFile }: { readonly caFile?: string | undefined }): Pick<Config, "natsCa" | "natsCert" | "natsKey"> {
+function buildEmbeddedTls({ caFile }: { readonly caFile?: string | undefined }): Pick<Config, "natsCa" | "natsCert" | "natsKey"> {
   return { natsCa: caFile, natsCert: undefined, natsKey: undefined };
 }
 
 /** Converts an option's value to command-line flags. A default value produces no flags. */
-function flagsOf(option: ConfigOption, value: unknown): string[] {
+function formatOptionFlags(option: ConfigOption, value: unknown): string[] {
   const name = `--${option.flag}`;
-  const written = writtenValue(option, value);
+  const written = toDisplayValue(option, value);
   if (written === undefined || JSON.stringify(written) === JSON.stringify(option.default)) return [];
   if (option.kind === "flag") return [name];
   return (Array.isArray(written) ? written : [written]).flatMap((element) => [name, String(element)]);
 }
 
-export function rememberJoin(folder: string, info: JoinInfo): void {
+export function saveJoinInfo(folder: string, info: JoinInfo): void {
   writeFileAtomic(join(folder, JOIN_FILE), `${JSON.stringify(info)}\n`);
 }
 
 /** Returns true if a node with this data directory has ever connected to its broker. */
-export function hasRun(folder: string): boolean {
+export function hasJoinInfo(folder: string): boolean {
   return existsSync(join(folder, JOIN_FILE));
 }
 
@@ -76,9 +76,9 @@ export function hasRun(folder: string): boolean {
  * Reads the saved join information, or returns undefined if Marmot has never run on the database.
  * @throws MarmotError if the database does not exist or the saved file is corrupt
  */
-export function recallJoin(dbPath: string): JoinInfo | undefined {
+export function readJoinInfo(dbPath: string): JoinInfo | undefined {
   const { folder } = findDatabase(dbPath, false);
-  const text = readIfThere(join(folder, JOIN_FILE));
+  const text = readIfExists(join(folder, JOIN_FILE));
   if (text === undefined) return undefined;
   try {
     return v.parse(joinSchema, JSON.parse(text));
@@ -100,24 +100,24 @@ export function joinCommand(
   effective: EffectiveConfig,
   dbPath: string,
 ): { commands: string; notes: string[] } {
-  const info = effective.config.natsUrl.length > 0 ? joinInfo(effective) : recallJoin(dbPath);
-  if (info !== undefined) return { commands: joinCommands(dbPath, info), notes: joinNotes(info) };
+  const info = effective.config.natsUrl.length > 0 ? buildJoinInfo(effective) : readJoinInfo(dbPath);
+  if (info !== undefined) return { commands: formatJoinCommands(dbPath, info), notes: buildJoinNotes(info) };
   throw new MarmotError(
     `Cannot print the join commands: Marmot has never run on ${dbPath}. ` +
-      `Start it first: marmot ${["--db-path", dbPath].map(shellQuoted).join(" ")}`,
+      `Start it first: marmot ${["--db-path", dbPath].map(quoteForShell).join(" ")}`,
     EXIT.usage,
   );
 }
 
 /** Formats the clone and start commands for pasting into a shell, with a suggested name for the new database. */
-export function joinCommands(dbPath: string, { flags }: JoinInfo): string {
+export function formatJoinCommands(dbPath: string, { flags }: JoinInfo): string {
   const { dir, name, ext } = parse(dbPath);
   const other = join(dir, `${name}-2${ext}`);
   const lines = [["marmot", "clone", "--db-path", dbPath, "--to", other], ["marmot", "--db-path", other, ...flags]];
-  return lines.map((words) => words.map(shellQuoted).join(" ")).join("\n");
+  return lines.map((words) => words.map(quoteForShell).join(" ")).join("\n");
 }
 
-function joinNotes({ flags, variables }: JoinInfo): string[] {
+function buildJoinNotes({ flags, variables }: JoinInfo): string[] {
   const notes = variables.map((variable) => `Set ${variable} on the new node to the same secret as on this node.`);
   if (flags.some((flag) => /^(nats|tls):\/\/(127\.|localhost|\[::1\])/.test(flag))) {
     notes.push(
@@ -133,6 +133,6 @@ function joinNotes({ flags, variables }: JoinInfo): string[] {
   return notes;
 }
 
-function shellQuoted(word: string): string {
+function quoteForShell(word: string): string {
   return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`;
 }

@@ -2,28 +2,28 @@
 import { hostname, networkInterfaces } from "node:os";
 import type { Config } from "../config/options.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
-import { type HostPort, hostPort } from "../broker/server/server_config.ts";
+import { type HostPort, formatHostPort } from "../broker/server/server_config.ts";
 
-const DOOR: HostPort = { host: "0.0.0.0", port: 4223 };
-export const EVERY_ADDRESS = ["0.0.0.0", "::"];
+const DEFAULT_GATEWAY_ADDRESS: HostPort = { host: "0.0.0.0", port: 4223 };
+export const WILDCARD_HOSTS = ["0.0.0.0", "::"];
 
 /** Returns the address on which the gateway accepts nodes and brokers from other machines. */
-export function doorAddress({ brokerAddr }: Pick<Config, "brokerAddr">): HostPort {
-  return brokerAddr === undefined ? DOOR : parseHostPort(brokerAddr)!;
+export function getGatewayAddress({ brokerAddr }: Pick<Config, "brokerAddr">): HostPort {
+  return brokerAddr === undefined ? DEFAULT_GATEWAY_ADDRESS : parseHostPort(brokerAddr)!;
 }
 
 /**
  * Expands a listen address into addresses that other nodes can try. External IP addresses come first, since they need
  * no DNS.
  */
-export function addressesOf({ host, port }: HostPort): string[] {
-  if (!EVERY_ADDRESS.includes(host)) return [hostPort({ host, port })];
-  const found = Object.values(networkInterfaces()).flatMap((addresses) => addresses ?? []);
-  const outside = found.filter(({ internal, family }) => !internal && family === "IPv4").map(({ address }) => address);
-  return [...outside, hostname(), "127.0.0.1"].map((known) => hostPort({ host: known, port }));
+export function listAdvertisedAddresses({ host, port }: HostPort): string[] {
+  if (!WILDCARD_HOSTS.includes(host)) return [formatHostPort({ host, port })];
+  const interfaceAddresses = Object.values(networkInterfaces()).flatMap((addresses) => addresses ?? []);
+  const external = interfaceAddresses.filter(({ internal, family }) => !internal && family === "IPv4").map(({ address }) => address);
+  return [...external, hostname(), "127.0.0.1"].map((name) => formatHostPort({ host: name, port }));
 }
 
 /** Returns the node's display name, which consists of the host name and the database path. */
-export function nameOfHere(dbPath: string): string {
+export function formatNodeName(dbPath: string): string {
   return `${hostname()}:${dbPath}`;
 }

@@ -3,32 +3,32 @@
  */
 import { existsSync } from "node:fs";
 import type { Broker } from "../core/broker_interface.ts";
-import { clusterIn } from "../cluster/membership.ts";
+import { readRegistryClusterId } from "../cluster/membership.ts";
 import type { Config } from "../config/options.ts";
-import { holderOf, isRunning, removeDatabase } from "../state/data_directory.ts";
-import { othersOnRoll } from "../cluster/node_directory.ts";
+import { formatLeaseHolder, isRunning, removeDatabase } from "../state/data_directory.ts";
+import { listPeerNames } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
-import { newestFor } from "../backup/snapshot/broker_cache.ts";
-import type { BrokerSource } from "./broker_provider.ts";
-import { hasRun } from "./join_info.ts";
-import { placeOf } from "./join_by_invitation.ts";
+import { findCachedSnapshot } from "../backup/snapshot/broker_cache.ts";
+import type { BrokerProvider } from "./broker_provider.ts";
+import { hasJoinInfo } from "./join_info.ts";
+import { resolveDatabasePaths } from "./join_by_invitation.ts";
 
-const LOST = "database file is missing; downloading it from the cluster";
+const MISSING_DATABASE_MESSAGE = "database file is missing; downloading it from the cluster";
 
 /** Recovers a missing database. Does nothing with --create or --no-heal, or if the cluster has no other copy. */
-export async function bringLostDatabase(
+export async function recoverMissingDatabase(
   { dbPath, create, heal }: Pick<Config, "dbPath" | "create" | "heal">,
-  source: BrokerSource,
+  provider: BrokerProvider,
   runtime: Runtime,
   signal: AbortSignal,
 ): Promise<void> {
-  const place = { ...placeOf(dbPath!), created: false };
-  if (create || !heal || existsSync(place.dbPath) || !hasRun(place.folder) || isRunning(place)) return;
-  const broker = await source.connect(place, signal);
+  const place = { ...resolveDatabasePaths(dbPath!), created: false };
+  if (create || !heal || existsSync(place.dbPath) || !hasJoinInfo(place.folder) || isRunning(place)) return;
+  const broker = await provider.connect(place, signal);
   try {
-    if (!await isElsewhere(broker, holderOf(place), signal)) return;
-    runtime.log.warn(LOST, { db: place.dbPath });
+    if (!await hasOtherCopy(broker, formatLeaseHolder(place), signal)) return;
+    runtime.log.warn(MISSING_DATABASE_MESSAGE, { db: place.dbPath });
     // Remove any leftover WAL or journal, as SQLite does when the database is missing.
     removeDatabase(place.dbPath);
     await cloneFromCluster(broker, place.dbPath, runtime, signal);
@@ -41,9 +41,9 @@ export async function bringLostDatabase(
  * Returns true if another node or a snapshot in the broker has the database. Offline nodes count, since the download
  * waits for them.
  */
-async function isElsewhere(broker: Broker, own: string, signal: AbortSignal): Promise<boolean> {
-  const cluster = await clusterIn(broker.registry);
+async function hasOtherCopy(broker: Broker, ownHolder: string, signal: AbortSignal): Promise<boolean> {
+  const cluster = await readRegistryClusterId(broker.registry);
   if (cluster === undefined) return false;
-  if ((await othersOnRoll(broker.registry, own)).length > 0) return true;
-  return await newestFor(broker, { from: [], cluster }, signal) !== undefined;
+  if ((await listPeerNames(broker.registry, ownHolder)).length > 0) return true;
+  return await findCachedSnapshot(broker, { from: [], cluster }, signal) !== undefined;
 }

@@ -15,12 +15,12 @@ import type { Store } from "../core/store_interface.ts";
 const READABLE_BY_OTHERS = 0o044;
 
 /** The environment variables and working directory against which the configuration is resolved. */
-export interface Surroundings {
+export interface ProcessEnvironment {
   readonly variables: Readonly<Record<string, string | undefined>>;
   readonly directory: string;
 }
 
-export interface ReadConfig extends EffectiveConfig {
+export interface LoadedConfig extends EffectiveConfig {
   /** Warnings about settings that are valid but insecure. */
   readonly warnings: readonly string[];
 }
@@ -29,18 +29,18 @@ export interface ReadConfig extends EffectiveConfig {
  * Loads the configuration from the flags, the environment and the configuration file, if one is named.
  * @throws MarmotError (usage) if the file is unreadable or a setting is invalid
  */
-export async function readConfig(flags: Flags, { variables, directory }: Surroundings): Promise<ReadConfig> {
+export async function readConfig(flags: Flags, { variables, directory }: ProcessEnvironment): Promise<LoadedConfig> {
   const path = typeof flags.config === "string" ? flags.config : variables.MARMOT_CONFIG;
   if (path === undefined || path === "") {
     const effective = loadConfig({ flags, variables, directory });
-    return { ...effective, warnings: await careless(effective, directory) };
+    return { ...effective, warnings: await collectSecurityWarnings(effective, directory) };
   }
   const text = await readText(
     resolve(directory, path),
     typeof flags.config === "string" ? "--config" : "MARMOT_CONFIG",
   );
   const effective = loadConfig({ flags, variables, directory, file: { path, text } });
-  return { ...effective, warnings: await careless(effective, directory) };
+  return { ...effective, warnings: await collectSecurityWarnings(effective, directory) };
 }
 
 /** Returns the database path. Throws a usage error if none is configured. */
@@ -60,10 +60,10 @@ export function requireDatabase({ config }: EffectiveConfig): string {
  * @param expected A description of the command's operands, with an example.
  * @throws MarmotError (usage) if no database is configured
  */
-export function requireDatabaseBesides({ config }: EffectiveConfig, given: string, wanted: string): void {
+export function requireBothOperands({ config }: EffectiveConfig, operand: string, expected: string): void {
   if (config.dbPath !== undefined) return;
   throw new MarmotError(
-    `Cannot run the command with only ${JSON.stringify(given)}: it requires ${wanted}.`,
+    `Cannot run the command with only ${JSON.stringify(operand)}: it requires ${expected}.`,
     EXIT.usage,
   );
 }
@@ -72,27 +72,27 @@ export function requireDatabaseBesides({ config }: EffectiveConfig, given: strin
  * Returns the credentials for an external NATS server, if any are configured.
  * @throws MarmotError (usage) if a secret file cannot be read
  */
-export async function natsAuth(effective: EffectiveConfig): Promise<NatsAuth | undefined> {
+export async function resolveNatsAuth(effective: EffectiveConfig): Promise<NatsAuth | undefined> {
   const { config } = effective;
-  const secretOf = async (key: "natsPasswordFile" | "natsTokenFile", value: string | undefined) =>
+  const resolveSecret = async (key: "natsPasswordFile" | "natsTokenFile", value: string | undefined) =>
     value ?? await readSecret(config[key] ?? "", nameAsGiven(effective, key));
   if (config.natsCredentials !== undefined) return { kind: "credentials", file: config.natsCredentials };
   if (config.natsUser !== undefined) {
     return {
       kind: "password",
       user: config.natsUser,
-      password: await secretOf("natsPasswordFile", config.natsPassword),
+      password: await resolveSecret("natsPasswordFile", config.natsPassword),
     };
   }
   if (config.natsToken === undefined && config.natsTokenFile === undefined) return undefined;
-  return { kind: "token", token: await secretOf("natsTokenFile", config.natsToken) };
+  return { kind: "token", token: await resolveSecret("natsTokenFile", config.natsToken) };
 }
 
 /**
  * Opens the configured backup store.
  * @throws MarmotError (usage) if no store is configured or its settings are invalid
  */
-export async function storeOf(effective: EffectiveConfig, { variables }: Surroundings): Promise<Store> {
+export async function openConfiguredStore(effective: EffectiveConfig, { variables }: ProcessEnvironment): Promise<Store> {
   const { store, storeKeyId: keyId, storeSecret, storeSecretFile } = effective.config;
   if (store === undefined) {
     throw new MarmotError(
@@ -114,7 +114,7 @@ export async function storeOf(effective: EffectiveConfig, { variables }: Surroun
  * Returns the HTTP server's options, or undefined if --http is not set.
  * @throws MarmotError (usage) if the address is not a loopback address and no token is configured
  */
-export async function httpOf(effective: EffectiveConfig): Promise<HttpOptions | undefined> {
+export async function resolveHttpOptions(effective: EffectiveConfig): Promise<HttpOptions | undefined> {
   const { http, httpTokenFile } = effective.config;
   const listen = http === undefined ? undefined : parseHostPort(http);
   if (listen === undefined) return undefined;
@@ -141,13 +141,13 @@ async function readText(path: string, name: string): Promise<string> {
     bytes = await readFile(path);
   } catch (cause) {
     const code = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
-    const states: Record<string, string> = {
+    const reasons: Record<string, string> = {
       ENOENT: "no such file",
       EISDIR: "it is a directory",
       EACCES: "permission denied",
     };
-    const state = states[code] ?? code;
-    throw new MarmotError(`Cannot read ${path}: ${state}. Check the path given with ${name}.`, EXIT.usage, { cause });
+    const reason = reasons[code] ?? code;
+    throw new MarmotError(`Cannot read ${path}: ${reason}. Check the path given with ${name}.`, EXIT.usage, { cause });
   }
   const [first, second] = bytes;
   // Some Windows tools save text as UTF-16 with a byte order mark.
@@ -161,7 +161,7 @@ async function readText(path: string, name: string): Promise<string> {
   }
 }
 
-async function careless(effective: EffectiveConfig, directory: string): Promise<string[]> {
+async function collectSecurityWarnings(effective: EffectiveConfig, directory: string): Promise<string[]> {
   const origins = secretOrigins(effective);
   const warnings = new Set<string>();
   // --join is exempt, because by default an invitation is valid for only one node and one hour.
@@ -178,15 +178,15 @@ async function careless(effective: EffectiveConfig, directory: string): Promise<
   }
   const files = origins.filter((origin): origin is Origin & { kind: "file" } => origin.kind === "file");
   const { natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile } = effective.config;
-  const named = [natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile];
-  for (const path of [...files.map((origin) => origin.path), ...named]) {
-    if (path === undefined || !await othersCanRead(resolve(directory, path))) continue;
+  const secretFiles = [natsPasswordFile, natsTokenFile, storeSecretFile, storePassphraseFile, httpTokenFile];
+  for (const path of [...files.map((origin) => origin.path), ...secretFiles]) {
+    if (path === undefined || !await isReadableByOthers(resolve(directory, path))) continue;
     warnings.add(`The file ${path} contains a secret and is readable by other users. Restrict it with chmod 600.`);
   }
   return [...warnings];
 }
 
-async function othersCanRead(path: string): Promise<boolean> {
+async function isReadableByOthers(path: string): Promise<boolean> {
   const mode = await stat(path).then((found) => found.mode, () => 0);
   return platform !== "win32" && (mode & READABLE_BY_OTHERS) !== 0;
 }

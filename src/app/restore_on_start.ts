@@ -3,19 +3,19 @@ import { existsSync } from "node:fs";
 import { basename } from "node:path";
 import { describeUnarchived } from "../backup/restore/completeness.ts";
 import { latestBackup } from "../backup/restore/latest_backup.ts";
-import { replay } from "../backup/restore/replay.ts";
-import { bringDatabase, restoreMoment } from "../backup/restore/restore.ts";
+import { replayArchive } from "../backup/restore/replay.ts";
+import { downloadSnapshot, restoreToFile } from "../backup/restore/restore.ts";
 import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
-import { isEmpty } from "../backup/transfer/clone_from_cluster.ts";
-import { putDatabase } from "../backup/transfer/install_database.ts";
-import { clusterIn } from "../cluster/membership.ts";
-import { ClusterAwaitedError, EXIT, MarmotError } from "../core/errors.ts";
+import { isEmptyFile } from "../backup/transfer/clone_from_cluster.ts";
+import { installDatabase } from "../backup/transfer/install_database.ts";
+import { readRegistryClusterId } from "../cluster/membership.ts";
+import { ClusterNotFormedError, EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { NodeOptions } from "../node/options.ts";
-import { lockPlace, makeFolder, type NodePlace, removeDatabase } from "../state/data_directory.ts";
-import { placeOf } from "./join_by_invitation.ts";
+import { tryLockNode, createDataDirectory, type NodePlace, removeDatabase } from "../state/data_directory.ts";
+import { resolveDatabasePaths } from "./join_by_invitation.ts";
 
 const LOCK_TIMEOUT_MS = 500;
 const RETRY_INTERVAL_MS = 1_000;
@@ -34,10 +34,10 @@ interface RestoreContext extends Pick<NodeOptions, "connect"> {
  */
 export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
   const { dbPath, create, snapshots, connect, runtime, signal = new AbortController().signal } = options;
-  if (!create || snapshots === undefined || (existsSync(dbPath) && !isEmpty(dbPath))) return false;
-  const place = { ...placeOf(dbPath), created: false };
-  makeFolder(place);
-  const lock = lockPlace(place, LOCK_TIMEOUT_MS);
+  if (!create || snapshots === undefined || (existsSync(dbPath) && !isEmptyFile(dbPath))) return false;
+  const place = { ...resolveDatabasePaths(dbPath), created: false };
+  createDataDirectory(place);
+  const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
   if (lock === undefined) {
     throw new MarmotError(
       `Cannot start on ${dbPath}: another Marmot process is using it. Stop that process first.`,
@@ -50,7 +50,7 @@ export async function restoreOnStart(options: NodeOptions): Promise<boolean> {
     if (!await fetchBackup(fetched, { place, store: snapshots.store, connect, runtime, signal })) return false;
     // SQLite would apply a leftover WAL or journal to the restored file.
     if (!existsSync(place.dbPath)) removeDatabase(place.dbPath);
-    await putDatabase(fetched, place.dbPath, runtime, signal);
+    await installDatabase(fetched, place.dbPath, runtime, signal);
     return true;
   } catch (error) {
     if (error instanceof MarmotError && error.exitCode !== EXIT.broker && !signal.aborted) {
@@ -76,7 +76,7 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
     );
   }
   if (manifests.length === 0) return false;
-  const cluster = await existingCluster(context);
+  const cluster = await findExistingCluster(context);
   if (cluster === undefined) {
     await restoreLatest(to, manifests, context);
     return true;
@@ -85,7 +85,7 @@ async function fetchBackup(to: string, context: RestoreContext): Promise<boolean
   const snapshot = manifests.findLast((manifest) => manifest.cluster === cluster);
   if (snapshot === undefined) return false;
   runtime.log.warn("database is missing; rejoining the cluster from its latest snapshot", { snapshot: snapshot.id });
-  await bringDatabase(to, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
+  await downloadSnapshot(to, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
   return true;
 }
 
@@ -94,12 +94,12 @@ async function restoreLatest(to: string, manifests: readonly Manifest[], context
   const { log } = runtime;
   const wanted = await latestBackup(store, manifests, basename(place.dbPath), signal);
   log.warn("database is missing; restoring it from the store", { db: place.dbPath, store: store.description });
-  const restored = await restoreMoment({
+  const restored = await restoreToFile({
     store,
     to,
-    wanted,
+    target: wanted,
     force: false,
-    replay: (draft, messages) => replay(draft, messages, runtime),
+    replay: (tempPath, messages) => replayArchive(tempPath, messages, runtime),
     runtime,
     signal,
   });
@@ -119,13 +119,13 @@ async function restoreLatest(to: string, manifests: readonly Manifest[], context
 }
 
 /** Returns the ID of the cluster on the node's broker, if any. Waits for a static broker cluster to form. */
-function existingCluster({ place, connect, runtime, signal }: RestoreContext): Promise<string | undefined> {
+function findExistingCluster({ place, connect, runtime, signal }: RestoreContext): Promise<string | undefined> {
   const read = async () => {
     const broker = await connect(place, signal);
-    return await clusterIn(broker.registry).finally(() => broker.close());
+    return await readRegistryClusterId(broker.registry).finally(() => broker.close());
   };
   const policy: RetryPolicy = (error, attempt) => {
-    if (!(error instanceof ClusterAwaitedError)) return undefined;
+    if (!(error instanceof ClusterNotFormedError)) return undefined;
     if (attempt === 0) runtime.log.warn("waiting for the other brokers before restoring the backup");
     return RETRY_INTERVAL_MS;
   };

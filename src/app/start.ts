@@ -10,10 +10,10 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { type Node, type NodeOptions, startNode } from "../node/node.ts";
-import { type BrokerSource, brokerSource } from "./broker_provider.ts";
-import { bringDatabaseOfMember, joinedBy } from "./join_by_invitation.ts";
-import { bringLostDatabase } from "./recover_missing_database.ts";
-import { requireDatabase, storeOf } from "./resolve_config.ts";
+import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
+import { downloadMemberDatabase, resolveMembership } from "./join_by_invitation.ts";
+import { recoverMissingDatabase } from "./recover_missing_database.ts";
+import { requireDatabase, openConfiguredStore } from "./resolve_config.ts";
 import { restoreOnStart } from "./restore_on_start.ts";
 
 export interface StartRequest {
@@ -45,29 +45,29 @@ export interface StartedNode {
 /** Starts a node on the broker that its configuration selects. @throws MarmotError */
 export async function startFromConfig(request: StartRequest): Promise<StartedNode> {
   const { given, overrides, runtime, signal } = request;
-  const joined = await joinedBy(given, runtime.log, signal);
-  let source: BrokerSource | undefined;
+  const joined = await resolveMembership(given, runtime.log, signal);
+  let provider: BrokerProvider | undefined;
   try {
     const effective = joined === undefined ? given : await request.reconfigure(parseStoredFlags(joined.flags));
     const { config } = effective;
-    if (joined !== undefined) await bringDatabaseOfMember(effective, runtime, signal);
+    if (joined !== undefined) await downloadMemberDatabase(effective, runtime, signal);
     const broker = request.isTransient ? "never" : config.broker;
-    source = brokerSource({ ...effective, config: { ...config, broker } }, runtime.log);
-    if (request.recoverMissingDatabase) await bringLostDatabase(config, source, runtime, signal);
+    provider = createBrokerProvider({ ...effective, config: { ...config, broker } }, runtime.log);
+    if (request.recoverMissingDatabase) await recoverMissingDatabase(config, provider, runtime, signal);
     const started = await startFromOptions({
       dbPath: requireDatabase(effective),
-      ...nodeSettings(config),
+      ...buildNodeSettings(config),
       startOver: config.startOver,
       ...overrides,
-      snapshots: await snapshotPlan(effective) ?? overrides?.snapshots,
-      connect: source.connect,
+      snapshots: await buildSnapshotPlan(effective) ?? overrides?.snapshots,
+      connect: provider.connect,
       runtime,
       signal,
     });
-    return { ...started, close: source.close };
+    return { ...started, close: provider.close };
   } catch (error) {
     if (error instanceof MarmotError && error.exitCode === EXIT.refused) joined?.undo();
-    await source?.close();
+    await provider?.close();
     throw error;
   }
 }
@@ -81,7 +81,7 @@ export async function startFromOptions(options: NodeOptions & { readonly startOv
   return { node, broker: () => broker, store: options.snapshots?.store, wasRestored, close: () => Promise.resolve() };
 }
 
-function nodeSettings(config: Config): Partial<NodeOptions> {
+function buildNodeSettings(config: Config): Partial<NodeOptions> {
   return {
     create: config.create,
     wal: config.wal,
@@ -102,11 +102,11 @@ function nodeSettings(config: Config): Partial<NodeOptions> {
   };
 }
 
-async function snapshotPlan(effective: EffectiveConfig): Promise<SnapshotPlan | undefined> {
+async function buildSnapshotPlan(effective: EffectiveConfig): Promise<SnapshotPlan | undefined> {
   const { config } = effective;
   if (config.store === undefined) return undefined;
   return {
-    store: await storeOf(effective, { variables: process.env, directory: process.cwd() }),
+    store: await openConfiguredStore(effective, { variables: process.env, directory: process.cwd() }),
     everyMs: config.snapshotEvery,
     keep: config.snapshotKeep,
     maxAgeMs: config.snapshotMaxAge,

@@ -10,51 +10,51 @@ import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { openDatabase, transaction } from "../sqlite/driver/connection.ts";
 import { BATCH_PAUSE_MS } from "../sqlite/driver/retry.ts";
 import {
-  type Highest,
-  IdLanes,
+  type HighestIds,
+  IdSequences,
   isAutoincrement,
-  type Lane,
-  readCaptured,
-  sameLane,
+  type IdPartition,
+  readCapturedTables,
+  isSamePartition,
 } from "../sqlite/metadata/id_partitions.ts";
-import { Alarm, sleepUnless } from "../core/async.ts";
+import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { pollUntil } from "../core/retry.ts";
 import { jsonKey, supportsKeys, supportsWatch } from "../core/registry_client.ts";
 
-const KEY = jsonKey<Lanes | undefined>("lanes", undefined);
+const PARTITIONS_KEY = jsonKey<PartitionMap | undefined>("lanes", undefined);
 export const DEFAULT_ID_BLOCK = 64;
 /** Poll interval while no partition is unassigned, or if the registry cannot be watched. */
-const LOOK_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 /** Poll interval otherwise. Polling is still needed because a watcher misses writes made during a broker outage. */
-const LOOK_AGAIN_MS = 10_000;
+const IDLE_POLL_INTERVAL_MS = 10_000;
 /** The node with the largest partition splits it immediately. Each further node waits this much longer. */
-const NEXT_GIVER_MS = 3_000;
+const SPLIT_STAGGER_MS = 3_000;
 /** How long a new node waits for an unassigned partition before it continues without one. */
-const OFFER_WAIT_MS = 15_000;
+const CLAIM_TIMEOUT_MS = 15_000;
 /** A clone's partition is registered under a name with this prefix until the clone first starts. */
-const CLONE = "clone-";
+const CLONE_PREFIX = "clone-";
 
 /** A partition as stored in the registry. Of every `of` consecutive ID blocks, it contains the one at index `place`. */
-interface Grant {
+interface PartitionEntry {
   readonly place: number;
   readonly of: number;
   /** The highest IDs that may have been used in this partition before it was assigned. */
-  readonly floor: Highest;
+  readonly floor: HighestIds;
 }
 
 /** The registry entry that lists all partitions. */
-interface Lanes {
+interface PartitionMap {
   /** The number of IDs in a block. */
   readonly block: number;
-  readonly nodes: Readonly<Record<string, Grant>>;
+  readonly nodes: Readonly<Record<string, PartitionEntry>>;
   /** The unassigned partition, or null if it has been claimed and not yet replaced. */
-  readonly offer: Grant | null;
+  readonly offer: PartitionEntry | null;
 }
 
 /** The operations that the allocator needs from the local node. */
-export interface LaneHolder {
+export interface PartitionHolder {
   readonly nodeId: string;
-  readonly ids: IdLanes;
+  readonly ids: IdSequences;
   /**
    * Runs `action`, which makes one transaction.
    * @throws BusyError if the application has a transaction open
@@ -65,18 +65,18 @@ export interface LaneHolder {
    * @returns false if only one batch of triggers was replaced, so that another call is needed
    * @throws BusyError if the application has a transaction open or is changing the schema. The database is unchanged.
    */
-  useLane(lane: Lane, floor: Highest): boolean;
+  useIdPartition(partition: IdPartition, floor: HighestIds): boolean;
 }
 
 /** A node's partition, and the highest IDs that may already have been used in it. */
-export interface Taken {
-  readonly lane: Lane;
-  readonly floor: Highest;
+export interface PartitionAssignment {
+  readonly lane: IdPartition;
+  readonly floor: HighestIds;
 }
 
 /** Acquires the local node's partition and helps to keep one partition unassigned for the next new node. */
-export class LaneKeeper {
-  private holder: LaneHolder | undefined;
+export class IdAllocator {
+  private holder: PartitionHolder | undefined;
   private running: Promise<void> | undefined;
   private missingSince: number | undefined;
 
@@ -85,14 +85,14 @@ export class LaneKeeper {
     private readonly block: number | undefined,
     private readonly runtime: Runtime,
     private readonly signal: AbortSignal,
-    private readonly possible: <T>(action: () => T) => Promise<T>,
+    private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
   ) {}
 
   /**
    * Acquires this node's partition and starts maintaining an unassigned one in the background. The registry takes
    * precedence over the database, which may be an older copy from before its partition was split.
    */
-  async take(registry: Registry, holder: LaneHolder): Promise<void> {
+  async acquirePartition(registry: Registry, holder: PartitionHolder): Promise<void> {
     if (!supportsKeys(registry)) return;
     if (this.block !== undefined && (this.block < 2 || this.block % 2 !== 0)) {
       throw new MarmotError(
@@ -102,160 +102,160 @@ export class LaneKeeper {
     }
     this.holder = holder;
     const { ids, nodeId } = holder;
-    const taken = await takeLane(registry, {
+    const assignment = await claimPartition(registry, {
       name: nodeId,
-      formerly: ids.lane?.holder,
+      previousName: ids.partition?.holder,
       block: this.block,
       floor: () => ids.floor(),
       runtime: this.runtime,
       signal: this.signal,
     });
-    if (taken === undefined) {
+    if (assignment === undefined) {
       this.runtime.log.warn(
         "no ID partition available; row IDs may collide with other nodes until one is assigned",
         {},
       );
-    } else await this.adopt(holder, taken);
-    this.running ??= this.keep(registry);
+    } else await this.adopt(holder, assignment);
+    this.running ??= this.runMaintenance(registry);
   }
 
-  private async adopt(holder: LaneHolder, { lane, floor }: Taken): Promise<void> {
-    if (holder.ids.lane !== undefined && sameLane(holder.ids.lane, lane)) return;
+  private async adopt(holder: PartitionHolder, { lane: partition, floor }: PartitionAssignment): Promise<void> {
+    if (holder.ids.partition !== undefined && isSamePartition(holder.ids.partition, partition)) return;
     const installBatch = () => {
       this.signal.throwIfAborted();
-      return holder.useLane(lane, floor);
+      return holder.useIdPartition(partition, floor);
     };
-    await pollUntil(() => this.possible(installBatch), BATCH_PAUSE_MS, this.runtime.clock, this.signal);
-    this.runtime.log.debug("ID partition assigned", { place: lane.place, of: lane.of, block: lane.block });
+    await pollUntil(() => this.retryDatabase(installBatch), BATCH_PAUSE_MS, this.runtime.clock, this.signal);
+    this.runtime.log.debug("ID partition assigned", { place: partition.place, of: partition.of, block: partition.block });
   }
 
-  private async keep(registry: Registry): Promise<void> {
+  private async runMaintenance(registry: Registry): Promise<void> {
     const { clock, log } = this.runtime;
     const alarm = new Alarm();
-    const end = KEY.watch(registry, () => alarm.ring());
+    const unsubscribe = PARTITIONS_KEY.watch(registry, () => alarm.ring());
     let changed = alarm.next();
-    for (let pause = LOOK_MS; !this.signal.aborted;) {
+    for (let intervalMs = POLL_INTERVAL_MS; !this.signal.aborted;) {
       try {
-        await sleepUnless(changed, (stop) => clock.sleep(pause, AbortSignal.any([stop, this.signal])));
+        await sleepUntilWoken(changed, (stop) => clock.sleep(intervalMs, AbortSignal.any([stop, this.signal])));
         changed = alarm.next();
-        pause = LOOK_MS;
-        await this.see(registry, this.holder!);
-        if (supportsWatch(registry) && this.missingSince === undefined) pause = LOOK_AGAIN_MS;
+        intervalMs = POLL_INTERVAL_MS;
+        await this.checkPartitions(registry, this.holder!);
+        if (supportsWatch(registry) && this.missingSince === undefined) intervalMs = IDLE_POLL_INTERVAL_MS;
       } catch (error) {
         if (!this.signal.aborted) log.debug("ID partition check failed; will retry", { error: String(error) });
       }
     }
-    end();
+    unsubscribe();
   }
 
   /** Adopts the partition that the registry lists for this node, and splits it if this node is due to release half. */
-  private async see(registry: Registry, holder: LaneHolder): Promise<void> {
-    const lanes = await KEY.get(registry);
-    const own = lanes?.nodes[holder.nodeId];
-    if (lanes === undefined || own === undefined) return await this.take(registry, holder);
-    await this.adopt(holder, takenOf(lanes, holder.nodeId));
-    if (lanes.offer !== null) {
+  private async checkPartitions(registry: Registry, holder: PartitionHolder): Promise<void> {
+    const partitions = await PARTITIONS_KEY.get(registry);
+    const own = partitions?.nodes[holder.nodeId];
+    if (partitions === undefined || own === undefined) return await this.acquirePartition(registry, holder);
+    await this.adopt(holder, getAssignment(partitions, holder.nodeId));
+    if (partitions.offer !== null) {
       this.missingSince = undefined;
       return;
     }
     const now = this.runtime.clock.now();
     this.missingSince ??= now;
-    if (now - this.missingSince >= NEXT_GIVER_MS * rankOf(lanes, holder.nodeId)) {
-      await this.halve(registry, holder, own);
+    if (now - this.missingSince >= SPLIT_STAGGER_MS * computeSplitRank(partitions, holder.nodeId)) {
+      await this.splitPartition(registry, holder, own);
     }
   }
 
   /** Splits this node's partition. The database is updated first, so the released half is no longer in use. */
-  private async halve(registry: Registry, holder: LaneHolder, own: Grant): Promise<void> {
+  private async splitPartition(registry: Registry, holder: PartitionHolder, own: PartitionEntry): Promise<void> {
     const { nodeId, ids } = holder;
     const of = 2 * own.of;
-    await this.adopt(holder, { lane: { ...ids.lane!, place: own.place, of }, floor: {} });
+    await this.adopt(holder, { lane: { ...ids.partition!, place: own.place, of }, floor: {} });
     const floor = ids.floor();
-    const stored = await KEY.update(registry, (current) => {
-      const lanes = current!;
-      const same = lanes.nodes[nodeId]?.place === own.place && lanes.nodes[nodeId]?.of === own.of;
-      if (lanes.offer !== null || !same) return undefined;
-      const nodes = { ...lanes.nodes, [nodeId]: { ...own, of } };
-      return { ...lanes, nodes, offer: { place: own.place + own.of, of, floor } };
+    const stored = await PARTITIONS_KEY.update(registry, (current) => {
+      const partitions = current!;
+      const isUnchanged = partitions.nodes[nodeId]?.place === own.place && partitions.nodes[nodeId]?.of === own.of;
+      if (partitions.offer !== null || !isUnchanged) return undefined;
+      const nodes = { ...partitions.nodes, [nodeId]: { ...own, of } };
+      return { ...partitions, nodes, offer: { place: own.place + own.of, of, floor } };
     });
     // If another node released a partition first, this restores the unsplit partition.
-    await this.adopt(holder, takenOf(stored!, nodeId));
+    await this.adopt(holder, getAssignment(stored!, nodeId));
   }
 }
 
-interface Asking {
+interface ClaimRequest {
   readonly name: string;
   /** The name under which the database's current partition is registered. */
-  readonly formerly: string | undefined;
+  readonly previousName: string | undefined;
   readonly block: number | undefined;
   /** Returns the highest IDs used before partitioning began. Only called on the first node. */
-  readonly floor: () => Highest;
+  readonly floor: () => HighestIds;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
 }
 
 /** Claims a partition in the registry. Returns undefined if none becomes available before the timeout. */
-async function takeLane(registry: Registry, asking: Asking): Promise<Taken | undefined> {
-  const { name, runtime, signal } = asking;
-  for (const end = runtime.clock.now() + OFFER_WAIT_MS;;) {
-    const lanes = (await KEY.update(registry, (lanes) => claimed(lanes, asking)))!;
-    if (asking.block !== undefined && lanes.block !== asking.block) throw otherBlock(asking.block, lanes.block);
-    if (lanes.nodes[name] !== undefined) return takenOf(lanes, name);
-    if (runtime.clock.now() > end) return undefined;
-    await runtime.clock.sleep(LOOK_MS / 4, signal);
+async function claimPartition(registry: Registry, request: ClaimRequest): Promise<PartitionAssignment | undefined> {
+  const { name, runtime, signal } = request;
+  for (const deadline = runtime.clock.now() + CLAIM_TIMEOUT_MS;;) {
+    const partitions = (await PARTITIONS_KEY.update(registry, (partitions) => applyClaim(partitions, request)))!;
+    if (request.block !== undefined && partitions.block !== request.block) throw blockSizeMismatchError(request.block, partitions.block);
+    if (partitions.nodes[name] !== undefined) return getAssignment(partitions, name);
+    if (runtime.clock.now() > deadline) return undefined;
+    await runtime.clock.sleep(POLL_INTERVAL_MS / 4, signal);
   }
 }
 
 /** Returns the registry entry with a partition assigned to the requester, or undefined to leave it unchanged. */
-function claimed(lanes: Lanes | undefined, asking: Asking): Lanes | undefined {
-  const { name, formerly } = asking;
-  if (lanes === undefined) {
-    const floor = asking.floor();
+function applyClaim(partitions: PartitionMap | undefined, request: ClaimRequest): PartitionMap | undefined {
+  const { name, previousName } = request;
+  if (partitions === undefined) {
+    const floor = request.floor();
     return {
-      block: asking.block ?? DEFAULT_ID_BLOCK,
+      block: request.block ?? DEFAULT_ID_BLOCK,
       nodes: { [name]: { place: 0, of: 2, floor } },
       offer: { place: 1, of: 2, floor },
     };
   }
-  const isOther = asking.block !== undefined && asking.block !== lanes.block;
-  if (isOther || lanes.nodes[name] !== undefined) return undefined;
-  if (formerly?.startsWith(CLONE) && lanes.nodes[formerly] !== undefined) {
-    const { [formerly]: grant, ...others } = lanes.nodes;
-    return { ...lanes, nodes: { ...others, [name]: grant! } };
+  const isBlockSizeMismatch = request.block !== undefined && request.block !== partitions.block;
+  if (isBlockSizeMismatch || partitions.nodes[name] !== undefined) return undefined;
+  if (previousName?.startsWith(CLONE_PREFIX) && partitions.nodes[previousName] !== undefined) {
+    const { [previousName]: grant, ...others } = partitions.nodes;
+    return { ...partitions, nodes: { ...others, [name]: grant! } };
   }
-  if (lanes.offer === null) return undefined;
-  return { ...lanes, nodes: { ...lanes.nodes, [name]: lanes.offer }, offer: null };
+  if (partitions.offer === null) return undefined;
+  return { ...partitions, nodes: { ...partitions.nodes, [name]: partitions.offer }, offer: null };
 }
 
 /**
  * Reserves a partition for a clone, so that its application can write before Marmot starts. The first start transfers
  * the partition to the new node. Any further copy of the same clone gets a different partition when it starts.
  */
-export function laneForClone(
+export function allocateClonePartition(
   registry: Registry,
   runtime: Runtime,
   token: string,
   signal: AbortSignal,
-): Promise<Taken | undefined> {
+): Promise<PartitionAssignment | undefined> {
   if (!supportsKeys(registry)) return Promise.resolve(undefined);
-  const name = CLONE + token;
-  return takeLane(registry, { name, formerly: undefined, block: undefined, floor: () => ({}), runtime, signal });
+  const name = CLONE_PREFIX + token;
+  return claimPartition(registry, { name, previousName: undefined, block: undefined, floor: () => ({}), runtime, signal });
 }
 
 /** Installs a partition in a database on which Marmot is not yet running. Does nothing without AUTOINCREMENT tables. */
-export async function giveLane(path: string, ask: () => Promise<Taken | undefined>, log: Log): Promise<void> {
+export async function installClonePartition(path: string, reserve: () => Promise<PartitionAssignment | undefined>, log: Log): Promise<void> {
   const db = openDatabase(path);
   try {
-    const { names, tables } = readCaptured(db);
+    const { names, tables } = readCapturedTables(db);
     if (!tables.some(isAutoincrement)) return;
-    const taken = await ask();
-    if (taken === undefined) {
+    const assignment = await reserve();
+    if (assignment === undefined) {
       log.warn("no ID partition reserved for the clone; do not write to it until Marmot has started on it", {});
       return;
     }
-    const ids = new IdLanes(db);
+    const ids = new IdSequences(db);
     transaction(db, "IMMEDIATE", () => {
-      ids.adopt(taken.lane, taken.floor);
+      ids.adopt(assignment.lane, assignment.floor);
       ids.install(tables, names);
     });
   } finally {
@@ -263,19 +263,19 @@ export async function giveLane(path: string, ask: () => Promise<Taken | undefine
   }
 }
 
-function takenOf({ nodes, block }: Lanes, name: string): Taken {
+function getAssignment({ nodes, block }: PartitionMap, name: string): PartitionAssignment {
   const { place, of, floor } = nodes[name]!;
   return { lane: { place, of, block, holder: name }, floor };
 }
 
 /** Returns the number of nodes that should split before this one: larger partitions first, then lower node IDs. */
-function rankOf({ nodes }: Lanes, name: string): number {
-  const width = (id: string) => nodes[id]!.of;
-  const others = Object.keys(nodes).filter((id) => !id.startsWith(CLONE));
-  return others.filter((id) => width(id) < width(name) || (width(id) === width(name) && id < name)).length;
+function computeSplitRank({ nodes }: PartitionMap, name: string): number {
+  const stride = (id: string) => nodes[id]!.of;
+  const others = Object.keys(nodes).filter((id) => !id.startsWith(CLONE_PREFIX));
+  return others.filter((id) => stride(id) < stride(name) || (stride(id) === stride(name) && id < name)).length;
 }
 
-function otherBlock(wanted: number, agreed: number): MarmotError {
+function blockSizeMismatchError(wanted: number, agreed: number): MarmotError {
   return new MarmotError(
     `Cannot start with an ID block size of ${wanted}: the cluster's block size is permanently ${agreed}. Use --id-block ${agreed}.`,
     EXIT.refused,

@@ -8,51 +8,51 @@
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { BrokerUnreachableError, ClusterAwaitedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
-import { type LaneHolder, LaneKeeper } from "./id_allocator.ts";
+import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
+import { type PartitionHolder, IdAllocator } from "./id_allocator.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { SCHEMA_MODE_KEY, type SchemaMode } from "../schema/cluster_schema.ts";
-import { type Contents, ContentsReader } from "../sqlite/copy/content_digest.ts";
+import { type TableDigests, ContentDigestReader } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
-import { hasOwnTables, readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
+import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
-import { type TablePatterns, whyExcluded } from "../core/table_filter.ts";
+import { type TablePatterns, getExclusionReason } from "../core/table_filter.ts";
 import { retryBroker } from "../core/retry.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
-import { hex } from "../wire/bytes.ts";
+import { bytesToHex } from "../wire/bytes.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
-const CLUSTER_KEY = jsonKey<Known | undefined>("cluster", undefined);
+const CLUSTER_KEY = jsonKey<ClusterEntry | undefined>("cluster", undefined);
 /** Metadata key of the cluster ID in a database. */
-const KEY = "cluster";
+const CLUSTER_ID_METADATA_KEY = "cluster";
 /** Metadata key of the table digests that a database had when capture began, if the cluster had not yet formed. */
-const BEGAN = "began";
+const INITIAL_DIGESTS_METADATA_KEY = "began";
 /** If the first node's rows cannot be read within this time, only clones can join. */
-const FIRST_READ_MS = 10_000;
+const INITIAL_READ_TIMEOUT_MS = 10_000;
 /** A new node fails to start if a broker that it has reached then stays unreachable for this long. */
-const SILENT_MS = 60_000;
+const BROKER_TIMEOUT_MS = 60_000;
 /** Maximum number of message bytes to read at a time. */
-const TAKE_BYTES = 64 * 1024;
+const READ_BATCH_BYTES = 64 * 1024;
 /** Maximum number of differing tables to list in an error. */
-const TABLES_NAMED = 5;
+const MAX_LISTED_TABLES = 5;
 
-const CLONE = "Create this node's database from a member's with `marmot clone`";
-const CLEAN_UP = "To remove Marmot's tables and triggers from this database, run `marmot cleanup --force`.";
-const OTHER_CLUSTER = "use a different --stream-prefix and --subject-prefix to start a separate cluster";
+const CLONE_ADVICE = "Create this node's database from a member's with `marmot clone`";
+const CLEANUP_ADVICE = "To remove Marmot's tables and triggers from this database, run `marmot cleanup --force`.";
+const SEPARATE_CLUSTER_ADVICE = "use a different --stream-prefix and --subject-prefix to start a separate cluster";
 
 /** The database began capturing before its cluster formed, and was then found to be incompatible with it. */
-class StrangerError extends MarmotError {}
+class AdmissionError extends MarmotError {}
 
 /** Returns true if retrying cannot help a node whose attempt to join failed with this error. */
-export function isFinal(error: MarmotError): boolean {
-  return error.exitCode === EXIT.conflict || error instanceof StrangerError;
+export function isPermanentJoinError(error: MarmotError): boolean {
+  return error.exitCode === EXIT.conflict || error instanceof AdmissionError;
 }
 
 /** The registry entry that identifies the cluster. */
-interface Known {
+interface ClusterEntry {
   readonly id: string;
   /** Digests of the first node's rows before its first captured change, or null if unknown. */
-  readonly rows: Contents | null;
+  readonly rows: TableDigests | null;
   /** True if the streams also contain the initial rows, so that an empty database will receive them. */
   readonly inStreams: boolean;
   /** The schema mode that the first node was started with. */
@@ -60,7 +60,7 @@ interface Known {
 }
 
 /** The node options that determine what is replicated. */
-export interface Replicated extends TablePatterns {
+export interface MembershipOptions extends TablePatterns {
   readonly rowidTables: boolean;
   readonly backfill: boolean;
   readonly idBlock?: number | undefined;
@@ -68,15 +68,15 @@ export interface Replicated extends TablePatterns {
 }
 
 /** Returns the cluster ID in the registry, or undefined if no node has joined or the registry cannot store keys. */
-export async function clusterIn(registry: Registry): Promise<string | undefined> {
+export async function readRegistryClusterId(registry: Registry): Promise<string | undefined> {
   return (await CLUSTER_KEY.get(registry))?.id;
 }
 
 /** Returns the cluster ID in a database, or undefined if it has never joined a cluster. */
-export function clusterOf(dbPath: string): string | undefined {
+export function readDatabaseClusterId(dbPath: string): string | undefined {
   const db = openDatabase(dbPath, { readOnly: true });
   try {
-    return readFact(db, KEY);
+    return readMetadata(db, CLUSTER_ID_METADATA_KEY);
   } finally {
     db.close();
   }
@@ -84,37 +84,37 @@ export function clusterOf(dbPath: string): string | undefined {
 
 /** Checks that a node's database belongs to the cluster, and creates the cluster if there is none. */
 export class Membership {
-  private reader: ContentsReader | undefined;
+  private reader: ContentDigestReader | undefined;
   /** True if this node created the cluster. The initial digests that it stored may need correcting. */
-  private isFirst = false;
+  private isSeed = false;
   /**
    * The entry with which this node would create the cluster. Retries reuse it, because a failed write may still
    * succeed.
    */
-  private own: Known | undefined;
+  private proposedEntry: ClusterEntry | undefined;
   private isOutdated = false;
   /** The initial digests of a database whose cluster has not formed, or null if reading them timed out. */
-  private began: Contents | null | undefined;
-  private readonly lanes: LaneKeeper;
+  private initialDigests: TableDigests | null | undefined;
+  private readonly idAllocator: IdAllocator;
 
   /** @param retryDatabase runs a database operation, retrying while the database is locked */
   constructor(
-    private readonly tables: Replicated,
+    private readonly options: MembershipOptions,
     private readonly runtime: Runtime,
     private readonly signal: AbortSignal,
-    private readonly possible: <T>(action: () => T) => Promise<T>,
+    private readonly retryDatabase: <T>(action: () => T) => Promise<T>,
   ) {
-    this.lanes = new LaneKeeper(tables.idBlock, runtime, signal, possible);
+    this.idAllocator = new IdAllocator(options.idBlock, runtime, signal, retryDatabase);
   }
 
   /**
    * Checks that a database that has never been replicated may join. Does not write to the database.
    * @throws MarmotError (refused) if its rows differ from the cluster's initial rows
    */
-  async enter(db: Database, broker: Broker): Promise<void> {
+  async checkAdmission(db: Database, broker: Broker): Promise<void> {
     const reader = this.reader = await this.newReader(db);
-    const judge = () => this.judge(broker, () => this.readInTime(reader), () => this.readAtRest(reader));
-    await retryBroker(judge, this.runtime.clock, this.signal, SILENT_MS);
+    const admit = () => this.admit(broker, () => this.readWithTimeout(reader), () => this.readUntilStable(reader));
+    await retryBroker(admit, this.runtime.clock, this.signal, BROKER_TIMEOUT_MS);
   }
 
   /**
@@ -122,17 +122,17 @@ export class Membership {
    * the check can later use the database's initial state.
    * @param error the connection error, which is rethrown unless it is a ClusterAwaitedError
    */
-  async enterLater(db: Database, error: unknown): Promise<undefined> {
-    if (!(error instanceof ClusterAwaitedError)) throw error;
+  async deferAdmission(db: Database, error: unknown): Promise<undefined> {
+    if (!(error instanceof ClusterNotFormedError)) throw error;
     this.runtime.log.warn(error.message);
-    this.began = await this.readInTime(await this.newReader(db));
+    this.initialDigests = await this.readWithTimeout(await this.newReader(db));
   }
 
   /** Stores the digests read by `deferAdmission`. Call it immediately after the first installation. */
-  captured(db: Database): void {
-    if (this.began === undefined) return;
-    writeFact(db, BEGAN, JSON.stringify(this.began));
-    this.began = undefined;
+  storeInitialDigests(db: Database): void {
+    if (this.initialDigests === undefined) return;
+    writeMetadata(db, INITIAL_DIGESTS_METADATA_KEY, JSON.stringify(this.initialDigests));
+    this.initialDigests = undefined;
   }
 
   /**
@@ -141,31 +141,31 @@ export class Membership {
    * @param readSeedDigests called if this node creates the cluster
    * @param readOwnDigests called if the cluster exists
    */
-  private async judge(
+  private async admit(
     { registry, streams }: Broker,
-    first: () => Promise<Contents | null>,
-    own: () => Promise<Contents | null>,
+    readSeedDigests: () => Promise<TableDigests | null>,
+    readOwnDigests: () => Promise<TableDigests | null>,
   ): Promise<void> {
-    const { tables } = this;
+    const { options } = this;
     if (!supportsKeys(registry)) return;
-    const ends = await Promise.all(streams.map((stream) => asked(() => stream.state())));
-    const known = await CLUSTER_KEY.get(registry) ?? await this.found(registry, ends, first);
-    this.isFirst = known.id === this.own?.id;
-    if (this.isFirst) return;
-    const isWhole = ends.every(({ firstSequence }) => firstSequence <= 1);
-    const isUnused = tables.backfill && isEmpty(known.rows) && !await hasChanges(streams);
-    const rows = await own();
-    const isIncluded = known.inStreams && isEmpty(rows);
-    const reasons = isIncluded || isUnused ? [] : differences(rows, known.rows, tables);
-    if (!isWhole) reasons.push("the streams no longer contain all changes since the cluster was created");
-    if (reasons.length > 0) throw refusal(reasons, known.inStreams);
+    const streamStates = await Promise.all(streams.map((stream) => queryStream(() => stream.state())));
+    const cluster = await CLUSTER_KEY.get(registry) ?? await this.createCluster(registry, streamStates, readSeedDigests);
+    this.isSeed = cluster.id === this.proposedEntry?.id;
+    if (this.isSeed) return;
+    const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
+    const isUnused = options.backfill && isEmpty(cluster.rows) && !await hasChanges(streams);
+    const rows = await readOwnDigests();
+    const isIncluded = cluster.inStreams && isEmpty(rows);
+    const reasons = isIncluded || isUnused ? [] : describeDifferences(rows, cluster.rows, options);
+    if (!hasFullHistory) reasons.push("the streams no longer contain all changes since the cluster was created");
+    if (reasons.length > 0) throw rowMismatchError(reasons, cluster.inStreams);
   }
 
   /**
    * Detects writes since the digests were read, which no stream will contain. Call it just before installing triggers.
    */
   beforeCapture(db: Database): void {
-    if (this.isFirst && this.reader?.db === db) this.isOutdated = this.reader.isOutdated;
+    if (this.isSeed && this.reader?.db === db) this.isOutdated = this.reader.isOutdated;
     // The seed node was interrupted during its first installation, and the application may have written since.
     else if (isPartlyInstalled(db)) this.isOutdated = true;
   }
@@ -175,7 +175,7 @@ export class Membership {
    * captured. Only the seed node can allow that, because its rows define the initial state of the cluster.
    */
   allowsBatches(db: Database): boolean {
-    return hasOwnTables(db) || (this.isFirst && this.reader?.db === db);
+    return hasInternalTables(db) || (this.isSeed && this.reader?.db === db);
   }
 
   /**
@@ -183,51 +183,51 @@ export class Membership {
    * the node's ID partition.
    * @throws MarmotError (refused) if the cluster IDs differ
    */
-  async belong(db: Database, broker: Broker, node: LaneHolder): Promise<void> {
-    const { possible } = this;
+  async joinCluster(db: Database, broker: Broker, node: PartitionHolder): Promise<void> {
+    const { retryDatabase } = this;
     const { registry } = broker;
     if (!supportsKeys(registry)) return;
-    const own = await possible(() => readFact(db, KEY));
-    const began = own === undefined ? await possible(() => readFact(db, BEGAN)) : undefined;
-    if (began !== undefined) await this.enterAtLast(JSON.parse(began), broker);
-    const unknown = { id: own ?? this.newId(), rows: null, inStreams: false };
-    const known = (await CLUSTER_KEY.setIfAbsent(registry, unknown))!;
-    const { id } = known;
-    if (own === undefined) await possible(() => node.between(() => writeFact(db, KEY, id)));
-    else if (own !== id) throw otherCluster();
-    if (this.isOutdated) await this.correct(db, registry);
-    await this.agreeSchemaMode(registry, known.schema);
-    await this.lanes.take(registry, node);
+    const localId = await retryDatabase(() => readMetadata(db, CLUSTER_ID_METADATA_KEY));
+    const initialDigests = localId === undefined ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY)) : undefined;
+    if (initialDigests !== undefined) await this.runDeferredAdmission(JSON.parse(initialDigests), broker);
+    const fallbackEntry = { id: localId ?? this.newId(), rows: null, inStreams: false };
+    const cluster = (await CLUSTER_KEY.setIfAbsent(registry, fallbackEntry))!;
+    const { id } = cluster;
+    if (localId === undefined) await retryDatabase(() => node.between(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
+    else if (localId !== id) throw wrongClusterError();
+    if (this.isOutdated) await this.updateInitialDigests(db, registry);
+    await this.agreeSchemaMode(registry, cluster.schema);
+    await this.idAllocator.acquirePartition(registry, node);
   }
 
   /**
    * Runs a deferred admission check.
    * @throws AdmissionError if the database may not join. The changes that it has captured are then of no use.
    */
-  private async enterAtLast(rows: Contents | null, broker: Broker): Promise<void> {
-    const known = () => Promise.resolve(rows);
-    await this.judge(broker, known, known).catch((error) => {
+  private async runDeferredAdmission(rows: TableDigests | null, broker: Broker): Promise<void> {
+    const readDigests = () => Promise.resolve(rows);
+    await this.admit(broker, readDigests, readDigests).catch((error) => {
       if (error instanceof BrokerUnreachableError || !(error instanceof MarmotError)) throw error;
-      throw new StrangerError(`${error.message} ${CLEAN_UP}`, error.exitCode, { cause: error });
+      throw new AdmissionError(`${error.message} ${CLEANUP_ADVICE}`, error.exitCode, { cause: error });
     });
   }
 
   /** Creates the cluster and returns its registry entry, which is another node's if that node wrote first. */
-  private async found(
+  private async createCluster(
     registry: Registry,
-    ends: readonly { readonly lastSequence: number }[],
-    first: () => Promise<Contents | null>,
-  ): Promise<Known> {
-    if (ends.some(({ lastSequence }) => lastSequence > 0)) {
-      throw refusal(["the cluster predates cluster IDs and has no record of its initial rows"], false);
+    streamStates: readonly { readonly lastSequence: number }[],
+    readSeedDigests: () => Promise<TableDigests | null>,
+  ): Promise<ClusterEntry> {
+    if (streamStates.some(({ lastSequence }) => lastSequence > 0)) {
+      throw rowMismatchError(["the cluster predates cluster IDs and has no record of its initial rows"], false);
     }
-    const own = this.own ??= await this.begin(first);
-    return (await CLUSTER_KEY.setIfAbsent(registry, own))!;
+    const proposedEntry = this.proposedEntry ??= await this.buildClusterEntry(readSeedDigests);
+    return (await CLUSTER_KEY.setIfAbsent(registry, proposedEntry))!;
   }
 
-  private async begin(first: () => Promise<Contents | null>): Promise<Known> {
-    const { backfill, schema } = this.tables;
-    const rows = await first();
+  private async buildClusterEntry(readSeedDigests: () => Promise<TableDigests | null>): Promise<ClusterEntry> {
+    const { backfill, schema } = this.options;
+    const rows = await readSeedDigests();
     return { id: this.newId(), rows, inStreams: backfill || isEmpty(rows), schema };
   }
 
@@ -235,11 +235,11 @@ export class Membership {
    * Stores the first node's schema mode if none is set, and warns if --schema differs. `marmot schema` changes the
    * mode.
    */
-  private async agreeSchemaMode(registry: Registry, first: SchemaMode | undefined): Promise<void> {
-    const agreed = first === undefined
+  private async agreeSchemaMode(registry: Registry, seedMode: SchemaMode | undefined): Promise<void> {
+    const agreed = seedMode === undefined
       ? await SCHEMA_MODE_KEY.get(registry)
-      : await SCHEMA_MODE_KEY.setIfAbsent(registry, first);
-    const { schema } = this.tables;
+      : await SCHEMA_MODE_KEY.setIfAbsent(registry, seedMode);
+    const { schema } = this.options;
     if (schema === undefined || schema === agreed) return;
     this.runtime.log.warn(`ignoring --schema ${schema}; the cluster uses a different schema mode`, {
       schema: agreed,
@@ -251,49 +251,49 @@ export class Membership {
    * Recomputes the cluster's initial digests after the application wrote between the first read and trigger
    * installation. Writes during this second read are harmless, because they are captured and reach the streams.
    */
-  private async correct(db: Database, registry: Registry): Promise<void> {
-    const { tables } = this;
-    const say = (rows: Contents | null) =>
-      CLUSTER_KEY.update(registry, (known) => ({ ...known!, rows, inStreams: tables.backfill || isEmpty(rows) }));
-    await say(null);
-    await say(await this.readInTime(new ContentsReader(db, tables, tables.rowidTables)));
+  private async updateInitialDigests(db: Database, registry: Registry): Promise<void> {
+    const { options } = this;
+    const storeDigests = (rows: TableDigests | null) =>
+      CLUSTER_KEY.update(registry, (cluster) => ({ ...cluster!, rows, inStreams: options.backfill || isEmpty(rows) }));
+    await storeDigests(null);
+    await storeDigests(await this.readWithTimeout(new ContentDigestReader(db, options, options.rowidTables)));
     this.isOutdated = false;
   }
 
   private newId(): string {
-    return hex(this.runtime.random.bytes(16));
+    return bytesToHex(this.runtime.random.bytes(16));
   }
 
-  private newReader(db: Database): Promise<ContentsReader> {
-    return this.possible(() => new ContentsReader(db, this.tables, this.tables.rowidTables));
+  private newReader(db: Database): Promise<ContentDigestReader> {
+    return this.retryDatabase(() => new ContentDigestReader(db, this.options, this.options.rowidTables));
   }
 
   /** Rereads the digests until no write occurs during a read. The application may still be creating its tables. */
-  private async readAtRest(reader: ContentsReader): Promise<Contents> {
+  private async readUntilStable(reader: ContentDigestReader): Promise<TableDigests> {
     for (;;) {
       const rows = await this.read(reader);
       if (!reader.isOutdated) return rows;
     }
   }
 
-  private read(reader: ContentsReader, meanwhile = () => {}): Promise<Contents> {
-    return reader.read(this.possible, async () => {
-      meanwhile();
+  private read(reader: ContentDigestReader, betweenBatches = () => {}): Promise<TableDigests> {
+    return reader.read(this.retryDatabase, async () => {
+      betweenBatches();
       await this.runtime.clock.sleep(0, this.signal);
     });
   }
 
   /** Reads the digests, or returns null on timeout. */
-  private async readInTime(reader: ContentsReader): Promise<Contents | null> {
+  private async readWithTimeout(reader: ContentDigestReader): Promise<TableDigests | null> {
     const { clock } = this.runtime;
-    const end = clock.now() + FIRST_READ_MS;
-    const late = new Error("reading the table digests timed out");
+    const deadline = clock.now() + INITIAL_READ_TIMEOUT_MS;
+    const timeout = new Error("reading the table digests timed out");
     try {
       return await this.read(reader, () => {
-        if (clock.now() > end) throw late;
+        if (clock.now() > deadline) throw timeout;
       });
     } catch (error) {
-      if (error !== late) throw error;
+      if (error !== timeout) throw error;
       return null;
     }
   }
@@ -301,10 +301,10 @@ export class Membership {
 
 /** Rejects a change in the number of shards, because published changes are already assigned to shards. */
 export function requireShards(db: Database, shards: number): void {
-  const known = hasOwnTables(db) ? readFact(db, "shards") : undefined;
-  if (known === undefined || Number(known) === shards) return;
+  const stored = hasInternalTables(db) ? readMetadata(db, "shards") : undefined;
+  if (stored === undefined || Number(stored) === shards) return;
   throw new MarmotError(
-    `Cannot start with ${shards} shards: this database was replicated with ${known}. Use --shards ${known}.`,
+    `Cannot start with ${shards} shards: this database was replicated with ${stored}. Use --shards ${stored}.`,
     EXIT.refused,
   );
 }
@@ -319,41 +319,41 @@ export async function requireStreams(broker: Broker, shards: number): Promise<Br
   );
 }
 
-function isEmpty(rows: Contents | null): boolean {
+function isEmpty(rows: TableDigests | null): boolean {
   return rows !== null && Object.keys(rows).length === 0;
 }
 
 /** Describes how two sets of digests differ, ignoring tables that this node excludes. */
-function differences(here: Contents | null, there: Contents | null, patterns: TablePatterns): string[] {
-  if (here === null) return ["the initial rows of this database are unknown"];
-  if (there === null) return ["the initial rows of the cluster are unknown"];
-  const tables = new Set([...Object.keys(here), ...Object.keys(there)]);
-  const found = [...tables].filter((table) => whyExcluded(table, patterns) === undefined).flatMap((table) => {
-    const [own, others] = [here[table] ?? [0, 0], there[table] ?? [0, 0]];
-    if (own[0] !== others[0]) {
-      return [`${table} has ${own[0]} rows in this database but initially had ${others[0]} in the cluster`];
+function describeDifferences(local: TableDigests | null, initial: TableDigests | null, patterns: TablePatterns): string[] {
+  if (local === null) return ["the initial rows of this database are unknown"];
+  if (initial === null) return ["the initial rows of the cluster are unknown"];
+  const tables = new Set([...Object.keys(local), ...Object.keys(initial)]);
+  const descriptions = [...tables].filter((table) => getExclusionReason(table, patterns) === undefined).flatMap((table) => {
+    const [localDigest, clusterDigest] = [local[table] ?? [0, 0], initial[table] ?? [0, 0]];
+    if (localDigest[0] !== clusterDigest[0]) {
+      return [`${table} has ${localDigest[0]} rows in this database but initially had ${clusterDigest[0]} in the cluster`];
     }
-    return own[1] === others[1] ? [] : [`the ${own[0]} rows of ${table} have different contents`];
+    return localDigest[1] === clusterDigest[1] ? [] : [`the ${localDigest[0]} rows of ${table} have different contents`];
   });
-  if (found.length <= TABLES_NAMED) return found;
-  return [...found.slice(0, TABLES_NAMED), `${found.length - TABLES_NAMED} more tables differ`];
+  if (descriptions.length <= MAX_LISTED_TABLES) return descriptions;
+  return [...descriptions.slice(0, MAX_LISTED_TABLES), `${descriptions.length - MAX_LISTED_TABLES} more tables differ`];
 }
 
-function refusal(reasons: readonly string[], emptyWillDo: boolean): MarmotError {
-  const empty = emptyWillDo
+function rowMismatchError(reasons: readonly string[], canJoinEmpty: boolean): MarmotError {
+  const empty = canJoinEmpty
     ? "or start with an empty database, which will receive all rows"
     : "or create a new cluster with --backfill on its first node, so that other nodes can start with an empty database";
   return new MarmotError(
     "Cannot join the cluster on this broker: this database does not match the cluster's initial rows " +
-      `(${reasons.join("; ")}). ${CLONE}; ${OTHER_CLUSTER}; ${empty}.`,
+      `(${reasons.join("; ")}). ${CLONE_ADVICE}; ${SEPARATE_CLUSTER_ADVICE}; ${empty}.`,
     EXIT.refused,
   );
 }
 
-function otherCluster(): MarmotError {
+function wrongClusterError(): MarmotError {
   return new MarmotError(
     "Cannot join the cluster on this broker: this database belongs to a different cluster. " +
-      `Use the broker address and prefixes of its own cluster, or ${OTHER_CLUSTER}. If its cluster is permanently lost, ` +
+      `Use the broker address and prefixes of its own cluster, or ${SEPARATE_CLUSTER_ADVICE}. If its cluster is permanently lost, ` +
       "keep a copy of the database, delete the file, and start the node again with the same options. It will then fetch " +
       'this cluster\'s database (see "Recover from a failure" in docs/guides/backup.md).',
     EXIT.refused,
@@ -363,14 +363,14 @@ function otherCluster(): MarmotError {
 /** Returns true if a stream contains any message other than the marker that each publisher sends first. */
 async function hasChanges(streams: readonly ChangeStream[]): Promise<boolean> {
   for (const stream of streams) {
-    const { firstSequence, lastSequence } = await asked(() => stream.state());
+    const { firstSequence, lastSequence } = await queryStream(() => stream.state());
     if (lastSequence < firstSequence) continue;
-    const subscription = await asked(() => stream.subscribe(firstSequence));
+    const subscription = await queryStream(() => stream.subscribe(firstSequence));
     try {
-      for (let at = 0; at < lastSequence;) {
-        const messages = await asked(() => subscription.take(TAKE_BYTES, AbortSignal.timeout(FIRST_READ_MS)));
+      for (let sequence = 0; sequence < lastSequence;) {
+        const messages = await queryStream(() => subscription.take(READ_BATCH_BYTES, AbortSignal.timeout(INITIAL_READ_TIMEOUT_MS)));
         if (messages.some(({ data }) => decodeMessage(data).number > 1)) return true;
-        at = messages.at(-1)!.sequence;
+        sequence = messages.at(-1)!.sequence;
       }
     } finally {
       await subscription.close();
@@ -380,9 +380,9 @@ async function hasChanges(streams: readonly ChangeStream[]): Promise<boolean> {
 }
 
 /** Runs a stream request, and converts unclassified failures to BrokerUnreachableError so that they are retried. */
-async function asked<T>(question: () => Promise<T>): Promise<T> {
+async function queryStream<T>(request: () => Promise<T>): Promise<T> {
   try {
-    return await question();
+    return await request();
   } catch (error) {
     if (error instanceof MarmotError) throw error;
     throw new BrokerUnreachableError(`Cannot query the streams: ${errorMessage(error)}`, {

@@ -2,35 +2,35 @@
  * Lists the nodes of a cluster and their status. One registry entry holds a report from every node. A node updates its
  * report when it connects, when it stops, and when any process starts a status poll by writing a new poll ID.
  */
-import { type Accepted, acceptedBy } from "./version_vector.ts";
+import { type VersionVector, readVersionVector } from "./version_vector.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream, MessageIdentity, StreamState } from "../core/change_stream_interface.ts";
-import { readMember } from "../state/membership_file.ts";
-import { holderOf, type NodePlace } from "../state/data_directory.ts";
+import { readMemberFile } from "../state/membership_file.ts";
+import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import { msSince } from "../core/problems.ts";
 import type { Clock, Runtime } from "../core/runtime_interface.ts";
 import { reportSchema, type SchemaReport } from "../schema/admin.ts";
-import { SchemaDigest } from "../sqlite/copy/content_digest.ts";
-import { type NodeStatus, readOwnStatus } from "../state/status.ts";
+import { SchemaDigestCache } from "../sqlite/copy/content_digest.ts";
+import { type NodeStatus, readStatusInProcess } from "../state/status.ts";
 import { VERSION } from "../core/version.ts";
 import { jsonKey, runWatchLoop, supportsKeys, supportsWatch, textKey } from "../core/registry_client.ts";
-import { hex } from "../wire/bytes.ts";
+import { bytesToHex } from "../wire/bytes.ts";
 
-const NODES = jsonKey<readonly NodeReport[]>("nodes", []);
-const CALL = textKey("roll-call");
-const FOUND = jsonKey<Found>("roll-found", { call: "", nodes: [] });
+const NODES_KEY = jsonKey<readonly NodeReport[]>("nodes", []);
+const POLL_KEY = textKey("roll-call");
+const POLL_RESULT_KEY = jsonKey<PollResult>("roll-found", { call: "", nodes: [] });
 /** The result of a poll whose ID has this prefix is stored in the registry for other nodes to reuse. */
-const TOLD = "told-";
+const SHARED_POLL_PREFIX = "told-";
 /** A running node is expected to respond to a poll within this time. */
-const ANSWER_MS = 3_000;
-const LOOK_MS = 100;
+const RESPONSE_TIMEOUT_MS = 3_000;
+const RESPONSE_CHECK_INTERVAL_MS = 100;
 /** How long to wait for the result of a shared poll that another node started. */
-const FOUND_MS = ANSWER_MS + 1_000;
-const FOUND_LOOK_MS = 100;
+const RESULT_TIMEOUT_MS = RESPONSE_TIMEOUT_MS + 1_000;
+const RESULT_CHECK_INTERVAL_MS = 100;
 /** `listNodesCached` reuses a shared result up to this age. */
-const RECENT_MS = 10_000;
+const MAX_RESULT_AGE_MS = 10_000;
 /** Caches the schema digest of each node in this process. */
-const digests = new WeakMap<NodePlace, SchemaDigest>();
+const digests = new WeakMap<NodePlace, SchemaDigestCache>();
 
 /** A node's status at the time of its last report, as stored in the registry. */
 export interface NodeReport {
@@ -49,7 +49,7 @@ export interface NodeReport {
   /** The last applied sequence of each shard. */
   readonly cursors: readonly number[];
   /** The version vector of each stopped shard, keyed by shard number. Older versions omit it. */
-  readonly accepted?: Readonly<Record<string, Accepted>> | undefined;
+  readonly accepted?: Readonly<Record<string, VersionVector>> | undefined;
   /** The number of local changes that have not been replicated. */
   readonly pending: number;
   /** A digest that is equal on nodes whose replicated tables have the same schema. */
@@ -60,64 +60,64 @@ export interface NodeReport {
   readonly stops: readonly string[];
 }
 
-interface Answering {
+interface ReportingNode {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
   readonly server?: (() => string | undefined) | undefined;
   /** The node ID that last used this data directory. It differs if the database was lost and fetched from a peer. */
-  readonly before?: string | undefined;
+  readonly previousId?: string | undefined;
   status(): Pick<NodeStatus, "id" | "rows" | "parked">;
 }
 
 /** Writes this node's report now and after every status poll, until the signal is aborted. */
-export async function answerRollCalls(registry: Registry, node: Answering): Promise<void> {
+export async function respondToStatusPolls(registry: Registry, node: ReportingNode): Promise<void> {
   const { runtime: { log }, signal } = node;
   if (!supportsWatch(registry)) return;
-  const former = new Set([node.before]);
+  const formerIds = new Set([node.previousId]);
   await runWatchLoop(registry, {
-    keys: [CALL],
+    keys: [POLL_KEY],
     signal,
     handle: async () => {
-      const report = reportOf(node, await CALL.get(registry) ?? "");
-      await tell(registry, report, former);
-      former.add(report.id);
+      const report = buildReport(node, await POLL_KEY.get(registry) ?? "");
+      await storeReport(registry, report, formerIds);
+      formerIds.add(report.id);
     },
     onError: (error) => log.debug("failed to respond to node status poll", { error: String(error) }),
   });
 }
 
 /** Marks this node as stopped, so that polls do not wait for it. */
-export async function sayGoodbye(registry: Registry, node: Omit<Answering, "signal">): Promise<void> {
-  if (supportsWatch(registry)) await tell(registry, reportOf(node, null));
+export async function reportStopped(registry: Registry, node: Omit<ReportingNode, "signal">): Promise<void> {
+  if (supportsWatch(registry)) await storeReport(registry, buildReport(node, null));
 }
 
-function reportOf(
-  { place, server, status }: Omit<Answering, "signal">,
-  call: string | null,
+function buildReport(
+  { place, server, status }: Omit<ReportingNode, "signal">,
+  pollId: string | null,
 ): NodeReport {
-  const now = status();
-  const digest = digests.get(place) ?? new SchemaDigest();
+  const current = status();
+  const digest = digests.get(place) ?? new SchemaDigestCache();
   digests.set(place, digest);
-  const [{ pending, shards, parked, stops }, held] = readOwnStatus(place.dbPath, now, (db, shards) => ({
+  const [{ pending, shards, parked, stops }, details] = readStatusInProcess(place.dbPath, current, (db, shards) => ({
     accepted: Object.fromEntries(
-      shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, acceptedBy(db, shard)]]),
+      shards.flatMap(({ stopped }, shard) => stopped === null ? [] : [[shard, readVersionVector(db, shard)]]),
     ),
     schema: digest.read(db),
     agreed: reportSchema(db),
   }));
-  if (held === undefined) throw new Error("Cannot report node status: the database is no longer replicated.");
+  if (details === undefined) throw new Error("Cannot report node status: the database is no longer replicated.");
   return {
-    id: now.id,
-    key: readMember(place.folder)?.key,
-    name: holderOf(place),
+    id: current.id,
+    key: readMemberFile(place.folder)?.key,
+    name: formatLeaseHolder(place),
     server: server?.(),
     version: VERSION,
     time: new Date().toISOString(),
-    call,
+    call: pollId,
     cursors: shards.map(({ cursor }) => cursor),
     pending: pending.reduce((sum, { entries }) => sum + entries, 0),
-    ...held,
+    ...details,
     stops: [
       ...stops,
       ...shards.flatMap(({ stream, stopped }) => stopped === null ? [] : [`${stream}: ${stopped}`]),
@@ -131,9 +131,9 @@ function reportOf(
  * @param formerIds IDs that this node had earlier. Their reports are removed too, unless they have a different name,
  * which means that the database was moved and may be running elsewhere.
  */
-async function tell(registry: Registry, report: NodeReport, former: ReadonlySet<unknown> = new Set()): Promise<void> {
-  const isReplaced = ({ id, name }: NodeReport) => id === report.id || (former.has(id) && name === report.name);
-  await NODES.update(registry, (nodes) => [...nodes.filter((node) => !isReplaced(node)), report]);
+async function storeReport(registry: Registry, report: NodeReport, formerIds: ReadonlySet<unknown> = new Set()): Promise<void> {
+  const isReplaced = ({ id, name }: NodeReport) => id === report.id || (formerIds.has(id) && name === report.name);
+  await NODES_KEY.update(registry, (nodes) => [...nodes.filter((node) => !isReplaced(node)), report]);
 }
 
 /** A node's report, with its state and replication lag. */
@@ -145,7 +145,7 @@ export interface ListedNode extends Omit<NodeReport, "call"> {
 }
 
 /** The result of a status poll, as stored in the registry. `call` is the poll ID. */
-interface Found {
+interface PollResult {
   readonly call: string;
   readonly nodes: readonly ListedNode[];
 }
@@ -156,22 +156,22 @@ export async function listNodes(
   runtime: Pick<Runtime, "clock" | "random">,
   signal: AbortSignal,
 ): Promise<readonly ListedNode[]> {
-  return (await find(broker, newCall(runtime), runtime, signal)).nodes;
+  return (await pollNodes(broker, newPollId(runtime), runtime, signal)).nodes;
 }
 
-async function find(
+async function pollNodes(
   { registry, streams }: Pick<Broker, "registry" | "streams">,
   call: string,
   { clock }: Pick<Runtime, "clock">,
   signal: AbortSignal,
-): Promise<Found> {
-  const nodes = await callRoll(registry, call, clock, signal);
-  const lag = new Lag(streams, await Promise.all(streams.map((stream) => stream.state())));
+): Promise<PollResult> {
+  const nodes = await collectReports(registry, call, clock, signal);
+  const lag = new LagCalculator(streams, await Promise.all(streams.map((stream) => stream.state())));
   const byName = nodes.toSorted((a, b) => a.name < b.name ? -1 : 1);
-  const listed = await Promise.all(byName.map(async ({ call: answered, ...node }): Promise<ListedNode> => ({
+  const listed = await Promise.all(byName.map(async ({ call: respondedTo, ...node }): Promise<ListedNode> => ({
     ...node,
-    state: answered === call ? "runs" : answered === null ? "stopped" : "silent",
-    behind: await lag.of(node.cursors),
+    state: respondedTo === call ? "runs" : respondedTo === null ? "stopped" : "silent",
+    behind: await lag.computeLag(node.cursors),
   })));
   return { call, nodes: listed };
 }
@@ -181,39 +181,39 @@ async function find(
  * because each poll causes work on every node.
  * @param ownId the calling node. A result's age is taken from this node's report, because other clocks may differ.
  */
-export async function recentNodes(
+export async function listNodesCached(
   broker: Pick<Broker, "registry" | "streams">,
-  own: string,
+  ownId: string,
   runtime: Pick<Runtime, "clock" | "random">,
   signal: AbortSignal,
 ): Promise<readonly ListedNode[]> {
   const { clock } = runtime;
   const { registry } = broker;
-  const isYoung = ({ time }: NodeReport | ListedNode, ms: number) => Math.abs(msSince(time)) < ms;
-  for (const end = clock.now() + FOUND_MS; clock.now() < end; await clock.sleep(FOUND_LOOK_MS, signal)) {
-    const last = await FOUND.get(registry);
-    const before = last.nodes.find(({ id }) => id === own);
+  const isRecent = ({ time }: NodeReport | ListedNode, ms: number) => Math.abs(msSince(time)) < ms;
+  for (const deadline = clock.now() + RESULT_TIMEOUT_MS; clock.now() < deadline; await clock.sleep(RESULT_CHECK_INTERVAL_MS, signal)) {
+    const last = await POLL_RESULT_KEY.get(registry);
+    const ownEntry = last.nodes.find(({ id }) => id === ownId);
     // This node is running, so a result that says otherwise is outdated.
-    if (before?.state === "runs" && isYoung(before, RECENT_MS)) return last.nodes;
-    const answer = (await NODES.get(registry)).find(({ id }) => id === own);
+    if (ownEntry?.state === "runs" && isRecent(ownEntry, MAX_RESULT_AGE_MS)) return last.nodes;
+    const ownReport = (await NODES_KEY.get(registry)).find(({ id }) => id === ownId);
     // Another node may have just started a shared poll. If so, wait for its result.
-    const isAsked = answer?.call?.startsWith(TOLD) && answer.call !== last.call && isYoung(answer, FOUND_MS);
-    if (!isAsked) break;
+    const isPollInProgress = ownReport?.call?.startsWith(SHARED_POLL_PREFIX) && ownReport.call !== last.call && isRecent(ownReport, RESULT_TIMEOUT_MS);
+    if (!isPollInProgress) break;
   }
-  const found = await find(broker, TOLD + newCall(runtime), runtime, signal);
-  await FOUND.set(registry, found);
-  return found.nodes;
+  const result = await pollNodes(broker, SHARED_POLL_PREFIX + newPollId(runtime), runtime, signal);
+  await POLL_RESULT_KEY.set(registry, result);
+  return result.nodes;
 }
 
 /** Computes replication lag. Nodes with the same cursor share one request to the stream. */
-class Lag {
-  private readonly next = new Map<string, Promise<MessageIdentity | undefined>>();
+class LagCalculator {
+  private readonly nextMessages = new Map<string, Promise<MessageIdentity | undefined>>();
 
   constructor(private readonly streams: readonly ChangeStream[], private readonly states: readonly StreamState[]) {}
 
-  async of(cursors: readonly number[]): Promise<ListedNode["behind"]> {
+  async computeLag(cursors: readonly number[]): Promise<ListedNode["behind"]> {
     const shards = await Promise.all(
-      this.states.map((state, shard) => this.inShard(shard, state, cursors[shard] ?? 0)),
+      this.states.map((state, shard) => this.computeShardLag(shard, state, cursors[shard] ?? 0)),
     );
     return {
       messages: shards.reduce((sum, { messages }) => sum + messages, 0),
@@ -221,68 +221,68 @@ class Lag {
     };
   }
 
-  private async inShard(shard: number, { firstSequence, lastSequence }: StreamState, cursor: number) {
+  private async computeShardLag(shard: number, { firstSequence, lastSequence }: StreamState, cursor: number) {
     if (cursor >= lastSequence) return { messages: 0, seconds: 0 };
     const sequence = Math.max(cursor + 1, firstSequence);
-    const place = `${shard} ${sequence}`;
-    const asked = this.next.get(place) ?? this.streams[shard]!.identity(sequence);
-    this.next.set(place, asked);
+    const cacheKey = `${shard} ${sequence}`;
+    const nextMessage = this.nextMessages.get(cacheKey) ?? this.streams[shard]!.identity(sequence);
+    this.nextMessages.set(cacheKey, nextMessage);
     // The broker's clock may be ahead of the local clock.
-    const ms = Math.max(0, Date.now() - ((await asked)?.time ?? Infinity));
+    const ms = Math.max(0, Date.now() - ((await nextMessage)?.time ?? Infinity));
     return { messages: lastSequence - cursor, seconds: Math.round(ms / 1_000) };
   }
 }
 
-function newCall({ random }: Pick<Runtime, "random">): string {
-  return hex(random.bytes(8));
+function newPollId({ random }: Pick<Runtime, "random">): string {
+  return bytesToHex(random.bytes(8));
 }
 
 /** Starts a poll and returns every node's latest report. Reports that arrived in time have `call` set to `pollId`. */
-async function callRoll(
+async function collectReports(
   registry: Registry,
-  call: string,
+  pollId: string,
   clock: Clock,
   signal: AbortSignal,
 ): Promise<readonly NodeReport[]> {
   if (!supportsKeys(registry)) return [];
-  const before = new Map((await NODES.get(registry)).map((node) => [node.id, node.call]));
-  await CALL.set(registry, call);
+  const previousPollIds = new Map((await NODES_KEY.get(registry)).map((node) => [node.id, node.call]));
+  await POLL_KEY.set(registry, pollId);
   // Any new response counts, because a node responds only to the latest of several concurrent polls.
-  const isAnswer = (node: NodeReport) => node.call !== null && node.call !== before.get(node.id);
-  for (const end = clock.now() + ANSWER_MS;;) {
-    const nodes = (await NODES.get(registry)).map((node) => isAnswer(node) ? { ...node, call } : node);
-    const isComplete = nodes.every((node) => node.call === call || node.call === null);
-    if (isComplete || clock.now() > end) return nodes;
-    await clock.sleep(LOOK_MS, signal);
+  const hasResponded = (node: NodeReport) => node.call !== null && node.call !== previousPollIds.get(node.id);
+  for (const deadline = clock.now() + RESPONSE_TIMEOUT_MS;;) {
+    const nodes = (await NODES_KEY.get(registry)).map((node) => hasResponded(node) ? { ...node, call: pollId } : node);
+    const isComplete = nodes.every((node) => node.call === pollId || node.call === null);
+    if (isComplete || clock.now() > deadline) return nodes;
+    await clock.sleep(RESPONSE_CHECK_INTERVAL_MS, signal);
   }
 }
 
 /** Returns a description of each node that is stopped, unresponsive, blocked, or has not reached `sequences`. */
-export async function nodesBehind(
+export async function describeLaggingNodes(
   { registry }: Pick<Broker, "registry">,
   sequences: readonly number[],
   runtime: Pick<Runtime, "clock" | "random">,
   signal: AbortSignal,
 ): Promise<string[]> {
-  const call = newCall(runtime);
-  const nodes = await callRoll(registry, call, runtime.clock, signal);
-  return nodes.flatMap(({ name, call: answered, cursors, stops, time }) => {
-    if (answered !== call) {
-      return [`${name} ${answered === null ? "has been stopped" : "has not responded"} since ${time}`];
+  const call = newPollId(runtime);
+  const nodes = await collectReports(registry, call, runtime.clock, signal);
+  return nodes.flatMap(({ name, call: respondedTo, cursors, stops, time }) => {
+    if (respondedTo !== call) {
+      return [`${name} ${respondedTo === null ? "has been stopped" : "has not responded"} since ${time}`];
     }
     if (stops.length > 0) return [`${name} is blocked: ${stops[0]}`];
-    const isThere = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
-    return isThere ? [] : [`${name} is behind`];
+    const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
+    return hasReached ? [] : [`${name} is behind`];
   });
 }
 
 /** Returns the names of all nodes except the one named `ownName`. */
-export async function othersOnRoll(registry: Registry, own: string): Promise<string[]> {
-  const nodes = await NODES.get(registry);
-  return nodes.map(({ name }) => name).filter((name) => name !== own);
+export async function listPeerNames(registry: Registry, ownName: string): Promise<string[]> {
+  const nodes = await NODES_KEY.get(registry);
+  return nodes.map(({ name }) => name).filter((name) => name !== ownName);
 }
 
 /** Removes nodes from the directory. */
-export async function removeFromRoll(registry: Registry, ids: readonly string[]): Promise<void> {
-  await NODES.update(registry, (nodes) => nodes.filter(({ id }) => !ids.includes(id)));
+export async function removeFromDirectory(registry: Registry, ids: readonly string[]): Promise<void> {
+  await NODES_KEY.update(registry, (nodes) => nodes.filter(({ id }) => !ids.includes(id)));
 }

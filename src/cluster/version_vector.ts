@@ -3,21 +3,21 @@
  * two nodes that follow it, one vector dominates the other.
  */
 import type { Database } from "../core/database_interface.ts";
-import { Cursors } from "../sqlite/metadata/cursors.ts";
-import type { Seen } from "../wire/acceptance.ts";
+import { CursorStore } from "../sqlite/metadata/cursors.ts";
+import type { LastAccepted } from "../wire/acceptance.ts";
 
 /** The last accepted message from each origin, keyed by node ID. */
-export type Accepted = Readonly<Record<string, Seen>>;
+export type VersionVector = Readonly<Record<string, LastAccepted>>;
 
-export function acceptedBy(db: Database, shard: number): Accepted {
-  return Object.fromEntries(new Cursors(db).readOrigins(shard));
+export function readVersionVector(db: Database, shard: number): VersionVector {
+  return Object.fromEntries(new CursorStore(db).readOrigins(shard));
 }
 
 /** Returns true if `own` includes every message that `other` includes. */
-export function knows(own: Accepted, other: Accepted): boolean {
+export function dominates(own: VersionVector, other: VersionVector): boolean {
   return Object.entries(other).every(([origin, { nonce, epoch, number }]) => {
-    const here = own[origin];
-    if (here === undefined || here.epoch !== epoch) return here !== undefined && here.epoch > epoch;
-    return here.nonce === nonce && here.number >= number;
+    const local = own[origin];
+    if (local === undefined || local.epoch !== epoch) return local !== undefined && local.epoch > epoch;
+    return local.nonce === nonce && local.number >= number;
   });
 }

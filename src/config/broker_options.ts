@@ -4,7 +4,7 @@ import { choice, duration, hostPort, matching, option, string, urls } from "./op
 const DEFAULT_CLUSTER_NAME = "marmot";
 const EMBEDDED = "Embedded broker (used unless nats_url is set)";
 
-export const embeddedBroker = {
+export const embeddedBrokerOptions = {
   natsServer: option(string("PATH"), {
     group: EMBEDDED,
     help: "path of the nats-server executable",

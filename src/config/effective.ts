@@ -33,11 +33,11 @@ export function secretOrigins(effective: EffectiveConfig): Origin[] {
   return OPTIONS.flatMap((option) => {
     const origin = origins.get(option.key);
     const value = config[option.key];
-    const secret = option.secret || (option.url && Array.isArray(value) && value.some(hasAccount));
+    const secret = option.secret || (option.url && Array.isArray(value) && value.some(hasCredentials));
     return secret && origin !== undefined ? [origin] : [];
   });
 }
 
-export function hasAccount(url: string): boolean {
+export function hasCredentials(url: string): boolean {
   return parseServerUrl(url)?.user !== undefined;
 }

@@ -4,17 +4,17 @@ import { parse as parseToml, TomlError } from "smol-toml";
 import * as v from "valibot";
 import { type Config, type ConfigOption, type OptionKey, OPTIONS, VARIABLE_PREFIX } from "./options.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { conflicts, separateCredentials } from "./validate.ts";
+import { findConflicts, separateCredentials } from "./validate.ts";
 import type { EffectiveConfig, Origin } from "./effective.ts";
 import { didYouMean, suggest } from "./suggest.ts";
-import { keyPosition } from "./toml_position.ts";
+import { findKeyPosition } from "./toml_position.ts";
 
 /** Variables that Kubernetes injects when the namespace has a service named marmot or marmot-something. */
 const SERVICE_LINK =
   /^MARMOT_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$/;
 
 /** A store may be a path or a URL. URLs are not resolved against a directory. */
-const ADDRESS = /^\w+:\/\//;
+const URL_SCHEME = /^\w+:\/\//;
 
 /** The value of a flag such as `--create`, `--shards 2` or `--include a --include b`. */
 export type FlagValue = string | boolean | readonly string[];
@@ -46,20 +46,20 @@ interface Setting {
 export function loadConfig(sources: ConfigSources): EffectiveConfig {
   const problems: string[] = [];
   const settings = [
-    ...settingsOfFile(sources, problems),
-    ...settingsOfVariables(sources, problems),
-    ...settingsOfFlags(sources),
+    ...readConfigFile(sources, problems),
+    ...readVariables(sources, problems),
+    ...readFlags(sources),
   ];
   const values = new Map<OptionKey, unknown>();
   const origins = new Map<OptionKey, Origin>();
   for (const { option, origin, value, written } of settings) {
     const checked = v.safeParse(option.schema, value);
     if (!checked.success) {
-      problems.push(`Cannot use ${written}${place(origin)}: it must be ${checked.issues[0].message}.`);
+      problems.push(`Cannot use ${written}${formatLocation(origin)}: it must be ${checked.issues[0].message}.`);
       continue;
     }
-    const isPath = option.path && !ADDRESS.test(String(checked.output));
-    values.set(option.key, isPath ? resolve(baseFolder(origin, sources), String(checked.output)) : checked.output);
+    const isPath = option.path && !URL_SCHEME.test(String(checked.output));
+    values.set(option.key, isPath ? resolve(getBaseDirectory(origin, sources), String(checked.output)) : checked.output);
     origins.set(option.key, origin);
   }
   if (problems.length > 0) throw new MarmotError(problems.join("\n"), EXIT.usage);
@@ -68,30 +68,30 @@ export function loadConfig(sources: ConfigSources): EffectiveConfig {
   }
   // The cast is safe because each value is the output of its option's schema.
   const effective = separateCredentials({ config: Object.fromEntries(values) as Config, origins });
-  const clashes = conflicts(effective);
-  if (clashes.length > 0) throw new MarmotError(clashes.join("\n"), EXIT.usage);
+  const conflictMessages = findConflicts(effective);
+  if (conflictMessages.length > 0) throw new MarmotError(conflictMessages.join("\n"), EXIT.usage);
   return effective;
 }
 
-function place(origin: Origin): string {
+function formatLocation(origin: Origin): string {
   return origin.kind === "file" ? ` in ${origin.path}, line ${origin.line}, column ${origin.column}` : "";
 }
 
 /** Paths in the file are relative to the file, so they do not depend on the working directory. */
-function baseFolder(origin: Origin, sources: ConfigSources): string {
+function getBaseDirectory(origin: Origin, sources: ConfigSources): string {
   return origin.kind === "file" ? resolve(sources.directory, dirname(origin.path)) : sources.directory;
 }
 
-function settingsOfFlags({ flags }: ConfigSources): Setting[] {
+function readFlags({ flags }: ConfigSources): Setting[] {
   return OPTIONS.flatMap((option): Setting[] => {
     const given = flags[option.key];
     if (given === undefined) return [];
     const name = `--${option.flag}`;
     const written = option.kind === "flag"
       ? `${given === false ? "--no-" : "--"}${option.flag}`
-      : `${name} ${shown(option, String(given))}`;
+      : `${name} ${redactUrls(option, String(given))}`;
     const value = typeof given === "string"
-      ? valueOfText(option, given)
+      ? parseOptionText(option, given)
       : typeof given === "boolean"
       ? given
       : given.flatMap((element) => option.commas ? splitAtCommas(element) : element);
@@ -99,7 +99,7 @@ function settingsOfFlags({ flags }: ConfigSources): Setting[] {
   });
 }
 
-function settingsOfVariables({ variables }: ConfigSources, problems: string[]): Setting[] {
+function readVariables({ variables }: ConfigSources, problems: string[]): Setting[] {
   const settings: Setting[] = [];
   const known = new Map(OPTIONS.map((option) => [option.variable, option]));
   for (const name of Object.keys(variables).filter((name) => name.startsWith(VARIABLE_PREFIX)).sort()) {
@@ -108,29 +108,29 @@ function settingsOfVariables({ variables }: ConfigSources, problems: string[]): 
     if (option === undefined) {
       if (SERVICE_LINK.test(name)) continue;
       // Compared without the prefix, which all of them share.
-      const meant = suggest(name.slice(VARIABLE_PREFIX.length), OPTIONS.map((option) => option.tomlKey));
-      const hint = meant === undefined ? "" : ` Did you mean ${VARIABLE_PREFIX}${meant.toUpperCase()}?`;
+      const suggestion = suggest(name.slice(VARIABLE_PREFIX.length), OPTIONS.map((option) => option.tomlKey));
+      const hint = suggestion === undefined ? "" : ` Did you mean ${VARIABLE_PREFIX}${suggestion.toUpperCase()}?`;
       problems.push(`Cannot use the variable ${name}: there is no such option.${hint}`);
     } else if (text !== undefined && text !== "") {
-      const written = option.secret ? `the variable ${name}` : `the variable ${name}=${shown(option, text)}`;
-      settings.push({ option, origin: { kind: "variable", name }, value: valueOfText(option, text), written });
+      const written = option.secret ? `the variable ${name}` : `the variable ${name}=${redactUrls(option, text)}`;
+      settings.push({ option, origin: { kind: "variable", name }, value: parseOptionText(option, text), written });
     }
   }
   return settings;
 }
 
-function settingsOfFile({ file }: ConfigSources, problems: string[]): Setting[] {
+function readConfigFile({ file }: ConfigSources, problems: string[]): Setting[] {
   if (file === undefined) return [];
   const settings: Setting[] = [];
   const known = new Map(OPTIONS.filter((option) => !option.noFile).map((option) => [option.tomlKey, option]));
   for (const [key, value] of Object.entries(readToml(file.path, file.text))) {
-    const origin: Origin = { kind: "file", path: file.path, ...keyPosition(file.text, key) };
+    const origin: Origin = { kind: "file", path: file.path, ...findKeyPosition(file.text, key) };
     const option = known.get(key);
     if (option === undefined) {
-      problems.push(`Cannot use ${key}${place(origin)}: there is no such option.${didYouMean(key, known.keys())}`);
+      problems.push(`Cannot use ${key}${formatLocation(origin)}: there is no such option.${didYouMean(key, known.keys())}`);
       continue;
     }
-    const written = option.secret ? key : `${key} = ${shown(option, describeValue(value))}`;
+    const written = option.secret ? key : `${key} = ${redactUrls(option, describeValue(value))}`;
     const elements = option.kind === "list" && typeof value === "string" ? [value] : value;
     settings.push({ option, origin, value: elements, written });
   }
@@ -149,7 +149,7 @@ function readToml(path: string, text: string): Record<string, unknown> {
 }
 
 /** Converts a flag or variable to its TOML representation. Invalid text is left for the schema to reject. */
-function valueOfText(option: ConfigOption, text: string): unknown {
+function parseOptionText(option: ConfigOption, text: string): unknown {
   switch (option.kind) {
     case "flag":
       return ({ true: true, 1: true, false: false, 0: false } as Record<string, boolean>)[text] ?? text;
@@ -167,7 +167,7 @@ function splitAtCommas(text: string): string[] {
 }
 
 /** Removes credentials from URLs. */
-function shown(option: ConfigOption, text: string): string {
+function redactUrls(option: ConfigOption, text: string): string {
   return option.url ? text.replace(/[^/\s",]*@/g, "") : text;
 }
 

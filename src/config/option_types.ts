@@ -6,10 +6,10 @@ import { parseDuration, parseHostPort, parseServerUrl, parseSize } from "./value
  * The syntax of an option's value. A `flag` takes no argument, and a `list` may be repeated on the command line.
  * Durations are stored in milliseconds and sizes in bytes.
  */
-export type Kind = "flag" | "number" | "text" | "list" | "duration" | "size";
+export type OptionKind = "flag" | "number" | "text" | "list" | "duration" | "size";
 
 /** The documentation and handling rules of an option. */
-export type About = {
+export type OptionMetadata = {
   /** The heading under which the option appears in --help and the documentation. */
   readonly group: string;
   readonly help: string;
@@ -33,20 +33,20 @@ export type About = {
   readonly commas?: true;
 };
 
-export type Form = {
-  readonly kind: Kind;
+export type OptionSyntax = {
+  readonly kind: OptionKind;
   /** The name of the value in --help. */
   readonly placeholder?: string;
 };
 
 /** The schema and syntax of an option's value. */
-interface Value<S extends v.GenericSchema> {
+interface OptionType<S extends v.GenericSchema> {
   readonly schema: S;
-  readonly form: Form;
+  readonly form: OptionSyntax;
 }
 
-export function option<S extends v.GenericSchema>(value: Value<S>, about: About) {
-  return v.pipe(value.schema, v.metadata({ ...value.form, ...about }));
+export function option<S extends v.GenericSchema>(value: OptionType<S>, metadata: OptionMetadata) {
+  return v.pipe(value.schema, v.metadata({ ...value.form, ...metadata }));
 }
 
 const text = <S extends v.GenericSchema>(placeholder: string, schema: S) => ({
@@ -60,15 +60,15 @@ const list = <S extends v.GenericSchema>(placeholder: string, schema: S) => ({
 
 // Each validation message completes the sentence "it must be …".
 
-export const boolean = (fallback = false) => ({
-  schema: v.optional(v.boolean("true or false"), fallback),
+export const boolean = (defaultValue = false) => ({
+  schema: v.optional(v.boolean("true or false"), defaultValue),
   form: { kind: "flag" as const },
 });
 
-export function wholeNumber(min: number, max: number, fallback: number) {
+export function wholeNumber(min: number, max: number, defaultValue: number) {
   const allowed = `a whole number from ${min} to ${max}`;
   const number = v.pipe(v.number(allowed), v.integer(allowed), v.minValue(min, allowed), v.maxValue(max, allowed));
-  return { schema: v.optional(number, fallback), form: { kind: "number" as const, placeholder: "N" } };
+  return { schema: v.optional(number, defaultValue), form: { kind: "number" as const, placeholder: "N" } };
 }
 
 /** An even number without a default. */
@@ -80,8 +80,8 @@ export function evenNumber(min: number, max: number) {
 
 export function string(placeholder: string) {
   const allowed = "a non-empty string";
-  const filled = v.check((value: string) => value.trim() !== "" && !value.includes("\0"), allowed);
-  return text(placeholder, v.optional(v.pipe(v.string(allowed), filled)));
+  const nonBlank = v.check((value: string) => value.trim() !== "" && !value.includes("\0"), allowed);
+  return text(placeholder, v.optional(v.pipe(v.string(allowed), nonBlank)));
 }
 
 export function strings(placeholder: string) {
@@ -89,30 +89,30 @@ export function strings(placeholder: string) {
   return list(placeholder, v.optional(v.array(v.pipe(v.string(allowed), v.trim(), v.nonEmpty(allowed)), allowed), []));
 }
 
-export function matching(placeholder: string, pattern: RegExp, allowed: string, fallback: string) {
-  return text(placeholder, v.optional(v.pipe(v.string(allowed), v.regex(pattern, allowed)), fallback));
+export function matching(placeholder: string, pattern: RegExp, allowed: string, defaultValue: string) {
+  return text(placeholder, v.optional(v.pipe(v.string(allowed), v.regex(pattern, allowed)), defaultValue));
 }
 
 export function choice<const T extends readonly [string, string, ...string[]]>(
   placeholder: string,
-  fallback: T[number],
+  defaultValue: T[number],
   values: T,
 ) {
-  return text(placeholder, v.optional(v.picklist(values, `one of ${values.join(", ")}`), fallback));
+  return text(placeholder, v.optional(v.picklist(values, `one of ${values.join(", ")}`), defaultValue));
 }
 
 /** A choice without a default. */
-export function openChoice<const T extends readonly [string, string, ...string[]]>(placeholder: string, values: T) {
+export function optionalChoice<const T extends readonly [string, string, ...string[]]>(placeholder: string, values: T) {
   return text(placeholder, v.optional(v.picklist(values, `one of ${values.join(", ")}`)));
 }
 
-export function duration(min: string, max: string, fallback: string) {
-  const { schema, form } = limit(min, max);
-  return { schema: v.optional(schema.wrapped, fallback), form };
+export function duration(min: string, max: string, defaultValue: string) {
+  const { schema, form } = optionalDuration(min, max);
+  return { schema: v.optional(schema.wrapped, defaultValue), form };
 }
 
 /** A duration without a default. */
-export function limit(min: string, max: string) {
+export function optionalDuration(min: string, max: string) {
   const allowed = `a duration from ${min} to ${max}, such as 7d, 12h, 30m, 45s or 500ms`;
   const range = inRange(parseDuration, min, max, allowed);
   return {
@@ -121,12 +121,12 @@ export function limit(min: string, max: string) {
   };
 }
 
-export function size(min: string, max: string, fallback: string) {
+export function size(min: string, max: string, defaultValue: string) {
   const allowed = `a size from ${min} to ${max}, such as 4GiB, 512MB or a number of bytes`;
   const input = v.union([v.string(), v.pipe(v.number(), v.transform(String))], allowed);
   const range = inRange(parseSize, min, max, allowed);
   return {
-    schema: v.optional(v.pipe(input, v.transform(parseSize), range), fallback),
+    schema: v.optional(v.pipe(input, v.transform(parseSize), range), defaultValue),
     form: { kind: "size" as const, placeholder: "SIZE" },
   };
 }

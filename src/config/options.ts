@@ -3,18 +3,18 @@
  * are all derived from this table. After changing it, run `deno task docs`.
  */
 import * as v from "valibot";
-import { embeddedBroker } from "./broker_options.ts";
+import { embeddedBrokerOptions } from "./broker_options.ts";
 import {
-  type About,
+  type OptionMetadata,
   boolean,
   choice,
   duration,
   evenNumber,
-  type Form,
+  type OptionSyntax,
   hostPort,
-  limit,
+  optionalDuration,
   matching,
-  openChoice,
+  optionalChoice,
   option,
   size,
   string,
@@ -86,7 +86,7 @@ export const configSchema = v.object({
     group: DATABASE,
     help: "switch the database to WAL mode, in which readers and writers do not block each other",
   }),
-  maxLock: option(limit(MIN_MAX_LOCK, MAX_MAX_LOCK), {
+  maxLock: option(optionalDuration(MIN_MAX_LOCK, MAX_MAX_LOCK), {
     group: DATABASE,
     help:
       "split a replicated transaction that would hold the write lock longer than this; readers can see it partly applied",
@@ -120,7 +120,7 @@ export const configSchema = v.object({
     secret: true,
     noFile: true,
   }),
-  schema: option(openChoice("WHERE", ["replicated", "local"]), {
+  schema: option(optionalChoice("WHERE", ["replicated", "local"]), {
     group: TABLES,
     help: "whether schema changes are sent to all nodes (replicated) or each node runs its own migrations (local)",
     unset: "the first node's setting, or local",
@@ -260,7 +260,7 @@ export const configSchema = v.object({
     example: "client-key.pem",
     path: true,
   }),
-  ...embeddedBroker,
+  ...embeddedBrokerOptions,
   store: option(string("STORE"), {
     group: SNAPSHOTS,
     help: "backup location for snapshots and changes: a directory, s3://BUCKET/PREFIX?region=REGION&endpoint=URL, " +
@@ -303,7 +303,7 @@ export const configSchema = v.object({
     group: SNAPSHOTS,
     help: "number of snapshots to keep; the oldest are deleted first",
   }),
-  snapshotMaxAge: option(limit(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
+  snapshotMaxAge: option(optionalDuration(MIN_SNAPSHOT_EVERY, MAX_RETENTION_AGE), {
     group: SNAPSHOTS,
     help: "also delete snapshots older than this, except for the newest one",
     unset: "no age limit",
@@ -341,7 +341,7 @@ export type Config = v.InferOutput<typeof configSchema>;
 export type OptionKey = keyof Config;
 
 /** An option with its flag, variable and TOML names. */
-export interface ConfigOption extends Form, About {
+export interface ConfigOption extends OptionSyntax, OptionMetadata {
   readonly key: OptionKey;
   /** For example `db-path`. */
   readonly flag: string;

@@ -1,7 +1,7 @@
 /** Formats the effective configuration and the configuration template as TOML. */
 import { stringify as stringifyToml } from "smol-toml";
 import { type ConfigOption, OPTIONS } from "./options.ts";
-import { describeOrigin, type EffectiveConfig, hasAccount } from "./effective.ts";
+import { describeOrigin, type EffectiveConfig, hasCredentials } from "./effective.ts";
 import { formatDuration, formatSize, parseServerUrl } from "./value_parsers.ts";
 
 /** Formats the configuration as a loadable file without secrets. Comments give the source of each value. */
@@ -11,12 +11,12 @@ export function printConfig(effective: EffectiveConfig): string {
   for (const option of OPTIONS) {
     if (option.group !== group) lines.push("", `# ${option.group}`);
     group = option.group;
-    lines.push(effectiveLine(option, effective));
+    lines.push(formatEffectiveLine(option, effective));
   }
   return `${lines.join("\n")}\n`;
 }
 
-function effectiveLine(option: ConfigOption, { config, origins }: EffectiveConfig): string {
+function formatEffectiveLine(option: ConfigOption, { config, origins }: EffectiveConfig): string {
   const value = config[option.key];
   const from = describeOrigin(origins.get(option.key));
   if (value === undefined) {
@@ -24,11 +24,11 @@ function effectiveLine(option: ConfigOption, { config, origins }: EffectiveConfi
   }
   if (option.secret) return `# ${option.tomlKey} is set (hidden) # ${from}`;
   if (option.noFile) return `# ${option.tomlKey} is ${value} # ${from}`;
-  if (option.url && Array.isArray(value) && value.some(hasAccount)) {
-    const shown = value.map((text) => parseServerUrl(text)?.url ?? "");
-    return `${assignment(option, shown)} # ${from}; credentials hidden`;
+  if (option.url && Array.isArray(value) && value.some(hasCredentials)) {
+    const redacted = value.map((text) => parseServerUrl(text)?.url ?? "");
+    return `${formatAssignment(option, redacted)} # ${from}; credentials hidden`;
   }
-  return `${assignment(option, value)} # ${from}`;
+  return `${formatAssignment(option, value)} # ${from}`;
 }
 
 /** Formats every option as a commented-out assignment. This is the content of docs/config.toml. */
@@ -42,35 +42,35 @@ export function printTemplate(): string {
   for (const option of OPTIONS.filter((option) => !option.noFile)) {
     if (option.group !== group) lines.push("", "", `# ---- ${option.group} ----`);
     group = option.group;
-    lines.push("", ...templateLines(option));
+    lines.push("", ...formatTemplateEntry(option));
   }
   return `${lines.join("\n")}\n`;
 }
 
-function templateLines(option: ConfigOption): string[] {
+function formatTemplateEntry(option: ConfigOption): string[] {
   const flag = option.noFlag
     ? []
     : [`--${option.flag}${option.placeholder === undefined ? "" : ` ${option.placeholder}`}`];
-  const lines = [`# ${sentence(option.help)}.`, `# ${[...flag, option.variable].join(", ")}`];
+  const lines = [`# ${capitalize(option.help)}.`, `# ${[...flag, option.variable].join(", ")}`];
   if (option.secret) lines.push("# If you set this here, make the file readable only by its owner (chmod 600).");
   if (option.default === undefined) {
     lines.push(`# Default: ${option.unset === undefined ? "not set" : option.unset}.`);
-    return [...lines, `#${assignment(option, option.example ?? "")}`];
+    return [...lines, `#${formatAssignment(option, option.example ?? "")}`];
   }
-  if (option.example !== undefined) lines.push(`# For example: ${assignment(option, option.example)}`);
-  return [...lines, `#${assignment(option, option.default)}`];
+  if (option.example !== undefined) lines.push(`# For example: ${formatAssignment(option, option.example)}`);
+  return [...lines, `#${formatAssignment(option, option.default)}`];
 }
 
-function sentence(text: string): string {
+function capitalize(text: string): string {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
-function assignment(option: ConfigOption, value: unknown): string {
-  return stringifyToml({ [option.tomlKey]: writtenValue(option, value) }).trim();
+function formatAssignment(option: ConfigOption, value: unknown): string {
+  return stringifyToml({ [option.tomlKey]: toDisplayValue(option, value) }).trim();
 }
 
 /** Converts a stored value to the form that a user would write, such as "7d" for a duration in milliseconds. */
-export function writtenValue(option: ConfigOption, value: unknown): unknown {
+export function toDisplayValue(option: ConfigOption, value: unknown): unknown {
   if (typeof value !== "number") return value;
   if (option.kind === "duration") return formatDuration(value);
   return option.kind === "size" ? formatSize(value) : value;

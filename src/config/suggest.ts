@@ -1,15 +1,15 @@
 /** Suggests the known name that is closest to a misspelled one. */
 
 /** A word counts as a typo if up to a third of its letters need editing. */
-const EDITS_PER_LETTER = 1 / 3;
+const MAX_EDITS_PER_LETTER = 1 / 3;
 
 /** Returns the closest candidate, or undefined if none is close. Ignores case, dashes and underscores. */
 export function suggest(word: string, candidates: Iterable<string>): string | undefined {
-  const wanted = bare(word);
+  const wanted = normalizeName(word);
   let best: string | undefined;
-  let fewest = Math.max(1, Math.floor(wanted.length * EDITS_PER_LETTER)) + 1;
+  let fewest = Math.max(1, Math.floor(wanted.length * MAX_EDITS_PER_LETTER)) + 1;
   for (const candidate of candidates) {
-    const known = bare(candidate);
+    const known = normalizeName(candidate);
     const edits = wanted.length > 1 && known.startsWith(wanted) ? 1 : editDistance(wanted, known);
     if (edits < fewest) [best, fewest] = [candidate, edits];
   }
@@ -22,7 +22,7 @@ export function didYouMean(word: string, candidates: Iterable<string>): string {
   return found === undefined ? "" : ` Did you mean ${found}?`;
 }
 
-function bare(word: string): string {
+function normalizeName(word: string): string {
   return word.toLowerCase().replace(/[-_ ]/g, "");
 }
 
@@ -33,17 +33,17 @@ function editDistance(a: string, b: string): number {
   for (let row = 1; row <= a.length; row++) {
     const current = [row];
     for (let column = 1; column <= b.length; column++) {
-      const replaced = at(last, column - 1) + (a[row - 1] === b[column - 1] ? 0 : 1);
+      const replaced = getCell(last, column - 1) + (a[row - 1] === b[column - 1] ? 0 : 1);
       const swapped = row > 1 && column > 1 && a[row - 1] === b[column - 2] && a[row - 2] === b[column - 1]
-        ? at(beforeLast, column - 2) + 1
+        ? getCell(beforeLast, column - 2) + 1
         : Infinity;
-      current.push(Math.min(at(last, column) + 1, at(current, column - 1) + 1, replaced, swapped));
+      current.push(Math.min(getCell(last, column) + 1, getCell(current, column - 1) + 1, replaced, swapped));
     }
     [beforeLast, last] = [last, current];
   }
-  return at(last, b.length);
+  return getCell(last, b.length);
 }
 
-function at(row: readonly number[], index: number): number {
+function getCell(row: readonly number[], index: number): number {
   return row[index] ?? Infinity;
 }

@@ -9,13 +9,13 @@ export interface Position {
 }
 
 /** Returns the position of `key`, which must be a top-level key of the parsed `text`. */
-export function keyPosition(text: string, key: string): Position {
-  const quoted = key.replace(/[.*+?^${}()|[\]\\]/g, "\\$&");
-  const keyAtStart = new RegExp(`^(\\s*(?:\\[{1,2}\\s*)?)["']?${quoted}["']?\\s*[=.\\]]`);
+export function findKeyPosition(text: string, key: string): Position {
+  const escaped = key.replace(/[.*+?^${}()|[\]\\]/g, "\\$&");
+  const keyAtStart = new RegExp(`^(\\s*(?:\\[{1,2}\\s*)?)["']?${escaped}["']?\\s*[=.\\]]`);
   const lines = text.split("\n");
   for (const [index, line] of lines.entries()) {
     const found = keyAtStart.exec(line);
-    if (found !== null && isWhole(lines.slice(0, index).join("\n"))) {
+    if (found !== null && isCompleteToml(lines.slice(0, index).join("\n"))) {
       return { line: index + 1, column: (found[1]?.length ?? 0) + 1 };
     }
   }
@@ -23,7 +23,7 @@ export function keyPosition(text: string, key: string): Position {
 }
 
 /** Returns false if the text ends inside a multi-line string or array, where a line may only resemble a key. */
-function isWhole(start: string): boolean {
+function isCompleteToml(start: string): boolean {
   try {
     parseToml(start);
     return true;

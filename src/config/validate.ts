@@ -14,12 +14,12 @@ const EXTERNAL_ONLY = [
   "natsKey",
 ] as const;
 /** These options also apply to a leaf node's connection to its hub. */
-const TLS: readonly OptionKey[] = ["natsCa", "natsCert", "natsKey"];
-const OWN_TLS = ["tlsCert", "tlsKey", "tlsCa"] as const;
+const CLIENT_TLS: readonly OptionKey[] = ["natsCa", "natsCert", "natsKey"];
+const BROKER_TLS = ["tlsCert", "tlsKey", "tlsCa"] as const;
 const LISTENERS = ["listen", "clusterAddr", "leafAddr"] as const;
-const EMBEDDED_ONLY = [...LISTENERS, "clusterName", "clusterPeers", "leafUrl", ...OWN_TLS] as const;
+const EMBEDDED_ONLY = [...LISTENERS, "clusterName", "clusterPeers", "leafUrl", ...BROKER_TLS] as const;
 /** The first option of each pair requires the second. */
-const PAIRS = [
+const DEPENDENCIES = [
   ["natsCert", "natsKey"],
   ["natsKey", "natsCert"],
   ["clusterPeers", "clusterAddr"],
@@ -35,10 +35,10 @@ const PAIRS = [
 export function separateCredentials(effective: EffectiveConfig): EffectiveConfig {
   const { config, origins } = effective;
   const origin = origins.get("natsUrl");
-  const [account, another] = accounts(config.natsUrl);
-  if (account === undefined || another !== undefined || origin === undefined) return effective;
-  if (waysToAuthenticate(effective).length > 0) return effective;
-  const { user, password } = account;
+  const [credentials, another] = listUrlCredentials(config.natsUrl);
+  if (credentials === undefined || another !== undefined || origin === undefined) return effective;
+  if (listAuthMethods(effective).length > 0) return effective;
+  const { user, password } = credentials;
   const found: Partial<Config> = password === undefined
     ? { natsToken: user }
     : { natsUser: user, natsPassword: password };
@@ -48,49 +48,49 @@ export function separateCredentials(effective: EffectiveConfig): EffectiveConfig
 }
 
 /** Returns the options that were set and apply only to the embedded broker. */
-export function embeddedOnly({ config, origins }: EffectiveConfig): OptionKey[] {
+export function findEmbeddedOnlyOptions({ config, origins }: EffectiveConfig): OptionKey[] {
   return EMBEDDED_ONLY.filter((key) => origins.has(key) && !isDefault(config, key));
 }
 
 /** Returns an error message for each invalid combination of options. */
-export function conflicts(effective: EffectiveConfig): string[] {
+export function findConflicts(effective: EffectiveConfig): string[] {
   const { config, origins } = effective;
-  const given = (key: OptionKey) => origins.has(key) && !isDefault(config, key);
+  const isSet = (key: OptionKey) => origins.has(key) && !isDefault(config, key);
   const name = (key: OptionKey) => nameAsGiven(effective, key);
-  const found = authenticationConflicts(effective);
+  const found = findAuthConflicts(effective);
   if (config.store !== undefined && URL.parse(config.store)?.password) {
     found.push(`Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file.`);
   }
-  for (const [key, needed] of PAIRS) {
-    if (given(key) && !given(needed)) found.push(`Cannot use ${name(key)} alone: it requires ${name(needed)}.`);
+  for (const [key, needed] of DEPENDENCIES) {
+    if (isSet(key) && !isSet(needed)) found.push(`Cannot use ${name(key)} alone: it requires ${name(needed)}.`);
   }
   if (config.natsUrl.length === 0) {
-    for (const key of EXTERNAL_ONLY.filter(given)) {
-      if (given("leafUrl") && TLS.includes(key)) continue;
+    for (const key of EXTERNAL_ONLY.filter(isSet)) {
+      if (isSet("leafUrl") && CLIENT_TLS.includes(key)) continue;
       found.push(
         `Cannot use ${name(key)}: it applies only to an external NATS server. Set --nats-url, or remove the option.`,
       );
     }
-    if (given("natsCredentials") && !given("leafUrl")) {
+    if (isSet("natsCredentials") && !isSet("leafUrl")) {
       found.push(
         `Cannot use ${name("natsCredentials")}: it requires nats_url or leaf_url. ` +
           "Set one of them, or remove the option; the embedded broker generates its own credentials.",
       );
     }
-    if (given("tlsCert") && !LISTENERS.some(given)) {
+    if (isSet("tlsCert") && !LISTENERS.some(isSet)) {
       found.push(
         `Cannot use ${name("tlsCert")}: the broker has no listener for other machines. ` +
           "Set --listen, --cluster-addr or --leaf-addr.",
       );
     }
-    if (config.replicas > 1 && !given("clusterAddr") && !given("leafUrl")) {
+    if (config.replicas > 1 && !isSet("clusterAddr") && !isSet("leafUrl")) {
       found.push(
         `Cannot use ${name("replicas")}: a single embedded broker can store only one replica. ` +
           "Form a cluster with --cluster-addr and --cluster-peers, or set --nats-url.",
       );
     }
   } else {
-    for (const key of embeddedOnly(effective)) {
+    for (const key of findEmbeddedOnlyOptions(effective)) {
       found.push(
         `Cannot use ${name(key)} with ${name("natsUrl")}: it applies only to the embedded broker, ` +
           "which does not run when nats_url is set. Remove one of them.",
@@ -102,26 +102,26 @@ export function conflicts(effective: EffectiveConfig): string[] {
 
 /** An option at its default counts as unset, so that the output of `marmot config` can be loaded. */
 function isDefault(config: Config, key: OptionKey): boolean {
-  const fallback = OPTIONS.find((option) => option.key === key)?.default;
-  return JSON.stringify(config[key]) === JSON.stringify(fallback);
+  const defaultValue = OPTIONS.find((option) => option.key === key)?.default;
+  return JSON.stringify(config[key]) === JSON.stringify(defaultValue);
 }
 
-function authenticationConflicts(effective: EffectiveConfig): string[] {
+function findAuthConflicts(effective: EffectiveConfig): string[] {
   const { config, origins } = effective;
   const name = (key: OptionKey) => nameAsGiven(effective, key);
-  const ways = waysToAuthenticate(effective);
+  const methods = listAuthMethods(effective);
   const found: string[] = [];
-  const distinct = accounts(config.natsUrl);
+  const distinct = listUrlCredentials(config.natsUrl);
   if (distinct.length > 1) {
     found.push(`Cannot use ${name("natsUrl")}: its addresses contain different credentials. Use --nats-user instead.`);
   } else if (distinct.length === 1) {
     found.push(
       `Cannot use credentials in ${name("natsUrl")} with ${
-        ways.map(name).join(" and ")
+        methods.map(name).join(" and ")
       }: choose one authentication method.`,
     );
   }
-  const [first, second] = ways;
+  const [first, second] = methods;
   if (first !== undefined && second !== undefined) {
     found.push(`Cannot use ${name(first)} with ${name(second)}: choose one authentication method.`);
   }
@@ -139,21 +139,21 @@ function authenticationConflicts(effective: EffectiveConfig): string[] {
 }
 
 /** Returns one option for each configured authentication method. More than one is a conflict. */
-function waysToAuthenticate({ origins }: EffectiveConfig): OptionKey[] {
+function listAuthMethods({ origins }: EffectiveConfig): OptionKey[] {
   const passwords = (["natsPassword", "natsPasswordFile"] as const).filter((key) => origins.has(key));
   if (passwords.length === 0 && origins.has("natsUser")) return ["natsUser"];
   const others = (["natsToken", "natsTokenFile", "natsCredentials"] as const).filter((key) => origins.has(key));
   return [...passwords, ...others];
 }
 
-interface Account {
+interface UrlCredentials {
   readonly user: string;
   readonly password: string | undefined;
 }
 
 /** Returns the distinct credentials embedded in the URLs. */
-function accounts(urls: readonly string[]): Account[] {
-  const found = new Map<string, Account>();
+function listUrlCredentials(urls: readonly string[]): UrlCredentials[] {
+  const found = new Map<string, UrlCredentials>();
   for (const text of urls) {
     const { user, password } = parseServerUrl(text) ?? {};
     if (user !== undefined) found.set(JSON.stringify([user, password]), { user, password });

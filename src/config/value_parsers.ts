@@ -51,14 +51,14 @@ export interface HostPort {
   readonly port: number;
 }
 
-const HIGHEST_PORT = 65_535;
+const MAX_PORT = 65_535;
 
 /** Parses `127.0.0.1:4222`, `[::1]:4222` or `host.example:4222`. Returns undefined if the text is invalid. */
 export function parseHostPort(text: string): HostPort | undefined {
   const [, bracketed, plain, digits] = /^(?:\[([0-9a-f:.]+)\]|([\w.-]+)):(\d{1,5})$/i.exec(text) ?? [];
   const port = Number(digits);
   const host = bracketed ?? plain;
-  return host !== undefined && port > 0 && port <= HIGHEST_PORT ? { host, port } : undefined;
+  return host !== undefined && port > 0 && port <= MAX_PORT ? { host, port } : undefined;
 }
 
 export interface ServerUrl {
@@ -74,15 +74,15 @@ export interface ServerUrl {
  * @param schemes the allowed schemes; by default, any scheme is allowed
  */
 export function parseServerUrl(text: string, schemes?: readonly string[]): ServerUrl | undefined {
-  const [, scheme, account, address] = /^(?:([a-z-]+):\/\/)?(?:([^@\s/]*)@)?([^@\s/]+)\/?$/i.exec(text) ?? [];
+  const [, scheme, userInfo, address] = /^(?:([a-z-]+):\/\/)?(?:([^@\s/]*)@)?([^@\s/]+)\/?$/i.exec(text) ?? [];
   if (address === undefined || (scheme !== undefined && schemes?.includes(scheme.toLowerCase()) === false)) {
     return undefined;
   }
   const host = /:\d+$/.test(address) ? address : `${address}:1`;
   if (parseHostPort(host) === undefined) return undefined;
   const url = scheme === undefined ? address : `${scheme.toLowerCase()}://${address}`;
-  if (account === undefined) return { url };
-  const [user = "", password] = account.split(/:(.*)/s).map(decodePercent);
+  if (userInfo === undefined) return { url };
+  const [user = "", password] = userInfo.split(/:(.*)/s).map(decodePercent);
   return password === undefined ? { url, user } : { url, user, password };
 }
 

@@ -10,22 +10,22 @@ export function untilAborted<T>(promise: Promise<T>, signal: AbortSignal): Promi
 }
 
 /** Waits until `promise` settles or the signal is aborted. Never rejects. */
-export async function quietly(promise: Promise<void>, signal: AbortSignal): Promise<void> {
+export async function waitIgnoringErrors(promise: Promise<void>, signal: AbortSignal): Promise<void> {
   if (!signal.aborted) await untilAborted(promise, signal).catch(() => {});
 }
 
 /** Wakes a sleeping loop. */
 export class Alarm {
-  private bell = Promise.withResolvers<void>();
+  private nextRing = Promise.withResolvers<void>();
 
   ring(): void {
-    this.bell.resolve();
-    this.bell = Promise.withResolvers();
+    this.nextRing.resolve();
+    this.nextRing = Promise.withResolvers();
   }
 
   /** Returns a promise for the next `ring`. Call it before doing work, so that a ring during the work is not missed. */
   next(): Promise<void> {
-    return this.bell.promise;
+    return this.nextRing.promise;
   }
 }
 
@@ -33,7 +33,7 @@ export class Alarm {
 const WOKEN = new Error("woken");
 
 /** Waits until `sleep` ends or `woken` resolves, and then cancels the sleep. */
-export async function sleepUnless(woken: Promise<void>, sleep: (signal: AbortSignal) => Promise<void>): Promise<void> {
+export async function sleepUntilWoken(woken: Promise<void>, sleep: (signal: AbortSignal) => Promise<void>): Promise<void> {
   const stop = new AbortController();
   try {
     await Promise.race([woken, sleep(stop.signal)]);
@@ -44,8 +44,8 @@ export async function sleepUnless(woken: Promise<void>, sleep: (signal: AbortSig
 
 /** Returns a signal that is aborted when `sleep` ends. Calling `stop` cancels the timer. */
 export function deadline(sleep: (stop: AbortSignal) => Promise<void>): { signal: AbortSignal; stop(): void } {
-  const over = new AbortController();
-  const ended = new AbortController();
-  sleep(ended.signal).then(() => over.abort(new Error("the operation timed out")), () => {});
-  return { signal: over.signal, stop: () => ended.abort() };
+  const expired = new AbortController();
+  const cancelled = new AbortController();
+  sleep(cancelled.signal).then(() => expired.abort(new Error("the operation timed out")), () => {});
+  return { signal: expired.signal, stop: () => cancelled.abort() };
 }

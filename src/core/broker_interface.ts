@@ -6,15 +6,15 @@ import type { Store } from "./store_interface.ts";
  * The largest database whose snapshots are cached in the broker. Larger ones would cost the servers too much disk space
  * and time.
  */
-export const KEPT_DATABASE_BYTES: number = 512 * 1024 * 1024;
+export const MAX_CACHED_DATABASE_BYTES: number = 512 * 1024 * 1024;
 /** The size of the broker's snapshot cache. It fits two snapshots of the largest database, even if incompressible. */
-export const KEPT_BYTES: number = 2 * KEPT_DATABASE_BYTES + 32 * 1024 * 1024;
+export const MAX_SNAPSHOT_CACHE_BYTES: number = 2 * MAX_CACHED_DATABASE_BYTES + 32 * 1024 * 1024;
 
 /** How a table maps to shards: "rows" assigns each row by its key, and "whole" sends all rows to one shard. */
 export type Placement = "rows" | "whole";
 
 /** A table's sharding settings, which all nodes must share. */
-export interface Agreement {
+export interface TablePlacement {
   readonly placement: Placement;
   /** The table name used for hashing. It survives renames, so that changes to a row stay on one shard and in order. */
   readonly home: string;
@@ -34,7 +34,7 @@ export interface Registry {
   /**
    * Stores `proposal` if the table has no placement yet, and returns the stored placement. `table` is case-sensitive.
    */
-  agreePlacement(table: string, proposal: Agreement): Promise<Agreement>;
+  agreePlacement(table: string, proposal: TablePlacement): Promise<TablePlacement>;
   /**
    * Updates a key by compare-and-set and resolves with the stored value. Custom registries written for older versions
    * may omit this method, in which case the cluster has no ID.

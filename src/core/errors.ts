@@ -57,7 +57,7 @@ export class BrokerUnreachableError extends MarmotError {
 }
 
 /** The broker is running and correctly configured, but is waiting for other servers to form its cluster. */
-export class ClusterAwaitedError extends BrokerUnreachableError {
+export class ClusterNotFormedError extends BrokerUnreachableError {
   override name = "ClusterAwaitedError";
 }
 

@@ -6,10 +6,10 @@ import { type EventCode, EVENTS } from "./events.ts";
 import type { Clock, Log, LogFields } from "./runtime_interface.ts";
 
 /** Limits the lines that one condition logs per window, however often it recurs or changes its reason. */
-const MOST_SAID = 10;
-const SAID_MS = 600_000;
+const MAX_LINES_PER_WINDOW = 10;
+const LOG_WINDOW_MS = 600_000;
 
-interface Surroundings {
+interface ProblemContext {
   readonly clock: Pick<Clock, "now">;
   readonly log: Log;
 }
@@ -50,47 +50,47 @@ export interface EventCount {
   readonly last: string;
 }
 
-export interface CauseOptions extends Subject {
+export interface ConditionOptions extends Subject {
   /** The log message. The reason is logged as a separate field. */
-  readonly says: string;
+  readonly message: string;
   /** The log level. Defaults to "error". */
   readonly level?: "warn" | "error";
   /** True if the condition does not block its subject. */
   readonly warnsOnly?: boolean;
   /** True if the caller reports each occurrence only once, which exempts it from the log rate limit. */
-  readonly saidOnce?: boolean;
+  readonly reportedOnce?: boolean;
 }
 
 /** A problem that can persist. Call `raise` each time it is detected and `clear` when it ends. */
-export class Cause {
+export class Condition {
   /** The current reason, or undefined if the condition is not active. */
   reason: string | undefined;
   private code: ProblemCode | undefined;
   private since = "";
   private times = 0;
   /** The reasons already logged during the current occurrence. */
-  private readonly said = new Set<string>();
+  private readonly loggedReasons = new Set<string>();
   private lines = 0;
   private linesSince = -Infinity;
 
-  constructor(readonly options: CauseOptions, private readonly around: Surroundings) {}
+  constructor(readonly options: ConditionOptions, private readonly context: ProblemContext) {}
 
-  met(reason: string, fields: LogFields = {}, code?: ProblemCode): void {
+  raise(reason: string, fields: LogFields = {}, code?: ProblemCode): void {
     if (this.reason === undefined) {
       this.since = new Date().toISOString();
       this.times++;
-      this.said.clear();
+      this.loggedReasons.clear();
     }
     this.reason = reason;
     this.code = code;
-    const { subject, name, says, level = "error", saidOnce = false } = this.options;
-    if (this.said.has(reason) || !(saidOnce || this.mayBeSaid())) return;
-    this.said.add(reason);
-    const named = subject === "shard" ? { stream: name } : subject === "table" ? { table: name } : {};
-    this.around.log[level](says, { ...named, reason, ...fields });
+    const { subject, name, message, level = "error", reportedOnce = false } = this.options;
+    if (this.loggedReasons.has(reason) || !(reportedOnce || this.isWithinLogLimit())) return;
+    this.loggedReasons.add(reason);
+    const subjectFields = subject === "shard" ? { stream: name } : subject === "table" ? { table: name } : {};
+    this.context.log[level](message, { ...subjectFields, reason, ...fields });
   }
 
-  over(): void {
+  clear(): void {
     this.reason = undefined;
   }
 
@@ -102,45 +102,45 @@ export class Cause {
   }
 
   /** Applies the rate limit, which keeps a reason that contains a changing number from filling the disk. */
-  private mayBeSaid(): boolean {
-    const now = this.around.clock.now();
-    if (now - this.linesSince > SAID_MS) [this.lines, this.linesSince] = [0, now];
-    return this.lines++ < MOST_SAID;
+  private isWithinLogLimit(): boolean {
+    const now = this.context.clock.now();
+    if (now - this.linesSince > LOG_WINDOW_MS) [this.lines, this.linesSince] = [0, now];
+    return this.lines++ < MAX_LINES_PER_WINDOW;
   }
 }
 
 export class Problems {
-  private readonly causes = new Map<string, Cause>();
+  private readonly conditions = new Map<string, Condition>();
   private readonly eventCounts = new Map<string, EventCount>();
 
-  constructor(private readonly around: Surroundings) {}
+  constructor(private readonly context: ProblemContext) {}
 
   /** Returns the condition with this subject and log message, creating it on first use. */
-  cause(options: CauseOptions): Cause {
+  condition(options: ConditionOptions): Condition {
     // SQLite table names are case-insensitive.
-    const key = [options.subject, options.name, options.says].join("\n").toLowerCase();
-    const known = this.causes.get(key) ?? new Cause(options, this.around);
-    this.causes.set(key, known);
-    return known;
+    const key = [options.subject, options.name, options.message].join("\n").toLowerCase();
+    const existing = this.conditions.get(key) ?? new Condition(options, this.context);
+    this.conditions.set(key, existing);
+    return existing;
   }
 
   /** Logs an event and increments its counter. */
   recordEvent(code: EventCode, fields?: LogFields): void {
     const { name: event, level, message } = EVENTS[code];
-    this.around.log[level](message, fields);
+    this.context.log[level](message, fields);
     const times = (this.eventCounts.get(event)?.times ?? 0) + 1;
     this.eventCounts.set(event, { event, times, last: new Date().toISOString() });
   }
 
   /** The active problems. Conditions with the same subject and reason, such as an unwritable store, are listed once. */
-  get lasting(): Problem[] {
-    const all = [...this.causes.values()].flatMap(({ problem }) => problem ?? []);
-    const first = new Map<string, Problem>();
+  get active(): Problem[] {
+    const all = [...this.conditions.values()].flatMap(({ problem }) => problem ?? []);
+    const unique = new Map<string, Problem>();
     for (const problem of all) {
       const key = [problem.subject, problem.name, problem.stands, problem.reason].join("\n");
-      if (!first.has(key)) first.set(key, problem);
+      if (!unique.has(key)) unique.set(key, problem);
     }
-    return [...first.values()];
+    return [...unique.values()];
   }
 
   get events(): EventCount[] {
@@ -148,24 +148,24 @@ export class Problems {
   }
 
   /** Raises a condition for the given tables, and clears it for all other tables. */
-  tablesAre(
-    options: Omit<CauseOptions, "subject" | "name">,
+  setTableProblems(
+    options: Omit<ConditionOptions, "subject" | "name">,
     tables: readonly { readonly table: string; readonly reason: string; readonly code?: ProblemCode | undefined }[],
   ): void {
-    const met = new Set(tables.map(({ table, reason, code }) => {
-      const cause = this.cause({ ...options, subject: "table", name: table });
-      cause.met(reason, {}, code);
-      return cause;
+    const raised = new Set(tables.map(({ table, reason, code }) => {
+      const condition = this.condition({ ...options, subject: "table", name: table });
+      condition.raise(reason, {}, code);
+      return condition;
     }));
-    for (const cause of this.causes.values()) {
-      const { subject, says } = cause.options;
-      if (subject === "table" && says === options.says && !met.has(cause)) cause.over();
+    for (const condition of this.conditions.values()) {
+      const { subject, message } = condition.options;
+      if (subject === "table" && message === options.message && !raised.has(condition)) condition.clear();
     }
   }
 
   /** Clears all conditions when a database session ends. The next session raises any that still apply. */
-  forget(): void {
-    for (const cause of this.causes.values()) cause.over();
+  clearAll(): void {
+    for (const condition of this.conditions.values()) condition.clear();
   }
 }
 

@@ -43,7 +43,7 @@ export interface OpenTransactions {
 }
 
 /** Detects processes that open a file. Opening the database is the first sign of a migration. */
-export interface Openings {
+export interface FileOpenWatcher {
   /** Returns true if the file has been opened since the previous call. */
   any(): boolean;
   /** Returns true if a process that opened the file after watching began still has it open. */
@@ -61,5 +61,5 @@ export interface Runtime {
   /** Absent, or returns undefined, if the platform cannot detect open transactions. */
   openTransactions?(dbPath: string): OpenTransactions | undefined;
   /** Absent, or returns undefined, if the platform cannot detect file opens. */
-  openings?(dbPath: string): Openings | undefined;
+  openings?(dbPath: string): FileOpenWatcher | undefined;
 }

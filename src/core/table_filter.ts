@@ -13,7 +13,7 @@ export interface TablePatterns {
  * The migration history tables of common frameworks. If their rows were replicated, other nodes would skip the
  * migrations and never get the new columns.
  */
-const LEDGERS = [
+const MIGRATION_HISTORY_PATTERNS = [
   "django_migrations",
   "schema_migrations",
   "schema_migration",
@@ -48,17 +48,17 @@ const LEDGERS = [
 ];
 
 /** Returns true if a framework uses this table to record which migrations have run. */
-export function isLedger(table: string): boolean {
-  return LEDGERS.some((pattern) => matches(table, pattern));
+export function isMigrationHistoryTable(table: string): boolean {
+  return MIGRATION_HISTORY_PATTERNS.some((pattern) => matches(table, pattern));
 }
 
 /**
  * Litestream's per-node bookkeeping. If it were replicated, a backup on one node would trigger backups on the others.
  */
-const BACKUPS = ["_litestream_*"];
+const BACKUP_TOOL_PATTERNS = ["_litestream_*"];
 
 /** The names that migration tools give to the temporary copy of a table during a rebuild. */
-const SCRATCH = [
+const TEMPORARY_COPY_PATTERNS = [
   "new__*",
   "__new_*",
   "new_tmp_*",
@@ -70,26 +70,26 @@ const SCRATCH = [
 ];
 
 /** Returns true if a table belongs to one node's migration or backup and is irrelevant to other nodes. */
-export function isOfOneNode(table: string): boolean {
-  return isOfBackup(table) || SCRATCH.some((pattern) => matches(table, pattern));
+export function isNodeLocalTable(table: string): boolean {
+  return isBackupToolTable(table) || TEMPORARY_COPY_PATTERNS.some((pattern) => matches(table, pattern));
 }
 
-export function isOfBackup(table: string): boolean {
-  return BACKUPS.some((pattern) => matches(table, pattern));
+export function isBackupToolTable(table: string): boolean {
+  return BACKUP_TOOL_PATTERNS.some((pattern) => matches(table, pattern));
 }
 
 /**
  * Returns the reason why a table is excluded, or undefined if it is replicated. An exact name in `include` overrides
  * the built-in exclusions.
  */
-export function whyExcluded(table: string, patterns: TablePatterns): string | undefined {
+export function getExclusionReason(table: string, patterns: TablePatterns): string | undefined {
   if (patterns.exclude.some((pattern) => matches(table, pattern))) return "excluded by --exclude";
   if (patterns.include.some((pattern) => pattern.toLowerCase() === table.toLowerCase())) return undefined;
-  if (isLedger(table)) {
+  if (isMigrationHistoryTable(table)) {
     return "migration history table, which is managed with the schema";
   }
-  if (BACKUPS.some((pattern) => matches(table, pattern))) return "Litestream table, which is local to each node";
-  if (SCRATCH.some((pattern) => matches(table, pattern))) return "temporary table of a migration, judging by its name";
+  if (BACKUP_TOOL_PATTERNS.some((pattern) => matches(table, pattern))) return "Litestream table, which is local to each node";
+  if (TEMPORARY_COPY_PATTERNS.some((pattern) => matches(table, pattern))) return "temporary table of a migration, judging by its name";
   if (patterns.include.length > 0 && !patterns.include.some((pattern) => matches(table, pattern))) {
     return "not matched by --include";
   }
@@ -99,7 +99,7 @@ export function whyExcluded(table: string, patterns: TablePatterns): string | un
 /** Whether --exclude or --include leaves the table out of backups. Migration history always stays with the schema. */
 export function isExcludedByUser(table: string, { include, exclude }: TablePatterns): boolean {
   const isListed = (patterns: readonly string[]) => patterns.some((pattern) => matches(table, pattern));
-  return !isLedger(table) && (isListed(exclude) || (include.length > 0 && !isListed(include)));
+  return !isMigrationHistoryTable(table) && (isListed(exclude) || (include.length > 0 && !isListed(include)));
 }
 
 export function hasFixedColumns(table: string, { fixedColumns = [] }: TablePatterns): boolean {
@@ -110,13 +110,13 @@ export function hasFixedColumns(table: string, { fixedColumns = [] }: TablePatte
 const compiled = new Map<string, RegExp>();
 
 function matches(table: string, pattern: string): boolean {
-  let known = compiled.get(pattern);
-  if (known === undefined) {
+  let regex = compiled.get(pattern);
+  if (regex === undefined) {
     const escaped = pattern.replace(/[.+^${}()|[\]\\]/g, "\\$&").replaceAll("*", "[\\s\\S]*").replaceAll(
       "?",
       "[\\s\\S]",
     );
-    compiled.set(pattern, known = new RegExp(`^${escaped}$`, "i"));
+    compiled.set(pattern, regex = new RegExp(`^${escaped}$`, "i"));
   }
-  return known.test(table);
+  return regex.test(table);
 }

@@ -6,54 +6,54 @@ import { type Manifest, readManifests } from "../backup/snapshot/manifest.ts";
 import type { Store } from "../core/store_interface.ts";
 
 /** How long a request waits for a refresh before it gets the previous value. */
-const PATIENCE_MS = 500;
+const REFRESH_WAIT_MS = 500;
 /** Cached values older than these limits are refreshed. */
-const NODES_MS = 2_000;
-const SNAPSHOTS_MS = 60_000;
+const NODES_TTL_MS = 2_000;
+const SNAPSHOTS_TTL_MS = 60_000;
 /** The interval between checks that all earlier commits have been published. */
-const PROBE_MS = 1_000;
+const PROBE_INTERVAL_MS = 1_000;
 
 /** A value that is slow to load. Reading an expired value starts a refresh in the background. */
-class Answers<T> {
-  private askedAt = -Infinity;
-  private asking: Promise<void> | undefined;
+class CachedValue<T> {
+  private loadedAt = -Infinity;
+  private loading: Promise<void> | undefined;
 
-  constructor(private known: T, private readonly ask: () => Promise<T>, private readonly freshMs: number) {}
+  constructor(private value: T, private readonly load: () => Promise<T>, private readonly ttlMs: number) {}
 
   async get(): Promise<T> {
-    if (performance.now() - this.askedAt > this.freshMs) {
-      this.asking ??= this.ask().then((answer) => {
-        this.known = answer;
-        this.askedAt = performance.now();
-      }).finally(() => this.asking = undefined);
+    if (performance.now() - this.loadedAt > this.ttlMs) {
+      this.loading ??= this.load().then((loaded) => {
+        this.value = loaded;
+        this.loadedAt = performance.now();
+      }).finally(() => this.loading = undefined);
     }
-    if (this.asking !== undefined) await Promise.race([this.asking, sleep(PATIENCE_MS, undefined, { ref: false })]);
-    return this.known;
+    if (this.loading !== undefined) await Promise.race([this.loading, sleep(REFRESH_WAIT_MS, undefined, { ref: false })]);
+    return this.value;
   }
 }
 
-export class Observer {
+export class ClusterCache {
   /** Whether the last attempt to list the store succeeded; undefined if the node has no store. */
   storeUp: boolean | undefined;
   private lastListing: readonly Manifest[] = [];
-  private readonly answers: Answers<readonly ListedNode[]>;
-  private readonly manifests: Answers<readonly Manifest[]>;
-  private readonly ended = new AbortController();
+  private readonly nodeList: CachedValue<readonly ListedNode[]>;
+  private readonly manifests: CachedValue<readonly Manifest[]>;
+  private readonly closed = new AbortController();
   /** All commits made before this time have been published. */
   private publishedAt: number | undefined;
 
   constructor(private readonly node: Node, store: Store | undefined) {
     // Nodes cannot be listed while the broker is unreachable.
-    this.answers = new Answers([], () => node.nodes({ recent: true }).catch(() => []), NODES_MS);
+    this.nodeList = new CachedValue([], () => node.nodes({ recent: true }).catch(() => []), NODES_TTL_MS);
     this.storeUp = store === undefined ? undefined : false;
-    this.manifests = new Answers([], () => this.listSnapshots(store), SNAPSHOTS_MS);
+    this.manifests = new CachedValue([], () => this.listSnapshots(store), SNAPSHOTS_TTL_MS);
   }
 
   /** Returns the previous listing while the store is unreachable, so that the backup's age can still be monitored. */
   private async listSnapshots(store: Store | undefined): Promise<readonly Manifest[]> {
     if (store === undefined) return [];
     try {
-      this.lastListing = (await readManifests(store, this.ended.signal)).manifests;
+      this.lastListing = (await readManifests(store, this.closed.signal)).manifests;
       this.storeUp = true;
     } catch {
       // The backup tasks report the cause in the status.
@@ -63,7 +63,7 @@ export class Observer {
   }
 
   nodes(): Promise<readonly ListedNode[]> {
-    return this.answers.get();
+    return this.nodeList.get();
   }
 
   /** Returns the snapshots in the store, oldest first. */
@@ -81,17 +81,17 @@ export class Observer {
   }
 
   close(): void {
-    this.ended.abort();
+    this.closed.abort();
   }
 
   private async probe(): Promise<void> {
-    const { signal } = this.ended;
+    const { signal } = this.closed;
     while (!signal.aborted) {
       const start = performance.now();
       // `settled` rejects if the node reopens its database during the wait.
       const isPublished = await this.node.settled(signal).then(() => true, () => false);
       if (isPublished) this.publishedAt = start;
-      await sleep(PROBE_MS, undefined, { signal }).catch(() => {/* aborted */});
+      await sleep(PROBE_INTERVAL_MS, undefined, { signal }).catch(() => {/* aborted */});
     }
   }
 }

@@ -45,7 +45,7 @@ polyline { fill: none; stroke-width: 2; vector-effect: non-scaling-stroke; strok
 .in { color: var(--in); stroke: var(--in); } .out { color: var(--out); stroke: var(--out); }
 `;
 
-const TOOLS = `
+const HELPERS_SCRIPT = `
 const find = (id) => document.getElementById(id);
 function element(tag, content, kind) {
   const created = document.createElement(tag);
@@ -77,7 +77,7 @@ function section(id, title, parts) {
 }
 `;
 
-const CARDS = `
+const CARDS_SCRIPT = `
 function problemCard({ subject, name, reason, code, since, stands }) {
   const where = { node: "This node", broker: "Broker", shard: "Stream " + name, table: "Table " + name }[subject];
   const card = element("div", [element("h3", [element("span", where), element("span", "for " + formatDuration(secondsSince(since)), "soft")])]);
@@ -143,7 +143,7 @@ function tableCard(titles, rows) {
 }
 `;
 
-const LOOK = `
+const MAIN_SCRIPT = `
 const POLL_INTERVAL_MS = 2000;
 const MAX_SAMPLES = 90;
 const NAMESPACE = "http://www.w3.org/2000/svg";
@@ -210,7 +210,7 @@ async function poll() {
 poll();
 `;
 
-export const PAGE = `<!doctype html>
+export const DASHBOARD_HTML = `<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
@@ -228,6 +228,6 @@ export const PAGE = `<!doctype html>
 <section id="excluded"></section>
 </div>
 </main>
-<script>${TOOLS}${CARDS}${LOOK}</script>
+<script>${HELPERS_SCRIPT}${CARDS_SCRIPT}${MAIN_SCRIPT}</script>
 </html>
 `;

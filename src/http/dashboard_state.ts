@@ -5,36 +5,36 @@ import { MarmotError } from "../core/errors.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { Node } from "../node/node.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
-import { readOwnStatus, type StatusReport } from "../state/status.ts";
-import type { Observer } from "./cluster_cache.ts";
+import { readStatusInProcess, type StatusReport } from "../state/status.ts";
+import type { ClusterCache } from "./cluster_cache.ts";
 
 /** The dashboard shows only the most recent conflicts and snapshots. */
-const CONFLICTS_SHOWN = 50;
-const SNAPSHOTS_SHOWN = 10;
+const MAX_CONFLICTS = 50;
+const MAX_SNAPSHOTS = 10;
 /** How long to keep retrying while an application has the database locked. */
-const LOCKED_MS = 5_000;
-const LOOK_MS = 50;
-const NOTHING = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [] };
+const LOCK_TIMEOUT_MS = 5_000;
+const LOCK_RETRY_MS = 50;
+const EMPTY_STATE = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [] };
 
-export async function reportOf(node: Node | undefined): Promise<StatusReport | undefined> {
-  return node === undefined ? undefined : await statusOf(node);
+export async function readReportIfStarted(node: Node | undefined): Promise<StatusReport | undefined> {
+  return node === undefined ? undefined : await readReport(node);
 }
 
 /** Reads the node's status. Retries asynchronously on a lock, because SQLite's busy wait would block the whole node. */
-export function statusOf(node: Node): Promise<StatusReport> {
-  const deadline = performance.now() + LOCKED_MS;
+export function readReport(node: Node): Promise<StatusReport> {
+  const deadline = performance.now() + LOCK_TIMEOUT_MS;
   const policy: RetryPolicy = (error) => {
     const isLocked = error instanceof MarmotError && sqliteProblem(error.cause) === "busy";
-    return isLocked && performance.now() < deadline ? LOOK_MS : undefined;
+    return isLocked && performance.now() < deadline ? LOCK_RETRY_MS : undefined;
   };
-  const read = () => readOwnStatus(node.dbPath, node.status(), () => {}, 0)[0];
+  const read = () => readStatusInProcess(node.dbPath, node.status(), () => {}, 0)[0];
   return retry(read, policy, { sleep: (ms) => sleep(ms) }, new AbortController().signal);
 }
 
-type Standing = Pick<StatusReport, "running" | "connected" | "shards" | "parked" | "stops">;
+type ReadinessStatus = Pick<StatusReport, "running" | "connected" | "shards" | "parked" | "stops">;
 
 /** Returns the reasons why the node is not fully replicating. The list is empty if the node is ready. */
-export function reasonsAgainst({ running, connected, shards, parked, stops }: Standing): string[] {
+export function listNotReadyReasons({ running, connected, shards, parked, stops }: ReadinessStatus): string[] {
   if (!running) return ["node is starting"];
   return [
     ...connected ? [] : ["broker is unreachable"],
@@ -45,15 +45,15 @@ export function reasonsAgainst({ running, connected, shards, parked, stops }: St
 }
 
 /** Returns the JSON body of GET /state. */
-export async function stateOf(node: Node | undefined, observer: Observer | undefined): Promise<string> {
-  const report = await reportOf(node);
-  if (node === undefined || observer === undefined || report === undefined) return JSON.stringify(NOTHING);
-  const state: Record<keyof typeof NOTHING, unknown> = {
+export async function renderDashboardState(node: Node | undefined, cache: ClusterCache | undefined): Promise<string> {
+  const report = await readReportIfStarted(node);
+  if (node === undefined || cache === undefined || report === undefined) return JSON.stringify(EMPTY_STATE);
+  const state: Record<keyof typeof EMPTY_STATE, unknown> = {
     report,
-    ready: reasonsAgainst(report).length === 0,
-    nodes: await observer.nodes(),
-    snapshots: (await observer.snapshots()).slice(-SNAPSHOTS_SHOWN).reverse(),
-    conflicts: (await listConflicts(node.dbPath, {})).slice(-CONFLICTS_SHOWN).reverse(),
+    ready: listNotReadyReasons(report).length === 0,
+    nodes: await cache.nodes(),
+    snapshots: (await cache.snapshots()).slice(-MAX_SNAPSHOTS).reverse(),
+    conflicts: (await listConflicts(node.dbPath, {})).slice(-MAX_CONFLICTS).reverse(),
   };
   return JSON.stringify(state, (_, value) => typeof value === "bigint" ? String(value) : value);
 }

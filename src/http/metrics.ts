@@ -5,12 +5,12 @@ import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Manifest } from "../backup/snapshot/manifest.ts";
 import type { ShardStatus, StatusReport } from "../state/status.ts";
 import { VERSION } from "../core/version.ts";
-import { reasonsAgainst } from "./dashboard_state.ts";
+import { listNotReadyReasons } from "./dashboard_state.ts";
 
 const SUBJECTS: readonly Problem["subject"][] = ["node", "broker", "shard", "table"];
 
 /** Metric inputs that are not part of the node's status. */
-export interface Around {
+export interface ClusterMetricsInput {
   readonly nodes: readonly ListedNode[];
   readonly snapshots: readonly Manifest[];
   /** Undefined if the node has no store. */
@@ -25,42 +25,42 @@ class Metrics {
   readonly registry = new Registry();
 
   gauge(name: string, help: string, values: Values, label?: string): void {
-    const gauge = new Gauge(this.named(name, help, label));
+    const gauge = new Gauge(this.buildConfig(name, help, label));
     if (typeof values === "number") gauge.set(values);
-    else for (const [of, value] of values) gauge.set({ [label!]: of }, value);
+    else for (const [labelValue, value] of values) gauge.set({ [label!]: labelValue }, value);
   }
 
   counter(name: string, help: string, values: Values, label?: string): void {
-    const counter = new Counter(this.named(`${name}_total`, help, label));
+    const counter = new Counter(this.buildConfig(`${name}_total`, help, label));
     if (typeof values === "number") counter.inc(values);
-    else for (const [of, value] of values) counter.inc({ [label!]: of }, value);
+    else for (const [labelValue, value] of values) counter.inc({ [label!]: labelValue }, value);
   }
 
-  private named(name: string, help: string, label: string | undefined) {
+  private buildConfig(name: string, help: string, label: string | undefined) {
     return { name: `marmot_${name}`, help, labelNames: label === undefined ? [] : [label], registers: [this.registry] };
   }
 }
 
 /** Returns the content type and body of GET /metrics. Both arguments are undefined while the node is starting. */
-export async function metricsOf(
+export async function renderMetrics(
   report: StatusReport | undefined,
-  around: Around | undefined,
+  cluster: ClusterMetricsInput | undefined,
 ): Promise<{ type: string; text: string }> {
   const metrics = new Metrics();
   metrics.gauge("build_info", "Always 1. The label contains the Marmot version.", [[VERSION, 1]], "version");
-  const ready = report !== undefined && reasonsAgainst(report).length === 0;
+  const ready = report !== undefined && listNotReadyReasons(report).length === 0;
   metrics.gauge("ready", "1 if the node is replicating, 0 otherwise.", Number(ready));
   if (report !== undefined) {
-    addStreams(metrics, report);
-    addChanges(metrics, report, around?.pendingSeconds ?? 0);
-    addTroubles(metrics, report);
-    addVerified(metrics, report);
+    addStreamMetrics(metrics, report);
+    addChangeMetrics(metrics, report, cluster?.pendingSeconds ?? 0);
+    addHealthMetrics(metrics, report);
+    addVerificationMetrics(metrics, report);
   }
-  if (around !== undefined) addCluster(metrics, around);
+  if (cluster !== undefined) addClusterMetrics(metrics, cluster);
   return { type: metrics.registry.contentType, text: await metrics.registry.metrics() };
 }
 
-function addVerified(metrics: Metrics, { verified }: StatusReport): void {
+function addVerificationMetrics(metrics: Metrics, { verified }: StatusReport): void {
   if (verified === undefined) return;
   const finished = Date.parse(verified.finished) / 1_000;
   metrics.gauge("verified_timestamp_seconds", "Time at which the last verification finished.", finished);
@@ -72,11 +72,11 @@ function addVerified(metrics: Metrics, { verified }: StatusReport): void {
   );
 }
 
-function addStreams(metrics: Metrics, { connected, shards }: StatusReport): void {
+function addStreamMetrics(metrics: Metrics, { connected, shards }: StatusReport): void {
   metrics.gauge("broker_connected", "1 if the node is connected to the broker, 0 otherwise.", Number(connected));
   const byStream = (name: string, help: string, value: (shard: ShardStatus) => number | undefined) => {
     const values = shards.map((shard) => [shard.stream, value(shard)] as const);
-    metrics.gauge(name, help, values.flatMap(([of, value]) => value === undefined ? [] : [[of, value]]), "stream");
+    metrics.gauge(name, help, values.flatMap(([labelValue, value]) => value === undefined ? [] : [[labelValue, value]]), "stream");
   };
   byStream(
     "shard_behind_messages",
@@ -96,10 +96,10 @@ function addStreams(metrics: Metrics, { connected, shards }: StatusReport): void
   );
 }
 
-function addChanges(metrics: Metrics, { pending, parked, problems = [], rows = [] }: StatusReport, age: number): void {
+function addChangeMetrics(metrics: Metrics, { pending, parked, problems = [], rows = [] }: StatusReport, pendingSeconds: number): void {
   const total = pending.reduce((sum, { entries }) => sum + entries, 0);
   metrics.gauge("pending_changes", "Local changes that have not yet been replicated.", total);
-  metrics.gauge("pending_seconds", "Upper bound on the age of the oldest pending change.", total === 0 ? 0 : age);
+  metrics.gauge("pending_seconds", "Upper bound on the age of the oldest pending change.", total === 0 ? 0 : pendingSeconds);
   metrics.gauge(
     "table_pending_changes",
     "Local changes that have not yet been replicated, by table.",
@@ -112,8 +112,8 @@ function addChanges(metrics: Metrics, { pending, parked, problems = [], rows = [
     parked.map(({ table, changes }) => [table, changes]),
     "table",
   );
-  const since = (called: string) =>
-    problems.find(({ subject, name }) => subject === "table" && isSame(name, called))?.since;
+  const since = (table: string) =>
+    problems.find(({ subject, name }) => subject === "table" && isSameTable(name, table))?.since;
   metrics.gauge(
     "parked_seconds",
     "Time for which the table has had parked changes.",
@@ -129,7 +129,7 @@ function addChanges(metrics: Metrics, { pending, parked, problems = [], rows = [
   );
 }
 
-function addTroubles(
+function addHealthMetrics(
   metrics: Metrics,
   { conflicts, problems = [], events = [], locks, restored }: StatusReport,
 ): void {
@@ -152,7 +152,7 @@ function addTroubles(
   metrics.counter("lock_wait_seconds", "Time spent waiting for another process's lock.", (locks?.ms ?? 0) / 1_000);
 }
 
-function addCluster(metrics: Metrics, { nodes, snapshots, storeUp }: Around): void {
+function addClusterMetrics(metrics: Metrics, { nodes, snapshots, storeUp }: ClusterMetricsInput): void {
   const byNode = (name: string, help: string, value: (node: ListedNode) => number) => {
     metrics.gauge(name, help, nodes.map((node) => [node.name, value(node)]), "node");
   };
@@ -170,7 +170,7 @@ function addCluster(metrics: Metrics, { nodes, snapshots, storeUp }: Around): vo
   metrics.gauge("last_snapshot_timestamp_seconds", help, last === undefined ? 0 : Date.parse(last.time) / 1_000);
 }
 
-function isSame(name: string | null, table: string): boolean {
+function isSameTable(name: string | null, table: string): boolean {
   return name?.toLowerCase() === table.toLowerCase();
 }
 

@@ -3,40 +3,40 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { Node } from "../node/node.ts";
 import type { NodeStatus } from "../state/status.ts";
 
-const LOOK_MS = 5;
+const POLL_INTERVAL_MS = 5;
 
-interface Wanted {
+interface WaitTarget {
   /** The sequence to reach on each shard. */
   readonly sequences: readonly number[];
   /** Ends the wait when aborted. */
   readonly signal: AbortSignal;
 }
 
-interface Request extends Wanted {
+interface Waiter extends WaitTarget {
   /** The request is woken at this time even if the position has not been reached. */
-  readonly until: number;
+  readonly deadline: number;
   readonly wake: (status: NodeStatus) => void;
   readonly fail: (error: unknown) => void;
 }
 
-export class Waiting {
-  private readonly requests = new Set<Request>();
+export class PositionWaiters {
+  private readonly requests = new Set<Waiter>();
 
   constructor(private readonly node: Pick<Node, "cursors" | "status">) {}
 
   /** Resolves with the node's status when the position is reached, the signal is aborted, or the timeout expires. */
-  next(wanted: Wanted, patienceMs: number): Promise<NodeStatus> {
+  wait(target: WaitTarget, timeoutMs: number): Promise<NodeStatus> {
     return new Promise((wake, fail) => {
-      this.requests.add({ ...wanted, until: performance.now() + patienceMs, wake, fail });
-      if (this.requests.size === 1) void this.looking();
+      this.requests.add({ ...target, deadline: performance.now() + timeoutMs, wake, fail });
+      if (this.requests.size === 1) void this.runPollLoop();
     });
   }
 
-  private async looking(): Promise<void> {
+  private async runPollLoop(): Promise<void> {
     while (this.requests.size > 0) {
-      await sleep(LOOK_MS);
+      await sleep(POLL_INTERVAL_MS);
       try {
-        this.look();
+        this.wakeDueWaiters();
       } catch (error) {
         for (const { fail } of this.requests) fail(error);
         this.requests.clear();
@@ -44,13 +44,13 @@ export class Waiting {
     }
   }
 
-  private look(): void {
+  private wakeDueWaiters(): void {
     const [now, cursors] = [performance.now(), this.node.cursors()];
     let status: NodeStatus | undefined;
     for (const request of this.requests) {
-      const { sequences, signal, until, wake } = request;
-      const isThere = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
-      if (!isThere && now < until && !signal.aborted) continue;
+      const { sequences, signal, deadline, wake } = request;
+      const hasReached = sequences.every((sequence, shard) => sequence <= (cursors[shard] ?? 0));
+      if (!hasReached && now < deadline && !signal.aborted) continue;
       // The status is much more expensive than the cursors, so requests that wake together share it.
       status ??= this.node.status();
       this.requests.delete(request);

@@ -5,19 +5,19 @@ import type { HostPort } from "../config/value_parsers.ts";
 import { EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
 import type { Node } from "../node/node.ts";
 import type { Store } from "../core/store_interface.ts";
-import { Access } from "./auth.ts";
-import { feedOf } from "./change_feed.ts";
-import { Observer } from "./cluster_cache.ts";
-import { PAGE } from "./dashboard.ts";
-import { positionAfterWrites, readiness, untilReached } from "./position.ts";
-import { reportOf, stateOf } from "./dashboard_state.ts";
+import { AccessControl } from "./auth.ts";
+import { openFeed } from "./change_feed.ts";
+import { ClusterCache } from "./cluster_cache.ts";
+import { DASHBOARD_HTML } from "./dashboard.ts";
+import { getPositionAfterWrites, checkReadiness, waitUntilReached } from "./position.ts";
+import { readReportIfStarted, renderDashboardState } from "./dashboard_state.ts";
 
 /** The maximum wait of `/position` and `/wait`, which applications call while handling a user's request. */
-const WAIT_MS = 5_000;
-const PLAIN = "text/plain; charset=utf-8";
+const WAIT_TIMEOUT_MS = 5_000;
+const PLAIN_TEXT_TYPE = "text/plain; charset=utf-8";
 const PATHS = "/, /healthz, /readyz, /position, /wait, /changes, /metrics and /state";
 /** Maps the exit code of a MarmotError to an HTTP status. Any other error is a 500. */
-const STATUS: Partial<Record<ExitCode, number>> = { [EXIT.usage]: 400, [EXIT.refused]: 410, [EXIT.failure]: 503 };
+const STATUS_BY_EXIT_CODE: Partial<Record<ExitCode, number>> = { [EXIT.usage]: 400, [EXIT.refused]: 410, [EXIT.failure]: 503 };
 
 export interface HttpOptions {
   readonly listen: HostPort;
@@ -30,11 +30,11 @@ export interface HttpServer {
    * Starts serving a node's data. Until this is called, the server reports that the node is starting.
    * @param store the store that holds the node's snapshots
    */
-  show(node: Node, store: Store | undefined): void;
+  attachNode(node: Node, store: Store | undefined): void;
   close(): Promise<void>;
 }
 
-interface Answer {
+interface Reply {
   readonly status: number;
   readonly type: string;
   readonly text: string;
@@ -43,9 +43,9 @@ interface Answer {
   readonly lines?: AsyncIterable<string>;
 }
 
-interface Shown {
+interface AttachedNode {
   readonly node: Node;
-  readonly observer: Observer;
+  readonly cache: ClusterCache;
 }
 
 /**
@@ -53,13 +53,13 @@ interface Shown {
  * @throws MarmotError (usage) if it cannot listen on the address
  */
 export async function startHttp({ listen, token }: HttpOptions): Promise<HttpServer> {
-  const access = new Access(listen, token);
-  let shown: Shown | undefined;
+  const access = new AccessControl(listen, token);
+  let attached: AttachedNode | undefined;
   const server = createServer((request, response) => {
-    const gone = new AbortController();
-    response.once("close", () => gone.abort());
-    void answer(request, access, shown, gone.signal).catch(failure)
-      .then((found) => send(response, found)).catch(() => response.destroy());
+    const disconnected = new AbortController();
+    response.once("close", () => disconnected.abort());
+    void handleRequest(request, access, attached, disconnected.signal).catch(errorReply)
+      .then((reply) => send(response, reply)).catch(() => response.destroy());
   });
   await new Promise<void>((resolve, reject) => {
     server.once("error", reject);
@@ -72,10 +72,10 @@ export async function startHttp({ listen, token }: HttpOptions): Promise<HttpSer
     );
   });
   return {
-    show: (node, store) => shown = { node, observer: new Observer(node, store) },
+    attachNode: (node, store) => attached = { node, cache: new ClusterCache(node, store) },
     close: () =>
       new Promise<void>((resolve) => {
-        shown?.observer.close();
+        attached?.cache.close();
         server.close(() => resolve());
         server.closeAllConnections();
       }),
@@ -86,80 +86,80 @@ export async function startHttp({ listen, token }: HttpOptions): Promise<HttpSer
  * Authorizes and routes a request.
  * @param disconnected aborted when the client disconnects
  */
-async function answer(
+async function handleRequest(
   request: IncomingMessage,
-  access: Access,
-  shown: Shown | undefined,
-  gone: AbortSignal,
-): Promise<Answer> {
-  const refusal = access.refusal(request);
-  if (refusal !== undefined) return plain(403, refusal);
-  if (request.method !== "GET" && request.method !== "HEAD") return plain(405, "method not allowed; use GET or HEAD");
+  access: AccessControl,
+  attached: AttachedNode | undefined,
+  disconnected: AbortSignal,
+): Promise<Reply> {
+  const rejection = access.getRejectionReason(request);
+  if (rejection !== undefined) return textReply(403, rejection);
+  if (request.method !== "GET" && request.method !== "HEAD") return textReply(405, "method not allowed; use GET or HEAD");
   const { pathname, searchParams: query } = new URL(request.url ?? "/", "http://marmot");
   switch (pathname) {
     case "/": {
-      const cookie = access.cookieOf(request);
-      const page = { status: 200, type: "text/html; charset=utf-8", text: PAGE };
+      const cookie = access.buildCookie(request);
+      const page = { status: 200, type: "text/html; charset=utf-8", text: DASHBOARD_HTML };
       return cookie === undefined ? page : { ...page, headers: { "set-cookie": cookie } };
     }
     case "/healthz":
-      return plain(200, "ok");
+      return textReply(200, "ok");
     case "/metrics": {
-      const report = await reportOf(shown?.node);
+      const report = await readReportIfStarted(attached?.node);
       // Imported on demand, because prom-client is slow to load and most runs never need it.
-      const { metricsOf } = await import("./metrics.ts");
-      return { status: 200, ...await metricsOf(report, shown && await around(shown.observer)) };
+      const { renderMetrics: metricsOf } = await import("./metrics.ts");
+      return { status: 200, ...await metricsOf(report, attached && await collectClusterMetrics(attached.cache)) };
     }
     case "/state":
-      return { status: 200, type: "application/json", text: await stateOf(shown?.node, shown?.observer) };
+      return { status: 200, type: "application/json", text: await renderDashboardState(attached?.node, attached?.cache) };
   }
   if (!["/readyz", "/position", "/wait", "/changes"].includes(pathname)) {
-    return plain(404, `not found; the available paths are ${PATHS}`);
+    return textReply(404, `not found; the available paths are ${PATHS}`);
   }
-  if (shown === undefined) return plain(503, "node is starting");
-  return await ofNode(shown.node, pathname, query, { request, gone });
+  if (attached === undefined) return textReply(503, "node is starting");
+  return await handleNodeRoute(attached.node, pathname, query, { request, disconnected });
 }
 
 /** Handles the routes that require a running node. */
-async function ofNode(
+async function handleNodeRoute(
   node: Node,
   path: string,
   query: URLSearchParams,
-  { request, gone }: { readonly request: IncomingMessage; readonly gone: AbortSignal },
-): Promise<Answer> {
-  const limit = () => AbortSignal.any([gone, AbortSignal.timeout(WAIT_MS)]);
+  { request, disconnected }: { readonly request: IncomingMessage; readonly disconnected: AbortSignal },
+): Promise<Reply> {
+  const limit = () => AbortSignal.any([disconnected, AbortSignal.timeout(WAIT_TIMEOUT_MS)]);
   switch (path) {
     case "/readyz": {
-      const reason = await readiness(node, query.has("sync"), gone);
-      return reason === undefined ? plain(200, "ok") : plain(503, reason);
+      const reason = await checkReadiness(node, query.has("sync"), disconnected);
+      return reason === undefined ? textReply(200, "ok") : textReply(503, reason);
     }
     case "/position":
-      return plain(200, await positionAfterWrites(node, limit()));
+      return textReply(200, await getPositionAfterWrites(node, limit()));
     case "/wait": {
       // The position is empty for a user who has not written anything.
       const position = query.get("position") ?? "";
-      if (position !== "") await untilReached(node, position, limit());
-      return plain(200, "ok");
+      if (position !== "") await waitUntilReached(node, position, limit());
+      return textReply(200, "ok");
     }
     default:
-      return { status: 200, text: "", ...await feedOf(node, request, query, gone) };
+      return { status: 200, text: "", ...await openFeed(node, request, query, disconnected) };
   }
 }
 
-async function around(observer: Observer) {
-  const [nodes, snapshots] = await Promise.all([observer.nodes(), observer.snapshots()]);
-  return { nodes, snapshots, storeUp: observer.storeUp, pendingSeconds: observer.pendingSeconds };
+async function collectClusterMetrics(cache: ClusterCache) {
+  const [nodes, snapshots] = await Promise.all([cache.nodes(), cache.snapshots()]);
+  return { nodes, snapshots, storeUp: cache.storeUp, pendingSeconds: cache.pendingSeconds };
 }
 
-function plain(status: number, text: string): Answer {
-  return { status, type: PLAIN, text: `${text}\n` };
+function textReply(status: number, text: string): Reply {
+  return { status, type: PLAIN_TEXT_TYPE, text: `${text}\n` };
 }
 
-function failure(error: unknown): Answer {
-  return error instanceof MarmotError ? plain(STATUS[error.exitCode] ?? 500, error.message) : plain(500, String(error));
+function errorReply(error: unknown): Reply {
+  return error instanceof MarmotError ? textReply(STATUS_BY_EXIT_CODE[error.exitCode] ?? 500, error.message) : textReply(500, String(error));
 }
 
-async function send(response: ServerResponse, { status, type, text, headers = {}, lines }: Answer): Promise<void> {
+async function send(response: ServerResponse, { status, type, text, headers = {}, lines }: Reply): Promise<void> {
   response.writeHead(status, {
     "content-type": type,
     "cache-control": "no-store",
@@ -172,14 +172,14 @@ async function send(response: ServerResponse, { status, type, text, headers = {}
   });
   if (lines === undefined || response.req.method === "HEAD") return void response.end(text);
   for await (const line of lines) {
-    if (!response.write(line)) await drained(response);
+    if (!response.write(line)) await waitForDrain(response);
   }
   response.end();
 }
 
 /** Waits until the response's buffer has drained or the connection has closed. */
-async function drained(response: ServerResponse): Promise<void> {
-  const over = new AbortController();
-  await Promise.race(["drain", "close"].map((event) => once(response, event, over)));
-  over.abort();
+async function waitForDrain(response: ServerResponse): Promise<void> {
+  const done = new AbortController();
+  await Promise.race(["drain", "close"].map((event) => once(response, event, done)));
+  done.abort();
 }

@@ -5,47 +5,47 @@
  */
 
 /** A shard with a backlog or buffer up to this size needs no slot and is never interrupted. */
-const SMALL_BYTES = 512 * 1024;
+const SMALL_BACKLOG_BYTES = 512 * 1024;
 /** Maximum unread bytes across all shards without the slot. Beyond it, a subscription ends and is reopened later. */
-const HELD_BYTES = 32 * 1024 * 1024;
+const MAX_BUFFERED_BYTES = 32 * 1024 * 1024;
 /** A shard yields the slot after receiving this many bytes if other shards are waiting. */
-const TURN_BYTES = 64 * 1024 * 1024;
+const SLOT_QUOTA_BYTES = 64 * 1024 * 1024;
 
 /** Releases the catch-up slot. Further calls do nothing. */
-export type EndTurn = () => void;
+export type ReleaseSlot = () => void;
 
-export class Turns {
+export class CatchUpScheduler {
   /** Bytes received but not yet read by shards that do not hold the slot. */
-  held = 0;
-  #taken = false;
+  bufferedBytes = 0;
+  #isOccupied = false;
   readonly #waiting: (() => void)[] = [];
 
   /** Waits for the catch-up slot, which is granted in request order. */
-  async take(): Promise<EndTurn> {
-    if (this.#taken) await new Promise<void>((resolve) => this.#waiting.push(resolve));
-    this.#taken = true;
-    let ended = false;
+  async acquireSlot(): Promise<ReleaseSlot> {
+    if (this.#isOccupied) await new Promise<void>((resolve) => this.#waiting.push(resolve));
+    this.#isOccupied = true;
+    let isReleased = false;
     return () => {
-      if (ended) return;
-      ended = true;
+      if (isReleased) return;
+      isReleased = true;
       const next = this.#waiting.shift();
-      if (next === undefined) this.#taken = false;
+      if (next === undefined) this.#isOccupied = false;
       else next();
     };
   }
 
   /** Returns true if a shard with this backlog must wait for the slot. */
-  isDue(behind: number): boolean {
-    return behind > SMALL_BYTES;
+  needsSlot(backlogBytes: number): boolean {
+    return backlogBytes > SMALL_BACKLOG_BYTES;
   }
 
   /** Returns true if the holder of the slot should release it to a waiting shard. */
-  isOver(received: number): boolean {
-    return received > TURN_BYTES && this.#waiting.length > 0;
+  shouldYield(receivedBytes: number): boolean {
+    return receivedBytes > SLOT_QUOTA_BYTES && this.#waiting.length > 0;
   }
 
   /** Returns true if a subscription without the slot must end because too much is buffered. */
-  isTooMuch(own: number): boolean {
-    return this.held > HELD_BYTES && own > SMALL_BYTES;
+  exceedsBufferLimit(shardBytes: number): boolean {
+    return this.bufferedBytes > MAX_BUFFERED_BYTES && shardBytes > SMALL_BACKLOG_BYTES;
   }
 }

@@ -9,22 +9,22 @@ import {
 } from "@nats-io/transport-node";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { DOOR_ADVICE, DOOR_NAME, type NatsAddress, parseNatsAddress } from "./address.ts";
-import { authenticatorOf, checkTls } from "./credentials.ts";
+import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME, type NatsAddress, parseNatsAddress } from "./address.ts";
+import { createAuthenticator, checkTls } from "./credentials.ts";
 import {
-  connectFailure,
-  isTurnedAway,
+  classifyConnectError,
+  isLoginRejected,
   JETSTREAM,
   jetStreamCode,
-  jetStreamFailure,
-  permissionDenied,
+  wrapJetStreamError,
+  findDeniedSubject,
 } from "./errors.ts";
-import { firstThatWorks } from "./staggered_connect.ts";
+import { raceStaggered } from "./staggered_connect.ts";
 import type { NatsOptions } from "./options.ts";
 import { MIN_MESSAGE_BYTES } from "./stream_setup.ts";
 import { connectTransport } from "./transport.ts";
-import { Turns } from "./catch_up_scheduler.ts";
-import { Repetitions } from "../core/log_throttle.ts";
+import { CatchUpScheduler } from "./catch_up_scheduler.ts";
+import { LogThrottle } from "../core/log_throttle.ts";
 
 /** Leases need per-key TTLs, which this version introduced. Older servers silently ignore them. */
 export const MIN_SERVER_VERSION = "2.11.0";
@@ -32,24 +32,24 @@ const CONNECT_TIMEOUT_MS = 5_000;
 const RECONNECT_WAIT_MS = 250;
 const RECONNECT_JITTER_MS = 50;
 /** Timeout for best-effort cleanup requests. The whole shutdown must finish within two seconds. */
-const FAREWELL_MS = 300;
+const CLEANUP_TIMEOUT_MS = 300;
 /** Minimum interval between logs of the same error. A server can reject several reconnect attempts per second. */
-const SAME_ERROR_QUIET_MS = 600_000;
+const ERROR_LOG_INTERVAL_MS = 600_000;
 /** JetStream may still be starting, so it is probed several times before it is reported as missing. */
 const JETSTREAM_ATTEMPTS = 4;
 const JETSTREAM_RETRY_MS = 300;
 
 /** A NATS connection and its state. Do not publish while disconnected: nats.js would silently drop the message. */
 export class NatsLink {
-  readonly turns = new Turns();
+  readonly catchUpScheduler = new CatchUpScheduler();
   #connected = true;
   #closed = false;
   readonly #listeners = new Set<(connected: boolean) => void>();
-  readonly #refusalListeners = new Set<(refusal: PermissionViolationError | MarmotError) => void>();
-  readonly #rejects = new Set<(reason: Error) => void>();
+  readonly #rejectionListeners = new Set<(rejection: PermissionViolationError | MarmotError) => void>();
+  readonly #pendingRejects = new Set<(reason: Error) => void>();
   #maxPayload: number;
   /** The reason why a reachable server rejects reconnect attempts. */
-  #refused: MarmotError | undefined;
+  #rejection: MarmotError | undefined;
 
   /** @param advice replaces the error-specific remedy when the server rejects the connection */
   constructor(
@@ -59,7 +59,7 @@ export class NatsLink {
     private readonly advice?: string,
   ) {
     this.#maxPayload = connection.info?.max_payload ?? 0;
-    void this.#follow();
+    void this.#watchStatus();
   }
 
   get connected(): boolean {
@@ -71,8 +71,8 @@ export class NatsLink {
   }
 
   /** The error with which the server rejects reconnect attempts, for example after a password change. */
-  get refused(): MarmotError | undefined {
-    return this.connected ? undefined : this.#refused;
+  get rejection(): MarmotError | undefined {
+    return this.connected ? undefined : this.#rejection;
   }
 
   /** The maximum message size in bytes, including headers, of the current or most recent server. */
@@ -91,9 +91,9 @@ export class NatsLink {
    * Calls `listener` on a permission violation, which is the only feedback for a publish without a reply subject, and
    * with a MarmotError when the server rejects a reconnect. Returns a function that unsubscribes.
    */
-  onRefusal(listener: (refusal: PermissionViolationError | MarmotError) => void): () => void {
-    this.#refusalListeners.add(listener);
-    return () => this.#refusalListeners.delete(listener);
+  onRejection(listener: (rejection: PermissionViolationError | MarmotError) => void): () => void {
+    this.#rejectionListeners.add(listener);
+    return () => this.#rejectionListeners.delete(listener);
   }
 
   /**
@@ -101,17 +101,17 @@ export class NatsLink {
    * because the response can no longer arrive.
    */
   request<T>(operation: () => Promise<T>): Promise<T> {
-    if (!this.connected) return Promise.reject(this.#away());
+    if (!this.connected) return Promise.reject(this.#unreachableError());
     return new Promise((resolve, reject) => {
-      this.#rejects.add(reject);
-      operation().then(resolve, reject).finally(() => this.#rejects.delete(reject));
+      this.#pendingRejects.add(reject);
+      operation().then(resolve, reject).finally(() => this.#pendingRejects.delete(reject));
     });
   }
 
   /** Sends a best-effort request to delete server state that would expire anyway. Waits briefly and never rejects. */
-  async farewell(operation: () => Promise<unknown>): Promise<void> {
+  async requestCleanup(operation: () => Promise<unknown>): Promise<void> {
     let timer: ReturnType<typeof setTimeout> | undefined;
-    const timeout = new Promise<void>((resolve) => timer = setTimeout(resolve, FAREWELL_MS));
+    const timeout = new Promise<void>((resolve) => timer = setTimeout(resolve, CLEANUP_TIMEOUT_MS));
     await Promise.race([this.request(operation).catch(() => {}), timeout]);
     clearTimeout(timer);
   }
@@ -119,11 +119,11 @@ export class NatsLink {
   async close(): Promise<void> {
     if (this.#closed) return;
     this.#closed = true;
-    this.#set(false);
+    this.#setConnected(false);
     await this.connection.close();
   }
 
-  #away(): BrokerUnreachableError {
+  #unreachableError(): BrokerUnreachableError {
     return new BrokerUnreachableError(
       `Cannot reach the ${this.description}: the connection is ${this.#closed ? "closed" : "lost"}. ` +
         "Marmot retries automatically; check that the server is running.",
@@ -131,55 +131,55 @@ export class NatsLink {
   }
 
   /** Listeners are notified of a close even while disconnected, because they may be waiting for a reconnect. */
-  #set(connected: boolean): void {
+  #setConnected(connected: boolean): void {
     if (connected === this.#connected && !this.#closed) return;
     this.#connected = connected;
     if (!connected) {
-      const lost = this.#away();
-      for (const reject of this.#rejects) reject(lost);
-      this.#rejects.clear();
+      const lost = this.#unreachableError();
+      for (const reject of this.#pendingRejects) reject(lost);
+      this.#pendingRejects.clear();
     }
     for (const listener of [...this.#listeners]) listener(this.connected);
   }
 
-  async #follow(): Promise<void> {
+  async #watchStatus(): Promise<void> {
     const server = this.description;
-    let said = new Repetitions(SAME_ERROR_QUIET_MS);
+    let logThrottle = new LogThrottle(ERROR_LOG_INTERVAL_MS);
     for await (const status of this.connection.status()) {
       if (this.#closed) return;
       if (status.type === "disconnect" && this.#connected) {
-        this.#set(false);
+        this.#setConnected(false);
         this.log.warn("broker connection lost; reconnecting", { server });
       } else if (status.type === "reconnect" && !this.#connected) {
-        said = new Repetitions(SAME_ERROR_QUIET_MS);
-        this.#refused = undefined;
+        logThrottle = new LogThrottle(ERROR_LOG_INTERVAL_MS);
+        this.#rejection = undefined;
         this.log.info("broker connection restored", { server });
-        this.#set(true);
+        this.#setConnected(true);
       } else if (status.type === "close") {
-        this.#set(false);
+        this.#setConnected(false);
       } else if (status.type === "error") {
-        if (said.isNew(status.error.message, performance.now())) {
+        if (logThrottle.shouldLog(status.error.message, performance.now())) {
           // The object store is optional for an account, and the caller that needed it receives the error.
-          const level = isAboutObjects(status.error) ? "debug" : "warn";
+          const level = isObjectStoreDenial(status.error) ? "debug" : "warn";
           this.log[level]("broker reported an error", { server, error: status.error.message });
         }
-        const refusal = this.#refusalIn(status.error);
-        if (refusal !== undefined) { for (const listener of [...this.#refusalListeners]) listener(refusal); }
+        const rejection = this.#classifyServerError(status.error);
+        if (rejection !== undefined) { for (const listener of [...this.#rejectionListeners]) listener(rejection); }
       }
     }
   }
 
   /** Returns the error to report for a permanent rejection, or undefined for a transient error. */
-  #refusalIn(error: Error): PermissionViolationError | MarmotError | undefined {
+  #classifyServerError(error: Error): PermissionViolationError | MarmotError | undefined {
     if (error instanceof errors.PermissionViolationError) return error;
-    const { refused, state, advice } = connectFailure(error);
-    if (!refused) return undefined;
+    const { isPermanent: rejection, state, advice } = classifyConnectError(error);
+    if (!rejection) return undefined;
     const message = `Cannot reach the ${this.description}: ${state}. ${this.advice ?? advice}`;
-    return this.#refused = new MarmotError(message, EXIT.broker, { cause: error });
+    return this.#rejection = new MarmotError(message, EXIT.broker, { cause: error });
   }
 }
 
-function isAboutObjects(error: Error): boolean {
+function isObjectStoreDenial(error: Error): boolean {
   return error instanceof errors.PermissionViolationError && error.subject.startsWith("$O.");
 }
 
@@ -192,17 +192,17 @@ function isAboutObjects(error: Error): boolean {
 export async function connectNats(options: NatsOptions, log: Log): Promise<NatsLink> {
   const addresses = options.urls.map(parseNatsAddress);
   if (addresses.length === 0) throw new MarmotError("Cannot connect to NATS: no address. Set --nats-url.", EXIT.usage);
-  const connection = await connectFirst(addresses, natsOptions(options, addresses));
+  const connection = await connectFirst(addresses, buildConnectionOptions(options, addresses));
   try {
     const server = connection.getServer();
     requireVersion(connection.info?.version ?? "unknown", server);
-    requirePayload(connection.info?.max_payload ?? 0, server);
+    requirePayloadSize(connection.info?.max_payload ?? 0, server);
     await requireJetStream(connection, server);
     return new NatsLink(
       connection,
       `nats-server ${connection.info?.version} at ${server}`,
       log,
-      adviceAt(addresses),
+      getGatewayAdvice(addresses),
     );
   } catch (error) {
     await connection.close();
@@ -210,11 +210,11 @@ export async function connectNats(options: NatsOptions, log: Log): Promise<NatsL
   }
 }
 
-function natsOptions(options: NatsOptions, addresses: readonly NatsAddress[]): NodeConnectionOptions {
-  const authenticator = authenticatorOf(options.auth, addresses);
+function buildConnectionOptions(options: NatsOptions, addresses: readonly NatsAddress[]): NodeConnectionOptions {
+  const authenticator = createAuthenticator(options.auth, addresses);
   const tls = options.tls ?? (addresses.some((address) => address.tls) ? {} : undefined);
   if (tls !== undefined) checkTls(tls);
-  const throughDoor = { ...tls, handshakeFirst: true, servername: DOOR_NAME };
+  const gatewayTls = { ...tls, handshakeFirst: true, servername: GATEWAY_SERVER_NAME };
   return {
     name: options.name ?? "marmot",
     timeout: CONNECT_TIMEOUT_MS,
@@ -228,8 +228,8 @@ function natsOptions(options: NatsOptions, addresses: readonly NatsAddress[]): N
     ...(authenticator === undefined ? {} : { authenticator }),
     ...(tls === undefined ? {} : { tls }),
     // Ignore the addresses that the brokers advertise, because other machines cannot reach them.
-    ...(addresses.some(({ door }) => door)
-      ? { tls: throughDoor, ignoreClusterUpdates: true, reconnectToServer: preferKnown }
+    ...(addresses.some(({ isGateway }) => isGateway)
+      ? { tls: gatewayTls, ignoreClusterUpdates: true, reconnectToServer: preferKnownServers }
       : {}),
   };
 }
@@ -238,12 +238,12 @@ function natsOptions(options: NatsOptions, addresses: readonly NatsAddress[]): N
  * Chooses the next server so that every second reconnect attempt uses an address that has worked before. Some gateway
  * addresses are unreachable from some networks, and each failed attempt takes seconds.
  */
-export const preferKnown: ReconnectToServerHandler = (servers) => {
+export const preferKnownServers: ReconnectToServerHandler = (servers) => {
   const latest = Math.max(...servers.map(({ lastConnect }) => lastConnect));
   const known = servers.filter(({ didConnect }) => didConnect);
-  const isTurn = known.length > 0 && known.every(({ lastConnect }) => lastConnect < latest);
-  const [server] = (isTurn ? known : [...servers]).sort((a, b) => a.lastConnect - b.lastConnect);
-  return server === undefined ? null : { server, delay: isTurn ? RECONNECT_WAIT_MS : 0 };
+  const useKnown = known.length > 0 && known.every(({ lastConnect }) => lastConnect < latest);
+  const [server] = (useKnown ? known : [...servers]).sort((a, b) => a.lastConnect - b.lastConnect);
+  return server === undefined ? null : { server, delay: useKnown ? RECONNECT_WAIT_MS : 0 };
 };
 
 /**
@@ -255,27 +255,27 @@ async function connectFirst(
   options: NodeConnectionOptions,
 ): Promise<NatsConnection> {
   try {
-    const connect = ({ hostPort }: NatsAddress) => connectAgain({ ...options, servers: [hostPort] });
-    const connection = await firstThatWorks(addresses, connect, (late) => void late.close());
+    const connect = ({ hostPort }: NatsAddress) => connectWithRetry({ ...options, servers: [hostPort] });
+    const connection = await raceStaggered(addresses, connect, (late) => void late.close());
     if (addresses.length > 1) connection.setServers(addresses.map(({ hostPort }) => hostPort));
     return connection;
   } catch (error) {
     if (!(error instanceof AggregateError)) throw error;
-    throw unreachable(addresses, error.errors);
+    throw combineConnectErrors(addresses, error.errors);
   }
 }
 
 /** Gateway addresses come from an invitation, so advice about flags would be misleading. */
-function adviceAt(addresses: readonly NatsAddress[]): string | undefined {
-  return addresses.some(({ door }) => door) ? DOOR_ADVICE : undefined;
+function getGatewayAdvice(addresses: readonly NatsAddress[]): string | undefined {
+  return addresses.some(({ isGateway }) => isGateway) ? GATEWAY_ADVICE : undefined;
 }
 
-function unreachable(addresses: readonly NatsAddress[], causes: readonly unknown[]): MarmotError {
-  const failures = causes.map((cause) => ({ failure: connectFailure(cause), cause }));
-  const states = failures.map(({ failure }, place) => `${addresses[place]!.hostPort}: ${failure.state}`).join("; ");
-  const worst = failures.find(({ failure }) => failure.refused) ?? failures[0];
-  const message = `Cannot connect to NATS at ${states}. ${adviceAt(addresses) ?? worst?.failure.advice}`;
-  if (worst?.failure.refused) return new MarmotError(message, EXIT.broker, { cause: worst.cause });
+function combineConnectErrors(addresses: readonly NatsAddress[], causes: readonly unknown[]): MarmotError {
+  const failures = causes.map((cause) => ({ failure: classifyConnectError(cause), cause }));
+  const reasons = failures.map(({ failure }, index) => `${addresses[index]!.hostPort}: ${failure.state}`).join("; ");
+  const worst = failures.find(({ failure }) => failure.isPermanent) ?? failures[0];
+  const message = `Cannot connect to NATS at ${reasons}. ${getGatewayAdvice(addresses) ?? worst?.failure.advice}`;
+  if (worst?.failure.isPermanent) return new MarmotError(message, EXIT.broker, { cause: worst.cause });
   return new BrokerUnreachableError(message, { cause: worst?.cause });
 }
 
@@ -283,11 +283,11 @@ function unreachable(addresses: readonly NatsAddress[], causes: readonly unknown
  * Connects, and retries once if the login is rejected. A server rejects logins that are in progress while it reloads
  * its configuration, which the embedded broker does whenever a node joins or is removed.
  */
-async function connectAgain(options: NodeConnectionOptions): Promise<NatsConnection> {
+async function connectWithRetry(options: NodeConnectionOptions): Promise<NatsConnection> {
   try {
     return await connectTransport(options);
   } catch (error) {
-    if (!isTurnedAway(error)) throw error;
+    if (!isLoginRejected(error)) throw error;
     await new Promise((resolve) => setTimeout(resolve, RECONNECT_WAIT_MS));
     return await connectTransport(options);
   }
@@ -306,7 +306,7 @@ function requireVersion(version: string, server: string): void {
   );
 }
 
-function requirePayload(bytes: number, server: string): void {
+function requirePayloadSize(bytes: number, server: string): void {
   if (bytes >= MIN_MESSAGE_BYTES) return;
   throw new MarmotError(
     `Cannot use the NATS server at ${server}: it limits messages to ${bytes} bytes, but at least ` +
@@ -316,15 +316,15 @@ function requirePayload(bytes: number, server: string): void {
 }
 
 async function requireJetStream(connection: NatsConnection, server: string): Promise<void> {
-  const verb = `use JetStream on the NATS server at ${server}`;
+  const action = `use JetStream on the NATS server at ${server}`;
   for (let attempt = 1;; attempt++) {
     try {
       await (await jetstreamManager(connection, { checkAPI: false })).getAccountInfo();
       return;
     } catch (error) {
-      if (permissionDenied(error) !== undefined) throw jetStreamFailure(verb, error);
+      if (findDeniedSubject(error) !== undefined) throw wrapJetStreamError(action, error);
       if (attempt >= JETSTREAM_ATTEMPTS) {
-        throw isMissing(error) ? noJetStream(connection, server, error) : jetStreamFailure(verb, error);
+        throw isJetStreamMissing(error) ? noJetStreamError(connection, server, error) : wrapJetStreamError(action, error);
       }
       await new Promise((resolve) => setTimeout(resolve, JETSTREAM_RETRY_MS));
     }
@@ -332,12 +332,12 @@ async function requireJetStream(connection: NatsConnection, server: string): Pro
 }
 
 /** Returns true if the JetStream API has no responders or the server reports that JetStream is disabled. */
-function isMissing(error: unknown): boolean {
+function isJetStreamMissing(error: unknown): boolean {
   const code = jetStreamCode(error);
-  return code === JETSTREAM.notEnabled || code === JETSTREAM.notEnabledForAccount || isUnanswered(error);
+  return code === JETSTREAM.notEnabled || code === JETSTREAM.notEnabledForAccount || hasNoResponders(error);
 }
 
-function isUnanswered(error: unknown): boolean {
+function hasNoResponders(error: unknown): boolean {
   for (let e: unknown = error; e instanceof Error; e = e.cause) {
     if (e instanceof errors.NoRespondersError || e.name === "JetStreamNotEnabled") return true;
   }
@@ -345,14 +345,14 @@ function isUnanswered(error: unknown): boolean {
 }
 
 /** A leaf node with an unreachable hub looks like a server without JetStream, so "no responders" is retryable. */
-function noJetStream(connection: NatsConnection, server: string, cause: unknown): MarmotError {
-  const mayPass = isUnanswered(cause);
+function noJetStreamError(connection: NatsConnection, server: string, cause: unknown): MarmotError {
+  const retryable = hasNoResponders(cause);
   const message =
     `Cannot use the NATS server at ${server} (version ${connection.info?.version}): it has no JetStream ` +
-    `for this account${mayPass ? ", or is a leaf node whose hub is unreachable" : ""}. ` +
+    `for this account${retryable ? ", or is a leaf node whose hub is unreachable" : ""}. ` +
     `${
-      mayPass ? "Start the hub, start " : "Start "
+      retryable ? "Start the hub, start " : "Start "
     }nats-server ${MIN_SERVER_VERSION} or newer with JetStream enabled ` +
     "(nats-server -js -sd DIRECTORY), or omit --nats-url to use the embedded broker.";
-  return mayPass ? new BrokerUnreachableError(message, { cause }) : new MarmotError(message, EXIT.broker, { cause });
+  return retryable ? new BrokerUnreachableError(message, { cause }) : new MarmotError(message, EXIT.broker, { cause });
 }

@@ -24,11 +24,11 @@ const encoder = new TextEncoder();
  * now, so that an invalid file fails at startup, and again on every reconnect, because it may be renewed in place.
  * @throws MarmotError (usage)
  */
-export function authenticatorOf(
+export function createAuthenticator(
   auth: NatsAuth | undefined,
   addresses: readonly NatsAddress[],
 ): Authenticator | undefined {
-  const chosen = auth ?? authOfAddresses(addresses);
+  const chosen = auth ?? extractAuth(addresses);
   if (chosen === undefined) return undefined;
   if (chosen.kind === "password") return usernamePasswordAuthenticator(chosen.user, chosen.password);
   if (chosen.kind === "token") return tokenAuthenticator(chosen.token);
@@ -45,7 +45,7 @@ export function authenticatorOf(
 }
 
 /** Extracts credentials from the addresses. They must agree, because nats.js uses one identity for all servers. */
-function authOfAddresses(addresses: readonly NatsAddress[]): NatsAuth | undefined {
+function extractAuth(addresses: readonly NatsAddress[]): NatsAuth | undefined {
   const found = addresses.filter((address) => address.user !== undefined);
   const first = found[0];
   if (first?.user === undefined) return undefined;
@@ -62,7 +62,7 @@ function authOfAddresses(addresses: readonly NatsAddress[]): NatsAuth | undefine
 }
 
 function parseCredentials(file: string, content: string): Authenticator {
-  if (content.includes(CREDS_MARK)) return checked(file, credsAuthenticator(encoder.encode(content)));
+  if (content.includes(CREDS_MARK)) return validateAuthenticator(file, credsAuthenticator(encoder.encode(content)));
   const seed = content.split(/\r?\n/).map((line) => line.trim()).find((line) => NKEY_SEED.test(line));
   if (seed === undefined) {
     throw new MarmotError(
@@ -75,22 +75,22 @@ function parseCredentials(file: string, content: string): Authenticator {
   try {
     nkeys.fromSeed(bytes);
   } catch {
-    throw damaged(file);
+    throw corruptCredentialsError(file);
   }
   return nkeyAuthenticator(bytes);
 }
 
 /** Calls the authenticator once, because nats.js does not parse a .creds file until the server requests it. */
-function checked(file: string, authenticator: Authenticator): Authenticator {
+function validateAuthenticator(file: string, authenticator: Authenticator): Authenticator {
   try {
     authenticator("check");
   } catch {
-    throw damaged(file);
+    throw corruptCredentialsError(file);
   }
   return authenticator;
 }
 
-function damaged(file: string): MarmotError {
+function corruptCredentialsError(file: string): MarmotError {
   return new MarmotError(
     `Cannot use the credentials file ${file}: it is corrupt or truncated. Copy it again from its source.`,
     EXIT.usage,
@@ -118,11 +118,11 @@ export function checkTls(tls: NatsTls): void {
  * Reads a file that must contain a PEM block with the given label.
  * @throws MarmotError (usage)
  */
-export function readPem(file: string, flag: string, what: string): string {
+export function readPem(file: string, flag: string, label: string): string {
   const text = readText(file, flag);
-  if (new RegExp(`-----BEGIN [A-Z ]*${what}-----`).test(text)) return text;
+  if (new RegExp(`-----BEGIN [A-Z ]*${label}-----`).test(text)) return text;
   throw new MarmotError(
-    `Cannot use ${file}: it contains no PEM ${what.toLowerCase()}. Set ${flag} to a valid file.`,
+    `Cannot use ${file}: it contains no PEM ${label.toLowerCase()}. Set ${flag} to a valid file.`,
     EXIT.usage,
   );
 }
@@ -131,7 +131,7 @@ function readText(file: string, flag: string): string {
   try {
     return readFileSync(file, "utf8");
   } catch (cause) {
-    const state = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
-    throw new MarmotError(`Cannot read ${file}: ${state}. Check the path in ${flag}.`, EXIT.usage, { cause });
+    const reason = cause instanceof Error && "code" in cause ? String(cause.code) : String(cause);
+    throw new MarmotError(`Cannot read ${file}: ${reason}. Check the path in ${flag}.`, EXIT.usage, { cause });
   }
 }

@@ -2,8 +2,8 @@
 import type { JetStreamManager, StreamConfig, StreamInfo } from "@nats-io/jetstream";
 import type { BrokerDisk } from "../core/broker_interface.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { jetStreamFailure } from "./errors.ts";
-import { released } from "./stream_pause.ts";
+import { wrapJetStreamError } from "./errors.ts";
+import { buildResumeUpdate } from "./stream_pause.ts";
 
 /** Stream metadata: the limit that was derived from a disk, and the server that has this disk. */
 const LIMIT_KEY = "marmot.disk_limit";
@@ -42,7 +42,7 @@ export async function fitRetention(
     if (maxBytes === config.max_bytes) continue;
     const metadata = { ...config.metadata, [LIMIT_KEY]: String(maxBytes), [SERVER_KEY]: server };
     await manager.streams.update(config.name, { max_bytes: maxBytes, metadata }).catch((error) => {
-      throw jetStreamFailure(`update the stream ${config.name}`, error);
+      throw wrapJetStreamError(`update the stream ${config.name}`, error);
     });
     const fields = { stream: config.name, maxBytes, previous: config.max_bytes, freeBytes };
     if (state.bytes > maxBytes) log.warn("disk space is low; dropped the oldest changes from the stream", fields);
@@ -56,7 +56,7 @@ function nextLimit(stream: StreamInfo, defaultBytes: number, availableBytes: num
   const { config } = stream;
   const current = config.max_bytes;
   // Resuming a paused stream restores its earlier metadata.
-  const isPaused = released(config).metadata !== undefined;
+  const isPaused = buildResumeUpdate(config).metadata !== undefined;
   if (isPaused || current !== defaultBytes && !isLimitedByDisk(config)) return current;
   if (limitFor(availableBytes) < current) return limitFor(availableBytes);
   const limitedBy = config.metadata?.[SERVER_KEY] ?? server;

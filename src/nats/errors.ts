@@ -27,30 +27,30 @@ export const JETSTREAM = {
 } as const;
 
 /** Errors that a cluster returns while it is forming, electing a leader or short of servers. */
-const PASSING = new Set<number>([
+const TRANSIENT_CODES = new Set<number>([
   JETSTREAM.noSuitablePeers,
   JETSTREAM.unavailable,
   JETSTREAM.streamOffline,
   JETSTREAM.tooManyRequests,
 ]);
 
-const ACCOUNT_LIMITS = new Set<number>([JETSTREAM.accountResources, JETSTREAM.accountStreamBytes]);
+const ACCOUNT_LIMIT_CODES = new Set<number>([JETSTREAM.accountResources, JETSTREAM.accountStreamBytes]);
 
 /** The subjects that a NATS user needs. Without $JS.FC, delivery works for a few megabytes and then stalls. */
-const PERMISSIONS = "$JS.API.>, $JS.FC.>, $KV.>, the stream subjects and _INBOX.>";
+const REQUIRED_PERMISSIONS = "$JS.API.>, $JS.FC.>, $KV.>, the stream subjects and _INBOX.>";
 
-const UNTRUSTED =
+const UNKNOWN_CA =
   /unknown ?issuer|self[- _]?signed|unable.to.(verify|get).*(certificate|issuer|leaf)|UNABLE_TO_|DEPTH_ZERO|SELF_SIGNED|certificate verify failed|invalid peer certificate/i;
-const OTHER_NAME = /altname|NotValidForName|not valid for name|hostname|does not match certificate/i;
+const NAME_MISMATCH = /altname|NotValidForName|not valid for name|hostname|does not match certificate/i;
 const EXPIRED = /CERT_HAS_EXPIRED|certificate has expired|: Expired/i;
 const CLIENT_CERTIFICATE = /certificate.?required|bad.?certificate|unknown.?ca\b|alert/i;
 const TLS = /\b(tls|ssl|handshake|certificate)\b/i;
 const NO_STORAGE = /insufficient (storage|resources)/i;
-const NOT_FOUND = /ENOTFOUND|EAI_AGAIN|getaddrinfo|dns error|failed to lookup/i;
+const HOST_NOT_FOUND = /ENOTFOUND|EAI_AGAIN|getaddrinfo|dns error|failed to lookup/i;
 
-export interface Failure {
+export interface ConnectFailure {
   /** True if retrying cannot succeed until an operator changes something. */
-  readonly refused: boolean;
+  readonly isPermanent: boolean;
   /** The cause, as a lower-case phrase. */
   readonly state: string;
   readonly advice: string;
@@ -64,7 +64,7 @@ export function jetStreamCode(error: unknown): number | undefined {
 /**
  * Joins the messages and codes of an error and its causes. nats.js and the runtimes put the reason at different levels.
  */
-function textOf(error: unknown): string {
+function joinErrorTexts(error: unknown): string {
   const texts: string[] = [];
   for (let e: unknown = error; e instanceof Error && texts.length < 10; e = e.cause) {
     texts.push(e.message, "code" in e ? String(e.code) : "");
@@ -73,58 +73,58 @@ function textOf(error: unknown): string {
 }
 
 /** Returns true if a server accepted the connection and then closed it during login. */
-export function isTurnedAway(error: unknown): boolean {
-  return error instanceof errors.AuthorizationError || /EPIPE|ECONNRESET/.test(textOf(error));
+export function isLoginRejected(error: unknown): boolean {
+  return error instanceof errors.AuthorizationError || /EPIPE|ECONNRESET/.test(joinErrorTexts(error));
 }
 
 /** Determines the cause and remedy of a failed connection attempt. */
-export function connectFailure(error: unknown): Failure {
+export function classifyConnectError(error: unknown): ConnectFailure {
   if (error instanceof errors.AuthorizationError || error instanceof errors.UserAuthenticationExpiredError) {
-    return authFailure(error);
+    return classifyAuthError(error);
   }
-  const text = textOf(error);
-  const refused = (state: string, advice: string): Failure => ({ refused: true, state, advice });
-  const away = (state: string, advice: string): Failure => ({ refused: false, state, advice });
+  const text = joinErrorTexts(error);
+  const permanent = (reason: string, advice: string): ConnectFailure => ({ isPermanent: true, state: reason, advice });
+  const transient = (reason: string, advice: string): ConnectFailure => ({ isPermanent: false, state: reason, advice });
   if (/does not support 'tls'|'tls' is not available/.test(text)) {
-    return refused("the server does not support TLS", "Enable TLS on the server, or omit tls:// and --nats-ca.");
+    return permanent("the server does not support TLS", "Enable TLS on the server, or omit tls:// and --nats-ca.");
   }
   if (/unexpected response from server/.test(text)) {
-    return refused("the endpoint is not a NATS server", "Check the host and port in --nats-url.");
+    return permanent("the endpoint is not a NATS server", "Check the host and port in --nats-url.");
   }
-  if (EXPIRED.test(text)) return refused("the server's certificate has expired", "Renew it on the server.");
-  if (OTHER_NAME.test(text)) {
-    return refused(
+  if (EXPIRED.test(text)) return permanent("the server's certificate has expired", "Renew it on the server.");
+  if (NAME_MISMATCH.test(text)) {
+    return permanent(
       "the server's certificate is for another host name",
       "Use a name from the certificate in --nats-url.",
     );
   }
-  if (UNTRUSTED.test(text)) {
-    return refused(
+  if (UNKNOWN_CA.test(text)) {
+    return permanent(
       "the server's certificate is not signed by a trusted CA",
       "Set --nats-ca to the CA certificate.",
     );
   }
   if (CLIENT_CERTIFICATE.test(text)) {
-    return refused(
+    return permanent(
       "the server rejected the TLS handshake and may require a client certificate",
       "Set --nats-cert and --nats-key to a certificate that the server trusts.",
     );
   }
-  if (/refused/i.test(text)) return away("connection refused", "Start the server, or check --nats-url.");
-  if (NOT_FOUND.test(text)) return away("host not found", "Check --nats-url and DNS.");
+  if (/refused/i.test(text)) return transient("connection refused", "Start the server, or check --nats-url.");
+  if (HOST_NOT_FOUND.test(text)) return transient("host not found", "Check --nats-url and DNS.");
   if (error instanceof errors.TimeoutError || /timeout|timed? ?out/i.test(text)) {
-    return away("timed out", "Check --nats-url, the network, firewalls and, with TLS, --nats-cert.");
+    return transient("timed out", "Check --nats-url, the network, firewalls and, with TLS, --nats-cert.");
   }
-  if (TLS.test(text)) return refused(`TLS failed (${text})`, "Check --nats-ca, --nats-cert and --nats-key.");
-  return away(text === "" ? "the connection was closed" : text, "Check --nats-url and the server's log.");
+  if (TLS.test(text)) return permanent(`TLS failed (${text})`, "Check --nats-ca, --nats-cert and --nats-key.");
+  return transient(text === "" ? "the connection was closed" : text, "Check --nats-url and the server's log.");
 }
 
-function authFailure(error: Error): Failure {
+function classifyAuthError(error: Error): ConnectFailure {
   if (/timeout/i.test(error.message)) {
-    return { refused: false, state: "authentication timed out", advice: "Try again." };
+    return { isPermanent: false, state: "authentication timed out", advice: "Try again." };
   }
   return {
-    refused: true,
+    isPermanent: true,
     state: /expired/i.test(error.message) ? "the credentials have expired" : "the server rejected the credentials",
     advice: "Check --nats-user and --nats-password-file, --nats-token-file or --nats-credentials.",
   };
@@ -134,23 +134,23 @@ function authFailure(error: Error): Failure {
  * Converts a JetStream error into a user-facing error, which is a BrokerUnreachableError if a retry may succeed.
  * @param action the failed operation, such as "create the stream orders-1"
  */
-export function jetStreamFailure(verb: string, error: unknown): MarmotError {
+export function wrapJetStreamError(action: string, error: unknown): MarmotError {
   if (error instanceof MarmotError) return error;
-  const state = refusal(error);
+  const reason = describePermanentError(error);
   const options = { cause: error };
-  if (state !== undefined) return new MarmotError(`Cannot ${verb}: ${state}`, EXIT.broker, options);
+  if (reason !== undefined) return new MarmotError(`Cannot ${action}: ${reason}`, EXIT.broker, options);
   const code = jetStreamCode(error);
-  if (code !== undefined && PASSING.has(code)) {
-    const advice = NO_STORAGE.test(textOf(error))
+  if (code !== undefined && TRANSIENT_CODES.has(code)) {
+    const advice = NO_STORAGE.test(joinErrorTexts(error))
       ? "Start any stopped NATS servers, add storage to the running ones, or lower --retention-bytes"
       : "Check that enough servers of the NATS cluster are running (--replicas)";
     return new BrokerUnreachableError(
-      `Cannot ${verb}: ${textOf(error)}. ${advice}, then try again.`,
+      `Cannot ${action}: ${joinErrorTexts(error)}. ${advice}, then try again.`,
       options,
     );
   }
   return new BrokerUnreachableError(
-    `Cannot ${verb}: ${connectFailure(error).state}. Check the NATS server, then try again.`,
+    `Cannot ${action}: ${classifyConnectError(error).state}. Check the NATS server, then try again.`,
     options,
   );
 }
@@ -159,32 +159,32 @@ export function jetStreamFailure(verb: string, error: unknown): MarmotError {
  * Converts permission and storage errors, which need an operator, into user-facing errors that explain why a shard has
  * stopped. Returns other errors unchanged, because most of them are transient.
  */
-export function refusalOrSame(verb: string, error: unknown): unknown {
+export function wrapIfPermanent(action: string, error: unknown): unknown {
   const code = jetStreamCode(error);
-  const lasts = permissionDenied(error) !== undefined ||
-    code !== undefined && (isOutOfStorage(code, textOf(error)) || ACCOUNT_LIMITS.has(code));
-  return lasts ? jetStreamFailure(verb, error) : error;
+  const isPermanent = findDeniedSubject(error) !== undefined ||
+    code !== undefined && (isOutOfStorage(code, joinErrorTexts(error)) || ACCOUNT_LIMIT_CODES.has(code));
+  return isPermanent ? wrapJetStreamError(action, error) : error;
 }
 
 /** Returns the cause and remedy of a permanent error, or undefined if a retry may succeed. */
-function refusal(error: unknown): string | undefined {
-  const denied = permissionDenied(error);
-  if (denied !== undefined) return `the NATS user has no permission for ${denied}. Grant access to ${PERMISSIONS}.`;
+function describePermanentError(error: unknown): string | undefined {
+  const denied = findDeniedSubject(error);
+  if (denied !== undefined) return `the NATS user has no permission for ${denied}. Grant access to ${REQUIRED_PERMISSIONS}.`;
   const code = jetStreamCode(error);
   if (code === undefined) return undefined;
   if (code === JETSTREAM.replicasNeedCluster) {
     return "multiple replicas require a NATS cluster, but the server is standalone. Set --replicas 1, or run a cluster.";
   }
-  if (isOutOfStorage(code, textOf(error))) {
+  if (isOutOfStorage(code, joinErrorTexts(error))) {
     return "JetStream has insufficient storage. Lower --retention-bytes, or add storage to the server.";
   }
-  if (ACCOUNT_LIMITS.has(code)) {
+  if (ACCOUNT_LIMIT_CODES.has(code)) {
     return "a NATS account limit is exceeded. Lower --retention-bytes, or raise the account's limits.";
   }
   if (code === JETSTREAM.notEnabled || code === JETSTREAM.notEnabledForAccount) {
     return "JetStream is not enabled. Enable it on the server and for this account.";
   }
-  return PASSING.has(code) ? undefined : `${textOf(error)}. Check the server's log.`;
+  return TRANSIENT_CODES.has(code) ? undefined : `${joinErrorTexts(error)}. Check the server's log.`;
 }
 
 /**
@@ -196,7 +196,7 @@ function isOutOfStorage(code: number, text: string): boolean {
 }
 
 /** Returns the subject of a permission violation in the error or its causes. */
-export function permissionDenied(error: unknown): string | undefined {
+export function findDeniedSubject(error: unknown): string | undefined {
   for (let e: unknown = error; e instanceof Error; e = e.cause) {
     if (e instanceof errors.PermissionViolationError) return e.subject;
   }

@@ -1,27 +1,27 @@
 /** Repeats unanswered JetStream requests, so that a failed broker does not delay them until they time out. */
 
 /** A running broker responds within this time unless the connection is congested. */
-const AGAIN_MS = 500;
+const HEDGE_INTERVAL_MS = 500;
 
 /**
  * Repeats a request until one attempt settles, and returns that attempt's result or error. Requests can be routed to a
  * dead broker for minutes, and a new leader does not know the requests that its predecessor received.
  * @param discard receives the results of attempts that succeed later
  */
-export async function askedAgain<T>(ask: () => Promise<T>, discard: (late: T) => void = () => {}): Promise<T> {
+export async function hedgedRequest<T>(request: () => Promise<T>, discard: (late: T) => void = () => {}): Promise<T> {
   const first = Promise.withResolvers<T>();
-  let isOver = false;
+  let isSettled = false;
   const attempt = () => {
-    ask().then((answer) => {
-      if (isOver) return discard(answer);
-      isOver = true;
-      first.resolve(answer);
+    request().then((response) => {
+      if (isSettled) return discard(response);
+      isSettled = true;
+      first.resolve(response);
     }, (error) => {
-      isOver = true;
+      isSettled = true;
       first.reject(error);
     });
   };
-  const timer = setInterval(attempt, AGAIN_MS);
+  const timer = setInterval(attempt, HEDGE_INTERVAL_MS);
   attempt();
   try {
     return await first.promise;

@@ -1,6 +1,6 @@
 /** Implements the broker interface on NATS JetStream. */
 import { jetstreamManager } from "@nats-io/jetstream";
-import { type Broker, type BrokerDisk, KEPT_BYTES } from "../core/broker_interface.ts";
+import { type Broker, type BrokerDisk, MAX_SNAPSHOT_CACHE_BYTES } from "../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { JetStreamChangeStream } from "./change_stream.ts";
@@ -41,16 +41,16 @@ export interface NatsBroker extends Broker {
  * if the existing streams or the shard count are incompatible
  */
 export async function connectBroker(given: BrokerOptions, log: Log): Promise<NatsBroker> {
-  const wanted = { ...STREAM_DEFAULTS, ...given };
+  const requested = { ...STREAM_DEFAULTS, ...given };
   const hasDefaultSize = given.retentionBytes === undefined;
-  requireNames(wanted);
-  requireRoom(wanted);
-  const link = await connectNats(wanted, log);
+  validatePrefixes(requested);
+  validateRetentionSize(requested);
+  const link = await connectNats(requested, log);
   try {
     const setup = await jetstreamManager(link.connection, { checkAPI: false, timeout: SETUP_TIMEOUT_MS });
     const prepare = async () => {
-      const registry = await openRegistry(link, setup, { ...wanted, replicas: given.replicas }, log);
-      const options = { ...wanted, replicas: registry.replicas };
+      const registry = await openRegistry(link, setup, { ...requested, replicas: given.replicas }, log);
+      const options = { ...requested, replicas: registry.replicas };
       await registry.agreeShards(options.shards);
       const plans = planStreams(options).map((plan) => ({ ...plan, hasDefaultSize }));
       await ensureStreams(setup, plans, options.updateStreams, log);
@@ -72,10 +72,10 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
       newest: new NatsStore(link, {
         name: `${options.streamPrefix}-snapshots`,
         replicas: options.replicas,
-        maxBytes: KEPT_BYTES,
+        maxBytes: MAX_SNAPSHOT_CACHE_BYTES,
       }),
       description: link.description,
-      onConnection: (listener) => follow(link, listener),
+      onConnection: (listener) => watchConnection(link, listener),
       address: () => link.connection.getServer(),
       setServers: (addresses) => link.connection.setServers([...addresses]),
       reconnect: () => link.connection.reconnect(),
@@ -87,13 +87,13 @@ export async function connectBroker(given: BrokerOptions, log: Log): Promise<Nat
   }
 }
 
-function follow(link: NatsLink, listener: (connected: boolean) => void): () => void {
-  const off = link.onChange(listener);
+function watchConnection(link: NatsLink, listener: (connected: boolean) => void): () => void {
+  const unsubscribe = link.onChange(listener);
   listener(link.connected);
-  return off;
+  return unsubscribe;
 }
 
-function requireRoom({ shards, retentionBytes }: StreamsOptions): void {
+function validateRetentionSize({ shards, retentionBytes }: StreamsOptions): void {
   if (retentionBytes >= shards * MIN_STREAM_BYTES) return;
   throw new MarmotError(
     `Cannot divide ${retentionBytes} bytes among ${shards} streams: each stream needs at least ${MIN_STREAM_BYTES} ` +
@@ -102,7 +102,7 @@ function requireRoom({ shards, retentionBytes }: StreamsOptions): void {
   );
 }
 
-function requireNames({ streamPrefix, subjectPrefix }: StreamsOptions): void {
+function validatePrefixes({ streamPrefix, subjectPrefix }: StreamsOptions): void {
   if (!STREAM_NAME.test(streamPrefix)) {
     throw new MarmotError(
       `Cannot use the stream prefix ${JSON.stringify(streamPrefix)}: only letters, digits, - and _ are allowed. ` +

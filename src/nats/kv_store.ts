@@ -11,19 +11,19 @@ import { JETSTREAM, jetStreamCode } from "./errors.ts";
 /** Long enough to cover a leader election. */
 const REQUEST_TIMEOUT_MS = 5_000;
 /** Initial poll delay, which doubles after each attempt. A cluster normally commits a change within milliseconds. */
-const STORED_POLL_MS = 5;
-const STORED_TIMEOUT_MS = 2_000;
+const COMMIT_POLL_INTERVAL_MS = 5;
+const COMMIT_TIMEOUT_MS = 2_000;
 /** The header that carries the expected revision of a compare-and-set. */
-const EXPECTED = "Nats-Expected-Last-Subject-Sequence";
+const EXPECTED_REVISION_HEADER = "Nats-Expected-Last-Subject-Sequence";
 
 /** A key's value and revision. A deleted or expired key has a revision but no value. */
-export interface Stored {
+export interface KvEntry {
   readonly text: string | undefined;
   /** Zero if the key never existed or its delete marker has expired. */
   readonly revision: number;
 }
 
-export class KeyStore {
+export class KvStore {
   readonly #client: JetStreamClient;
 
   constructor(readonly link: NatsLink, private readonly kv: KV, private readonly bucket: string) {
@@ -41,27 +41,27 @@ export class KeyStore {
    * unsubscribes.
    */
   onChange(key: string, listener: () => void): () => void {
-    const stored = async (revision: number) => {
-      for (let wait = STORED_POLL_MS; wait < STORED_TIMEOUT_MS; wait *= 2) {
+    const waitForCommit = async (revision: number) => {
+      for (let delayMs = COMMIT_POLL_INTERVAL_MS; delayMs < COMMIT_TIMEOUT_MS; delayMs *= 2) {
         if ((await this.get(key)).revision > revision) return;
-        await sleep(wait);
+        await sleep(delayMs);
       }
     };
     // Subscribing to the key's subject avoids keeping a JetStream consumer.
     const subscription = this.link.connection.subscribe(this.#subject(key), {
       callback: (error, { headers }) => {
         // Errors are ignored because the listener reads the key itself and will encounter them there.
-        if (error === null) void stored(Number(headers?.get(EXPECTED) || 0)).catch(() => {}).then(listener);
+        if (error === null) void waitForCommit(Number(headers?.get(EXPECTED_REVISION_HEADER) || 0)).catch(() => {}).then(listener);
       },
     });
-    const offLink = this.link.onChange((connected) => connected && listener());
+    const stopWatchingLink = this.link.onChange((connected) => connected && listener());
     return () => {
-      offLink();
+      stopWatchingLink();
       subscription.unsubscribe();
     };
   }
 
-  async get(key: string): Promise<Stored> {
+  async get(key: string): Promise<KvEntry> {
     const entry = await this.link.request(() => this.kv.get(key));
     if (entry === null) return { text: undefined, revision: 0 };
     return { text: entry.operation === "PUT" ? entry.string() : undefined, revision: entry.revision };

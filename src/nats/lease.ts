@@ -2,7 +2,7 @@
 import type { Lease } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import type { KeyStore, Stored } from "./kv_store.ts";
+import type { KvStore, KvEntry } from "./kv_store.ts";
 
 export interface LeaseTimes {
   /** Must be a whole number of seconds, the server's TTL resolution. */
@@ -16,53 +16,53 @@ export const LEASE_TIMES: LeaseTimes = { ttlMs: 10_000, renewMs: 3_000, pollMs: 
 /** Extra time to wait beyond the TTL. The server removes expired keys about once per second. */
 const EXPIRY_SLACK_MS = 5_000;
 
-export interface Claim {
+export interface LeaseClaim {
   readonly nodeId: string;
   readonly nonce: string;
   readonly holder: string;
 }
 
 /** The value of a lease key, stored as JSON. */
-interface Held {
+interface LeaseValue {
   readonly nonce: string;
   readonly holder: string;
 }
 
 /** Acquires the lease for a node ID and keeps renewing it. See `Registry.lease`. */
 export async function acquireLease(
-  store: KeyStore,
+  store: KvStore,
   key: string,
-  claim: Claim,
+  claim: LeaseClaim,
   times: LeaseTimes,
   log: Log,
 ): Promise<Lease> {
   const deadline = performance.now() + times.ttlMs + EXPIRY_SLACK_MS;
-  let first: Stored | undefined;
+  let first: KvEntry | undefined;
   for (;;) {
     const stored = await store.get(key);
-    const held = heldOf(stored);
-    if (held === undefined || held.nonce === claim.nonce || held.holder === claim.holder) {
-      const revision = await store.set(key, textOf(claim), stored.revision, times.ttlMs);
+    const current = parseLease(stored);
+    if (current === undefined || current.nonce === claim.nonce || current.holder === claim.holder) {
+      const revision = await store.set(key, serializeClaim(claim), stored.revision, times.ttlMs);
       if (revision !== undefined) return new RenewedLease(store, key, claim, times, log, revision);
       continue;
     }
-    if (first === undefined) log.info("waiting for another holder's lease to expire", { holder: held.holder });
+    if (first === undefined) log.info("waiting for another holder's lease to expire", { holder: current.holder });
     first ??= stored;
-    if (stored.revision !== first.revision || performance.now() > deadline) throw conflict(claim, held);
-    await pause(times.pollMs);
+    if (stored.revision !== first.revision || performance.now() > deadline) throw identityConflictError(claim, current);
+    await sleep(times.pollMs);
   }
 }
 
-function pause(ms: number): Promise<void> {
+function sleep(ms: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-function textOf({ nonce, holder }: Claim): string {
+function serializeClaim({ nonce, holder }: LeaseClaim): string {
   return JSON.stringify({ nonce, holder });
 }
 
 /** Returns undefined if the key is free. An unparsable value counts as a lease with an unknown holder. */
-function heldOf({ text }: Stored): Held | undefined {
+function parseLease({ text }: KvEntry): LeaseValue | undefined {
   if (text === undefined) return undefined;
   try {
     const value: unknown = JSON.parse(text);
@@ -75,10 +75,10 @@ function heldOf({ text }: Stored): Held | undefined {
   return { nonce: "", holder: text };
 }
 
-function conflict(claim: Claim, held: Held): MarmotError {
-  const where = held.holder === claim.holder
-    ? `another process at the same location (${held.holder})`
-    : `a process at another location (${held.holder})`;
+function identityConflictError(claim: LeaseClaim, current: LeaseValue): MarmotError {
+  const where = current.holder === claim.holder
+    ? `another process at the same location (${current.holder})`
+    : `a process at another location (${current.holder})`;
   return new MarmotError(
     `Cannot run as node ${claim.nodeId}: ${where} has the same identity. The node's database file was probably ` +
       "copied. Stop the other process, or create a copy with its own identity: marmot clone --db-path A --to B.",
@@ -92,20 +92,20 @@ class RenewedLease implements Lease {
   #timer: ReturnType<typeof setTimeout> | undefined;
   #renewing: Promise<void> | undefined;
   #released = false;
-  readonly #offLink: () => void;
+  readonly #stopWatchingLink: () => void;
 
   constructor(
-    private readonly store: KeyStore,
+    private readonly store: KvStore,
     private readonly key: string,
-    private readonly claim: Claim,
+    private readonly claim: LeaseClaim,
     private readonly times: LeaseTimes,
     private readonly log: Log,
     private revision: number,
   ) {
-    this.#offLink = store.link.onChange((connected) => {
-      if (connected) this.#schedule(0);
+    this.#stopWatchingLink = store.link.onChange((connected) => {
+      if (connected) this.#scheduleRenewal(0);
     });
-    this.#schedule(times.renewMs);
+    this.#scheduleRenewal(times.renewMs);
   }
 
   get lost(): AbortSignal {
@@ -114,29 +114,29 @@ class RenewedLease implements Lease {
 
   async release(): Promise<void> {
     if (this.#released) return;
-    this.#end();
-    await this.store.link.farewell(() => this.#giveBack());
+    this.#stopRenewing();
+    await this.store.link.requestCleanup(() => this.#deleteKey());
   }
 
-  async #giveBack(): Promise<void> {
+  async #deleteKey(): Promise<void> {
     await this.#renewing;
     if (this.lost.aborted) return;
     await this.store.delete(this.key, this.revision);
   }
 
-  #end(): void {
+  #stopRenewing(): void {
     this.#released = true;
     clearTimeout(this.#timer);
-    this.#offLink();
+    this.#stopWatchingLink();
   }
 
-  #schedule(ms: number): void {
+  #scheduleRenewal(ms: number): void {
     clearTimeout(this.#timer);
     if (this.#released) return;
     this.#timer = setTimeout(() => {
       this.#renewing ??= this.#renew().finally(() => {
         this.#renewing = undefined;
-        this.#schedule(this.times.renewMs);
+        this.#scheduleRenewal(this.times.renewMs);
       });
     }, ms);
   }
@@ -144,9 +144,9 @@ class RenewedLease implements Lease {
   async #renew(): Promise<void> {
     if (!this.store.link.connected) return;
     try {
-      const renewed = await this.store.set(this.key, textOf(this.claim), this.revision, this.times.ttlMs);
+      const renewed = await this.store.set(this.key, serializeClaim(this.claim), this.revision, this.times.ttlMs);
       if (renewed !== undefined) this.revision = renewed;
-      else await this.#retake();
+      else await this.#reacquire();
     } catch (error) {
       this.log.debug("lease renewal failed; will retry", {
         error: errorMessage(error),
@@ -155,16 +155,16 @@ class RenewedLease implements Lease {
   }
 
   /** Handles a revision conflict: the key expired, a renewal's response was lost, or another process took the lease. */
-  async #retake(): Promise<void> {
+  async #reacquire(): Promise<void> {
     const stored = await this.store.get(this.key);
-    const held = heldOf(stored);
-    if (held !== undefined && held.nonce !== this.claim.nonce) {
-      this.#end();
-      this.#lost.abort(conflict(this.claim, held));
+    const current = parseLease(stored);
+    if (current !== undefined && current.nonce !== this.claim.nonce) {
+      this.#stopRenewing();
+      this.#lost.abort(identityConflictError(this.claim, current));
       return;
     }
-    const revision = await this.store.set(this.key, textOf(this.claim), stored.revision, this.times.ttlMs);
+    const revision = await this.store.set(this.key, serializeClaim(this.claim), stored.revision, this.times.ttlMs);
     if (revision !== undefined) this.revision = revision;
-    else this.#schedule(0);
+    else this.#scheduleRenewal(0);
   }
 }

@@ -4,7 +4,7 @@ import { type ObjectStore, Objm, setSha256Backend } from "@nats-io/obj";
 import { BrokerUnreachableError } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { NatsLink } from "./connection.ts";
-import { jetStreamFailure } from "./errors.ts";
+import { wrapJetStreamError } from "./errors.ts";
 
 /** Long enough to write an object of up to 4 MiB and to cover a leader election. */
 const WRITE_TIMEOUT_MS = 30_000;
@@ -12,7 +12,7 @@ const WRITE_TIMEOUT_MS = 30_000;
 const READ_TIMEOUT_MS = 5_000;
 const READ_ATTEMPTS = 6;
 /** Metadata key for a bucket that can be lost safely, so it is not migrated when the brokers form a cluster. */
-const EXPENDABLE = "marmot.expendable";
+const EXPENDABLE_KEY = "marmot.expendable";
 
 export interface Bucket {
   readonly name: string;
@@ -25,7 +25,7 @@ export interface Bucket {
 }
 
 export function isExpendable({ metadata }: { readonly metadata?: Readonly<Record<string, string>> }): boolean {
-  return metadata?.[EXPENDABLE] !== undefined;
+  return metadata?.[EXPENDABLE_KEY] !== undefined;
 }
 
 export class NatsStore implements Store {
@@ -57,7 +57,7 @@ export class NatsStore implements Store {
   }
 
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
-    const all = await this.read("list snapshots", signal, () => this.names()) ?? [];
+    const all = await this.read("list snapshots", signal, () => this.listNames()) ?? [];
     const below = all.filter((name) => name.startsWith(`${folder}/`));
     return [...new Set(below.map((name) => name.slice(folder.length + 1).split("/")[0]!))].sort();
   }
@@ -66,12 +66,12 @@ export class NatsStore implements Store {
    * Lists object names from the stream's subjects. The library's `list` fetches each object's metadata, which makes the
    * server load all objects into memory.
    */
-  private async names(): Promise<string[]> {
+  private async listNames(): Promise<string[]> {
     const { name } = this.bucket;
-    const about = `$O.${name}.M.`;
+    const metadataPrefix = `$O.${name}.M.`;
     const manager = await this.client(READ_TIMEOUT_MS).jetstreamManager(false);
-    const { state } = await manager.streams.info(`OBJ_${name}`, { subjects_filter: `${about}>` });
-    return Object.keys(state.subjects ?? {}).map((subject) => decoded(subject.slice(about.length)));
+    const { state } = await manager.streams.info(`OBJ_${name}`, { subjects_filter: `${metadataPrefix}>` });
+    return Object.keys(state.subjects ?? {}).map((subject) => decodeObjectName(subject.slice(metadataPrefix.length)));
   }
 
   async remove(name: string, signal: AbortSignal): Promise<void> {
@@ -83,7 +83,7 @@ export class NatsStore implements Store {
       if (info === undefined || info === null) return;
       const manager = await client.jetstreamManager(false);
       // Purge directly, because the library's `delete` leaves a marker that `listNames` would report as an object.
-      for (const part of [`M.${encoded(name)}`, `C.${info.nuid}`]) {
+      for (const part of [`M.${encodeObjectName(name)}`, `C.${info.nuid}`]) {
         await manager.streams.purge(`OBJ_${bucket}`, { filter: `$O.${bucket}.${part}` });
       }
     });
@@ -102,8 +102,8 @@ export class NatsStore implements Store {
           return objects && await action(objects);
         });
       } catch (error) {
-        const mayPass = error instanceof BrokerUnreachableError && this.link.connected;
-        if (!mayPass || attempt === READ_ATTEMPTS) throw error;
+        const retryable = error instanceof BrokerUnreachableError && this.link.connected;
+        if (!retryable || attempt === READ_ATTEMPTS) throw error;
       }
     }
   }
@@ -115,7 +115,7 @@ export class NatsStore implements Store {
     } catch (error) {
       // The bucket may have been deleted.
       this.opened = new Map();
-      throw jetStreamFailure(verb, error);
+      throw wrapJetStreamError(verb, error);
     }
   }
 
@@ -129,8 +129,8 @@ export class NatsStore implements Store {
     find: () => Promise<ObjectStore | undefined>,
   ): Promise<ObjectStore | undefined> {
     const { opened } = this;
-    const known = opened.get(use);
-    if (known !== undefined) return await known;
+    const cached = opened.get(use);
+    if (cached !== undefined) return await cached;
     const opening = find();
     opened.set(use, opening);
     const objects = await opening.catch((error) => {
@@ -152,16 +152,16 @@ export class NatsStore implements Store {
 
   private create(client: JetStreamClient): Promise<ObjectStore> {
     const { name, replicas, maxBytes } = this.bucket;
-    const limit = maxBytes === undefined ? {} : { max_bytes: maxBytes, metadata: { [EXPENDABLE]: "true" } };
+    const limit = maxBytes === undefined ? {} : { max_bytes: maxBytes, metadata: { [EXPENDABLE_KEY]: "true" } };
     return new Objm(client).create(name, { replicas, ...limit });
   }
 }
 
 /** Encodes an object name for use in a subject, as @nats-io/obj does. */
-function encoded(name: string): string {
+function encodeObjectName(name: string): string {
   return btoa(name).replaceAll("+", "-").replaceAll("/", "_");
 }
 
-function decoded(name: string): string {
+function decodeObjectName(name: string): string {
   return atob(name.replaceAll("-", "+").replaceAll("_", "/"));
 }

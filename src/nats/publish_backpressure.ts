@@ -3,25 +3,25 @@
  * unread, so a transaction larger than the stream would evict its own beginning and stop every node.
  */
 
-interface Waiting {
+interface QueuedPublish {
   readonly bytes: number;
   readonly start: () => void;
 }
 
-export class Headroom {
+export class PublishBackpressure {
   /** Maximum number of bytes that may be published but not yet read back. */
-  limit = Infinity;
+  limitBytes = Infinity;
   /** The limit applies only after a reader has started. */
-  #isRead = false;
+  #hasReader = false;
   /** Bytes that are in flight, or stored but not yet read back. */
-  #ahead = 0;
+  #unreadBytes = 0;
   /** The last sequence that was read. */
-  #read = 0;
+  #lastReadSequence = 0;
   /**
    * Message sizes by sequence, in acknowledgement order. An out-of-order entry is released with the entries before it.
    */
-  readonly #stored = new Map<number, number>();
-  #waiting: Waiting[] = [];
+  readonly #sizeBySequence = new Map<number, number>();
+  #queue: QueuedPublish[] = [];
 
   /**
    * Publishes in call order as capacity becomes available. A message is always allowed when nothing is outstanding.
@@ -31,58 +31,58 @@ export class Headroom {
     return new Promise((resolve, reject) => {
       const start = (): void => {
         publish().then((sequence) => {
-          this.#store(sequence, bytes);
+          this.#recordAck(sequence, bytes);
           resolve(sequence);
         }, (error) => {
-          this.#free(bytes);
+          this.#releaseBytes(bytes);
           reject(error);
         });
       };
-      this.#waiting.push({ bytes, start });
-      this.#startWhatFits();
+      this.#queue.push({ bytes, start });
+      this.#drainQueue();
     });
   }
 
   /** Records that reading starts after `sequence`. Releases all stored messages, since they may never be read back. */
-  readFrom(sequence: number): void {
-    this.#isRead = true;
-    this.readTo(Infinity);
-    this.#read = sequence;
+  startReadingAfter(sequence: number): void {
+    this.#hasReader = true;
+    this.markReadUpTo(Infinity);
+    this.#lastReadSequence = sequence;
   }
 
   /** Records that all messages up to `sequence` have been read. */
-  readTo(sequence: number): void {
-    this.#read = sequence;
-    for (const [stored, bytes] of this.#stored) {
+  markReadUpTo(sequence: number): void {
+    this.#lastReadSequence = sequence;
+    for (const [stored, bytes] of this.#sizeBySequence) {
       if (stored > sequence) break;
-      this.#stored.delete(stored);
-      this.#ahead -= bytes;
+      this.#sizeBySequence.delete(stored);
+      this.#unreadBytes -= bytes;
     }
-    this.#startWhatFits();
+    this.#drainQueue();
   }
 
   /** Discards queued publishes after a disconnect. Their callers have already received an error and will retry. */
-  forgetWaiting(): void {
-    this.#waiting = [];
+  clearQueue(): void {
+    this.#queue = [];
   }
 
   /** Records an acknowledgement. A duplicate publish is acknowledged with its original sequence. */
-  #store(sequence: number, bytes: number): void {
-    if (sequence <= this.#read || this.#stored.has(sequence)) this.#free(bytes);
-    else this.#stored.set(sequence, bytes);
+  #recordAck(sequence: number, bytes: number): void {
+    if (sequence <= this.#lastReadSequence || this.#sizeBySequence.has(sequence)) this.#releaseBytes(bytes);
+    else this.#sizeBySequence.set(sequence, bytes);
   }
 
-  #free(bytes: number): void {
-    this.#ahead -= bytes;
-    this.#startWhatFits();
+  #releaseBytes(bytes: number): void {
+    this.#unreadBytes -= bytes;
+    this.#drainQueue();
   }
 
   /** Starts queued publishes synchronously, so that a later call cannot overtake them. */
-  #startWhatFits(): void {
-    for (let next = this.#waiting[0]; next !== undefined; next = this.#waiting[0]) {
-      if (this.#isRead && this.#ahead > 0 && this.#ahead + next.bytes > this.limit) return;
-      this.#waiting.shift();
-      this.#ahead += next.bytes;
+  #drainQueue(): void {
+    for (let next = this.#queue[0]; next !== undefined; next = this.#queue[0]) {
+      if (this.#hasReader && this.#unreadBytes > 0 && this.#unreadBytes + next.bytes > this.limitBytes) return;
+      this.#queue.shift();
+      this.#unreadBytes += next.bytes;
       next.start();
     }
   }

@@ -2,22 +2,22 @@
 import { createHash } from "node:crypto";
 import { jetstream, type JetStreamManager } from "@nats-io/jetstream";
 import { type KV, Kvm } from "@nats-io/kv";
-import type { Agreement, Lease, Registry } from "../core/broker_interface.ts";
+import type { TablePlacement, Lease, Registry } from "../core/broker_interface.ts";
 import { DEFAULT_REPLICAS } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import type { NatsLink } from "./connection.ts";
-import { JETSTREAM, jetStreamCode, jetStreamFailure } from "./errors.ts";
-import { KeyStore } from "./kv_store.ts";
+import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
+import { KvStore } from "./kv_store.ts";
 import { acquireLease, LEASE_TIMES, type LeaseTimes } from "./lease.ts";
 import { findStream } from "./stream_setup.ts";
-import { BROKERS, copiesIn } from "./replica_count.ts";
+import { BROKERS_KEY_NAME, parseReplicaCount } from "./replica_count.ts";
 
 /** Lifetime of the marker that an expired key leaves. */
 const MARKER_TTL_MS = 60_000;
 const SHARDS_KEY = "shards";
 /** Some accounts require a size limit. The bucket has one entry of about 250 bytes per node and per table. */
-const BUCKET_BYTES = 16 * 1024 * 1024;
+const MAX_BUCKET_BYTES = 16 * 1024 * 1024;
 
 export interface RegistryOptions {
   readonly streamPrefix: string;
@@ -40,14 +40,14 @@ export async function openRegistry(
   log: Log,
 ): Promise<KvRegistry> {
   const bucket = `${options.streamPrefix}-registry`;
-  const verb = `open the registry ${bucket}`;
+  const action = `open the registry ${bucket}`;
   try {
     const open = (): Promise<KV> =>
       link.request(() =>
         new Kvm(jetstream(link.connection)).create(bucket, {
           replicas: options.replicas ?? DEFAULT_REPLICAS,
           history: 1,
-          max_bytes: BUCKET_BYTES,
+          max_bytes: MAX_BUCKET_BYTES,
           markerTTL: MARKER_TTL_MS,
           // Read from the leader, because a lagging replica would report a key as missing.
           allow_direct: false,
@@ -57,26 +57,26 @@ export async function openRegistry(
     const kv = await open().catch((error) =>
       jetStreamCode(error) === JETSTREAM.nameInUse ? open() : Promise.reject(error)
     );
-    const store = new KeyStore(link, kv, bucket);
-    const wanted = await allowedReplicas(store, options, log);
+    const store = new KvStore(link, kv, bucket);
+    const wanted = await resolveReplicaCount(store, options, log);
     const found = await reconcileBucket(manager, bucket, { ...options, replicas: wanted }, log);
     return new KvRegistry(store, manager, { ...options, replicas: wanted ?? found }, log);
   } catch (error) {
-    throw jetStreamFailure(verb, error);
+    throw wrapJetStreamError(action, error);
   }
 }
 
 /** Returns the replica count to use. An automatic cluster's own count overrides a node's --replicas. */
-async function allowedReplicas(
-  store: KeyStore,
+async function resolveReplicaCount(
+  store: KvStore,
   { replicas }: RegistryOptions,
   log: Log,
 ): Promise<number | undefined> {
   if (replicas === undefined) return undefined;
-  const copies = copiesIn((await store.get(BROKERS)).text);
-  if (copies === undefined || copies === replicas) return replicas;
+  const clusterReplicas = parseReplicaCount((await store.get(BROKERS_KEY_NAME)).text);
+  if (clusterReplicas === undefined || clusterReplicas === replicas) return replicas;
   log.warn("ignoring --replicas; an automatic cluster stores a replica on every broker", { replicas });
-  return copies;
+  return clusterReplicas;
 }
 
 /** Validates the bucket, which another node or an operator may have created, and returns its replica count. */
@@ -111,7 +111,7 @@ async function reconcileBucket(
   }
   // Older versions created the bucket without a size limit. An account that now requires one rejects an update without
   // it.
-  const limit = info.config.max_bytes > 0 ? {} : { max_bytes: BUCKET_BYTES };
+  const limit = info.config.max_bytes > 0 ? {} : { max_bytes: MAX_BUCKET_BYTES };
   await manager.streams.update(stream, { ...limit, num_replicas: wanted });
   log.info("registry updated", { bucket, setting: "replicas", found, wanted });
   return wanted;
@@ -124,7 +124,7 @@ export class KvRegistry implements Registry {
   }
 
   constructor(
-    private readonly store: KeyStore,
+    private readonly store: KvStore,
     private readonly manager: JetStreamManager,
     private readonly options: RegistryOptions,
     private readonly log: Log,
@@ -133,25 +133,25 @@ export class KvRegistry implements Registry {
   async agreeShards(shards: number): Promise<void> {
     try {
       // Check the streams first. A node writes the key before it creates streams, so this order cannot miss the key.
-      const otherStreams = await this.#hasOtherStreams(shards);
-      const known = (await this.store.get(SHARDS_KEY)).text;
-      if (known === undefined && otherStreams) {
-        throw this.#otherShards(shards, "streams for a different shard count", "Set --shards to match the other nodes");
+      const hasMismatch = await this.#hasMismatchedStreams(shards);
+      const storedCount = (await this.store.get(SHARDS_KEY)).text;
+      if (storedCount === undefined && hasMismatch) {
+        throw this.#shardMismatchError(shards, "streams for a different shard count", "Set --shards to match the other nodes");
       }
-      const agreed = Number(known ?? await this.#agree(SHARDS_KEY, String(shards)));
-      if (agreed !== shards) throw this.#otherShards(shards, `${agreed} shards`, `Set --shards ${agreed}`);
+      const agreed = Number(storedCount ?? await this.#setIfAbsent(SHARDS_KEY, String(shards)));
+      if (agreed !== shards) throw this.#shardMismatchError(shards, `${agreed} shards`, `Set --shards ${agreed}`);
     } catch (error) {
-      throw jetStreamFailure("agree on the shard count", error);
+      throw wrapJetStreamError("agree on the shard count", error);
     }
   }
 
-  async agreePlacement(table: string, proposal: Agreement): Promise<Agreement> {
-    const text = await this.#agree(placementKey(table), JSON.stringify({ table, ...proposal })).catch(
+  async agreePlacement(table: string, proposal: TablePlacement): Promise<TablePlacement> {
+    const text = await this.#setIfAbsent(placementKey(table), JSON.stringify({ table, ...proposal })).catch(
       (error) => {
-        throw jetStreamFailure(`agree on the placement of the table ${JSON.stringify(table)}`, error);
+        throw wrapJetStreamError(`agree on the placement of the table ${JSON.stringify(table)}`, error);
       },
     );
-    const agreed = agreementOf(text, table);
+    const agreed = parseAgreement(text, table);
     if (agreed !== undefined) return agreed;
     throw new MarmotError(
       `Cannot assign the table ${
@@ -171,7 +171,7 @@ export class KvRegistry implements Registry {
         if (await this.store.set(key, next, revision) !== undefined) return next;
       }
     } catch (error) {
-      throw error instanceof MarmotError ? error : jetStreamFailure(`update the registry entry ${key}`, error);
+      throw error instanceof MarmotError ? error : wrapJetStreamError(`update the registry entry ${key}`, error);
     }
   }
 
@@ -184,7 +184,7 @@ export class KvRegistry implements Registry {
     try {
       return await acquireLease(this.store, `lease.${nodeId}`, { nodeId, nonce, holder }, times, this.log);
     } catch (error) {
-      throw jetStreamFailure(`acquire the lease for node ${nodeId}`, error);
+      throw wrapJetStreamError(`acquire the lease for node ${nodeId}`, error);
     }
   }
 
@@ -193,7 +193,7 @@ export class KvRegistry implements Registry {
   }
 
   /** Stores `proposal` unless the key already has a value, and returns the key's value. */
-  async #agree(key: string, proposal: string): Promise<string> {
+  async #setIfAbsent(key: string, proposal: string): Promise<string> {
     for (;;) {
       const { text, revision } = await this.store.get(key);
       if (text !== undefined) return text;
@@ -202,13 +202,13 @@ export class KvRegistry implements Registry {
   }
 
   /** Detects streams that were created for a different shard count, in case the registry was lost. */
-  async #hasOtherStreams(shards: number): Promise<boolean> {
+  async #hasMismatchedStreams(shards: number): Promise<boolean> {
     const has = async (shard: number): Promise<boolean> =>
       await findStream(this.manager, `${this.options.streamPrefix}-${shard}`) !== undefined;
     return await has(1) && (!await has(shards) || await has(shards + 1));
   }
 
-  #otherShards(shards: number, state: string, advice: string): MarmotError {
+  #shardMismatchError(shards: number, state: string, advice: string): MarmotError {
     return new MarmotError(
       `Cannot start with ${shards} ${shards === 1 ? "shard" : "shards"}: the cluster with the stream prefix ` +
         `${this.options.streamPrefix} has ${state}, and rows cannot move between shards. ` +
@@ -224,7 +224,7 @@ function placementKey(table: string): string {
 }
 
 /** Parses a placement entry. Entries from older versions have no `home`, which then defaults to the table itself. */
-function agreementOf(text: string, table: string): Agreement | undefined {
+function parseAgreement(text: string, table: string): TablePlacement | undefined {
   let value: unknown;
   try {
     value = JSON.parse(text);

@@ -4,14 +4,14 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 /** The next attempt starts after this delay, or as soon as all earlier attempts have failed. */
-const HEAD_START_MS = 250;
+const STAGGER_DELAY_MS = 250;
 
 /**
  * Tries the candidates in order with overlapping attempts, and returns the first successful result.
  * @param discard receives the results of attempts that succeed later
  * @throws AggregateError with every failure, in candidate order
  */
-export async function firstThatWorks<Candidate, Result>(
+export async function raceStaggered<Candidate, Result>(
   candidates: readonly Candidate[],
   attempt: (candidate: Candidate) => Promise<Result>,
   discard: (late: Result) => void,
@@ -20,14 +20,14 @@ export async function firstThatWorks<Candidate, Result>(
   const failures = new Array<unknown>(candidates.length);
   const attempts: Promise<void>[] = [];
   let isFound = false;
-  const found = (result: Result) => {
+  const onSuccess = (result: Result) => {
     if (isFound) return discard(result);
     isFound = true;
     first.resolve(result);
   };
-  for (const [place, candidate] of candidates.entries()) {
-    attempts.push(attempt(candidate).then(found, (error) => void (failures[place] = error)));
-    await Promise.race([first.promise, Promise.all(attempts), sleep(HEAD_START_MS, undefined, { ref: false })]);
+  for (const [index, candidate] of candidates.entries()) {
+    attempts.push(attempt(candidate).then(onSuccess, (error) => void (failures[index] = error)));
+    await Promise.race([first.promise, Promise.all(attempts), sleep(STAGGER_DELAY_MS, undefined, { ref: false })]);
     if (isFound) break;
   }
   void Promise.all(attempts).then(() => first.reject(new AggregateError(failures)));

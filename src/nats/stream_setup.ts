@@ -19,9 +19,9 @@ import {
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log, LogFields } from "../core/runtime_interface.ts";
 import type { StreamsOptions } from "./options.ts";
-import { JETSTREAM, jetStreamCode, jetStreamFailure } from "./errors.ts";
+import { JETSTREAM, jetStreamCode, wrapJetStreamError } from "./errors.ts";
 import { isLimitedByDisk } from "./disk_retention.ts";
-import { released } from "./stream_pause.ts";
+import { buildResumeUpdate } from "./stream_pause.ts";
 
 const NANOS_PER_SECOND = 1e9;
 const UNLIMITED = -1;
@@ -30,7 +30,7 @@ const UPDATE_FLAG = "--update-streams";
  * Messages are sized so that a stream holds at least this many. A full stream drops its oldest message on every
  * publish, and a node that has not read that message stops.
  */
-const MESSAGES_HELD = 8;
+const MIN_MESSAGES_PER_STREAM = 8;
 /** Below this message size, rows would be split into fragments whose overhead exceeds their content. */
 export const MIN_MESSAGE_BYTES = 16 * 1024;
 
@@ -67,9 +67,9 @@ interface Difference {
 }
 
 /** Returns the maximum message size in bytes that a stream's limits allow. */
-export function largestMessage({ max_bytes, max_msg_size }: Pick<StreamConfig, "max_bytes" | "max_msg_size">): number {
-  const room = max_bytes > 0 ? Math.floor(max_bytes / MESSAGES_HELD) : Infinity;
-  return Math.min(room, max_msg_size > 0 ? max_msg_size : Infinity);
+export function computeMaxMessageBytes({ max_bytes, max_msg_size }: Pick<StreamConfig, "max_bytes" | "max_msg_size">): number {
+  const sizeLimit = max_bytes > 0 ? Math.floor(max_bytes / MIN_MESSAGES_PER_STREAM) : Infinity;
+  return Math.min(sizeLimit, max_msg_size > 0 ? max_msg_size : Infinity);
 }
 
 /** Returns one plan per shard, in shard order. */
@@ -107,14 +107,14 @@ export async function findStream(manager: JetStreamManager, name: string): Promi
     return await manager.streams.info(name);
   } catch (error) {
     if (jetStreamCode(error) === JETSTREAM.streamNotFound) return undefined;
-    throw jetStreamFailure(`look up the stream ${name}`, error);
+    throw wrapJetStreamError(`look up the stream ${name}`, error);
   }
 }
 
 /** Creates a stream. If another node concurrently created it with different settings, returns that stream's info. */
 async function createStream(manager: JetStreamManager, plan: StreamPlan, log: Log): Promise<StreamInfo | undefined> {
   try {
-    await manager.streams.add(configOf(plan));
+    await manager.streams.add(buildStreamConfig(plan));
     log.info("stream created", { stream: plan.name, subject: plan.subject, replicas: plan.replicas });
     return undefined;
   } catch (error) {
@@ -128,12 +128,12 @@ async function createStream(manager: JetStreamManager, plan: StreamPlan, log: Lo
         { cause: error },
       );
     }
-    throw jetStreamFailure(`create the stream ${plan.name}`, error);
+    throw wrapJetStreamError(`create the stream ${plan.name}`, error);
   }
 }
 
 /** Only the age and size limits may remove messages, oldest first. A max_age of 0 means unlimited. */
-function configOf(plan: StreamPlan): Partial<StreamConfig> & { name: string } {
+function buildStreamConfig(plan: StreamPlan): Partial<StreamConfig> & { name: string } {
   return {
     name: plan.name,
     subjects: [plan.subject],
@@ -157,13 +157,13 @@ async function reconcile(
 ): Promise<void> {
   const differences = compareStream(info.config, plan);
   for (const difference of differences) {
-    if (difference.harmful && (!update || difference.change === undefined)) throw refusal(plan.name, difference);
+    if (difference.harmful && (!update || difference.change === undefined)) throw incompatibleStreamError(plan.name, difference);
   }
   if (differences.length === 0) return;
   if (!update) {
     for (const difference of differences) {
       log.warn("stream setting differs from the configuration; left unchanged", {
-        ...fieldsOf(plan.name, difference),
+        ...toLogFields(plan.name, difference),
         flag: UPDATE_FLAG,
       });
     }
@@ -173,16 +173,16 @@ async function reconcile(
   try {
     await manager.streams.update(plan.name, change);
   } catch (error) {
-    throw jetStreamFailure(`update the stream ${plan.name}`, error);
+    throw wrapJetStreamError(`update the stream ${plan.name}`, error);
   }
-  for (const difference of differences) log.info("stream updated", fieldsOf(plan.name, difference));
+  for (const difference of differences) log.info("stream updated", toLogFields(plan.name, difference));
 }
 
-function fieldsOf(stream: string, { setting, found, wanted }: Difference): LogFields {
+function toLogFields(stream: string, { setting, found, wanted }: Difference): LogFields {
   return { stream, setting, found, wanted };
 }
 
-function refusal(stream: string, { setting, found, wanted, change }: Difference): MarmotError {
+function incompatibleStreamError(stream: string, { setting, found, wanted, change }: Difference): MarmotError {
   const advice = change === undefined
     ? "JetStream cannot change this setting. Change --stream-prefix, or delete the stream if it is unused."
     : `Use ${UPDATE_FLAG} to update the stream, or change --stream-prefix.`;
@@ -194,33 +194,33 @@ function refusal(stream: string, { setting, found, wanted, change }: Difference)
 
 /** Lists the differences from the plan, harmful ones first. A paused stream is compared by its saved settings. */
 export function compareStream(found: StreamConfig, plan: StreamPlan): Difference[] {
-  const config = { ...found, ...released(found) };
+  const config = { ...found, ...buildResumeUpdate(found) };
   return [...harmfulDifferences(config, plan), ...retentionDifferences(config, plan)];
 }
 
 function harmfulDifferences(config: StreamConfig, plan: StreamPlan): Difference[] {
   const differences: Difference[] = [];
-  const need = (setting: string, found: string, wanted: string, change: Partial<StreamConfig> | undefined): void => {
+  const requireSetting = (setting: string, found: string, wanted: string, change: Partial<StreamConfig> | undefined): void => {
     if (found !== wanted) differences.push({ setting, found, wanted, harmful: true, change });
   };
   const { discard } = config;
-  need("subject", (config.subjects ?? []).join(", ") || "none", plan.subject, { subjects: [plan.subject] });
-  need("retention policy", config.retention, RetentionPolicy.Limits, undefined);
-  need("storage", config.storage, StorageType.File, undefined);
-  need("discard policy", discard, DiscardPolicy.Old, { discard: DiscardPolicy.Old });
-  need("no_ack", String(config.no_ack ?? false), "false", { no_ack: false });
+  requireSetting("subject", (config.subjects ?? []).join(", ") || "none", plan.subject, { subjects: [plan.subject] });
+  requireSetting("retention policy", config.retention, RetentionPolicy.Limits, undefined);
+  requireSetting("storage", config.storage, StorageType.File, undefined);
+  requireSetting("discard policy", discard, DiscardPolicy.Old, { discard: DiscardPolicy.Old });
+  requireSetting("no_ack", String(config.no_ack ?? false), "false", { no_ack: false });
   // Smaller limits are acceptable down to MIN_MESSAGE_BYTES, because messages are split to fit.
-  if (largestMessage({ ...config, max_bytes: UNLIMITED }) < MIN_MESSAGE_BYTES) {
-    need("max_msg_size", bytes(config.max_msg_size), bytes(UNLIMITED), { max_msg_size: UNLIMITED });
+  if (computeMaxMessageBytes({ ...config, max_bytes: UNLIMITED }) < MIN_MESSAGE_BYTES) {
+    requireSetting("max_msg_size", formatByteLimit(config.max_msg_size), formatByteLimit(UNLIMITED), { max_msg_size: UNLIMITED });
   }
-  if (largestMessage({ ...config, max_msg_size: UNLIMITED }) < MIN_MESSAGE_BYTES) {
-    const least = `${bytes(MIN_MESSAGE_BYTES * MESSAGES_HELD)} or more`;
-    need("max_bytes", bytes(config.max_bytes), least, { max_bytes: plan.retentionBytes });
+  if (computeMaxMessageBytes({ ...config, max_msg_size: UNLIMITED }) < MIN_MESSAGE_BYTES) {
+    const minimum = `${formatByteLimit(MIN_MESSAGE_BYTES * MIN_MESSAGES_PER_STREAM)} or more`;
+    requireSetting("max_bytes", formatByteLimit(config.max_bytes), minimum, { max_bytes: plan.retentionBytes });
   }
-  need("sealed", String(config.sealed ?? false), "false", undefined);
-  need("mirror", config.mirror?.name ?? "none", "none", undefined);
-  need("sources", config.sources?.map((source) => source.name).join(", ") || "none", "none", { sources: [] });
-  need("subject transform", config.subject_transform?.dest ?? "none", "none", undefined);
+  requireSetting("sealed", String(config.sealed ?? false), "false", undefined);
+  requireSetting("mirror", config.mirror?.name ?? "none", "none", undefined);
+  requireSetting("sources", config.sources?.map((source) => source.name).join(", ") || "none", "none", { sources: [] });
+  requireSetting("subject transform", config.subject_transform?.dest ?? "none", "none", undefined);
   return differences;
 }
 
@@ -230,30 +230,30 @@ function retentionDifferences(config: StreamConfig, plan: StreamPlan): Differenc
     if (found !== wanted) differences.push({ setting, found, wanted, harmful: false, change });
   };
   const maxAge = nanos(plan.retentionAgeMs);
-  compare("max_age", seconds(config.max_age), seconds(maxAge), {
+  compare("max_age", formatAgeLimit(config.max_age), formatAgeLimit(maxAge), {
     max_age: maxAge,
     // JetStream rejects a duplicate window longer than max_age. Marmot does not depend on the window.
     duplicate_window: maxAge > 0 ? Math.min(config.duplicate_window, maxAge) : config.duplicate_window,
   });
   if (!plan.hasDefaultSize || !isLimitedByDisk(config)) {
-    compare("max_bytes", bytes(config.max_bytes), bytes(plan.retentionBytes), { max_bytes: plan.retentionBytes });
+    compare("max_bytes", formatByteLimit(config.max_bytes), formatByteLimit(plan.retentionBytes), { max_bytes: plan.retentionBytes });
   }
-  compare("max_msgs", messages(config.max_msgs), messages(UNLIMITED), { max_msgs: UNLIMITED });
-  compare("max_msgs_per_subject", messages(config.max_msgs_per_subject), messages(UNLIMITED), {
+  compare("max_msgs", formatMessageLimit(config.max_msgs), formatMessageLimit(UNLIMITED), { max_msgs: UNLIMITED });
+  compare("max_msgs_per_subject", formatMessageLimit(config.max_msgs_per_subject), formatMessageLimit(UNLIMITED), {
     max_msgs_per_subject: UNLIMITED,
   });
   compare("replicas", String(config.num_replicas), String(plan.replicas), { num_replicas: plan.replicas });
   return differences;
 }
 
-function seconds(ns: number): string {
+function formatAgeLimit(ns: number): string {
   return ns > 0 ? `${ns / NANOS_PER_SECOND} s` : "unlimited";
 }
 
-function bytes(count: number): string {
+function formatByteLimit(count: number): string {
   return count > 0 ? `${count} bytes` : "unlimited";
 }
 
-function messages(count: number | undefined): string {
+function formatMessageLimit(count: number | undefined): string {
   return count !== undefined && count > 0 ? `${count} messages` : "unlimited";
 }

@@ -3,21 +3,21 @@ import { AckPolicy, DeliverPolicy, type JetStreamManager } from "@nats-io/jetstr
 import { createInbox, type Msg, nanos, nuid, type Subscription as NatsSubscription } from "@nats-io/transport-node";
 import type { StreamMessage, Subscription } from "../core/change_stream_interface.ts";
 import { errorMessage, MarmotError, StreamGapError, SubscriptionLostError } from "../core/errors.ts";
-import { askedAgain } from "./hedged_request.ts";
+import { hedgedRequest } from "./hedged_request.ts";
 import type { NatsLink } from "./connection.ts";
-import { refusalOrSame } from "./errors.ts";
-import type { EndTurn } from "./catch_up_scheduler.ts";
+import { wrapIfPermanent } from "./errors.ts";
+import type { ReleaseSlot } from "./catch_up_scheduler.ts";
 
-const HEARTBEAT_MS = 1_000;
+const HEARTBEAT_INTERVAL_MS = 1_000;
 /**
  * Interval between activity checks. After MAX_IDLE_TICKS checks without activity, the consumer's server is presumed
  * dead.
  */
-const SILENCE_TICK_MS = 1_000;
-const SILENT_TICKS = 3;
+const IDLE_TICK_MS = 1_000;
+const MAX_IDLE_TICKS = 3;
 /** The idle limit while the connection receives more than BUSY_BYTES_PER_TICK, which can delay heartbeats. */
-const BUSY_SILENT_TICKS = 9;
-const BUSY_BYTES = 64 * 1024;
+const MAX_IDLE_TICKS_WHILE_BUSY = 9;
+const BUSY_BYTES_PER_TICK = 64 * 1024;
 /** The server deletes a consumer this long after its client disappears. */
 const INACTIVE_THRESHOLD_MS = 10_000;
 const NANO_DIGITS_BELOW_MS = 6;
@@ -32,11 +32,11 @@ interface Delivery {
   readonly consumerSequence: number;
   readonly time: number;
   /** The number of later messages in the stream. */
-  readonly behind: number;
+  readonly pending: number;
 }
 
 /** A queued message, or a flow control request that the server sent between messages. */
-type Received = { readonly message: StreamMessage } | { readonly flowControl: Msg };
+type QueueEntry = { readonly message: StreamMessage } | { readonly flowControl: Msg };
 
 /** Returns an error if a message is missing from the stream. Rejects if that cannot be determined. */
 export type GapCheck = (sequence: number, received: number) => Promise<StreamGapError | undefined>;
@@ -47,33 +47,33 @@ export type GapCheck = (sequence: number, received: number) => Promise<StreamGap
  * bounds the total across shards.
  */
 export class PushSubscription implements Subscription {
-  readonly #queue: Received[] = [];
+  readonly #queue: QueueEntry[] = [];
   /** Index of the first queue entry that has not been returned. It is nonzero only during a read. */
   #head = 0;
   /** The number of queue entries that are messages. */
-  #messages = 0;
+  #messageCount = 0;
   /** The stream sequence of the next expected message. */
-  #next: number;
+  #nextSequence: number;
   #consumerSequence = 0;
-  #ended: Error | undefined;
-  #checking = false;
+  #endReason: Error | undefined;
+  #isCheckingGap = false;
   #wake: (() => void) | undefined;
-  #silentTicks = 0;
+  #idleTicks = 0;
   /** Idle ticks since the connection was last busy. */
   #quietTicks = 0;
   /** The connection's received byte count at the previous tick. */
-  #seenBytes = 0;
-  #received = 0;
+  #lastConnectionBytes = 0;
+  #receivedBytes = 0;
   /** Bytes received but not yet read. */
-  #held = 0;
+  #bufferedBytes = 0;
   /** True if the most recently received message was the last one in the stream. */
   #caughtUp = false;
-  #endTurn: EndTurn | undefined;
-  readonly #watch: ReturnType<typeof setInterval>;
+  #releaseSlot: ReleaseSlot | undefined;
+  readonly #idleTimer: ReturnType<typeof setInterval>;
   /** The server delivers nothing until this subscription exists. */
   #inbox: NatsSubscription | undefined;
-  readonly #offLink: () => void;
-  readonly #offRefusal: () => void;
+  readonly #stopWatchingLink: () => void;
+  readonly #stopWatchingRejections: () => void;
   readonly #consumer = `marmot_${nuid.next()}`;
   readonly #subject: string;
 
@@ -84,20 +84,20 @@ export class PushSubscription implements Subscription {
     sequence: number,
     private readonly gapCheck: GapCheck,
   ) {
-    this.#next = sequence;
+    this.#nextSequence = sequence;
     this.#subject = createInbox();
     // End on reconnect instead of on disconnect, so that the caller can resubscribe immediately.
-    this.#offLink = link.onChange((connected) => {
+    this.#stopWatchingLink = link.onChange((connected) => {
       // Otherwise the server would resume delivery after the reconnect and delay other traffic by megabytes.
       if (!connected) this.#unlisten();
-      if (connected || link.closed) this.#lose("the connection was lost");
+      if (connected || link.closed) this.#endAsLost("the connection was lost");
     });
-    this.#offRefusal = link.onRefusal((refusal) => {
-      if (refusal instanceof MarmotError) this.#end(refusal);
+    this.#stopWatchingRejections = link.onRejection((rejection) => {
+      if (rejection instanceof MarmotError) this.#end(rejection);
       // A flow control response was denied, and the server would wait for it indefinitely.
-      else if (refusal.subject.includes(this.#consumer)) this.#refuse(refusal);
+      else if (rejection.subject.includes(this.#consumer)) this.#endWithError(rejection);
     });
-    this.#watch = setInterval(() => this.#tick(), SILENCE_TICK_MS);
+    this.#idleTimer = setInterval(() => this.#checkIdle(), IDLE_TICK_MS);
   }
 
   /**
@@ -110,10 +110,10 @@ export class PushSubscription implements Subscription {
     stream: string,
     sequence: number,
     gapCheck: GapCheck,
-    endTurn: EndTurn | undefined,
+    releaseSlot: ReleaseSlot | undefined,
   ): Promise<PushSubscription> {
     try {
-      const subscription = await askedAgain(async () => {
+      const subscription = await hedgedRequest(async () => {
         const opened = new PushSubscription(link, manager, stream, sequence, gapCheck);
         try {
           await opened.#createConsumer();
@@ -123,10 +123,10 @@ export class PushSubscription implements Subscription {
           throw error;
         }
       }, (late) => void late.close());
-      subscription.#endTurn = endTurn;
+      subscription.#releaseSlot = releaseSlot;
       return subscription;
     } catch (error) {
-      endTurn?.();
+      releaseSlot?.();
       throw error;
     }
   }
@@ -134,43 +134,43 @@ export class PushSubscription implements Subscription {
   async take(maxBytes: number, signal: AbortSignal): Promise<StreamMessage[]> {
     signal.throwIfAborted();
     this.#listen();
-    while (this.#messages === 0) {
+    while (this.#messageCount === 0) {
       this.#answerFlowControl();
       this.#queue.length = 0;
       this.#head = 0;
-      if (this.#ended !== undefined) throw this.#ended;
-      await this.#arrival(signal);
+      if (this.#endReason !== undefined) throw this.#endReason;
+      await this.#waitForDelivery(signal);
     }
-    const taken: StreamMessage[] = [];
+    const batch: StreamMessage[] = [];
     let bytes = 0;
-    while (this.#messages > 0) {
+    while (this.#messageCount > 0) {
       this.#answerFlowControl();
       const received = this.#queue[this.#head];
       if (received === undefined || !("message" in received)) break;
       bytes += received.message.data.length;
-      if (taken.length > 0 && bytes > maxBytes) break;
-      taken.push(received.message);
-      this.#hold(-received.message.data.length);
+      if (batch.length > 0 && bytes > maxBytes) break;
+      batch.push(received.message);
+      this.#addBufferedBytes(-received.message.data.length);
       this.#head++;
-      this.#messages--;
+      this.#messageCount--;
     }
     this.#answerFlowControl();
     this.#queue.splice(0, this.#head);
     this.#head = 0;
-    if (this.#caughtUp && this.#messages === 0) this.#leaveTurn();
-    return taken;
+    if (this.#caughtUp && this.#messageCount === 0) this.#releaseCatchUpSlot();
+    return batch;
   }
 
   async close(): Promise<void> {
-    const wasLive = this.#ended === undefined;
-    this.#lose("it was closed");
+    const wasLive = this.#endReason === undefined;
+    this.#endAsLost("it was closed");
     this.#queue.length = 0;
     this.#head = 0;
-    this.#messages = 0;
-    this.#hold(-this.#held);
-    this.#leaveTurn();
+    this.#messageCount = 0;
+    this.#addBufferedBytes(-this.#bufferedBytes);
+    this.#releaseCatchUpSlot();
     // Otherwise the server deletes the consumer after INACTIVE_THRESHOLD_MS.
-    if (wasLive) await this.link.farewell(() => this.manager.consumers.delete(this.stream, this.#consumer));
+    if (wasLive) await this.link.requestCleanup(() => this.manager.consumers.delete(this.stream, this.#consumer));
   }
 
   async #createConsumer(): Promise<void> {
@@ -178,11 +178,11 @@ export class PushSubscription implements Subscription {
       name: this.#consumer,
       deliver_subject: this.#subject,
       deliver_policy: DeliverPolicy.StartSequence,
-      opt_start_seq: this.#next,
+      opt_start_seq: this.#nextSequence,
       ack_policy: AckPolicy.None,
       max_deliver: 1,
       flow_control: true,
-      idle_heartbeat: nanos(HEARTBEAT_MS),
+      idle_heartbeat: nanos(HEARTBEAT_INTERVAL_MS),
       inactive_threshold: nanos(INACTIVE_THRESHOLD_MS),
       mem_storage: true,
       num_replicas: 1,
@@ -190,7 +190,7 @@ export class PushSubscription implements Subscription {
     try {
       await this.link.request(() => this.manager.consumers.add(this.stream, config));
     } catch (error) {
-      throw refusalOrSame(`read the stream ${this.stream}`, error);
+      throw wrapIfPermanent(`read the stream ${this.stream}`, error);
     }
   }
 
@@ -199,10 +199,10 @@ export class PushSubscription implements Subscription {
    * would delay the responses to other requests.
    */
   #listen(): void {
-    if (this.#inbox !== undefined || this.#ended !== undefined) return;
-    this.#heard();
+    if (this.#inbox !== undefined || this.#endReason !== undefined) return;
+    this.#resetIdleTicks();
     this.#inbox = this.link.connection.subscribe(this.#subject, {
-      callback: (error, message) => error === null ? this.#receive(message) : this.#refuse(error),
+      callback: (error, message) => error === null ? this.#receive(message) : this.#endWithError(error),
     });
   }
 
@@ -211,7 +211,7 @@ export class PushSubscription implements Subscription {
   }
 
   /** Resolves when something is received or the subscription ends. */
-  #arrival(signal: AbortSignal): Promise<void> {
+  #waitForDelivery(signal: AbortSignal): Promise<void> {
     return new Promise((resolve, reject) => {
       const abort = (): void => {
         this.#wake = undefined;
@@ -232,132 +232,132 @@ export class PushSubscription implements Subscription {
       const received = this.#queue[this.#head];
       if (received === undefined || !("flowControl" in received)) return;
       this.#head++;
-      if (this.#ended === undefined && this.link.connected) received.flowControl.respond();
+      if (this.#endReason === undefined && this.link.connected) received.flowControl.respond();
     }
   }
 
   #receive(message: Msg): void {
-    if (this.#ended !== undefined || this.#checking) return;
-    this.#heard();
-    const delivery = deliveryOf(message.reply);
+    if (this.#endReason !== undefined || this.#isCheckingGap) return;
+    this.#resetIdleTicks();
+    const delivery = parseDelivery(message.reply);
     if (delivery === undefined) return this.#receiveStatus(message);
-    if (delivery.consumerSequence !== this.#consumerSequence + 1) return this.#lose("a delivery was missed");
-    if (delivery.streamSequence !== this.#next) return this.#check(delivery.streamSequence);
+    if (delivery.consumerSequence !== this.#consumerSequence + 1) return this.#endAsLost("a delivery was missed");
+    if (delivery.streamSequence !== this.#nextSequence) return this.#checkGap(delivery.streamSequence);
     this.#consumerSequence++;
-    this.#next++;
+    this.#nextSequence++;
     const { data } = message;
     // nats.js returns Buffers, whose slice and toString behave differently from those of Uint8Array.
     const bytes = new Uint8Array(data.buffer, data.byteOffset, data.byteLength);
     this.#queue.push({ message: { sequence: delivery.streamSequence, time: delivery.time, data: bytes } });
-    this.#messages++;
-    this.#received += bytes.length;
-    this.#hold(bytes.length);
-    this.#caughtUp = delivery.behind === 0;
+    this.#messageCount++;
+    this.#receivedBytes += bytes.length;
+    this.#addBufferedBytes(bytes.length);
+    this.#caughtUp = delivery.pending === 0;
     this.#wake?.();
-    this.#share();
+    this.#enforceFairShare();
   }
 
-  #hold(bytes: number): void {
-    this.#held += bytes;
-    if (this.#endTurn === undefined) this.link.turns.held += bytes;
+  #addBufferedBytes(bytes: number): void {
+    this.#bufferedBytes += bytes;
+    if (this.#releaseSlot === undefined) this.link.catchUpScheduler.bufferedBytes += bytes;
   }
 
   /** Releases the catch-up slot. Call this only when no messages are buffered. */
-  #leaveTurn(): void {
-    this.#endTurn?.();
-    this.#endTurn = undefined;
+  #releaseCatchUpSlot(): void {
+    this.#releaseSlot?.();
+    this.#releaseSlot = undefined;
   }
 
   /** Ends the subscription if it exceeds its share of the connection. Buffered messages are still returned. */
-  #share(): void {
-    const { turns } = this.link;
-    if (this.#endTurn === undefined) {
-      if (turns.isTooMuch(this.#held)) this.#lose("the receive buffer is full");
-    } else if (turns.isOver(this.#received)) this.#lose("yielding to another shard");
+  #enforceFairShare(): void {
+    const { catchUpScheduler } = this.link;
+    if (this.#releaseSlot === undefined) {
+      if (catchUpScheduler.exceedsBufferLimit(this.#bufferedBytes)) this.#endAsLost("the receive buffer is full");
+    } else if (catchUpScheduler.shouldYield(this.#receivedBytes)) this.#endAsLost("yielding to another shard");
   }
 
   #receiveStatus(message: Msg): void {
     const status = message.headers;
     if (status?.code !== CONTROL_STATUS) {
-      return this.#lose(`the server ended the subscription: ${status?.description ?? "no reason given"}`);
+      return this.#endAsLost(`the server ended the subscription: ${status?.description ?? "no reason given"}`);
     }
     if (status.description.toLowerCase() === FLOW_CONTROL) {
       this.#queue.push({ flowControl: message });
-      if (this.#messages === 0) this.#wake?.();
+      if (this.#messageCount === 0) this.#wake?.();
       return;
     }
     // A heartbeat contains the last sequences that were sent, which reveals the loss of the most recent messages.
     const delivered = Number(status.get("Nats-Last-Consumer") || "0");
-    if (delivered !== this.#consumerSequence) return this.#lose("a delivery was missed");
-    if (Number(status.get("Nats-Last-Stream") || "0") >= this.#next) return this.#check(this.#next);
+    if (delivered !== this.#consumerSequence) return this.#endAsLost("a delivery was missed");
+    if (Number(status.get("Nats-Last-Stream") || "0") >= this.#nextSequence) return this.#checkGap(this.#nextSequence);
     // If a flow control response was lost, the server stalls and reports the subject on which it expects one.
     const stalled = status.get("Nats-Consumer-Stalled");
     if (this.#queue.length > 0) return;
     if (stalled !== "") this.link.connection.publish(stalled);
-    else this.#leaveTurn();
+    else this.#releaseCatchUpSlot();
   }
 
   /** Determines whether a skipped message was deleted from the stream or only lost in delivery. */
-  #check(received: number): void {
-    this.#checking = true;
-    this.gapCheck(this.#next, received).then(
-      (gap) => gap === undefined ? this.#lose("a delivery was missed") : this.#end(gap),
-      (error: unknown) => this.#lose(errorMessage(error)),
+  #checkGap(received: number): void {
+    this.#isCheckingGap = true;
+    this.gapCheck(this.#nextSequence, received).then(
+      (gap) => gap === undefined ? this.#endAsLost("a delivery was missed") : this.#end(gap),
+      (error: unknown) => this.#endAsLost(errorMessage(error)),
     );
   }
 
   /** Counts idle time in ticks, so that a blocked event loop does not end the subscription. */
-  #tick(): void {
+  #checkIdle(): void {
     const { inBytes } = this.link.connection.stats();
-    const isBusy = inBytes - this.#seenBytes > BUSY_BYTES;
-    this.#seenBytes = inBytes;
-    if (!this.link.connected || this.#inbox === undefined) return this.#heard();
-    this.#silentTicks++;
+    const isBusy = inBytes - this.#lastConnectionBytes > BUSY_BYTES_PER_TICK;
+    this.#lastConnectionBytes = inBytes;
+    if (!this.link.connected || this.#inbox === undefined) return this.#resetIdleTicks();
+    this.#idleTicks++;
     this.#quietTicks = isBusy ? 0 : this.#quietTicks + 1;
-    if (this.#quietTicks > SILENT_TICKS || this.#silentTicks > BUSY_SILENT_TICKS) {
-      this.#lose("the consumer stopped sending heartbeats");
+    if (this.#quietTicks > MAX_IDLE_TICKS || this.#idleTicks > MAX_IDLE_TICKS_WHILE_BUSY) {
+      this.#endAsLost("the consumer stopped sending heartbeats");
     }
   }
 
-  #heard(): void {
-    this.#silentTicks = this.#quietTicks = 0;
+  #resetIdleTicks(): void {
+    this.#idleTicks = this.#quietTicks = 0;
   }
 
-  #lose(state: string): void {
-    if (this.#ended !== undefined) return;
-    this.#end(new SubscriptionLostError(`Cannot continue reading ${this.stream} at sequence ${this.#next}: ${state}`));
+  #endAsLost(reason: string): void {
+    if (this.#endReason !== undefined) return;
+    this.#end(new SubscriptionLostError(`Cannot continue reading ${this.stream} at sequence ${this.#nextSequence}: ${reason}`));
   }
 
   /** Ends the subscription with a permanent error if an operator must act, and with a retryable error otherwise. */
-  #refuse(error: Error): void {
-    const reason = refusalOrSame(`continue reading ${this.stream}`, error);
+  #endWithError(error: Error): void {
+    const reason = wrapIfPermanent(`continue reading ${this.stream}`, error);
     if (reason instanceof Error && reason !== error) this.#end(reason);
-    else this.#lose(error.message);
+    else this.#endAsLost(error.message);
   }
 
   #end(reason: Error): void {
-    if (this.#ended !== undefined) return;
-    this.#ended = reason;
-    clearInterval(this.#watch);
-    this.#offLink();
-    this.#offRefusal();
+    if (this.#endReason !== undefined) return;
+    this.#endReason = reason;
+    clearInterval(this.#idleTimer);
+    this.#stopWatchingLink();
+    this.#stopWatchingRejections();
     this.#unlisten();
     this.#wake?.();
   }
 }
 
 /** Parses a delivery's reply subject. Returns undefined for a status message. */
-function deliveryOf(reply: string | undefined): Delivery | undefined {
+function parseDelivery(reply: string | undefined): Delivery | undefined {
   if (reply === undefined || !reply.startsWith("$JS.ACK.")) return undefined;
   const tokens = reply.split(".");
   const at = tokens.length === 9 ? 5 : 7;
-  const [streamSequence, consumerSequence, nanoseconds, behind] = tokens.slice(at);
+  const [streamSequence, consumerSequence, nanoseconds, pending] = tokens.slice(at);
   if (streamSequence === undefined || consumerSequence === undefined || nanoseconds === undefined) return undefined;
   return {
     streamSequence: Number(streamSequence),
     consumerSequence: Number(consumerSequence),
     // Truncate as text, because a number cannot represent nanoseconds since 1970 exactly.
     time: Number(nanoseconds.slice(0, -NANO_DIGITS_BELOW_MS)),
-    behind: Number(behind),
+    pending: Number(pending),
   };
 }

@@ -8,10 +8,10 @@ import { nodeResolveHost, NodeTransport } from "@nats-io/transport-node/lib/node
 /**
  * The connection is considered dead after this many ticks without data, although the server is pinged on every tick.
  */
-const SILENT_TICKS = 3;
+const MAX_IDLE_TICKS = 3;
 const TICK_MS = 1_000;
 /** Pings only generate traffic. The idle check below replaces the nats.js limit on unanswered pings. */
-const PINGS = { pingInterval: TICK_MS, maxPingOut: Number.MAX_SAFE_INTEGER };
+const PING_OPTIONS = { pingInterval: TICK_MS, maxPingOut: Number.MAX_SAFE_INTEGER };
 
 /**
  * Fixes these defects of NodeTransport:
@@ -31,7 +31,7 @@ class GuardedTransport extends NodeTransport {
       get: () => socket,
       set: (value: Socket | undefined) => {
         socket = value;
-        if (value !== undefined) guard(value);
+        if (value !== undefined) ignoreLateErrors(value);
       },
     });
   }
@@ -45,11 +45,11 @@ class GuardedTransport extends NodeTransport {
 
   override setupHandlers(): void {
     super.setupHandlers();
-    let silent = 0;
-    this.socket.on("data", () => silent = 0);
-    const watch = setInterval(() => {
-      if (this.isClosed) clearInterval(watch);
-      else if (++silent > SILENT_TICKS) this.disconnect();
+    let idleTicks = 0;
+    this.socket.on("data", () => idleTicks = 0);
+    const idleTimer = setInterval(() => {
+      if (this.isClosed) clearInterval(idleTimer);
+      else if (++idleTicks > MAX_IDLE_TICKS) this.disconnect();
     }, TICK_MS);
   }
 
@@ -60,7 +60,7 @@ class GuardedTransport extends NodeTransport {
 }
 
 /** Keeps an error listener on the socket. Errors that occur after nats.js has abandoned the socket are irrelevant. */
-function guard(socket: Socket): void {
+function ignoreLateErrors(socket: Socket): void {
   const ignore = (): void => {};
   const removeAll = socket.removeAllListeners.bind(socket);
   socket.removeAllListeners = (event?: string | symbol) => {
@@ -75,5 +75,5 @@ function guard(socket: Socket): void {
 /** Replaces `connect` from @nats-io/transport-node. */
 export function connectTransport(options: ConnectionOptions): Promise<NatsConnection> {
   setTransportFactory({ factory: () => new GuardedTransport(), dnsResolveFn: nodeResolveHost });
-  return NatsConnectionImpl.connect({ ...PINGS, ...options });
+  return NatsConnectionImpl.connect({ ...PING_OPTIONS, ...options });
 }

@@ -4,29 +4,29 @@
  */
 import type { Broker } from "../core/broker_interface.ts";
 import { DEFAULT_VERIFY_EVERY_MS } from "../core/defaults.ts";
-import { clusterOf } from "../cluster/membership.ts";
+import { readDatabaseClusterId } from "../cluster/membership.ts";
 import { FencedStore } from "../backup/stores/fenced.ts";
-import { holderOf, type NodePlace } from "../state/data_directory.ts";
+import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
-import { answerRollCalls, type ListedNode, listNodes, recentNodes, sayGoodbye } from "../cluster/node_directory.ts";
+import { respondToStatusPolls, type ListedNode, listNodes, listNodesCached, reportStopped } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import { storeMessages } from "../backup/archive/archiver.ts";
-import { giveDatabase } from "../backup/transfer/snapshot_transfer.ts";
-import { keepSnapshots, type SnapshotPlan, wantSnapshot } from "../backup/snapshot/scheduler.ts";
+import { runArchiver } from "../backup/archive/archiver.ts";
+import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";
+import { runSnapshotScheduler, type SnapshotPlan, requestSnapshot } from "../backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
-import { keepNewest } from "../backup/snapshot/broker_cache_scheduler.ts";
-import { lastStatus } from "../state/status.ts";
+import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_scheduler.ts";
+import { readStatusFile } from "../state/status.ts";
 import { monitorRetention } from "./retention_monitor.ts";
-import { keepVerifying } from "./verify_scheduler.ts";
-import { sleepUnless } from "../core/async.ts";
+import { runVerifyScheduler } from "./verify_scheduler.ts";
+import { sleepUntilWoken } from "../core/async.ts";
 
 /** Timeouts for the last steps of a shutdown, which must complete within two seconds. */
-const GOODBYE_MS = 200;
-const STORE_MS = 600;
-const NO_MAJORITY = "broker cannot store messages; queuing changes locally";
+const STOP_REPORT_TIMEOUT_MS = 200;
+const ARCHIVE_FLUSH_TIMEOUT_MS = 600;
+const NO_QUORUM_MESSAGE = "broker cannot store messages; queuing changes locally";
 
-interface Surroundings {
+interface TaskContext {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly problems: Problems;
@@ -35,7 +35,7 @@ interface Surroundings {
   replication(): Replication;
 }
 
-interface Plan {
+interface TaskSettings {
   readonly snapshots?: SnapshotPlan | undefined;
   /** The interval between snapshots cached in the broker. Only used without `snapshots`. */
   readonly snapshotEveryMs?: number | undefined;
@@ -43,17 +43,17 @@ interface Plan {
   readonly verifyEveryMs?: number | undefined;
 }
 
-export class Duties {
+export class BackgroundTasks {
   private running: Promise<unknown> | undefined;
   private broker: Broker | undefined;
-  private storing: Promise<void> | undefined;
+  private archiving: Promise<void> | undefined;
   private monitor: TableMonitor | undefined;
   private readonly stopping = new AbortController();
-  private readonly before: string | undefined;
+  private readonly previousNodeId: string | undefined;
 
   /** Reads the previous node ID from the status file, so it must run before the node overwrites that file. */
-  constructor(private readonly plan: Plan, private readonly around: Surroundings) {
-    this.before = lastStatus(around.place)?.id;
+  constructor(private readonly plan: TaskSettings, private readonly context: TaskContext) {
+    this.previousNodeId = readStatusFile(context.place)?.id;
   }
 
   /** Starts the tasks, which run until the signal is aborted. Later calls do nothing. */
@@ -63,14 +63,14 @@ export class Duties {
 
   /** Lists the nodes of the cluster. The list is empty before the first connection. */
   async nodes({ recent = false }: { readonly recent?: boolean } = {}): Promise<readonly ListedNode[]> {
-    const { broker, around: { runtime, signal } } = this;
+    const { broker, context: { runtime, signal } } = this;
     if (broker === undefined) return [];
     if (!recent) return await listNodes(broker, runtime, signal);
-    return await recentNodes(broker, this.itself.status().id, runtime, signal);
+    return await listNodesCached(broker, this.nodeContext.status().id, runtime, signal);
   }
 
   /** Resolves when all tasks have ended. Abort the signal and close the broker first. */
-  async ended(): Promise<void> {
+  async waitUntilStopped(): Promise<void> {
     await this.running;
   }
 
@@ -78,61 +78,61 @@ export class Duties {
    * Briefly waits for the latest changes to be archived. Any that are missed stay in the streams and are archived
    * later.
    */
-  async storeRest(): Promise<void> {
+  async flushArchive(): Promise<void> {
     this.stopping.abort();
-    if (this.storing !== undefined) {
-      const stored = Promise.all([this.storing, this.monitor?.check(), this.monitor?.scan()]).then(() => {});
-      await sleepUnless(stored, (signal) => this.around.runtime.clock.sleep(STORE_MS, signal));
+    if (this.archiving !== undefined) {
+      const stored = Promise.all([this.archiving, this.monitor?.check(), this.monitor?.scan()]).then(() => {});
+      await sleepUntilWoken(stored, (signal) => this.context.runtime.clock.sleep(ARCHIVE_FLUSH_TIMEOUT_MS, signal));
     }
   }
 
   /** Marks this node as stopped in the node directory, unless the broker is slow to respond. */
-  async sayGoodbye(): Promise<void> {
+  async announceStop(): Promise<void> {
     if (this.broker === undefined) return;
-    const { clock } = this.around.runtime;
-    const goodbye = sayGoodbye(this.broker.registry, { ...this.itself, server: this.broker.server }).catch(() => {});
-    await Promise.race([goodbye, clock.sleep(GOODBYE_MS, new AbortController().signal)]);
+    const { clock } = this.context.runtime;
+    const reported = reportStopped(this.broker.registry, { ...this.nodeContext, server: this.broker.server }).catch(() => {});
+    await Promise.race([reported, clock.sleep(STOP_REPORT_TIMEOUT_MS, new AbortController().signal)]);
   }
 
-  private get itself() {
-    const { around } = this;
-    return { ...around, dbPath: around.place.dbPath, status: () => around.replication().status() };
+  private get nodeContext() {
+    const { context } = this;
+    return { ...context, dbPath: context.place.dbPath, status: () => context.replication().status() };
   }
 
   private async runBackups(plan: SnapshotPlan, broker: Broker): Promise<void> {
-    const node = this.itself;
+    const node = this.nodeContext;
     const store = new FencedStore(plan.store, {
       registry: broker.registry,
       runtime: node.runtime,
-      location: holderOf(node.place),
-      clusterId: () => clusterOf(node.dbPath) ?? "unknown",
+      location: formatLeaseHolder(node.place),
+      clusterId: () => readDatabaseClusterId(node.dbPath) ?? "unknown",
       nodeId: () => node.replication().nodeId,
-      onTakeover: () => wantSnapshot(broker.registry),
+      onTakeover: () => requestSnapshot(broker.registry),
     });
     const monitor = this.monitor = new TableMonitor(store, node);
     const beforeWrite = () => monitor.check();
-    const settled = () => node.replication().settled(node.signal);
-    this.storing = storeMessages(store, broker, { ...node, stopping: this.stopping.signal, beforeWrite });
+    const settled = () => node.replication().waitUntilAcknowledged(node.signal);
+    this.archiving = runArchiver(store, broker, { ...node, stopping: this.stopping.signal, beforeWrite });
     await Promise.all([
-      this.storing,
+      this.archiving,
       monitor.run(),
       store.keepRenewed(node.signal),
-      keepSnapshots({ ...plan, store }, broker.registry, { ...node, monitor, settled }),
+      runSnapshotScheduler({ ...plan, store }, broker.registry, { ...node, monitor, settled }),
     ]);
   }
 
   private async run(broker: Broker): Promise<void> {
-    const { plan: { snapshots, snapshotEveryMs, verifyEveryMs = DEFAULT_VERIFY_EVERY_MS }, around } = this;
+    const { plan: { snapshots, snapshotEveryMs, verifyEveryMs = DEFAULT_VERIFY_EVERY_MS }, context } = this;
     this.broker = broker;
-    const trouble = around.problems.cause({ subject: "broker", says: NO_MAJORITY, level: "warn" });
-    broker.onTrouble?.((reason) => reason === undefined ? trouble.over() : trouble.met(reason));
-    const node = this.itself;
+    const noQuorum = context.problems.condition({ subject: "broker", message: NO_QUORUM_MESSAGE, level: "warn" });
+    broker.onTrouble?.((reason) => reason === undefined ? noQuorum.clear() : noQuorum.raise(reason));
+    const node = this.nodeContext;
     await Promise.all([
-      monitorRetention(broker, around),
-      giveDatabase(broker, node),
-      answerRollCalls(broker.registry, { ...node, server: broker.server, before: this.before }),
-      snapshots === undefined ? keepNewest(broker, node, snapshotEveryMs) : this.runBackups(snapshots, broker),
-      keepVerifying(broker, { ...around, engine: () => around.replication().engine }, verifyEveryMs),
+      monitorRetention(broker, context),
+      serveSnapshotRequests(broker, node),
+      respondToStatusPolls(broker.registry, { ...node, server: broker.server, previousId: this.previousNodeId }),
+      snapshots === undefined ? runBrokerCacheScheduler(broker, node, snapshotEveryMs) : this.runBackups(snapshots, broker),
+      runVerifyScheduler(broker, { ...context, engine: () => context.replication().engine }, verifyEveryMs),
     ]);
   }
 }

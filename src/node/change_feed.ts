@@ -6,17 +6,17 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { Arrivals, ArrivedRow } from "../sqlite/writer/change_feed_table.ts";
-import { Alarm, sleepUnless } from "../core/async.ts";
+import type { ChangeFeedTable, ChangeFeedRow } from "../sqlite/writer/change_feed_table.ts";
+import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { SqlText, type SqlValue } from "../wire/change.ts";
 
 /** A feed ID starts with this many digits of the node ID, because entry numbers are only meaningful on one node. */
-const NODE_DIGITS = 8;
+const NODE_PREFIX_LENGTH = 8;
 /** The feed is polled as well as watched, because the node may have reopened a replaced database file. */
-const LOOK_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 /** A reader that is catching up yields to the event loop after this long. */
-const TURN_MS = 5;
-const NOT_KEPT = "the change feed no longer contains all later changes";
+const YIELD_INTERVAL_MS = 5;
+const EXPIRED_REASON = "the change feed no longer contains all later changes";
 
 /** A column value. An INTEGER is a number if that is exact, and a bigint otherwise. A BLOB is a Uint8Array. */
 export type ColumnValue = null | number | bigint | string | Uint8Array;
@@ -48,32 +48,32 @@ export interface ChangesOptions {
   readonly signal?: AbortSignal | undefined;
 }
 
-export interface ArrivalSource {
+export interface ChangeFeedSource {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
   /** Returns the current replication loop, which changes when the database is reopened. */
   readonly replication: () => {
     readonly nodeId: string;
-    readonly engine: { readonly arrivals: Arrivals };
+    readonly engine: { readonly changeFeed: ChangeFeedTable };
     /** Runs `action`, which makes one transaction. Throws BusyError if the application has a transaction open. */
     between<T>(action: () => T): T;
   };
 }
 
 /** Opens the change feed. The starting point is determined by this call, not by the first iteration. */
-export function arrivedChanges(source: ArrivalSource, options: ChangesOptions = {}): AsyncIterable<ArrivedTransaction> {
-  const begin = begun(source, options);
-  begin.catch(() => {/* the iterator rethrows it */});
-  return follow(source, options, begin);
+export function openChangeFeed(source: ChangeFeedSource, options: ChangesOptions = {}): AsyncIterable<ArrivedTransaction> {
+  const start = resolveStart(source, options);
+  start.catch(() => {/* the iterator rethrows it */});
+  return readFeed(source, options, start);
 }
 
 /** Enables recording, validates the options, and returns the entry number after which the feed starts. */
-async function begun(source: ArrivalSource, { since, tables }: ChangesOptions): Promise<number> {
-  const newest = await possible(source, (arrivals) => {
-    return arrivals.isKept() ? arrivals.keep() : source.replication().between(() => arrivals.keep());
+async function resolveStart(source: ChangeFeedSource, { since, tables }: ChangesOptions): Promise<number> {
+  const newest = await withFeedTable(source, (arrivals) => {
+    return arrivals.isEnabled() ? arrivals.enable() : source.replication().between(() => arrivals.enable());
   });
-  const unknown = tables?.find((table) => !source.replication().engine.arrivals.has(table));
+  const unknown = tables?.find((table) => !source.replication().engine.changeFeed.includesTable(table));
   if (unknown !== undefined) {
     throw new MarmotError(
       `Cannot stream changes for ${JSON.stringify(unknown)}: the table does not exist or is not replicated. ` +
@@ -91,81 +91,81 @@ async function begun(source: ArrivalSource, { since, tables }: ChangesOptions): 
       EXIT.usage,
     );
   }
-  if (node !== nodeOf(source)) throw gone(since, "the ID belongs to another node");
-  if (!await possible(source, (arrivals) => arrivals.isWholeSince(Number(id)))) throw gone(since, NOT_KEPT);
+  if (node !== getNodePrefix(source)) throw cannotResumeError(since, "the ID belongs to another node");
+  if (!await withFeedTable(source, (arrivals) => arrivals.isCompleteAfter(Number(id)))) throw cannotResumeError(since, EXPIRED_REASON);
   return Number(id);
 }
 
-function nodeOf({ replication }: ArrivalSource): string {
-  return replication().nodeId.slice(0, NODE_DIGITS);
+function getNodePrefix({ replication }: ChangeFeedSource): string {
+  return replication().nodeId.slice(0, NODE_PREFIX_LENGTH);
 }
 
 /** Runs an operation on the feed table, retrying while the database is locked. */
-function possible<T>(
-  { place, runtime, signal, replication }: ArrivalSource,
-  ask: (arrivals: Arrivals) => T,
+function withFeedTable<T>(
+  { place, runtime, signal, replication }: ChangeFeedSource,
+  action: (arrivals: ChangeFeedTable) => T,
 ): Promise<T> {
-  return retryDatabase(() => ask(replication().engine.arrivals), place.dbPath, runtime, signal);
+  return retryDatabase(() => action(replication().engine.changeFeed), place.dbPath, runtime, signal);
 }
 
-async function* follow(
-  source: ArrivalSource,
+async function* readFeed(
+  source: ChangeFeedSource,
   { tables, heartbeatMs = Infinity, signal }: ChangesOptions,
-  begin: Promise<number>,
+  start: Promise<number>,
 ): AsyncGenerator<ArrivedTransaction> {
   const { clock } = source.runtime;
   const stop = signal === undefined ? source.signal : AbortSignal.any([source.signal, signal]);
   const wanted = tables && new Set(tables.map((table) => table.toLowerCase()));
-  let at = await begin;
-  const idOf = () => `${nodeOf(source)}-${at}`;
-  if (heartbeatMs !== Infinity) yield { id: idOf(), changes: [] };
-  let [saidAt, turn] = [clock.now(), clock.now()];
+  let position = await start;
+  const formatId = () => `${getNodePrefix(source)}-${position}`;
+  if (heartbeatMs !== Infinity) yield { id: formatId(), changes: [] };
+  let [lastSentAt, yieldedAt] = [clock.now(), clock.now()];
   const alarm = new Alarm();
   while (!stop.aborted) {
     const woken = alarm.next();
-    const off = source.replication().engine.arrivals.onMore(() => alarm.ring());
+    const unsubscribe = source.replication().engine.changeFeed.subscribe(() => alarm.ring());
     try {
-      const found = await possible(source, (arrivals) => arrivals.after(at));
-      if (found === "gone") throw gone(idOf(), NOT_KEPT);
-      if (found !== undefined) {
-        at = found.id;
-        const changes = found.rows.filter(({ table }) => wanted?.has(table.toLowerCase()) ?? true).map(plain);
+      const entry = await withFeedTable(source, (arrivals) => arrivals.readAfter(position));
+      if (entry === "gone") throw cannotResumeError(formatId(), EXPIRED_REASON);
+      if (entry !== undefined) {
+        position = entry.id;
+        const changes = entry.rows.filter(({ table }) => wanted?.has(table.toLowerCase()) ?? true).map(toArrivedChange);
         if (changes.length > 0) {
-          yield { id: idOf(), changes };
-          saidAt = clock.now();
+          yield { id: formatId(), changes };
+          lastSentAt = clock.now();
         }
-        if (clock.now() - turn > TURN_MS) {
+        if (clock.now() - yieldedAt > YIELD_INTERVAL_MS) {
           await clock.sleep(0, stop);
-          turn = clock.now();
+          yieldedAt = clock.now();
         }
-      } else if (clock.now() - saidAt >= heartbeatMs) {
-        yield { id: idOf(), changes: [] };
-        saidAt = clock.now();
+      } else if (clock.now() - lastSentAt >= heartbeatMs) {
+        yield { id: formatId(), changes: [] };
+        lastSentAt = clock.now();
       } else {
-        await sleepUnless(woken, (over) => clock.sleep(Math.min(LOOK_MS, heartbeatMs), AbortSignal.any([over, stop])));
+        await sleepUntilWoken(woken, (cancel) => clock.sleep(Math.min(POLL_INTERVAL_MS, heartbeatMs), AbortSignal.any([cancel, stop])));
       }
     } catch (error) {
       if (!stop.aborted) throw error;
     } finally {
-      off();
+      unsubscribe();
     }
   }
 }
 
-function gone(since: string, reason: string): MarmotError {
+function cannotResumeError(since: string, reason: string): MarmotError {
   return new MarmotError(
     `Cannot resume from ${since}: ${reason}. Reread the tables, and open the feed without \`since\`.`,
     EXIT.refused,
   );
 }
 
-function plain({ table, key, row }: ArrivedRow): ArrivedChange {
-  const named = (values: ArrivedRow["key"]) =>
-    values === undefined ? null : Object.fromEntries(values.map(([column, value]) => [column, plainValue(value)]));
-  return { table, key: named(key), row: named(row) };
+function toArrivedChange({ table, key, row }: ChangeFeedRow): ArrivedChange {
+  const toRecord = (values: ChangeFeedRow["key"]) =>
+    values === undefined ? null : Object.fromEntries(values.map(([column, value]) => [column, toColumnValue(value)]));
+  return { table, key: toRecord(key), row: toRecord(row) };
 }
 
-function plainValue(value: SqlValue): ColumnValue {
+function toColumnValue(value: SqlValue): ColumnValue {
   if (value instanceof SqlText) return new TextDecoder("utf-8", { ignoreBOM: true }).decode(value.bytes);
   return typeof value === "bigint" && Number.isSafeInteger(Number(value)) ? Number(value) : value;
 }

@@ -9,12 +9,12 @@ import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../core/defaults
 import { errorMessage } from "../core/errors.ts";
 import { pollUntil } from "../core/retry.ts";
 import { Replication, type ReplicationOptions } from "../replication/loop.ts";
-import { readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
+import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
-import { useJournal } from "../state/data_directory.ts";
-import { lastStatus, wentBack } from "../state/status.ts";
-import { hex } from "../wire/bytes.ts";
+import { configureJournal } from "../state/data_directory.ts";
+import { readStatusFile, isDatabaseRolledBack } from "../state/status.ts";
+import { bytesToHex } from "../wire/bytes.ts";
 import type { Settings } from "./options.ts";
 
 /** Maximum wait for the broker's acknowledgements during shutdown, which must complete within two seconds. */
@@ -53,25 +53,25 @@ export class DatabaseSession {
     const { place, problems } = shared;
     const { runtime, shards, maxLockMs } = settings;
     await this.retry(() => requireShards(db, shards));
-    await this.retry(() => useJournal(db, settings.wal || place.created, runtime.log));
-    const nonce = this.nonce = hex(runtime.random.bytes(8));
+    await this.retry(() => configureJournal(db, settings.wal || place.created, runtime.log));
+    const nonce = this.nonce = bytesToHex(runtime.random.bytes(8));
     const options: ReplicationOptions = { ...shared, db, nonce, runtime, tables: settings, shards, maxLockMs };
     // The constructor prepares statements, which reads the schema and can therefore hit a lock.
     const replication = this.replication = await this.retry(() => new Replication(options));
     const installBatch = () => {
       membership.beforeCapture(db);
       const isComplete = membership.allowsBatches(db) ? replication.installBatch() : replication.install();
-      membership.captured(db);
+      membership.storeInitialDigests(db);
       return isComplete;
     };
     const isInstalled = () => this.retry(() => replication.between(installBatch));
     await pollUntil(isInstalled, BATCH_PAUSE_MS, runtime.clock, nodeSignal);
-    if (await this.retry(() => readFact(db, "shards")) === undefined) {
-      await this.retry(() => replication.between(() => writeFact(db, "shards", String(shards))));
+    if (await this.retry(() => readMetadata(db, "shards")) === undefined) {
+      await this.retry(() => replication.between(() => writeMetadata(db, "shards", String(shards))));
     }
     await this.retry(() => this.storeConflictLimits());
-    const last = previous?.replication.status() ?? lastStatus(place);
-    if (await this.retry(() => wentBack(last, db))) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+    const last = previous?.replication.status() ?? readStatusFile(place);
+    if (await this.retry(() => isDatabaseRolledBack(last, db))) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
   }
 
   /** Runs the replication loop until the session or the node stops. */

@@ -1,29 +1,29 @@
 /** Manages the lifecycle of a node: opens its database, connects to the broker, holds its lease, and shuts it down. */
 import { existsSync } from "node:fs";
-import { arrivedChanges } from "./change_feed.ts";
+import { openChangeFeed } from "./change_feed.ts";
 import type { Broker } from "../core/broker_interface.ts";
-import { isFinal, Membership, requireStreams } from "../cluster/membership.ts";
+import { isPermanentJoinError, Membership, requireStreams } from "../cluster/membership.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import {
-  databaseProblem,
+  toDatabaseError,
   findDatabase,
-  holderOf,
-  lockPlace,
-  makeFolder,
+  formatLeaseHolder,
+  tryLockNode,
+  createDataDirectory,
   type NodePlace,
-  openReplicated,
-  type PlaceLock,
+  openForReplication,
+  type NodeLock,
   removeIfEmpty,
   requireSqlite,
   shareWithGroup,
 } from "../state/data_directory.ts";
-import { Duties } from "./background_tasks.ts";
+import { BackgroundTasks } from "./background_tasks.ts";
 import { BrokerSession } from "./broker_session.ts";
 import { DatabaseSession } from "./database_session.ts";
-import { Healing, type HealingOptions } from "./resync.ts";
-import { restoreTables } from "../state/metadata_backup.ts";
+import { Resync, type ResyncOptions } from "./resync.ts";
+import { restoreDroppedTables } from "../state/metadata_backup.ts";
 import { DEFAULTS, type Node, type NodeOptions, type Settings } from "./options.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import { Problems } from "../core/problems.ts";
@@ -31,7 +31,7 @@ import type { Replication } from "../replication/loop.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { cloneFromCluster } from "../backup/transfer/clone_from_cluster.ts";
 import { ReplacedError } from "../sqlite/driver/connection.ts";
-import { hasOwnTables } from "../sqlite/catalog/internal_tables.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { retry, retryBroker, type RetryPolicy } from "../core/retry.ts";
 
@@ -39,34 +39,34 @@ export type { NodePlace } from "../state/data_directory.ts";
 export type { Node, NodeOptions } from "./options.ts";
 
 /** The delay before retrying an unreachable broker or an unusable database. */
-const RETRY_MS = 1_000;
+const RETRY_DELAY_MS = 1_000;
 /** `marmot status` briefly holds the data directory's lock. Wait, so as not to mistake it for a running node. */
-const LOCK_WAIT_MS = 500;
+const LOCK_TIMEOUT_MS = 500;
 
 /**
  * Starts a node. A database's first start requires a reachable broker, and nothing is written before it is reached. On
  * later starts, the node begins capturing immediately and connects in the background if necessary.
  * @throws MarmotError
  */
-export async function startNode(given: NodeOptions): Promise<Node> {
-  const place = findDatabase(given.dbPath, given.create ?? DEFAULTS.create);
+export async function startNode(nodeOptions: NodeOptions): Promise<Node> {
+  const place = findDatabase(nodeOptions.dbPath, nodeOptions.create ?? DEFAULTS.create);
   requireSqlite(place);
-  makeFolder(place);
-  const lock = lockPlace(place, LOCK_WAIT_MS);
+  createDataDirectory(place);
+  const lock = tryLockNode(place, LOCK_TIMEOUT_MS);
   if (lock === undefined) {
     throw new MarmotError(
       `Cannot start on ${place.dbPath}: another Marmot process is using this database. Stop that process first.`,
       EXIT.conflict,
     );
   }
-  const running = new RunningNode(given, place, lock);
+  const running = new RunningNode(nodeOptions, place, lock);
   try {
     await running.start();
     return running;
   } catch (error) {
     await running.stop();
     if (place.created) removeIfEmpty(place);
-    throw databaseProblem(place.dbPath, error) ?? error;
+    throw toDatabaseError(place.dbPath, error) ?? error;
   }
 }
 
@@ -79,10 +79,10 @@ export class RunningNode implements Node {
   readonly failed: Promise<MarmotError>;
   readonly changes: Node["changes"];
   private readonly fail: (error: MarmotError) => void;
-  private readonly ended = new AbortController();
+  private readonly shutdown = new AbortController();
   private readonly membership: Membership;
-  private readonly duties: Duties;
-  private readonly healing: Healing;
+  private readonly backgroundTasks: BackgroundTasks;
+  private readonly resync: Resync;
   private readonly log: Log;
   private readonly problems: Problems;
   /** The session that has the database open. It becomes `active` once it is installed. */
@@ -94,21 +94,21 @@ export class RunningNode implements Node {
   private readonly tasks = { restart: Promise.resolve(), reconnect: Promise.resolve(), resync: Promise.resolve() };
   private stopping: Promise<void> | undefined;
 
-  constructor(given: NodeOptions, private readonly place: NodePlace, private readonly lock: PlaceLock) {
-    const options = this.options = { ...DEFAULTS, ...given };
+  constructor(nodeOptions: NodeOptions, private readonly place: NodePlace, private readonly lock: NodeLock) {
+    const options = this.options = { ...DEFAULTS, ...nodeOptions };
     const { promise, resolve } = Promise.withResolvers<MarmotError>();
     this.failed = promise;
     this.fail = resolve;
     this.log = options.runtime.log;
     this.problems = new Problems(options.runtime);
-    this.membership = new Membership(options, options.runtime, this.ended.signal, (action) => this.possible(action));
-    const around = { place, runtime: options.runtime, problems: this.problems, signal: this.ended.signal };
-    this.duties = new Duties(options, { ...around, replication: () => this.replication });
-    this.changes = (options) => arrivedChanges({ ...around, replication: () => this.replication }, options);
-    const copy: HealingOptions["copy"] = (broker, to, from) => this.copyOther(broker, to, from);
-    const begin = (event: EventCode, reason: string) => this.restart(event, reason);
-    this.healing = new Healing({ ...around, possible: (action) => this.possible(action), copy, begin });
-    options.signal?.addEventListener("abort", () => this.ended.abort(options.signal!.reason), { once: true });
+    this.membership = new Membership(options, options.runtime, this.shutdown.signal, (action) => this.withDatabaseRetry(action));
+    const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
+    this.backgroundTasks = new BackgroundTasks(options, { ...context, replication: () => this.replication });
+    this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
+    const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) => this.fetchPeerCopy(broker, path, minSequences);
+    const restart = (event: EventCode, reason: string) => this.restart(event, reason);
+    this.resync = new Resync({ ...context, retryDatabase: (action) => this.withDatabaseRetry(action), copy: fetchPeerCopy, restart });
+    options.signal?.addEventListener("abort", () => this.shutdown.abort(options.signal!.reason), { once: true });
   }
 
   get dbPath(): string {
@@ -120,14 +120,14 @@ export class RunningNode implements Node {
   }
 
   async start(): Promise<void> {
-    const session = await this.possible(() => this.openSession());
+    const session = await this.withDatabaseRetry(() => this.openSession());
     const { db } = session;
-    await this.possible(() => shareWithGroup(db, this.log));
-    await this.possible(() => restoreTables(db, this.place, this.options.runtime));
-    const first = await this.possible(() => !hasOwnTables(db));
-    const awaited = (error: unknown) => this.membership.enterLater(db, error);
-    const connection = first ? await this.connect().catch(awaited) : undefined;
-    if (connection !== undefined) await this.membership.enter(db, connection.broker);
+    await this.withDatabaseRetry(() => shareWithGroup(db, this.log));
+    await this.withDatabaseRetry(() => restoreDroppedTables(db, this.place, this.options.runtime));
+    const isFirstStart = await this.withDatabaseRetry(() => !hasInternalTables(db));
+    const deferAdmission = (error: unknown) => this.membership.deferAdmission(db, error);
+    const connection = isFirstStart ? await this.connect().catch(deferAdmission) : undefined;
+    if (connection !== undefined) await this.membership.checkAdmission(db, connection.broker);
     try {
       await this.activate(session);
     } catch (error) {
@@ -135,11 +135,11 @@ export class RunningNode implements Node {
       this.problems.recordEvent("databaseReopened", { reason: error.message });
       await this.reopen();
     }
-    await this.firstConnection(connection);
+    await this.connectAtStartup(connection);
   }
 
   protected open(): Database {
-    return openReplicated(this.place);
+    return openForReplication(this.place);
   }
 
   private openSession(): DatabaseSession {
@@ -148,13 +148,13 @@ export class RunningNode implements Node {
       settings: this.options,
       problems: this.problems,
       membership: this.membership,
-      nodeSignal: this.ended.signal,
+      nodeSignal: this.shutdown.signal,
       frameBytes: this.frameBytes,
-      conflict: (reason) => this.conflict(reason),
+      conflict: (reason) => this.failWithIdConflict(reason),
       replaced: (reason) => this.restart("databaseReopened", reason),
       leftBehind: (...loss) => {
         const { broker } = this.connection!;
-        return this.mayHeal(broker) ? this.healing.leftBehind(broker, ...loss) : undefined;
+        return this.canResync(broker) ? this.resync.requestRecovery(broker, ...loss) : undefined;
       },
     });
   }
@@ -179,28 +179,28 @@ export class RunningNode implements Node {
     const { connection } = this;
     // Without a lease, `join` has not finished yet and will connect the new session.
     if (connection?.state !== "leased") return;
-    if (!await this.reached(() => this.checkMembership(connection.broker))) return;
+    if (!await this.withBrokerRetry(() => this.checkMembership(connection.broker))) return;
     if (this.id === connection.leasedId) await this.resume(connection.broker);
     else await this.replaceLease(connection);
   }
 
   /** Retries until the file is usable, because it may be missing or incomplete while an operator restores it. */
   private async reopen(): Promise<void> {
-    const { place, options: { runtime }, ended: { signal } } = this;
-    const unusable = this.problems.cause({ subject: "node", says: "database is unusable; will retry" });
+    const { place, options: { runtime }, shutdown: { signal } } = this;
+    const unusable = this.problems.condition({ subject: "node", message: "database is unusable; will retry" });
     const attempt = async () => {
       this.opened?.close();
       this.opened = undefined;
       if (!existsSync(place.dbPath)) throw new MarmotError("The database file does not exist.", EXIT.database);
       const session = this.openSession();
-      restoreTables(session.db, place, runtime, this.active?.replication.engine.remembered);
+      restoreDroppedTables(session.db, place, runtime, this.active?.replication.engine.recoveryState);
       await this.activate(session);
-      unusable.over();
+      unusable.clear();
     };
     const policy: RetryPolicy = (error) => {
       signal.throwIfAborted();
-      unusable.met((databaseProblem(place.dbPath, error) ?? error as Error).message);
-      return RETRY_MS;
+      unusable.raise((toDatabaseError(place.dbPath, error) ?? error as Error).message);
+      return RETRY_DELAY_MS;
     };
     await retry(attempt, policy, runtime.clock, signal);
   }
@@ -209,100 +209,100 @@ export class RunningNode implements Node {
   private async checkMembership(broker: Broker): Promise<boolean> {
     const session = this.active!;
     return await session.whileOpen(async (db) => {
-      await this.membership.belong(db, broker, session.replication);
+      await this.membership.joinCluster(db, broker, session.replication);
       return true;
     }) ?? false;
   }
 
-  protected mayHeal({ handover }: Broker): boolean {
+  protected canResync({ handover }: Broker): boolean {
     return this.options.heal && handover !== undefined;
   }
 
   /** Fetches a copy of another node's database that has reached at least the given sequences. */
-  protected copyOther(broker: Broker, to: string, from: readonly number[]): Promise<unknown> {
-    return cloneFromCluster(broker, to, this.options.runtime, this.ended.signal, from);
+  protected fetchPeerCopy(broker: Broker, path: string, minSequences: readonly number[]): Promise<unknown> {
+    return cloneFromCluster(broker, path, this.options.runtime, this.shutdown.signal, minSequences);
   }
 
   /** Connects the active session to the streams, after a resync if one is due. */
   private async resume(broker: Broker): Promise<void> {
     const session = this.active!;
     const { db, replication } = session;
-    const needsResync = this.mayHeal(broker) && await session.whileOpen((db) => this.healing.isDue(db));
+    const needsResync = this.canResync(broker) && await session.whileOpen((db) => this.resync.isDue(db));
     if (needsResync === undefined) return;
     replication.schema.connect(broker.registry);
     if (!needsResync) return replication.connect(broker);
-    this.tasks.resync = this.healing.run(db, replication, broker).then((isResynced) => {
-      if (session.state !== "replicating" || this.ended.signal.aborted) return;
+    this.tasks.resync = this.resync.run(db, replication, broker).then((isResynced) => {
+      if (session.state !== "replicating" || this.shutdown.signal.aborted) return;
       if (isResynced) this.restart("databaseReopened", "the node's stream positions were recovered");
       else replication.connect(broker);
     }).catch((error) => session.signal.aborted ? undefined : this.failWith(error));
   }
 
   private failWith(error: unknown): void {
-    if (this.ended.signal.aborted) return;
-    const known = databaseProblem(this.place.dbPath, error);
+    if (this.shutdown.signal.aborted) return;
+    const databaseError = toDatabaseError(this.place.dbPath, error);
     this.fail(
-      known ?? new MarmotError(`Cannot continue replicating: ${String(error)}`, EXIT.failure, { cause: error }),
+      databaseError ?? new MarmotError(`Cannot continue replicating: ${String(error)}`, EXIT.failure, { cause: error }),
     );
   }
 
   status = (): NodeStatus => this.replication.status();
   cursors = (): readonly number[] => this.replication.engine.cursors;
 
-  nodes: Node["nodes"] = (options) => this.duties.nodes(options);
+  nodes: Node["nodes"] = (options) => this.backgroundTasks.nodes(options);
 
-  settled(signal: AbortSignal = this.ended.signal): Promise<void> {
-    return this.replication.settled(signal);
+  settled(signal: AbortSignal = this.shutdown.signal): Promise<void> {
+    return this.replication.waitUntilAcknowledged(signal);
   }
 
   stop(): Promise<void> {
-    return this.stopping ??= this.end();
+    return this.stopping ??= this.shutDown();
   }
 
-  private async end(): Promise<void> {
+  private async shutDown(): Promise<void> {
     await this.active?.drain();
-    await this.duties.storeRest();
-    this.ended.abort(new MarmotError("The node was stopped.", EXIT.ok));
+    await this.backgroundTasks.flushArchive();
+    this.shutdown.abort(new MarmotError("The node was stopped.", EXIT.ok));
     await this.tasks.restart;
-    await this.duties.sayGoodbye();
+    await this.backgroundTasks.announceStop();
     const stopped = this.active?.stop();
     await this.tasks.reconnect.catch(() => {});
     await this.connection?.releaseLease();
     // Close the connection first, so that outstanding requests do not delay the tasks below.
     await this.connection?.close();
-    await Promise.all([this.duties.ended(), this.tasks.resync, stopped]);
+    await Promise.all([this.backgroundTasks.waitUntilStopped(), this.tasks.resync, stopped]);
     this.opened?.close();
     this.lock.release();
   }
 
   private async connect(): Promise<BrokerSession> {
-    const broker = await requireStreams(await this.options.connect(this.place, this.ended.signal), this.options.shards);
+    const broker = await requireStreams(await this.options.connect(this.place, this.shutdown.signal), this.options.shards);
     return this.connection = new BrokerSession(broker, this.log);
   }
 
   /** Startup fails if the broker rejects the node. An unreachable broker is retried in the background. */
-  private async firstConnection(connection?: BrokerSession): Promise<void> {
+  private async connectAtStartup(connection?: BrokerSession): Promise<void> {
     try {
       await this.join(connection ?? await this.connect());
     } catch (error) {
       if (!(error instanceof BrokerUnreachableError)) throw error;
-      this.replication.link.away.met(error.message);
+      this.replication.link.unreachable.raise(error.message);
       this.tasks.reconnect = this.reconnect();
     }
   }
 
   private async reconnect(): Promise<void> {
-    const { ended: { signal }, options: { runtime: { clock } } } = this;
+    const { shutdown: { signal }, options: { runtime: { clock } } } = this;
     const policy: RetryPolicy = (error) => {
-      if (signal.aborted || (error instanceof MarmotError && isFinal(error))) return undefined;
-      const { away, refused } = this.replication.link;
-      const [cause, other] = error instanceof BrokerUnreachableError ? [away, refused] : [refused, away];
-      other.over();
-      cause.met(errorMessage(error));
-      return RETRY_MS;
+      if (signal.aborted || (error instanceof MarmotError && isPermanentJoinError(error))) return undefined;
+      const { unreachable, rejected } = this.replication.link;
+      const [cause, other] = error instanceof BrokerUnreachableError ? [unreachable, rejected] : [rejected, unreachable];
+      other.clear();
+      cause.raise(errorMessage(error));
+      return RETRY_DELAY_MS;
     };
     try {
-      await clock.sleep(RETRY_MS, signal);
+      await clock.sleep(RETRY_DELAY_MS, signal);
       await retry(async () => this.join(await this.connect()), policy, clock, signal);
     } catch (error) {
       if (signal.aborted) return;
@@ -318,20 +318,20 @@ export class RunningNode implements Node {
       while (!await this.checkMembership(broker)) {
         await this.tasks.restart;
         // A restart that is interrupted by shutdown leaves no open session.
-        this.ended.signal.throwIfAborted();
+        this.shutdown.signal.throwIfAborted();
       }
-      await this.takeLease(connection);
+      await this.acquireLease(connection);
     } catch (error) {
       await connection.close();
       throw error;
     }
-    this.duties.start(broker);
+    this.backgroundTasks.start(broker);
     this.log.info("connected", { broker: broker.description });
   }
 
-  private async takeLease(connection: BrokerSession): Promise<void> {
+  private async acquireLease(connection: BrokerSession): Promise<void> {
     const { id } = this;
-    await connection.acquireLease(id, this.active!.nonce, holderOf(this.place));
+    await connection.acquireLease(id, this.active!.nonce, formatLeaseHolder(this.place));
     // The file may have been replaced by one with a different node ID during the request.
     if (id !== this.id) return await this.replaceLease(connection);
     connection.watchLease(this.fail);
@@ -341,21 +341,21 @@ export class RunningNode implements Node {
   /** Exchanges the lease after the node ID has changed. */
   private async replaceLease(connection: BrokerSession): Promise<void> {
     await connection.releaseLease();
-    await this.reached(() => this.takeLease(connection));
+    await this.withBrokerRetry(() => this.acquireLease(connection));
   }
 
-  private conflict(reason: string): void {
-    const copies = "A copied database keeps its node ID; use `marmot clone` to make copies.";
+  private failWithIdConflict(reason: string): void {
+    const advice = "A copied database keeps its node ID; use `marmot clone` to make copies.";
     const message =
-      `Cannot continue replicating: another process is publishing with this node's ID (${reason}). ${copies}`;
+      `Cannot continue replicating: another process is publishing with this node's ID (${reason}). ${advice}`;
     this.fail(new MarmotError(message, EXIT.conflict));
   }
 
-  private reached<T>(ask: () => Promise<T>): Promise<T> {
-    return retryBroker(ask, this.options.runtime.clock, this.ended.signal);
+  private withBrokerRetry<T>(request: () => Promise<T>): Promise<T> {
+    return retryBroker(request, this.options.runtime.clock, this.shutdown.signal);
   }
 
-  private possible<T>(action: () => T): Promise<T> {
-    return retryDatabase(action, this.place.dbPath, this.options.runtime, this.ended.signal);
+  private withDatabaseRetry<T>(action: () => T): Promise<T> {
+    return retryDatabase(action, this.place.dbPath, this.options.runtime, this.shutdown.signal);
   }
 }

@@ -8,61 +8,61 @@
 import { join } from "node:path";
 import { errorMessage } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
-import { OwnEntries } from "../replication/apply/acknowledgements.ts";
-import { RowsOfCopy } from "../replication/repair/table_diff.ts";
+import { LocalEntries } from "../replication/apply/acknowledgements.ts";
+import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { type NodePlace, removeBesideWriters, removeDatabase } from "../state/data_directory.ts";
-import { beginAnew, decide, findNeeds, HasMoreError, stepOver, whyUnfit } from "./stream_recovery.ts";
-import type { Cause, Problems } from "../core/problems.ts";
+import { type NodePlace, removeDatabaseGradually, removeDatabase } from "../state/data_directory.ts";
+import { reinitializeStreams, decideRecovery, findRequiredSequences, DivergedError, skipToReinitializedStart, findCopyObjection } from "./stream_recovery.ts";
+import type { Condition, Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
-import { Cursors } from "../sqlite/metadata/cursors.ts";
+import { CursorStore } from "../sqlite/metadata/cursors.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
-import { beginHealing, isHealing, takeOver, whyUnsettled } from "../sqlite/metadata/resync_state.ts";
+import { markResyncStarted, isResyncInProgress, adoptSnapshotMetadata, findInconsistency } from "../sqlite/metadata/resync_state.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
-const RETRY_MS = 5_000;
+const PARTIAL_RETRY_DELAY_MS = 5_000;
 /** The delay after a failed attempt if the tables are unchanged. The node replicates what it can during the delay. */
-const LATER_MS = 60_000;
+const RETRY_DELAY_MS = 60_000;
 /** The delay after a failure that only an operator can resolve. */
-const HAS_MORE_MS = 600_000;
+const DIVERGED_RETRY_DELAY_MS = 600_000;
 /** The time allowed for other nodes to reconnect and report their state before a truncated stream is recovered. */
-const GATHER_MS = 5_000;
+const RECONNECT_GRACE_MS = 5_000;
 
-export interface HealingOptions {
+export interface ResyncOptions {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly problems: Problems;
   readonly signal: AbortSignal;
   /** Fetches a copy of another node's database that has no pending changes and has reached the given sequences. */
-  readonly copy: (broker: Broker, to: string, from: readonly number[]) => Promise<unknown>;
+  readonly copy: (broker: Broker, path: string, minSequences: readonly number[]) => Promise<unknown>;
   /** Reopens the database, after which the node calls `isDue`. */
-  readonly begin: (event: EventCode, reason: string) => void;
+  readonly restart: (event: EventCode, reason: string) => void;
   /** Runs a database operation, retrying while the database is locked. */
-  readonly possible: <T>(action: () => T) => Promise<T>;
+  readonly retryDatabase: <T>(action: () => T) => Promise<T>;
 }
 
 /** The schema or the database file changed during the resync, which must start over. */
 class OutdatedError extends Error {}
 
 /** "begin" reinitializes the streams from this node's state. "follow" resyncs this node from a peer. */
-type WayOn = "begin" | "follow";
+type RecoveryMode = "begin" | "follow";
 
-export class Healing {
+export class Resync {
   /** The recovery that has been requested and not yet started. */
-  private way: WayOn | undefined;
+  private requestedMode: RecoveryMode | undefined;
   private notBefore = -Infinity;
   private deciding: Promise<void> | undefined;
   /** The reason why the last attempt failed. */
-  private obstacle: string | undefined;
-  private readonly waits: Cause;
+  private blockedReason: string | undefined;
+  private readonly blocked: Condition;
 
-  constructor(private readonly options: HealingOptions) {
-    const says = "resync required but not yet possible; will retry";
-    this.waits = options.problems.cause({ subject: "node", says, level: "warn", warnsOnly: true });
+  constructor(private readonly options: ResyncOptions) {
+    const message = "resync required but not yet possible; will retry";
+    this.blocked = options.problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }
 
   /**
@@ -71,38 +71,38 @@ export class Healing {
    * which of them reinitializes it.
    * @returns the reason why recovery is not yet possible, if known
    */
-  leftBehind(broker: Broker, reason: string, hasLostEnd: boolean): string | undefined {
-    const { begin, runtime, signal } = this.options;
-    if (this.way !== undefined || runtime.clock.now() < this.notBefore) return this.obstacle;
-    if (!hasLostEnd) {
-      this.way = "follow";
-      begin("resyncStarted", reason);
+  requestRecovery(broker: Broker, reason: string, isTruncated: boolean): string | undefined {
+    const { restart, runtime, signal } = this.options;
+    if (this.requestedMode !== undefined || runtime.clock.now() < this.notBefore) return this.blockedReason;
+    if (!isTruncated) {
+      this.requestedMode = "follow";
+      restart("resyncStarted", reason);
     } else {
-      this.deciding ??= this.decide(broker, reason).catch((error) => {
+      this.deciding ??= this.handleTruncation(broker, reason).catch((error) => {
         if (!signal.aborted) runtime.log.debug("failed to check for truncated streams", { error: String(error) });
       }).finally(() => this.deciding = undefined);
     }
-    return this.obstacle;
+    return this.blockedReason;
   }
 
-  private async decide(broker: Broker, reason: string): Promise<void> {
-    const { begin, place, runtime, signal } = this.options;
-    await runtime.clock.sleep(GATHER_MS, signal);
+  private async handleTruncation(broker: Broker, reason: string): Promise<void> {
+    const { restart, place, runtime, signal } = this.options;
+    await runtime.clock.sleep(RECONNECT_GRACE_MS, signal);
     const db = openDatabase(place.dbPath, { readOnly: true });
     try {
-      const decision = await decide({ db, broker, runtime, signal });
-      this.obstacle = decision.kind === "wait" ? decision.reason : undefined;
-      if (decision.kind !== "begin" || this.way !== undefined || signal.aborted) return;
+      const decision = await decideRecovery({ db, broker, runtime, signal });
+      this.blockedReason = decision.kind === "wait" ? decision.reason : undefined;
+      if (decision.kind !== "begin" || this.requestedMode !== undefined || signal.aborted) return;
     } finally {
       db.close();
     }
-    this.way = "begin";
-    begin("streamTruncated", reason);
+    this.requestedMode = "begin";
+    restart("streamTruncated", reason);
   }
 
   /** Returns true if recovery has been requested or an earlier resync was interrupted. */
   async isDue(db: Database): Promise<boolean> {
-    return this.way !== undefined || await this.options.possible(() => isHealing(db));
+    return this.requestedMode !== undefined || await this.options.retryDatabase(() => isResyncInProgress(db));
   }
 
   /**
@@ -112,27 +112,27 @@ export class Healing {
    */
   async run(db: Database, replication: Replication, broker: Broker): Promise<boolean> {
     const { clock } = this.options.runtime;
-    let begins = this.way === "begin";
-    this.way = undefined;
-    for (;; begins = false) {
+    let shouldReinitialize = this.requestedMode === "begin";
+    this.requestedMode = undefined;
+    for (;; shouldReinitialize = false) {
       // Two nodes may have tried to reinitialize the stream at once, so decide again without delay.
-      let patience = begins ? 0 : LATER_MS;
-      const attempt = this.attempt(db, replication, broker, begins);
-      this.obstacle = await attempt.catch((error) => {
+      let retryDelayMs = shouldReinitialize ? 0 : RETRY_DELAY_MS;
+      const attempt = this.attempt(db, replication, broker, shouldReinitialize);
+      this.blockedReason = await attempt.catch((error) => {
         this.options.signal.throwIfAborted();
-        if (error instanceof HasMoreError) patience = HAS_MORE_MS;
+        if (error instanceof DivergedError) retryDelayMs = DIVERGED_RETRY_DELAY_MS;
         return errorMessage(error);
       });
-      if (this.obstacle === undefined) {
-        this.waits.over();
+      if (this.blockedReason === undefined) {
+        this.blocked.clear();
         return true;
       }
-      this.waits.met(this.obstacle);
-      if (!await this.options.possible(() => isHealing(db))) {
-        this.notBefore = clock.now() + patience;
+      this.blocked.raise(this.blockedReason);
+      if (!await this.options.retryDatabase(() => isResyncInProgress(db))) {
+        this.notBefore = clock.now() + retryDelayMs;
         return false;
       }
-      await clock.sleep(RETRY_MS, this.options.signal);
+      await clock.sleep(PARTIAL_RETRY_DELAY_MS, this.options.signal);
     }
   }
 
@@ -141,38 +141,38 @@ export class Healing {
     db: Database,
     replication: Replication,
     broker: Broker,
-    begins: boolean,
+    shouldReinitialize: boolean,
   ): Promise<string | undefined> {
-    const { copy: copyOther, place, problems, runtime, signal } = this.options;
-    const write = (action: () => void) => this.lay(replication, action);
-    const begun = begins ? await beginAnew({ db, broker, runtime, signal, write }) : [];
-    if (begun.length > 0) return void problems.recordEvent("streamReinitialized", { streams: begun.join(", ") });
-    if (await stepOver({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
-    if (readGaps(db).length > 0 && !isHealing(db)) {
+    const { copy: fetchPeerCopy, place, problems, runtime, signal } = this.options;
+    const write = (action: () => void) => this.applyTransaction(replication, action);
+    const reinitialized = shouldReinitialize ? await reinitializeStreams({ db, broker, runtime, signal, write }) : [];
+    if (reinitialized.length > 0) return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
+    if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
+    if (readGaps(db).length > 0 && !isResyncInProgress(db)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
     }
-    const needs = await findNeeds(db, broker);
+    const minSequences = await findRequiredSequences(db, broker);
     const path = join(place.folder, "other-node.db");
     removeDatabase(path);
     try {
-      await copyOther(broker, path, needs);
+      await fetchPeerCopy(broker, path, minSequences);
       const copy = openDatabase(path);
       try {
-        const rows = new RowsOfCopy(db, copy, replication.engine.mapping);
-        const reason = whyUnsettled(copy) ?? await whyUnfit(copy, db, needs, broker) ?? rows.misfit;
-        if (reason === undefined) await this.take(db, replication, copy, rows);
+        const rows = new TableDiff(db, copy, replication.engine.mapping);
+        const reason = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker) ?? rows.schemaMismatch;
+        if (reason === undefined) await this.applyCopy(db, replication, copy, rows);
         return reason;
       } finally {
         copy.close();
       }
     } finally {
-      await removeBesideWriters(path, runtime.clock, signal);
+      await removeDatabaseGradually(path, runtime.clock, signal);
     }
   }
 
   /** Runs one apply transaction, retrying while the database is locked. */
-  private lay({ engine, between }: Replication, body: (work: ApplyTransaction) => void): Promise<void> {
-    return this.options.possible(() =>
+  private applyTransaction({ engine, between }: Replication, body: (work: ApplyTransaction) => void): Promise<void> {
+    return this.options.retryDatabase(() =>
       between(() => {
         if (!engine.applier.applyOutOfBand(body)) {
           throw new OutdatedError("the database changed during the resync, which must start over");
@@ -182,27 +182,27 @@ export class Healing {
   }
 
   /** Makes the local rows match the copy, and then adopts the copy's cursors. */
-  private async take(db: Database, replication: Replication, copy: Database, rows: RowsOfCopy): Promise<void> {
+  private async applyCopy(db: Database, replication: Replication, copy: Database, rows: TableDiff): Promise<void> {
     const { problems, runtime: { clock } } = this.options;
-    const lay = (body: (work: ApplyTransaction) => void) => this.lay(replication, body);
-    await lay((work) => {
-      beginHealing(db);
+    const apply = (body: (work: ApplyTransaction) => void) => this.applyTransaction(replication, body);
+    await apply((work) => {
+      markResyncStarted(db);
       this.acknowledge(replication.engine, copy, work);
     });
     for (const difference of rows.differences()) {
-      if (difference !== undefined) await lay(difference);
+      if (difference !== undefined) await apply(difference);
       await clock.sleep(0, this.options.signal);
     }
-    const unlogged = readGaps(db).map(({ table }) => table);
-    await lay(() => takeOver(db, copy));
+    const gapTables = readGaps(db).map(({ table }) => table);
+    await apply(() => adoptSnapshotMetadata(db, copy));
     // Uncaptured writes cannot be preserved, because they are indistinguishable from rows that were not yet resynced.
-    if (unlogged.length > 0) problems.recordEvent("uncapturedWritesLost", { tables: unlogged.join(", ") });
+    if (gapTables.length > 0) problems.recordEvent("uncapturedWritesLost", { tables: gapTables.join(", ") });
     problems.recordEvent("resyncCompleted", {});
   }
 
   /** Deletes pending entries that the cluster has already accepted. Republishing them could overwrite newer changes. */
   private acknowledge(engine: Replication["engine"], copy: Database, work: ApplyTransaction): void {
-    const cursors = new Cursors(copy);
+    const cursors = new CursorStore(copy);
     for (const [shard, log] of engine.sentLogs.entries()) {
       const accepted = cursors.readOrigins(shard).get(engine.installed.nodeId);
       let batch: Uint8Array[] = [];
@@ -210,8 +210,8 @@ export class Healing {
         if (accepted?.nonce !== nonce || accepted.epoch !== epoch || number > accepted.number) continue;
         batch.push(frame);
         if (!last) continue;
-        for (const one of batch) {
-          for (const [log, { seqs }] of new OwnEntries(engine.mapping, one).logs) work.delete(log, seqs);
+        for (const batchFrame of batch) {
+          for (const [log, { seqs }] of new LocalEntries(engine.mapping, batchFrame).logs) work.acknowledge(log, seqs);
         }
         batch = [];
       }

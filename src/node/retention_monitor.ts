@@ -20,8 +20,8 @@ interface RetentionContext {
 export async function monitorRetention(broker: Broker, { runtime, problems, signal }: RetentionContext): Promise<void> {
   if (broker.fitRetention === undefined || broker.freeBytes === undefined) return;
   const { clock, log } = runtime;
-  const says = "cannot adjust stream retention to the free disk space";
-  const failing = problems.cause({ subject: "broker", says, level: "warn", warnsOnly: true });
+  const message = "cannot adjust stream retention to the free disk space";
+  const failing = problems.condition({ subject: "broker", message, level: "warn", warnsOnly: true });
   let last = { freeBytes: 0, time: -Infinity };
   let failures = 0;
   const isDue = (freeBytes: number) =>
@@ -35,10 +35,10 @@ export async function monitorRetention(broker: Broker, { runtime, problems, sign
         last = { freeBytes, time: clock.now() };
       }
       failures = 0;
-      failing.over();
+      failing.clear();
     } catch (error) {
-      if (++failures >= MAX_FAILURES) failing.met(`${says}: ${String(error)}`);
-      else log.debug(says, { error: String(error) });
+      if (++failures >= MAX_FAILURES) failing.raise(`${message}: ${String(error)}`);
+      else log.debug(message, { error: String(error) });
     }
     await clock.sleep(POLL_INTERVAL_MS, signal).catch(() => {/* aborted */});
   }

@@ -11,41 +11,41 @@ import type { Database } from "../core/database_interface.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
-import { type Cursor, moveCursor, readAhead, readPositions } from "../sqlite/metadata/cursors.ts";
-import { readFact } from "../sqlite/catalog/internal_tables.ts";
-import { type Accepted, acceptedBy, knows } from "../cluster/version_vector.ts";
+import { type Cursor, resetCursor, readAheadPositions, readPositions } from "../sqlite/metadata/cursors.ts";
+import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { type VersionVector, readVersionVector, dominates } from "../cluster/version_vector.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
-const READ_BYTES = 1024 * 1024;
-const BEGINNINGS = jsonKey<Beginnings>("beginnings", {});
+const READ_BATCH_BYTES = 1024 * 1024;
+const REINITIALIZATIONS_KEY = jsonKey<Reinitializations>("beginnings", {});
 /** Ends the errors that need an operator. See docs/guides/troubleshooting.md. */
-const KEPT = "this node's rows are left unchanged";
+const ROWS_UNCHANGED = "this node's rows are left unchanged";
 
 /** A shard whose stream lacks messages that this node has applied. */
-interface Loss {
+interface Truncation {
   readonly shard: number;
   readonly stream: ChangeStream;
   /** The newest message whose rows may be in the database. */
-  readonly top: Cursor;
+  readonly newest: Cursor;
   /** The stream's current last sequence. */
   readonly lastSequence: number;
-  readonly seen: Accepted;
+  readonly seen: VersionVector;
 }
 
 /** The registry's record that a stream was reinitialized from one node's state. */
-interface Beginning {
+interface Reinitialization {
   /** The ID of that node. */
   readonly by: string;
   /** The new first sequence. It is higher than any earlier one, so that old cursors cannot be mistaken for new ones. */
   readonly start: number;
   /** That node's version vector. */
-  readonly seen: Accepted;
+  readonly seen: VersionVector;
 }
 
 /** The records of each shard, oldest first. A record has no effect if its node crashed before purging the stream. */
-type Beginnings = Readonly<Record<string, readonly Beginning[]>>;
+type Reinitializations = Readonly<Record<string, readonly Reinitialization[]>>;
 
-interface Deciding {
+interface RecoveryContext {
   readonly db: Database;
   readonly broker: Broker;
   readonly runtime: Runtime;
@@ -53,101 +53,101 @@ interface Deciding {
 }
 
 /** How this node should respond to truncation. "begin" means that it should reinitialize the streams. */
-export type Decision =
+export type RecoveryDecision =
   | { readonly kind: "nothing is lost" }
   | { readonly kind: "wait"; readonly reason: string }
-  | { readonly kind: "begin"; readonly losses: readonly Loss[]; readonly nodes: readonly ListedNode[] };
+  | { readonly kind: "begin"; readonly truncations: readonly Truncation[]; readonly nodes: readonly ListedNode[] };
 
 /** This node has changes that the cluster has continued without. A resync would lose them. */
-export class HasMoreError extends Error {
+export class DivergedError extends Error {
   constructor(stream: string) {
     super(
-      `${stream} has continued without changes that this node has applied; ${KEPT}`,
+      `${stream} has continued without changes that this node has applied; ${ROWS_UNCHANGED}`,
     );
   }
 }
 
-async function findLosses(db: Database, streams: readonly ChangeStream[]): Promise<Loss[]> {
-  const ahead = readAhead(db);
-  const losses: Loss[] = [];
+async function findTruncations(db: Database, streams: readonly ChangeStream[]): Promise<Truncation[]> {
+  const ahead = readAheadPositions(db);
+  const truncations: Truncation[] = [];
   for (const [shard, cursor] of readPositions(db)) {
     const stream = streams[shard];
     const later = ahead.get(shard);
-    const top = later !== undefined && later.sequence > cursor.sequence ? later : cursor;
+    const newest = later !== undefined && later.sequence > cursor.sequence ? later : cursor;
     if (stream === undefined) continue;
     const { lastSequence } = await stream.state();
-    const isAny = await isLost(stream, top) || await isLost(stream, cursor);
-    if (isAny) losses.push({ shard, stream, top, lastSequence, seen: acceptedBy(db, shard) });
+    const isTruncated = await isMessageLost(stream, newest) || await isMessageLost(stream, cursor);
+    if (isTruncated) truncations.push({ shard, stream, newest, lastSequence, seen: readVersionVector(db, shard) });
   }
-  return losses;
+  return truncations;
 }
 
-async function isLost(stream: ChangeStream, { sequence, digest, time }: Cursor): Promise<boolean> {
+async function isMessageLost(stream: ChangeStream, { sequence, digest, time }: Cursor): Promise<boolean> {
   const { firstSequence, lastSequence } = await stream.state();
   if (sequence > lastSequence) return true;
   if (sequence < firstSequence || digest === null) return false;
-  const there = await stream.identity(sequence);
-  return there !== undefined && (there.digest !== digest || there.time !== time);
+  const stored = await stream.identity(sequence);
+  return stored !== undefined && (stored.digest !== digest || stored.time !== time);
 }
 
 /**
  * Decides whether this node should reinitialize the truncated streams. It does not wait for offline nodes. If one of
  * them has additional changes, it stops the shard and reports an error when it returns.
  */
-export async function decide({ db, broker, runtime, signal }: Deciding): Promise<Decision> {
-  const losses = await findLosses(db, broker.streams);
-  if (losses.length === 0) return { kind: "nothing is lost" };
-  const id = idOf(db);
+export async function decideRecovery({ db, broker, runtime, signal }: RecoveryContext): Promise<RecoveryDecision> {
+  const truncations = await findTruncations(db, broker.streams);
+  if (truncations.length === 0) return { kind: "nothing is lost" };
+  const id = readNodeId(db);
   const nodes = await listNodes(broker, runtime, signal);
   const others = nodes.filter((node) => node.state === "runs" && node.id !== id);
-  for (const loss of losses) {
-    const at = ({ cursors: { [loss.shard]: cursor = 0 } }: ListedNode) => cursor;
+  for (const truncation of truncations) {
+    const getCursor = ({ cursors: { [truncation.shard]: cursor = 0 } }: ListedNode) => cursor;
     // Check the most advanced node first, so that the reason names it.
-    const first = others.toSorted((one, other) => at(other) - at(one));
-    const reason = first.map((node) => whyAfter(node, loss, id)).find((why) => why !== undefined) ??
-      await whyNotDropped(loss);
+    const mostAdvancedFirst = others.toSorted((one, other) => getCursor(other) - getCursor(one));
+    const reason = mostAdvancedFirst.map((node) => findPeerObjection(node, truncation, id)).find((why) => why !== undefined) ??
+      await findPurgeObjection(truncation);
     if (reason !== undefined) {
-      return { kind: "wait", reason: `${loss.stream.name} is missing changes that this node has applied. ${reason}` };
+      return { kind: "wait", reason: `${truncation.stream.name} is missing changes that this node has applied. ${reason}` };
     }
   }
-  return { kind: "begin", losses, nodes };
+  return { kind: "begin", truncations, nodes };
 }
 
 /** Returns the reason why a running peer prevents this node from reinitializing the stream, if it does. */
-function whyAfter(node: ListedNode, { shard, stream, lastSequence, seen }: Loss, id: string): string | undefined {
-  const { name, accepted: { [shard]: other } = {}, cursors: { [shard]: at = 0 } } = node;
-  if (other === undefined) {
+function findPeerObjection(node: ListedNode, { shard, stream, lastSequence, seen }: Truncation, id: string): string | undefined {
+  const { name, accepted: { [shard]: peerVector } = {}, cursors: { [shard]: peerCursor = 0 } } = node;
+  if (peerVector === undefined) {
     // Older versions report no version vector, only that the shard has stopped.
     if (node.stops.some((stop) => stop.startsWith(`${stream.name}: `))) return undefined;
-    return at > lastSequence
+    return peerCursor > lastSequence
       ? `${name} has not detected the truncation yet`
-      : `${name} has continued without them; ${KEPT}`;
+      : `${name} has continued without them; ${ROWS_UNCHANGED}`;
   }
-  const [hasAll, isAll] = [knows(seen, other), knows(other, seen)];
-  if (hasAll && (!isAll || id < node.id)) return undefined;
-  if (!isAll) return `${name} and this node each have changes that the other lacks; ${KEPT}`;
+  const [localDominates, peerDominates] = [dominates(seen, peerVector), dominates(peerVector, seen)];
+  if (localDominates && (!peerDominates || id < node.id)) return undefined;
+  if (!peerDominates) return `${name} and this node each have changes that the other lacks; ${ROWS_UNCHANGED}`;
   return `Waiting for ${name} to reinitialize the stream. If that node runs with --no-heal, restart it without that flag`;
 }
 
 /** Returns a reason not to purge the stream if it may contain changes that this node lacks. */
-async function whyNotDropped({ stream, top, seen }: Loss): Promise<string | undefined> {
+async function findPurgeObjection({ stream, newest, seen }: Truncation): Promise<string | undefined> {
   const { firstSequence, lastSequence: to } = await stream.state();
-  const wentOn = `The stream has since received other changes; ${KEPT}`;
-  if (to >= top.sequence) return wentOn;
+  const reason = `The stream has since received other changes; ${ROWS_UNCHANGED}`;
+  if (to >= newest.sequence) return reason;
   for (let from = firstSequence; from <= to;) {
-    const messages = await stream.read!({ from, to, maxBytes: READ_BYTES });
+    const messages = await stream.read!({ from, to, maxBytes: READ_BATCH_BYTES });
     if (messages.length === 0) throw new Error(`timed out reading ${stream.name}`);
     const isUnknown = messages.some(({ data }) => {
       const { origin, nonce, epoch, number, frame } = decodeMessage(data);
-      return frame.length > 0 && !knows(seen, { [origin]: { nonce, epoch, number } });
+      return frame.length > 0 && !dominates(seen, { [origin]: { nonce, epoch, number } });
     });
-    if (isUnknown) return wentOn;
+    if (isUnknown) return reason;
     from = messages.at(-1)!.sequence + 1;
   }
   return undefined;
 }
 
-interface Moving extends Deciding {
+interface WritableRecoveryContext extends RecoveryContext {
   /** Runs an action in a write transaction. */
   readonly write: (action: () => void) => Promise<void>;
 }
@@ -157,55 +157,55 @@ interface Moving extends Deciding {
  * the node either skips to the new start or repeats the operation.
  * @returns the names of the streams, or an empty list if this node should not reinitialize them
  */
-export async function beginAnew(moving: Moving): Promise<string[]> {
-  const { db, broker, write } = moving;
+export async function reinitializeStreams(context: WritableRecoveryContext): Promise<string[]> {
+  const { db, broker, write } = context;
   // Decide again, because the node may have stalled since the first decision.
-  const decision = await decide(moving);
+  const decision = await decideRecovery(context);
   if (decision.kind !== "begin") return [];
-  const begun = await note(broker, idOf(db), decision);
-  for (const { loss: { shard, stream, lastSequence }, beginning } of begun) {
-    const isNoted = async () => (await BEGINNINGS.get(broker.registry))[shard]?.at(-1)?.start === beginning.start;
-    const now = await stream.state();
-    const isSame = now.lastSequence === lastSequence || now.firstSequence > now.lastSequence;
+  const planned = await recordReinitializations(broker, readNodeId(db), decision);
+  for (const { truncation: { shard, stream, lastSequence }, record } of planned) {
+    const isLatestRecord = async () => (await REINITIALIZATIONS_KEY.get(broker.registry))[shard]?.at(-1)?.start === record.start;
+    const state = await stream.state();
+    const isSame = state.lastSequence === lastSequence || state.firstSequence > state.lastSequence;
     // A later reinitialization has a higher start, so this purge cannot remove its messages.
-    if (isSame && await isNoted()) await stream.beginAt!(beginning.start);
-    if (!isSame || !await isNoted()) throw new Error(`another node is reinitializing ${stream.name}`);
+    if (isSame && await isLatestRecord()) await stream.beginAt!(record.start);
+    if (!isSame || !await isLatestRecord()) throw new Error(`another node is reinitializing ${stream.name}`);
   }
-  await write(() => begun.forEach(({ loss, beginning }) => moveTo(db, loss.shard, beginning, loss.top.time)));
-  return begun.map(({ loss }) => loss.stream.name);
+  await write(() => planned.forEach(({ truncation, record }) => moveCursorToStart(db, truncation.shard, record, truncation.newest.time)));
+  return planned.map(({ truncation }) => truncation.stream.name);
 }
 
-interface Begun {
-  readonly loss: Loss;
-  readonly beginning: Beginning;
+interface PlannedReinitialization {
+  readonly truncation: Truncation;
+  readonly record: Reinitialization;
 }
 
 /** Chooses a new first sequence for each truncated stream and records it in the registry. */
-async function note(
+async function recordReinitializations(
   { registry }: Broker,
   by: string,
-  { losses, nodes }: Extract<Decision, { kind: "begin" }>,
-): Promise<Begun[]> {
+  { truncations, nodes }: Extract<RecoveryDecision, { kind: "begin" }>,
+): Promise<PlannedReinitialization[]> {
   if (!supportsKeys(registry)) throw new Error("the registry cannot record that a stream was reinitialized");
-  let begun: Begun[] = [];
-  await BEGINNINGS.update(registry, (all) => {
-    begun = losses.map((loss) => {
-      const { shard, stream, top, lastSequence, seen } = loss;
-      const newer = (all[shard] ?? []).filter(({ start }) => start > top.sequence + 1);
-      const isTaken = ({ by: other, start }: Beginning) =>
+  let planned: PlannedReinitialization[] = [];
+  await REINITIALIZATIONS_KEY.update(registry, (all) => {
+    planned = truncations.map((truncation) => {
+      const { shard, stream, newest, lastSequence, seen } = truncation;
+      const newer = (all[shard] ?? []).filter(({ start }) => start > newest.sequence + 1);
+      const isConflicting = ({ by: other, start }: Reinitialization) =>
         start <= lastSequence + 1 || (other !== by && nodes.some(({ id, state }) => id === other && state === "runs"));
-      if (newer.some(isTaken)) throw new Error(`another node is reinitializing ${stream.name}`);
-      const places = [top.sequence, top.time, ...newer.map(({ start }) => start)];
-      const known = nodes.map(({ cursors }) => cursors[shard] ?? 0);
-      return { loss, beginning: { by, start: Math.max(...places, ...known) + 1, seen } };
+      if (newer.some(isConflicting)) throw new Error(`another node is reinitializing ${stream.name}`);
+      const lowerBounds = [newest.sequence, newest.time, ...newer.map(({ start }) => start)];
+      const peerCursors = nodes.map(({ cursors }) => cursors[shard] ?? 0);
+      return { truncation, record: { by, start: Math.max(...lowerBounds, ...peerCursors) + 1, seen } };
     });
-    const news = begun.map(({ loss: { shard, top }, beginning }) => {
-      const passed = (all[shard] ?? []).filter(({ start }) => start <= top.sequence + 1);
-      return [shard, [...passed, beginning]] as const;
+    const updated = planned.map(({ truncation: { shard, newest }, record }) => {
+      const passed = (all[shard] ?? []).filter(({ start }) => start <= newest.sequence + 1);
+      return [shard, [...passed, record]] as const;
     });
-    return { ...all, ...Object.fromEntries(news) };
+    return { ...all, ...Object.fromEntries(updated) };
   });
-  return begun;
+  return planned;
 }
 
 /**
@@ -213,55 +213,55 @@ async function note(
  * same messages as the node that reinitialized them.
  * @returns true if cursors were moved and the node can follow all streams again
  */
-export async function stepOver({ db, broker, write }: Pick<Moving, "db" | "broker" | "write">): Promise<boolean> {
-  const beginnings = await BEGINNINGS.get(broker.registry);
+export async function skipToReinitializedStart({ db, broker, write }: Pick<WritableRecoveryContext, "db" | "broker" | "write">): Promise<boolean> {
+  const records = await REINITIALIZATIONS_KEY.get(broker.registry);
   const steps: (() => void)[] = [];
   for (const [shard, cursor] of readPositions(db)) {
     const { firstSequence, lastSequence } = await broker.streams[shard]!.state();
     if (firstSequence <= cursor.sequence + 1) continue;
-    const beginning = beginningAfter(beginnings[shard], cursor, lastSequence);
-    const own = acceptedBy(db, shard);
-    const isSame = beginning !== undefined && firstSequence <= beginning.start &&
-      knows(own, beginning.seen) && knows(beginning.seen, own);
+    const record = findReinitializationAfter(records[shard], cursor, lastSequence);
+    const local = readVersionVector(db, shard);
+    const isSame = record !== undefined && firstSequence <= record.start &&
+      dominates(local, record.seen) && dominates(record.seen, local);
     if (!isSame) return false;
-    steps.push(() => moveTo(db, shard, beginning, cursor.time));
+    steps.push(() => moveCursorToStart(db, shard, record, cursor.time));
   }
   if (steps.length > 0) await write(() => steps.forEach((step) => step()));
   return steps.length > 0;
 }
 
-function moveTo(db: Database, shard: number, { start }: Beginning, time: number): void {
-  moveCursor(db, shard, { sequence: start - 1, digest: null, time });
+function moveCursorToStart(db: Database, shard: number, { start }: Reinitialization, time: number): void {
+  resetCursor(db, shard, { sequence: start - 1, digest: null, time });
 }
 
 /** Returns the first reinitialization that took effect after a cursor. */
-function beginningAfter(
-  all: readonly Beginning[] | undefined,
+function findReinitializationAfter(
+  all: readonly Reinitialization[] | undefined,
   { sequence }: Cursor,
   lastSequence: number,
-): Beginning | undefined {
+): Reinitialization | undefined {
   return all?.find(({ start }) => start > sequence + 1 && start <= lastSequence + 1);
 }
 
-function idOf(db: Database): string {
-  return readFact(db, "id") ?? "";
+function readNodeId(db: Database): string {
+  return readMetadata(db, "id") ?? "";
 }
 
 /**
  * Returns, for each shard, the sequence that a peer's copy must have reached to be usable for a resync.
  * @throws DivergedError if no copy can contain all of this node's changes
  */
-export async function findNeeds(db: Database, broker: Broker): Promise<number[]> {
-  const [lost] = await findLosses(db, broker.streams);
+export async function findRequiredSequences(db: Database, broker: Broker): Promise<number[]> {
+  const [lost] = await findTruncations(db, broker.streams);
   if (lost !== undefined) throw new Error(`${lost.stream.name} is missing changes that this node has applied`);
-  const [own, beginnings] = [readPositions(db), await BEGINNINGS.get(broker.registry)];
+  const [local, records] = [readPositions(db), await REINITIALIZATIONS_KEY.get(broker.registry)];
   return await Promise.all(broker.streams.map(async (stream, shard) => {
-    const cursor = own.get(shard);
+    const cursor = local.get(shard);
     if (cursor === undefined) return 0;
-    const beginning = beginningAfter(beginnings[shard], cursor, (await stream.state()).lastSequence);
-    if (beginning === undefined) return cursor.sequence;
-    if (!knows(beginning.seen, acceptedBy(db, shard))) throw new HasMoreError(stream.name);
-    return beginning.start - 1;
+    const record = findReinitializationAfter(records[shard], cursor, (await stream.state()).lastSequence);
+    if (record === undefined) return cursor.sequence;
+    if (!dominates(record.seen, readVersionVector(db, shard))) throw new DivergedError(stream.name);
+    return record.start - 1;
   }));
 }
 
@@ -269,21 +269,21 @@ export async function findNeeds(db: Database, broker: Broker): Promise<number[]>
  * Returns the reason why the streams cannot be followed from a copy's cursors, or undefined if they can.
  * @throws DivergedError if the copy lacks changes that this node has
  */
-export async function whyUnfit(
+export async function findCopyObjection(
   copy: Database,
   db: Database,
-  needs: readonly number[],
+  minSequences: readonly number[],
   { streams }: Broker,
 ): Promise<string | undefined> {
-  const other = readPositions(copy);
+  const copyCursors = readPositions(copy);
   for (const [shard, stream] of streams.entries()) {
-    const at = other.get(shard)?.sequence ?? 0;
-    if (at < needs[shard]!) return "the source node is behind this node";
-    if ((await stream.state()).firstSequence > at + 1) {
+    const sequence = copyCursors.get(shard)?.sequence ?? 0;
+    if (sequence < minSequences[shard]!) return "the source node is behind this node";
+    if ((await stream.state()).firstSequence > sequence + 1) {
       return "the source node is also behind the stream's retention window";
     }
-    if (!knows(acceptedBy(copy, shard), acceptedBy(db, shard))) throw new HasMoreError(stream.name);
+    if (!dominates(readVersionVector(copy, shard), readVersionVector(db, shard))) throw new DivergedError(stream.name);
   }
-  const lost = await findLosses(copy, streams);
+  const lost = await findTruncations(copy, streams);
   return lost.length > 0 ? "the source node also has changes that the streams have lost" : undefined;
 }

@@ -1,6 +1,6 @@
 /** Lists the tables that a verification did not compare completely. */
 import type { Engine } from "../replication/engine.ts";
-import type { Verified } from "../replication/repair/verification.ts";
+import type { VerificationResult } from "../replication/repair/verification.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import type { UncomparedTable } from "../state/verify_report.ts";
 
@@ -8,9 +8,9 @@ import type { UncomparedTable } from "../state/verify_report.ts";
  * Returns each table that was skipped or only partly compared, with the reason.
  * @param only the requested table, if the verification was limited to one
  */
-export function uncomparedTables(
+export function listUncomparedTables(
   { installed, parkedTables }: Engine,
-  found: Verified,
+  result: VerificationResult,
   only?: string,
 ): UncomparedTable[] {
   const tables = new Map<string, UncomparedTable>();
@@ -21,10 +21,10 @@ export function uncomparedTables(
     if (!installed.captured.has(fold(table))) add(table, reason);
   }
   for (const { name, reason } of installed.excluded) add(name, reason);
-  for (const name of found.abandoned) {
-    const skipped = found.skipped.values().find(({ table }) => fold(table) === name);
+  for (const name of result.abandoned) {
+    const skipped = result.skipped.values().find(({ table }) => fold(table) === name);
     add(installed.captured.get(name)?.name ?? name, skipped?.reason ?? "no other node responded");
   }
-  for (const table of found.unfinished) add(table, "too many rows differ; the remaining rows were not compared");
+  for (const table of result.unfinished) add(table, "too many rows differ; the remaining rows were not compared");
   return [...tables.keys()].sort().map((name) => tables.get(name)!);
 }

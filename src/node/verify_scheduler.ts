@@ -4,7 +4,7 @@
  */
 import { errorMessage } from "../core/errors.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
-import type { Difference, Verified } from "../replication/repair/verification.ts";
+import type { RowDifference, VerificationResult } from "../replication/repair/verification.ts";
 import type { Engine } from "../replication/engine.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { msSince, type Problems } from "../core/problems.ts";
@@ -12,34 +12,34 @@ import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
-import { keepVerified, type LastVerified, readVerified, type VerifyReport } from "../state/verify_report.ts";
-import { uncomparedTables } from "./uncompared_tables.ts";
-import { plainValue } from "../wire/change.ts";
+import { writeVerifyFile, type LastVerified, readVerifyFile, type VerifyReport } from "../state/verify_report.ts";
+import { listUncomparedTables } from "./uncompared_tables.ts";
+import { toDisplayValue } from "../wire/change.ts";
 
-const NEVER: Turns = { time: 0 };
-const TURNS = jsonKey("verify", NEVER);
-const REQUEST = jsonKey<Partial<VerifyRequest>>("verify-request", {});
+const EMPTY_SCHEDULE: VerifySchedule = { time: 0 };
+const SCHEDULE_KEY = jsonKey("verify", EMPTY_SCHEDULE);
+const REQUEST_KEY = jsonKey<Partial<VerifyRequest>>("verify-request", {});
 /**
  * A node checks whether verification is due several times per interval, and at least this often. Requests are watched,
  * so they take effect immediately.
  */
-const LOOK_MS = 60_000;
-const LOOKS = 10;
+const MAX_POLL_INTERVAL_MS = 60_000;
+const POLLS_PER_INTERVAL = 10;
 /** The duration of the lease. If the verifying node does not renew it, another node starts over. */
-const CLAIM_MS = 180_000;
+const LEASE_DURATION_MS = 180_000;
 /** How often a requested verification writes its progress. */
-const SAY_MS = 250;
+const PROGRESS_INTERVAL_MS = 250;
 /** How often a periodic verification checks whether it must be aborted. It writes no progress. */
-const FOLLOW_MS = 1_000;
+const ABORT_CHECK_INTERVAL_MS = 1_000;
 /** Limits periodic verification to about 5% of elapsed time. */
-const REST = 20;
+const THROTTLE_FACTOR = 20;
 /** A request expires if its node has not accepted it within this time. */
-const REQUEST_MS = 10_000;
+const REQUEST_TTL_MS = 10_000;
 /** Maximum number of compare-and-repair rounds for `verify --repair`. */
-const REPAIRS = 4;
-const REPAIR_MS = 1_000;
+const MAX_REPAIR_ROUNDS = 4;
+const REPAIR_ROUND_DELAY_MS = 1_000;
 /** Verification is aborted if a local shard has been stopped for this long. */
-const STANDS_MS = 30_000;
+const STOPPED_SHARD_TIMEOUT_MS = 30_000;
 
 /** A request from `marmot verify` to the node that runs on its database, as stored in the registry. */
 export interface VerifyRequest {
@@ -53,7 +53,7 @@ export interface VerifyRequest {
 }
 
 /** The registry entry that schedules verification. Times are milliseconds since 1970 by the writing node's clock. */
-interface Turns {
+interface VerifySchedule {
   /** The start time of the last verification. */
   readonly time: number;
   readonly claim?: Claim | undefined;
@@ -62,7 +62,7 @@ interface Turns {
   readonly ends?: readonly number[];
 }
 
-interface Surroundings {
+interface VerifyContext {
   readonly place: NodePlace;
   readonly runtime: Runtime;
   readonly problems: Problems;
@@ -70,7 +70,7 @@ interface Surroundings {
   engine(): Engine;
 }
 
-interface Running {
+interface ActiveRun {
   readonly request: string | undefined;
   readonly stop: AbortController;
   readonly ended: Promise<void>;
@@ -84,73 +84,73 @@ export async function requestVerify(
   registry: Registry,
   request: Omit<VerifyRequest, "time"> | undefined,
 ): Promise<void> {
-  await REQUEST.set(registry, request === undefined ? {} : { ...request, time: Date.now() });
+  await REQUEST_KEY.set(registry, request === undefined ? {} : { ...request, time: Date.now() });
 }
 
 /** Runs periodic and requested verifications until the signal is aborted. */
-export async function keepVerifying(broker: Broker, node: Surroundings, everyMs: number): Promise<void> {
+export async function runVerifyScheduler(broker: Broker, node: VerifyContext, intervalMs: number): Promise<void> {
   const { registry } = broker;
   if (!supportsWatch(registry) || registry.isLeased === undefined) return;
-  await new Verifier(broker, registry, node, everyMs).keep();
+  await new VerifyScheduler(broker, registry, node, intervalMs).run();
 }
 
-class Verifier {
-  private running: Running | undefined;
+class VerifyScheduler {
+  private running: ActiveRun | undefined;
   /** The ID of the last accepted request. */
-  private taken: string | undefined;
-  private readonly commits = new OtherCommits();
+  private acceptedRequestId: string | undefined;
+  private readonly commits = new CommitTracker();
   private readonly lastRunTime = new TimestampClamp();
-  private readonly lease: TaskLease<Turns>;
+  private readonly lease: TaskLease<VerifySchedule>;
 
   constructor(
     private readonly broker: Broker,
     private readonly registry: Registry,
-    private readonly node: Surroundings,
-    private readonly everyMs: number,
+    private readonly node: VerifyContext,
+    private readonly intervalMs: number,
   ) {
     // A failed run leaves its claim in place, which delays this node's next attempt as well.
-    this.lease = new TaskLease(registry, TURNS, { durationMs: CLAIM_MS, reentrant: false });
+    this.lease = new TaskLease(registry, SCHEDULE_KEY, { durationMs: LEASE_DURATION_MS, reentrant: false });
   }
 
-  async keep(): Promise<void> {
+  async run(): Promise<void> {
     const { runtime: { clock, log }, signal } = this.node;
     await runWatchLoop(this.registry, {
-      keys: [TURNS, REQUEST],
+      keys: [SCHEDULE_KEY, REQUEST_KEY],
       signal,
-      poll: { clock, intervalMs: Math.min(LOOK_MS, this.everyMs / LOOKS) },
-      handle: () => this.look(),
+      poll: { clock, intervalMs: Math.min(MAX_POLL_INTERVAL_MS, this.intervalMs / POLLS_PER_INTERVAL) },
+      handle: () => this.checkSchedule(),
       onError: (error) => log.debug("failed to check the verification schedule; will retry", { error: String(error) }),
     });
     this.running?.stop.abort(signal.reason);
     await this.running?.ended;
   }
 
-  private async look(): Promise<void> {
-    const request = await REQUEST.get(this.registry);
+  private async checkSchedule(): Promise<void> {
+    const request = await REQUEST_KEY.get(this.registry);
     const { nodeId } = this.node.engine().installed;
-    const isMine = request.node === nodeId && Date.now() - request.time! < REQUEST_MS;
+    const isForThisNode = request.node === nodeId && Date.now() - request.time! < REQUEST_TTL_MS;
     // The request was cancelled or replaced by another request.
-    const isOver = this.running?.request !== undefined && this.running.request !== request.id;
-    if (isOver || isMine && request.id !== this.taken) {
+    const isCancelled = this.running?.request !== undefined && this.running.request !== request.id;
+    if (isCancelled || isForThisNode && request.id !== this.acceptedRequestId) {
       this.running?.stop.abort(new Error("the verification was cancelled or replaced by another request"));
       await this.running?.ended;
     }
-    if (isMine && request.id !== this.taken) {
-      this.taken = request.id;
-      this.begin(request as VerifyRequest);
+    if (isForThisNode && request.id !== this.acceptedRequestId) {
+      this.acceptedRequestId = request.id;
+      this.startRun(request as VerifyRequest);
     }
-    const turns = await TURNS.get(this.registry);
-    const kept = readVerified(this.node.place);
-    if (turns.last !== undefined && turns.last.finished !== kept.last?.finished) {
-      keepVerified(this.node.place, { ...kept, last: turns.last });
+    const schedule = await SCHEDULE_KEY.get(this.registry);
+    const stored = readVerifyFile(this.node.place);
+    if (schedule.last !== undefined && schedule.last.finished !== stored.last?.finished) {
+      writeVerifyFile(this.node.place, { ...stored, last: schedule.last });
     }
     if (this.running !== undefined) return;
-    const isWritten = this.commits.areThereSince(turns, this.node.engine());
-    if (turns.time > 0 && !this.isDue(turns, Date.now())) return;
-    if (!isWritten && await this.areStreamsAt(turns.ends)) return;
+    const isWritten = this.commits.hasCommitsSince(schedule, this.node.engine());
+    if (schedule.time > 0 && !this.isDue(schedule, Date.now())) return;
+    if (!isWritten && await this.areStreamsUnchanged(schedule.ends)) return;
     // The first run is due one interval after the entry is created.
-    if (turns === NEVER) await TURNS.setIfAbsent(this.registry, { time: Date.now() });
-    else if (await this.lease.acquire(nodeId, (turns, now) => this.isDue(turns, now))) this.begin(undefined);
+    if (schedule === EMPTY_SCHEDULE) await SCHEDULE_KEY.setIfAbsent(this.registry, { time: Date.now() });
+    else if (await this.lease.acquire(nodeId, (schedule, now) => this.isDue(schedule, now))) this.startRun(undefined);
   }
 
   /**
@@ -158,42 +158,42 @@ class Verifier {
    * its messages would expire and force offline nodes to resync. Every node publishes a message when it starts, so
    * writes made while it was stopped are still verified.
    */
-  private async areStreamsAt(ends: Turns["ends"]): Promise<boolean> {
+  private async areStreamsUnchanged(ends: VerifySchedule["ends"]): Promise<boolean> {
     if (ends === undefined) return false;
     const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
     return states.every(({ lastSequence }, shard) => lastSequence === ends[shard]);
   }
 
-  private isDue({ time }: Turns, now: number): boolean {
-    return now - this.lastRunTime.clamp(time) >= this.everyMs;
+  private isDue({ time }: VerifySchedule, now: number): boolean {
+    return now - this.lastRunTime.clamp(time) >= this.intervalMs;
   }
 
-  private begin(request: VerifyRequest | undefined): void {
+  private startRun(request: VerifyRequest | undefined): void {
     const stop = new AbortController();
     const signal = AbortSignal.any([stop.signal, this.node.signal]);
-    const ended = this.compare(request, stop, signal).catch((error) => {
+    const ended = this.runAndRecord(request, stop, signal).catch((error) => {
       this.node.runtime.log.debug("verification failed or its result could not be stored", { error: String(error) });
     }).finally(() => this.running = undefined);
     this.running = { request: request?.id, stop, ended };
   }
 
-  private async compare(request: VerifyRequest | undefined, stop: AbortController, signal: AbortSignal): Promise<void> {
-    const began = Date.now();
-    const nodes = await this.members(signal);
+  private async runAndRecord(request: VerifyRequest | undefined, stop: AbortController, signal: AbortSignal): Promise<void> {
+    const startedAt = Date.now();
+    const nodes = await this.listMembers(signal);
     if (request === undefined && nodes.filter(({ runs }) => runs).length < 2) {
       // There is no peer to compare with, so wait for the next interval.
-      await TURNS.update(this.registry, (turns) => ({ ...turns, claim: undefined, time: began }));
+      await SCHEDULE_KEY.update(this.registry, (schedule) => ({ ...schedule, claim: undefined, time: startedAt }));
       return;
     }
-    const run = new Run(this.node, nodes, request, (found) => {
+    const run = new VerifyRun(this.node, nodes, request, (found) => {
       if (request === undefined) return;
       const asked = { request: request.id, report: found };
-      keepVerified(this.node.place, { ...readVerified(this.node.place), asked });
+      writeVerifyFile(this.node.place, { ...readVerifyFile(this.node.place), asked });
     });
-    let claimed = Date.now();
-    const report = await run.end(signal, stop, async () => {
-      if (request !== undefined || Date.now() - claimed < CLAIM_MS / 3) return;
-      claimed = Date.now();
+    let renewedAt = Date.now();
+    const report = await run.execute(signal, stop, async () => {
+      if (request !== undefined || Date.now() - renewedAt < LEASE_DURATION_MS / 3) return;
+      renewedAt = Date.now();
       await this.lease.renew(this.node.engine().installed.nodeId);
     });
     const { finished, rows, differences, silent } = report;
@@ -203,7 +203,7 @@ class Verifier {
     const ends = (await Promise.all(this.broker.streams.map((stream) => stream.state()))).map((state) =>
       state.lastSequence
     );
-    await TURNS.set(this.registry, { time: began, last, ends });
+    await SCHEDULE_KEY.set(this.registry, { time: startedAt, last, ends });
     const { problems } = this.node;
     if (differences > 0 && request === undefined) problems.recordEvent("rowsDiffer", { rows: differences });
     for (const { table, node } of report.settled) problems.recordEvent("nodeDiverged", { table, node });
@@ -212,38 +212,38 @@ class Verifier {
   /**
    * Lists the nodes to compare. Version 0.1 nodes do not respond to status polls, so they are found by their leases.
    */
-  private async members(signal: AbortSignal): Promise<readonly Member[]> {
+  private async listMembers(signal: AbortSignal): Promise<readonly Member[]> {
     const { runtime } = this.node;
     const { applier, installed: { nodeId } } = this.node.engine();
     const listed = await listNodes(this.broker, runtime, signal);
-    const members = listed.map(({ id, name, state }) => ({ id, name, runs: state === "runs" || id === nodeId }));
-    const origins = new Set(this.broker.streams.flatMap((_, shard) => [...applier.allSeen(shard).keys()]));
+    const found = listed.map(({ id, name, state }) => ({ id, name, runs: state === "runs" || id === nodeId }));
+    const origins = new Set(this.broker.streams.flatMap((_, shard) => [...applier.getAcceptanceState(shard).keys()]));
     for (const id of [nodeId, ...origins]) {
-      if (members.some((member) => member.id === id)) continue;
-      if (id === nodeId) members.push({ id, name: this.node.place.dbPath, runs: true });
-      else if (await this.registry.isLeased?.(id)) members.push({ id, name: `${id} (version 0.1)`, runs: false });
+      if (found.some((member) => member.id === id)) continue;
+      if (id === nodeId) found.push({ id, name: this.node.place.dbPath, runs: true });
+      else if (await this.registry.isLeased?.(id)) found.push({ id, name: `${id} (version 0.1)`, runs: false });
     }
-    return members;
+    return found;
   }
 }
 
 /** Detects local commits since the last verification, including commits that bypassed the triggers. */
-class OtherCommits {
+class CommitTracker {
   private engine: Engine | undefined;
   private finished: string | undefined;
   /** The database's data version before the last verification started. */
-  private then = 0;
+  private verifiedVersion = 0;
   /** The data version at the last check during which no verification was running. */
-  private now = 0;
+  private idleVersion = 0;
 
-  areThereSince({ last, claim }: Turns, engine: Engine): boolean {
-    const version = engine.versionOfOthers;
-    if (engine !== this.engine) this.then = this.now = version;
-    else if (last?.finished !== this.finished) this.then = this.now;
+  hasCommitsSince({ last, claim }: VerifySchedule, engine: Engine): boolean {
+    const version = engine.dataVersion;
+    if (engine !== this.engine) this.verifiedVersion = this.idleVersion = version;
+    else if (last?.finished !== this.finished) this.verifiedVersion = this.idleVersion;
     [this.engine, this.finished] = [engine, last?.finished];
     // Verification may take hours, and misses writes to rows that it has already passed.
-    if (claim === undefined) this.now = version;
-    return version !== this.then;
+    if (claim === undefined) this.idleVersion = version;
+    return version !== this.verifiedVersion;
   }
 }
 
@@ -254,60 +254,60 @@ interface Member {
 }
 
 /** One verification run and its progress reports. */
-class Run {
+class VerifyRun {
   private published = 0;
 
   constructor(
-    private readonly node: Surroundings,
+    private readonly node: VerifyContext,
     private readonly nodes: readonly Member[],
     private readonly request: VerifyRequest | undefined,
-    private readonly say: (report: VerifyReport) => void,
+    private readonly onProgress: (report: VerifyReport) => void,
   ) {}
 
   /**
    * Runs the verification to completion and returns its report.
    * @param onTick called after each progress report
    */
-  async end(signal: AbortSignal, stop: AbortController, meanwhile: () => Promise<void>): Promise<VerifyReport> {
+  async execute(signal: AbortSignal, stop: AbortController, onTick: () => Promise<void>): Promise<VerifyReport> {
     const { clock } = this.node.runtime;
     const engine = this.node.engine();
-    let found: Verified | undefined;
+    let found: VerificationResult | undefined;
     let failure: string | null = null;
-    const over = this.compare(engine, signal, (now) => found = now).then(() => true, (error) => {
+    const done = this.compare(engine, signal, (now) => found = now).then(() => true, (error) => {
       failure = errorMessage(error);
       return true;
     });
-    const pause = () => clock.sleep(this.request === undefined ? FOLLOW_MS : SAY_MS, signal);
+    const pause = () => clock.sleep(this.request === undefined ? ABORT_CHECK_INTERVAL_MS : PROGRESS_INTERVAL_MS, signal);
     do {
-      this.say(this.reportOf(found, null, null));
+      this.onProgress(this.buildReport(found, null, null));
       // The database was replaced or is being resynced, so a different engine now reads the streams.
       if (this.node.engine() !== engine) stop.abort(new Error("the node reopened its database"));
-      const still = this.node.problems.lasting.find(({ subject, stands, since }) =>
-        subject === "shard" && stands && msSince(since) > STANDS_MS
+      const stoppedShard = this.node.problems.active.find(({ subject, stands, since }) =>
+        subject === "shard" && stands && msSince(since) > STOPPED_SHARD_TIMEOUT_MS
       );
-      if (still !== undefined) stop.abort(new Error(`${still.name} has stopped on this node: ${still.reason}`));
-      await meanwhile();
-    } while (!await Promise.race([over, pause().then(() => false, () => over)]));
-    const report = this.reportOf(found, failure === null ? new Date().toISOString() : null, failure);
-    this.say(report);
+      if (stoppedShard !== undefined) stop.abort(new Error(`${stoppedShard.name} has stopped on this node: ${stoppedShard.reason}`));
+      await onTick();
+    } while (!await Promise.race([done, pause().then(() => false, () => done)]));
+    const report = this.buildReport(found, failure === null ? new Date().toISOString() : null, failure);
+    this.onProgress(report);
     return report;
   }
 
-  private async compare(engine: Engine, signal: AbortSignal, follow: (found: Verified) => void): Promise<void> {
+  private async compare(engine: Engine, signal: AbortSignal, onRoundStart: (found: VerificationResult) => void): Promise<void> {
     const { table, from } = this.request ?? {};
     const ids = (runs: boolean) => this.nodes.filter((node) => node.runs === runs).map(({ id }) => id);
-    const plan = { members: ids(true), absent: ids(false), table, from, rest: this.request === undefined ? REST : 0 };
-    for (let round = 0; round < REPAIRS; round++) {
-      const verification = engine.verification(plan);
-      follow(verification.found);
+    const plan = { members: ids(true), absent: ids(false), table, from, rest: this.request === undefined ? THROTTLE_FACTOR : 0 };
+    for (let round = 0; round < MAX_REPAIR_ROUNDS; round++) {
+      const verification = engine.createVerification(plan);
+      onRoundStart(verification.result);
       const { published } = await verification.run(signal);
       this.published += published;
       if (published === 0) return;
-      await this.node.runtime.clock.sleep(REPAIR_MS, signal);
+      await this.node.runtime.clock.sleep(REPAIR_ROUND_DELAY_MS, signal);
     }
   }
 
-  private reportOf(found: Verified | undefined, finished: string | null, failure: string | null): VerifyReport {
+  private buildReport(found: VerificationResult | undefined, finished: string | null, failure: string | null): VerifyReport {
     const { differences = 0, unfinished = [], silent = new Set<string>() } = found ?? {};
     return {
       isEqual: finished !== null && differences === 0 && unfinished.length === 0 && silent.size === 0,
@@ -319,16 +319,16 @@ class Run {
       tables: found?.tablesDone ?? 0,
       rows: found?.rows ?? 0,
       differences,
-      differing: (found?.differing ?? []).map(rowOf),
+      differing: (found?.differing ?? []).map(formatDifference),
       unfinished,
       published: this.published,
       skipped: [...found?.skipped.values() ?? []],
-      notCompared: found === undefined ? [] : uncomparedTables(this.node.engine(), found, this.request?.table),
+      notCompared: found === undefined ? [] : listUncomparedTables(this.node.engine(), found, this.request?.table),
       settled: found?.settled ?? [],
     };
   }
 }
 
-function rowOf({ table, key, rows }: Difference): VerifyReport["differing"][number] {
-  return { table, key: Object.fromEntries(key.map(([column, value]) => [column, plainValue(value)])), nodes: rows };
+function formatDifference({ table, key, rows }: RowDifference): VerifyReport["differing"][number] {
+  return { table, key: Object.fromEntries(key.map(([column, value]) => [column, toDisplayValue(value)])), nodes: rows };
 }

@@ -3,23 +3,23 @@ import { untilAborted } from "../core/async.ts";
 
 interface Waiter {
   /** For each table that is still awaited, the highest entry that must be acknowledged. */
-  readonly left: Map<string, number>;
+  readonly remaining: Map<string, number>;
   /** Resolves the wait. See `wait` for the meaning of the argument. */
-  readonly done: (isBack: boolean) => void;
+  readonly finish: (isAcknowledged: boolean) => void;
 }
 
-export class ReadBack {
+export class AckWaiters {
   private readonly waiters = new Set<Waiter>();
 
   /**
    * Resolves with true when each table's entries up to the given number have been acknowledged. The number 0 means no
    * entries. Resolves with false if the wait is invalidated, in which case the caller must scan and wait again.
    */
-  async readBack(highest: readonly (readonly [table: string, seq: number])[], signal: AbortSignal): Promise<boolean> {
-    const left = new Map(highest.filter(([, seq]) => seq > 0));
-    if (left.size === 0) return true;
+  async wait(highest: readonly (readonly [table: string, seq: number])[], signal: AbortSignal): Promise<boolean> {
+    const remaining = new Map(highest.filter(([, seq]) => seq > 0));
+    if (remaining.size === 0) return true;
     const { promise, resolve } = Promise.withResolvers<boolean>();
-    const waiter: Waiter = { left, done: resolve };
+    const waiter: Waiter = { remaining, finish: resolve };
     this.waiters.add(waiter);
     try {
       return await untilAborted(promise, signal);
@@ -29,18 +29,18 @@ export class ReadBack {
   }
 
   /** Resolves all waits with false, because change logs were renamed or dropped and the awaited numbers are stale. */
-  startAnew(): void {
-    for (const { done } of this.waiters) done(false);
+  invalidate(): void {
+    for (const { finish } of this.waiters) finish(false);
   }
 
   /**
    * Resolves the waits that a deletion of entries completes.
    * @param lowest the table's oldest remaining entry, or undefined if its log is empty
    */
-  acknowledged(table: string, lowest: number | undefined): void {
-    for (const { left, done } of this.waiters) {
-      if ((lowest ?? Infinity) > (left.get(table) ?? 0)) left.delete(table);
-      if (left.size === 0) done(true);
+  onAcknowledged(table: string, lowest: number | undefined): void {
+    for (const { remaining, finish } of this.waiters) {
+      if ((lowest ?? Infinity) > (remaining.get(table) ?? 0)) remaining.delete(table);
+      if (remaining.size === 0) finish(true);
     }
   }
 }

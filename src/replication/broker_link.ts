@@ -1,14 +1,14 @@
 /** Tracks the broker connection of a node and runs one subscriber per shard. */
 import type { Broker } from "../core/broker_interface.ts";
 import type { ChangeStream, StreamState } from "../core/change_stream_interface.ts";
-import type { Cause, Problems } from "../core/problems.ts";
+import type { Condition, Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { Engine } from "./engine.ts";
-import { watchSizes } from "./stream/size_monitor.ts";
+import { monitorStreamSizes } from "./stream/size_monitor.ts";
 import { Subscriber } from "./stream/subscriber.ts";
 
-const AWAY = "broker unreachable; queuing changes locally";
-const REFUSED = "broker rejected this node; queuing changes locally";
+const UNREACHABLE_MESSAGE = "broker unreachable; queuing changes locally";
+const REJECTED_MESSAGE = "broker rejected this node; queuing changes locally";
 
 export interface BrokerLinkOptions {
   readonly runtime: Runtime;
@@ -28,14 +28,14 @@ export class BrokerLink {
   /** The most recently fetched state of each stream. */
   readonly streamStates = new Map<ChangeStream, StreamState>();
   /** Raised while the connection is lost. */
-  readonly away: Cause;
+  readonly unreachable: Condition;
   /** Raised when the broker rejects a node that started during an outage. */
-  readonly refused: Cause;
+  readonly rejected: Condition;
   private readonly tasks: Promise<void>[] = [];
 
   constructor(private readonly options: BrokerLinkOptions) {
-    this.away = options.problems.cause({ subject: "broker", says: AWAY, level: "warn", saidOnce: true });
-    this.refused = options.problems.cause({ subject: "node", says: REFUSED });
+    this.unreachable = options.problems.condition({ subject: "broker", message: UNREACHABLE_MESSAGE, level: "warn", reportedOnce: true });
+    this.rejected = options.problems.condition({ subject: "node", message: REJECTED_MESSAGE });
   }
 
   /** Subscribes to each stream at the engine's cursor and follows the connection state until the signal is aborted. */
@@ -43,23 +43,23 @@ export class BrokerLink {
     const { runtime, problems, wake, leftBehind } = this.options;
     const { clock, log } = runtime;
     this.broker = broker;
-    this.refused.over();
+    this.rejected.clear();
     this.subscribers = broker.streams.map((stream, shard) => {
       const { cursor, seen, ahead } = engine.resumePoint(shard);
-      const again = () => engine.publishers[shard]!.restart("subscribed again");
-      return new Subscriber({ stream, clock, log, problems, wake, again, ahead, leftBehind }, cursor, seen);
+      const restartPublisher = () => engine.publishers[shard]!.restart("subscribed again");
+      return new Subscriber({ stream, clock, log, problems, wake, onResubscribed: restartPublisher, ahead, onStreamGap: leftBehind }, cursor, seen);
     });
     for (const subscriber of this.subscribers) this.tasks.push(subscriber.run(signal));
     const unsubscribe = broker.onConnection((isConnected) => {
-      if (isConnected) this.away.over();
-      else this.away.met("the connection was lost", { broker: broker.description });
+      if (isConnected) this.unreachable.clear();
+      else this.unreachable.raise("the connection was lost", { broker: broker.description });
       if (isConnected && !this.isConnected) log.info("broker connection established", { broker: broker.description });
       this.isConnected = isConnected;
       if (!isConnected) engine.restartPublishers("the connection was lost");
       wake();
     });
     signal.addEventListener("abort", unsubscribe, { once: true });
-    this.tasks.push(watchSizes(broker.streams, this.streamStates, runtime, problems, signal));
+    this.tasks.push(monitorStreamSizes(broker.streams, this.streamStates, runtime, problems, signal));
   }
 
   /** Resolves when the background tasks have ended. Abort the signal passed to `start` first. */

@@ -3,13 +3,13 @@ import { Alarm, untilAborted } from "../core/async.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { TravellingSchema } from "../schema/replicator.ts";
+import type { SchemaReplicator } from "../schema/replicator.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
-import type { Between } from "./repair/context.ts";
+import type { CommitWindowRunner } from "./repair/context.ts";
 import type { BrokerLink } from "./broker_link.ts";
-import { type CommitWatch, ReplacedError } from "./capture/commit_watcher.ts";
+import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { MigrationHold } from "./capture/migration_hold.ts";
-import type { ShardAgreement } from "./capture/table_placement.ts";
+import type { TablePlacements } from "./capture/table_placement.ts";
 import { DDL_BATCH_STATEMENTS, type Engine } from "./engine.ts";
 
 /** Polling interval for a publisher that is not ready. */
@@ -17,18 +17,18 @@ const PUBLISHER_POLL_MS = 250;
 /** Delay before table placements are requested again. */
 const AGREEMENT_RETRY_MS = 1_000;
 
-export const WENT_BACK = "the database was replaced by an older copy";
+export const OLDER_COPY_REASON = "the database was replaced by an older copy";
 
 export interface CaptureSchedulerOptions {
   readonly db: Database;
   readonly runtime: Pick<Runtime, "clock" | "log">;
   readonly problems: Problems;
   readonly engine: Engine;
-  readonly schema: TravellingSchema;
+  readonly schema: SchemaReplicator;
   readonly link: BrokerLink;
-  readonly commits: CommitWatch;
-  readonly agreement: ShardAgreement;
-  readonly between: Between;
+  readonly commits: CommitWatcher;
+  readonly agreement: TablePlacements;
+  readonly between: CommitWindowRunner;
   /** Wakes the replication loop. */
   readonly wake: () => void;
   /** Called after each complete installation of the schema. */
@@ -88,25 +88,25 @@ export class CaptureScheduler {
     const { commits, engine, runtime, problems, between } = this.options;
     if (commits.isReplaced(now)) throw new ReplacedError("the database file was replaced");
     // A commit is reported only once, so record it before any statement that can fail on a lock.
-    if (commits.committed(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
-    if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(WENT_BACK);
+    if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];
+    if (!this.isFileChecked && !engine.applier.isSameFile()) throw new ReplacedError(OLDER_COPY_REASON);
     this.isFileChecked = true;
-    if (engine.isBehind) this.install();
-    if (!this.isScanRequested) return commits.patience(now);
-    if (now < commits.scanAfter) return commits.scanAfter - now;
+    if (engine.hasUnloadedSchema) this.install();
+    if (!this.isScanRequested) return commits.getRecheckDelayMs(now);
+    if (now < commits.nextScanAt) return commits.nextScanAt - now;
     const start = runtime.clock.now();
     const scan = engine.scan();
     if (scan.kind === "schema changed") {
-      if (!engine.capture.holdsWhatWasSeen()) throw new ReplacedError(WENT_BACK);
+      if (!engine.capture.areLogsIntact()) throw new ReplacedError(OLDER_COPY_REASON);
       return this.installAfterMigration(now);
     }
     this.hold = undefined;
-    this.isScanRequested = !engine.ids.look(between);
-    commits.scanned(start, scan.changes, this.workSinceScanMs);
+    this.isScanRequested = !engine.ids.checkCounters(between);
+    commits.recordScan(start, scan.changes, this.workSinceScanMs);
     this.workSinceScanMs = 0;
     this.scanned.ring();
-    const cut = engine.capture.takeCutBacklog();
-    if (cut > 0) problems.recordEvent("backlogSplit", { changes: cut });
+    const splitChanges = engine.capture.takeSplitBacklogSize();
+    if (splitChanges > 0) problems.recordEvent("backlogSplit", { changes: splitChanges });
     return Infinity;
   }
 
@@ -116,8 +116,8 @@ export class CaptureScheduler {
    */
   publish(readDelayMs: number): number {
     const { engine, schema, agreement, runtime, link: { subscribers } } = this.options;
-    if (schema.holdsRows(runtime.clock.now())) return Infinity;
-    if (!agreement.fits(engine.installed)) {
+    if (schema.shouldHoldPublishing(runtime.clock.now())) return Infinity;
+    if (!agreement.canPublish(engine.installed)) {
       this.requestPlacements();
       return subscribers.length === 0 ? Infinity : AGREEMENT_RETRY_MS;
     }
@@ -126,7 +126,7 @@ export class CaptureScheduler {
       if (stopped.reason !== undefined || !isReceiving) continue;
       const publisher = engine.publishers[shard]!;
       if (engine.publish(shard, readDelayMs <= 0)) pause = 0;
-      else if (publisher.open && readDelayMs > 0) pause = Math.min(pause, readDelayMs);
+      else if (publisher.canSend && readDelayMs > 0) pause = Math.min(pause, readDelayMs);
       if (publisher.kind !== "ready") pause = Math.min(pause, PUBLISHER_POLL_MS);
     }
     return pause;
@@ -149,8 +149,8 @@ export class CaptureScheduler {
   private requestPlacements(): void {
     const { engine, agreement, runtime, wake, link: { broker, isConnected } } = this.options;
     if (broker === undefined || !isConnected) return;
-    agreement.ask(broker.registry, engine.installed).then(
-      (answered) => answered && wake(),
+    agreement.agreeMissing(broker.registry, engine.installed).then(
+      (isAgreed) => isAgreed && wake(),
       (error) => runtime.log.debug("table placement request failed; retrying", { error: String(error) }),
     );
   }

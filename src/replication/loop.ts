@@ -2,36 +2,36 @@
  * Runs replication for all shards of a node. One loop scans, publishes and applies in short steps, so that neither
  * direction delays the other for long and neither blocks the application.
  */
-import { Alarm, sleepUnless } from "../core/async.ts";
+import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
-import { TravellingSchema } from "../schema/replicator.ts";
-import { WalUpkeep } from "../sqlite/driver/checkpoint.ts";
+import { SchemaReplicator } from "../schema/replicator.ts";
+import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
 import type { NodePlace } from "../state/data_directory.ts";
-import { KeptTables } from "../state/metadata_backup.ts";
+import { MetadataBackup } from "../state/metadata_backup.ts";
 import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
-import { ParkedTables } from "./apply/parked_retry.ts";
+import { ParkedRetry } from "./apply/parked_retry.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
 import { BrokerLink } from "./broker_link.ts";
-import { CommitWatch, ReplacedError } from "./capture/commit_watcher.ts";
-import { ShardAgreement } from "./capture/table_placement.ts";
+import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
+import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler } from "./capture_scheduler.ts";
 import { DDL_BATCH_STATEMENTS, Engine } from "./engine.ts";
-import { ConflictLog } from "./event_logging.ts";
+import { ConflictLogger } from "./event_logging.ts";
 import { StatusReporter } from "./status_reporter.ts";
-import { FailedSteps } from "./step_errors.ts";
+import { StepErrorHandler } from "./step_errors.ts";
 
 /** The interval at which tables without enough sample rows are sampled again. */
-const SAMPLE_MS = 60_000;
+const SAMPLE_INTERVAL_MS = 60_000;
 /** The interval between maintenance steps while there are changes to publish or apply continuously. */
-const UPKEEP_MS = 20;
+const MAINTENANCE_INTERVAL_MS = 20;
 
-const TABLES_LOST = "Marmot's internal tables were dropped by another process";
+const TABLES_DROPPED_REASON = "Marmot's internal tables were dropped by another process";
 
 /** The settings and callbacks for replicating one open database. */
 export interface ReplicationOptions {
@@ -54,47 +54,47 @@ export interface ReplicationOptions {
    * already applied.
    * @returns the reason why the node cannot recover yet, if there is one
    */
-  readonly leftBehind: (reason: string, hasLostEnd: boolean) => string | undefined;
+  readonly leftBehind: (reason: string, isTruncated: boolean) => string | undefined;
 }
 
 export class Replication {
   readonly engine: Engine;
-  readonly schema: TravellingSchema;
+  readonly schema: SchemaReplicator;
   readonly link: BrokerLink;
   /** Runs a write transaction between the application's transactions. Throws BusyError if there is no window. */
-  readonly between: CommitWindows["between"];
+  readonly between: CommitWindows["run"];
   private readonly capture: CaptureScheduler;
   private readonly apply: ApplyScheduler;
   private readonly reporter: StatusReporter;
-  private readonly agreement: ShardAgreement;
-  private readonly commits: CommitWatch;
-  private readonly wal: WalUpkeep;
-  private readonly parked: ParkedTables;
-  private readonly conflicts: ConflictLog;
-  private readonly kept: KeptTables;
-  private readonly failedSteps: FailedSteps;
+  private readonly agreement: TablePlacements;
+  private readonly commits: CommitWatcher;
+  private readonly wal: WalCheckpointer;
+  private readonly parkedRetry: ParkedRetry;
+  private readonly conflictLogger: ConflictLogger;
+  private readonly metadataBackup: MetadataBackup;
+  private readonly stepErrors: StepErrorHandler;
   private readonly ended = new AbortController();
   private readonly alarm = new Alarm();
   private running: Promise<void> | undefined;
-  private sampleAfter = 0;
-  private upkeepAfter = Infinity;
+  private nextSampleAt = 0;
+  private nextMaintenanceAt = Infinity;
 
   constructor(private readonly options: ReplicationOptions) {
     const { db, place, runtime, problems, shards, leftBehind } = options;
     const { clock, log, random } = runtime;
     const wake = () => this.alarm.ring();
-    const agreement = this.agreement = new ShardAgreement(shards, problems);
-    const commits = this.commits = new CommitWatch(db);
+    const agreement = this.agreement = new TablePlacements(shards, problems);
+    const commits = this.commits = new CommitWatcher(db);
     const windows = new CommitWindows(db, runtime);
-    const between = this.between = <T>(action: () => T) => windows.between(action);
-    const wal = this.wal = new WalUpkeep(db, runtime);
+    const between = this.between = <T>(action: () => T) => windows.run(action);
+    const wal = this.wal = new WalCheckpointer(db, runtime);
     const file = new StatusFile(place, problems);
-    this.conflicts = new ConflictLog(log);
-    this.failedSteps = new FailedSteps(problems);
-    this.parked = new ParkedTables(problems, clock, () => this.schema.isReplicated);
+    this.conflictLogger = new ConflictLogger(log);
+    this.stepErrors = new StepErrorHandler(problems);
+    this.parkedRetry = new ParkedRetry(problems, clock, () => this.schema.isReplicated);
     const link = this.link = new BrokerLink({ runtime, problems, wake, leftBehind });
-    const kept = this.kept = new KeptTables(db, place, runtime);
-    const schema = this.schema = new TravellingSchema({
+    const metadataBackup = this.metadataBackup = new MetadataBackup(db, place, runtime);
+    const schema = this.schema = new SchemaReplicator({
       ...options,
       installed: () => this.engine.installed,
       install: (change) => this.capture.install(change),
@@ -109,18 +109,18 @@ export class Replication {
       log,
       random,
       agreements: () => agreement.all,
-      notice: (table, reason, parked) => {
-        if (!parked) problems.recordEvent("changesSkipped", { table, reason });
+      onNotApplied: (table, reason, isParked) => {
+        if (!isParked) problems.recordEvent("changesSkipped", { table, reason });
       },
       receives: (shard) => link.subscribers[shard]?.stopped.reason === undefined,
       wake,
-      mendsReferences: () => schema.isReplicated,
+      mayRepairForeignKeys: () => schema.isReplicated,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits };
-    const onInstalled = () => this.parked.tryAll();
+    const onInstalled = () => this.parkedRetry.requestRetry();
     this.capture = new CaptureScheduler({ ...shared, agreement, between, wake, onInstalled });
-    this.apply = new ApplyScheduler({ ...shared, windows, wal, kept, capture: this.capture });
-    this.reporter = new StatusReporter({ ...shared, file, locks: this.failedSteps.locks });
+    this.apply = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture: this.capture });
+    this.reporter = new StatusReporter({ ...shared, file, locks: this.stepErrors.locks });
   }
 
   get ids(): Engine["ids"] {
@@ -141,9 +141,9 @@ export class Replication {
     return this.capture.install(undefined, DDL_BATCH_STATEMENTS);
   }
 
-  useLane(...lane: Parameters<Engine["useLane"]>): boolean {
+  useIdPartition(...args: Parameters<Engine["useIdPartition"]>): boolean {
     if (this.capture.isHoldingForMigration) throw new BusyError("the schema is changing");
-    return this.between(() => this.engine.useLane(...lane));
+    return this.between(() => this.engine.useIdPartition(...args));
   }
 
   /** Starts publishing to and subscribing to the broker's streams. */
@@ -163,25 +163,25 @@ export class Replication {
   }
 
   async close(): Promise<void> {
-    if (!this.ended.signal.aborted && this.commits.isLeftAlone()) this.wal.leave();
+    if (!this.ended.signal.aborted && this.commits.hasOrphanedWal()) this.wal.discardOldWal();
     this.ended.abort(new Error("closed"));
     await this.running?.catch(() => {});
     await this.link.finished();
     this.engine.close();
-    this.kept.write(this.engine.installed.version, this.commits.lastCommits.own, true);
+    this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own, true);
     this.link.isConnected = false;
     this.reporter.writeFinal();
-    this.options.problems.forget();
+    this.options.problems.clearAll();
   }
 
   /** Prepares for shutdown. If the broker is reachable, waits until the captured changes have been read back. */
   async drain(signal: AbortSignal): Promise<void> {
     this.capture.isStopping = true;
-    if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) await this.settled(signal);
+    if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) await this.waitUntilAcknowledged(signal);
   }
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
-  settled(signal: AbortSignal): Promise<void> {
+  waitUntilAcknowledged(signal: AbortSignal): Promise<void> {
     return this.capture.waitUntilAcknowledged(AbortSignal.any([signal, this.ended.signal]));
   }
 
@@ -191,13 +191,13 @@ export class Replication {
 
   private async loop(signal: AbortSignal): Promise<void> {
     const { clock } = this.options.runtime;
-    const watching = this.commits.follow(this.options.runtime, () => this.alarm.ring(), signal);
+    const watching = this.commits.watchFile(this.options.runtime, () => this.alarm.ring(), signal);
     try {
       while (!signal.aborted) {
         const woken = this.alarm.next();
-        const pause = Math.min(this.step(), this.commits.pollMs(clock.now()));
+        const pause = Math.min(this.step(), this.commits.getPollIntervalMs(clock.now()));
         if (pause === 0) await clock.sleep(0, signal);
-        else await sleepUnless(woken, (stop) => clock.sleep(pause, stop));
+        else await sleepUntilWoken(woken, (stop) => clock.sleep(pause, stop));
       }
     } catch (error) {
       if (error instanceof ReplacedError) this.options.replaced(error.message);
@@ -213,22 +213,22 @@ export class Replication {
     const now = clock.now();
     try {
       // Get the delay before the scan, so that the scan's own read time does not postpone publishing what it finds.
-      const rest = this.engine.capture.reading.rest(this.commits.isWriting(now));
+      const readDelayMs = this.engine.capture.readThrottle.getDelayMs(this.commits.isWriting(now));
       // Wait until the tool has stopped dropping tables, or it would drop the recreated ones too.
-      if (this.failedSteps.hasLostTables && this.commits.schemaChanged(now) === 0) throw new ReplacedError(TABLES_LOST);
-      const looked = Math.min(this.capture.pollForCommits(now), this.schema.step(now, this.commits.isWriting(now)));
+      if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) throw new ReplacedError(TABLES_DROPPED_REASON);
+      const pollDelayMs = Math.min(this.capture.pollForCommits(now), this.schema.step(now, this.commits.isWriting(now)));
       if (this.capture.isHoldingForMigration) {
-        this.failedSteps.over();
+        this.stepErrors.recordSuccess();
         this.reporter.write(now);
-        return looked;
+        return pollDelayMs;
       }
-      const pause = Math.min(looked, this.capture.publish(rest), this.apply.step(this.link.subscribers));
+      const pause = Math.min(pollDelayMs, this.capture.publish(readDelayMs), this.apply.step(this.link.subscribers));
       // While busy, postpone maintenance, because published messages leave the process only after the step ends.
-      this.upkeepAfter = pause > 0 ? now : Math.min(this.upkeepAfter, now + UPKEEP_MS);
-      return now < this.upkeepAfter ? 0 : this.upkeep(now, pause);
+      this.nextMaintenanceAt = pause > 0 ? now : Math.min(this.nextMaintenanceAt, now + MAINTENANCE_INTERVAL_MS);
+      return now < this.nextMaintenanceAt ? 0 : this.runMaintenance(now, pause);
     } catch (error) {
       if (error instanceof ReplacedError) throw error;
-      const pause = this.failedSteps.met(error, now);
+      const pause = this.stepErrors.recordFailure(error, now);
       this.reporter.write(now);
       return pause;
     } finally {
@@ -241,25 +241,25 @@ export class Replication {
    * @param idleMs the time until capture or apply needs another step
    * @returns the time until the next step is due, in milliseconds
    */
-  private upkeep(now: number, rest: number): number {
-    this.upkeepAfter = Infinity;
-    const parked = this.parked.step(this.engine.applier, now, this.commits.isWriting(now));
-    const more = Math.min(parked, this.settleGaps(now));
-    if (more <= 0) this.upkeepAfter = now;
-    this.failedSteps.over();
-    this.conflicts.look(now, () => this.engine.takeConflictCounts());
+  private runMaintenance(now: number, idleMs: number): number {
+    this.nextMaintenanceAt = Infinity;
+    const parkedDelayMs = this.parkedRetry.step(this.engine.applier, now, this.commits.isWriting(now));
+    const maintenanceDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now));
+    if (maintenanceDelayMs <= 0) this.nextMaintenanceAt = now;
+    this.stepErrors.recordSuccess();
+    this.conflictLogger.logIfDue(now, () => this.engine.takeConflictCounts());
     this.reporter.write(now);
-    this.kept.write(this.engine.installed.version, this.commits.lastCommits.own);
-    return Math.min(rest, more, this.wal.step(this.commits.lastCommits, rest === 0 || more === 0));
+    this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
+    return Math.min(idleMs, maintenanceDelayMs, this.wal.step(this.commits.lastCommits, idleMs === 0 || maintenanceDelayMs === 0));
   }
 
-  private settleGaps(now: number): number {
-    if (this.link.subscribers.length === 0 || !this.agreement.fits(this.engine.installed)) return Infinity;
-    if (now >= this.sampleAfter && !this.commits.isWriting(now)) {
-      this.between(() => this.engine.takeSamples());
-      this.sampleAfter = now + SAMPLE_MS;
+  private advanceRepairs(now: number): number {
+    if (this.link.subscribers.length === 0 || !this.agreement.canPublish(this.engine.installed)) return Infinity;
+    if (now >= this.nextSampleAt && !this.commits.isWriting(now)) {
+      this.between(() => this.engine.updateSamples());
+      this.nextSampleAt = now + SAMPLE_INTERVAL_MS;
     }
-    this.engine.publishNotes();
-    return this.engine.settleGaps(this.between);
+    this.engine.publishControlMessages();
+    return this.engine.advanceRepairs(this.between);
   }
 }

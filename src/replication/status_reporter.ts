@@ -3,31 +3,31 @@ import { msSince, type Problems } from "../core/problems.ts";
 import type { NodeStatus, ShardStatus, StatusFile } from "../state/status.ts";
 import type { BrokerLink } from "./broker_link.ts";
 import type { Engine } from "./engine.ts";
-import type { FailedSteps } from "./step_errors.ts";
+import type { StepErrorHandler } from "./step_errors.ts";
 
 export interface StatusReporterOptions {
   readonly file: StatusFile;
   readonly problems: Problems;
   readonly engine: Engine;
   readonly link: BrokerLink;
-  readonly locks: FailedSteps["locks"];
+  readonly locks: StepErrorHandler["locks"];
 }
 
 export class StatusReporter {
   constructor(private readonly options: StatusReporterOptions) {}
 
   status(): NodeStatus {
-    const { engine, link, locks, problems: { lasting, events } } = this.options;
+    const { engine, link, locks, problems: { active, events } } = this.options;
     return {
       id: engine.nodeId,
       pid: process.pid,
       connected: link.isConnected,
       broker: link.broker?.description ?? null,
       shards: link.subscribers.map((_, shard) => this.shardStatus(shard)),
-      stops: lasting.filter(({ subject, stands }) => subject === "node" && stands).map(({ reason }) => reason),
+      stops: active.filter(({ subject, stands }) => subject === "node" && stands).map(({ reason }) => reason),
       parked: engine.parkedTables,
       excluded: engine.installed.excluded,
-      problems: lasting,
+      problems: active,
       events,
       rows: engine.rowCounts,
       locks,

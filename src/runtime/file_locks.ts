@@ -1,8 +1,8 @@
 /** Queries file locks through fcntl, or through /proc on Node, which cannot call the C library. */
 import process from "node:process";
-import { type CLibrary, cLibrary } from "./libc.ts";
-import { listedLocks } from "./proc_locks.ts";
-import type { FileLocks, Range } from "./file_locks_interface.ts";
+import { type CLibrary, loadCLibrary } from "./libc.ts";
+import { createProcLocks } from "./proc_locks.ts";
+import type { FileLocks, ByteRange } from "./file_locks_interface.ts";
 
 /** Constants from fcntl.h and the layout of struct flock on 64-bit Linux. */
 const O_CLOEXEC = 0o2000000;
@@ -16,42 +16,42 @@ const FLOCK_START = 8;
 const FLOCK_LENGTH = 16;
 
 /** Returns the lock query implementation for this system, or undefined if there is none. */
-export function fileLocks(): FileLocks | undefined {
-  const functions = cLibrary();
-  if (functions !== undefined) return new SystemLocks(functions);
+export function createFileLocks(): FileLocks | undefined {
+  const libc = loadCLibrary();
+  if (libc !== undefined) return new FcntlLocks(libc);
   // On Deno, reading /proc would prompt the user for permission.
   const isNode = process.versions.deno === undefined && process.versions.bun === undefined;
-  return isNode ? listedLocks() : undefined;
+  return isNode ? createProcLocks() : undefined;
 }
 
-class SystemLocks implements FileLocks {
+class FcntlLocks implements FileLocks {
   private readonly lock = new DataView(new ArrayBuffer(FLOCK_BYTES));
   private readonly lockBytes = new Uint8Array(this.lock.buffer);
 
-  constructor(private readonly c: CLibrary) {}
+  constructor(private readonly libc: CLibrary) {}
 
   open(path: string): number | undefined {
-    const opened = this.c.open(new TextEncoder().encode(`${path}\0`), O_CLOEXEC);
+    const opened = this.libc.open(new TextEncoder().encode(`${path}\0`), O_CLOEXEC);
     return opened < 0 ? undefined : opened;
   }
 
   close(descriptor: number): void {
-    this.c.close(descriptor);
+    this.libc.close(descriptor);
   }
 
   read(descriptor: number, buffer: Uint8Array): boolean {
-    return this.c.pread(descriptor, buffer, BigInt(buffer.length), 0n) === buffer.length;
+    return this.libc.pread(descriptor, buffer, BigInt(buffer.length), 0n) === buffer.length;
   }
 
   /** If fcntl fails, this returns true for the scope "anybody" and false for "others". */
-  isLocked(descriptor: number, { start, length }: Range, who: "others" | "anybody"): boolean {
+  isLocked(descriptor: number, { start, length }: ByteRange, scope: "others" | "anybody"): boolean {
     const { lock } = this;
     this.lockBytes.fill(0);
     lock.setInt16(0, F_WRLCK, true);
     lock.setBigInt64(FLOCK_START, BigInt(start), true);
     lock.setBigInt64(FLOCK_LENGTH, BigInt(length), true);
-    const command = who === "others" ? F_GETLK : F_OFD_GETLK;
-    if (this.c.fcntl(descriptor, command, this.lockBytes) !== 0) return who === "anybody";
+    const command = scope === "others" ? F_GETLK : F_OFD_GETLK;
+    if (this.libc.fcntl(descriptor, command, this.lockBytes) !== 0) return scope === "anybody";
     return lock.getInt16(0, true) !== F_UNLCK;
   }
 }

@@ -1,6 +1,6 @@
 /** Defines the interface for querying POSIX locks on a file. */
 
-export interface Range {
+export interface ByteRange {
   readonly start: number;
   readonly length: number;
 }
@@ -12,5 +12,5 @@ export interface FileLocks {
   /** Reads from the start of the file and returns true if the buffer was filled. */
   read(descriptor: number, buffer: Uint8Array): boolean;
   /** Returns true if any byte of the range is locked. The scope "anybody" includes this process's own locks. */
-  isLocked(descriptor: number, range: Range, who: "others" | "anybody"): boolean;
+  isLocked(descriptor: number, range: ByteRange, scope: "others" | "anybody"): boolean;
 }

@@ -15,9 +15,9 @@ import process from "node:process";
 import type { Watcher } from "../core/runtime_interface.ts";
 
 /** Polling interval when there is no watch, for example with a rollback journal on Deno. */
-const BLIND_MS = 15;
+const FALLBACK_POLL_INTERVAL_MS = 15;
 /** Delay before retrying after a watch could not be created. */
-const ARM_AGAIN_MS = 10_000;
+const WATCH_RETRY_MS = 10_000;
 
 /** Watches for writes to a database. */
 export function watchDatabase(dbPath: string): Watcher {
@@ -27,79 +27,79 @@ export function watchDatabase(dbPath: string): Watcher {
 }
 
 class FileWatcher implements Watcher {
-  private events: FSWatcher | undefined;
-  private seen = false;
-  private waiting: (() => void) | undefined;
-  private armAfter = -Infinity;
+  private watcher: FSWatcher | undefined;
+  private hasEvent = false;
+  private wake: (() => void) | undefined;
+  private nextWatchAttemptAt = -Infinity;
 
   /** @param namePrefix Selects the relevant files of a watched directory. Other files may be written constantly. */
-  constructor(private readonly path: string, private readonly names: string) {
-    this.arm();
+  constructor(private readonly path: string, private readonly namePrefix: string) {
+    this.startWatch();
   }
 
   wait(timeoutMs: number, signal: AbortSignal): Promise<boolean> {
     if (signal.aborted) return Promise.reject(signal.reason);
-    if (this.events === undefined) this.arm();
-    if (this.seen) {
-      this.seen = false;
+    if (this.watcher === undefined) this.startWatch();
+    if (this.hasEvent) {
+      this.hasEvent = false;
       return Promise.resolve(true);
     }
     const { promise, resolve, reject } = Promise.withResolvers<boolean>();
     const done = (event: boolean) => {
       clearTimeout(timer);
       signal.removeEventListener("abort", abort);
-      this.waiting = undefined;
-      this.seen = false;
+      this.wake = undefined;
+      this.hasEvent = false;
       resolve(event);
     };
     const abort = () => {
       clearTimeout(timer);
-      this.waiting = undefined;
+      this.wake = undefined;
       reject(signal.reason);
     };
-    const timer = setTimeout(() => done(false), this.events === undefined ? Math.min(timeoutMs, BLIND_MS) : timeoutMs);
-    this.waiting = () => done(true);
+    const timer = setTimeout(() => done(false), this.watcher === undefined ? Math.min(timeoutMs, FALLBACK_POLL_INTERVAL_MS) : timeoutMs);
+    this.wake = () => done(true);
     signal.addEventListener("abort", abort, { once: true });
     return promise;
   }
 
   close(): void {
-    this.events?.close();
+    this.watcher?.close();
   }
 
   /** Starts the watch if the path exists. The -wal file may not have been created yet, or may have been deleted. */
-  private arm(): void {
-    if (performance.now() < this.armAfter || !existsSync(this.path)) return;
+  private startWatch(): void {
+    if (performance.now() < this.nextWatchAttemptAt || !existsSync(this.path)) return;
     try {
-      this.events = watch(this.path, (kind, name) => {
-        const isGone = kind === "rename" && !existsSync(this.path);
-        if (isGone) this.disarm();
-        if (isGone || name === null || name.startsWith(this.names)) this.notice();
+      this.watcher = watch(this.path, (kind, name) => {
+        const isDeleted = kind === "rename" && !existsSync(this.path);
+        if (isDeleted) this.stopWatch();
+        if (isDeleted || name === null || name.startsWith(this.namePrefix)) this.notify();
       });
     } catch {
-      this.refused();
+      this.handleWatchFailure();
       return;
     }
     // Deno reports a failure to create the watch only through this event.
-    this.events.on("error", () => {
-      this.refused();
-      this.notice();
+    this.watcher.on("error", () => {
+      this.handleWatchFailure();
+      this.notify();
     });
   }
 
   /** Falls back to polling in `wait` because the file was just deleted or the system has no watches left. */
-  private refused(): void {
-    this.disarm();
-    this.armAfter = performance.now() + ARM_AGAIN_MS;
+  private handleWatchFailure(): void {
+    this.stopWatch();
+    this.nextWatchAttemptAt = performance.now() + WATCH_RETRY_MS;
   }
 
-  private disarm(): void {
-    this.events?.close();
-    this.events = undefined;
+  private stopWatch(): void {
+    this.watcher?.close();
+    this.watcher = undefined;
   }
 
-  private notice(): void {
-    this.seen = true;
-    this.waiting?.();
+  private notify(): void {
+    this.hasEvent = true;
+    this.wake?.();
   }
 }

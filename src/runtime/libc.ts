@@ -28,17 +28,17 @@ interface BunFfi {
  * Loads the C library. Returns undefined on Node, on systems other than 64-bit Linux, and without permission to call
  * foreign functions. It never prompts for that permission.
  */
-export function cLibrary(): CLibrary | undefined {
+export function loadCLibrary(): CLibrary | undefined {
   if (process.platform !== "linux" || !["x64", "arm64"].includes(process.arch)) return undefined;
   try {
-    if (process.versions.bun !== undefined) return onBun();
-    return process.versions.deno === undefined ? undefined : onDeno();
+    if (process.versions.bun !== undefined) return loadOnBun();
+    return process.versions.deno === undefined ? undefined : loadOnDeno();
   } catch {
     return undefined;
   }
 }
 
-function onDeno(): CLibrary | undefined {
+function loadOnDeno(): CLibrary | undefined {
   if (Deno.permissions.querySync({ name: "ffi", path: LIBRARY }).state !== "granted") return undefined;
   return Deno.dlopen(LIBRARY, {
     open: { parameters: ["buffer", "i32"], result: "i32" },
@@ -51,7 +51,7 @@ function onDeno(): CLibrary | undefined {
   }).symbols as CLibrary;
 }
 
-function onBun(): CLibrary {
+function loadOnBun(): CLibrary {
   const ffi = process.getBuiltinModule("bun:ffi") as unknown as BunFfi;
   return ffi.dlopen(LIBRARY, {
     open: { args: ["ptr", "i32"], returns: "i32" },

@@ -5,7 +5,7 @@ import {
   getAnsiColorFormatter,
   getJsonLinesFormatter,
   getTextFormatter,
-  type LogLevel as TapeLevel,
+  type LogLevel as LogTapeLevel,
   type TextFormatter,
 } from "@logtape/logtape";
 import type { Log, LogFields } from "../core/runtime_interface.ts";
@@ -23,8 +23,8 @@ export interface LogOptions {
   readonly write: (line: string) => void;
 }
 
-const TAPE_LEVELS = { debug: "debug", info: "info", warn: "warning", error: "error" } as const;
-const SHOWN_LEVELS: Partial<Record<TapeLevel, string>> = {
+const LOGTAPE_LEVELS = { debug: "debug", info: "info", warn: "warning", error: "error" } as const;
+const LEVEL_LABELS: Partial<Record<LogTapeLevel, string>> = {
   debug: "DEBUG",
   info: "INFO ",
   warning: "WARN ",
@@ -33,11 +33,11 @@ const SHOWN_LEVELS: Partial<Record<TapeLevel, string>> = {
 
 /** Creates an independent logger without using or modifying LogTape's global configuration. */
 export function createLog(options: LogOptions): Log {
-  const format = formatter(options);
-  const lowest = TAPE_LEVELS[options.level];
-  const logger = (level: TapeLevel) => (message: string, properties: LogFields = {}) => {
+  const format = createFormatter(options);
+  const lowest = LOGTAPE_LEVELS[options.level];
+  const logger = (level: LogTapeLevel) => (message: string, properties: LogFields = {}) => {
     if (compareLogLevel(level, lowest) < 0) return;
-    const given = Object.fromEntries(Object.entries(properties).filter(([, value]) => value !== undefined));
+    const definedFields = Object.fromEntries(Object.entries(properties).filter(([, value]) => value !== undefined));
     options.write(
       format({
         category: ["marmot"],
@@ -45,29 +45,29 @@ export function createLog(options: LogOptions): Log {
         message: [message],
         rawMessage: message,
         timestamp: Date.now(),
-        properties: given,
+        properties: definedFields,
       }),
     );
   };
   return { debug: logger("debug"), info: logger("info"), warn: logger("warning"), error: logger("error") };
 }
 
-function formatter({ format, colors }: LogOptions): TextFormatter {
+function createFormatter({ format, colors }: LogOptions): TextFormatter {
   if (format === "json") return getJsonLinesFormatter({ properties: "flatten" });
-  const shape = {
+  const layout = {
     timestamp: "rfc3339",
-    level: (level: TapeLevel) => SHOWN_LEVELS[level] ?? level,
+    level: (level: LogTapeLevel) => LEVEL_LABELS[level] ?? level,
     format: ({ timestamp, level, message, record }: FormattedValues) =>
-      [timestamp, level, message, ...fields(record.properties)].join(" "),
+      [timestamp, level, message, ...formatFields(record.properties)].join(" "),
   } as const;
-  return colors ? getAnsiColorFormatter(shape) : getTextFormatter(shape);
+  return colors ? getAnsiColorFormatter(layout) : getTextFormatter(layout);
 }
 
-function fields(properties: Record<string, unknown>): string[] {
-  return Object.entries(properties).map(([key, value]) => `${key}=${fieldValue(String(value))}`);
+function formatFields(properties: Record<string, unknown>): string[] {
+  return Object.entries(properties).map(([key, value]) => `${key}=${formatFieldValue(String(value))}`);
 }
 
 /** Quotes a value if it would be ambiguous to a reader or to a program that splits lines at spaces. */
-function fieldValue(text: string): string {
+function formatFieldValue(text: string): string {
   return /^[\x21\x23-\x3c\x3e-\x7e\u00a1-\uffff]+$/u.test(text) ? text : JSON.stringify(text);
 }

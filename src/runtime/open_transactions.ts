@@ -4,59 +4,59 @@
  */
 import { statSync } from "node:fs";
 import type { OpenTransactions } from "../core/runtime_interface.ts";
-import { fileLocks } from "./file_locks.ts";
-import type { FileLocks, Range } from "./file_locks_interface.ts";
+import { createFileLocks } from "./file_locks.ts";
+import type { FileLocks, ByteRange } from "./file_locks_interface.ts";
 
 /**
  * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
  * the read marks.
  */
-const COMMITS = 8;
-const LAST_FRAME = 16;
-const BACKFILLED = 96;
-const READ_MARKS = 100;
+const COMMIT_COUNT_OFFSET = 8;
+const LAST_FRAME_OFFSET = 16;
+const BACKFILLED_OFFSET = 96;
+const READ_MARKS_OFFSET = 100;
 const HEADER_BYTES = 120;
 /** The write lock, the read locks (one per read mark) and the lock that every open connection holds. */
-const WRITER: Range = { start: 120, length: 1 };
-const READERS: Range = { start: 123, length: 5 };
-const CONNECTIONS: Range = { start: 128, length: 1 };
+const WRITE_LOCK: ByteRange = { start: 120, length: 1 };
+const READ_LOCKS: ByteRange = { start: 123, length: 5 };
+const CONNECTION_LOCK: ByteRange = { start: 128, length: 1 };
 
 /** How often the path is resolved again. The -shm file is recreated after all connections have closed. */
-const LOOK_UP_MS = 250;
+const RESOLVE_INTERVAL_MS = 250;
 
 /** Returns a transaction detector for a database, or undefined if the system cannot query locks. */
-export type TellsTransactions = (dbPath: string) => OpenTransactions | undefined;
+export type TransactionDetectorFactory = (dbPath: string) => OpenTransactions | undefined;
 
 /** Creates a detector factory, which all nodes in a process must share. */
-export function transactionsBy(locks: FileLocks | undefined): TellsTransactions {
+export function createDetectorFactory(locks: FileLocks | undefined): TransactionDetectorFactory {
   if (locks === undefined) return () => undefined;
-  const files = new SharedFiles(locks);
-  return (dbPath) => new WalReaders(`${dbPath}-shm`, files);
+  const files = new ShmDescriptors(locks);
+  return (dbPath) => new WalTransactionDetector(`${dbPath}-shm`, files);
 }
 
-let ofSystem: TellsTransactions | undefined;
+let systemFactory: TransactionDetectorFactory | undefined;
 
-export const openTransactions: TellsTransactions = (dbPath) => (ofSystem ??= transactionsBy(fileLocks()))(dbPath);
+export const openTransactions: TransactionDetectorFactory = (dbPath) => (systemFactory ??= createDetectorFactory(createFileLocks()))(dbPath);
 
 /**
  * Caches descriptors of -shm files. Closing any descriptor of a file releases all of the process's locks on it,
  * including SQLite's, so a descriptor stays open until no connection uses the file.
  */
-class SharedFiles {
+class ShmDescriptors {
   /** Keyed by device and inode. */
   private readonly descriptors = new Map<string, number>();
 
   constructor(readonly locks: FileLocks) {}
 
   /** Returns undefined if the file does not exist or cannot be opened. */
-  descriptorOf(path: string): number | undefined {
+  getDescriptor(path: string): number | undefined {
     const found = statSync(path, { bigint: true, throwIfNoEntry: false });
     if (found === undefined) return undefined;
     const file = `${found.dev}:${found.ino}`;
     const known = this.descriptors.get(file);
     if (known !== undefined) return known;
     for (const [other, descriptor] of this.descriptors) {
-      if (this.locks.isLocked(descriptor, CONNECTIONS, "anybody")) continue;
+      if (this.locks.isLocked(descriptor, CONNECTION_LOCK, "anybody")) continue;
       this.locks.close(descriptor);
       this.descriptors.delete(other);
     }
@@ -66,41 +66,41 @@ class SharedFiles {
   }
 }
 
-class WalReaders implements OpenTransactions {
+class WalTransactionDetector implements OpenTransactions {
   private descriptor: number | undefined;
-  private lookUpAfter = -Infinity;
+  private nextResolveAt = -Infinity;
   private readonly header = new DataView(new ArrayBuffer(HEADER_BYTES));
   private readonly headerBytes = new Uint8Array(this.header.buffer);
 
-  constructor(private readonly path: string, private readonly files: SharedFiles) {}
+  constructor(private readonly path: string, private readonly files: ShmDescriptors) {}
 
   reading(): number | undefined {
-    if (performance.now() >= this.lookUpAfter) this.lookUp();
+    if (performance.now() >= this.nextResolveAt) this.resolveDescriptor();
     const { descriptor, files: { locks } } = this;
-    if (descriptor === undefined || !locks.isLocked(descriptor, READERS, "others")) return undefined;
+    if (descriptor === undefined || !locks.isLocked(descriptor, READ_LOCKS, "others")) return undefined;
     if (this.writing() || !locks.read(descriptor, this.headerBytes)) return undefined;
-    for (let reader = 0; reader < READERS.length; reader++) {
-      const lock = { start: READERS.start + reader, length: 1 };
+    for (let reader = 0; reader < READ_LOCKS.length; reader++) {
+      const lock = { start: READ_LOCKS.start + reader, length: 1 };
       const isReading = this.seesLastCommit(reader) && locks.isLocked(descriptor, lock, "others");
-      if (isReading) return this.header.getUint32(COMMITS, true);
+      if (isReading) return this.header.getUint32(COMMIT_COUNT_OFFSET, true);
     }
     return undefined;
   }
 
   writing(): boolean {
-    return this.descriptor !== undefined && this.files.locks.isLocked(this.descriptor, WRITER, "others");
+    return this.descriptor !== undefined && this.files.locks.isLocked(this.descriptor, WRITE_LOCK, "others");
   }
 
   /**
    * Returns true if the holder of a read lock sees the latest commit. Lock 0 is for readers that do not use the WAL.
    */
   private seesLastCommit(reader: number): boolean {
-    const mark = this.header.getUint32(reader === 0 ? BACKFILLED : READ_MARKS + 4 * reader, true);
-    return mark === this.header.getUint32(LAST_FRAME, true);
+    const mark = this.header.getUint32(reader === 0 ? BACKFILLED_OFFSET : READ_MARKS_OFFSET + 4 * reader, true);
+    return mark === this.header.getUint32(LAST_FRAME_OFFSET, true);
   }
 
-  private lookUp(): void {
-    this.lookUpAfter = performance.now() + LOOK_UP_MS;
-    this.descriptor = this.files.descriptorOf(this.path);
+  private resolveDescriptor(): void {
+    this.nextResolveAt = performance.now() + RESOLVE_INTERVAL_MS;
+    this.descriptor = this.files.getDescriptor(this.path);
   }
 }

@@ -7,15 +7,15 @@
  */
 import { closeSync, fstatSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import process from "node:process";
-import type { FileLocks, Range } from "./file_locks_interface.ts";
+import type { FileLocks, ByteRange } from "./file_locks_interface.ts";
 
-const ALL = "/proc/locks";
+const PROC_LOCKS_PATH = "/proc/locks";
 /** The pause between two reads of /proc/locks, as a multiple of the time that the last read took. */
-const REST_TIMES = 4;
+const PAUSE_FACTOR = 4;
 /** Queries within this interval share one read of /proc/locks. */
-const SAME_MOMENT_MS = 0.2;
+const CACHE_TTL_MS = 0.2;
 /** Matches "1: POSIX  ADVISORY  READ 4711 08:01:131 124 124", but not a waiting request ("1: -> POSIX …"). */
-const LOCK = /\d+: POSIX +\w+ +\w+ (\d+) \w+:\w+:(\d+) (\d+) (\d+|EOF)$/gm;
+const LOCK_PATTERN = /\d+: POSIX +\w+ +\w+ (\d+) \w+:\w+:(\d+) (\d+) (\d+|EOF)$/gm;
 
 interface Lock {
   readonly pid: string;
@@ -28,24 +28,24 @@ interface Lock {
  * Returns a lock query implementation, or undefined if /proc/locks is unreadable. It cannot see processes in other
  * containers, and sees a process that has just opened the file only after the next read of /proc/locks.
  */
-export function listedLocks(): FileLocks | undefined {
+export function createProcLocks(): FileLocks | undefined {
   try {
-    readFileSync(ALL);
-    return new ListedLocks();
+    readFileSync(PROC_LOCKS_PATH);
+    return new ProcLocks();
   } catch {
     return undefined;
   }
 }
 
-class ListedLocks implements FileLocks {
+class ProcLocks implements FileLocks {
   /**
    * The fdinfo path of each lock holder, by inode and process ID. The path is undefined for another user's process,
    * whose /proc directory is unreadable. Its locks are read from /proc/locks instead.
    */
   private readonly holders = new Map<string, Map<string, string | undefined>>();
-  private all: readonly Lock[] = [];
-  private listedAt = -Infinity;
-  private listAfter = -Infinity;
+  private allLocks: readonly Lock[] = [];
+  private refreshedAt = -Infinity;
+  private nextRefreshAt = -Infinity;
 
   open(path: string): number | undefined {
     try {
@@ -63,51 +63,51 @@ class ListedLocks implements FileLocks {
     return readSync(descriptor, buffer, 0, buffer.length, 0) === buffer.length;
   }
 
-  isLocked(descriptor: number, range: Range, who: "others" | "anybody"): boolean {
+  isLocked(descriptor: number, range: ByteRange, scope: "others" | "anybody"): boolean {
     const inode = String(fstatSync(descriptor, { bigint: true }).ino);
-    const concerns = (lock: Lock) =>
+    const overlaps = (lock: Lock) =>
       lock.inode === inode && lock.start < range.start + range.length && lock.end >= range.start;
-    if (who === "anybody" && locksIn(`/proc/self/fdinfo/${descriptor}`)?.some(concerns)) return true;
+    if (scope === "anybody" && readLocks(`/proc/self/fdinfo/${descriptor}`)?.some(overlaps)) return true;
     const known = this.holders.get(inode);
     const holders = known ?? new Map<string, string | undefined>();
     this.holders.set(inode, holders);
-    const needsAll = known === undefined || [...holders.values()].includes(undefined);
-    if (!needsAll && this.isHeld(holders, concerns, inode)) return true;
-    if (performance.now() < (needsAll ? this.listedAt + SAME_MOMENT_MS : this.listAfter)) {
-      return needsAll && this.isHeld(holders, concerns, inode);
+    const needsAllLocks = known === undefined || [...holders.values()].includes(undefined);
+    if (!needsAllLocks && this.isHeld(holders, overlaps, inode)) return true;
+    if (performance.now() < (needsAllLocks ? this.refreshedAt + CACHE_TTL_MS : this.nextRefreshAt)) {
+      return needsAllLocks && this.isHeld(holders, overlaps, inode);
     }
-    this.list();
+    this.refresh();
     // Read the fdinfo files again, because reading /proc/locks may have been slow.
-    return this.isHeld(holders, concerns, inode);
+    return this.isHeld(holders, overlaps, inode);
   }
 
-  private isHeld(holders: Map<string, string | undefined>, concerns: (lock: Lock) => boolean, inode: string): boolean {
+  private isHeld(holders: Map<string, string | undefined>, overlaps: (lock: Lock) => boolean, inode: string): boolean {
     for (const [pid, path] of holders) {
-      const locks = path === undefined ? this.all.filter((lock) => lock.pid === pid) : locksIn(path);
-      if (locks?.some(concerns)) return true;
+      const locks = path === undefined ? this.allLocks.filter((lock) => lock.pid === pid) : readLocks(path);
+      if (locks?.some(overlaps)) return true;
       // The process has closed the file or exited.
       if (!locks?.some((lock) => lock.inode === inode)) holders.delete(pid);
     }
     return false;
   }
 
-  private list(): void {
+  private refresh(): void {
     const start = performance.now();
-    this.all = locksIn(ALL) ?? [];
-    this.listedAt = performance.now();
-    this.listAfter = this.listedAt + REST_TIMES * (this.listedAt - start);
-    for (const { pid, inode } of this.all) {
+    this.allLocks = readLocks(PROC_LOCKS_PATH) ?? [];
+    this.refreshedAt = performance.now();
+    this.nextRefreshAt = this.refreshedAt + PAUSE_FACTOR * (this.refreshedAt - start);
+    for (const { pid, inode } of this.allLocks) {
       const holders = this.holders.get(inode);
       if (holders === undefined || holders.has(pid) || Number(pid) === process.pid) continue;
-      holders.set(pid, listOf(pid, inode));
+      holders.set(pid, findFdinfoPath(pid, inode));
     }
   }
 }
 
 /** Parses the locks in a /proc file. Returns undefined if the file no longer exists. */
-function locksIn(path: string): Lock[] | undefined {
+function readLocks(path: string): Lock[] | undefined {
   try {
-    return [...readFileSync(path, "latin1").matchAll(LOCK)].map(([, pid = "", inode = "", start, end]) => ({
+    return [...readFileSync(path, "latin1").matchAll(LOCK_PATTERN)].map(([, pid = "", inode = "", start, end]) => ({
       pid,
       inode,
       start: Number(start),
@@ -119,7 +119,7 @@ function locksIn(path: string): Lock[] | undefined {
 }
 
 /** Returns the fdinfo path of a process's descriptor for an inode, or undefined if it cannot be determined. */
-function listOf(pid: string, inode: string): string | undefined {
+function findFdinfoPath(pid: string, inode: string): string | undefined {
   try {
     const descriptor = readdirSync(`/proc/${pid}/fd`).find((name) => {
       const found = statSync(`/proc/${pid}/fd/${name}`, { bigint: true, throwIfNoEntry: false });

@@ -5,16 +5,16 @@ export const STDOUT = 1;
 export const STDERR = 2;
 
 /** Number of attempts to write to a full pipe, `PIPE_WAIT_MS` apart, before its reader is considered dead. */
-const PIPE_TRIES = 200;
+const MAX_PIPE_ATTEMPTS = 200;
 const PIPE_WAIT_MS = 5;
 
 /** Writes `text` before returning. Errors are ignored because a closed pipe must not stop replication. */
-export function writeNow(target: typeof STDOUT | typeof STDERR, text: string): void {
+export function writeStdio(target: typeof STDOUT | typeof STDERR, text: string): void {
   let rest: Uint8Array = new TextEncoder().encode(text);
-  for (let tries = 0; rest.length > 0 && tries < PIPE_TRIES; tries++) {
+  for (let attempts = 0; rest.length > 0 && attempts < MAX_PIPE_ATTEMPTS; attempts++) {
     try {
       rest = rest.subarray(writeSync(target, rest));
-      tries = 0;
+      attempts = 0;
     } catch (error) {
       if (!(error instanceof Error && "code" in error && error.code === "EAGAIN")) return;
       Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, PIPE_WAIT_MS);

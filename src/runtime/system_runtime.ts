@@ -2,7 +2,7 @@
 import { randomBytes } from "node:crypto";
 import type { Log, Runtime } from "../core/runtime_interface.ts";
 import { watchDatabase } from "./file_watcher.ts";
-import { openings } from "./file_open_watcher.ts";
+import { watchFileOpens } from "./file_open_watcher.ts";
 import { openTransactions } from "./open_transactions.ts";
 
 /** Returns the runtime for a real process, which logs to `log`. */
@@ -13,7 +13,7 @@ export function systemRuntime(log: Log): Runtime {
     clock: { now: () => performance.now(), sleep },
     watch: watchDatabase,
     openTransactions,
-    openings,
+    openings: watchFileOpens,
   };
 }
 

@@ -16,19 +16,19 @@ export interface ServiceManager {
 }
 
 /** Returns a notifier that does nothing unless NOTIFY_SOCKET is set. */
-export function serviceManager(log: Log): ServiceManager {
+export function createServiceManager(log: Log): ServiceManager {
   const socket = env.NOTIFY_SOCKET;
-  const tell = (...assignments: string[]) => {
+  const send = (...assignments: string[]) => {
     if (socket !== undefined && socket !== "") notify(socket, assignments, log);
   };
   return {
-    ready: (status) => tell("READY=1", `STATUS=${status}`),
-    stopping: () => tell("STOPPING=1", "STATUS=Stopping"),
+    ready: (status) => send("READY=1", `STATUS=${status}`),
+    stopping: () => send("STOPPING=1", "STATUS=Stopping"),
   };
 }
 
 function notify(socket: string, assignments: readonly string[], log: Log): void {
-  const failed = (error: unknown) => {
+  const logFailure = (error: unknown) => {
     log.warn("cannot notify systemd; check that systemd-notify is in PATH", {
       reason: errorMessage(error),
     });
@@ -37,9 +37,9 @@ function notify(socket: string, assignments: readonly string[], log: Log): void 
   // Deno throws some spawn errors at once instead of passing them to the callback.
   try {
     execFile("systemd-notify", assignments, { env: environment, timeout: NOTIFY_TIMEOUT_MS }, (error) => {
-      if (error !== null) failed(error);
+      if (error !== null) logFailure(error);
     });
   } catch (error) {
-    failed(error);
+    logFailure(error);
   }
 }

@@ -2,16 +2,16 @@
 import type { Registry } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { readCaptured } from "../sqlite/metadata/id_partitions.ts";
-import { hasOwnTables } from "../sqlite/catalog/internal_tables.ts";
-import { readLedgers } from "../sqlite/ddl/migration_tables.ts";
-import { joinNames, namesOf, readNames } from "../sqlite/ddl/stable_ids.ts";
-import { readObjects } from "../sqlite/ddl/schema_objects.ts";
+import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
+import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
+import { readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
+import { unifyStableIds, assignStableIds, readStableIds } from "../sqlite/ddl/stable_ids.ts";
+import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
-import { hex } from "../wire/bytes.ts";
-import { type AgreedSchema, readTaken, SCHEMA_KEY, SCHEMA_MODE_KEY, type SchemaMode } from "./cluster_schema.ts";
-import { type LocalSchema, proposal, unagreed } from "./reconcile.ts";
+import { bytesToHex } from "../wire/bytes.ts";
+import { type AgreedSchema, readAppliedSchema, SCHEMA_KEY, SCHEMA_MODE_KEY, type SchemaMode } from "./cluster_schema.ts";
+import { type LocalSchema, buildProposal, listSchemaDifferences } from "./reconcile.ts";
 
 const ID_BYTES = 6;
 
@@ -23,21 +23,21 @@ export interface SchemaReport {
   readonly differs: readonly string[];
 }
 
-function readLocal(db: Database, bytes: (length: number) => Uint8Array): LocalSchema {
-  const objects = readObjects(db);
+function readLocalSchema(db: Database, randomBytes: (length: number) => Uint8Array): LocalSchema {
+  const objects = readSchemaObjects(db);
   const tables = objects.filter(({ type }) => type === "table").map(({ name }) => name);
-  const names = namesOf(objects, readNames(db), () => hex(bytes(ID_BYTES)));
-  const captured = new Set(readCaptured(db).tables.map(({ name }) => fold(name)));
-  const ledgers = readLedgers(db, tables, (table) => captured.has(fold(table)));
+  const names = assignStableIds(objects, readStableIds(db), () => bytesToHex(randomBytes(ID_BYTES)));
+  const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
+  const ledgers = readMigrationHistories(db, tables, (table) => captured.has(fold(table)));
   return { objects, names, ledgers, userVersion: readUserVersion(db) };
 }
 
 export function reportSchema(db: Database): SchemaReport {
-  const taken = readTaken(db);
-  if (taken.version === 0) return { version: 0, differs: [] };
-  let made = 0;
-  const here = readLocal(db, () => new Uint8Array([++made >> 8, made]));
-  return { version: taken.version, differs: unagreed(here, taken) };
+  const applied = readAppliedSchema(db);
+  if (applied.version === 0) return { version: 0, differs: [] };
+  let idCount = 0;
+  const local = readLocalSchema(db, () => new Uint8Array([++idCount >> 8, idCount]));
+  return { version: applied.version, differs: listSchemaDifferences(local, applied) };
 }
 
 export interface ClusterSchema {
@@ -58,17 +58,17 @@ export async function setSchemaMode(registry: Registry, mode: SchemaMode): Promi
  * @throws MarmotError (usage) if the table has no unconfirmed drop
  */
 export async function confirmDrop(registry: Registry, table: string): Promise<void> {
-  const isMeant = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
+  const isTarget = ({ name, isConfirmed }: AgreedSchema["dropped"][number]) => name === fold(table) && !isConfirmed;
   await SCHEMA_KEY.update(registry, (agreed) => {
-    if (!agreed.dropped.some(isMeant)) {
-      const waiting = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
+    if (!agreed.dropped.some(isTarget)) {
+      const unconfirmed = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
       throw new MarmotError(
         `Cannot drop ${table} on all nodes: it has no unconfirmed drop. Run DROP TABLE on one node first. ` +
-          (waiting === "" ? "No tables are awaiting confirmation." : `Tables awaiting confirmation: ${waiting}.`),
+          (unconfirmed === "" ? "No tables are awaiting confirmation." : `Tables awaiting confirmation: ${unconfirmed}.`),
         EXIT.usage,
       );
     }
-    const dropped = agreed.dropped.map((one) => isMeant(one) ? { ...one, isConfirmed: true } : one);
+    const dropped = agreed.dropped.map((entry) => isTarget(entry) ? { ...entry, isConfirmed: true } : entry);
     return { ...agreed, version: agreed.version + 1, dropped };
   });
 }
@@ -77,20 +77,20 @@ export async function confirmDrop(registry: Registry, table: string): Promise<vo
 export async function decideSchema(
   registry: Registry,
   db: Database,
-  bytes: (length: number) => Uint8Array,
+  randomBytes: (length: number) => Uint8Array,
 ): Promise<void> {
-  if (!hasOwnTables(db)) {
+  if (!hasInternalTables(db)) {
     throw new MarmotError("Cannot make this schema the cluster schema: the database is not replicated.", EXIT.usage);
   }
-  const [here, taken] = [readLocal(db, bytes), readTaken(db)];
-  const known = new Set(Object.values(taken.names).map(({ id }) => id));
+  const [local, applied] = [readLocalSchema(db, randomBytes), readAppliedSchema(db)];
+  const appliedIds = new Set(Object.values(applied.names).map(({ id }) => id));
   await SCHEMA_KEY.update(registry, (agreed) => {
-    const names = joinNames(here.names, agreed.names, taken.names);
+    const names = unifyStableIds(local.names, agreed.names, applied.names);
     // Keep tables that other nodes have created and this node has not yet received.
-    const isNew = (table: string) => !known.has(agreed.names[table]?.id ?? "") && names[table] === undefined;
+    const isNew = (table: string) => !appliedIds.has(agreed.names[table]?.id ?? "") && names[table] === undefined;
     const added = Object.entries(agreed.names).filter(([table]) => isNew(table));
-    const objects = [...here.objects, ...agreed.objects.filter(({ table }) => isNew(fold(table)))];
-    const next = proposal({ ...here, objects, names: { ...names, ...Object.fromEntries(added) } }, agreed, {});
+    const objects = [...local.objects, ...agreed.objects.filter(({ table }) => isNew(fold(table)))];
+    const next = buildProposal({ ...local, objects, names: { ...names, ...Object.fromEntries(added) } }, agreed, {});
     return { ...next, decided: next.version };
   });
 }

@@ -5,14 +5,14 @@ import { Buffer } from "node:buffer";
 import { zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { Database } from "../core/database_interface.ts";
 import { RegistryKey } from "../core/registry_client.ts";
-import type { Formerly } from "../sqlite/metadata/schema_history_sync.ts";
-import { readFact, writeFact } from "../sqlite/catalog/internal_tables.ts";
-import type { Ledgers } from "../sqlite/ddl/migration_tables.ts";
+import type { FormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
+import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
+import type { MigrationHistories } from "../sqlite/ddl/migration_tables.ts";
 import type { SchemaState } from "../sqlite/ddl/three_way_merge.ts";
 
 /** Metadata key of the cluster schema that this node last applied. */
-const TAKEN = "schema_agreed";
-export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", unpack, pack);
+const APPLIED_SCHEMA_METADATA_KEY = "schema_agreed";
+export const SCHEMA_KEY: RegistryKey<AgreedSchema> = new RegistryKey("schema", decodeSchema, encodeSchema);
 export const SCHEMA_MODE_KEY: RegistryKey<SchemaMode> = new RegistryKey<SchemaMode>(
   "schema-mode",
   (text) => text === "replicated" ? text : "local",
@@ -36,7 +36,7 @@ export interface AgreedSchema extends SchemaState {
   readonly fills: Readonly<Record<string, string>>;
   readonly dropped: readonly DroppedTable[];
   /** The contents of the migration history tables. */
-  readonly ledgers: Ledgers;
+  readonly ledgers: MigrationHistories;
   /** `PRAGMA user_version`. Absent if the schema was proposed by a release that does not replicate it. */
   readonly userVersion?: number | undefined;
   /** The last schema version in which an application lowered `user_version`, as when it reverts a migration. */
@@ -45,7 +45,7 @@ export interface AgreedSchema extends SchemaState {
    * Past tables, columns and constraints. Stream messages may refer to them, but a node that skips versions never had
    * them.
    */
-  readonly formerly?: Formerly | undefined;
+  readonly formerly?: FormerSchema | undefined;
   /**
    * The version in which an operator ran `marmot schema --decide`. Nodes that apply it discard their own changes to the
    * same tables.
@@ -53,15 +53,15 @@ export interface AgreedSchema extends SchemaState {
   readonly decided?: number | undefined;
 }
 
-export const NOTHING_AGREED: AgreedSchema = { version: 0, objects: [], names: {}, fills: {}, dropped: [], ledgers: {} };
+export const EMPTY_SCHEMA: AgreedSchema = { version: 0, objects: [], names: {}, fills: {}, dropped: [], ledgers: {} };
 
 /** Serializes and compresses a schema. 500 tables take about 300 kB, and brokers usually limit messages to 1 MB. */
-export function pack(schema: AgreedSchema): string {
+export function encodeSchema(schema: AgreedSchema): string {
   return zstdCompressSync(JSON.stringify(schema)).toString("base64");
 }
 
-export function unpack(text: string | undefined): AgreedSchema {
-  if (text === undefined) return NOTHING_AGREED;
+export function decodeSchema(text: string | undefined): AgreedSchema {
+  if (text === undefined) return EMPTY_SCHEMA;
   return JSON.parse(zstdDecompressSync(Buffer.from(text, "base64")).toString());
 }
 
@@ -71,12 +71,12 @@ interface StoredSchema extends AgreedSchema {
 }
 
 /** Returns the cluster schema that this node last applied. */
-export function readTaken(db: Database): AgreedSchema {
-  const { userVersionApplied, userVersion, ...schema }: StoredSchema = unpack(readFact(db, TAKEN));
+export function readAppliedSchema(db: Database): AgreedSchema {
+  const { userVersionApplied, userVersion, ...schema }: StoredSchema = decodeSchema(readMetadata(db, APPLIED_SCHEMA_METADATA_KEY));
   return userVersionApplied ? { ...schema, userVersion } : schema;
 }
 
-export function writeTaken(db: Database, agreed: AgreedSchema): void {
+export function writeAppliedSchema(db: Database, agreed: AgreedSchema): void {
   const stored: StoredSchema = agreed.userVersion === undefined ? agreed : { ...agreed, userVersionApplied: true };
-  writeFact(db, TAKEN, pack(stored));
+  writeMetadata(db, APPLIED_SCHEMA_METADATA_KEY, encodeSchema(stored));
 }

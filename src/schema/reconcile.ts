@@ -1,54 +1,54 @@
 /**
  * Compares and merges three schemas: the local schema, the cluster schema last applied, and the current cluster schema.
  */
-import { type LedgerChange, ledgerChanges, type Ledgers, sameLedgers } from "../sqlite/ddl/migration_tables.ts";
+import { type MigrationHistoryChange, diffMigrationHistories, type MigrationHistories, haveSameMigrations } from "../sqlite/ddl/migration_tables.ts";
 import { mergeSchemas, type SchemaState } from "../sqlite/ddl/three_way_merge.ts";
-import { joinNames, type Names, originsOf } from "../sqlite/ddl/stable_ids.ts";
-import { differences, meaningsOf, nameOf, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
-import { planSchema, type SchemaPlan } from "../sqlite/ddl/migration_planner.ts";
+import { unifyStableIds, type StableIds, findTableOrigins } from "../sqlite/ddl/stable_ids.ts";
+import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
+import { planMigration, type MigrationPlan } from "../sqlite/ddl/migration_planner.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import type { AgreedSchema, DroppedTable } from "./cluster_schema.ts";
 
 /** Stands for all migration history tables in a list of differences. It appears in node reports. */
-export const LEDGERS = "migration ledgers";
+export const MIGRATION_HISTORY_LABEL = "migration ledgers";
 
 /** The schema of the local database. */
 export interface LocalSchema extends SchemaState {
-  readonly ledgers: Ledgers;
+  readonly ledgers: MigrationHistories;
   readonly userVersion: number;
 }
 
 /** A migration plan, and the state to store with it. */
-export interface NextSchema extends SchemaPlan {
-  readonly names: Names;
-  readonly ledgers: readonly LedgerChange[];
+export interface SchemaUpdate extends MigrationPlan {
+  readonly names: StableIds;
+  readonly ledgers: readonly MigrationHistoryChange[];
   readonly userVersion: number;
 }
 
 /** Returns the tables that another node has dropped and this node keeps until the drop is confirmed. */
-export function keptTables(here: SchemaState, agreed: AgreedSchema): DroppedTable[] {
-  const ids = new Set(Object.values(here.names).map(({ id }) => id));
-  const there = new Set(Object.values(agreed.names).map(({ id }) => id));
-  return agreed.dropped.filter(({ id, isConfirmed }) => !isConfirmed && ids.has(id) && !there.has(id));
+export function findRetainedTables(local: SchemaState, agreed: AgreedSchema): DroppedTable[] {
+  const ids = new Set(Object.values(local.names).map(({ id }) => id));
+  const clusterIds = new Set(Object.values(agreed.names).map(({ id }) => id));
+  return agreed.dropped.filter(({ id, isConfirmed }) => !isConfirmed && ids.has(id) && !clusterIds.has(id));
 }
 
 /** Removes the given tables, and the objects that belong to them, from a schema. */
-function without({ objects, names }: SchemaState, dropped: readonly DroppedTable[]): SchemaState {
+function omitTables({ objects, names }: SchemaState, dropped: readonly DroppedTable[]): SchemaState {
   if (dropped.length === 0) return { objects, names };
   const ids = new Set(dropped.map(({ id }) => id));
-  const isGone = (table: string) => ids.has(names[fold(table)]?.id ?? "");
+  const isOmitted = (table: string) => ids.has(names[fold(table)]?.id ?? "");
   return {
-    objects: objects.filter(({ table }) => !isGone(table)),
+    objects: objects.filter(({ table }) => !isOmitted(table)),
     names: Object.fromEntries(Object.entries(names).filter(([, { id }]) => !ids.has(id))),
   };
 }
 
 /** Lists the objects that differ from a cluster schema. The list also covers `user_version` and migration history. */
-export function unagreed(here: LocalSchema, agreed: AgreedSchema): string[] {
-  const own = without(here, keptTables(here, agreed));
-  const found = differences(meaningsOf(own.objects), meaningsOf(agreed.objects));
-  if (here.userVersion !== (agreed.userVersion ?? 0)) found.push("user_version");
-  return sameLedgers(here.ledgers, agreed.ledgers) ? found : [...found, LEDGERS];
+export function listSchemaDifferences(local: LocalSchema, agreed: AgreedSchema): string[] {
+  const active = omitTables(local, findRetainedTables(local, agreed));
+  const differing = diffObjects(normalizeObjects(active.objects), normalizeObjects(agreed.objects));
+  if (local.userVersion !== (agreed.userVersion ?? 0)) differing.push("user_version");
+  return haveSameMigrations(local.ledgers, agreed.ledgers) ? differing : [...differing, MIGRATION_HISTORY_LABEL];
 }
 
 /**
@@ -56,30 +56,30 @@ export function unagreed(here: LocalSchema, agreed: AgreedSchema): string[] {
  * @param base the cluster schema that this node last applied
  * @throws Error if the local and remote changes cannot be combined
  */
-export function follow(given: LocalSchema, base: AgreedSchema, agreed: AgreedSchema): NextSchema {
-  const here = { ...given, names: joinNames(given.names, agreed.names, base.names) };
-  const kept = keptTables(here, agreed);
-  const own = without(here, kept);
+export function planSchemaUpdate(original: LocalSchema, base: AgreedSchema, agreed: AgreedSchema): SchemaUpdate {
+  const local = { ...original, names: unifyStableIds(original.names, agreed.names, base.names) };
+  const retained = findRetainedTables(local, agreed);
+  const active = omitTables(local, retained);
   const isDecided = (agreed.decided ?? 0) > base.version;
-  const changed = differences(meaningsOf(without(here, keptTables(here, base)).objects), meaningsOf(base.objects));
-  const merged = changed.length === 0 ? agreed : mergeSchemas(isDecided ? decidedBase(own, agreed) : base, agreed, own);
+  const changed = diffObjects(normalizeObjects(omitTables(local, findRetainedTables(local, base)).objects), normalizeObjects(base.objects));
+  const merged = changed.length === 0 ? agreed : mergeSchemas(isDecided ? buildDecidedBase(active, agreed) : base, agreed, active);
   const names = { ...merged.names };
   const objects: SchemaObject[] = [...merged.objects];
-  const taken = new Set(objects.map(nameOf));
-  const isKept = new Set(kept.map(({ id }) => id));
-  for (const [name, table] of Object.entries(here.names)) {
-    if (!isKept.has(table.id) || names[name] !== undefined) continue;
+  const objectKeys = new Set(objects.map(objectKey));
+  const retainedIds = new Set(retained.map(({ id }) => id));
+  for (const [name, table] of Object.entries(local.names)) {
+    if (!retainedIds.has(table.id) || names[name] !== undefined) continue;
     names[name] = table;
-    objects.push(...here.objects.filter((object) => fold(object.table) === name && !taken.has(nameOf(object))));
+    objects.push(...local.objects.filter((object) => fold(object.table) === name && !objectKeys.has(objectKey(object))));
   }
-  const isSame = differences(meaningsOf(here.objects), meaningsOf(objects)).length === 0;
-  const plan = isSame ? { statements: [], rebuilt: new Map() } : planSchema(
-    here.objects,
+  const isSame = diffObjects(normalizeObjects(local.objects), normalizeObjects(objects)).length === 0;
+  const plan = isSame ? { statements: [], rebuilt: new Map() } : planMigration(
+    local.objects,
     objects,
-    originsOf(here.names, names, agreed.fills),
+    findTableOrigins(local.names, names, agreed.fills),
   );
-  const userVersion = mergeUserVersion(here.userVersion, base, agreed);
-  return { ...plan, names, ledgers: ledgerChanges(base.ledgers, agreed.ledgers, here.ledgers), userVersion };
+  const userVersion = mergeUserVersion(local.userVersion, base, agreed);
+  return { ...plan, names, ledgers: diffMigrationHistories(base.ledgers, agreed.ledgers, local.ledgers), userVersion };
 }
 
 /**
@@ -96,23 +96,23 @@ function mergeUserVersion(local: number, base: AgreedSchema, agreed: AgreedSchem
 }
 
 /** Returns the merge base after `marmot schema --decide`: only tables that the cluster lacks count as local changes. */
-function decidedBase({ objects, names }: SchemaState, agreed: AgreedSchema): SchemaState {
-  const isOwn = (table: string) => agreed.names[fold(table)] === undefined && names[fold(table)] !== undefined;
+function buildDecidedBase({ objects, names }: SchemaState, agreed: AgreedSchema): SchemaState {
+  const isLocalOnly = (table: string) => agreed.names[fold(table)] === undefined && names[fold(table)] !== undefined;
   return {
-    objects: objects.filter(({ table }) => !isOwn(table)),
-    names: Object.fromEntries(Object.entries(names).filter(([name]) => !isOwn(name))),
+    objects: objects.filter(({ table }) => !isLocalOnly(table)),
+    names: Object.fromEntries(Object.entries(names).filter(([name]) => !isLocalOnly(name))),
   };
 }
 
 /** Builds the next version of the cluster schema from the local schema. */
-export function proposal(
-  here: LocalSchema,
+export function buildProposal(
+  local: LocalSchema,
   agreed: AgreedSchema,
   { fills = {}, formerly = agreed.formerly }: Partial<Pick<AgreedSchema, "fills" | "formerly">>,
 ): AgreedSchema {
-  const { objects, names } = without(here, keptTables(here, agreed));
+  const { objects, names } = omitTables(local, findRetainedTables(local, agreed));
   const ids = new Set(Object.values(names).map(({ id }) => id));
-  const gone = Object.entries(agreed.names).filter(([, { id }]) => !ids.has(id)).map(([name, { id }]) => {
+  const newlyDropped = Object.entries(agreed.names).filter(([, { id }]) => !ids.has(id)).map(([name, { id }]) => {
     return { id, name, isConfirmed: false };
   });
   return {
@@ -120,10 +120,10 @@ export function proposal(
     objects,
     names,
     fills: { ...agreed.fills, ...fills },
-    dropped: [...agreed.dropped, ...gone],
-    ledgers: here.ledgers,
-    userVersion: here.userVersion,
-    userVersionLowered: here.userVersion < (agreed.userVersion ?? 0) ? agreed.version + 1 : agreed.userVersionLowered,
+    dropped: [...agreed.dropped, ...newlyDropped],
+    ledgers: local.ledgers,
+    userVersion: local.userVersion,
+    userVersionLowered: local.userVersion < (agreed.userVersion ?? 0) ? agreed.version + 1 : agreed.userVersionLowered,
     formerly,
   };
 }

@@ -21,21 +21,21 @@ import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import {
-  checkpointByHand,
+  disableAutoCheckpoint,
   journalMode,
   lockFile,
-  skipChecks,
+  disableCheckConstraints,
   switchToWal,
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";
 
-const FOLDER_MODE = 0o700;
+const DIRECTORY_MODE = 0o700;
 const FILE_MODE = 0o600;
-const GROUP_WRITES = 0o020;
+const GROUP_WRITE_BIT = 0o020;
 /** A large file is truncated in steps of this size, with a pause after each step so that commits can proceed. */
-const CUT_BYTES = 32 * 1024 * 1024;
-const CUT_PAUSE_MS = 10;
-const NOT_SHARED =
+const TRUNCATE_STEP_BYTES = 32 * 1024 * 1024;
+const TRUNCATE_PAUSE_MS = 10;
+const GROUP_ACCESS_WARNING =
   "cannot set the WAL file's group, so users with group access cannot write to the database while Marmot has " +
   "it open; add Marmot's user to the database file's group";
 
@@ -50,10 +50,10 @@ export interface NodePlace {
 }
 
 /** Suffixes of a database's files. SQLite uses these files even if another database left them behind. */
-export const DATABASE_FILES: readonly string[] = ["", "-wal", "-shm", "-journal"];
+export const DATABASE_FILE_SUFFIXES: readonly string[] = ["", "-wal", "-shm", "-journal"];
 
 export function removeDatabase(path: string): void {
-  for (const suffix of DATABASE_FILES) rmSync(path + suffix, { force: true });
+  for (const suffix of DATABASE_FILE_SUFFIXES) rmSync(path + suffix, { force: true });
 }
 
 /**
@@ -62,17 +62,17 @@ export function removeDatabase(path: string): void {
  * Freeing gigabytes at once blocks commits, for half a second with 4 GB on ext4, so the file is truncated in steps. It
  * is unlinked first, so nothing remains if Marmot is killed and a new file at the same path is not affected.
  */
-export async function removeBesideWriters(path: string, clock: Clock, signal: AbortSignal): Promise<void> {
-  const never = new AbortController().signal;
+export async function removeDatabaseGradually(path: string, clock: Clock, signal: AbortSignal): Promise<void> {
+  const neverAborted = new AbortController().signal;
   let size = statSync(path, { throwIfNoEntry: false })?.size ?? 0;
-  if (size <= CUT_BYTES) return removeDatabase(path);
+  if (size <= TRUNCATE_STEP_BYTES) return removeDatabase(path);
   const file = openSync(path, "r+");
   try {
     removeDatabase(path);
-    while (size > CUT_BYTES && !signal.aborted) {
-      size -= CUT_BYTES;
+    while (size > TRUNCATE_STEP_BYTES && !signal.aborted) {
+      size -= TRUNCATE_STEP_BYTES;
       ftruncateSync(file, size);
-      await clock.sleep(CUT_PAUSE_MS, never);
+      await clock.sleep(TRUNCATE_PAUSE_MS, neverAborted);
     }
   } finally {
     closeSync(file);
@@ -80,7 +80,7 @@ export async function removeBesideWriters(path: string, clock: Clock, signal: Ab
 }
 
 /** Returns the holder name for the node's lease. It is unique for as long as the node lock is held. */
-export function holderOf({ dbPath }: NodePlace): string {
+export function formatLeaseHolder({ dbPath }: NodePlace): string {
   return `${hostname()}:${dbPath}`;
 }
 
@@ -103,8 +103,8 @@ export function findDatabase(path: string, create: boolean): NodePlace {
         EXIT.database,
       );
     }
-    attempt(`Cannot create ${path}`, () => openDatabase(path).close());
-    attempt(`Cannot create ${path}`, () => writeFileSync(path, "", { flag: "a" }));
+    withErrorContext(`Cannot create ${path}`, () => openDatabase(path).close());
+    withErrorContext(`Cannot create ${path}`, () => writeFileSync(path, "", { flag: "a" }));
   }
   const dbPath = realpathSync(path);
   if (!statSync(dbPath).isFile()) {
@@ -130,7 +130,7 @@ export function requireSqlite({ dbPath }: NodePlace): void {
     }
   } catch (error) {
     // Other errors may be transient.
-    if (sqliteProblem(error) === "not a database") throw databaseProblem(dbPath, error);
+    if (sqliteProblem(error) === "not a database") throw toDatabaseError(dbPath, error);
   }
 }
 
@@ -139,15 +139,15 @@ export function removeIfEmpty({ dbPath }: NodePlace): void {
   if (statSync(dbPath, { throwIfNoEntry: false })?.size === 0) rmSync(dbPath);
 }
 
-export function makeFolder({ folder }: NodePlace): void {
-  attempt(`Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`, () => {
-    mkdirSync(folder, { recursive: true, mode: FOLDER_MODE });
-    chmodSync(folder, FOLDER_MODE);
+export function createDataDirectory({ folder }: NodePlace): void {
+  withErrorContext(`Cannot use the data directory ${folder}, which holds Marmot's lock and the broker's files`, () => {
+    mkdirSync(folder, { recursive: true, mode: DIRECTORY_MODE });
+    chmodSync(folder, DIRECTORY_MODE);
   });
 }
 
 /** Ensures that only one Marmot process runs on a database. The operating system releases it when the process exits. */
-export interface PlaceLock {
+export interface NodeLock {
   release(): void;
 }
 
@@ -155,17 +155,17 @@ export interface PlaceLock {
  * Acquires the node lock, or returns undefined if another process holds it.
  * @param waitMs How long to wait for the lock. `isRunning` in another process may hold it briefly.
  */
-export function lockPlace({ folder }: NodePlace, waitMs = 0): PlaceLock | undefined {
+export function tryLockNode({ folder }: NodePlace, waitMs = 0): NodeLock | undefined {
   const path = join(folder, "lock");
-  const lock = attempt(`Cannot lock ${path}`, () => openDatabase(path, { busyTimeoutMs: waitMs }));
+  const lock = withErrorContext(`Cannot lock ${path}`, () => openDatabase(path, { busyTimeoutMs: waitMs }));
   try {
-    attempt(`Cannot lock ${path}`, () => chmodSync(path, FILE_MODE));
+    withErrorContext(`Cannot lock ${path}`, () => chmodSync(path, FILE_MODE));
     lockFile(lock);
     return { release: () => lock.close() };
   } catch (error) {
     lock.close();
     if (sqliteProblem(error) === "busy") return undefined;
-    throw databaseProblem(path, error) ?? error;
+    throw toDatabaseError(path, error) ?? error;
   }
 }
 
@@ -175,17 +175,17 @@ export function lockPlace({ folder }: NodePlace, waitMs = 0): PlaceLock | undefi
  */
 export function isRunning(place: NodePlace): boolean {
   const path = join(place.folder, "lock");
-  const found = attempt(
+  const found = withErrorContext(
     `Cannot determine whether Marmot is running on ${place.dbPath}`,
     () => statSync(path, { throwIfNoEntry: false }),
   );
   if (found === undefined) return false;
-  const lock = lockPlace(place);
+  const lock = tryLockNode(place);
   lock?.release();
   return lock === undefined;
 }
 
-const PROBLEMS: Partial<Record<ReturnType<typeof sqliteProblem>, string>> = {
+const PROBLEM_MESSAGES: Partial<Record<ReturnType<typeof sqliteProblem>, string>> = {
   "not a database": "it is not a SQLite database, or it is encrypted. Marmot requires an unencrypted SQLite file.",
   "corrupt": "it is corrupt. Check it with `PRAGMA integrity_check` and restore a backup. In a cluster, you can " +
     "instead move the file and its -wal file aside, and the node will fetch the database from the other nodes.",
@@ -200,31 +200,31 @@ const PROBLEMS: Partial<Record<ReturnType<typeof sqliteProblem>, string>> = {
  * Converts a SQLite error about a database file to a user-facing error. Returns undefined for other errors, including
  * lock conflicts, which are transient.
  */
-export function databaseProblem(path: string, error: unknown): MarmotError | undefined {
+export function toDatabaseError(path: string, error: unknown): MarmotError | undefined {
   if (error instanceof MarmotError) return error;
-  const problem = PROBLEMS[sqliteProblem(error)];
+  const problem = PROBLEM_MESSAGES[sqliteProblem(error)];
   return problem === undefined
     ? undefined
     : new MarmotError(`Cannot use ${path}: ${problem}`, EXIT.database, { cause: error });
 }
 
 /** Like `toDatabaseError`, but also converts lock conflicts, because commands wait only briefly for a lock. */
-export function commandProblem(path: string, error: unknown): unknown {
-  if (sqliteProblem(error) !== "busy") return databaseProblem(path, error) ?? error;
+export function toCommandError(path: string, error: unknown): unknown {
+  if (sqliteProblem(error) !== "busy") return toDatabaseError(path, error) ?? error;
   const reason = "another process holds the database lock. Try again after the lock is released, or stop that process.";
   return new MarmotError(`Cannot use ${path}: ${reason}`, EXIT.database, { cause: error });
 }
 
 /** Opens a database for applying changes, with CHECK constraints disabled. */
-export function openReplicated({ dbPath }: NodePlace): Database {
+export function openForReplication({ dbPath }: NodePlace): Database {
   let db: Database | undefined;
   try {
     db = openDatabase(dbPath);
-    skipChecks(db);
+    disableCheckConstraints(db);
     return db;
   } catch (error) {
     db?.close();
-    throw databaseProblem(dbPath, error) ?? error;
+    throw toDatabaseError(dbPath, error) ?? error;
   }
 }
 
@@ -239,13 +239,13 @@ export function shareWithGroup(db: Database, log: Log): void {
   if (journalMode(db) !== "wal") return;
   const { gid, mode } = statSync(db.path);
   for (const path of [`${db.path}-wal`, `${db.path}-shm`]) {
-    const made = statSync(path, { throwIfNoEntry: false });
-    if (made === undefined || made.gid === gid || made.uid !== process.geteuid?.()) continue;
+    const stats = statSync(path, { throwIfNoEntry: false });
+    if (stats === undefined || stats.gid === gid || stats.uid !== process.geteuid?.()) continue;
     try {
-      chownSync(path, made.uid, gid);
+      chownSync(path, stats.uid, gid);
     } catch {
       // Only a member of a group can assign a file to it.
-      if ((mode & GROUP_WRITES) !== 0) log.warn(NOT_SHARED, { file: path });
+      if ((mode & GROUP_WRITE_BIT) !== 0) log.warn(GROUP_ACCESS_WARNING, { file: path });
     }
   }
 }
@@ -254,7 +254,7 @@ export function shareWithGroup(db: Database, log: Log): void {
  * Configures the connection for the database's journal mode, and warns if it uses a rollback journal.
  * @param wal Whether to switch the database to WAL mode. Always true for a database that Marmot created.
  */
-export function useJournal(db: Database, wal: boolean, log: Log): void {
+export function configureJournal(db: Database, wal: boolean, log: Log): void {
   const mode = journalMode(db);
   if (mode !== "wal" && !wal) {
     log.warn(
@@ -268,16 +268,16 @@ export function useJournal(db: Database, wal: boolean, log: Log): void {
     log.info("switched the database to WAL mode", { before: mode });
   }
   syncAtCheckpoints(db);
-  checkpointByHand(db);
+  disableAutoCheckpoint(db);
   shareWithGroup(db, log);
 }
 
-export function readIfThere(path: string): string | undefined {
-  const bytes = readBytesIfThere(path);
+export function readIfExists(path: string): string | undefined {
+  const bytes = readBytesIfExists(path);
   return bytes === undefined ? undefined : new TextDecoder().decode(bytes);
 }
 
-export function readBytesIfThere(path: string): Uint8Array | undefined {
+export function readBytesIfExists(path: string): Uint8Array | undefined {
   try {
     return readFileSync(path);
   } catch (error) {
@@ -286,12 +286,12 @@ export function readBytesIfThere(path: string): Uint8Array | undefined {
   }
 }
 
-function attempt<T>(what: string, action: () => T): T {
+function withErrorContext<T>(context: string, action: () => T): T {
   try {
     return action();
   } catch (error) {
     const detail = errorMessage(error);
-    throw new MarmotError(`${what}: ${detail}. Check the owner and permissions of the directory.`, EXIT.database, {
+    throw new MarmotError(`${context}: ${detail}. Check the owner and permissions of the directory.`, EXIT.database, {
       cause: error,
     });
   }

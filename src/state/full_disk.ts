@@ -8,13 +8,13 @@ const MIN_FREE_BYTES = 64 * 1024;
 /** Returns a description of the problem if the database or its data directory is on a full disk. */
 export function findFullDisk({ dbPath, folder }: NodePlace): string | undefined {
   for (const path of [dbPath, folder]) {
-    const shortage = shortageAt(path);
+    const shortage = describeShortage(path);
     if (shortage !== undefined) return `the disk is full (${shortage} at ${path}); delete files or enlarge the volume`;
   }
   return undefined;
 }
 
-function shortageAt(path: string): string | undefined {
+function describeShortage(path: string): string | undefined {
   let stats: StatsFs;
   try {
     stats = statfsSync(path);

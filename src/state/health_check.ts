@@ -5,22 +5,22 @@ import { readStatus, type StatusReport } from "./status.ts";
 
 /** Shorter faults are not reported, so that restarting Marmot, its broker or the machine does not raise an alert. */
 const GRACE_MS = 5_000;
-const LOOK_MS = 250;
+const POLL_INTERVAL_MS = 250;
 /** How long a resolved problem may remain in the status file. */
-const LATE_MS = 1_000;
+const STATUS_LAG_MS = 1_000;
 /** A node whose status file is older than this is unresponsive. It normally writes the file several times as often. */
-const SILENT_MS = 60_000;
+const MAX_STATUS_AGE_MS = 60_000;
 
 export interface Health {
   readonly report: StatusReport;
   /** A one-line description of the oldest fault, or undefined if the node is healthy. */
-  readonly wrong: string | undefined;
+  readonly failure: string | undefined;
 }
 
 interface Fault {
   readonly reason: string;
   /** How long the fault has lasted, or 0 if unknown. */
-  readonly age: number;
+  readonly ageMs: number;
 }
 
 /**
@@ -29,43 +29,43 @@ interface Fault {
  * @throws MarmotError if the database is missing, unreadable or locked.
  */
 export async function checkHealth(dbPath: string, { now, sleep }: Clock, signal: AbortSignal): Promise<Health> {
-  for (const start = now();; await sleep(LOOK_MS, signal)) {
+  for (const start = now();; await sleep(POLL_INTERVAL_MS, signal)) {
     const report = await readStatus(dbPath);
-    const [first, ...others] = faultsOf(report).toSorted((a, b) => b.age - a.age);
-    if (first === undefined) return { report, wrong: undefined };
+    const [first, ...others] = findFaults(report).toSorted((a, b) => b.ageMs - a.ageMs);
+    if (first === undefined) return { report, failure: undefined };
     const more = others.length === 0 ? "" : ` (and ${others.length} more; see marmot status)`;
-    const limit = first.age >= GRACE_MS ? LATE_MS : GRACE_MS;
-    if (now() - start >= limit) return { report, wrong: `${first.reason}${more}` };
+    const limit = first.ageMs >= GRACE_MS ? STATUS_LAG_MS : GRACE_MS;
+    if (now() - start >= limit) return { report, failure: `${first.reason}${more}` };
   }
 }
 
-function faultsOf(report: StatusReport): Fault[] {
+function findFaults(report: StatusReport): Fault[] {
   // Reported alone: the status file is stale, and other faults are likely to be consequences.
-  if (report.diskFull !== undefined) return [{ reason: `node: ${report.diskFull}`, age: 0 }];
-  if (!report.running) return [{ reason: `Marmot is not running on ${report.db}`, age: 0 }];
+  if (report.diskFull !== undefined) return [{ reason: `node: ${report.diskFull}`, ageMs: 0 }];
+  if (!report.running) return [{ reason: `Marmot is not running on ${report.db}`, ageMs: 0 }];
   const { problems = [], silentMs = 0 } = report;
-  if (silentMs > SILENT_MS) {
+  if (silentMs > MAX_STATUS_AGE_MS) {
     return [{
       reason: `Marmot is unresponsive: it has not updated its status for ${Math.round(silentMs / 1000)} s`,
-      age: silentMs,
+      ageMs: silentMs,
     }];
   }
-  const lasting = problems.filter(({ stands }) => stands);
-  const nameOf = ({ subject, name }: Problem) => name === null ? subject : `${subject} ${name}`;
-  const faults = lasting.map((problem): Fault => ({
-    reason: `${nameOf(problem)}: ${problem.reason}`,
-    age: msSince(problem.since),
+  const blocking = problems.filter(({ stands }) => stands);
+  const formatSubject = ({ subject, name }: Problem) => name === null ? subject : `${subject} ${name}`;
+  const faults = blocking.map((problem): Fault => ({
+    reason: `${formatSubject(problem)}: ${problem.reason}`,
+    ageMs: msSince(problem.since),
   }));
   // Add faults that the node has not yet listed as problems. Older versions report faults only in these fields.
-  const told = new Set(lasting.map((problem) => nameOf(problem).toLowerCase()));
-  const named = [
+  const reported = new Set(blocking.map((problem) => formatSubject(problem).toLowerCase()));
+  const candidates = [
     ...report.stops.map((reason) => ({ name: "node", reason })),
     ...report.shards.map(({ stream, stopped }) => ({ name: `shard ${stream}`, reason: stopped })),
     ...report.parked.map(({ table, reason }) => ({ name: `table ${table}`, reason })),
   ];
-  for (const { name, reason } of named) {
-    if (reason !== null && !told.has(name.toLowerCase())) faults.push({ reason: `${name}: ${reason}`, age: 0 });
+  for (const { name, reason } of candidates) {
+    if (reason !== null && !reported.has(name.toLowerCase())) faults.push({ reason: `${name}: ${reason}`, ageMs: 0 });
   }
-  if (faults.length === 0 && !report.connected) faults.push({ reason: "broker: no connection", age: 0 });
+  if (faults.length === 0 && !report.connected) faults.push({ reason: "broker: no connection", ageMs: 0 });
   return faults;
 }

@@ -1,7 +1,7 @@
 /** Reads and writes member.json, which records how a node joined its cluster with an invitation. */
 import { existsSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { readIfThere } from "./data_directory.ts";
+import { readIfExists } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 export interface MemberFile {
@@ -20,32 +20,32 @@ export interface MemberFile {
 }
 
 /** Reads member.json from the data directory. Returns undefined if the file does not exist. */
-export function readMember(folder: string): MemberFile | undefined {
-  const text = readIfThere(pathOf(folder));
+export function readMemberFile(folder: string): MemberFile | undefined {
+  const text = readIfExists(memberPath(folder));
   return text === undefined ? undefined : JSON.parse(text);
 }
 
 /** Writes member.json, or deletes it if `member` is undefined. */
-export function writeMember(folder: string, member: MemberFile | undefined): void {
-  if (member === undefined) rmSync(pathOf(folder), { force: true });
-  else writeFileAtomic(pathOf(folder), `${JSON.stringify(member)}\n`);
+export function writeMemberFile(folder: string, member: MemberFile | undefined): void {
+  if (member === undefined) rmSync(memberPath(folder), { force: true });
+  else writeFileAtomic(memberPath(folder), `${JSON.stringify(member)}\n`);
 }
 
 /** Renames member.json to former-member.json when the node starts running the broker itself. */
-export function retireMember(folder: string): void {
-  if (existsSync(pathOf(folder))) renameSync(pathOf(folder), formerPath(folder));
+export function retireMemberFile(folder: string): void {
+  if (existsSync(memberPath(folder))) renameSync(memberPath(folder), formerMemberPath(folder));
 }
 
 /** Returns the SHA-256 hash of the secret of a former member's last invitation. */
-export function formerInvitation(folder: string): string | undefined {
-  const text = readIfThere(formerPath(folder));
+export function readFormerInvitation(folder: string): string | undefined {
+  const text = readIfExists(formerMemberPath(folder));
   return text === undefined ? undefined : JSON.parse(text).invitation;
 }
 
-function formerPath(folder: string): string {
+function formerMemberPath(folder: string): string {
   return join(folder, "former-member.json");
 }
 
-function pathOf(folder: string): string {
+function memberPath(folder: string): string {
   return join(folder, "member.json");
 }

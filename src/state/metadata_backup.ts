@@ -6,32 +6,32 @@ import { closeSync, existsSync, openSync, writeSync } from "node:fs";
 import { join } from "node:path";
 import type { Database } from "../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
-import { type NodePlace, readIfThere } from "./data_directory.ts";
+import { type NodePlace, readIfExists } from "./data_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { isReplaced, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
 import {
   hasLostTables,
-  type Position,
-  type Remembered,
-  restoreOwnTables,
+  type ShardPosition,
+  type RecentState,
+  restoreInternalTables,
 } from "../sqlite/install/restore_internal_tables.ts";
-import { copyOwnTables } from "../sqlite/install/copy_internal_tables.ts";
-import type { Seen } from "../wire/acceptance.ts";
-import { hex } from "../wire/bytes.ts";
+import { backUpInternalTables } from "../sqlite/install/copy_internal_tables.ts";
+import type { LastAccepted } from "../wire/acceptance.ts";
+import { bytesToHex } from "../wire/bytes.ts";
 
 /** Minimum interval between backups while cursors advance. A schema change causes an immediate backup. */
-const COPY_MS = 10_000;
+const BACKUP_INTERVAL_MS = 10_000;
 /** The interval is at least this multiple of the last backup's duration, which limits backups to 1% of the time. */
-const COPY_SHARE = 100;
+const BACKUP_PAUSE_FACTOR = 100;
 
 /** Errors that the caller retries at startup. */
-const PASSING: readonly SqliteProblem[] = ["busy", "full", "input/output"];
+const TRANSIENT_PROBLEMS: readonly SqliteProblem[] = ["busy", "full", "input/output"];
 
-const RESTORED =
+const RESTORED_WARNING =
   "restored Marmot's internal tables after a tool dropped them; each table will be compared with another node's. " +
   "Configure the tool to ignore tables whose names start with __marmot__ (see docs/guides/frameworks.md)";
 
-function keptPath({ folder }: NodePlace): string {
+function backupPath({ folder }: NodePlace): string {
   return join(folder, "tables.db");
 }
 
@@ -40,11 +40,11 @@ function positionsPath({ folder }: NodePlace): string {
   return join(folder, "positions.json");
 }
 
-function readPositions(place: NodePlace, nodeId: string): Remembered["shards"] {
+function readPositions(place: NodePlace, nodeId: string): RecentState["shards"] {
   try {
-    const { id, shards } = JSON.parse(readIfThere(positionsPath(place)) ?? "{}");
+    const { id, shards } = JSON.parse(readIfExists(positionsPath(place)) ?? "{}");
     if (id !== nodeId) return undefined;
-    return shards.map(({ cursor, seen }: { cursor: Position["cursor"]; seen: [string, Seen][] }) => {
+    return shards.map(({ cursor, seen }: { cursor: ShardPosition["cursor"]; seen: [string, LastAccepted][] }) => {
       return { cursor, seen: new Map(seen) };
     });
   } catch {
@@ -54,36 +54,36 @@ function readPositions(place: NodePlace, nodeId: string): Remembered["shards"] {
 }
 
 /** Keeps the backup of the internal tables and the positions file up to date. */
-export class KeptTables {
+export class MetadataBackup {
   /** The descriptor of positions.json, which stays open because the file is written after every commit. */
-  private positions: number | undefined;
+  private positionsFile: number | undefined;
   /** The length of positions.json. The file is padded instead of truncated, so that a crash cannot leave it empty. */
-  private written = 0;
-  private after = 0;
+  private positionsLength = 0;
+  private nextBackupAt = 0;
   /** The schema version and commit time that the backup reflects. */
-  private copied = "";
-  private failing = false;
+  private backupVersion = "";
+  private isFailing = false;
 
   constructor(private readonly db: Database, private readonly place: NodePlace, private readonly runtime: Runtime) {}
 
   /** Saves the shard positions after a commit that advanced a cursor. This is one short write without a sync. */
-  moved(id: string, shards: Remembered["shards"]): void {
+  savePositions(id: string, shards: RecentState["shards"]): void {
     const text = JSON.stringify({ id, shards: shards?.map(({ cursor, seen }) => ({ cursor, seen: [...seen] })) });
     try {
-      this.positions ??= openSync(positionsPath(this.place), "w", 0o600);
+      this.positionsFile ??= openSync(positionsPath(this.place), "w", 0o600);
       // Write bytes, because Deno ignores the position and appends when given a string.
-      const bytes = Buffer.from(text.padEnd(this.written));
-      writeSync(this.positions, bytes, 0, bytes.length, 0);
-      this.written = Math.max(this.written, text.length);
+      const bytes = Buffer.from(text.padEnd(this.positionsLength));
+      writeSync(this.positionsFile, bytes, 0, bytes.length, 0);
+      this.positionsLength = Math.max(this.positionsLength, text.length);
     } catch {
       // The disk is probably full. A restore then uses older positions.
     }
   }
 
   private close(): void {
-    if (this.positions !== undefined) closeSync(this.positions);
+    if (this.positionsFile !== undefined) closeSync(this.positionsFile);
     // This method may be called again after the descriptor number has been reused for another file.
-    this.positions = undefined;
+    this.positionsFile = undefined;
   }
 
   /**
@@ -92,26 +92,26 @@ export class KeptTables {
    * @param committedAt The time at which this node last advanced a cursor.
    * @param isFinal True at shutdown, when the update is not deferred.
    */
-  write(version: number, committedAt: number, isEnd = false): void {
+  update(version: number, committedAt: number, isFinal = false): void {
     const { clock, log } = this.runtime;
-    if (isEnd) this.close();
+    if (isFinal) this.close();
     const start = clock.now();
-    const mayWait = this.failing || this.copied.startsWith(`${version} `);
-    if ((mayWait && !isEnd && start < this.after) || this.copied === `${version} ${committedAt}`) return;
+    const canDefer = this.isFailing || this.backupVersion.startsWith(`${version} `);
+    if ((canDefer && !isFinal && start < this.nextBackupAt) || this.backupVersion === `${version} ${committedAt}`) return;
     if (isReplaced(this.db)) return;
-    const path = keptPath(this.place);
+    const path = backupPath(this.place);
     try {
-      copyOwnTables(this.db, path, this.copied !== "");
-      this.copied = `${version} ${committedAt}`;
-      this.failing = false;
+      backUpInternalTables(this.db, path, this.backupVersion !== "");
+      this.backupVersion = `${version} ${committedAt}`;
+      this.isFailing = false;
     } catch (error) {
       // The database is locked, the disk is full, or the tables were just dropped. The previous backup is kept.
-      if (!this.failing) {
+      if (!this.isFailing) {
         log.debug("cannot back up internal tables; will retry", { error: String(error) });
       }
-      this.failing = true;
+      this.isFailing = true;
     }
-    this.after = start + Math.max(COPY_MS, COPY_SHARE * (clock.now() - start));
+    this.nextBackupAt = start + Math.max(BACKUP_INTERVAL_MS, BACKUP_PAUSE_FACTOR * (clock.now() - start));
   }
 }
 
@@ -120,24 +120,24 @@ export class KeptTables {
  * @param recentState The in-memory state of the node, if it was running when the tables were dropped.
  * @throws MarmotError (refused) if there is no usable backup.
  */
-export function restoreTables(
+export function restoreDroppedTables(
   db: Database,
   place: NodePlace,
   { log, random }: Runtime,
-  remembered?: Remembered,
+  recentState?: RecentState,
 ): void {
   if (!hasLostTables(db)) return;
-  const path = keptPath(place);
-  const newId = (digits: number) => hex(random.bytes(digits / 2));
-  const known = (id: string) => remembered ?? { shards: readPositions(place, id), sent: [] };
+  const path = backupPath(place);
+  const newId = (digits: number) => bytesToHex(random.bytes(digits / 2));
+  const getRecentState = (id: string) => recentState ?? { shards: readPositions(place, id), sent: [] };
   let reason = "file is missing or empty";
   try {
-    if (existsSync(path) && restoreOwnTables(db, path, newId, known)) {
-      log.warn(RESTORED, { db: place.dbPath });
+    if (existsSync(path) && restoreInternalTables(db, path, newId, getRecentState)) {
+      log.warn(RESTORED_WARNING, { db: place.dbPath });
       return;
     }
   } catch (error) {
-    if (PASSING.includes(sqliteProblem(error))) throw error;
+    if (TRANSIENT_PROBLEMS.includes(sqliteProblem(error))) throw error;
     reason = errorMessage(error);
   }
   throw new MarmotError(

@@ -5,22 +5,22 @@
  */
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { commandProblem, findDatabase, isRunning } from "./data_directory.ts";
+import { toCommandError, findDatabase, isRunning } from "./data_directory.ts";
 import type { Clock } from "../core/runtime_interface.ts";
-import { type PendingMarks, pendingMarks, stillPending } from "../sqlite/changelog/change_log.ts";
+import { type PendingMarks, readPendingMarks, countTablesStillPending } from "../sqlite/changelog/change_log.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
-import { readHalfApplied, readPositions } from "../sqlite/metadata/cursors.ts";
-import { hasOwnTables, readFact } from "../sqlite/catalog/internal_tables.ts";
-import { readParked } from "../sqlite/metadata/parked_changes.ts";
+import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cursors.ts";
+import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 import { schemaVersion } from "../sqlite/catalog/introspect.ts";
 
 /** Number of leading digits of the cluster ID in a position, which is enough to distinguish clusters. */
-const CLUSTER_DIGITS = 8;
+const CLUSTER_ID_DIGITS = 8;
 /** Used for clusters that have no ID because they were created with a custom registry. */
-const NO_CLUSTER = "0".repeat(CLUSTER_DIGITS);
-const LOOK_MS = 50;
+const NO_CLUSTER_ID = "0".repeat(CLUSTER_ID_DIGITS);
+const POLL_INTERVAL_MS = 50;
 /** How often a waiting command checks that the node is running. */
-const RUNNING_MS = 1_000;
+const RUNNING_CHECK_INTERVAL_MS = 1_000;
 
 export interface Position {
   readonly cluster: string;
@@ -67,9 +67,9 @@ export function isReached({ cluster, sequences }: Position, wanted: Position): b
 /** Reads the current position from an open database. */
 export function readPosition(db: Database): Position {
   const positions = readPositions(db);
-  const shards = Number(readFact(db, "shards") ?? positions.size);
+  const shards = Number(readMetadata(db, "shards") ?? positions.size);
   return {
-    cluster: readFact(db, "cluster")?.slice(0, CLUSTER_DIGITS) ?? NO_CLUSTER,
+    cluster: readMetadata(db, "cluster")?.slice(0, CLUSTER_ID_DIGITS) ?? NO_CLUSTER_ID,
     sequences: Array.from({ length: shards }, (_, shard) => positions.get(shard)?.sequence ?? 0),
   };
 }
@@ -78,13 +78,13 @@ export function readPosition(db: Database): Position {
  * Reads the current position from a database file.
  * @throws MarmotError if the database cannot be read.
  */
-export function positionOf(dbPath: string): Position {
-  const position = lookOnce(dbPath, readPosition);
-  if (typeof position === "string") throw inVain(position);
+export function readPositionFromFile(dbPath: string): Position {
+  const position = checkOnce(dbPath, readPosition);
+  if (typeof position === "string") throw waitFailedError(position);
   return position;
 }
 
-export interface Waiting {
+export interface WaitOptions {
   readonly clock: Clock;
   /** After this time, the wait fails with an error that describes the unmet condition. */
   readonly timeoutMs: number;
@@ -96,13 +96,13 @@ export interface Waiting {
  * @returns The node's position at that point.
  * @throws MarmotError (failure) on timeout or if Marmot is not running.
  */
-export async function published(dbPath: string, waiting: Waiting): Promise<Position> {
+export async function waitUntilPublished(dbPath: string, options: WaitOptions): Promise<Position> {
   let marks: PendingMarks | undefined;
-  return await looking(dbPath, waiting, (db) => {
+  return await pollDatabase(dbPath, options, (db) => {
     // A newly created table has no capture triggers until the node loads the new schema.
-    if (readFact(db, "schema") !== String(schemaVersion(db))) return "the node has not loaded the new schema yet";
-    marks ??= pendingMarks(db);
-    const tables = stillPending(db, marks);
+    if (readMetadata(db, "schema") !== String(schemaVersion(db))) return "the node has not loaded the new schema yet";
+    marks ??= readPendingMarks(db);
+    const tables = countTablesStillPending(db, marks);
     return tables === 0 ? readPosition(db) : `changes to ${tables} table(s) are not published yet`;
   });
 }
@@ -111,13 +111,13 @@ export async function published(dbPath: string, waiting: Waiting): Promise<Posit
  * Waits until a node has applied all changes up to a position.
  * @throws MarmotError (failure) on timeout or if Marmot is not running, or (usage) for a position of another cluster.
  */
-export async function arrived(dbPath: string, wanted: Position, waiting: Waiting): Promise<void> {
-  await looking(dbPath, waiting, (db) => {
-    const [waits] = readParked(db);
-    if (waits !== undefined) return `changes to table ${waits.table} are parked: ${waits.reason}`;
-    const here = readPosition(db);
-    if (isReached(here, wanted) && readHalfApplied(db).length === 0) return here;
-    return `the node is at ${formatPosition(here)}`;
+export async function waitForPosition(dbPath: string, wanted: Position, options: WaitOptions): Promise<void> {
+  await pollDatabase(dbPath, options, (db) => {
+    const [parked] = readParkedTables(db);
+    if (parked !== undefined) return `changes to table ${parked.table} are parked: ${parked.reason}`;
+    const current = readPosition(db);
+    if (isReached(current, wanted) && readPartiallyAppliedShards(db).length === 0) return current;
+    return `the node is at ${formatPosition(current)}`;
   });
 }
 
@@ -125,24 +125,24 @@ export async function arrived(dbPath: string, wanted: Position, waiting: Waiting
  * Polls the database until `check` succeeds.
  * @param check Returns the result, or a string that describes the unmet condition.
  */
-async function looking<T extends object>(
+async function pollDatabase<T extends object>(
   dbPath: string,
-  { clock, timeoutMs, signal }: Waiting,
-  look: (db: Database) => T | string,
+  { clock, timeoutMs, signal }: WaitOptions,
+  check: (db: Database) => T | string,
 ): Promise<T> {
   const place = findDatabase(dbPath, false);
   const start = clock.now();
-  for (let runningAt = -Infinity;; await clock.sleep(LOOK_MS, signal)) {
-    const found = lookOnce(place.dbPath, look);
-    if (typeof found !== "string") return found;
+  for (let checkedRunningAt = -Infinity;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
+    const result = checkOnce(place.dbPath, check);
+    if (typeof result !== "string") return result;
     const now = clock.now();
-    if (now - runningAt >= RUNNING_MS) {
-      runningAt = now;
+    if (now - checkedRunningAt >= RUNNING_CHECK_INTERVAL_MS) {
+      checkedRunningAt = now;
       if (!isRunning(place)) {
-        throw inVain(`${found}, and Marmot is not running on ${place.dbPath}. Start Marmot and try again`);
+        throw waitFailedError(`${result}, and Marmot is not running on ${place.dbPath}. Start Marmot and try again`);
       }
     }
-    if (now - start >= timeoutMs) throw inVain(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${found}`);
+    if (now - start >= timeoutMs) throw waitFailedError(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${result}`);
   }
 }
 
@@ -150,21 +150,21 @@ async function looking<T extends object>(
  * Runs `check` on a new connection. The connection is not kept because the file can be replaced at any time, and
  * closing a connection to the old file could damage the new one.
  */
-function lookOnce<T extends object>(path: string, look: (db: Database) => T | string): T | string {
+function checkOnce<T extends object>(path: string, check: (db: Database) => T | string): T | string {
   try {
     const db = openDatabase(path, { readOnly: true });
     try {
-      return hasOwnTables(db) ? look(db) : "the database has never been replicated";
+      return hasInternalTables(db) ? check(db) : "the database has never been replicated";
     } finally {
       db.close();
     }
   } catch (error) {
     if (sqliteProblem(error) === "busy") return "another process holds the database lock";
-    throw commandProblem(path, error);
+    throw toCommandError(path, error);
   }
 }
 
 /** Returns the error for a wait that ended before its condition was met. */
-export function inVain(reason: string): MarmotError {
+export function waitFailedError(reason: string): MarmotError {
   return new MarmotError(`Gave up waiting: ${reason}.`, EXIT.failure);
 }

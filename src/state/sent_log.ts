@@ -5,11 +5,11 @@
  */
 import { closeSync, openSync, renameSync, rmSync, writeSync } from "node:fs";
 import { join } from "node:path";
-import { readBytesIfThere } from "./data_directory.ts";
+import { readBytesIfExists } from "./data_directory.ts";
 import { entriesOnly } from "../wire/message_codec.ts";
 
 /** The file is rotated at this size. The previous file is kept until the next rotation. */
-const FILE_BYTES = 8 * 1024 * 1024;
+const MAX_FILE_BYTES = 8 * 1024 * 1024;
 const LENGTH_BYTES = 4;
 
 /** Identifies one part of a batch. Stored as the JSON header of a record. */
@@ -38,10 +38,10 @@ export class SentLog {
    * Records a part before it is sent. Errors are ignored because a full disk must not block publishing. An unrecorded
    * part may later be sent twice.
    */
-  note(part: SentPart, frame: Uint8Array): void {
+  append(part: SentPart, frame: Uint8Array): void {
     try {
-      this.begin(part.epoch);
-      const record = recordOf(part, entriesOnly(frame));
+      this.prepareFile(part.epoch);
+      const record = encodeRecord(part, entriesOnly(frame));
       writeSync(this.file!, record, 0, record.length, null);
       this.size += record.length;
     } catch {
@@ -56,18 +56,18 @@ export class SentLog {
 
   /** Returns all recorded parts in order, omitting a record left incomplete by a power failure. */
   read(): SentFrame[] {
-    return [this.path("old"), this.path("log")].flatMap((path) => recordsOf(readBytesIfThere(path)));
+    return [this.path("old"), this.path("log")].flatMap((path) => decodeRecords(readBytesIfExists(path)));
   }
 
   /**
    * Opens or rotates the file. A new epoch discards the old records, because it begins only after every accepted
    * message has been read back.
    */
-  private begin(epoch: number): void {
-    const isNew = epoch !== this.epoch;
-    if (this.file !== undefined && !isNew && this.size < FILE_BYTES) return;
+  private prepareFile(epoch: number): void {
+    const isNewEpoch = epoch !== this.epoch;
+    if (this.file !== undefined && !isNewEpoch && this.size < MAX_FILE_BYTES) return;
     this.close();
-    if (isNew) rmSync(this.path("old"), { force: true });
+    if (isNewEpoch) rmSync(this.path("old"), { force: true });
     else renameSync(this.path("log"), this.path("old"));
     this.file = openSync(this.path("log"), "w", 0o600);
     [this.size, this.epoch] = [0, epoch];
@@ -78,29 +78,29 @@ export class SentLog {
   }
 }
 
-function recordOf(part: SentPart, frame: Uint8Array): Uint8Array {
-  const head = new TextEncoder().encode(JSON.stringify(part));
-  const record = new Uint8Array(2 * LENGTH_BYTES + head.length + frame.length);
+function encodeRecord(part: SentPart, frame: Uint8Array): Uint8Array {
+  const header = new TextEncoder().encode(JSON.stringify(part));
+  const record = new Uint8Array(2 * LENGTH_BYTES + header.length + frame.length);
   const view = new DataView(record.buffer);
-  view.setUint32(0, head.length);
+  view.setUint32(0, header.length);
   view.setUint32(LENGTH_BYTES, frame.length);
-  record.set(head, 2 * LENGTH_BYTES);
-  record.set(frame, 2 * LENGTH_BYTES + head.length);
+  record.set(header, 2 * LENGTH_BYTES);
+  record.set(frame, 2 * LENGTH_BYTES + header.length);
   return record;
 }
 
-function recordsOf(bytes: Uint8Array | undefined): SentFrame[] {
+function decodeRecords(bytes: Uint8Array | undefined): SentFrame[] {
   const records: SentFrame[] = [];
   if (bytes === undefined) return records;
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
-  for (let at = 0; at + 2 * LENGTH_BYTES <= bytes.length;) {
-    const [head, frame] = [view.getUint32(at), view.getUint32(at + LENGTH_BYTES)];
-    const from = at + 2 * LENGTH_BYTES;
-    at = from + head + frame;
+  for (let offset = 0; offset + 2 * LENGTH_BYTES <= bytes.length;) {
+    const [headerLength, frameLength] = [view.getUint32(offset), view.getUint32(offset + LENGTH_BYTES)];
+    const from = offset + 2 * LENGTH_BYTES;
+    offset = from + headerLength + frameLength;
     // A power failure can leave zeros or a truncated record.
-    if (head === 0 || at > bytes.length) break;
-    const part: SentPart = JSON.parse(new TextDecoder().decode(bytes.subarray(from, from + head)));
-    records.push({ ...part, frame: bytes.subarray(from + head, at) });
+    if (headerLength === 0 || offset > bytes.length) break;
+    const part: SentPart = JSON.parse(new TextDecoder().decode(bytes.subarray(from, from + headerLength)));
+    records.push({ ...part, frame: bytes.subarray(from + headerLength, offset) });
   }
   return records;
 }

@@ -1,14 +1,14 @@
 /** Writes a running node's status file, and reads and formats the report that `marmot status` prints. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
-import { commandProblem, findDatabase, isRunning, type NodePlace, readIfThere } from "./data_directory.ts";
-import { type Cause, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
+import { toCommandError, findDatabase, isRunning, type NodePlace, readIfExists } from "./data_directory.ts";
+import { type Condition, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
-import { nextIds } from "../sqlite/metadata/id_partitions.ts";
-import { hasOwnTables, readFact, RESTORED } from "../sqlite/catalog/internal_tables.ts";
-import { type ParkedTable, readParked } from "../sqlite/metadata/parked_changes.ts";
+import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
+import { hasInternalTables, readMetadata, LAST_RESTORE_TEST_KEY } from "../sqlite/catalog/internal_tables.ts";
+import { type ParkedTable, readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 import { countConflicts, countDroppedConflicts } from "../sqlite/metadata/conflicts.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { countPending } from "../sqlite/changelog/change_log.ts";
@@ -16,7 +16,7 @@ import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { findFullDisk } from "./full_disk.ts";
 import { formatPosition, readPosition } from "./position.ts";
-import { type LastVerified, readVerified } from "./verify_report.ts";
+import { type LastVerified, readVerifyFile } from "./verify_report.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** The replication progress of one shard. */
@@ -115,33 +115,33 @@ export interface ConflictCounts {
 }
 
 /** Half of the positive range of a signed 32-bit integer. */
-const LARGE_ID = 2 ** 30;
+const LARGE_ID_THRESHOLD = 2 ** 30;
 
 /** The default time to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 5_000;
 /** Cached pending counts for the databases that this process replicates, by path. */
-const counted = new Map<string, PendingCounts>();
+const pendingCountsByPath = new Map<string, PendingCounts>();
 
-export function statusFile({ folder }: NodePlace): string {
+export function statusFilePath({ folder }: NodePlace): string {
   return join(folder, "status.json");
 }
 
 /** Minimum interval between writes of status.json. */
-const WRITE_MS = 500;
+const MIN_WRITE_INTERVAL_MS = 500;
 
 /** Maximum interval between writes of status.json. Rewriting an unchanged status shows that the node is alive. */
-const ALIVE_MS = 20_000;
+const HEARTBEAT_INTERVAL_MS = 20_000;
 
 /** Writes a running node's status to status.json. */
 export class StatusFile {
-  private after = 0;
+  private nextWriteAt = 0;
   private text = "";
-  private wroteAt = -Infinity;
-  private readonly failing: Cause;
+  private writtenAt = -Infinity;
+  private readonly writeFailure: Condition;
 
   constructor(private readonly place: NodePlace, problems: Problems) {
-    const says = "cannot write the status file; will retry";
-    this.failing = problems.cause({ subject: "node", says, level: "warn", warnsOnly: true });
+    const message = "cannot write the status file; will retry";
+    this.writeFailure = problems.condition({ subject: "node", message, level: "warn", warnsOnly: true });
   }
 
   /**
@@ -149,16 +149,16 @@ export class StatusFile {
    * throw, because a full disk must not stop the node's other work.
    */
   write(now: number, status: () => NodeStatus): void {
-    if (now < this.after) return;
+    if (now < this.nextWriteAt) return;
     const text = `${JSON.stringify(status())}\n`;
-    if (text === this.text && now < this.wroteAt + ALIVE_MS) return;
-    this.after = now + WRITE_MS;
+    if (text === this.text && now < this.writtenAt + HEARTBEAT_INTERVAL_MS) return;
+    this.nextWriteAt = now + MIN_WRITE_INTERVAL_MS;
     try {
-      writeFileAtomic(statusFile(this.place), text, { sync: false });
-      [this.text, this.wroteAt] = [text, now];
-      this.failing.over();
+      writeFileAtomic(statusFilePath(this.place), text, { sync: false });
+      [this.text, this.writtenAt] = [text, now];
+      this.writeFailure.clear();
     } catch (error) {
-      this.failing.met(String(error));
+      this.writeFailure.raise(String(error));
     }
   }
 }
@@ -169,7 +169,7 @@ export class StatusFile {
  * @throws MarmotError if the database is missing, unreadable or locked.
  */
 export function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_MS): Promise<StatusReport> {
-  return Promise.resolve(readWhole(dbPath, busyTimeoutMs, countRows, () => {})[0]);
+  return Promise.resolve(buildReport(dbPath, busyTimeoutMs, countPendingAndParked, () => {})[0]);
 }
 
 /**
@@ -178,65 +178,65 @@ export function readStatus(dbPath: string, busyTimeoutMs: number = BUSY_TIMEOUT_
  * @param readExtra Reads additional data from a replicated database on the same connection, because each new connection
  * must parse the whole schema. It receives the shards from the status file.
  */
-export function readOwnStatus<T>(
+export function readStatusInProcess<T>(
   dbPath: string,
-  now: Pick<NodeStatus, "rows" | "parked">,
-  more: (db: Database, shards: readonly ShardStatus[]) => T,
+  current: Pick<NodeStatus, "rows" | "parked">,
+  readExtra: (db: Database, shards: readonly ShardStatus[]) => T,
   busyTimeoutMs: number = BUSY_TIMEOUT_MS,
 ): [StatusReport, T | undefined] {
-  const counts = counted.get(dbPath) ?? new PendingCounts();
-  counted.set(dbPath, counts);
-  const parked = now.parked.map((one) => ({ ...one, table: fold(one.table) }));
-  const sent = new Map(now.rows?.map(({ table, out }) => [fold(table), out]));
-  return readWhole(dbPath, busyTimeoutMs, (db) => ({ pending: counts.read(db, sent), parked }), more);
+  const counts = pendingCountsByPath.get(dbPath) ?? new PendingCounts();
+  pendingCountsByPath.set(dbPath, counts);
+  const parked = current.parked.map((entry) => ({ ...entry, table: fold(entry.table) }));
+  const sent = new Map(current.rows?.map(({ table, out }) => [fold(table), out]));
+  return buildReport(dbPath, busyTimeoutMs, (db) => ({ pending: counts.read(db, sent), parked }), readExtra);
 }
 
 /** Counts pending and parked changes by scanning all of them. */
-function countRows(db: Database): Pick<StatusReport, "pending" | "parked"> {
-  return { pending: countPending(db), parked: readParked(db) };
+function countPendingAndParked(db: Database): Pick<StatusReport, "pending" | "parked"> {
+  return { pending: countPending(db), parked: readParkedTables(db) };
 }
 
-function readWhole<T>(
+function buildReport<T>(
   dbPath: string,
   busyTimeoutMs: number,
-  count: typeof countRows,
-  more: (db: Database, shards: readonly ShardStatus[]) => T,
+  count: typeof countPendingAndParked,
+  readExtra: (db: Database, shards: readonly ShardStatus[]) => T,
 ): [StatusReport, T | undefined] {
   const place = findDatabase(dbPath, false);
   const running = isRunning(place);
-  const last = lastStatus(place);
-  const [held, besides] = readHeld(place, busyTimeoutMs, count, (db) => more(db, last?.shards ?? []));
-  const isOfRunning = running && last !== undefined && last.ended !== true;
+  const last = readStatusFile(place);
+  const [stored, extra] = readStoredStatus(place, busyTimeoutMs, count, (db) => readExtra(db, last?.shards ?? []));
+  const isCurrent = running && last !== undefined && last.ended !== true;
   return [{
     db: place.dbPath,
     running,
-    node: held.node,
+    node: stored.node,
     connected: running && (last?.connected ?? false),
     broker: last?.broker ?? null,
     shards: last === undefined
-      ? held.cursors.map(unknownShard)
-      : last.shards.map((shard, i) => withCursor(shard, held.cursors[i])),
-    pending: held.pending,
-    position: held.position,
-    parked: held.parked,
+      ? stored.cursors.map(unknownShard)
+      : last.shards.map((shard, i) => withCursor(shard, stored.cursors[i])),
+    pending: stored.pending,
+    position: stored.position,
+    parked: stored.parked,
     stops: last?.stops ?? [],
     excluded: last?.excluded ?? [],
-    largeIds: held.largeIds,
-    conflicts: held.conflicts,
-    restored: held.restored,
+    largeIds: stored.largeIds,
+    conflicts: stored.conflicts,
+    restored: stored.restored,
     diskFull: findFullDisk(place),
-    verified: readVerified(place).last,
-    problems: isOfRunning ? last.problems ?? [] : [],
+    verified: readVerifyFile(place).last,
+    problems: isCurrent ? last.problems ?? [] : [],
     events: last?.events ?? [],
     rows: last?.rows ?? [],
     locks: last?.locks ?? { waits: 0, ms: 0 },
-    silentMs: isOfRunning && last.problems !== undefined ? Math.round(msSince(statSync(statusFile(place)).mtime)) : 0,
-  }, besides];
+    silentMs: isCurrent && last.problems !== undefined ? Math.round(msSince(statSync(statusFilePath(place)).mtime)) : 0,
+  }, extra];
 }
 
 /** Returns true if a cursor in the database is behind the last status, which means the file is an older copy. */
-export function wentBack(last: NodeStatus | undefined, db: Database): boolean {
-  if (last === undefined || last.id !== readFact(db, "id")) return false;
+export function isDatabaseRolledBack(last: NodeStatus | undefined, db: Database): boolean {
+  if (last === undefined || last.id !== readMetadata(db, "id")) return false;
   const cursors = readCursors(db);
   return last.shards.some(({ cursor }, shard) => cursor > (cursors[shard] ?? 0));
 }
@@ -245,8 +245,8 @@ export function wentBack(last: NodeStatus | undefined, db: Database): boolean {
  * Reads status.json. Returns undefined if it is missing or was left incomplete by a power failure, which is harmless
  * because the database is authoritative.
  */
-export function lastStatus(place: NodePlace): NodeStatus | undefined {
-  const written = readIfThere(statusFile(place));
+export function readStatusFile(place: NodePlace): NodeStatus | undefined {
+  const written = readIfExists(statusFilePath(place));
   if (written === undefined) return undefined;
   try {
     return JSON.parse(written) as NodeStatus;
@@ -255,12 +255,12 @@ export function lastStatus(place: NodePlace): NodeStatus | undefined {
   }
 }
 
-type Held = Required<Pick<StatusReport, "node" | "pending" | "parked" | "largeIds" | "conflicts" | "position">> & {
+type StoredStatus = Required<Pick<StatusReport, "node" | "pending" | "parked" | "largeIds" | "conflicts" | "position">> & {
   readonly cursors: readonly number[];
   readonly restored?: string | undefined;
 };
 
-const NEVER_REPLICATED: Held = {
+const NEVER_REPLICATED: StoredStatus = {
   node: undefined,
   cursors: [],
   pending: [],
@@ -271,19 +271,19 @@ const NEVER_REPLICATED: Held = {
 };
 
 /** Reads the part of the status that is stored in the database. */
-function readHeld<T>(
+function readStoredStatus<T>(
   place: NodePlace,
   busyTimeoutMs: number,
-  count: typeof countRows,
-  more: (db: Database) => T,
-): [Held, T | undefined] {
+  count: typeof countPendingAndParked,
+  readExtra: (db: Database) => T,
+): [StoredStatus, T | undefined] {
   const path = place.dbPath;
   try {
     const db = openDatabase(path, { readOnly: true, busyTimeoutMs });
     try {
-      if (!hasOwnTables(db)) return [NEVER_REPLICATED, undefined];
-      const largeIds = [...nextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
-        .filter(({ next }) => next >= LARGE_ID && Number.isSafeInteger(next));
+      if (!hasInternalTables(db)) return [NEVER_REPLICATED, undefined];
+      const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
+        .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
       const { pending, parked } = count(db);
       const conflicts = {
         all: countConflicts(db),
@@ -292,9 +292,9 @@ function readHeld<T>(
       };
       // Read the position after the pending counts, so that it covers every change that is no longer pending.
       const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
-      const [node, restored] = [readFact(db, "id"), readFact(db, RESTORED)];
-      const held = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
-      return [held, more(db)];
+      const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
+      const stored = { node, cursors: readCursors(db), pending, position, parked, largeIds, conflicts, restored };
+      return [stored, readExtra(db)];
     } finally {
       db.close();
     }
@@ -304,7 +304,7 @@ function readHeld<T>(
     if (diskFull !== undefined) {
       throw new MarmotError(`Cannot use ${path}: ${diskFull}.`, EXIT.database, { cause: error });
     }
-    throw commandProblem(path, error);
+    throw toCommandError(path, error);
   }
 }
 
@@ -313,8 +313,8 @@ function unknownShard(cursor: number): ShardStatus {
 }
 
 function withCursor(shard: ShardStatus, cursor: number | undefined): ShardStatus {
-  const at = cursor ?? shard.cursor;
-  return { ...shard, cursor: at, end: Math.max(at, shard.end) };
+  const applied = cursor ?? shard.cursor;
+  return { ...shard, cursor: applied, end: Math.max(applied, shard.end) };
 }
 
 export function describeDroppedConflicts(count: number): string {
@@ -324,14 +324,14 @@ export function describeDroppedConflicts(count: number): string {
 /** Formats a report as the text that `marmot status` prints. */
 export function formatStatus(report: StatusReport): string {
   const { problems = [], events = [], conflicts } = report;
-  const left = new Set(problems);
-  const since = (of: Problem["subject"], called: string, why: string) => {
-    const found = [...left].find(({ subject, name, reason }) =>
+  const unprinted = new Set(problems);
+  const since = (wantedSubject: Problem["subject"], wantedName: string, wantedReason: string) => {
+    const found = [...unprinted].find(({ subject, name, reason }) =>
       // For a parked table, the database may hold an older reason and a lowercase name.
-      subject === of && (name ?? "").toLowerCase() === called.toLowerCase() && (of === "table" || reason === why)
+      subject === wantedSubject && (name ?? "").toLowerCase() === wantedName.toLowerCase() && (wantedSubject === "table" || reason === wantedReason)
     );
     if (found === undefined) return "";
-    left.delete(found);
+    unprinted.delete(found);
     return ` since ${found.since}`;
   };
   const lines = [
@@ -367,7 +367,7 @@ export function formatStatus(report: StatusReport): string {
   }
   if (report.diskFull !== undefined) lines.push(`problem    ${report.diskFull}`);
   for (const reason of report.stops) lines.push(`stopped    ${reason}${since("node", "", reason)}`);
-  for (const { subject, name, reason, since } of left) {
+  for (const { subject, name, reason, since } of unprinted) {
     lines.push(`problem    ${subject}${name === null ? "" : ` ${name}`} since ${since}: ${reason}`);
   }
   if (conflicts !== undefined && conflicts.all > 0) {

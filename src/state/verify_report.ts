@@ -1,6 +1,6 @@
 /** Defines verification reports and stores the latest ones in verify.json in the data directory. */
 import { join } from "node:path";
-import { type NodePlace, readIfThere } from "./data_directory.ts";
+import { type NodePlace, readIfExists } from "./data_directory.ts";
 import { writeFileAtomic } from "../runtime/atomic_file.ts";
 
 /** A summary of the last completed verification, regardless of which node started it. */
@@ -58,24 +58,24 @@ export interface VerifyReport {
 }
 
 /** The contents of verify.json. */
-export interface KeptVerified {
+export interface VerifyFile {
   readonly last?: LastVerified | undefined;
   /** The most recent verification request and its report. */
   readonly asked?: { readonly request: string; readonly report: VerifyReport } | undefined;
 }
 
-const fileOf = ({ folder }: Pick<NodePlace, "folder">) => join(folder, "verify.json");
+const verifyFilePath = ({ folder }: Pick<NodePlace, "folder">) => join(folder, "verify.json");
 
-export function readVerified(place: Pick<NodePlace, "folder">): KeptVerified {
-  const text = readIfThere(fileOf(place));
+export function readVerifyFile(place: Pick<NodePlace, "folder">): VerifyFile {
+  const text = readIfExists(verifyFilePath(place));
   try {
-    return text === undefined ? {} : JSON.parse(text) as KeptVerified;
+    return text === undefined ? {} : JSON.parse(text) as VerifyFile;
   } catch {
     // The file may be incomplete after a power failure. The next verification rewrites it.
     return {};
   }
 }
 
-export function keepVerified(place: Pick<NodePlace, "folder">, kept: KeptVerified): void {
-  writeFileAtomic(fileOf(place), JSON.stringify(kept));
+export function writeVerifyFile(place: Pick<NodePlace, "folder">, contents: VerifyFile): void {
+  writeFileAtomic(verifyFilePath(place), JSON.stringify(contents));
 }

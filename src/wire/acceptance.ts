@@ -6,7 +6,7 @@
 import type { Message, MessageHeader } from "./change.ts";
 
 /** Identifies the last message accepted from an origin. Stored as JSON. */
-export interface Seen {
+export interface LastAccepted {
   readonly nonce: string;
   readonly epoch: number;
   readonly number: number;
@@ -17,18 +17,18 @@ export interface Verdict {
   /** True if the message starts a higher epoch. Parts of the origin's unfinished batch must then be discarded. */
   readonly newEpoch: boolean;
   /** The last message accepted from the origin, which is this message if it was accepted. */
-  readonly seen: Seen | undefined;
+  readonly seen: LastAccepted | undefined;
 }
 
 /** Tracks the last accepted message of each origin on one shard. Messages must be passed in stream order. */
 export class Acceptance {
-  private readonly seen: Map<string, Seen>;
+  private readonly seen: Map<string, LastAccepted>;
 
-  constructor(seen: ReadonlyMap<string, Seen>) {
+  constructor(seen: ReadonlyMap<string, LastAccepted>) {
     this.seen = new Map(seen);
   }
 
-  of(origin: string): Seen | undefined {
+  getLastAccepted(origin: string): LastAccepted | undefined {
     return this.seen.get(origin);
   }
 
@@ -36,9 +36,9 @@ export class Acceptance {
   accept(message: MessageHeader): Verdict {
     const last = this.seen.get(message.origin);
     const newEpoch = message.epoch > (last?.epoch ?? 0) && message.number === 1;
-    const next = last !== undefined && message.epoch === last.epoch && message.nonce === last.nonce &&
+    const isNext = last !== undefined && message.epoch === last.epoch && message.nonce === last.nonce &&
       message.number === last.number + 1;
-    if (!newEpoch && !next) return { accepted: false, newEpoch: false, seen: last };
+    if (!newEpoch && !isNext) return { accepted: false, newEpoch: false, seen: last };
     const seen = { nonce: message.nonce, epoch: message.epoch, number: message.number };
     this.seen.set(message.origin, seen);
     return { accepted: true, newEpoch, seen };

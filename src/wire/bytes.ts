@@ -1,13 +1,13 @@
 /** Provides the growable buffer and bounds-checked reader that the codecs use. All numbers are little-endian. */
 import { MessageFormatError } from "../core/errors.ts";
 
-const INITIAL_BYTES = 16 * 1024;
+const INITIAL_CAPACITY_BYTES = 16 * 1024;
 /** `clear` releases the buffer if it has grown beyond this size. */
-const KEPT_BYTES = 4 * 1024 * 1024;
+const MAX_RETAINED_BYTES = 4 * 1024 * 1024;
 /** A buffer doubles when it is full, but grows by at most this much unless a single write needs more. */
-const GROWTH_BYTES = 256 * 1024 * 1024;
+const MAX_GROWTH_BYTES = 256 * 1024 * 1024;
 /** Up to this size, a loop copies faster than `TypedArray.set`. */
-const LOOP_COPY_BYTES = 48;
+const MAX_LOOP_COPY_BYTES = 48;
 
 const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
@@ -19,7 +19,7 @@ export class ByteWriter {
   length = 0;
 
   constructor(readonly maxBytes: number) {
-    this.bytes = new Uint8Array(Math.min(maxBytes, INITIAL_BYTES));
+    this.bytes = new Uint8Array(Math.min(maxBytes, INITIAL_CAPACITY_BYTES));
     this.view = new DataView(this.bytes.buffer);
   }
 
@@ -30,8 +30,8 @@ export class ByteWriter {
 
   private grow(needed: number): void {
     if (needed > this.maxBytes) throw new RangeError(`Cannot encode changes: they exceed ${this.maxBytes} bytes`);
-    const roomy = this.bytes.length + Math.min(this.bytes.length, GROWTH_BYTES);
-    const grown = new Uint8Array(Math.min(this.maxBytes, Math.max(needed, roomy)));
+    const nextCapacity = this.bytes.length + Math.min(this.bytes.length, MAX_GROWTH_BYTES);
+    const grown = new Uint8Array(Math.min(this.maxBytes, Math.max(needed, nextCapacity)));
     grown.set(this.written);
     this.bytes = grown;
     this.view = new DataView(grown.buffer);
@@ -39,8 +39,8 @@ export class ByteWriter {
 
   clear(): void {
     this.length = 0;
-    if (this.bytes.length <= KEPT_BYTES) return;
-    this.bytes = new Uint8Array(INITIAL_BYTES);
+    if (this.bytes.length <= MAX_RETAINED_BYTES) return;
+    this.bytes = new Uint8Array(INITIAL_CAPACITY_BYTES);
     this.view = new DataView(this.bytes.buffer);
   }
 
@@ -75,10 +75,10 @@ export class ByteWriter {
     const size = source.length;
     this.reserve(size);
     const target = this.bytes;
-    const at = this.length;
-    if (size <= LOOP_COPY_BYTES) { for (let i = 0; i < size; i++) target[at + i] = source[i] as number; }
-    else target.set(source, at);
-    this.length = at + size;
+    const offset = this.length;
+    if (size <= MAX_LOOP_COPY_BYTES) { for (let i = 0; i < size; i++) target[offset + i] = source[i] as number; }
+    else target.set(source, offset);
+    this.length = offset + size;
   }
 
   /**
@@ -97,29 +97,29 @@ export class ByteWriter {
 /** Reads binary values sequentially from a byte range. Reading past the end throws MessageFormatError. */
 export class ByteReader {
   readonly view: DataView;
-  at: number;
+  offset: number;
   readonly end: number;
 
   constructor(readonly bytes: Uint8Array, start = 0, end = bytes.length) {
     this.view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
-    this.at = start;
+    this.offset = start;
     this.end = end;
   }
 
-  get left(): number {
-    return this.end - this.at;
+  get remaining(): number {
+    return this.end - this.offset;
   }
 
   /** Advances by `count` bytes and returns the offset at which they start. */
-  take(count: number): number {
-    const at = this.at;
-    if (count > this.end - at) throw malformed("the data is truncated");
-    this.at = at + count;
-    return at;
+  advance(count: number): number {
+    const offset = this.offset;
+    if (count > this.end - offset) throw malformedMessage("the data is truncated");
+    this.offset = offset + count;
+    return offset;
   }
 
   byte(): number {
-    return this.bytes[this.take(1)] as number;
+    return this.bytes[this.advance(1)] as number;
   }
 
   varint(): number {
@@ -134,31 +134,31 @@ export class ByteReader {
       }
       scale *= 128;
     }
-    throw malformed("a number is out of range");
+    throw malformedMessage("a number is out of range");
   }
 
   int64(): bigint {
-    return this.view.getBigInt64(this.take(8), true);
+    return this.view.getBigInt64(this.advance(8), true);
   }
 
   /** Returns the next `count` bytes as a view, without copying them. */
   raw(count: number): Uint8Array {
-    return new Uint8Array(this.bytes.buffer, this.bytes.byteOffset + this.take(count), count);
+    return new Uint8Array(this.bytes.buffer, this.bytes.byteOffset + this.advance(count), count);
   }
 
   /** Reads a list written by `ByteWriter.names`. */
   names(maxCount: number, maxLength: number): string[] {
     const count = this.varint();
-    if (count > maxCount) throw malformed("it has too many names");
+    if (count > maxCount) throw malformedMessage("it has too many names");
     const lengths: number[] = [];
     for (let i = 0; i < count; i++) lengths.push(this.varint());
     const encoded = this.raw(this.varint());
     const text = decodeText(encoded);
-    let at = 0;
-    const names = lengths.map((length) => text.slice(at, at += length));
-    if (at !== text.length) throw malformed("the name lengths do not match the encoded text");
+    let offset = 0;
+    const names = lengths.map((length) => text.slice(offset, offset += length));
+    if (offset !== text.length) throw malformedMessage("the name lengths do not match the encoded text");
     if (!names.every((name) => name.length <= maxLength && name.isWellFormed())) {
-      throw malformed("a name is too long or is not valid Unicode");
+      throw malformedMessage("a name is too long or is not valid Unicode");
     }
     return names;
   }
@@ -168,27 +168,27 @@ function decodeText(encoded: Uint8Array): string {
   try {
     return decoder.decode(encoded);
   } catch (cause) {
-    throw malformed("a name is not valid UTF-8", { cause });
+    throw malformedMessage("a name is not valid UTF-8", { cause });
   }
 }
 
 /** Concatenates byte arrays. A single array is returned without being copied. */
-export function joined(pieces: readonly Uint8Array[]): Uint8Array {
-  if (pieces.length === 1) return pieces[0]!;
-  const whole = new Uint8Array(pieces.reduce((sum, piece) => sum + piece.length, 0));
-  let at = 0;
-  for (const piece of pieces) {
-    whole.set(piece, at);
-    at += piece.length;
+export function concatBytes(chunks: readonly Uint8Array[]): Uint8Array {
+  if (chunks.length === 1) return chunks[0]!;
+  const result = new Uint8Array(chunks.reduce((sum, chunk) => sum + chunk.length, 0));
+  let offset = 0;
+  for (const chunk of chunks) {
+    result.set(chunk, offset);
+    offset += chunk.length;
   }
-  return whole;
+  return result;
 }
 
 /** Creates the error for a message that cannot be decoded. */
-export function malformed(state: string, options?: ErrorOptions): MessageFormatError {
-  return new MessageFormatError(`Cannot read a message: ${state}`, options);
+export function malformedMessage(reason: string, options?: ErrorOptions): MessageFormatError {
+  return new MessageFormatError(`Cannot read a message: ${reason}`, options);
 }
 
-export function hex(bytes: Uint8Array): string {
+export function bytesToHex(bytes: Uint8Array): string {
   return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }

@@ -12,7 +12,7 @@ export class SqlText {
 export type SqlValue = null | bigint | number | SqlText | Uint8Array;
 
 /** Copies a value. Decoded text and blobs are views that keep their whole frame in memory; a copy does not. */
-export function copyOf(value: SqlValue): SqlValue {
+export function copyValue(value: SqlValue): SqlValue {
   if (value instanceof SqlText) return new SqlText(value.bytes.slice());
   return value instanceof Uint8Array ? value.slice() : value;
 }
@@ -21,7 +21,7 @@ export function copyOf(value: SqlValue): SqlValue {
  * Converts a value for human-readable JSON output. A blob becomes `{"hex": …}`. An integer outside the safe range of a
  * number remains a bigint.
  */
-export function plainValue(value: SqlValue): unknown {
+export function toDisplayValue(value: SqlValue): unknown {
   if (value instanceof SqlText) return new TextDecoder().decode(value.bytes);
   if (value instanceof Uint8Array) {
     return { hex: Array.from(value, (byte) => byte.toString(16).padStart(2, "0")).join("") };
@@ -30,7 +30,7 @@ export function plainValue(value: SqlValue): unknown {
 }
 
 /** Estimates the memory used by the values, in bytes. */
-export function bytesOf(values: readonly SqlValue[]): number {
+export function estimateBytes(values: readonly SqlValue[]): number {
   let bytes = 8 * values.length;
   for (const value of values) {
     if (value instanceof Uint8Array) bytes += value.length;

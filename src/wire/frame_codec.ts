@@ -12,7 +12,7 @@
  * because both ends work with rows, and a columnar layout saves little after zstd compression.
  */
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
-import { ByteReader, ByteWriter, malformed } from "./bytes.ts";
+import { ByteReader, ByteWriter, malformedMessage } from "./bytes.ts";
 import {
   type Change,
   type Op,
@@ -44,12 +44,12 @@ const COMPRESS_MAX_RATIO = 0.9;
 const DECOMPRESS_CHUNK_BYTES = 1024 * 1024;
 
 /** The maximum size of the frame header: the kind and three varints of up to 8 bytes. */
-const MAX_HEAD_BYTES = 25;
+const MAX_FRAME_HEADER_BYTES = 25;
 const KIND_RAW = 1;
 const KIND_ZSTD = 2;
 /** Starts a table in a version 1 message, which has no affinities. */
 const TABLE_WITHOUT_AFFINITIES = 1;
-const TABLE_FOLLOWS = 2;
+const TABLE_WITH_AFFINITIES = 2;
 const TABLES_END = 0;
 /** The minimum size of a change in the entries section: 1 byte for op and seq, and 8 for the stamp. */
 const MIN_ENTRY_BYTES = 9;
@@ -74,12 +74,12 @@ export interface TableSeqs {
 export class FrameEncoder {
   private readonly entries = new ByteWriter(MAX_SECTION_BYTES);
   private readonly values = new ByteWriter(MAX_SECTION_BYTES);
-  private readonly head = new ByteWriter(MAX_HEAD_BYTES);
+  private readonly header = new ByteWriter(MAX_FRAME_HEADER_BYTES);
   private shape: TableShape | undefined;
   /** False during a write. It remains false until `reset` if the write throws. */
-  private whole = true;
+  private isValid = true;
   private count = 0;
-  private countAt = 0;
+  private countOffset = 0;
   private previousSeq = 0;
 
   /** The uncompressed size so far, in bytes. It excludes a few bytes of framing. */
@@ -90,27 +90,27 @@ export class FrameEncoder {
   /** Starts the table that subsequent changes belong to. A table may have no changes and may appear more than once. */
   begin(shape: TableShape): void {
     this.endTable();
-    const whole = this.whole;
-    this.whole = false;
+    const isValid = this.isValid;
+    this.isValid = false;
     const { entries } = this;
-    entries.byte(TABLE_FOLLOWS);
+    entries.byte(TABLE_WITH_AFFINITIES);
     writeShape(entries, shape);
     entries.reserve(4);
-    this.countAt = entries.length;
+    this.countOffset = entries.length;
     entries.length += 4;
     this.shape = shape;
     this.count = 0;
     this.previousSeq = 0;
-    this.whole = whole;
+    this.isValid = isValid;
   }
 
   /** Appends a change to the current table. `values` is laid out as in Change and is copied. */
   add(op: Op, seq: number, stamp: bigint, values: readonly SqlValue[]): void {
     const { shape } = this;
-    const whole = this.whole;
-    this.whole = false;
+    const isValid = this.isValid;
+    this.isValid = false;
     if (shape === undefined) throw new RangeError("Cannot add a change: no table has been started");
-    const width = valueCount(shape, op);
+    const width = countValues(shape, op);
     if (values.length !== width) {
       throw new RangeError(`Cannot encode a change of ${shape.table}: ${values.length} values, expected ${width}`);
     }
@@ -122,7 +122,7 @@ export class FrameEncoder {
     this.previousSeq = seq;
     for (let i = 0; i < width; i++) writeValue(this.values, values[i] as SqlValue);
     this.count++;
-    this.whole = whole;
+    this.isValid = isValid;
   }
 
   /**
@@ -131,11 +131,11 @@ export class FrameEncoder {
    */
   finish(mayCompress = true): Uint8Array {
     try {
-      if (!this.whole) throw new RangeError("Cannot finish a frame: an earlier table or change could not be encoded");
+      if (!this.isValid) throw new RangeError("Cannot finish a frame: an earlier table or change could not be encoded");
       if (this.shape === undefined) return new Uint8Array(0);
       this.endTable();
       this.entries.byte(TABLES_END);
-      return assemble(this.head, this.entries, this.values, mayCompress);
+      return assembleFrame(this.header, this.entries, this.values, mayCompress);
     } finally {
       this.reset();
     }
@@ -144,17 +144,17 @@ export class FrameEncoder {
   /** Discards the current frame. */
   reset(): void {
     this.shape = undefined;
-    this.whole = true;
+    this.isValid = true;
     this.entries.clear();
     this.values.clear();
   }
 
   private endTable(): void {
-    if (this.shape !== undefined) this.entries.view.setUint32(this.countAt, this.count, true);
+    if (this.shape !== undefined) this.entries.view.setUint32(this.countOffset, this.count, true);
   }
 }
 
-function valueCount(shape: TableShape, op: Op): number {
+function countValues(shape: TableShape, op: Op): number {
   return op === OP_DELETE ? shape.key.length : shape.columns.length;
 }
 
@@ -162,30 +162,30 @@ function valueCount(shape: TableShape, op: Op): number {
  * Writes a change's op, seq delta and stamp. From the high bit down, the first byte holds a continuation flag, the
  * delta's sign, the op (2 bits) and the low 4 bits of the delta's magnitude. Any higher bits follow as a varint.
  */
-function writeEntry(out: ByteWriter, op: Op, difference: number, stamp: bigint): void {
-  const magnitude = Math.abs(difference);
-  const head = (op << 4) | (difference < 0 ? 0x40 : 0);
-  if (magnitude < 16) out.byte(head | magnitude);
+function writeEntry(writer: ByteWriter, op: Op, delta: number, stamp: bigint): void {
+  const magnitude = Math.abs(delta);
+  const firstByte = (op << 4) | (delta < 0 ? 0x40 : 0);
+  if (magnitude < 16) writer.byte(firstByte | magnitude);
   else {
-    out.byte(head | 0x80 | magnitude % 16);
-    out.varint(Math.floor(magnitude / 16));
+    writer.byte(firstByte | 0x80 | magnitude % 16);
+    writer.varint(Math.floor(magnitude / 16));
   }
-  out.int64(stamp);
+  writer.int64(stamp);
 }
 
-function assemble(head: ByteWriter, entries: ByteWriter, values: ByteWriter, mayCompress: boolean): Uint8Array {
+function assembleFrame(header: ByteWriter, entries: ByteWriter, values: ByteWriter, mayCompress: boolean): Uint8Array {
   const rows = values.written;
   const packed = mayCompress ? compress(rows) : undefined;
-  head.clear();
-  head.byte(packed === undefined ? KIND_RAW : KIND_ZSTD);
-  head.varint(entries.length);
-  head.varint(rows.length);
-  if (packed !== undefined) head.varint(packed.length);
+  header.clear();
+  header.byte(packed === undefined ? KIND_RAW : KIND_ZSTD);
+  header.varint(entries.length);
+  header.varint(rows.length);
+  if (packed !== undefined) header.varint(packed.length);
   const body = packed ?? rows;
-  const frame = new Uint8Array(head.length + entries.length + body.length);
-  frame.set(head.written);
-  frame.set(entries.written, head.length);
-  frame.set(body, head.length + entries.length);
+  const frame = new Uint8Array(header.length + entries.length + body.length);
+  frame.set(header.written);
+  frame.set(entries.written, header.length);
+  frame.set(body, header.length + entries.length);
   return frame;
 }
 
@@ -216,18 +216,18 @@ export function encodeFrame(tables: readonly TableChanges[]): Uint8Array {
  */
 export function decodeFrame(frame: Uint8Array): TableChanges[] {
   if (frame.length === 0) return [];
-  const { entries, values } = open(frame);
-  const from = new ByteReader(unpack(values));
+  const { entries, values } = splitSections(frame);
+  const reader = new ByteReader(decompressValues(values));
   const tables = readTables(entries, (shape, ops, seqs, stamps) => {
     const changes = ops.map((op, index): Change => ({
       op,
       seq: seqs[index] as number,
       stamp: stamps[index] as bigint,
-      values: readValues(from, valueCount(shape, op)),
+      values: readValues(reader, countValues(shape, op)),
     }));
     return { ...shape, changes };
   });
-  if (from.left > 0) throw malformed("the values section has trailing bytes");
+  if (reader.remaining > 0) throw malformedMessage("the values section has trailing bytes");
   return tables;
 }
 
@@ -237,24 +237,24 @@ export function decodeFrame(frame: Uint8Array): TableChanges[] {
  */
 export function readFrameSeqs(frame: Uint8Array): TableSeqs[] {
   if (frame.length === 0) return [];
-  return readTables(open(frame).entries, ({ table, fingerprint }, _ops, seqs, stamps) => {
+  return readTables(splitSections(frame).entries, ({ table, fingerprint }, _ops, seqs, stamps) => {
     return { table, fingerprint, seqs, stamps };
   });
 }
 
 /** Returns the frame without its values section. The result is sufficient for readFrameSeqs. */
-export function entriesOnly(frame: Uint8Array): Uint8Array {
+export function stripFrameValues(frame: Uint8Array): Uint8Array {
   if (frame.length === 0) return frame;
-  const { entries } = open(frame);
-  const section = entries.raw(entries.left);
-  const head = new ByteWriter(MAX_HEAD_BYTES);
-  head.byte(KIND_RAW);
-  head.varint(section.length);
-  head.varint(0);
-  const short = new Uint8Array(head.length + section.length);
-  short.set(head.written);
-  short.set(section, head.length);
-  return short;
+  const { entries } = splitSections(frame);
+  const section = entries.raw(entries.remaining);
+  const header = new ByteWriter(MAX_FRAME_HEADER_BYTES);
+  header.byte(KIND_RAW);
+  header.varint(section.length);
+  header.varint(0);
+  const stripped = new Uint8Array(header.length + section.length);
+  stripped.set(header.written);
+  stripped.set(section, header.length);
+  return stripped;
 }
 
 /**
@@ -262,12 +262,12 @@ export function entriesOnly(frame: Uint8Array): Uint8Array {
  */
 export function readFrameShapes(frame: Uint8Array): (TableShape & { readonly changes: ArrayLike<unknown> })[] {
   if (frame.length === 0) return [];
-  return readTables(open(frame).entries, (shape, ops) => ({ ...shape, changes: ops }));
+  return readTables(splitSections(frame).entries, (shape, ops) => ({ ...shape, changes: ops }));
 }
 
 /** Returns the uncompressed size of a frame's values, in bytes. Throws MessageFormatError like decodeFrame. */
-export function unpackedSize(frame: Uint8Array): number {
-  return frame.length === 0 ? 0 : open(frame).values.size;
+export function readUncompressedSize(frame: Uint8Array): number {
+  return frame.length === 0 ? 0 : splitSections(frame).values.size;
 }
 
 /** The two sections of a frame. The values have not been decompressed. */
@@ -283,23 +283,23 @@ interface PackedValues {
   readonly packed: Uint8Array;
 }
 
-function open(frame: Uint8Array): Sections {
-  const from = new ByteReader(frame);
-  const kind = from.byte();
-  if (kind !== KIND_RAW && kind !== KIND_ZSTD) throw malformed(`unknown frame kind ${kind}. Upgrade this node.`);
-  const entriesSize = from.varint();
-  const size = from.varint();
+function splitSections(frame: Uint8Array): Sections {
+  const reader = new ByteReader(frame);
+  const kind = reader.byte();
+  if (kind !== KIND_RAW && kind !== KIND_ZSTD) throw malformedMessage(`unknown frame kind ${kind}. Upgrade this node.`);
+  const entriesSize = reader.varint();
+  const size = reader.varint();
   if (size > (kind === KIND_RAW ? MAX_SECTION_BYTES : COMPRESS_MAX_BYTES)) {
-    throw malformed("the values section is too large");
+    throw malformedMessage("the values section is too large");
   }
-  const packedSize = kind === KIND_RAW ? size : from.varint();
-  const start = from.take(entriesSize);
-  const packed = from.raw(packedSize);
-  if (from.left > 0) throw malformed("the frame has trailing bytes");
+  const packedSize = kind === KIND_RAW ? size : reader.varint();
+  const start = reader.advance(entriesSize);
+  const packed = reader.raw(packedSize);
+  if (reader.remaining > 0) throw malformedMessage("the frame has trailing bytes");
   return { entries: new ByteReader(frame, start, start + entriesSize), values: { kind, size, packed } };
 }
 
-function unpack({ kind, size, packed }: PackedValues): Uint8Array {
+function decompressValues({ kind, size, packed }: PackedValues): Uint8Array {
   if (kind === KIND_RAW) return packed;
   // Limit the output and check its length, because a truncated zstd frame decompresses without an error.
   const options = { maxOutputLength: size, chunkSize: Math.max(64, Math.min(size, DECOMPRESS_CHUNK_BYTES)) };
@@ -307,37 +307,37 @@ function unpack({ kind, size, packed }: PackedValues): Uint8Array {
   try {
     values = zstdDecompressSync(packed, options);
   } catch (cause) {
-    throw malformed("the values section cannot be decompressed", { cause });
+    throw malformedMessage("the values section cannot be decompressed", { cause });
   }
-  if (values.length !== size) throw malformed("the values section has the wrong size after decompression");
+  if (values.length !== size) throw malformedMessage("the values section has the wrong size after decompression");
   return values;
 }
 
 type TableReader<T> = (shape: TableShape, ops: Op[], seqs: number[], stamps: bigint[]) => T;
 
-function readTables<T>(from: ByteReader, readTable: TableReader<T>): T[] {
+function readTables<T>(reader: ByteReader, readTable: TableReader<T>): T[] {
   const tables: T[] = [];
   for (;;) {
-    const mark = from.byte();
-    if (mark === TABLES_END && from.left === 0) return tables;
-    if (mark !== TABLE_FOLLOWS && mark !== TABLE_WITHOUT_AFFINITIES) {
-      throw malformed("the entries section has an invalid table marker");
+    const marker = reader.byte();
+    if (marker === TABLES_END && reader.remaining === 0) return tables;
+    if (marker !== TABLE_WITH_AFFINITIES && marker !== TABLE_WITHOUT_AFFINITIES) {
+      throw malformedMessage("the entries section has an invalid table marker");
     }
-    const shape = readShape(from, mark === TABLE_FOLLOWS);
-    const count = from.view.getUint32(from.take(4), true);
-    if (count * MIN_ENTRY_BYTES > from.left) throw malformed("the data is truncated");
+    const shape = readShape(reader, marker === TABLE_WITH_AFFINITIES);
+    const count = reader.view.getUint32(reader.advance(4), true);
+    if (count * MIN_ENTRY_BYTES > reader.remaining) throw malformedMessage("the data is truncated");
     const ops: Op[] = [];
     const seqs: number[] = [];
     const stamps: bigint[] = [];
     let seq = 0;
     for (let i = 0; i < count; i++) {
-      const head = from.byte();
-      const magnitude = (head & 0x0f) + (head & 0x80 ? from.varint() * 16 : 0);
-      seq += head & 0x40 ? -magnitude : magnitude;
-      if (!(seq >= 0 && seq <= Number.MAX_SAFE_INTEGER)) throw malformed("a seq is out of range");
-      ops.push(readOp(head >> 4 & 3));
+      const firstByte = reader.byte();
+      const magnitude = (firstByte & 0x0f) + (firstByte & 0x80 ? reader.varint() * 16 : 0);
+      seq += firstByte & 0x40 ? -magnitude : magnitude;
+      if (!(seq >= 0 && seq <= Number.MAX_SAFE_INTEGER)) throw malformedMessage("a seq is out of range");
+      ops.push(readOp(firstByte >> 4 & 3));
       seqs.push(seq);
-      stamps.push(from.int64());
+      stamps.push(reader.int64());
     }
     tables.push(readTable(shape, ops, seqs, stamps));
   }
@@ -345,11 +345,11 @@ function readTables<T>(from: ByteReader, readTable: TableReader<T>): T[] {
 
 function readOp(code: number): Op {
   if (code === OP_INSERT || code === OP_UPDATE || code === OP_DELETE) return code;
-  throw malformed("unknown op");
+  throw malformedMessage("unknown op");
 }
 
-function readValues(from: ByteReader, count: number): SqlValue[] {
+function readValues(reader: ByteReader, count: number): SqlValue[] {
   const values = new Array<SqlValue>(count);
-  for (let i = 0; i < count; i++) values[i] = readValue(from);
+  for (let i = 0; i < count; i++) values[i] = readValue(reader);
   return values;
 }

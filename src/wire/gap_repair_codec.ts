@@ -4,7 +4,7 @@
  *
  * The header properties are part of the wire format and must not be renamed.
  */
-import { malformed } from "./bytes.ts";
+import { malformedMessage } from "./bytes.ts";
 import type { TableShape } from "./change.ts";
 
 const LENGTH_BYTES = 4;
@@ -16,10 +16,10 @@ const DIGEST_BYTES = 8;
  */
 export const NO_GAP = "";
 /** The prefix of the ID of a request that uses NO_GAP. */
-export const OF_NO_GAP = "rows-";
+export const NO_GAP_REQUEST_PREFIX = "rows-";
 
 /** Starts the comparison of a table. It is sent by a node on which the table was written without triggers. */
-export interface Question {
+export interface RepairRequestHeader {
   readonly id: string;
   /** The ID of the capture gap. The table may have had a newer gap since. */
   readonly gap: string;
@@ -38,10 +38,10 @@ export interface Question {
  * The digest that a response reports for a row with a parked change on the responding node. It makes the requesting
  * node publish its own version of the row.
  */
-export const WAITS = 1n;
+export const PARKED_ROW_DIGEST = 1n;
 
 /** Reports the keys and digests of the rows in the buckets that differ from the requesting node's. */
-export interface Answer {
+export interface RepairResponse {
   /** The ID of the request. */
   readonly id: string;
   /** The buckets that this response covers. */
@@ -53,7 +53,7 @@ export interface Answer {
 }
 
 /** The header of a message that publishes repaired rows, which no trigger captured. */
-export interface Range {
+export interface RepairRangeHeader {
   /** The ID of the request. */
   readonly id: string;
   readonly gap: string;
@@ -64,21 +64,21 @@ export interface Range {
 /** Encodes bucket digests as the body of a request. */
 export function writeDigests(digests: BigUint64Array): Uint8Array {
   const view = new DataView(new ArrayBuffer(DIGEST_BYTES * digests.length));
-  digests.forEach((digest, place) => view.setBigUint64(DIGEST_BYTES * place, digest, true));
+  digests.forEach((digest, index) => view.setBigUint64(DIGEST_BYTES * index, digest, true));
   return new Uint8Array(view.buffer);
 }
 
 export function readDigests(body: Uint8Array): BigUint64Array {
-  if (body.length % DIGEST_BYTES !== 0) throw malformed("the digest list is truncated");
+  if (body.length % DIGEST_BYTES !== 0) throw malformedMessage("the digest list is truncated");
   const view = new DataView(body.buffer, body.byteOffset, body.byteLength);
   return BigUint64Array.from(
     { length: body.length / DIGEST_BYTES },
-    (_, place) => view.getBigUint64(DIGEST_BYTES * place, true),
+    (_, index) => view.getBigUint64(DIGEST_BYTES * index, true),
   );
 }
 
 /** Combines a JSON header and a body into a payload. */
-export function pack(head: object, body: Uint8Array): Uint8Array {
+export function encodePayload(head: object, body: Uint8Array): Uint8Array {
   const text = new TextEncoder().encode(JSON.stringify(head));
   const bytes = new Uint8Array(LENGTH_BYTES + text.length + body.length);
   new DataView(bytes.buffer).setUint32(0, text.length, true);
@@ -88,48 +88,48 @@ export function pack(head: object, body: Uint8Array): Uint8Array {
 }
 
 /** Splits a payload into header and body. Throws MessageFormatError if it is malformed or the header is invalid. */
-export function unpack<T>(
+export function decodePayload<T>(
   bytes: Uint8Array,
-  isHead: (head: unknown) => head is T,
+  isHeader: (head: unknown) => head is T,
 ): { head: T; body: Uint8Array } {
-  if (bytes.length < LENGTH_BYTES) throw malformed("the data is truncated");
+  if (bytes.length < LENGTH_BYTES) throw malformedMessage("the data is truncated");
   const length = new DataView(bytes.buffer, bytes.byteOffset).getUint32(0, true);
-  if (LENGTH_BYTES + length > bytes.length) throw malformed("the data is truncated");
+  if (LENGTH_BYTES + length > bytes.length) throw malformedMessage("the data is truncated");
   let head: unknown;
   try {
     head = JSON.parse(
       new TextDecoder("utf-8", { fatal: true }).decode(bytes.subarray(LENGTH_BYTES, LENGTH_BYTES + length)),
     );
   } catch (cause) {
-    throw malformed("the header is not valid JSON", { cause });
+    throw malformedMessage("the header is not valid JSON", { cause });
   }
-  if (!isHead(head)) throw malformed("the header has missing or invalid fields");
+  if (!isHeader(head)) throw malformedMessage("the header has missing or invalid fields");
   return { head, body: bytes.subarray(LENGTH_BYTES + length) };
 }
 
 type Fields = Readonly<Record<string, unknown>>;
 
-const isFields = (value: unknown): value is Fields => typeof value === "object" && value !== null;
-const isText = (value: unknown) => typeof value === "string";
+const isObject = (value: unknown): value is Fields => typeof value === "object" && value !== null;
+const isString = (value: unknown) => typeof value === "string";
 const isCount = (value: unknown) => Number.isSafeInteger(value) && value as number >= 0;
-const isFlag = (value: unknown) => typeof value === "boolean";
-const isList = (value: unknown, isItem: (item: unknown) => boolean) => Array.isArray(value) && value.every(isItem);
+const isBoolean = (value: unknown) => typeof value === "boolean";
+const isArrayOf = (value: unknown, isItem: (item: unknown) => boolean) => Array.isArray(value) && value.every(isItem);
 
-export function isShape(value: unknown): boolean {
-  return isFields(value) && isText(value.table) && isText(value.fingerprint) && isList(value.columns, isText) &&
-    isList(value.key, isCount) && isList(value.affinities, isText);
+export function isTableShape(value: unknown): boolean {
+  return isObject(value) && isString(value.table) && isString(value.fingerprint) && isArrayOf(value.columns, isString) &&
+    isArrayOf(value.key, isCount) && isArrayOf(value.affinities, isString);
 }
 
-export function isQuestion(head: unknown): head is Question {
-  return isFields(head) && isText(head.id) && isText(head.gap) && isCount(head.buckets) && isCount(head.from) &&
-    isFlag(head.isForAll) && isShape(head.shape) && (head.formerly === undefined || isList(head.formerly, isText));
+export function isRepairRequest(head: unknown): head is RepairRequestHeader {
+  return isObject(head) && isString(head.id) && isString(head.gap) && isCount(head.buckets) && isCount(head.from) &&
+    isBoolean(head.isForAll) && isTableShape(head.shape) && (head.formerly === undefined || isArrayOf(head.formerly, isString));
 }
 
-export function isAnswer(head: unknown): head is Answer {
-  return isFields(head) && isText(head.id) && isList(head.buckets, isCount) && isCount(head.until) &&
-    isFlag(head.isSure);
+export function isRepairResponse(head: unknown): head is RepairResponse {
+  return isObject(head) && isString(head.id) && isArrayOf(head.buckets, isCount) && isCount(head.until) &&
+    isBoolean(head.isSure);
 }
 
-export function isRange(head: unknown): head is Range {
-  return isFields(head) && isText(head.id) && isText(head.gap) && isFlag(head.isLast);
+export function isRepairRange(head: unknown): head is RepairRangeHeader {
+  return isObject(head) && isString(head.id) && isString(head.gap) && isBoolean(head.isLast);
 }

@@ -9,19 +9,19 @@
  */
 import { Buffer } from "node:buffer";
 import { crc32 } from "node:zlib";
-import { ByteReader, ByteWriter, malformed } from "./bytes.ts";
+import { ByteReader, ByteWriter, malformedMessage } from "./bytes.ts";
 import { type Message, MESSAGE_KINDS } from "./change.ts";
 import { MessageFormatError } from "../core/errors.ts";
 
 export {
   decodeFrame,
   encodeFrame,
-  entriesOnly,
+  stripFrameValues as entriesOnly,
   FrameEncoder,
   readFrameSeqs,
   readFrameShapes,
   type TableSeqs,
-  unpackedSize,
+  readUncompressedSize as unpackedSize,
 } from "./frame_codec.ts";
 
 /** The version of messages that contain row changes. Version 1, whose frames lack affinities, is still readable. */
@@ -31,46 +31,46 @@ export const CHANGES_VERSION = 2;
  * it is upgraded.
  */
 export const MESSAGE_VERSION = 3;
-const FIRST_VERSION = 1;
+const MIN_VERSION = 1;
 /** The maximum size of a message, excluding its frame. */
 export const MAX_HEADER_BYTES = 62;
 
-const CRC_AT = 1;
-const CHECKED_AT = 5;
+const CRC_OFFSET = 1;
+const CHECKSUMMED_OFFSET = 5;
 const ORIGIN_BYTES = 16;
 const NONCE_BYTES = 8;
 const FLAG_LAST = 1;
 const FLAG_CONTINUES = 2;
 /** The bits above the two flags hold the index into MESSAGE_KINDS, so the index is multiplied by this value. */
-const KIND_FROM = 4;
+const KIND_MULTIPLIER = 4;
 
 /** Encodes a message. Throws RangeError if a header field is invalid. */
 export function encodeMessage(message: Message): Uint8Array {
-  const head = new ByteWriter(MAX_HEADER_BYTES);
+  const header = new ByteWriter(MAX_HEADER_BYTES);
   const kind = MESSAGE_KINDS.indexOf(message.kind);
-  head.byte(kind === 0 ? CHANGES_VERSION : MESSAGE_VERSION);
-  head.length = CHECKED_AT;
-  head.byte((message.last ? FLAG_LAST : 0) | (message.continues ? FLAG_CONTINUES : 0) | kind * KIND_FROM);
-  head.raw(fromHex(message.origin, ORIGIN_BYTES));
-  head.raw(fromHex(message.nonce, NONCE_BYTES));
+  header.byte(kind === 0 ? CHANGES_VERSION : MESSAGE_VERSION);
+  header.length = CHECKSUMMED_OFFSET;
+  header.byte((message.last ? FLAG_LAST : 0) | (message.continues ? FLAG_CONTINUES : 0) | kind * KIND_MULTIPLIER);
+  header.raw(fromHex(message.origin, ORIGIN_BYTES));
+  header.raw(fromHex(message.nonce, NONCE_BYTES));
   for (const value of [message.epoch, message.number, message.base, message.part]) {
     if (!Number.isSafeInteger(value) || value < 0) {
       throw new RangeError(`Cannot encode a message: header value ${value} is not an integer from 0 to 2^53 - 1`);
     }
-    head.varint(value);
+    header.varint(value);
   }
-  const bytes = new Uint8Array(head.length + message.frame.length);
-  bytes.set(head.written);
-  bytes.set(message.frame, head.length);
-  new DataView(bytes.buffer).setUint32(CRC_AT, crc32(bytes.subarray(CHECKED_AT)), true);
+  const bytes = new Uint8Array(header.length + message.frame.length);
+  bytes.set(header.written);
+  bytes.set(message.frame, header.length);
+  new DataView(bytes.buffer).setUint32(CRC_OFFSET, crc32(bytes.subarray(CHECKSUMMED_OFFSET)), true);
   return bytes;
 }
 
 /** Returns true if the bytes have a valid message checksum, regardless of the message version. */
-export function isWhole(bytes: Uint8Array): boolean {
-  if (bytes.length < CHECKED_AT) return false;
-  const crc = new DataView(bytes.buffer, bytes.byteOffset).getUint32(CRC_AT, true);
-  return crc === crc32(bytes.subarray(CHECKED_AT));
+export function hasValidChecksum(bytes: Uint8Array): boolean {
+  if (bytes.length < CHECKSUMMED_OFFSET) return false;
+  const crc = new DataView(bytes.buffer, bytes.byteOffset).getUint32(CRC_OFFSET, true);
+  return crc === crc32(bytes.subarray(CHECKSUMMED_OFFSET));
 }
 
 /**
@@ -78,30 +78,30 @@ export function isWhole(bytes: Uint8Array): boolean {
  * @throws MessageFormatError if the version is unsupported or the message is corrupt.
  */
 export function decodeMessage(bytes: Uint8Array): Message {
-  const from = new ByteReader(bytes);
-  const version = from.byte();
-  if (version < FIRST_VERSION || version > MESSAGE_VERSION) {
+  const reader = new ByteReader(bytes);
+  const version = reader.byte();
+  if (version < MIN_VERSION || version > MESSAGE_VERSION) {
     throw new MessageFormatError(
-      `Cannot read a message: it has version ${version}, and this Marmot reads versions ${FIRST_VERSION} to ${MESSAGE_VERSION}. ` +
+      `Cannot read a message: it has version ${version}, and this Marmot reads versions ${MIN_VERSION} to ${MESSAGE_VERSION}. ` +
         `Upgrade this node.`,
     );
   }
-  const crc = from.view.getUint32(from.take(CHECKED_AT - CRC_AT), true);
-  if (crc !== crc32(bytes.subarray(CHECKED_AT))) throw malformed("the data is corrupt (checksum mismatch)");
-  const flags = from.byte();
-  const kind = MESSAGE_KINDS[Math.floor(flags / KIND_FROM)];
+  const crc = reader.view.getUint32(reader.advance(CHECKSUMMED_OFFSET - CRC_OFFSET), true);
+  if (crc !== crc32(bytes.subarray(CHECKSUMMED_OFFSET))) throw malformedMessage("the data is corrupt (checksum mismatch)");
+  const flags = reader.byte();
+  const kind = MESSAGE_KINDS[Math.floor(flags / KIND_MULTIPLIER)];
   if (kind === undefined || (kind === "changes") !== (version < MESSAGE_VERSION)) {
-    throw malformed(`unknown flags ${flags}`);
+    throw malformedMessage(`unknown flags ${flags}`);
   }
-  const origin = toHex(from.raw(ORIGIN_BYTES));
-  const nonce = toHex(from.raw(NONCE_BYTES));
-  const epoch = from.varint();
-  const number = from.varint();
-  const base = from.varint();
-  const part = from.varint();
+  const origin = toHex(reader.raw(ORIGIN_BYTES));
+  const nonce = toHex(reader.raw(NONCE_BYTES));
+  const epoch = reader.varint();
+  const number = reader.varint();
+  const base = reader.varint();
+  const part = reader.varint();
   const last = (flags & FLAG_LAST) !== 0;
   const continues = (flags & FLAG_CONTINUES) !== 0;
-  return { kind, origin, nonce, epoch, number, base, part, last, continues, frame: from.raw(from.left) };
+  return { kind, origin, nonce, epoch, number, base, part, last, continues, frame: reader.raw(reader.remaining) };
 }
 
 function fromHex(hex: string, size: number): Uint8Array {

@@ -6,11 +6,11 @@ import { Buffer } from "node:buffer";
 import { SqlText, type SqlValue } from "./change.ts";
 
 /** The cache of table name hashes is cleared when it reaches this size. */
-const REMEMBERED_TABLES = 10_000;
+const MAX_CACHED_TABLE_HASHES = 10_000;
 /** The scratch buffer shrinks back to this size after a larger key. */
-const KEPT_SCRATCH_BYTES = 1024 * 1024;
+const MAX_RETAINED_SCRATCH_BYTES = 1024 * 1024;
 /** Up to this size, a loop is faster than the built-in copy and conversion functions. */
-const LOOP_BYTES = 24;
+const MAX_LOOP_BYTES = 24;
 
 const FORM_NULL = 0;
 const FORM_INTEGER = 1;
@@ -18,7 +18,7 @@ const FORM_REAL = 2;
 const FORM_TEXT = 3;
 const FORM_BLOB = 4;
 /** The maximum size of a canonical form, excluding text or blob content: a tag and 8 bytes. */
-const FORM_BYTES = 9;
+const MAX_FORM_BYTES = 9;
 
 const TWO_32 = 2 ** 32;
 const TWO_63 = 2 ** 63;
@@ -37,21 +37,21 @@ let scratchView = new DataView(scratch.buffer);
  * @param collations One per key column. A missing or application-defined collation is treated as BINARY.
  */
 export function hashKey(table: string, key: readonly SqlValue[], collations: readonly string[]): number {
-  let size = key.length * FORM_BYTES;
+  let size = key.length * MAX_FORM_BYTES;
   for (const value of key) {
     if (value instanceof SqlText) size += value.bytes.length;
     else if (value instanceof Uint8Array) size += value.length;
   }
   if (size > scratch.length) resizeScratch(size);
-  let at = 0;
-  for (let i = 0; i < key.length; i++) at = writeForm(at, key[i] as SqlValue, collations[i] ?? "BINARY");
-  const hash = murmur3(scratch, at, hashTable(table));
-  if (scratch.length > KEPT_SCRATCH_BYTES) resizeScratch(KEPT_SCRATCH_BYTES);
+  let offset = 0;
+  for (let i = 0; i < key.length; i++) offset = writeCanonicalForm(offset, key[i] as SqlValue, collations[i] ?? "BINARY");
+  const hash = murmur3(scratch, offset, hashTable(table));
+  if (scratch.length > MAX_RETAINED_SCRATCH_BYTES) resizeScratch(MAX_RETAINED_SCRATCH_BYTES);
   return hash;
 }
 
 /** Maps a key hash to a zero-based shard number. `shards` must be at least 1. */
-export function shardOf(hash: number, shards: number): number {
+export function shardForHash(hash: number, shards: number): number {
   return hash % shards;
 }
 
@@ -72,11 +72,11 @@ function resizeScratch(size: number): void {
 }
 
 function hashTable(table: string): number {
-  const known = tableHashes.get(table);
-  if (known !== undefined) return known;
+  const cached = tableHashes.get(table);
+  if (cached !== undefined) return cached;
   const name = textEncoder.encode(table.replace(/[A-Z]+/g, (upper) => upper.toLowerCase()));
   const hash = murmur3(name, name.length, 0);
-  if (tableHashes.size >= REMEMBERED_TABLES) tableHashes.clear();
+  if (tableHashes.size >= MAX_CACHED_TABLE_HASHES) tableHashes.clear();
   tableHashes.set(table, hash);
   return hash;
 }
@@ -85,23 +85,23 @@ function hashTable(table: string): number {
  * Writes a value's canonical form to `scratch` and returns the end offset. The form is a tag byte followed by an 8-byte
  * integer, an 8-byte real, or a 4-byte length and the content of a text or blob.
  */
-function writeForm(at: number, value: SqlValue, collation: string): number {
+function writeCanonicalForm(offset: number, value: SqlValue, collation: string): number {
   if (value === null) {
-    scratch[at] = FORM_NULL;
-    return at + 1;
+    scratch[offset] = FORM_NULL;
+    return offset + 1;
   }
-  if (typeof value === "bigint") return writeInteger(at, value);
+  if (typeof value === "bigint") return writeInteger(offset, value);
   if (typeof value === "number") {
-    if (isInteger64(value)) return writeInteger(at, BigInt(value));
-    scratch[at] = FORM_REAL;
-    scratchView.setFloat64(at + 1, value, true);
-    return at + 9;
+    if (isInteger64(value)) return writeInteger(offset, BigInt(value));
+    scratch[offset] = FORM_REAL;
+    scratchView.setFloat64(offset + 1, value, true);
+    return offset + 9;
   }
-  if (value instanceof SqlText) return writeText(at, value.bytes, collation);
-  scratch[at] = FORM_BLOB;
-  scratchView.setUint32(at + 1, value.length, true);
-  scratch.set(value, at + 5);
-  return at + 5 + value.length;
+  if (value instanceof SqlText) return writeText(offset, value.bytes, collation);
+  scratch[offset] = FORM_BLOB;
+  scratchView.setUint32(offset + 1, value.length, true);
+  scratch.set(value, offset + 5);
+  return offset + 5 + value.length;
 }
 
 /**
@@ -112,22 +112,22 @@ function isInteger64(value: number): boolean {
   return Number.isInteger(value) && value >= -TWO_63 && value < TWO_63;
 }
 
-function writeInteger(at: number, value: bigint): number {
-  scratch[at] = FORM_INTEGER;
-  const near = Number(value);
-  if (Number.isSafeInteger(near)) {
-    scratchView.setInt32(at + 1, near | 0, true);
-    scratchView.setInt32(at + 5, Math.floor(near / TWO_32), true);
-  } else scratchView.setBigInt64(at + 1, value, true);
-  return at + 9;
+function writeInteger(offset: number, value: bigint): number {
+  scratch[offset] = FORM_INTEGER;
+  const asNumber = Number(value);
+  if (Number.isSafeInteger(asNumber)) {
+    scratchView.setInt32(offset + 1, asNumber | 0, true);
+    scratchView.setInt32(offset + 5, Math.floor(asNumber / TWO_32), true);
+  } else scratchView.setBigInt64(offset + 1, value, true);
+  return offset + 9;
 }
 
-function writeText(at: number, bytes: Uint8Array, collation: string): number {
-  const form = textForm(bytes, collation);
-  scratch[at] = FORM_TEXT;
-  scratchView.setUint32(at + 1, form.size, true);
-  const start = at + 5;
-  if (!form.fold && form.compared > LOOP_BYTES) {
+function writeText(offset: number, bytes: Uint8Array, collation: string): number {
+  const form = getTextForm(bytes, collation);
+  scratch[offset] = FORM_TEXT;
+  scratchView.setUint32(offset + 1, form.size, true);
+  const start = offset + 5;
+  if (!form.fold && form.compared > MAX_LOOP_BYTES) {
     scratch.set(bytes.subarray(0, form.compared), start);
     return start + form.compared;
   }
@@ -148,7 +148,7 @@ interface TextForm {
   readonly fold: boolean;
 }
 
-function textForm(bytes: Uint8Array, collation: string): TextForm {
+function getTextForm(bytes: Uint8Array, collation: string): TextForm {
   const size = bytes.length;
   if (collation === "BINARY") return { compared: size, size, fold: false };
   const name = collation.toUpperCase();
@@ -173,23 +173,23 @@ function canonicalValue(value: SqlValue, collation: string): string {
   if (value === null) return "n";
   if (typeof value === "bigint") return canonicalInteger(value);
   if (typeof value === "number") return isInteger64(value) ? canonicalInteger(BigInt(value)) : `r${value}`;
-  if (value instanceof Uint8Array) return `b${value.length}:${latin1(value, false)}`;
+  if (value instanceof Uint8Array) return `b${value.length}:${decodeLatin1(value, false)}`;
   const { bytes } = value;
-  const { compared, size, fold } = textForm(bytes, collation);
-  return `t${size}:${latin1(compared === bytes.length ? bytes : bytes.subarray(0, compared), fold)}`;
+  const { compared, size, fold } = getTextForm(bytes, collation);
+  return `t${size}:${decodeLatin1(compared === bytes.length ? bytes : bytes.subarray(0, compared), fold)}`;
 }
 
 /** Formats an integer in decimal. Safe integers are formatted as numbers, which is faster than as bigints. */
 function canonicalInteger(value: bigint): string {
-  const near = Number(value);
-  return Number.isSafeInteger(near) ? `${near}` : `${value}`;
+  const asNumber = Number(value);
+  return Number.isSafeInteger(asNumber) ? `${asNumber}` : `${value}`;
 }
 
 /** Maps each byte to one character. Unlike UTF-8 decoding, this keeps distinct invalid byte sequences distinct. */
-function latin1(bytes: Uint8Array, fold: boolean): string {
-  if (bytes.length > LOOP_BYTES) {
-    const seen = fold ? foldedCopy(bytes) : bytes;
-    return Buffer.from(seen.buffer, seen.byteOffset, seen.byteLength).toString("latin1");
+function decodeLatin1(bytes: Uint8Array, fold: boolean): string {
+  if (bytes.length > MAX_LOOP_BYTES) {
+    const source = fold ? foldedCopy(bytes) : bytes;
+    return Buffer.from(source.buffer, source.byteOffset, source.byteLength).toString("latin1");
   }
   let text = "";
   for (let i = 0; i < bytes.length; i++) {
@@ -236,6 +236,6 @@ function mixWord(word: number): number {
 }
 
 /** Returns the canonical key escaped as a JSON string, so that every driver can store it without truncation. */
-export function rowName(key: readonly SqlValue[], collations: readonly string[]): string {
+export function serializeKey(key: readonly SqlValue[], collations: readonly string[]): string {
   return JSON.stringify(canonicalKey(key, collations));
 }

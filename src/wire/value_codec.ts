@@ -10,7 +10,7 @@
  * | 0x40 … 0x7f | TEXT of 0 to 63 bytes |
  * | 0x80 … 0xff | INTEGER from -16 to 111, without a payload |
  */
-import { type ByteReader, type ByteWriter, malformed } from "./bytes.ts";
+import { type ByteReader, type ByteWriter, malformedMessage } from "./bytes.ts";
 import { SqlText, type SqlValue } from "./change.ts";
 
 const TAG_NULL = 0x00;
@@ -20,7 +20,7 @@ const TAG_BLOB = 0x0b;
 const TAG_SHORT_TEXT = 0x40;
 const TAG_SMALL_INTEGER = 0x80;
 
-const SHORT_TEXT_BYTES = 0x3f;
+const MAX_SHORT_TEXT_BYTES = 0x3f;
 const SMALL_INTEGER_MIN = -16;
 const SMALL_INTEGER_MAX = 111;
 const INT16_MAX = 0x7fff;
@@ -32,97 +32,97 @@ const TWO_32 = 0x100000000;
 const SMALL_INTEGERS = Array.from({ length: 128 }, (_, index) => BigInt(index + SMALL_INTEGER_MIN));
 
 /** Writes a value. Throws RangeError for NaN and for integers wider than 64 bits, which SQLite cannot store. */
-export function writeValue(out: ByteWriter, value: SqlValue): void {
-  if (value === null) out.byte(TAG_NULL);
-  else if (typeof value === "bigint") writeInteger(out, value);
-  else if (typeof value === "number") writeReal(out, value);
-  else if (value instanceof SqlText) writeText(out, value.bytes);
+export function writeValue(writer: ByteWriter, value: SqlValue): void {
+  if (value === null) writer.byte(TAG_NULL);
+  else if (typeof value === "bigint") writeInteger(writer, value);
+  else if (typeof value === "number") writeReal(writer, value);
+  else if (value instanceof SqlText) writeText(writer, value.bytes);
   else {
-    out.byte(TAG_BLOB);
-    out.varint(value.length);
-    out.raw(value);
+    writer.byte(TAG_BLOB);
+    writer.varint(value.length);
+    writer.raw(value);
   }
 }
 
-function writeText(out: ByteWriter, bytes: Uint8Array): void {
-  if (bytes.length <= SHORT_TEXT_BYTES) out.byte(TAG_SHORT_TEXT + bytes.length);
+function writeText(writer: ByteWriter, bytes: Uint8Array): void {
+  if (bytes.length <= MAX_SHORT_TEXT_BYTES) writer.byte(TAG_SHORT_TEXT + bytes.length);
   else {
-    out.byte(TAG_TEXT);
-    out.varint(bytes.length);
+    writer.byte(TAG_TEXT);
+    writer.varint(bytes.length);
   }
-  out.raw(bytes);
+  writer.raw(bytes);
 }
 
-function writeReal(out: ByteWriter, value: number): void {
+function writeReal(writer: ByteWriter, value: number): void {
   if (Number.isNaN(value)) throw new RangeError("Cannot encode NaN: SQLite cannot store it");
-  out.reserve(9);
-  out.bytes[out.length] = TAG_REAL;
-  out.view.setFloat64(out.length + 1, value, true);
-  out.length += 9;
+  writer.reserve(9);
+  writer.bytes[writer.length] = TAG_REAL;
+  writer.view.setFloat64(writer.length + 1, value, true);
+  writer.length += 9;
 }
 
-function writeInteger(out: ByteWriter, value: bigint): void {
-  out.reserve(9);
-  const at = out.length;
-  const near = Number(value);
-  if (near >= SMALL_INTEGER_MIN && near <= SMALL_INTEGER_MAX) {
-    out.bytes[at] = TAG_SMALL_INTEGER + near - SMALL_INTEGER_MIN;
-    out.length = at + 1;
+function writeInteger(writer: ByteWriter, value: bigint): void {
+  writer.reserve(9);
+  const offset = writer.length;
+  const asNumber = Number(value);
+  if (asNumber >= SMALL_INTEGER_MIN && asNumber <= SMALL_INTEGER_MAX) {
+    writer.bytes[offset] = TAG_SMALL_INTEGER + asNumber - SMALL_INTEGER_MIN;
+    writer.length = offset + 1;
     return;
   }
-  const magnitude = near < 0 ? -near - 1 : near;
+  const magnitude = asNumber < 0 ? -asNumber - 1 : asNumber;
   let size = 8;
-  if (magnitude <= 0x7f) out.bytes[at + 1] = near, size = 1;
-  else if (magnitude <= INT16_MAX) out.view.setInt16(at + 1, near, true), size = 2;
-  else if (magnitude <= INT32_MAX) out.view.setInt32(at + 1, near, true), size = 4;
+  if (magnitude <= 0x7f) writer.bytes[offset + 1] = asNumber, size = 1;
+  else if (magnitude <= INT16_MAX) writer.view.setInt16(offset + 1, asNumber, true), size = 2;
+  else if (magnitude <= INT32_MAX) writer.view.setInt32(offset + 1, asNumber, true), size = 4;
   else if (magnitude <= INT48_MAX) {
-    out.view.setInt32(at + 1, near | 0, true);
-    out.view.setInt16(at + 5, Math.floor(near / TWO_32), true);
+    writer.view.setInt32(offset + 1, asNumber | 0, true);
+    writer.view.setInt16(offset + 5, Math.floor(asNumber / TWO_32), true);
     size = 6;
   } else {
     if (BigInt.asIntN(64, value) !== value) throw new RangeError(`Cannot encode ${value}: more than 64 bits`);
-    out.view.setBigInt64(at + 1, value, true);
+    writer.view.setBigInt64(offset + 1, value, true);
   }
-  out.bytes[at] = size;
-  out.length = at + 1 + size;
+  writer.bytes[offset] = size;
+  writer.length = offset + 1 + size;
 }
 
 /**
  * Reads a value. Text and blobs are views of the reader's bytes. Throws MessageFormatError for an unknown tag or a
  * truncated value.
  */
-export function readValue(from: ByteReader): SqlValue {
-  const tag = from.byte();
+export function readValue(reader: ByteReader): SqlValue {
+  const tag = reader.byte();
   if (tag >= TAG_SMALL_INTEGER) return SMALL_INTEGERS[tag - TAG_SMALL_INTEGER] as bigint;
-  if (tag >= TAG_SHORT_TEXT) return new SqlText(from.raw(tag - TAG_SHORT_TEXT));
+  if (tag >= TAG_SHORT_TEXT) return new SqlText(reader.raw(tag - TAG_SHORT_TEXT));
   switch (tag) {
     case TAG_NULL:
       return null;
     case 1:
-      return BigInt(from.view.getInt8(from.take(1)));
+      return BigInt(reader.view.getInt8(reader.advance(1)));
     case 2:
-      return BigInt(from.view.getInt16(from.take(2), true));
+      return BigInt(reader.view.getInt16(reader.advance(2), true));
     case 4:
-      return BigInt(from.view.getInt32(from.take(4), true));
+      return BigInt(reader.view.getInt32(reader.advance(4), true));
     case 6: {
-      const at = from.take(6);
-      return BigInt(from.view.getInt16(at + 4, true) * TWO_32 + from.view.getUint32(at, true));
+      const offset = reader.advance(6);
+      return BigInt(reader.view.getInt16(offset + 4, true) * TWO_32 + reader.view.getUint32(offset, true));
     }
     case 8:
-      return from.view.getBigInt64(from.take(8), true);
+      return reader.view.getBigInt64(reader.advance(8), true);
     case TAG_REAL:
-      return readReal(from);
+      return readReal(reader);
     case TAG_TEXT:
-      return new SqlText(from.raw(from.varint()));
+      return new SqlText(reader.raw(reader.varint()));
     case TAG_BLOB:
-      return from.raw(from.varint());
+      return reader.raw(reader.varint());
     default:
-      throw malformed(`unknown value tag ${tag}`);
+      throw malformedMessage(`unknown value tag ${tag}`);
   }
 }
 
-function readReal(from: ByteReader): number {
-  const value = from.view.getFloat64(from.take(8), true);
-  if (Number.isNaN(value)) throw malformed("a value is NaN, which SQLite cannot store");
+function readReal(reader: ByteReader): number {
+  const value = reader.view.getFloat64(reader.advance(8), true);
+  if (Number.isNaN(value)) throw malformedMessage("a value is NaN, which SQLite cannot store");
   return value;
 }

@@ -6,11 +6,11 @@
  * Properties other than `rows` are sent as JSON and must not be renamed.
  */
 import { type Change, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue, type TableShape } from "./change.ts";
-import { isShape, pack, unpack } from "./gap_repair_codec.ts";
+import { isTableShape, encodePayload, decodePayload } from "./gap_repair_codec.ts";
 import { decodeFrame, encodeFrame } from "./frame_codec.ts";
 
 /** The pseudo-table. Version 0.1 skips it because the name looks like a migration's temporary table. */
-export const PIECES_SHAPE: TableShape = {
+export const VERIFY_SHAPE: TableShape = {
   table: "__temp__marmot_pieces",
   columns: ["said"],
   key: [0],
@@ -19,20 +19,20 @@ export const PIECES_SHAPE: TableShape = {
 };
 
 /** A primary key and the digest of its row. The digest is 0 if only the key matters. */
-export interface RowKey {
+export interface KeyDigest {
   readonly key: readonly SqlValue[];
   readonly digest: bigint;
 }
 
-interface About {
+interface ChunkFields {
   readonly id: string;
   /** The table's shape on the requesting node. Only these columns are compared. */
   readonly shape: TableShape;
-  readonly rows: readonly RowKey[];
+  readonly rows: readonly KeyDigest[];
 }
 
 /** Requests information about a table chunk from all nodes. */
-export interface PieceQuestion extends About {
+export interface ChunkRequest extends ChunkFields {
   /**
    * Selects the response: per-bucket sums of row digests ("sums"), the keys and digests in `buckets` ("keys"), or the
    * current state of each key in `rows` ("rows").
@@ -47,7 +47,7 @@ export interface PieceQuestion extends About {
 }
 
 /** One node's response to a ChunkRequest. */
-export interface PieceAnswer extends Omit<About, "shape"> {
+export interface ChunkResponse extends Omit<ChunkFields, "shape"> {
   readonly kind: "answer";
   /** The reason why the responding node cannot compare the table, or null. */
   readonly cannot: string | null;
@@ -66,34 +66,34 @@ export interface PieceAnswer extends Omit<About, "shape"> {
 }
 
 /** The states reported for a row that does not exist and for a row that has a pending change. */
-export const MISSING = "missing";
-export const PENDING = "pending";
+export const ROW_MISSING = "missing";
+export const ROW_PENDING = "pending";
 
 /** Instructs one node to publish its current version of the listed rows. */
-export interface PieceOrder extends About {
+export interface PublishCommand extends ChunkFields {
   readonly kind: "publish";
   readonly node: string;
   /** The expected state of each row, as in ChunkResponse. Rows that have changed since are skipped. */
   readonly states: readonly string[];
 }
 
-export type PieceNote = PieceQuestion | PieceAnswer | PieceOrder;
+export type VerifyMessage = ChunkRequest | ChunkResponse | PublishCommand;
 
 /**
  * Follows the rows of a cluster restore. These rows supersede any change that a node made before it reached this
  * message.
  */
-export interface RestoreNote extends Omit<About, "shape"> {
+export interface RestoreBarrierMessage extends Omit<ChunkFields, "shape"> {
   readonly kind: "restored";
 }
 
 /** Encodes a verification message or restore barrier as a frame. */
-export function encodePieceNote({ rows, ...head }: PieceNote | RestoreNote): Uint8Array {
-  const columns = rows[0]?.key.map((_, place) => `${place}`) ?? [];
-  const shape = { ...PIECES_SHAPE, columns, key: columns.map((_, place) => place), affinities: columns.map(() => "") };
+export function encodeVerifyMessage({ rows, ...head }: VerifyMessage | RestoreBarrierMessage): Uint8Array {
+  const columns = rows[0]?.key.map((_, index) => `${index}`) ?? [];
+  const shape = { ...VERIFY_SHAPE, columns, key: columns.map((_, index) => index), affinities: columns.map(() => "") };
   const changes = rows.map(({ key, digest }): Change => ({ op: OP_DELETE, seq: 0, stamp: digest, values: key }));
-  const said = pack(head, rows.length === 0 ? new Uint8Array(0) : encodeFrame([{ ...shape, changes }]));
-  return encodeFrame([{ ...PIECES_SHAPE, changes: [{ op: OP_INSERT, seq: 0, stamp: 0n, values: [said] }] }]);
+  const payload = encodePayload(head, rows.length === 0 ? new Uint8Array(0) : encodeFrame([{ ...shape, changes }]));
+  return encodeFrame([{ ...VERIFY_SHAPE, changes: [{ op: OP_INSERT, seq: 0, stamp: 0n, values: [payload] }] }]);
 }
 
 /**
@@ -101,39 +101,39 @@ export function encodePieceNote({ rows, ...head }: PieceNote | RestoreNote): Uin
  * @returns undefined for a message type from a newer version of Marmot.
  * @throws MessageFormatError if the payload is malformed.
  */
-export function decodePieceNote({ values: [said] }: Change): PieceNote | RestoreNote | undefined {
-  if (!(said instanceof Uint8Array)) return undefined;
-  const { head, body } = unpack(said, isHead);
-  if (!isKnown(head)) return undefined;
+export function decodeVerifyMessage({ values: [payload] }: Change): VerifyMessage | RestoreBarrierMessage | undefined {
+  if (!(payload instanceof Uint8Array)) return undefined;
+  const { head, body } = decodePayload(payload, isHeader);
+  if (!isKnownHeader(head)) return undefined;
   const rows = decodeFrame(body).flatMap(({ changes }) =>
     changes.map(({ values, stamp }) => ({ key: values, digest: stamp }))
   );
   return { ...head, rows };
 }
 
-interface Head {
+interface Header {
   readonly kind: string;
   readonly id: string;
 }
 
-type Known =
-  | Omit<PieceQuestion, "rows">
-  | Omit<PieceAnswer, "rows">
-  | Omit<PieceOrder, "rows">
-  | Omit<RestoreNote, "rows">;
+type KnownHeader =
+  | Omit<ChunkRequest, "rows">
+  | Omit<ChunkResponse, "rows">
+  | Omit<PublishCommand, "rows">
+  | Omit<RestoreBarrierMessage, "rows">;
 
-function isHead(head: unknown): head is Head {
+function isHeader(head: unknown): head is Header {
   if (typeof head !== "object" || head === null) return false;
   const { kind, id, shape, before, buckets, sums, states, owed, node } = head as Record<string, unknown>;
   if (typeof kind !== "string" || typeof id !== "string") return false;
   if (kind === "answer") return [sums, states, owed].every(Array.isArray);
-  if (kind === "publish") return isShape(shape) && typeof node === "string" && Array.isArray(states);
+  if (kind === "publish") return isTableShape(shape) && typeof node === "string" && Array.isArray(states);
   if (["sums", "keys", "rows"].includes(kind)) {
-    return isShape(shape) && Array.isArray(buckets) && typeof before === "number";
+    return isTableShape(shape) && Array.isArray(buckets) && typeof before === "number";
   }
   return true;
 }
 
-function isKnown(head: Head): head is Known {
+function isKnownHeader(head: Header): head is KnownHeader {
   return ["answer", "publish", "restored", "sums", "keys", "rows"].includes(head.kind);
 }

@@ -3,8 +3,8 @@ import { cp, readFile, rm } from "node:fs/promises";
 import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveAlembic, type Installed, runInstalled } from "../harness/applications.ts";
-import { type TestNode, until } from "../harness/cluster.ts";
+import { createEmptyCluster, haveAlembic, type Installed, runInstalled } from "../harness/applications.ts";
+import { type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./alembic/", import.meta.url));
 const LEDGER = "alembic_version";
@@ -37,7 +37,7 @@ class Shop {
 test("a revision that Alembic made by itself drops Marmot's tables, and the shop goes on", async (context) => {
   const alembic = await haveAlembic(context);
   if (alembic === undefined) return;
-  await using cluster = await emptyCluster(2);
+  await using cluster = await createEmptyCluster(2);
   const folder = cluster.folder.file("shop");
   await cp(PROJECT, folder, { recursive: true });
   const [a, b] = cluster.nodes.map((node) => new Shop(node, alembic, folder)) as [Shop, Shop];
@@ -57,8 +57,8 @@ test("a revision that Alembic made by itself drops Marmot's tables, and the shop
   assert.match(await a.revise("second"), /drop_table\('__marmot__cursors'\)/);
   for (const shop of [a, b]) {
     await shop.run(["-m", "alembic", "upgrade", "head"]);
-    const isBack = async () => (await shop.node.app.facts()).captured.includes("coupon");
-    await until("Marmot's tables are there again", isBack, { nodes: [shop.node] });
+    const isBack = async () => (await shop.node.app.replicationState()).captured.includes("coupon");
+    await waitUntil("Marmot's tables are there again", isBack, { nodes: [shop.node] });
   }
   await a.orm("session.add_all([Customer(email='ben@x', name='Ben', plan='free'), Coupon(code='c1')])");
   await b.orm("session.get(Customer, 'ada@x').plan = 'paid'");
@@ -66,6 +66,6 @@ test("a revision that Alembic made by itself drops Marmot's tables, and the shop
     "SELECT group_concat(email || plan), (SELECT count(*) FROM coupon) FROM (SELECT * FROM customer ORDER BY 1)";
   const arrived = async ({ node }: Shop) => String(await node.app.run(both)) === "ada@xpaid,ben@xfree,1";
   const nodes = cluster.nodes;
-  await until("what both wrote is on both", async () => await arrived(a) && await arrived(b), { nodes });
+  await waitUntil("what both wrote is on both", async () => await arrived(a) && await arrived(b), { nodes });
   await cluster.converged({ except: [LEDGER] });
 });

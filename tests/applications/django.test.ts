@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { cp } from "node:fs/promises";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveDjango, type Installed, runInstalled } from "../harness/applications.ts";
-import { type Cluster, type TestNode, until } from "../harness/cluster.ts";
+import { createEmptyCluster, haveDjango, type Installed, runInstalled } from "../harness/applications.ts";
+import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./django/", import.meta.url));
 /** each node's own, as Marmot says in its log */
@@ -72,7 +72,7 @@ async function migrateAlone(site: Site, cluster: Cluster, version: number, migra
 test("a Django project is replicated, and goes on through migrations that add, alter, rename and remove columns", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
-  await using cluster = await emptyCluster(2);
+  await using cluster = await createEmptyCluster(2);
   const [a, b] = sites(cluster, django) as [Site, Site];
   await everywhere([a, b], async (site) => {
     await site.deploy(1);
@@ -86,7 +86,7 @@ test("a Django project is replicated, and goes on through migrations that add, a
   await addsColumns(cluster, a, b);
   await altersColumns(cluster, a, b);
   await removesColumn(cluster, a, b);
-  for (const { node } of [a, b]) await node.running();
+  for (const { node } of [a, b]) await node.assertRunning();
 });
 
 async function writesOnBoth(cluster: Cluster, a: Site, b: Site): Promise<void> {
@@ -144,7 +144,7 @@ async function addsColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
   ]);
   const cameThrough = async () =>
     await a.node.app.value("SELECT count(*) FROM shop_tag WHERE name = 'meanwhile'") === 1;
-  await until("the other tables go on", cameThrough, { nodes: cluster.nodes });
+  await waitUntil("the other tables go on", cameThrough, { nodes: cluster.nodes });
   await migrateAlone(b, cluster, 2, "0002_add");
   await converged(cluster);
   await Promise.all([
@@ -195,7 +195,7 @@ async function removesColumn(cluster: Cluster, a: Site, b: Site): Promise<void> 
 test("Django's first migration runs on both nodes at once while Marmot does, from databases that it created", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
-  await using cluster = await emptyCluster(2, ["--create"]);
+  await using cluster = await createEmptyCluster(2, ["--create"]);
   const both = sites(cluster, django) as [Site, Site];
   for (const { node } of both) await node.start();
   await everywhere(both, async (site) => {
@@ -215,16 +215,16 @@ test("Django's first migration runs on both nodes at once while Marmot does, fro
             author.delete()`));
   await converged(cluster);
   const clash = (site: Site) => site.orm(`Author.objects.create(email="same@x", name="of ${site.node.name}")`);
-  await cluster.apart(() => everywhere(both, clash).then(() => {}));
+  await cluster.whileFrozen(() => everywhere(both, clash).then(() => {}));
   await converged(cluster);
   assert.equal(await both[0].orm("print(Author.objects.count(), Book.objects.count())"), "81 160");
-  for (const { node } of both) await node.running();
+  for (const { node } of both) await node.assertRunning();
 });
 
 test("with Django's default settings two nodes take sign-ups at once: hardly any is refused, and none is lost", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
-  await using cluster = await emptyCluster(2);
+  await using cluster = await createEmptyCluster(2);
   const both = sites(cluster, django, "defaults");
   await everywhere(both, async (site) => {
     await site.deploy(4);

@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveSchemaTools, type Installed, runInstalled } from "../harness/applications.ts";
-import { type TestNode, until } from "../harness/cluster.ts";
+import { createEmptyCluster, haveSchemaTools, type Installed, runInstalled } from "../harness/applications.ts";
+import { type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./schema_tools/", import.meta.url));
 
@@ -23,7 +23,7 @@ function push(
 test("drizzle-kit push drops Marmot's tables, and the application goes on; with tablesFilter it leaves them", async (context) => {
   const tools = await haveSchemaTools(context);
   if (tools === undefined) return;
-  await using cluster = await emptyCluster(2);
+  await using cluster = await createEmptyCluster(2);
   const { a, b, nodes } = cluster;
   for (const node of nodes) {
     await push(tools, node, 1);
@@ -34,12 +34,12 @@ test("drizzle-kit push drops Marmot's tables, and the application goes on; with 
 
   assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP/);
   assert.match(await push(tools, a, 2), /DROP TABLE `__marmot__cursors`/);
-  const isBack = async () => (await a.app.facts()).ready && a.log.includes("a tool had dropped Marmot's tables");
-  await until("Marmot's tables are there again", isBack, { nodes });
+  const isBack = async () => (await a.app.replicationState()).ready && a.log.includes("a tool had dropped Marmot's tables");
+  await waitUntil("Marmot's tables are there again", isBack, { nodes });
   await a.app.run("INSERT INTO account(id, balance, plan) VALUES ('ben', 2, 'free')");
   await b.app.run("UPDATE account SET plan = 'paid' WHERE id = 'ada'");
   const sql = "SELECT group_concat(id || balance || plan) FROM (SELECT * FROM account ORDER BY id)";
   const arrived = async ({ app }: TestNode) => await app.value(sql) === "ada1paid,ben2free";
-  await until("what both wrote is on both", async () => await arrived(a) && await arrived(b), { nodes });
+  await waitUntil("what both wrote is on both", async () => await arrived(a) && await arrived(b), { nodes });
   await cluster.converged();
 });

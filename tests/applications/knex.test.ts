@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveKnex, type Installed, runInstalled } from "../harness/applications.ts";
-import { type Cluster, type TestNode, until } from "../harness/cluster.ts";
+import { createEmptyCluster, haveKnex, type Installed, runInstalled } from "../harness/applications.ts";
+import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./knex/shop.cjs", import.meta.url));
 /** each node's own */
@@ -35,7 +35,7 @@ const converged = (cluster: Cluster) => cluster.converged({ except: LEDGERS });
 test("a Knex application is replicated, and goes on through migrations that add, alter, rename and remove columns", async (context) => {
   const knex = await haveKnex(context);
   if (knex === undefined) return;
-  await using cluster = await emptyCluster(2, ["--create", "--wal"]);
+  await using cluster = await createEmptyCluster(2, ["--create", "--wal"]);
   const [a, b] = cluster.nodes.map((node) => new Shop(node, knex)) as [Shop, Shop];
   for (const shop of [a, b]) {
     await shop.node.start();
@@ -46,7 +46,7 @@ test("a Knex application is replicated, and goes on through migrations that add,
   await addsColumns(cluster, a, b);
   await altersColumns(cluster, a, b);
   await removesColumn(cluster, a, b);
-  for (const node of cluster.nodes) await node.running();
+  for (const node of cluster.nodes) await node.assertRunning();
 });
 
 async function writesOnBoth(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
@@ -98,7 +98,7 @@ async function addsColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
       await knex("orders").insert({ id: 2000, customer: "b1" });`),
   ]);
   const cameThrough = async () => await a.node.app.value("SELECT count(*) FROM orders WHERE id = 2000") === 1;
-  await until("what both know goes on", cameThrough, { nodes: cluster.nodes });
+  await waitUntil("what both know goes on", cameThrough, { nodes: cluster.nodes });
   await b.migrate(cluster, 2, "0002_add.cjs");
   await converged(cluster);
   await b.run(`

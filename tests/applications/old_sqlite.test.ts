@@ -55,7 +55,7 @@ for (const version of OLD_SQLITE_VERSIONS) {
     if (shell === undefined) return;
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, node)");
     for (const [place, member] of [pair.a, pair.b].entries()) {
-      member.node.engine.useLane({ place, of: 2, block: 8, holder: member.node.id }, {});
+      member.node.engine.useIdPartition({ place, of: 2, block: 8, holder: member.node.id }, {});
       await runShell(shell, member, `INSERT INTO t(node) VALUES (${place}), (${place});`.repeat(20));
     }
     await pair.converged("t");

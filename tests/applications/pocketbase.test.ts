@@ -4,7 +4,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { havePocketBase, runInstalled } from "../harness/applications.ts";
 import { App } from "../harness/app.ts";
-import { Cluster, TestNode, until } from "../harness/cluster.ts";
+import { Cluster, TestNode, waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { PASSWORD, PocketBaseServer, SUPERUSER } from "../harness/pocketbase.ts";
 import { runProgram } from "../harness/process.ts";
@@ -42,15 +42,15 @@ test("who signs up at one PocketBase logs in at the other, and records are on bo
   const b = await PocketBaseServer.start(pocketbase, folder.file("b"));
   try {
     const user = { email: "ada@x.test", password: PASSWORD, passwordConfirm: PASSWORD };
-    await a.ask("collections/users/records", user);
-    await until("she can log in at b", () => b.logIn("users", user.email).then(() => true, () => false));
-    for (const server of [a, b]) await server.create("notes");
+    await a.request("collections/users/records", user);
+    await waitUntil("she can log in at b", () => b.logIn("users", user.email).then(() => true, () => false));
+    for (const server of [a, b]) await server.createCollection("notes");
     await cluster.captured(["notes"]);
     for (let i = 0; i < RECORDS; i++) {
-      await Promise.all([a, b].map((server) => server.ask("collections/notes/records", { text: `${i}` })));
+      await Promise.all([a, b].map((server) => server.request("collections/notes/records", { text: `${i}` })));
     }
-    const isThere = async () => await a.count("notes") === 2 * RECORDS && await b.count("notes") === 2 * RECORDS;
-    await until("all records are on both", isThere, { nodes: cluster.nodes });
+    const isThere = async () => await a.countRecords("notes") === 2 * RECORDS && await b.countRecords("notes") === 2 * RECORDS;
+    await waitUntil("all records are on both", isThere, { nodes: cluster.nodes });
   } finally {
     await Promise.all([a, b].map(({ program }) => program.stop()));
   }

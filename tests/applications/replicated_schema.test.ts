@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 import {
-  emptyCluster,
+  createEmptyCluster,
   haveAlembic,
   haveDjango,
   haveKnex,
@@ -14,7 +14,7 @@ import {
   runInstalled,
 } from "../harness/applications.ts";
 import { App } from "../harness/app.ts";
-import { Cluster, TestNode, until } from "../harness/cluster.ts";
+import { Cluster, TestNode, waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { PocketBaseServer, SUPERUSER } from "../harness/pocketbase.ts";
 import { runProgram } from "../harness/process.ts";
@@ -35,13 +35,13 @@ async function arrived({ nodes }: Cluster, ledger: string, node: TestNode): Prom
     const states = await Promise.all(nodes.map(({ app }) => app.run(state).then(String, () => "")));
     return states.every((one) => one === wanted);
   };
-  await until("the migration has come with its ledger", others, { nodes });
+  await waitUntil("the migration has come with its ledger", others, { nodes });
 }
 
 test("Knex migrates on one node while the other writes, and finds nothing to do there", async (context) => {
   const knex = await haveKnex(context);
   if (knex === undefined) return;
-  await using cluster = await emptyCluster(2, ["--create", "--wal", ...REPLICATED]);
+  await using cluster = await createEmptyCluster(2, ["--create", "--wal", ...REPLICATED]);
   const { a, b } = cluster;
   const run = async (node: TestNode, version: number, code: string) => {
     const env = { SHOP_DATABASE: node.path, SHOP_VERSION: String(version) };
@@ -65,7 +65,7 @@ test("Knex migrates on one node while the other writes, and finds nothing to do 
 test("Django migrates on one node, and has no migrations to apply on the other", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
-  await using cluster = await emptyCluster(2, ["--create", ...REPLICATED]);
+  await using cluster = await createEmptyCluster(2, ["--create", ...REPLICATED]);
   const { a, b } = cluster;
   const folder = cluster.folder.file("site");
   await cp(file("./django/"), folder, { recursive: true });
@@ -94,7 +94,7 @@ const WRITTEN = 100;
 test("drizzle-kit push, Sequelize's sync, Alembic and TypeORM change tables on one node while both write", async (context) => {
   const [tools, alembic] = [await haveSchemaTools(context), await haveAlembic(context)];
   if (tools === undefined || alembic === undefined) return;
-  await using cluster = await emptyCluster(2, ["--create", "--wal", ...REPLICATED]);
+  await using cluster = await createEmptyCluster(2, ["--create", "--wal", ...REPLICATED]);
   const { a, b, nodes } = cluster;
   const folder = cluster.folder.file("shop");
   await cp(file("./alembic/"), folder, { recursive: true });
@@ -132,7 +132,7 @@ test("drizzle-kit push, Sequelize's sync, Alembic and TypeORM change tables on o
   // Sequelize makes its table anew without a transaction: writes beside that would fail without Marmot, too
   const all =
     `${simple}, "INSERT INTO customers(email, name, createdAt, updatedAt) VALUES (?, 1, 1, 1)", "INSERT INTO note(title) VALUES (?)"`;
-  await using typeorm = await a.anotherApp();
+  await using typeorm = await a.startExtraApp();
   await Promise.all([
     a.app.python(writing("a", `[${simple}]`)),
     b.app.python(writing("b", `[${all}]`)),
@@ -140,7 +140,7 @@ test("drizzle-kit push, Sequelize's sync, Alembic and TypeORM change tables on o
   ]);
   await arrived(cluster, "alembic_version", a);
   const type = "SELECT lower(type) FROM pragma_table_info('note') WHERE name = 'n'";
-  await until("the column has its new type", async () => await b.app.value(type) === "text", { nodes });
+  await waitUntil("the column has its new type", async () => await b.app.value(type) === "text", { nodes });
   await cluster.converged();
   const counts = "(SELECT count(*) FROM account), (SELECT count(*) FROM customer), (SELECT count(name) FROM customers)";
   const found = await b.app.run(`SELECT ${counts}, (SELECT count(*) FROM note), (SELECT max(typeof(n)) FROM note)`);
@@ -168,7 +168,7 @@ test("a PocketBase collection that is made, changed or deleted on one node is so
   await enter("b");
   const a = await PocketBaseServer.start(pocketbase, folder.file("a"));
   try {
-    await a.create("notes");
+    await a.createCollection("notes");
     await arrived(cluster, "_migrations", cluster.a);
     await cluster.settled();
     const { nodes } = cluster;
@@ -176,18 +176,18 @@ test("a PocketBase collection that is made, changed or deleted on one node is so
       const b = await PocketBaseServer.start(pocketbase, folder.file("b"));
       await action(b).finally(() => b.program.stop());
     };
-    await onOther((b) => b.ask("collections/notes/records", { text: "of b" }));
-    await until("the record is on the other node", async () => await a.count("notes") === 1, { nodes });
-    await a.extend("notes", "more");
+    await onOther((b) => b.request("collections/notes/records", { text: "of b" }));
+    await waitUntil("the record is on the other node", async () => await a.countRecords("notes") === 1, { nodes });
+    await a.addField("notes", "more");
     const columns = "SELECT count(*) FROM pragma_table_info('notes') WHERE name = 'more'";
-    await until("the column has come", async () => await cluster.b.app.value(columns) === 1, { nodes });
+    await waitUntil("the column has come", async () => await cluster.b.app.value(columns) === 1, { nodes });
     await cluster.settled();
-    await onOther((b) => b.ask("collections/notes/records", { text: "of b", more: "than before" }));
-    await until("it has both", async () => await a.count("notes") === 2, { nodes });
+    await onOther((b) => b.request("collections/notes/records", { text: "of b", more: "than before" }));
+    await waitUntil("it has both", async () => await a.countRecords("notes") === 2, { nodes });
     assert.equal(await cluster.a.app.value("SELECT max(more) FROM notes"), "than before");
-    await a.remove("notes");
+    await a.deleteCollection("notes");
     await cluster.settled();
-    await onOther((b) => assert.rejects(() => b.count("notes"), /Missing collection/));
+    await onOther((b) => assert.rejects(() => b.countRecords("notes"), /Missing collection/));
   } finally {
     await a.program.stop();
   }

@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
-import { emptyCluster, haveSchemaTools, type Installed, runInstalled } from "../harness/applications.ts";
-import { type TestNode, until } from "../harness/cluster.ts";
+import { createEmptyCluster, haveSchemaTools, type Installed, runInstalled } from "../harness/applications.ts";
+import { type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./schema_tools/sequelize.cjs", import.meta.url));
 
@@ -14,7 +14,7 @@ test("Sequelize alters a table without a transaction, and each row is whole on b
     return runInstalled({ program, env }, [PROGRAM], { env: variables, input: code });
   };
   // its copies of tables: other nodes would wait for tables of these names
-  await using cluster = await emptyCluster(2, ["--exclude", "*_backup"]);
+  await using cluster = await createEmptyCluster(2, ["--exclude", "*_backup"]);
   const { a, b, nodes } = cluster;
   for (const node of nodes) {
     await node.app.script("PRAGMA journal_mode = WAL");
@@ -32,7 +32,7 @@ test("Sequelize alters a table without a transaction, and each row is whole on b
   await run(a, 2, "await Customer.update({ plan: 'paid' }, { where: { email: '7@x' } })");
   const sql = "SELECT count(*) || ' ' || count(name) || ' ' || max(plan) FROM customers";
   const isWhole = async ({ app }: TestNode) => await app.value(sql) === "501 501 paid";
-  await until("all rows are on both, with their names", async () => await isWhole(a) && await isWhole(b), { nodes });
+  await waitUntil("all rows are on both, with their names", async () => await isWhole(a) && await isWhole(b), { nodes });
   await cluster.converged();
   assert.equal(await run(b, 2, "return (await Customer.findByPk('7@x')).plan"), '"paid"');
 });

@@ -38,7 +38,7 @@ async function onTwoNodes(write: (writing: Writing) => Promise<void>): Promise<v
     await cluster.converged();
   }
   for (const node of cluster.nodes) {
-    await node.running();
+    await node.assertRunning();
     await assertWritten(node.app);
   }
 }

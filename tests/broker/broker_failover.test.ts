@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
 import type { Subscription } from "../../src/core/change_stream_interface.ts";
 import { SubscriptionLostError } from "../../src/core/errors.ts";
-import { askedAgain } from "../../src/nats/hedged_request.ts";
+import { hedgedRequest } from "../../src/nats/hedged_request.ts";
 import { JetStreamChangeStream } from "../../src/nats/change_stream.ts";
 import { eventually } from "../harness/embedded.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
@@ -42,7 +42,7 @@ test("a broker that stops has handed over all that it leads before, and says so 
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
   const { cluster } = await eventually(() => client.manager.streams.add(config));
-  const leader = brokers.named(cluster?.leader);
+  const leader = brokers.byName(cluster?.leader);
   await using other = await streamAt(brokers.all.find((broker) => broker !== leader)!);
   await eventually(() => other.stream.publish(new TextEncoder().encode("before"), "1"));
   const subscriptions = await Promise.all(Array.from({ length: SUBSCRIPTIONS }, () => other.stream.subscribe(1)));
@@ -65,7 +65,7 @@ test("a broker that leads a stream stands still: it is read and written by the o
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
   const { cluster } = await eventually(() => client.manager.streams.add(config));
-  const leader = brokers.named(cluster?.leader);
+  const leader = brokers.byName(cluster?.leader);
   await using other = await streamAt(brokers.all.find((broker) => broker !== leader)!);
   const { pid } = leader.server;
   process.kill(pid!, "SIGSTOP");
@@ -84,7 +84,7 @@ test("a question that gets no answer is asked again; the first answer counts, an
   const questions: PromiseWithResolvers<string>[] = [];
   const late: string[] = [];
   const third = Promise.withResolvers<void>();
-  const answer = askedAgain(() => {
+  const answer = hedgedRequest(() => {
     const question = Promise.withResolvers<string>();
     if (questions.push(question) === 3) third.resolve();
     return question.promise;

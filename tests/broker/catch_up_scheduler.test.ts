@@ -7,7 +7,7 @@ import { SubscriptionLostError } from "../../src/core/errors.ts";
 import { JetStreamChangeStream } from "../../src/nats/change_stream.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { ensureStreams } from "../../src/nats/stream_setup.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 
 const MIB = 1024 * 1024;
@@ -26,7 +26,7 @@ interface Opened extends AsyncDisposable {
 }
 
 async function open(server: NatsServer, count: number): Promise<Opened> {
-  const log = keptLog();
+  const log = createRecordingLog();
   const link = await connectNats({ urls: [server.url] }, log);
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
   const plans = Array.from({ length: count }, (_, place) => {
@@ -132,7 +132,7 @@ test("when nothing is taken for long, what is received of all shards stays bound
     assert.equal((await taken).lost, 0);
   }));
   await Promise.all(streams.map((stream) => fill(stream, 2 * WINDOW, WINDOW + 1)));
-  assert.ok(link.turns.held < HELD_BYTES, `${link.turns.held} bytes are held`);
+  assert.ok(link.catchUpScheduler.bufferedBytes < HELD_BYTES, `${link.catchUpScheduler.bufferedBytes} bytes are held`);
   let lost = 0;
   for (const [place, stream] of streams.entries()) {
     const all = await takeAll(stream, 2 * WINDOW, { from: WINDOW + 1, subscription: subscriptions[place]! });
@@ -140,5 +140,5 @@ test("when nothing is taken for long, what is received of all shards stays bound
     lost += all.lost;
   }
   assert.ok(lost > 0);
-  assert.equal(link.turns.held, 0);
+  assert.equal(link.catchUpScheduler.bufferedBytes, 0);
 });

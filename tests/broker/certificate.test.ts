@@ -3,10 +3,10 @@ import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats } from "../../src/nats/connection.ts";
-import { type CertificateFiles, OwnCertificate } from "../../src/broker/server/certificate.ts";
+import { type CertificateFiles, BrokerCertificate } from "../../src/broker/server/certificate.ts";
 import { type Certificates, makeCertificates } from "../harness/certificates.ts";
-import { eventually, ownAddress, startEmbedded } from "../harness/embedded.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { eventually, reserveAddress, startEmbedded } from "../harness/embedded.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -22,7 +22,7 @@ test("a certificate that can't be used is refused with its file, the reason and 
   const made = await makeCertificates(folder);
   const files = filesOf(made);
   const refused = async (wrong: Partial<CertificateFiles>, pattern: RegExp, now = Date.now()) => {
-    await assert.rejects(OwnCertificate.read({ ...files, ...wrong }, true, now), (error) => {
+    await assert.rejects(BrokerCertificate.read({ ...files, ...wrong }, true, now), (error) => {
       assert.ok(error instanceof MarmotError, String(error));
       assert.match(error.message, pattern);
       assert.equal(error.exitCode, EXIT.usage);
@@ -38,27 +38,27 @@ test("a certificate that can't be used is refused with its file, the reason and 
   await refused({ caFile: made.otherCa }, /server\.crt: no certificate in .*other-ca\.crt has signed it\. .*--tls-ca/);
   await refused({}, /server\.crt: its certificate expired at \d{4}-.* Renew it/, Date.now() + 3 * DAY_MS);
   await refused({}, /server\.crt: its certificate is valid from \d{4}-.* clock/, Date.now() - 3 * DAY_MS);
-  assert.equal((await OwnCertificate.read(files, true)).isFor("127.0.0.1"), true);
+  assert.equal((await BrokerCertificate.read(files, true)).isFor("127.0.0.1"), true);
 });
 
 test("brokers with certificates form a cluster, take leaf nodes by TLS, and are reached on their own machine", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
   const made = await makeCertificates(folder);
-  const [first, second, leafListen] = [await ownAddress(), await ownAddress(), await ownAddress()];
+  const [first, second, leafListen] = [await reserveAddress(), await reserveAddress(), await reserveAddress()];
   const start = async (name: string, listen: typeof first, peer: typeof first) => {
     const path = folder.file(`${name}.db-marmot`);
     await mkdir(path);
     if (name === "b") await copyFile(folder.file("a.db-marmot", "cluster-secret"), `${path}/cluster-secret`);
     const cluster = { name: "c", listen, peers: [`tls://127.0.0.1:${peer.port}`] };
     const leaves = name === "a" ? { leafListen } : {};
-    return await startEmbedded({ folder: path, cluster, listen: await ownAddress(), tls: filesOf(made), ...leaves });
+    return await startEmbedded({ folder: path, cluster, listen: await reserveAddress(), tls: filesOf(made), ...leaves });
   };
   await using a = await start("a", first, second);
   await using b = await start("b", second, first);
   await using leaf = await startEmbedded({
     folder: folder.file("leaf.db-marmot"),
-    listen: await ownAddress(),
+    listen: await reserveAddress(),
     // for a name that leads elsewhere
     tls: { ...filesOf(made), certFile: made.otherName.cert, keyFile: made.otherName.key },
     leaf: {
@@ -68,7 +68,7 @@ test("brokers with certificates form a cluster, take leaf nodes by TLS, and are 
     },
   });
   for (const { server: { url, credentialsFile: file, tls } } of [a, b, leaf]) {
-    const connect = () => connectNats({ urls: [url], auth: { kind: "credentials", file }, tls }, keptLog());
+    const connect = () => connectNats({ urls: [url], auth: { kind: "credentials", file }, tls }, createRecordingLog());
     await (await eventually(connect)).close();
   }
 });

@@ -8,9 +8,9 @@ import { BrokerUnreachableError, StreamGapError, SubscriptionLostError } from ".
 import { JetStreamChangeStream } from "../../src/nats/change_stream.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { ensureStreams } from "../../src/nats/stream_setup.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
-import { slowdown, unhurried } from "../harness/slowdown.ts";
+import { measureSlowdown, measureAdjustedMs } from "../harness/slowdown.ts";
 
 const NAME = "changes-1";
 const SUBJECT = "changes.1";
@@ -27,9 +27,9 @@ interface Opened extends AsyncDisposable {
 }
 
 async function open(server: NatsServer): Promise<Opened> {
-  const link = await connectNats({ urls: [server.url] }, keptLog());
+  const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
-  const prepare = () => ensureStreams(manager, [PLAN], false, keptLog());
+  const prepare = () => ensureStreams(manager, [PLAN], false, createRecordingLog());
   await prepare();
   const stream = new JetStreamChangeStream(link, manager, NAME, SUBJECT, prepare);
   return { link, manager, stream, [Symbol.asyncDispose]: () => link.close() };
@@ -144,7 +144,7 @@ test("take returns all that has arrived, bounded by bytes, and waits for the fir
   await assert.rejects(waiting, /enough/);
   await assert.rejects(subscription.take(TAKE_BYTES, abort.signal), /enough/);
   await publishAll(stream, 1, 10, () => new Uint8Array(100));
-  while (link.turns.held < 10 * 100) await stream.state();
+  while (link.catchUpScheduler.bufferedBytes < 10 * 100) await stream.state();
   assert.equal((await take(subscription, 250)).length, 2);
   assert.equal((await take(subscription, 1)).length, 1);
   assert.equal((await take(subscription)).length, 7);
@@ -231,13 +231,13 @@ test("a subscription goes on within a second of the server being back", async ()
   const waiting = assert.rejects(take(subscription), SubscriptionLostError);
   await server.kill();
   await server.restart();
-  const slowed = slowdown();
+  const slowed = measureSlowdown();
   const back = performance.now();
   await waiting;
   const again = await subscribeAgain(opened, 2);
   await stream.publish(data(2), "2");
   assert.deepEqual((await take(again)).map(({ sequence }) => sequence), [2]);
-  const took = (performance.now() - back) / Math.max(slowed, slowdown());
+  const took = (performance.now() - back) / Math.max(slowed, measureSlowdown());
   assert.ok(took < 1_500, `${took} ms`);
 });
 
@@ -246,14 +246,14 @@ test("while the broker is away, publish, state and subscribe fail at once, and w
   await using opened = await open(server);
   const { stream, link } = opened;
   server.freeze();
-  const noticed = await unhurried(async () => {
+  const noticed = await measureAdjustedMs(async () => {
     const pending = assert.rejects(stream.publish(data(1), "1"), BrokerUnreachableError);
     await new Promise<void>((resolve) => link.onChange((now) => now ? undefined : resolve()));
     await pending;
   });
   assert.ok(noticed < 4_500, "a dead link is seen within 2 to 3 s");
   assert.equal(stream.connected, false);
-  const refused = await unhurried(async () => {
+  const refused = await measureAdjustedMs(async () => {
     await assert.rejects(stream.publish(data(2), "2"), BrokerUnreachableError);
     await assert.rejects(stream.state(), BrokerUnreachableError);
     await assert.rejects(stream.subscribe(1), BrokerUnreachableError);
@@ -334,7 +334,7 @@ test("a stream that ends before the wanted start, was made anew, or was deleted 
   await manager.streams.delete(NAME);
   await assert.rejects(take(subscription), SubscriptionLostError);
   await assert.rejects(stream.subscribe(6), StreamGapError);
-  await ensureStreams(manager, [PLAN], false, keptLog());
+  await ensureStreams(manager, [PLAN], false, createRecordingLog());
   await assert.rejects(stream.subscribe(6), StreamGapError);
   await (await stream.subscribe(1)).close();
 });

@@ -2,18 +2,18 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { type BrokersFact, contribute, parseFact, withdraw } from "../../src/broker/server/cluster_topology.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { type BrokerTopology, publishMemberReport, parseTopology, withdrawCandidate } from "../../src/broker/server/cluster_topology.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
-import { BROKERS } from "../../src/nats/replica_count.ts";
+import { BROKERS_KEY_NAME } from "../../src/nats/replica_count.ts";
 
 test("each of the three says where its door is by now, and one that offers no broker any more withdraws", async () => {
   await using server = await startNatsServer();
-  const broker = await connectBroker({ urls: [server.url] }, keptLog());
+  const broker = await connectBroker({ urls: [server.url] }, createRecordingLog());
   const { registry } = broker;
   const member = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
   const cluster = { id: "", digest: "", members: [member("a"), member("b")], users: [], ready: true };
-  const fact: BrokersFact = {
+  const fact: BrokerTopology = {
     offers: [member("a"), member("b")],
     cluster,
     single: false,
@@ -22,10 +22,10 @@ test("each of the three says where its door is by now, and one that offers no br
     admitted: {},
     servers: {},
   };
-  await registry.change!(BROKERS, () => JSON.stringify(fact));
-  const { cluster: known } = await contribute(registry, { key: "b", admitted: [], server: "s", addresses: ["b:2"] });
-  await withdraw(registry, "b");
-  const { offers } = parseFact(await registry.change!(BROKERS, () => undefined));
+  await registry.change!(BROKERS_KEY_NAME, () => JSON.stringify(fact));
+  const { cluster: known } = await publishMemberReport(registry, { key: "b", admitted: [], server: "s", addresses: ["b:2"] });
+  await withdrawCandidate(registry, "b");
+  const { offers } = parseTopology(await registry.change!(BROKERS_KEY_NAME, () => undefined));
   await broker.close();
   assert.deepEqual(offers.map(({ key }) => key), ["a"]);
   assert.deepEqual(known!.members.map(({ addresses }) => addresses), [["a:1"], ["b:2"]]);

@@ -5,14 +5,14 @@ import { type AddressInfo, connect, createServer } from "node:net";
 import { test } from "node:test";
 import { nkeys, type Server } from "@nats-io/transport-node";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
-import { connectNats, preferKnown } from "../../src/nats/connection.ts";
+import { connectNats, preferKnownServers } from "../../src/nats/connection.ts";
 import type { NatsOptions } from "../../src/nats/options.ts";
 import { connectTransport } from "../../src/nats/transport.ts";
 import { type Certificates, makeCertificates } from "../harness/certificates.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { makeJwtAccounts } from "../harness/nats_accounts.ts";
-import { within } from "../harness/process.ts";
+import { withTimeout } from "../harness/process.ts";
 import { haveProgram, type SkippableTest } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -23,7 +23,7 @@ const decode = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
 
 /** Connects and closes; @returns what the connection calls itself */
 async function connects(options: NatsOptions): Promise<string> {
-  const link = await connectNats(options, keptLog());
+  const link = await connectNats(options, createRecordingLog());
   assert.equal(link.connected, true);
   await link.close();
   assert.equal(link.connected, false);
@@ -179,12 +179,12 @@ test("certificates that were renewed in place, with another CA too, are used at 
   const config = `tls { cert_file: "${cert}", key_file: "${key}", ca_file: "${made.ca}", verify: true }`;
   await using server = await startNatsServer({ config });
   const tls = { caFile: made.ca, certFile: made.client.cert, keyFile: made.client.key };
-  const link = await connectNats({ urls: [server.url], tls }, keptLog());
+  const link = await connectNats({ urls: [server.url], tls }, createRecordingLog());
   const back = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
   await server.stop();
   await makeCertificates(folder);
   await server.restart();
-  await within(10_000, back, () => "it is not back");
+  await withTimeout(10_000, back, () => "it is not back");
   await link.close();
 });
 
@@ -218,7 +218,7 @@ test("a server whose messages are too small is named with its limit and the one 
 test("a server that refuses us for a while is said once, not at every try, and connected to again afterwards", async () => {
   const users = (password: string) => `authorization { user: ann, password: ${password} }`;
   await using server = await startNatsServer({ config: users("right") });
-  const log = keptLog();
+  const log = createRecordingLog();
   const link = await connectNats({ urls: [`nats://ann:right@127.0.0.1:${server.port}`] }, log);
   let attempts = 0;
   const several = new Promise<void>((resolve) => {
@@ -228,9 +228,9 @@ test("a server that refuses us for a while is said once, not at every try, and c
   });
   const back = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
   await server.restart(users("other"));
-  await within(20_000, several, () => `${attempts} attempts`);
+  await withTimeout(20_000, several, () => `${attempts} attempts`);
   await server.restart(users("right"));
-  await within(20_000, back, () => "it is not back");
+  await withTimeout(20_000, back, () => "it is not back");
   await link.close();
   const said = log.entries.map(({ message }) => message);
   assert.deepEqual(said, [
@@ -293,7 +293,7 @@ test("addresses that can't be right are usage errors without the password", asyn
 
 test("a connection tells when it is lost and when it is back", async () => {
   await using server = await startNatsServer();
-  const link = await connectNats({ urls: [server.url] }, keptLog());
+  const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const changes: boolean[] = [];
   let changed = () => {};
   link.onChange((connected) => {
@@ -319,12 +319,12 @@ test("a connection tells when it is lost and when it is back", async () => {
 test("a link that dies without a word, with much on its way, is given up within seconds", async () => {
   await using server = await startNatsServer();
   await using way = await SlowLink.to(server.port, 100_000_000);
-  const link = await connectNats({ urls: [way.url] }, keptLog());
+  const link = await connectNats({ urls: [way.url] }, createRecordingLog());
   const back = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
-  way.goDead();
+  way.blackhole();
   const megabyte = new Uint8Array(1_000_000);
   for (let sent = 0; sent < 40; sent++) link.connection.publish("anything", megabyte);
-  await within(10_000, back, () => "it is not back");
+  await withTimeout(10_000, back, () => "it is not back");
   await link.close();
 });
 
@@ -351,7 +351,7 @@ test("of many addresses that lead nowhere, a lost connection comes back by the o
   let tried = 0;
   const silent = Array.from({ length: 20 }, () => createServer(() => void tried++).listen(0, "127.0.0.1"));
   await Promise.all(silent.map((other) => once(other, "listening")));
-  const connection = await connectTransport({ servers: server.url, timeout: 500, reconnectToServer: preferKnown });
+  const connection = await connectTransport({ servers: server.url, timeout: 500, reconnectToServer: preferKnownServers });
   try {
     const nowhere = silent.map((other) => `127.0.0.1:${(other.address() as AddressInfo).port}`);
     connection.setServers([...nowhere, `127.0.0.1:${server.port}`]);
@@ -371,7 +371,7 @@ test("a lost connection tries each address in turn, besides those that worked", 
   const tried = names.concat(names).map((_, attempt) => {
     servers.push(servers.shift()!);
     // nats.js has the next one in front
-    const choice = preferKnown([servers.at(-1)!, ...servers.slice(0, -1)] as unknown as Server[], null);
+    const choice = preferKnownServers([servers.at(-1)!, ...servers.slice(0, -1)] as unknown as Server[], null);
     const picked = choice !== null && "server" in choice ? choice.server : choice;
     const server = servers.find(({ src }) => src === picked?.src) ?? servers.at(-1)!;
     server.lastConnect = attempt + 1;

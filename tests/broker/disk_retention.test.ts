@@ -3,21 +3,21 @@ import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { startNode } from "../../mod.ts";
-import { freeBytes } from "../../src/broker/server/disk_space.ts";
+import { readFreeBytes } from "../../src/broker/server/disk_space.ts";
 import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { fitRetention } from "../../src/nats/disk_retention.ts";
 import { eventually } from "../harness/embedded.ts";
 import { ThreeBrokers } from "../harness/three_brokers.ts";
 import { LimitedDisk } from "../harness/disk.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const MIB = 2 ** 20;
 
 async function connect(url: string, options: Partial<BrokerOptions> = {}) {
-  const log = keptLog();
+  const log = createRecordingLog();
   const broker = await connectBroker({ urls: [url], ...options }, log);
   const stream = broker.streams[0]!;
   const limitMiB = async () => (await stream.state()).maxBytes / MIB;
@@ -64,7 +64,7 @@ test("the smallest disk among the brokers that store a stream decides", async ()
   const [small, large] = cluster!.replicas!.map(({ name }) => name) as [string, string];
   const fit = (server: string, freeMiB: number) =>
     eventually(async () => {
-      await fitRetention(manager, [plan], { server, freeBytes: freeMiB * MIB }, keptLog());
+      await fitRetention(manager, [plan], { server, freeBytes: freeMiB * MIB }, createRecordingLog());
       return (await manager.streams.info(plan.name)).config.max_bytes / MIB;
     });
   assert.equal(await fit("stores-nothing", 10), 4096);
@@ -80,13 +80,13 @@ test("the history of a small database does not fill a small volume", async (cont
   const dbPath = `${disk.path}/app.db`;
   const app = new DatabaseSync(dbPath, { timeout: 10_000 });
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, body)");
-  const node = await startNode({ dbPath, listen: `127.0.0.1:${await freePort()}`, log: keptLog() });
+  const node = await startNode({ dbPath, listen: `127.0.0.1:${await freePort()}`, log: createRecordingLog() });
   try {
     for (let save = 0; save < 70; save++) {
       app.exec(`INSERT OR REPLACE INTO t VALUES ('a', randomblob(${MIB}))`);
       await node.settled(AbortSignal.timeout(60_000));
     }
-    assert.ok(await freeBytes(disk.path) > 8 * MIB);
+    assert.ok(await readFreeBytes(disk.path) > 8 * MIB);
   } finally {
     await node.stop();
     app.close();

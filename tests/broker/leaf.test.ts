@@ -4,8 +4,8 @@ import { BrokerUnreachableError } from "../../src/core/errors.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import type { EmbeddedServer, ServerOptions } from "../../src/broker/server/supervisor.ts";
 import { makeCertificates } from "../harness/certificates.ts";
-import { connectAs, eventually, ownAddress, startEmbedded } from "../harness/embedded.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { connectAs, eventually, reserveAddress, startEmbedded } from "../harness/embedded.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { freePort, type NatsServer, startNatsServer } from "../harness/nats.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -21,11 +21,11 @@ async function startHub(folder: TempFolder, more: string): Promise<NatsServer> {
 const listener = (port: number) => `leafnodes { listen: "127.0.0.1:${port}" }`;
 
 async function leafOf(folder: TempFolder, url: string, more: Partial<ServerOptions["leaf"]> = {}) {
-  return { folder: folder.file("leaf.db-marmot"), listen: await ownAddress(), leaf: { urls: [url], ...more } };
+  return { folder: folder.file("leaf.db-marmot"), listen: await reserveAddress(), leaf: { urls: [url], ...more } };
 }
 
 const connect = ({ url, credentialsFile }: EmbeddedServer) =>
-  connectBroker({ urls: [url], auth: { kind: "credentials", file: credentialsFile } }, keptLog());
+  connectBroker({ urls: [url], auth: { kind: "credentials", file: credentialsFile } }, createRecordingLog());
 
 /** Its streams are the hub's, and it can be read from them more than the server sends at once. */
 async function usesHub(leaf: EmbeddedServer): Promise<void> {

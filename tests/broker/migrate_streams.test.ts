@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
-import { copyStreams, type Place, placeAt, TooSlowError } from "../../src/broker/autocluster/migrate_streams.ts";
+import { copyStreams, type JetStreamSession, openJetStreamSession, MigrationTooSlowError } from "../../src/broker/autocluster/migrate_streams.ts";
 import { startEmbedded, type TestServer } from "../harness/embedded.ts";
 import { freePort } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -17,8 +17,8 @@ async function start(folder: TempFolder, name: string): Promise<TestServer> {
   return await startEmbedded({ folder: folder.file(`${name}.db-marmot`), listen });
 }
 
-async function filled(server: TestServer): Promise<Place> {
-  const place = await placeAt(server.server);
+async function filled(server: TestServer): Promise<JetStreamSession> {
+  const place = await openJetStreamSession(server.server);
   await place.manager.streams.add({ name: "s", subjects: ["s"] });
   // random bytes stay as many when they are compressed
   const data = new Uint8Array(MESSAGE_BYTES);
@@ -28,7 +28,7 @@ async function filled(server: TestServer): Promise<Place> {
 }
 
 /** Resolves with the first piece that arrives. */
-async function firstPiece({ connection }: Place): Promise<void> {
+async function firstPiece({ connection }: JetStreamSession): Promise<void> {
   for await (const _ of connection.subscribe("$JS.SNAPSHOT.RESTORE.>", { max: 1 })) return;
 }
 
@@ -36,12 +36,12 @@ test("streams arrive with all their messages, and copying ends with the server, 
   await using folder = await tempFolder();
   await using old = await start(folder, "old");
   await using fresh = await start(folder, "fresh");
-  const [from, to] = [await filled(old), await placeAt(fresh.server)];
+  const [from, to] = [await filled(old), await openJetStreamSession(fresh.server)];
   const options = { replicas: 1, limitMs: LIMIT_MS, signal: AbortSignal.timeout(LIMIT_MS) };
 
   assert.deepEqual(await copyStreams(from, to, options), ["s"]);
   assert.equal((await to.manager.streams.info("s")).state.messages, MESSAGES);
-  await assert.rejects(copyStreams(from, to, { ...options, limitMs: 1 }), TooSlowError);
+  await assert.rejects(copyStreams(from, to, { ...options, limitMs: 1 }), MigrationTooSlowError);
 
   const late = new AbortController();
   const begun = firstPiece(to);

@@ -6,7 +6,7 @@ import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { eventually } from "../harness/embedded.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
@@ -23,7 +23,7 @@ function only(subjects: readonly string[]): string {
   return `authorization { users: [ { user: ${USER.user}, password: ${USER.password}, ${permissions} } ] }`;
 }
 
-const connect = ({ url }: NatsServer) => connectBroker({ urls: [url], auth: { kind: "password", ...USER } }, keptLog());
+const connect = ({ url }: NatsServer) => connectBroker({ urls: [url], auth: { kind: "password", ...USER } }, createRecordingLog());
 
 /** What a refusal says the user needs. */
 async function named(refusal: Promise<unknown>): Promise<string[]> {
@@ -53,7 +53,7 @@ test("the permissions that a refusal names suffice, also to read more than the s
 
 async function start(folder: TempFolder, server: NatsServer): Promise<Node> {
   const dbPath = folder.file("my.db");
-  return await startNode({ dbPath, create: true, connect: () => connect(server), runtime: systemRuntime(keptLog()) });
+  return await startNode({ dbPath, create: true, connect: () => connect(server), runtime: systemRuntime(createRecordingLog()) });
 }
 
 test("a permission that is taken away while a node runs is what stops it in its status, until it is given back", async () => {

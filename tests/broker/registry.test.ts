@@ -2,13 +2,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
-import type { Agreement, Registry } from "../../src/core/broker_interface.ts";
+import type { TablePlacement, Registry } from "../../src/core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { openRegistry } from "../../src/nats/registry.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
-import { slowdown } from "../harness/slowdown.ts";
+import { measureSlowdown } from "../harness/slowdown.ts";
 
 /** the server's unit is a second, and it sweeps about as often */
 const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100 };
@@ -22,10 +22,10 @@ interface Opened extends AsyncDisposable {
 }
 
 async function open(server: NatsServer, leaseTimes = LEASE_TIMES): Promise<Opened> {
-  const link = await connectNats({ urls: [server.url] }, keptLog());
+  const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
   const options = { streamPrefix: "orders", replicas: 1, updateStreams: false, leaseTimes };
-  const registry = await openRegistry(link, manager, options, keptLog());
+  const registry = await openRegistry(link, manager, options, createRecordingLog());
   return { registry, link, close: () => link.close(), [Symbol.asyncDispose]: () => link.close() };
 }
 
@@ -44,7 +44,7 @@ async function leaseIsHeld(link: NatsLink): Promise<void> {
   for await (const entry of changes) if (entry.operation === "PUT") return;
 }
 
-function rowsOf(home: string): Agreement {
+function rowsOf(home: string): TablePlacement {
   return { placement: "rows", home };
 }
 
@@ -93,10 +93,10 @@ test("a lease that was released is free at once", async () => {
   await using one = await open(server);
   await using two = await open(server);
   await (await one.registry.lease(NODE, "nonce1", "a")).release();
-  const slowed = slowdown();
+  const slowed = measureSlowdown();
   const started = performance.now();
   const lease = await two.registry.lease(NODE, "nonce2", "b");
-  assert.ok((performance.now() - started) / Math.max(slowed, slowdown()) < AT_ONCE_MS);
+  assert.ok((performance.now() - started) / Math.max(slowed, measureSlowdown()) < AT_ONCE_MS);
   await lease.release();
   await lease.release();
 });
@@ -117,10 +117,10 @@ test("a lease left by a process of the same place is taken over at once, and tha
   await using one = await open(server);
   await using two = await open(server);
   const first = await one.registry.lease(NODE, "nonce1", "a");
-  const slowed = slowdown();
+  const slowed = measureSlowdown();
   const started = performance.now();
   const second = await two.registry.lease(NODE, "nonce2", "a");
-  assert.ok((performance.now() - started) / Math.max(slowed, slowdown()) < AT_ONCE_MS);
+  assert.ok((performance.now() - started) / Math.max(slowed, measureSlowdown()) < AT_ONCE_MS);
   await aborted(first.lost);
   isConflict(first.lost.reason);
   assert.equal(second.lost.aborted, false);

@@ -7,8 +7,8 @@ import type { Broker } from "../../src/core/broker_interface.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { until } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -19,7 +19,7 @@ test("a file that is replaced while its node joins does not end the node", async
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const [path, copy] = [folder.file("my.db"), folder.file("copy.db")];
-  const log = keptLog();
+  const log = createRecordingLog();
   const start = (connect: () => Promise<Broker>) =>
     startNode({ dbPath: path, create: true, connect, runtime: systemRuntime(log) });
   const connect = () => connectBroker({ urls: [server.url] }, log);
@@ -46,7 +46,7 @@ test("a file that is replaced while its node joins does not end the node", async
   });
   try {
     write("INSERT INTO t VALUES (1)");
-    await until("it replicates", () => Promise.resolve(node.status().connected));
+    await waitUntil("it replicates", () => Promise.resolve(node.status().connected));
     await node.settled();
     assert.ok(log.entries.some(({ message }) => message === "reopening the database and restarting replication"));
   } finally {

@@ -4,7 +4,7 @@ import process from "node:process";
 import { test } from "node:test";
 import { Kvm } from "@nats-io/kv";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
-import { keepCopies } from "../../src/broker/autocluster/replica_count.ts";
+import { enforceReplicaCounts } from "../../src/broker/autocluster/replica_count.ts";
 import type { ClusterOptions } from "../../src/broker/server/server_config.ts";
 import { connectAs, eventually, startEmbedded, type TestClient, type TestServer } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
@@ -36,8 +36,8 @@ test("three brokers form a cluster that stores each message three times, and doe
   assert.equal((await publish(client)).seq, 1);
 
   await client.manager.streams.add({ name: "once", subjects: ["once"] });
-  assert.match((await keepCopies(b.server, 3)).join(), /^once: it was stored once, and is to be 3 times/);
-  await eventually(async () => assert.deepEqual(await keepCopies(b.server, 3), []));
+  assert.match((await enforceReplicaCounts(b.server, 3)).join(), /^once: it was stored once, and is to be 3 times/);
+  await eventually(async () => assert.deepEqual(await enforceReplicaCounts(b.server, 3), []));
   // the first broker gets the only copy
   const request = JSON.stringify({ placement: { preferred: a.server.name } });
   await eventually(async () => {
@@ -53,7 +53,7 @@ test("three brokers form a cluster that stores each message three times, and doe
   await a.server.stop();
   await eventually(() => client.jetstream.publish("s", "y", { msgID: "other" }));
   // it has to come back, before another one may have its place
-  const weak = await eventually(() => keepCopies(b.server, 3, a.server.name));
+  const weak = await eventually(() => enforceReplicaCounts(b.server, 3, a.server.name));
   assert.match(weak.join(), /^once: \S/);
   await using elsewhere = await connectAs(c.server.url, c.server.credentialsFile);
   const { state } = await eventually(() => elsewhere.manager.streams.info("s"));
@@ -67,7 +67,7 @@ test("the brokers of a cluster share a secret, which is on no command line", asy
   const port = await freePort();
   await using a = await start(folder, "a", member(port, []));
   const file = folder.file("a.db-marmot", "cluster-secret");
-  await a.log.told(new RegExp(`info Made the secret that all brokers of this cluster share.* file=${file}`));
+  await a.log.waitFor(new RegExp(`info Made the secret that all brokers of this cluster share.* file=${file}`));
   assert.equal((await stat(file)).mode & 0o777, 0o600);
   if (process.platform !== "linux") return;
   const commandLine = await readFile(`/proc/${a.server.pid}/cmdline`, "utf8");
@@ -81,7 +81,7 @@ test("a broker with another secret is kept out, and both sides say which file to
   const stranger = { folder: folder.file("b.db-marmot"), cluster: member(second, [first]) };
   await using b = await startEmbedded({ ...stranger, listen: { host: "127.0.0.1", port: await freePort() } });
   const advice = /error Another broker of the cluster has another secret\. Copy .*cluster-secret of a node/;
-  await Promise.all([a.log.told(advice), b.log.told(advice)]);
+  await Promise.all([a.log.waitFor(advice), b.log.waitFor(advice)]);
 });
 
 test("a busy cluster address is refused and names its flag", async () => {

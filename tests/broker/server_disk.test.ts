@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { mkdir, rm, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { MarmotError } from "../../src/core/errors.ts";
-import { connectAs, eventually, ownAddress, startEmbedded, type TestClient } from "../harness/embedded.ts";
+import { connectAs, eventually, reserveAddress, startEmbedded, type TestClient } from "../harness/embedded.ts";
 import { runProgram } from "../harness/process.ts";
 import { type SkippableTest, skipTest } from "../harness/skip.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
@@ -43,15 +43,15 @@ test("on a full disk the broker says so, and goes on once there is room, with al
   await writeFile(ballast, new Uint8Array(BALLAST_BYTES));
   await using embedded = await startEmbedded({
     folder: folder.file("disk", "my.db-marmot"),
-    listen: await ownAddress(),
+    listen: await reserveAddress(),
   });
   await using client = await connectAs(embedded.server.url, embedded.server.credentialsFile);
   // Larger than the disk: what a stream may hold is no reason to refuse it.
   await client.manager.streams.add({ name: "s", subjects: ["s"], max_bytes: 4 * 1024 * 1024 * 1024 });
   const stored = await fill(client);
-  await embedded.log.told(/error The embedded broker cannot store changes\. .* reason=.*no space left/);
+  await embedded.log.waitFor(/error The embedded broker cannot store changes\. .* reason=.*no space left/);
   await rm(ballast);
-  await embedded.log.told(/info The embedded broker runs again/);
+  await embedded.log.waitFor(/info The embedded broker runs again/);
   assert.equal((await eventually(() => client.manager.streams.info("s"))).state.messages, stored);
   assert.equal((await client.jetstream.publish("s", new Uint8Array(MESSAGE_BYTES))).seq, stored + 1);
 });
@@ -62,7 +62,7 @@ test("a disk that is full at the start is named", async (context) => {
   if (disk === undefined) return;
   await runProgram(["dd", "if=/dev/zero", `of=${folder.file("disk", "ballast")}`, "bs=4096"]);
   await assert.rejects(
-    startEmbedded({ folder: folder.file("disk", "my.db-marmot"), listen: await ownAddress() }),
+    startEmbedded({ folder: folder.file("disk", "my.db-marmot"), listen: await reserveAddress() }),
     (error) => {
       assert.ok(error instanceof MarmotError);
       assert.match(

@@ -6,11 +6,11 @@ import { dirname, join } from "node:path";
 import { env } from "node:process";
 import { test } from "node:test";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
-import { type EmbeddedProgram, unpackNatsServer } from "../../src/broker/server/bundled_binary.ts";
+import { type BundledBinary, extractNatsServer } from "../../src/broker/server/bundled_binary.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Says that it is a nats-server, which is all that is asked of it here. */
-function program(text = "#!/bin/sh\necho 'nats-server: v2.14.5'\n"): EmbeddedProgram {
+function program(text = "#!/bin/sh\necho 'nats-server: v2.14.5'\n"): BundledBinary {
   const bytes = new TextEncoder().encode(text);
   const sha256 = createHash("sha256").update(bytes).digest("hex");
   return { version: "2.14.5", sha256, bytes: () => Promise.resolve(bytes) };
@@ -21,7 +21,7 @@ async function unpack(cache: string, beside: string, embedded = program()): Prom
   const before = env.XDG_CACHE_HOME;
   env.XDG_CACHE_HOME = cache;
   try {
-    return (await unpackNatsServer(embedded, beside)).path;
+    return (await extractNatsServer(embedded, beside)).path;
   } finally {
     if (before === undefined) delete env.XDG_CACHE_HOME;
     else env.XDG_CACHE_HOME = before;

@@ -5,11 +5,11 @@ import process from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startServer } from "../../src/broker/server/supervisor.ts";
-import { connectAs, eventually, ownAddress, startEmbedded, WatchedLog } from "../harness/embedded.ts";
+import { connectAs, eventually, reserveAddress, startEmbedded, WatchedLog } from "../harness/embedded.ts";
 import { natsServerProgram } from "../harness/nats.ts";
 import { freezeProcess, startProgram } from "../harness/process.ts";
 import { scriptCommand } from "../harness/runtime.ts";
-import { unhurried } from "../harness/slowdown.ts";
+import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const GONE_TIMEOUT_MS = 10_000;
@@ -40,7 +40,7 @@ function running(pid: number | undefined): number {
 
 test("a broker that is killed is started again at the same address, with its messages", async () => {
   await using folder = await tempFolder();
-  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await ownAddress() });
+  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
   const { server, log } = embedded;
   await using client = await connectAs(server.url, server.credentialsFile);
   await client.manager.streams.add({ name: "s", subjects: ["s"] });
@@ -52,8 +52,8 @@ test("a broker that is killed is started again at the same address, with its mes
       for await (const status of client.connection.status()) if (status.type === "reconnect") return;
     })();
     process.kill(pid, "SIGKILL");
-    await log.told(/error The embedded broker ended, and is started again how=signal SIGKILL/, before);
-    await log.told(/info The embedded broker runs again/, before);
+    await log.waitFor(/error The embedded broker ended, and is started again how=signal SIGKILL/, before);
+    await log.waitFor(/info The embedded broker runs again/, before);
     assert.notEqual(running(server.pid), pid);
     assert.equal(server.restarts, sequence);
     await reconnected;
@@ -66,15 +66,15 @@ test("a broker that can't be started again is tried until it can", async () => {
   await symlink(await natsServerProgram(), program);
   await using embedded = await startEmbedded({
     folder: folder.file("my.db-marmot"),
-    listen: await ownAddress(),
+    listen: await reserveAddress(),
     program,
   });
   await rename(program, folder.file("away"));
   process.kill(running(embedded.server.pid), "SIGKILL");
-  await embedded.log.told(/warn The embedded broker could not be started again; another try follows reason=/);
+  await embedded.log.waitFor(/warn The embedded broker could not be started again; another try follows reason=/);
   assert.equal(embedded.server.pid, undefined);
   await rename(folder.file("away"), program);
-  await embedded.log.told(/info The embedded broker runs again/);
+  await embedded.log.waitFor(/info The embedded broker runs again/);
   running(embedded.server.pid);
 });
 
@@ -94,10 +94,10 @@ async function slowServer(folder: TempFolder): Promise<string> {
 test("a broker that takes long to start is waited for, which is said, and a stop does not wait for it", async () => {
   await using folder = await tempFolder();
   const program = await slowServer(folder);
-  const options = { folder: folder.file("my.db-marmot"), listen: await ownAddress(), program };
+  const options = { folder: folder.file("my.db-marmot"), listen: await reserveAddress(), program };
   const log = new WatchedLog();
   const starting = startServer(options, log);
-  await log.told(/info The embedded broker is still starting.* seconds=5/);
+  await log.waitFor(/info The embedded broker is still starting.* seconds=5/);
   await writeFile(folder.file("go"), "");
   const server = await starting;
   running(server.pid);
@@ -106,7 +106,7 @@ test("a broker that takes long to start is waited for, which is said, and a stop
   const giveUp = new AbortController();
   const given = assert.rejects(startServer({ ...options, signal: giveUp.signal }, log), { name: "AbortError" });
   await eventually(() => readFile(folder.file("my.db-marmot", "nats", "nats-server.conf")));
-  const took = await unhurried(async () => {
+  const took = await measureAdjustedMs(async () => {
     giveUp.abort();
     await given;
   });
@@ -125,14 +125,14 @@ test("a broker ends with its Marmot, also when that is killed", async () => {
 
 test("a broker left over by a Marmot that was killed is stopped before another one starts on its store", async () => {
   await using folder = await tempFolder();
-  const options = { folder: folder.file("my.db-marmot"), listen: await ownAddress() };
+  const options = { folder: folder.file("my.db-marmot"), listen: await reserveAddress() };
   await (await startEmbedded(options)).server.stop();
   const configuration = folder.file("my.db-marmot", "nats", "nats-server.conf");
   await using leftover = await startProgram([await natsServerProgram(), "-c", configuration]);
   // It may not get to answer SIGTERM.
   leftover.freeze();
   await using embedded = await startEmbedded(options);
-  await embedded.log.told(new RegExp(`warn Stopping a broker that an earlier Marmot .* pids=${leftover.pid}`));
+  await embedded.log.waitFor(new RegExp(`warn Stopping a broker that an earlier Marmot .* pids=${leftover.pid}`));
   await leftover.exited;
   running(embedded.server.pid);
 });
@@ -143,7 +143,7 @@ test("a process that has the number of an old broker is left alone", async () =>
   await mkdir(folder.file("my.db-marmot", "nats"), { recursive: true });
   await writeFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), String(bystander.pid));
   await writeFile(folder.file("my.db-marmot", "nats", `nats-server_${bystander.pid}.ports`), `{"nats":["nats://x:1"]}`);
-  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await ownAddress() });
+  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
   assert.notEqual(running(embedded.server.pid), bystander.pid);
   assert.ok(isAlive(bystander.pid));
 });
@@ -151,10 +151,10 @@ test("a process that has the number of an old broker is left alone", async () =>
 test("stopping takes less than a second, of a broker that hangs too", async () => {
   for (const hangs of [false, true]) {
     await using folder = await tempFolder();
-    await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await ownAddress() });
+    await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
     const pid = running(embedded.server.pid);
     if (hangs) freezeProcess(pid);
-    const took = await unhurried(() => embedded.server.stop());
+    const took = await measureAdjustedMs(() => embedded.server.stop());
     assert.ok(took < STOP_LIMIT_MS, `${took} ms`);
     assert.equal(embedded.server.pid, undefined);
     await gone(pid);
@@ -165,9 +165,9 @@ test("stopping takes less than a second, of a broker that hangs too", async () =
 test("stopping while it is being started again leaves nothing behind", async () => {
   await using folder = await tempFolder();
   for (let attempt = 0; attempt < 5; attempt++) {
-    await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await ownAddress() });
+    await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
     process.kill(running(embedded.server.pid), "SIGKILL");
-    await embedded.log.told(/error The embedded broker ended/);
+    await embedded.log.waitFor(/error The embedded broker ended/);
     await sleep(95 + attempt * 5);
     await embedded.server.stop();
     const pidFile = await readFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), "utf8").catch(() => "");
@@ -178,7 +178,7 @@ test("stopping while it is being started again leaves nothing behind", async () 
 
 test("Ctrl-C in Marmot's terminal does not reach the broker", async () => {
   await using folder = await tempFolder();
-  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await ownAddress() });
+  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
   const group = (pid: number) => execFileSync("ps", ["-o", "pgid=", "-p", String(pid)]).toString().trim();
   assert.notEqual(group(running(embedded.server.pid)), group(process.pid));
 });

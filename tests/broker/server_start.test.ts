@@ -10,7 +10,7 @@ import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { startServer } from "../../src/broker/server/supervisor.ts";
 import { connectAs, startEmbedded, WatchedLog } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
-import { unhurried } from "../harness/slowdown.ts";
+import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const DEFAULT_PORT = 4222;
@@ -41,7 +41,7 @@ test("the embedded broker stores messages half a second after its start", async 
     await using folder = await tempFolder();
     await using started = new AsyncDisposableStack();
     times.push(
-      await unhurried(async () => {
+      await measureAdjustedMs(async () => {
         const { server } = started.use(await startEmbedded({ folder: folder.file("my.db-marmot") }));
         const client = started.use(await connectAs(server.url, server.credentialsFile));
         await client.manager.streams.add({ name: "s", subjects: ["s"] });
@@ -134,13 +134,13 @@ test("when the default port is busy a free one is taken, the same at the next st
   for (let count = 0; count < 2; count++) {
     await using embedded = await startEmbedded(options);
     urls.push(embedded.server.url);
-    if (count === 0) await embedded.log.told(/info The default port is busy.* busy=127.0.0.1:4222 holder=/);
+    if (count === 0) await embedded.log.waitFor(/info The default port is busy.* busy=127.0.0.1:4222 holder=/);
   }
   assert.equal(urls[0], urls[1]);
   assert.notEqual(new URL(urls[0] ?? "").port, String(DEFAULT_PORT));
   await using __ = await occupy(Number(new URL(urls[0] ?? "").port));
   await using moved = await startEmbedded(options);
-  await moved.log.told(/warn The embedded broker's port is busy: other nodes have to use its new address/);
+  await moved.log.waitFor(/warn The embedded broker's port is busy: other nodes have to use its new address/);
   assert.notEqual(moved.server.url, urls[0]);
 });
 

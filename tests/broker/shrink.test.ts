@@ -5,28 +5,28 @@ import { dirname, join } from "node:path";
 import { test } from "node:test";
 import type { Registry } from "../../src/core/broker_interface.ts";
 import { connectBroker, type NatsBroker } from "../../src/nats/jetstream_broker.ts";
-import { makeCertificates } from "../../src/broker/gateway/certificate_authority.ts";
-import { DoorFolder } from "../../src/broker/gateway/store.ts";
-import { bringStoreHome } from "../../src/broker/autocluster/clustered_server.ts";
-import { findOthers } from "../../src/broker/autocluster/seed_rejoin.ts";
-import { Founder } from "../../src/broker/autocluster/seed.ts";
+import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
+import { GatewayStore } from "../../src/broker/gateway/store.ts";
+import { convertToStandaloneStore } from "../../src/broker/autocluster/clustered_server.ts";
+import { findGatewaysIfStale } from "../../src/broker/autocluster/seed_rejoin.ts";
+import { ClusterSeed } from "../../src/broker/autocluster/seed.ts";
 import {
-  changeFact,
+  updateTopology,
   type ClusterPlan,
-  parseFact,
-  PlanFolder,
-  readFact,
+  parseTopology,
+  ClusterPlanStore,
+  readTopology,
 } from "../../src/broker/server/cluster_topology.ts";
-import { gatherStreams } from "../../src/broker/autocluster/shrink.ts";
-import { Succession } from "../../src/broker/autocluster/replace_server.ts";
-import { goAlone } from "../../src/broker/autocluster/forced_takeover.ts";
-import { CARE_TIMES } from "../../src/broker/server/cluster_monitor.ts";
-import { publicKeyOf } from "../../src/broker/server/files.ts";
-import { held } from "../../src/nats/stream_pause.ts";
+import { consolidateStreams } from "../../src/broker/autocluster/shrink.ts";
+import { BrokerReplacer } from "../../src/broker/autocluster/replace_server.ts";
+import { becomeSoleMember } from "../../src/broker/autocluster/forced_takeover.ts";
+import { DEFAULT_MONITOR_TIMINGS } from "../../src/broker/server/cluster_monitor.ts";
+import { loadOrCreatePublicKey } from "../../src/broker/server/files.ts";
+import { buildPauseUpdate } from "../../src/nats/stream_pause.ts";
 import type { EmbeddedServer } from "../../src/broker/server/supervisor.ts";
-import { until } from "../harness/cluster.ts";
-import { eventually, ownAddress, startEmbedded } from "../harness/embedded.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { eventually, reserveAddress, startEmbedded } from "../harness/embedded.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -34,13 +34,13 @@ const GATHERED_MS = 120_000;
 const GUEST = `U${"A".repeat(55)}`;
 
 test("a stream that is made while others move to one broker moves there, too", async () => {
-  await using brokers = await ThreeBrokers.start(CARE_TIMES);
+  await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [one, other] = brokers.all;
   await using client = await other!.client();
   const { streams } = client.manager;
   const add = (name: string) => eventually(() => streams.add({ name, subjects: [name], num_replicas: 3 }));
   for (const name of ["a", "b", "c", "d"]) await add(name);
-  const gathering = gatherStreams(one!.server, AbortSignal.timeout(GATHERED_MS));
+  const gathering = consolidateStreams(one!.server, AbortSignal.timeout(GATHERED_MS));
   await eventually(async () => assert.equal((await streams.info("a")).config.num_replicas, 1));
   await add("late");
   await gathering;
@@ -50,27 +50,27 @@ test("a stream that is made while others move to one broker moves there, too", a
 
 test("what a broker held when it died takes messages again without it", async () => {
   await using folder = await tempFolder();
-  await using brokers = await ThreeBrokers.start(CARE_TIMES);
+  await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [first, ...others] = brokers.all;
   const { url, credentialsFile: file } = others[0]!.server;
   const options = { urls: [url], auth: { kind: "credentials", file } as const, replicas: 3 };
-  const broker = await eventually(() => connectBroker(options, keptLog()));
+  const broker = await eventually(() => connectBroker(options, createRecordingLog()));
   await using client = await others[0]!.client();
   const { streams } = client.manager;
   const { config } = await eventually(() => streams.add({ name: "s", subjects: ["s"], num_replicas: 3 }));
   await eventually(() => client.jetstream.publish("s", "one"));
-  await eventually(() => streams.update("s", held(config)));
+  await eventually(() => streams.update("s", buildPauseUpdate(config)));
   await assert.rejects(client.jetstream.publish("s", "two"), /maximum messages exceeded/);
 
   const member = { key: "first", name: "first", addresses: [], authority: "" };
   const cluster = { id: "", digest: "", members: [member], users: [], ready: true };
-  const fact = parseFact(JSON.stringify({ offers: [], cluster, single: true, servers: { first: first!.server.name } }));
-  await first!.end();
-  const plans = new PlanFolder(folder.path);
+  const fact = parseTopology(JSON.stringify({ offers: [], cluster, single: true, servers: { first: first!.server.name } }));
+  await first!.stopWithoutHandover();
+  const plans = new ClusterPlanStore(folder.path);
   const { signal } = new AbortController();
-  const all = others.map(({ server }) => new Succession({ server, plans, replaceAfterMs: 600_000, signal }, keptLog()));
-  await until("the stream takes messages", async () => {
-    for (const succession of all) await succession.look(fact, broker.registry).catch(() => {/* a leader is elected */});
+  const all = others.map(({ server }) => new BrokerReplacer({ server, plans, replaceAfterMs: 600_000, signal }, createRecordingLog()));
+  await waitUntil("the stream takes messages", async () => {
+    for (const succession of all) await succession.reconcile(fact, broker.registry).catch(() => {/* a leader is elected */});
     return await client.jetstream.publish("s", "two").then(() => true, () => false);
   });
   await Promise.all(all.map((succession) => succession.close()));
@@ -80,65 +80,65 @@ test("what a broker held when it died takes messages again without it", async ()
 /** @param file with the seed of the first node. @returns a cluster whose other nodes are "two" and "three" */
 async function planOf(file: string): Promise<ClusterPlan> {
   const offer = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
-  const members = [{ ...offer("one"), key: await publicKeyOf(file) }, offer("two"), offer("three")];
+  const members = [{ ...offer("one"), key: await loadOrCreatePublicKey(file) }, offer("two"), offer("three")];
   return { id: "x", digest: "", members, users: [], ready: true };
 }
 
 /** The part of the first node's Marmot that looks after the cluster. */
-async function found(server: EmbeddedServer, registry: Registry, exchange = () => Promise.resolve()): Promise<Founder> {
+async function found(server: EmbeddedServer, registry: Registry, exchange = () => Promise.resolve()): Promise<ClusterSeed> {
   const folder = dirname(server.credentialsFile);
-  new DoorFolder(folder).open({ host: "127.0.0.1", port: 1 }, await makeCertificates());
-  return new Founder({
+  new GatewayStore(folder).saveSettings({ host: "127.0.0.1", port: 1 }, await createGatewayCertificates());
+  return new ClusterSeed({
     folder,
     name: "one",
     registry,
     addressesOf: () => ["one:1"],
-    exchange,
+    restartBroker: exchange,
     server: () => server,
     reload: () => Promise.resolve(),
     replaceAfterMs: 600_000,
-  }, keptLog());
+  }, createRecordingLog());
 }
 
 function connected({ url, credentialsFile: file }: EmbeddedServer, replicas: number): Promise<NatsBroker> {
-  return eventually(() => connectBroker({ urls: [url], auth: { kind: "credentials", file }, replicas }, keptLog()));
+  return eventually(() => connectBroker({ urls: [url], auth: { kind: "credentials", file }, replicas }, createRecordingLog()));
 }
 
 test("one broker is left though another was lost before it knew of the cluster, and lets in all nodes", async () => {
-  await using brokers = await ThreeBrokers.start(CARE_TIMES);
+  await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [{ server }, , third] = brokers.all as [TestBroker, TestBroker, TestBroker];
   const folder = dirname(server.credentialsFile);
   const broker = await connected(server, 3);
-  await third.end();
+  await third.stopWithoutHandover();
   const cluster = await planOf(server.credentialsFile);
-  new PlanFolder(folder).write(cluster);
+  new ClusterPlanStore(folder).write(cluster);
   const known = { cluster, single: true, informed: ["two"], admitted: { two: [GUEST] } };
-  await eventually(() => changeFact(broker.registry, (fact) => ({ ...fact, ...known })));
+  await eventually(() => updateTopology(broker.registry, (fact) => ({ ...fact, ...known })));
   let isAlone = false;
   const founder = await found(server, broker.registry, () => Promise.resolve(void (isAlone = true)));
-  await until("the node goes on alone", () => Promise.resolve(isAlone));
+  await waitUntil("the node goes on alone", () => Promise.resolve(isAlone));
   await founder.close();
   // the second node had invited it
-  assert.deepEqual(new DoorFolder(folder).members().map(({ key }) => key), [GUEST]);
+  assert.deepEqual(new GatewayStore(folder).members().map(({ key }) => key), [GUEST]);
   await broker.close();
 });
 
 test("a node that was away while one broker was left comes back when there are to be more again", async () => {
   await using folder = await tempFolder();
-  const [first, other] = [folder.file("a.db-marmot"), new PlanFolder(folder.file("b.db-marmot"))];
+  const [first, other] = [folder.file("a.db-marmot"), new ClusterPlanStore(folder.file("b.db-marmot"))];
   await mkdir(first);
   const cluster = await planOf(join(first, "credentials"));
   other.write(cluster);
-  goAlone(first, cluster, cluster.members[0]!.key);
-  await bringStoreHome(first, keptLog());
-  await using one = await startEmbedded({ folder: first, listen: await ownAddress() });
+  becomeSoleMember(first, cluster, cluster.members[0]!.key);
+  await convertToStandaloneStore(first, createRecordingLog());
+  await using one = await startEmbedded({ folder: first, listen: await reserveAddress() });
   const { registry, close } = await connected(one.server, 1);
-  await changeFact(registry, (fact) => ({ ...fact, cluster, single: true }));
+  await updateTopology(registry, (fact) => ({ ...fact, cluster, single: true }));
   const founder = await found(one.server, registry);
-  await until("the cluster is over", async () => (await readFact(registry)).cluster === undefined);
+  await waitUntil("the cluster is over", async () => (await readTopology(registry)).cluster === undefined);
   // marmot cluster grow
-  await changeFact(registry, (fact) => ({ ...fact, single: false }));
-  assert.equal(await findOthers(other, registry, "one:1"), undefined);
+  await updateTopology(registry, (fact) => ({ ...fact, single: false }));
+  assert.equal(await findGatewaysIfStale(other, registry, "one:1"), undefined);
   await founder.close();
   await close();
 });

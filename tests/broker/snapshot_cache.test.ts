@@ -10,9 +10,9 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.ts";
 import { readManifests } from "../../src/backup/snapshot/manifest.ts";
 import type { Store } from "../../src/core/store_interface.ts";
-import { until } from "../harness/cluster.ts";
-import { type KeptLog, keptLog } from "../harness/recording_log.ts";
-import { emptyStream, type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { type RecordingLog, createRecordingLog } from "../harness/recording_log.ts";
+import { purgeStream, type NatsServer, startNatsServer } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const EVERY_MS = 300;
@@ -26,7 +26,7 @@ const FASTER = 40;
 
 interface Started {
   readonly node: Node;
-  readonly log: KeptLog;
+  readonly log: RecordingLog;
   readonly app: DatabaseSync;
 }
 
@@ -34,7 +34,7 @@ const signal = new AbortController().signal;
 const says = ({ log }: Started, wanted: string) => log.entries.filter(({ message }) => message === wanted);
 
 async function start(folder: TempFolder, { url }: NatsServer, name: string, urls = [url]): Promise<Started> {
-  const log = keptLog();
+  const log = createRecordingLog();
   const dbPath = folder.file(name);
   const connect = () => connectBroker({ urls, retentionBytes: RETENTION_BYTES }, log);
   const runtime = systemRuntime(log);
@@ -48,7 +48,7 @@ async function end(...all: readonly Started[]): Promise<void> {
 }
 
 async function withBroker<T>({ url }: NatsServer, action: (broker: Broker) => Promise<T>): Promise<T> {
-  const broker = await connectBroker({ urls: [url], retentionBytes: RETENTION_BYTES }, keptLog());
+  const broker = await connectBroker({ urls: [url], retentionBytes: RETENTION_BYTES }, createRecordingLog());
   try {
     return await action(broker);
   } finally {
@@ -70,7 +70,7 @@ test("two stay, none is made where nothing changed, and a new node begins with t
     for (let count = made(), round = 1; round <= 4; round++, count = made()) {
       // as much as there was before
       a.app.exec(`INSERT INTO t(body) VALUES (randomblob(${100_000 * 2 ** round}))`);
-      await until("a snapshot follows", () => Promise.resolve(made() > count));
+      await waitUntil("a snapshot follows", () => Promise.resolve(made() > count));
     }
     await Promise.all(nodes.map(({ node }) => node.settled()));
     await sleep(3 * EVERY_MS);
@@ -89,12 +89,12 @@ test("two stay, none is made where nothing changed, and a new node begins with t
     await b.node.settled();
     await withBroker(
       server,
-      (broker) => cloneFromCluster(broker, folder.file("c.db"), systemRuntime(keptLog()), signal),
+      (broker) => cloneFromCluster(broker, folder.file("c.db"), systemRuntime(createRecordingLog()), signal),
     );
     assert.deepEqual([a, b].flatMap((node) => says(node, GIVEN)), []);
     nodes.push(await start(folder, server, "c.db"));
     const of = ({ app }: Started) => app.prepare("SELECT count(*), total(length(body)) FROM t").get();
-    await until(
+    await waitUntil(
       "the new node has what came later",
       () => Promise.resolve(JSON.stringify(of(nodes[2]!)) === JSON.stringify(of(a))),
     );
@@ -103,7 +103,7 @@ test("two stay, none is made where nothing changed, and a new node begins with t
     for (const { app } of nodes) app.exec("CREATE TABLE IF NOT EXISTS u(id INTEGER PRIMARY KEY)");
     await withBroker(
       server,
-      (broker) => cloneFromCluster(broker, folder.file("d.db"), systemRuntime(keptLog()), signal),
+      (broker) => cloneFromCluster(broker, folder.file("d.db"), systemRuntime(createRecordingLog()), signal),
     );
     assert.equal(nodes.flatMap((node) => says(node, GIVEN)).length, 1);
   } finally {
@@ -115,7 +115,7 @@ test("a new node needs no other one that runs, and one that the streams have lef
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const a = await start(folder, server, "a.db");
-  const runtime = systemRuntime(keptLog());
+  const runtime = systemRuntime(createRecordingLog());
   const clock = {
     now: () => runtime.clock.now() * FASTER,
     sleep: (ms: number, stop: AbortSignal) => runtime.clock.sleep(ms / FASTER, stop),
@@ -123,20 +123,20 @@ test("a new node needs no other one that runs, and one that the streams have lef
   let b: Started | undefined;
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, 'first')");
-    await until("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
+    await waitUntil("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
     await end(a);
     await withBroker(server, (broker) => cloneFromCluster(broker, folder.file("b.db"), { ...runtime, clock }, signal));
     b = await start(folder, server, "b.db");
     assert.equal(b.app.prepare("SELECT body FROM t").get()!.body, "first");
     const count = says(b, MADE).length;
     b.app.exec("INSERT INTO t VALUES (2, randomblob(100000)); DELETE FROM t WHERE id = 1");
-    await until("the next one is kept", () => Promise.resolve(says(b!, MADE).length > count));
+    await waitUntil("the next one is kept", () => Promise.resolve(says(b!, MADE).length > count));
     await b.node.settled();
-    await emptyStream(server);
+    await purgeStream(server);
     const again = await start(folder, server, "a.db");
     try {
       const ids = () => JSON.stringify(again.app.prepare("SELECT id FROM t").all());
-      await until("it has healed", () => Promise.resolve(ids() === '[{"id":2}]'));
+      await waitUntil("it has healed", () => Promise.resolve(ids() === '[{"id":2}]'));
       assert.deepEqual(says(b, GIVEN), []);
     } finally {
       await end(again);
@@ -152,7 +152,7 @@ test("a broker that is started anew while a new node reads its snapshot does not
   const a = await start(folder, server, "a.db");
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, randomblob(10000000))");
-    await until("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
+    await waitUntil("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
     await a.node.settled();
     let restarted: Promise<void> | undefined;
     await withBroker(server, async (broker) => {
@@ -172,7 +172,7 @@ test("a broker that is started anew while a new node reads its snapshot does not
         put: () => Promise.reject(new Error("a new node stores nothing")),
         remove: () => Promise.reject(new Error("a new node removes nothing")),
       };
-      await cloneFromCluster({ ...broker, newest: cut }, folder.file("b.db"), systemRuntime(keptLog()), signal);
+      await cloneFromCluster({ ...broker, newest: cut }, folder.file("b.db"), systemRuntime(createRecordingLog()), signal);
     });
     await restarted;
     const b = new DatabaseSync(folder.file("b.db"));
@@ -198,13 +198,13 @@ test("an account without room for snapshots, or without the permission, is no tr
     try {
       a.app.exec("CREATE TABLE t(id TEXT PRIMARY KEY); INSERT INTO t VALUES ('one')");
       const refused = "the broker keeps no snapshot for now";
-      await until("it is refused", () => Promise.resolve(says(a, refused).length > 0));
+      await waitUntil("it is refused", () => Promise.resolve(says(a, refused).length > 0));
       assert.deepEqual(a.node.status().problems, []);
       assert.deepEqual(a.log.entries.filter(({ level }) => level === "warn" || level === "error"), []);
       if (place > 0) continue;
       // one that joins gets its database as it did before
-      const broker = await connectBroker({ urls, retentionBytes: RETENTION_BYTES }, keptLog());
-      await cloneFromCluster(broker, folder.file("b.db"), systemRuntime(keptLog()), signal);
+      const broker = await connectBroker({ urls, retentionBytes: RETENTION_BYTES }, createRecordingLog());
+      await cloneFromCluster(broker, folder.file("b.db"), systemRuntime(createRecordingLog()), signal);
       await broker.close();
       assert.equal(says(a, GIVEN).length, 1);
     } finally {
@@ -216,7 +216,7 @@ test("an account without room for snapshots, or without the permission, is no tr
 test("creates no snapshot that would leave too little disk space, and removes snapshots when space runs low", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
-  const log = keptLog();
+  const log = createRecordingLog();
   let [free, polls] = [2 ** 30 + 1, 0];
   const freeBytes = () => {
     polls++;
@@ -229,12 +229,12 @@ test("creates no snapshot that would leave too little disk space, and removes sn
   const options = { dbPath: folder.file("a.db"), create: true, snapshotEveryMs: EVERY_MS };
   const node = await startNode({ ...options, connect, runtime: systemRuntime(log) });
   try {
-    await until("a snapshot was due several times", () => Promise.resolve(polls > 40));
+    await waitUntil("a snapshot was due several times", () => Promise.resolve(polls > 40));
     assert.deepEqual(await kept(server), []);
     free = 2 ** 31;
-    await until("a snapshot is cached", async () => (await kept(server)).length > 0);
+    await waitUntil("a snapshot is cached", async () => (await kept(server)).length > 0);
     free = 2 ** 29;
-    await until("the cache is empty", async () => (await kept(server)).length === 0);
+    await waitUntil("the cache is empty", async () => (await kept(server)).length === 0);
   } finally {
     await node.stop();
   }

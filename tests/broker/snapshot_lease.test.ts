@@ -8,9 +8,9 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
-import { until } from "../harness/cluster.ts";
-import { type KeptLog, keptLog } from "../harness/recording_log.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { type RecordingLog, createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -22,14 +22,14 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
   await using server = await startNatsServer();
   const store = folder.file("store");
   mkdirSync(store);
-  const logs = [keptLog(), keptLog()];
-  const start = (log: KeptLog, name: string) =>
+  const logs = [createRecordingLog(), createRecordingLog()];
+  const start = (log: RecordingLog, name: string) =>
     startNode({
       dbPath: folder.file(name),
       create: true,
       connect: () => connectBroker({ urls: [server.url] }, log),
       runtime: systemRuntime(log),
-      snapshots: { store: new FolderStore(store), everyMs: EVERY_MS, keep: KEEP },
+      snapshots: { store: new FilesystemStore(store), everyMs: EVERY_MS, keep: KEEP },
     });
   const nodes: Node[] = [];
   for (const [place, log] of logs.entries()) nodes.push(await start(log, `${place}.db`));
@@ -40,10 +40,10 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
     for (const one of apps) one.exec("CREATE TABLE t(id INTEGER PRIMARY KEY)");
     for (let count = made().length, id = 1; id <= 4; id++, count = made().length) {
       app.exec(`INSERT INTO t VALUES (${id})`);
-      await until("a snapshot follows a change", () => Promise.resolve(made().length > count));
+      await waitUntil("a snapshot follows a change", () => Promise.resolve(made().length > count));
     }
     const stored = () => readdirSync(join(store, "snapshots")).sort();
-    await until("old snapshots are removed", () => Promise.resolve(stored().length === KEEP));
+    await waitUntil("old snapshots are removed", () => Promise.resolve(stored().length === KEEP));
     await Promise.all(nodes.map((node) => node.settled()));
     // what was written last may be in the next one only
     await sleep(3 * EVERY_MS);
@@ -58,12 +58,12 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
     const problems = () => nodes.flatMap((node) => (node.status().problems ?? []).map(({ reason }) => reason));
     renameSync(store, `${store}-away`);
     app.exec("INSERT INTO t VALUES (100)");
-    await until("the store is named", () => Promise.resolve(/Cannot read the store/.test(problems().join())));
+    await waitUntil("the store is named", () => Promise.resolve(/Cannot read the store/.test(problems().join())));
     renameSync(`${store}-away`, store);
-    await until("it goes on", () => Promise.resolve(made().length > before && problems().length === 0));
+    await waitUntil("it goes on", () => Promise.resolve(made().length > before && problems().length === 0));
 
     rmSync(join(store, "snapshots"), { recursive: true });
-    await until("a store that was emptied gets a new one", () => Promise.resolve(existsSync(join(store, "snapshots"))));
+    await waitUntil("a store that was emptied gets a new one", () => Promise.resolve(existsSync(join(store, "snapshots"))));
   } finally {
     for (const one of apps) one.close();
     await Promise.all(nodes.map((node) => node.stop()));

@@ -5,7 +5,7 @@ import { copyFileSync, mkdirSync, readdirSync, readFileSync, truncateSync, write
 import { join } from "node:path";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Overview } from "../../src/broker/server/cluster_view.ts";
+import { ClusterInspector } from "../../src/broker/server/cluster_view.ts";
 import { encodeMessage } from "../../src/wire/message_codec.ts";
 import { connectAs, eventually, startEmbedded } from "../harness/embedded.ts";
 import { freePort } from "../harness/nats.ts";
@@ -64,7 +64,7 @@ test("a block that was changed, or cut, while a broker was stopped is found, and
     writeFileSync(path, bytes);
   };
   const cut = (path: string) => truncateSync(path, readFileSync(path).length - 20);
-  const overview = new Overview(first.server);
+  const overview = new ClusterInspector(first.server);
   let broker = third;
   for (const [harm, place] of [[flip, 0], [cut, -1]] as const) {
     while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
@@ -73,7 +73,7 @@ test("a block that was changed, or cut, while a broker was stopped is found, and
     assert.ok(names.length > 2, names.join());
     harm(join(blocks, names.at(place)!));
     broker = await again();
-    await broker.log.told(/warn The store of the embedded broker was damaged.* streams=s$/);
+    await broker.log.waitFor(/warn The store of the embedded broker was damaged.* streams=s$/);
     // the stream calls a copy current some time before it is
     while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
     const preferred = JSON.stringify({ placement: { preferred: broker.server.name } });

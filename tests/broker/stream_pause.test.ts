@@ -5,8 +5,8 @@ import { jetstream, jetstreamManager } from "@nats-io/jetstream";
 import { connect } from "@nats-io/transport-node";
 import { DEFAULT_STREAM_PREFIX } from "../../src/core/defaults.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { held, released } from "../../src/nats/stream_pause.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { buildPauseUpdate, buildResumeUpdate } from "../../src/nats/stream_pause.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 
 test("a stream that is held keeps its messages, takes no others, and is as before afterwards", async () => {
@@ -16,13 +16,13 @@ test("a stream that is held keeps its messages, takes no others, and is as befor
   const { config: before } = await streams.add({ name: "s", subjects: ["s"], metadata: { own: "kept" } });
   for (const text of ["one", "two", "three"]) await client.publish("s", text);
   // once more, as after a crash
-  for (let time = 0; time < 2; time++) await streams.update("s", held((await streams.info("s")).config));
+  for (let time = 0; time < 2; time++) await streams.update("s", buildPauseUpdate((await streams.info("s")).config));
   await assert.rejects(client.publish("s", "four"), /maximum messages exceeded/);
   assert.equal((await streams.info("s")).state.messages, 3);
-  await streams.update("s", released((await streams.info("s")).config));
+  await streams.update("s", buildResumeUpdate((await streams.info("s")).config));
   const { config } = await streams.info("s");
   const limits = ({ max_msgs, discard, metadata }: typeof before) => ({ max_msgs, discard, own: metadata?.own });
-  assert.deepEqual([limits(config), released(config)], [limits(before), {}]);
+  assert.deepEqual([limits(config), buildResumeUpdate(config)], [limits(before), {}]);
   assert.equal((await client.publish("s", "four")).seq, 4);
   await connection.close();
 });
@@ -30,10 +30,10 @@ test("a stream that is held keeps its messages, takes no others, and is as befor
 test("a node starts while a stream is held", async () => {
   await using server = await startNatsServer();
   const options = { urls: [server.url] };
-  await (await connectBroker(options, keptLog())).close();
+  await (await connectBroker(options, createRecordingLog())).close();
   const connection = await connect({ servers: server.url });
   const { streams } = await jetstreamManager(connection);
-  await streams.update(`${DEFAULT_STREAM_PREFIX}-1`, held((await streams.info(`${DEFAULT_STREAM_PREFIX}-1`)).config));
-  await (await connectBroker(options, keptLog())).close();
+  await streams.update(`${DEFAULT_STREAM_PREFIX}-1`, buildPauseUpdate((await streams.info(`${DEFAULT_STREAM_PREFIX}-1`)).config));
+  await (await connectBroker(options, createRecordingLog())).close();
   await connection.close();
 });

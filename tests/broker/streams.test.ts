@@ -11,7 +11,7 @@ import {
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { connectNats } from "../../src/nats/connection.ts";
-import { type KeptLog, keptLog } from "../harness/recording_log.ts";
+import { type RecordingLog, createRecordingLog } from "../harness/recording_log.ts";
 import { eventually } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -35,8 +35,8 @@ function optionsFor(url: string, more: Partial<BrokerOptions> = {}): BrokerOptio
 }
 
 /** Starts as a node would, and stops. @returns what it logged */
-async function start(options: BrokerOptions): Promise<KeptLog> {
-  const log = keptLog();
+async function start(options: BrokerOptions): Promise<RecordingLog> {
+  const log = createRecordingLog();
   await (await connectBroker(options, log)).close();
   return log;
 }
@@ -51,7 +51,7 @@ async function refused(options: BrokerOptions, pattern: RegExp, exitCode: number
 }
 
 async function admin(url: string): Promise<{ manager: JetStreamManager } & AsyncDisposable> {
-  const link = await connectNats({ urls: [url] }, keptLog());
+  const link = await connectNats({ urls: [url] }, createRecordingLog());
   return { manager: await jetstreamManager(link.connection), [Symbol.asyncDispose]: () => link.close() };
 }
 

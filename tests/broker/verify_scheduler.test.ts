@@ -2,13 +2,13 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { metricsOf } from "../../src/http/metrics.ts";
+import { renderMetrics } from "../../src/http/metrics.ts";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { formatStatus, readStatus } from "../../src/state/status.ts";
-import { until } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { waitUntil } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -30,7 +30,7 @@ test("each node says when all tables were compared, and how many rows differ", a
     const app = new DatabaseSync(dbPath);
     app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     app.close();
-    const log = keptLog();
+    const log = createRecordingLog();
     const connect = async () => {
       const broker = await connectBroker({ urls: [server.url] }, log);
       const { registry: { change }, streams: [stream] } = broker;
@@ -52,20 +52,20 @@ test("each node says when all tables were compared, and how many rows differ", a
   };
   try {
     app.exec("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
-    await until("two rows are equal", () => says(2, 0));
+    await waitUntil("two rows are equal", () => says(2, 0));
     // then they publish nothing until somebody writes again
     let quiet = { end: 0, looks: 0 };
-    await until("nothing is published", async () => {
+    await waitUntil("nothing is published", async () => {
       const at = await end();
       if (at !== quiet.end) quiet = { end: at, looks };
       return looks > quiet.looks + LOOKS;
     });
     app.setAuthorizer((action, into) => action === INSERT && into?.startsWith("__marmot__") ? IGNORE : OK);
     app.exec("UPDATE t SET v = 'unseen' WHERE id = 2");
-    await until("one of them differs", () => says(2, 1));
+    await waitUntil("one of them differs", () => says(2, 1));
     const report = await readStatus(paths[1]!);
     assert.match(formatStatus(report), /^compared +2 rows at .*: 1 differ \(marmot verify names them\)$/m);
-    assert.match((await metricsOf(report, undefined)).text, /^marmot_verified_differences 1$/m);
+    assert.match((await renderMetrics(report, undefined)).text, /^marmot_verified_differences 1$/m);
   } finally {
     app.close();
     await Promise.all(nodes.map((node) => node.stop()));

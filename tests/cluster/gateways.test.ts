@@ -1,9 +1,9 @@
 /** A node that knows the doors of several machines. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { makeCertificates } from "../../src/broker/gateway/certificate_authority.ts";
-import { answers } from "../../src/broker/gateway/client.ts";
-import { openTunnel } from "../../src/broker/gateway/tls_proxy.ts";
+import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
+import { probeGateway } from "../../src/broker/gateway/client.ts";
+import { startTlsProxy } from "../../src/broker/gateway/tls_proxy.ts";
 import { freePort } from "../harness/nats.ts";
 
 const host = "127.0.0.1";
@@ -11,12 +11,12 @@ const host = "127.0.0.1";
 test("each of several doors is known by its certificate, among those of the others", async () => {
   const inside = { clients: { host, port: 1 }, routes: { host, port: 1 } };
   const doors = await Promise.all([1, 2, 3].map(async () => {
-    const [certificates, port] = [await makeCertificates(), await freePort()];
-    const tunnel = await openTunnel({ ...certificates, listen: { host, port } }, inside, () => Promise.resolve("{}"));
+    const [certificates, port] = [await createGatewayCertificates(), await freePort()];
+    const tunnel = await startTlsProxy({ ...certificates, listen: { host, port } }, inside, () => Promise.resolve("{}"));
     return { tunnel, address: `${host}:${port}`, authority: certificates.authority };
   }));
   const authorities = doors.map(({ authority }) => authority).join("");
-  const known = await Promise.all(doors.map(({ address }) => answers(address, authorities)));
+  const known = await Promise.all(doors.map(({ address }) => probeGateway(address, authorities)));
   for (const { tunnel } of doors) await tunnel.close();
   assert.deepEqual(known, [true, true, true]);
 });

@@ -4,13 +4,13 @@ import { mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync
 import { connect as connectPlain } from "node:net";
 import process from "node:process";
 import { connect } from "@nats-io/transport-node";
-import { lineOf, parseInvitation } from "../../src/broker/gateway/invitation.ts";
+import { encodeInvitation, parseInvitation } from "../../src/broker/gateway/invitation.ts";
 import { App } from "../harness/app.ts";
-import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
-import { type Finished, type Program, runProgram, startProgram } from "../harness/process.ts";
+import { type ProgramResult, type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { DOOR_NAME } from "../../src/nats/address.ts";
+import { GATEWAY_SERVER_NAME } from "../../src/nats/address.ts";
 
 const FAILURE = 1;
 const USAGE = 2;
@@ -21,7 +21,7 @@ const ROWS = 2_000;
 // that the brokers of three nodes become a cluster is another matter
 process.env.MARMOT_BROKER = "never";
 
-const test = ownClusterTests({
+const test = isolatedClusterTests({
   nodes: 1,
   broker: "embedded",
   prepare:
@@ -30,7 +30,7 @@ const test = ownClusterTests({
   args: ["--exclude", "draft"],
 });
 
-async function done(running: Promise<Finished>): Promise<string> {
+async function done(running: Promise<ProgramResult>): Promise<string> {
   const { code, stdout, stderr } = await running;
   assert.equal(code, 0, stderr);
   return stdout.trim();
@@ -78,8 +78,8 @@ test("one line makes a node on another machine, and its later starts need nothin
     await a.app.run("INSERT INTO page VALUES (-1, 'from the first node')");
     await other.app.run("INSERT INTO page VALUES (-2, 'from the new node')");
     await other.app.run("INSERT INTO draft VALUES ('its own')");
-    await until("rows arrive", hasPage(other.app, -1));
-    await until("rows arrive", hasPage(a.app, -2));
+    await waitUntil("rows arrive", hasPage(other.app, -1));
+    await waitUntil("rows arrive", hasPage(a.app, -2));
     assert.equal(await a.app.value("SELECT count(*) FROM draft"), 0);
     const { secret } = parseInvitation(line);
     for (const log of [other.marmot.output, a.log]) assert.ok(!log.includes(line) && !log.includes(secret), log);
@@ -87,7 +87,7 @@ test("one line makes a node on another machine, and its later starts need nothin
   await a.app.run("INSERT INTO page VALUES (-3, 'while it was away')");
   {
     await using other = await joined(path);
-    await until("rows arrive", hasPage(other.app, -3));
+    await waitUntil("rows arrive", hasPage(other.app, -3));
   }
   // its disk was lost, but not Marmot's folder; a container starts with the same line each time
   rmSync(path);
@@ -129,17 +129,17 @@ test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves
   await refused("expired", await invited(cluster, "--expires", "1ms"), REFUSED, /the invitation has expired/);
   await refused(
     "guessed",
-    lineOf({ ...parseInvitation(line), secret: "guessed" }),
+    encodeInvitation({ ...parseInvitation(line), secret: "guessed" }),
     REFUSED,
     /there is no such invitation/,
   );
   // a door of somebody else, at the same address: nothing is said to it
   const foreign = parseInvitation(await invited(cluster));
-  const { makeCertificates } = await import("../../src/broker/gateway/certificate_authority.ts");
+  const { createGatewayCertificates: makeCertificates } = await import("../../src/broker/gateway/certificate_authority.ts");
   const { authority } = await makeCertificates(Date.now());
   const stranger = runProgram([
     ...marmotCommand(),
-    ...["--db-path", databaseOf(cluster, "foreign"), "--join", lineOf({ ...foreign, authority })],
+    ...["--db-path", databaseOf(cluster, "foreign"), "--join", encodeInvitation({ ...foreign, authority })],
   ]);
   assert.match((await stranger).stderr, /Cannot reach the node that invited.*certificate/i);
 });
@@ -174,18 +174,18 @@ test("the node that invites can't join by its own invitation, and goes on as it 
   assert.match(alone.stderr, /runs the broker of a cluster itself/);
   await a.start();
   await a.app.run("INSERT INTO page VALUES (-1, 'after all that')");
-  await until("the door is open again", hasPage(other.app, -1), { nodes: [a] });
+  await waitUntil("the door is open again", hasPage(other.app, -1), { nodes: [a] });
 });
 
 test("the node that runs the broker gets its database back from those that it has invited", async (cluster) => {
   const { a } = cluster;
   await using other = await joined(databaseOf(cluster, "other"), "--join", await invited(cluster));
   await other.app.run("INSERT INTO page VALUES (-1, 'from the new node')");
-  await until("it arrives", hasPage(a.app, -1));
-  await a.loseFile();
+  await waitUntil("it arrives", hasPage(a.app, -1));
+  await a.restartWithoutDatabase();
   assert.equal(await a.app.value("SELECT count(*) FROM page"), ROWS + 1);
   await a.app.run("INSERT INTO page VALUES (-2, 'after that')");
-  await until("it arrives", hasPage(other.app, -2));
+  await waitUntil("it arrives", hasPage(other.app, -2));
 });
 
 test("a member can be moved, and gets its database again where only a WAL is left of it", async (cluster) => {
@@ -203,10 +203,10 @@ test("a member can be moved, and gets its database again where only a WAL is lef
 test("whoever is no member gets nothing through the door", async (cluster) => {
   const { addresses: [address = ""], authority: ca } = parseInvitation(await invited(cluster));
   const port = Number(address.split(":")[1]);
-  const tls = { handshakeFirst: true, ca, servername: DOOR_NAME };
+  const tls = { handshakeFirst: true, ca, servername: GATEWAY_SERVER_NAME };
   const options = { servers: address, maxReconnectAttempts: 0, timeout: 5_000 };
   await assert.rejects(connect({ ...options, tls }), /authorization/i);
-  const trusting = { handshakeFirst: true, servername: DOOR_NAME };
+  const trusting = { handshakeFirst: true, servername: GATEWAY_SERVER_NAME };
   await assert.rejects(connect({ ...options, tls: trusting }), /certificate/i);
   const plain = connectPlain(port, "127.0.0.1");
   plain.write("CONNECT {}\r\nPING\r\n");
@@ -232,7 +232,7 @@ test("the nodes of a cluster are listed, and one that is forgotten is shut out",
   assert.deepEqual([state, behind.messages > 0], ["silent", true]);
   await using again = await startProgram([...marmotCommand(), "--db-path", path]);
   await again.waitFor(/ connected broker=/);
-  await until("it has caught up", hasPage(other.app, -1));
+  await waitUntil("it has caught up", hasPage(other.app, -1));
   assert.match(await done(marmot("forget", id)), /Forgot .*other\/my\.db/);
   await again.waitFor(/refuses the credentials\. .*join again with a new invitation/);
   await again.stop();
@@ -242,7 +242,7 @@ test("the nodes of a cluster are listed, and one that is forgotten is shut out",
   assert.match(returning.stderr, /this node was forgotten/);
   {
     await using invitedAgain = await joined(path, "--join", await invited(cluster));
-    await until("it is back", hasPage(invitedAgain.app, -1));
+    await waitUntil("it is back", hasPage(invitedAgain.app, -1));
   }
   assert.match(await done(marmot("forget", id)), /Forgot/);
   assert.equal(await of("other/my.db"), undefined);

@@ -1,18 +1,18 @@
 /** Revocations reach every gateway, whichever node runs the command. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { brokerFolder } from "../../src/broker/server/cluster_topology.ts";
-import { brokerFiles } from "../../src/broker/server/files.ts";
+import { resolveBrokerDirectory } from "../../src/broker/server/cluster_topology.ts";
+import { getBrokerFiles } from "../../src/broker/server/files.ts";
 import { EXIT } from "../../src/core/errors.ts";
-import { readMember } from "../../src/state/membership_file.ts";
-import { FIRST_NODE, joined } from "../harness/autocluster.ts";
-import { logged, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { readMemberFile } from "../../src/state/membership_file.ts";
+import { SEED_NODE_OPTIONS, joinNode } from "../harness/autocluster.ts";
+import { waitForLog, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const GROW_TIMEOUT_MS = 90_000;
 
-const test = ownClusterTests(FIRST_NODE);
+const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
 async function marmot(path: string, args: string[], exitCode: number = EXIT.ok) {
   const result = await runProgram([...marmotCommand(), ...args, "--db-path", path]);
@@ -26,18 +26,18 @@ async function nodeIds(on: TestNode): Promise<(node: TestNode) => string> {
 }
 
 function accepts(host: TestNode, node: TestNode): boolean {
-  return readFileSync(brokerFiles(brokerFolder(host.folder)).configuration, "utf8").includes(
-    readMember(node.folder)!.key,
+  return readFileSync(getBrokerFiles(resolveBrokerDirectory(host.folder)).configuration, "utf8").includes(
+    readMemberFile(node.folder)!.key,
   );
 }
 
 test("lists and revokes an invitation that another node issued", async (cluster) => {
-  const b = await joined(cluster, "b");
-  await logged(b, / connected broker=/);
+  const b = await joinNode(cluster, "b");
+  await waitForLog(b, / connected broker=/);
   const invitation = await marmot(cluster.a.path, ["invite", "--uses", "5"]);
   const id = /is ([0-9a-f]{8})\./.exec(invitation.stderr)![1]!;
   const list = async () => (await marmot(b.path, ["invite", "--list"])).stdout;
-  await until("the invitation is listed", async () => new RegExp(`${id} .*a\\.db +0 of 5`).test(await list()));
+  await waitUntil("the invitation is listed", async () => new RegExp(`${id} .*a\\.db +0 of 5`).test(await list()));
   await marmot(b.path, ["invite", "--revoke", "0".repeat(64)], EXIT.usage);
   await marmot(b.path, ["invite", "--revoke", id]);
   assert.equal(await list(), "No active invitations found.\n");
@@ -47,12 +47,12 @@ test("lists and revokes an invitation that another node issued", async (cluster)
 
 test("forgets a node while its inviter is offline, and a broker node after a shrink", async (cluster) => {
   const { a } = cluster;
-  const b = await joined(cluster, "b");
-  const c = await joined(cluster, "c");
+  const b = await joinNode(cluster, "b");
+  const c = await joinNode(cluster, "c");
   await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROW_TIMEOUT_MS });
-  const d = await joined(cluster, "d", c);
-  await logged(d, /offers to run a broker/);
-  await until("all brokers accept d", () => Promise.resolve([a, b, c].every((host) => accepts(host, d))));
+  const d = await joinNode(cluster, "d", c);
+  await waitForLog(d, /offers to run a broker/);
+  await waitUntil("all brokers accept d", () => Promise.resolve([a, b, c].every((host) => accepts(host, d))));
   const idOf = await nodeIds(b);
   assert.match((await marmot(d.path, ["forget", idOf(c)], EXIT.refused)).stderr, /cluster shrink/);
   assert.match((await marmot(d.path, ["forget", idOf(d)], EXIT.refused)).stderr, /on another node/);
@@ -68,7 +68,7 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
   await c.marmot!.waitFor("The embedded broker runs");
   assert.equal(accepts(c, d), false);
   await cluster.converged({ nodes: [a, b, c] });
-  await logged(d, /refuses the credentials/);
+  await waitForLog(d, /refuses the credentials/);
   assert.equal(await d.app.value("SELECT count(*) FROM note WHERE id = 'private'"), 0);
   assert.equal(await a.app.value("SELECT count(*) FROM note WHERE id = 'unwanted'"), 0);
   await d.stop();

@@ -3,9 +3,9 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer } from "node:net";
 import { test } from "node:test";
-import { makeCertificates } from "../../src/broker/gateway/certificate_authority.ts";
-import { openTunnel } from "../../src/broker/gateway/tls_proxy.ts";
-import { openOutlets } from "../../src/broker/autocluster/route_proxy.ts";
+import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
+import { startTlsProxy } from "../../src/broker/gateway/tls_proxy.ts";
+import { startRouteProxy } from "../../src/broker/autocluster/route_proxy.ts";
 import { freePort } from "../harness/nats.ts";
 
 const host = "127.0.0.1";
@@ -13,11 +13,11 @@ const host = "127.0.0.1";
 test("brokers reach one whose machine has another address by now", async () => {
   const broker = createServer((socket) => void socket.on("error", () => {}).write("INFO")).listen(0, host);
   await once(broker, "listening");
-  const [certificates, port] = [await makeCertificates(), await freePort()];
+  const [certificates, port] = [await createGatewayCertificates(), await freePort()];
   const routes = { host, port: (broker.address() as AddressInfo).port };
   const refuse = () => Promise.resolve("");
-  const door = await openTunnel({ ...certificates, listen: { host, port } }, { clients: undefined, routes }, refuse);
-  const outlets = await openOutlets([{ addresses: [`${host}:1`], authority: certificates.authority }]);
+  const door = await startTlsProxy({ ...certificates, listen: { host, port } }, { clients: undefined, routes }, refuse);
+  const outlets = await startRouteProxy([{ addresses: [`${host}:1`], authority: certificates.authority }]);
   const said = () =>
     new Promise<string>((resolve) => {
       const socket = connect(outlets.ports[0]!, host).setEncoding("utf8").on("data", resolve);
@@ -26,7 +26,7 @@ test("brokers reach one whose machine has another address by now", async () => {
     });
   try {
     assert.equal(await said(), "");
-    outlets.lead([[`${host}:${port}`]]);
+    outlets.setAddresses([[`${host}:${port}`]]);
     let text = "";
     while (text === "") text = await said();
     assert.equal(text, "INFO");

@@ -1,22 +1,22 @@
 /** The machine of the first node is put back to an image from before three brokers became a cluster. */
 import assert from "node:assert/strict";
-import { logged, ownClusterTests, until } from "../harness/cluster.ts";
-import { FIRST_NODE, joined, takeImage } from "../harness/autocluster.ts";
+import { waitForLog, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
+import { SEED_NODE_OPTIONS, joinNode, takeDiskImage } from "../harness/autocluster.ts";
 
 const GROWN_MS = 90_000;
 
-const test = ownClusterTests(FIRST_NODE);
+const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
 test("a first node that has forgotten its cluster, and reaches nobody, captures, and is a part of it again", async (cluster) => {
   const { a } = cluster;
-  const b = await joined(cluster, "b");
-  const c = await joined(cluster, "c");
+  const b = await joinNode(cluster, "b");
+  const c = await joinNode(cluster, "c");
   await a.marmot!.waitFor("The brokers of three nodes become a cluster", { timeoutMs: GROWN_MS });
   await a.stop();
-  const putBack = await takeImage(a);
+  const putBack = await takeDiskImage(a);
   await a.start();
   await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
-  const d = await joined(cluster, "d");
+  const d = await joinNode(cluster, "d");
   await b.app.run("INSERT INTO note VALUES ('b', 'of the cluster')");
   await cluster.converged();
 
@@ -26,7 +26,7 @@ test("a first node that has forgotten its cluster, and reaches nobody, captures,
   await a.start();
   // the first node's door is the only one that it reaches
   await d.start();
-  await logged(
+  await waitForLog(
     a,
     /The brokers of \S+b\/my\.db and \S+c\/my\.db and this node were about to become a cluster, and none/,
   );
@@ -35,9 +35,9 @@ test("a first node that has forgotten its cluster, and reaches nobody, captures,
   assert.equal(await a.app.value("SELECT count(*) FROM note"), 1);
 
   await Promise.all([b.start(), c.start()]);
-  await logged(a, /is a part of it again/, 1);
+  await waitForLog(a, /is a part of it again/, 1);
   const count = async () => await d.app.value("SELECT count(*) FROM note");
-  await until("d goes on, too", async () => await count() === 3, { nodes: [a, b, c, d] });
+  await waitUntil("d goes on, too", async () => await count() === 3, { nodes: [a, b, c, d] });
   await cluster.converged();
   assert.equal(await count(), 3);
 });

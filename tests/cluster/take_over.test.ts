@@ -2,21 +2,21 @@
 import assert from "node:assert/strict";
 import { renameSync, rmSync } from "node:fs";
 import { EXIT } from "../../src/core/errors.ts";
-import { logged, ownClusterTests, until } from "../harness/cluster.ts";
-import { FIRST_NODE, joined, writing } from "../harness/autocluster.ts";
+import { waitForLog, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
+import { SEED_NODE_OPTIONS, joinNode, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const GROWN_MS = 90_000;
 
-const test = ownClusterTests(FIRST_NODE);
+const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
 test("a node takes over a cluster of which the other two brokers are lost, and it grows again", async (cluster) => {
   const { a } = cluster;
-  const b = await joined(cluster, "b");
-  const c = await joined(cluster, "c");
+  const b = await joinNode(cluster, "b");
+  const c = await joinNode(cluster, "c");
   await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
-  const d = await joined(cluster, "d", c);
+  const d = await joinNode(cluster, "d", c);
   const takeOver = async (...words: string[]) =>
     await runProgram([...marmotCommand(), "cluster", "take-over", c.path, ...words]);
   const refused = async (reason: RegExp, exitCode: number = EXIT.refused) => {
@@ -25,8 +25,8 @@ test("a node takes over a cluster of which the other two brokers are lost, and i
     assert.equal(code, exitCode);
   };
   await refused(/a\.db and .*b\/my\.db can be reached/);
-  const writers = [writing(c), writing(d)];
-  await until("c has rows of d", async () => Number(await c.app.value("SELECT count(*) FROM note WHERE id > 'd'")) > 9);
+  const writers = [startWriting(c), startWriting(d)];
+  await waitUntil("c has rows of d", async () => Number(await c.app.value("SELECT count(*) FROM note WHERE id > 'd'")) > 9);
   await Promise.all([a.kill(), b.kill()]);
   const away = (path: string) => `${path}.away`;
   for (const { folder } of [a, b]) renameSync(folder, away(folder));
@@ -44,8 +44,8 @@ test("a node takes over a cluster of which the other two brokers are lost, and i
   const count = before.reduce((sum, rows) => sum + rows, 0);
   assert.equal(await c.app.value("SELECT count(*) FROM note"), count);
 
-  const e = await joined(cluster, "e", c);
-  await logged(c, /Three nodes are a cluster now/);
+  const e = await joinNode(cluster, "e", c);
+  await waitForLog(c, /Three nodes are a cluster now/);
   await e.app.run("INSERT INTO note VALUES ('e', 'new')");
   await cluster.converged({ nodes: [c, d, e] });
   assert.equal(await d.app.value("SELECT count(*) FROM note"), count + 1);

@@ -3,11 +3,11 @@ import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { parseFact, PlanFolder } from "../../src/broker/server/cluster_topology.ts";
+import { parseTopology, ClusterPlanStore } from "../../src/broker/server/cluster_topology.ts";
 import { decodeFrame } from "../../src/wire/frame_codec.ts";
-import { isAnswer, isQuestion, isRange, unpack } from "../../src/wire/gap_repair_codec.ts";
+import { isRepairResponse, isRepairRequest, isRepairRange, decodePayload } from "../../src/wire/gap_repair_codec.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
-import { decodePieceNote } from "../../src/wire/verify_codec.ts";
+import { decodeVerifyMessage } from "../../src/wire/verify_codec.ts";
 import {
   type ExpectedBackup,
   extractFixture,
@@ -87,7 +87,7 @@ for (const release of RELEASES) {
 
   test(`reads the broker cluster configuration of ${release}`, async () => {
     const samples = readFixture<SamplesByFormat>(release, "cluster");
-    for (const entry of samples["registry/brokers"]!) assertContains(parseFact(JSON.stringify(entry)), entry);
+    for (const entry of samples["registry/brokers"]!) assertContains(parseTopology(JSON.stringify(entry)), entry);
     await using folder = await tempFolder();
     mkdirSync(folder.file("cluster"));
     const expected = ["plan.json", "offers.json", "ports.json"].map((name) => {
@@ -95,8 +95,8 @@ for (const release of RELEASES) {
       writeFileSync(folder.file("cluster", name), JSON.stringify(sample));
       return sample;
     });
-    const files = new PlanFolder(folder.path);
-    assertContains([files.read(), files.offers, await files.ports()], expected);
+    const files = new ClusterPlanStore(folder.path);
+    assertContains([files.read(), files.candidates, await files.ports()], expected);
   });
 
   test(`decodes the verify and gap repair messages of ${release}`, () => {
@@ -107,10 +107,10 @@ for (const release of RELEASES) {
       }
     };
     for (const kind of ["sums", "keys", "rows", "answer", "publish", "restored"]) {
-      check(`verify-${kind}`, (frame) => decodePieceNote(decodeFrame(frame)[0]!.changes[0]!));
+      check(`verify-${kind}`, (frame) => decodeVerifyMessage(decodeFrame(frame)[0]!.changes[0]!));
     }
-    check("gap-question", (frame) => unpack(frame, isQuestion).head);
-    check("gap-answer", (frame) => unpack(frame, isAnswer).head);
-    check("gap-range", (frame) => unpack(frame, isRange).head);
+    check("gap-question", (frame) => decodePayload(frame, isRepairRequest).head);
+    check("gap-answer", (frame) => decodePayload(frame, isRepairResponse).head);
+    check("gap-range", (frame) => decodePayload(frame, isRepairRange).head);
   });
 }

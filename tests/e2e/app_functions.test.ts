@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { clusterTests, until } from "../harness/cluster.ts";
+import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 /** These applications register app_slug, app_is_even and the collation app_backwards. Marmot knows none of them. */
 const test = clusterTests({ functions: true, args: ["--exclude", "local_*"] });
@@ -59,8 +59,8 @@ for (const [what, table, declaration, index] of STOPPING) {
     await a.app.script(`INSERT INTO ${table} VALUES (1, 'One Two'), (2, 'x'); INSERT INTO beside_${table} VALUES (1)`);
     await b.app.script(`INSERT INTO ${table} VALUES (3, 'of b')`);
     const arrived = async () => await b.app.value(`SELECT count(*) FROM beside_${table}`) === 1;
-    await until("the other table goes on", arrived, { nodes: [a, b] });
-    await until("the log names the table", () => Promise.resolve(new RegExp(`\\b${table}\\b`).test(b.log)), {
+    await waitUntil("the other table goes on", arrived, { nodes: [a, b] });
+    await waitUntil("the log names the table", () => Promise.resolve(new RegExp(`\\b${table}\\b`).test(b.log)), {
       nodes: [b],
     });
     await b.app.script(`INSERT INTO ${table} VALUES (4, 'the application goes on')`);
@@ -77,8 +77,8 @@ test("an application's function in a generated column stops only its table", asy
   );
   await a.app.script("INSERT INTO made(id, name) VALUES (1, 'One Two'); INSERT INTO beside_made VALUES (1)");
   const arrived = async () => await b.app.value("SELECT count(*) FROM beside_made") === 1;
-  await until("the other table goes on", arrived, { nodes: [a, b] });
-  await until("the log names the table", () => Promise.resolve(/\bmade\b/.test(b.log)), { nodes: [b] });
+  await waitUntil("the other table goes on", arrived, { nodes: [a, b] });
+  await waitUntil("the log names the table", () => Promise.resolve(/\bmade\b/.test(b.log)), { nodes: [b] });
   await b.app.script("DROP TABLE made");
   await a.app.script("DROP TABLE made");
   await converged();

@@ -1,13 +1,13 @@
 /** What arrived from other nodes, as applications read it: GET /changes. */
 import assert from "node:assert/strict";
-import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 
 const TABLES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body, slug UNIQUE); " +
   "CREATE TABLE tags(note INTEGER, tag TEXT, PRIMARY KEY (note, tag)) WITHOUT ROWID; CREATE TABLE other(id TEXT PRIMARY KEY)";
 const MANY = 3_000;
 
-const test = ownClusterTests({ prepare: TABLES });
+const test = isolatedClusterTests({ prepare: TABLES });
 
 interface Transaction {
   readonly id: string;
@@ -19,7 +19,7 @@ async function serve({ a }: Cluster, port: number): Promise<void> {
   await a.stop();
   await a.start("--http", `127.0.0.1:${port}`);
   const isReady = () => fetch(`http://127.0.0.1:${port}/readyz`).then(({ ok }) => ok, () => false);
-  await until("it is ready", isReady, { nodes: [a] });
+  await waitUntil("it is ready", isReady, { nodes: [a] });
 }
 
 class Feed implements AsyncDisposable {
@@ -93,7 +93,7 @@ test("what other nodes write comes in whole transactions, with rows as they are,
     ]]);
 
     const rows = Array.from({ length: MANY }, (_, place) => [100 + place, "many"]);
-    await b.app.many("INSERT INTO notes(id, body) VALUES (?, ?)", rows);
+    await b.app.runMany("INSERT INTO notes(id, body) VALUES (?, ?)", rows);
     last = await feed.next();
     assert.equal(last.changes.length, MANY);
   }

@@ -4,19 +4,19 @@ import { chmod, chown, mkdir, readdir, rm, stat, symlink, writeFile } from "node
 import { resolve } from "node:path";
 import process from "node:process";
 import { test } from "node:test";
-import { rememberJoin } from "../../src/app/join_info.ts";
+import { saveJoinInfo } from "../../src/app/join_info.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { install } from "../../src/sqlite/install/install.ts";
-import { createOwnTables } from "../../src/sqlite/catalog/internal_tables.ts";
+import { createInternalTables } from "../../src/sqlite/catalog/internal_tables.ts";
 import { App } from "../harness/app.ts";
 import { freePort } from "../harness/nats.ts";
-import { type Finished, runProgram } from "../harness/process.ts";
+import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Runs Marmot with no MARMOT_* variables but the given ones. */
-async function marmot(argv: string[], options: { cwd?: string; env?: Record<string, string> } = {}): Promise<Finished> {
+async function marmot(argv: string[], options: { cwd?: string; env?: Record<string, string> } = {}): Promise<ProgramResult> {
   const cleared = Object.keys(process.env).filter((name) => name.startsWith("MARMOT_")).map((
     name,
   ) => [name, undefined]);
@@ -72,14 +72,14 @@ test("beside a stopped Marmot that runs the broker itself, a command says to sta
   await writeFile(dbPath, "");
   await mkdir(`${dbPath}-marmot`);
   const info = { flags: ["--nats-url", `nats://127.0.0.1:${await freePort()}`], variables: [] };
-  rememberJoin(`${dbPath}-marmot`, { ...info, isOwn: true });
+  saveJoinInfo(`${dbPath}-marmot`, { ...info, isOwn: true });
   const { code, stderr } = await marmot(["nodes", dbPath]);
   assert.equal(code, EXIT.broker);
   assert.match(
     stderr,
     /no Marmot runs on .*my\.db, and the broker of this node runs only with it\. Start it first\.$/m,
   );
-  rememberJoin(`${dbPath}-marmot`, info);
+  saveJoinInfo(`${dbPath}-marmot`, info);
   assert.match(
     (await marmot(["nodes", dbPath])).stderr,
     /nothing listens there\. Start the server, or check --nats-url/,
@@ -226,7 +226,7 @@ test("a clone is nothing that was not there before: no older WAL, no more reader
   const source = openDatabase(from);
   source.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY); INSERT INTO t VALUES ('one')");
   const tables = { patterns: { include: [], exclude: [] }, rowidTables: false, backfill: false };
-  install(source, { ...tables, shards: 1, newId: (digits) => "a".repeat(digits), scanned: () => 0 });
+  install(source, { ...tables, shards: 1, newId: (digits) => "a".repeat(digits), lastScannedSeq: () => 0 });
   source.close();
   await chmod(from, 0o600);
   const clone = (...argv: string[]) => marmot(["clone", "--db-path", from, ...argv], { cwd: folder.path });
@@ -253,7 +253,7 @@ test("a clone of a backup that nobody may write to can be written to, and not be
   await using folder = await tempFolder();
   const [from, to] = [folder.file("backup.db"), folder.file("my.db")];
   const source = openDatabase(from);
-  createOwnTables(source, new Map());
+  createInternalTables(source, new Map());
   source.close();
   await chmod(from, 0o440);
   const made = await marmot(["clone", "--db-path", from, "--to", to]);

@@ -9,7 +9,7 @@ import { EXIT } from "../../src/core/errors.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { unhurried } from "../harness/slowdown.ts";
+import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const STOP_LIMIT_MS = 2_000;
@@ -50,7 +50,7 @@ for (const signal of ["SIGTERM", "SIGINT"] as const) {
     await marmot.waitFor("connected");
     const pid = Number((await readFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), "utf8")).trim());
     assert.ok(alive(pid));
-    const took = await unhurried(async () => {
+    const took = await measureAdjustedMs(async () => {
       marmot.signal(signal);
       assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
     });
@@ -189,7 +189,7 @@ test("a start that waits for a server which never answers is stopped at once", a
     const url = `nats://127.0.0.1:${address.port}`;
     await using marmot = await start("--db-path", folder.file("my.db"), "--create", "--nats-url", url);
     await called;
-    const took = await unhurried(async () => {
+    const took = await measureAdjustedMs(async () => {
       marmot.signal("SIGTERM");
       assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
     });

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { readdirSync, statSync, writeFileSync } from "node:fs";
 import { App } from "../harness/app.ts";
-import { clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -22,7 +22,7 @@ const cloneCommand = (node: TestNode, to: string) => [...marmotCommand(), "clone
 
 test("a clone ends while the application commits all the time, and is whole and in WAL mode", async (cluster) => {
   const { a, folder } = cluster;
-  await using writer = await a.anotherApp();
+  await using writer = await a.startExtraApp();
   const ended = folder.file("ended");
   const writing = writer.python(`import os
 i = 0
@@ -31,7 +31,7 @@ while not os.path.exists(${JSON.stringify(ended)}):
     i += 1
     time.sleep(0.001)
 result = i`);
-  await until("it writes", async () => await a.app.value("SELECT sum(visits) FROM page") !== 0, { nodes: [a] });
+  await waitUntil("it writes", async () => await a.app.value("SELECT sum(visits) FROM page") !== 0, { nodes: [a] });
   const before = Number(await a.app.value("SELECT sum(visits) FROM page"));
   const made = await runProgram(cloneCommand(a, folder.file("clone.db")));
   writeFileSync(ended, "");
@@ -49,7 +49,7 @@ test("SIGTERM and Ctrl-C end a clone at once, and leave nothing of it", async ({
     await using cloning = await startProgram(cloneCommand(a, folder.file("ended.db")));
     const draft = folder.file("ended.db.marmot-clone");
     const copied = () => statSync(draft, { throwIfNoEntry: false })?.size ?? 0;
-    await until("it copies", () => Promise.resolve(copied() > MEGABYTE));
+    await waitUntil("it copies", () => Promise.resolve(copied() > MEGABYTE));
     const from = performance.now();
     cloning.signal(signal);
     const { code } = await cloning.exited;

@@ -5,16 +5,16 @@ import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.ts";
 import { App } from "../harness/app.ts";
-import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
-import { type Finished, type Program, runProgram, startProgram } from "../harness/process.ts";
+import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
+import { type ProgramResult, type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const FAILURE = 1;
 const REFUSED = 6;
 const ROWS = 20_000;
 
-const test = ownClusterTests({
+const test = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body, visits DEFAULT 0);
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
     INSERT INTO page SELECT i, printf('%.1000c', 'x'), 0 FROM n`,
@@ -22,13 +22,13 @@ const test = ownClusterTests({
 
 const command = ({ a }: Cluster, to: string) => [...marmotCommand(), "clone", ...a.args, "--to", to];
 
-async function done(running: Promise<Finished>): Promise<void> {
+async function done(running: Promise<ProgramResult>): Promise<void> {
   const { code, stderr } = await running;
   assert.equal(code, 0, stderr);
 }
 
 async function joined(cluster: Cluster, name: string): Promise<TestNode> {
-  const node = await cluster.join(name);
+  const node = await cluster.addNode(name);
   await node.start();
   return node;
 }
@@ -50,10 +50,10 @@ test("a new node gets its database from the cluster while all nodes write, and i
   await cluster.converged();
 
   for (const name of ["d.db", "e.db"]) await done(runProgram(command(cluster, folder.file(name))));
-  const broker = await connectBroker({ urls: [cluster.server!.url] }, keptLog());
+  const broker = await connectBroker({ urls: [cluster.server!.url] }, createRecordingLog());
   try {
     const kept = () => broker.handover!.list("snapshots", AbortSignal.timeout(20_000));
-    await until("the broker keeps the last two only", async () => (await kept()).length === 2);
+    await waitUntil("the broker keeps the last two only", async () => (await kept()).length === 2);
   } finally {
     await broker.close();
   }
@@ -62,7 +62,7 @@ test("a new node gets its database from the cluster while all nodes write, and i
 test("when the node that hands over its database dies, another one does", async (cluster) => {
   const { folder, nodes } = cluster;
   await using cloning: Program = await startProgram(command(cluster, folder.file("c.db")));
-  await until("one of them answers", () => Promise.resolve(nodes.some(isGiving)));
+  await waitUntil("one of them answers", () => Promise.resolve(nodes.some(isGiving)));
   const giver = nodes.find(isGiving)!;
   await giver.kill();
   assert.equal((await cloning.exited).code, 0, cloning.output);
@@ -75,12 +75,12 @@ test("one that asks while the only node that runs makes a snapshot for another o
   const { a, b, folder, server } = cluster;
   await b.stop();
   const clone = async (name: string) => {
-    const broker = await connectBroker({ urls: [server!.url] }, keptLog());
+    const broker = await connectBroker({ urls: [server!.url] }, createRecordingLog());
     const { signal } = new AbortController();
-    await cloneFromCluster(broker, folder.file(name), systemRuntime(keptLog()), signal).finally(() => broker.close());
+    await cloneFromCluster(broker, folder.file(name), systemRuntime(createRecordingLog()), signal).finally(() => broker.close());
   };
   const first = clone("c.db");
-  await until("it answers", () => Promise.resolve(isGiving(a)));
+  await waitUntil("it answers", () => Promise.resolve(isGiving(a)));
   await Promise.all([first, clone("d.db")]);
   assert.equal(a.log.match(GIVEN)?.length, 1);
 });

@@ -1,21 +1,21 @@
 /** Operators who want different things of one cluster. */
 import assert from "node:assert/strict";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { changeFact, readFact } from "../../src/broker/server/cluster_topology.ts";
-import { clusterTests, until } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { updateTopology, readTopology } from "../../src/broker/server/cluster_topology.ts";
+import { clusterTests, waitUntil } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const test = clusterTests({ nodes: 1 });
 
 test("`marmot cluster shrink` ends when somebody wants several brokers again", async ({ a, server }) => {
-  const { registry, close } = await connectBroker({ urls: [server!.url] }, keptLog());
+  const { registry, close } = await connectBroker({ urls: [server!.url] }, createRecordingLog());
   const cluster = { id: "x", digest: "", members: [], users: [], ready: true };
-  await changeFact(registry, (fact) => ({ ...fact, cluster }));
+  await updateTopology(registry, (fact) => ({ ...fact, cluster }));
   const marmot = (word: string) => runProgram([...marmotCommand(), "cluster", word, a.path]);
   const shrinking = marmot("shrink");
-  await until("one broker is wanted", async () => (await readFact(registry)).single);
+  await waitUntil("one broker is wanted", async () => (await readTopology(registry)).single);
   assert.equal((await marmot("grow")).code, 0);
   const { code, stdout, stderr } = await shrinking;
   assert.equal(code, 0, stderr);

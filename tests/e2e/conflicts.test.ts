@@ -1,13 +1,13 @@
 import assert from "node:assert/strict";
 import type { ConflictReport } from "../../src/node/admin/conflicts.ts";
-import { ownClusterTests, type TestNode } from "../harness/cluster.ts";
+import { isolatedClusterTests, type TestNode } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const USAGE = 2;
 const REFUSED = 6;
 
-const test = ownClusterTests({
+const test = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE guest(id INTEGER PRIMARY KEY, name TEXT, photo BLOB);
     CREATE TABLE room(name TEXT PRIMARY KEY, beds); INSERT INTO room VALUES ('blue', 1), ('red', 1)`,
 });
@@ -21,9 +21,9 @@ async function listed(node: TestNode, ...args: string[]): Promise<readonly Confl
   return JSON.parse(stdout);
 }
 
-test("two guests under one id: every node lists the same conflict, and the one that lost comes back as a new row", async ({ a, b, apart, converged }) => {
+test("two guests under one id: every node lists the same conflict, and the one that lost comes back as a new row", async ({ a, b, whileFrozen, converged }) => {
   assert.match((await conflicts(a)).stdout, /^No conflicts\.$/m);
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script(
       "INSERT INTO guest(name, photo) VALUES ('Ann', x'00ff'); UPDATE room SET beds = 2 WHERE name = 'blue'",
     );
@@ -58,16 +58,16 @@ test("what can't be listed or restored is refused by name", async ({ a }) => {
   assert.match(when.stderr, /such as 2h/);
 });
 
-const limitedTest = ownClusterTests({
+const limitedTest = isolatedClusterTests({
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE sale(id INTEGER PRIMARY KEY, node TEXT)",
   args: ["--conflict-limit", "5"],
 });
 
 limitedTest("--conflict-limit bounds the conflict log, and status counts the dropped conflicts", async (cluster) => {
-  const { a, b, apart, converged } = cluster;
+  const { a, b, whileFrozen, converged } = cluster;
   const insert = (node: string) =>
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20) INSERT INTO sale SELECT i, '${node}' FROM n`;
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script(insert("a"));
     await b.app.script(insert("b"));
   });

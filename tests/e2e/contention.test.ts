@@ -70,7 +70,7 @@ several(
     await b.app.script("BEGIN; UPDATE spread SET v = -v WHERE id % 2; COMMIT");
     await c.app.script("DELETE FROM spread WHERE id % 3 = 0");
     await converged();
-    const cursors = (await a.app.facts()).cursors;
+    const cursors = (await a.app.replicationState()).cursors;
     assert.equal(cursors.length, 4);
     for (const [, cursor] of cursors) assert.ok(cursor > NODES, JSON.stringify(cursors));
   },

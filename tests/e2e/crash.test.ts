@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { copyFile, rename, rm } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Cluster, clusterTests, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { type Cluster, clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const KILLS = 12;
 const PREPARE =
@@ -76,7 +76,7 @@ async function putBack(node: TestNode, copy: string): Promise<void> {
   });
 }
 
-const restored = ownClusterTests({ prepare: PREPARE });
+const restored = isolatedClusterTests({ prepare: PREPARE });
 
 async function rows({ nodes }: Cluster, where: string): Promise<number[]> {
   return await Promise.all(
@@ -134,7 +134,7 @@ restored("a database file replaced by an older copy while Marmot runs is taken f
   await converged();
   await putBack(a, folder.file("old.db"));
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await until("b has it", async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1, {
+  await waitUntil("b has it", async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1, {
     nodes: [a, b],
   });
   await converged();
@@ -154,7 +154,7 @@ source = sqlite3.connect("${folder.file("old.db")}")
 source.backup(db)
 source.close()`);
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await until("b has it", async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1, {
+  await waitUntil("b has it", async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1, {
     nodes: [a, b],
   });
   await converged();

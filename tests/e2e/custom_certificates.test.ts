@@ -5,10 +5,10 @@ import { test } from "node:test";
 import { connectNats } from "../../src/nats/connection.ts";
 import { App } from "../harness/app.ts";
 import { type CertificateFiles, makeCa, makeLeaf } from "../harness/certificates.ts";
-import { Cluster, logged, TestNode } from "../harness/cluster.ts";
+import { Cluster, waitForLog, TestNode } from "../harness/cluster.ts";
 import { eventually } from "../harness/embedded.ts";
-import { joined } from "../harness/autocluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { joinNode } from "../harness/autocluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { freePort, natsServerFlags } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -55,7 +55,7 @@ test("nodes replicate by TLS, one without the right authority is refused, and a 
   assert.equal(listed.code, 0, listed.stderr);
 
   // what comes in by an invitation is handed on to the same broker
-  await joined(cluster, "invited");
+  await joinNode(cluster, "invited");
   await cluster.converged();
 
   const stranger = ["--db-path", folder.file("c.db"), "--create", ...joining, another.cert];
@@ -64,9 +64,9 @@ test("nodes replicate by TLS, one without the right authority is refused, and a 
   assert.match(refused.stderr, /certificate is not signed by a CA that is trusted here.*--nats-ca/);
 
   await use(another, await makeLeaf(folder, "second", another));
-  await logged(a, /The embedded broker uses the renewed certificate/);
+  await waitForLog(a, /The embedded broker uses the renewed certificate/);
   const auth = { kind: "credentials", file: credentials } as const;
-  const link = await eventually(() => connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, keptLog()));
+  const link = await eventually(() => connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, createRecordingLog()));
   await link.close();
   await b.app.run("INSERT INTO note VALUES ('still connected')");
   await cluster.converged();

@@ -4,7 +4,7 @@ import { chmodSync, chownSync, statSync } from "node:fs";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -18,7 +18,7 @@ const clustered = clusterTests({ prepare: PREPARE, args: ["--exclude", "_litestr
 /** Nobody has committed for a moment: until then it holds what a new file would be read together with. */
 function emptied(node: TestNode): Promise<void> {
   const isEmpty = () => Promise.resolve(statSync(`${node.path}-wal`).size === 0);
-  return until("the WAL is empty", isEmpty, { nodes: [node] });
+  return waitUntil("the WAL is empty", isEmpty, { nodes: [node] });
 }
 
 function rows(from: number): string {
@@ -46,7 +46,7 @@ for (const command of ["mv", "cp"]) {
       });
       assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
       await a.app.run("INSERT INTO t VALUES (?, 'after')", -first);
-      await until(
+      await waitUntil(
         "b has the new row",
         async () => await b.app.value("SELECT count(*) FROM t WHERE id = ?", -first) === 1,
         {

@@ -2,10 +2,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { readManifests } from "../../src/backup/snapshot/manifest.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { SIGNAL, waitForBackup } from "../harness/backup_cluster.ts";
-import { startCluster, until } from "../harness/cluster.ts";
+import { startCluster, waitUntil } from "../harness/cluster.ts";
 import { dumpDatabase } from "../harness/database_dump.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -20,7 +20,7 @@ const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
 test("restores a two-node cluster that was migrated under writes and lost both machines", async () => {
   await using backup = await tempFolder();
   await using target = await tempFolder();
-  const store = new FolderStore(backup.path);
+  const store = new FilesystemStore(backup.path);
   const runAndDestroy = async () => {
     await using cluster = await startCluster({ prepare: SCHEMA, args: ["--store", backup.path] });
     await waitForBackup(cluster, store);
@@ -28,10 +28,10 @@ test("restores a two-node cluster that was migrated under writes and lost both m
     let rounds = 0;
     const write = () => Promise.all(nodes.map(({ app }) => app.run(INSERT))).then(() => ++rounds);
     for (const { app } of nodes) {
-      await until("a batch is written", async () => await write() % 20 === 0, { nodes });
+      await waitUntil("a batch is written", async () => await write() % 20 === 0, { nodes });
       await app.script("ALTER TABLE sale ADD COLUMN coupon; CREATE TABLE refund(id TEXT PRIMARY KEY)");
     }
-    await until("a snapshot follows the migration", async () => {
+    await waitUntil("a snapshot follows the migration", async () => {
       await write();
       return (await readManifests(store, SIGNAL)).manifests.some(({ unscheduled }) => unscheduled);
     }, { nodes });
@@ -51,7 +51,7 @@ test("reports stale tables in verify --restore, restore and restore --cluster", 
   await using backup = await tempFolder();
   await using cluster = await startCluster({ nodes: 1, prepare: SCHEMA, args: ["--store", backup.path] });
   const { a, folder } = cluster;
-  const store = new FolderStore(backup.path);
+  const store = new FilesystemStore(backup.path);
   const expectExit = async (expected: number, output: RegExp, ...args: string[]) => {
     const { code, stdout, stderr } = await marmot(...args, "--store", backup.path);
     assert.equal(code, expected, stdout + stderr);
@@ -62,7 +62,7 @@ test("reports stale tables in verify --restore, restore and restore --cluster", 
   await expectExit(EXIT.failure, /tile: not replicated/, "verify", "--restore", "--db-path", a.path);
   await a.app.script(`BEGIN IMMEDIATE; DROP TABLE sale; ${SALE}; ${INSERT}; COMMIT`);
   const next = async () => (await readManifests(store, SIGNAL)).manifests.find(({ unscheduled }) => unscheduled);
-  await until("a snapshot follows the import", async () => await next() !== undefined, { nodes: [a] });
+  await waitUntil("a snapshot follows the import", async () => await next() !== undefined, { nodes: [a] });
   await waitForBackup(cluster, store);
   const at = new Date(Date.parse((await next())!.time) - 1).toISOString();
   await expectExit(EXIT.incomplete, /sale: rebuilt/, "restore", "--at", at, "--to", folder.file("stale.db"));

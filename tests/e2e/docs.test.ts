@@ -13,7 +13,7 @@ import { natsServerFlags, natsServerProgram } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
-import { unhurried } from "../harness/slowdown.ts";
+import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const DOCS = [
@@ -39,7 +39,7 @@ async function run(command: readonly string[], folder: TempFolder): Promise<stri
 }
 
 async function assertStopsOnCtrlC(marmot: Program): Promise<void> {
-  const took = await unhurried(async () => {
+  const took = await measureAdjustedMs(async () => {
     marmot.signal("SIGINT");
     assert.equal((await marmot.exited).code, 0, marmot.output);
   });

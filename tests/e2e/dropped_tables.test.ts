@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { join } from "node:path";
-import { clusterTests, logged, type TestNode, until } from "../harness/cluster.ts";
+import { clusterTests, waitForLog, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -38,7 +38,7 @@ async function has(nodes: readonly TestNode[], rows: readonly unknown[][], entri
   const isThere = async ({ app }: TestNode) =>
     JSON.stringify(await app.run("SELECT * FROM account ORDER BY id")) === JSON.stringify(rows) &&
     await app.value("SELECT count(*) FROM entry") === entries;
-  await until(JSON.stringify(rows), async () => (await Promise.all(nodes.map(isThere))).every((is) => is), {
+  await waitUntil(JSON.stringify(rows), async () => (await Promise.all(nodes.map(isThere))).every((is) => is), {
     nodes,
     timeoutMs: 10 * PROMPT_MS,
   });
@@ -55,12 +55,12 @@ test("a running Marmot makes its tables again, and every write arrives", async (
   await a.app.script("DELETE FROM account WHERE id = 'ben'; INSERT INTO entry(account, amount) VALUES ('ada', 38)");
   await dropOwnTables(a);
   const works = () => canWrite(a, "INSERT INTO account VALUES ('dan', 4)");
-  await until("the application can write", works, { nodes: [a], timeoutMs: PROMPT_MS });
+  await waitUntil("the application can write", works, { nodes: [a], timeoutMs: PROMPT_MS });
   await b.app.script("UPDATE account SET balance = 7 WHERE id = 'cid'");
   await has([a, b], [["ada", 40], ["cid", 7], ["dan", 4]]);
   await converged();
   assert.equal(await a.app.value("SELECT value FROM __marmot__node WHERE name = 'id'"), id);
-  await logged(a, /a tool had dropped Marmot's tables/);
+  await waitForLog(a, /a tool had dropped Marmot's tables/);
 });
 
 for (const end of ["stop", "kill"] as const) {
@@ -84,7 +84,7 @@ test("where only some of them are dropped, it is the same", async ({ a, b, conve
   await dropOwnTables(b, "account_change_log");
   for (const node of [a, b]) {
     const works = () => canWrite(node, `INSERT INTO account VALUES ('${node.name}', 0)`);
-    await until("the application can write", works, { nodes: [node], timeoutMs: PROMPT_MS });
+    await waitUntil("the application can write", works, { nodes: [node], timeoutMs: PROMPT_MS });
   }
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM account WHERE balance = 0"), 2);

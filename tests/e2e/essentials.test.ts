@@ -4,7 +4,7 @@ import { mkdirSync, rmSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
-import { until } from "../harness/cluster.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -26,7 +26,7 @@ const write = (path: string, sql: string) => withDatabase(path, (db) => db.exec(
 const notes = (path: string) =>
   withDatabase(path, (db) => db.prepare("SELECT * FROM note ORDER BY id").all().map(({ id, body }) => `${id}=${body}`));
 const waitForNotes = (path: string, expected: string[]) =>
-  until(`${path} contains ${expected}`, () => Promise.resolve(isDeepStrictEqual(notes(path), expected)));
+  waitUntil(`${path} contains ${expected}`, () => Promise.resolve(isDeepStrictEqual(notes(path), expected)));
 const start = (path: string, ...args: string[]) => startProgram([...marmotCommand(), "--db-path", path, ...args]);
 
 async function marmot(...args: string[]): Promise<string> {
@@ -66,7 +66,7 @@ test("a restore after the loss of a node includes changes made after the last sn
   write(path, `${SCHEMA}; INSERT INTO note VALUES ('1', 'in the snapshot')`);
   await using node = await start(path, "--store", store);
   await node.waitFor(/ connected broker=/);
-  await until(
+  await waitUntil(
     "the first snapshot is stored",
     async () => !/no snapshots/i.test(await marmot("snapshots", "--store", store)),
   );

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { VERSION } from "../../src/core/version.ts";
-import { allRows, fixtureVersions, leftFacts, readExpected, takeUp, unpackFixture } from "../harness/fixture.ts";
+import { readAllRows, fixtureVersions, readFixtureState, readExpected, resumeFixture, unpackFixture } from "../harness/fixture.ts";
 import { haveProgram } from "../harness/skip.ts";
 
 const VERSIONS = await fixtureVersions();
@@ -16,15 +16,15 @@ for (const version of VERSIONS) {
     const expected = await readExpected(version);
     assert.equal(expected.marmot, version);
     await using cluster = await unpackFixture(version);
-    const left = await Promise.all(cluster.nodes.map(leftFacts));
+    const left = await Promise.all(cluster.nodes.map(readFixtureState));
     assert.deepEqual(left, expected.left);
     for (const { pending } of left) assert.ok(Object.keys(pending).length > 0);
     assert.ok(left[0]!.parked > 0);
     assert.notDeepEqual(left[0]!.cursors, left[1]!.cursors);
 
-    await takeUp(cluster);
-    assert.deepEqual(await allRows(cluster.a), expected.rows);
-    assert.deepEqual(await allRows(cluster.b), expected.rows);
+    await resumeFixture(cluster);
+    assert.deepEqual(await readAllRows(cluster.a), expected.rows);
+    assert.deepEqual(await readAllRows(cluster.b), expected.rows);
     for (const { log } of cluster.nodes) assert.doesNotMatch(log, / ERROR /);
   });
 }

@@ -1,22 +1,22 @@
 /** Two applications insert the same record while their nodes don't hear of each other, and rows that refer to it. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { emptyCluster } from "../harness/applications.ts";
-import { until } from "../harness/cluster.ts";
+import { createEmptyCluster } from "../harness/applications.ts";
+import { waitUntil } from "../harness/cluster.ts";
 
 const MODELS = "CREATE TABLE model(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE)";
 const PERMISSIONS = `CREATE TABLE permission(id INTEGER PRIMARY KEY AUTOINCREMENT,
   model INTEGER NOT NULL REFERENCES model(id), code TEXT NOT NULL, UNIQUE (model, code))`;
 
 test("what refers to either of two rows that are one record refers to the one that is left", async () => {
-  await using cluster = await emptyCluster(2, ["--create", "--wal", "--schema", "replicated"]);
+  await using cluster = await createEmptyCluster(2, ["--create", "--wal", "--schema", "replicated"]);
   const [a, b] = cluster.nodes as [typeof cluster.nodes[0], typeof cluster.nodes[0]];
   for (const node of cluster.nodes) await node.start();
   await a.app.run(MODELS);
   await a.app.run(PERMISSIONS);
   const isThere = async () =>
     await b.app.value("SELECT 1 FROM __marmot__tables WHERE name = 'permission'") !== undefined;
-  await until("the second node has the tables", isThere, { nodes: cluster.nodes });
+  await waitUntil("the second node has the tables", isThere, { nodes: cluster.nodes });
   await b.stop();
   for (const [{ app }, code] of [[a, "add"], [b, "add"], [b, "view"]] as const) {
     await app.run("INSERT INTO model(name) VALUES ('order') ON CONFLICT DO NOTHING");
@@ -28,7 +28,7 @@ test("what refers to either of two rows that are one record refers to the one th
     const found = await Promise.all(cluster.nodes.map(({ app }) => app.run(all)));
     return found.every((rows) => rows.flat().join() === "order add,order view");
   };
-  await until("each permission is there once", areWhole, { nodes: cluster.nodes });
+  await waitUntil("each permission is there once", areWhole, { nodes: cluster.nodes });
   await cluster.converged();
   for (const { app } of cluster.nodes) assert.deepEqual(await app.run("PRAGMA foreign_key_check"), []);
 });

@@ -63,13 +63,13 @@ test("a foreign key of a table on itself with ON UPDATE CASCADE arrives as the o
   assert.deepEqual(await b.app.run("SELECT * FROM tree"), [[7, 7, "moved"]]);
 });
 
-test("children arrive although their parents come later or were deleted elsewhere", async ({ a, b, schema, converged, apart }) => {
+test("children arrive although their parents come later or were deleted elsewhere", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(`CREATE TABLE zparent(id INTEGER PRIMARY KEY);
     CREATE TABLE achild(id INTEGER PRIMARY KEY, parent INTEGER NOT NULL REFERENCES zparent DEFERRABLE INITIALLY DEFERRED);`);
   for (const { app } of [a, b]) await app.script("PRAGMA foreign_keys = ON");
   await a.app.script("BEGIN; INSERT INTO achild VALUES (1, 1), (2, 2); INSERT INTO zparent VALUES (1), (2); COMMIT");
   await converged();
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("BEGIN; DELETE FROM achild WHERE parent = 1; DELETE FROM zparent WHERE id = 1; COMMIT");
     await b.app.script("INSERT INTO achild VALUES (3, 1)");
   });

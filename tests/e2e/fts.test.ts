@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
@@ -26,7 +26,7 @@ async function found(node: TestNode, name: string, words: string) {
 /** SQLite itself may refuse a statement that sets off an FTS5 table's first use while another process changes the schema. */
 async function captureIsLast({ app }: TestNode, name: string): Promise<void> {
   const newest = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? ORDER BY rowid DESC LIMIT 1";
-  await until("capture's triggers are the newest", async () => {
+  await waitUntil("capture's triggers are the newest", async () => {
     return String((await app.run(newest, name)).flat()[0]).startsWith("__marmot__");
   });
 }
@@ -63,9 +63,9 @@ for (const moment of ["before", "after"]) {
   });
 }
 
-test("rows displaced by a clash of unique values leave the index everywhere", async ({ a, b, nodes, schema, converged, apart }) => {
+test("rows displaced by a clash of unique values leave the index everywhere", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
   await schema(`BEGIN; ${table("clash")} ${upkeep("clash")} COMMIT`);
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("INSERT INTO clash VALUES (1, 'same', 'from a'), (2, 'other', 'a')");
     await b.app.script("INSERT INTO clash VALUES (10, 'same', 'from b'), (2, 'another', 'b')");
   });

@@ -4,7 +4,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { LimitedDisk } from "../harness/disk.ts";
 import { startNatsServer } from "../harness/nats.ts";
-import { type Program, startProgram, within } from "../harness/process.ts";
+import { type Program, startProgram, withTimeout } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -46,7 +46,7 @@ async function published(path: string): Promise<void> {
       await sleep(POLL_MS);
     }
   };
-  await within(PROMPT_MS, poll(), () => "something is still pending");
+  await withTimeout(PROMPT_MS, poll(), () => "something is still pending");
 }
 
 test("a node whose disk is full waits, at its start and while it runs, and goes on once there is room", async (context) => {

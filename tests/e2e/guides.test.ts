@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { haveAlembic, haveDjango, runInstalled } from "../harness/applications.ts";
-import { until } from "../harness/cluster.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument, runLines, startLine } from "../harness/documents.ts";
 import { freePort } from "../harness/nats.ts";
 import { PROJECT } from "../harness/runtime.ts";
@@ -87,7 +87,7 @@ test("the tutorial replicates an existing database to a second node, backs it up
   await using _restarted = await startLine(restart, here);
   const snapshots = join(store, "snapshots");
   const hasSnapshot = () => existsSync(snapshots) && readdirSync(snapshots).some((name) => name.endsWith(".json"));
-  await until("the store has a snapshot", () => Promise.resolve(hasSnapshot()), { timeoutMs: SNAPSHOT_TIMEOUT_MS });
+  await waitUntil("the store has a snapshot", () => Promise.resolve(hasSnapshot()), { timeoutMs: SNAPSHOT_TIMEOUT_MS });
   await runLines(verify, here);
   assert.match(await runLines(restore, here), /^1\|a$/m);
 });

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { request } from "node:http";
 import { test as plainTest } from "node:test";
-import { type Cluster, ownClusterTests, startCluster, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, startCluster, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -11,7 +11,7 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const USAGE = 2;
 const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body)";
-const test = ownClusterTests({ prepare: TABLE });
+const test = isolatedClusterTests({ prepare: TABLE });
 
 interface Answer {
   readonly status: number | undefined;
@@ -37,7 +37,7 @@ async function watched({ a }: Cluster): Promise<number> {
   await a.start("--http", `127.0.0.1:${port}`);
   // nobody listens there at first
   const isReady = () => get(port, "/readyz").then(({ status }) => status === 200, () => false);
-  await until("it is ready", isReady, { nodes: [a] });
+  await waitUntil("it is ready", isReady, { nodes: [a] });
   return port;
 }
 
@@ -50,14 +50,14 @@ test("health checks tell a node that replicates from one that does not", async (
   assert.equal(await a.app.value("SELECT count(*) FROM page"), 1);
   await server!.stop();
   const isAway = async () => (await get(port, "/readyz")).status === 503;
-  await until("it says that the broker is away", isAway, { nodes: [a] });
+  await waitUntil("it says that the broker is away", isAway, { nodes: [a] });
   assert.match((await get(port, "/readyz")).text, /the broker is away/);
   assert.equal((await get(port, "/healthz")).status, 200);
   await a.app.run("INSERT INTO page VALUES (2, 'x')");
   const isPending = async () => /^marmot_pending_changes 1$/m.test((await get(port, "/metrics")).text);
-  await until("what waits is counted", isPending, { nodes: [a] });
+  await waitUntil("what waits is counted", isPending, { nodes: [a] });
   await server!.restart();
-  await until("it is ready again", async () => !await isAway(), { nodes: [a] });
+  await waitUntil("it is ready again", async () => !await isAway(), { nodes: [a] });
 });
 
 test("no other web page reads rows through it", async (cluster) => {
@@ -83,17 +83,17 @@ plainTest("an address that other machines reach needs a token", async () => {
 plainTest("the page shows nodes and conflicts, and what rows contain stays text", async (context) => {
   if (!await haveProgram(context, ["chromium", "--version"])) return;
   await using cluster = await startCluster({ prepare: TABLE });
-  const { a, b, apart, converged } = cluster;
+  const { a, b, whileFrozen, converged } = cluster;
   const port = await watched(cluster);
   const hostile = `<img src=x onerror="document.title='owned'"></script><script>document.title='owned'</script>`;
   await a.app.run("INSERT INTO page VALUES (1, 'first')");
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.run("UPDATE page SET body = ?", hostile);
     await b.app.run("UPDATE page SET body = 'from the other node'");
   });
   await converged();
   const isNoted = async () => JSON.parse((await get(port, "/state")).text).conflicts.length > 0;
-  await until("the conflict is shown", isNoted, { nodes: [a] });
+  await waitUntil("the conflict is shown", isNoted, { nodes: [a] });
   const browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu"];
   const { stdout, stderr } = await runProgram([
     ...browser,

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { App } from "../harness/app.ts";
-import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -8,7 +8,7 @@ const USAGE = 2;
 const REFUSED = 6;
 const LARGE = 2 ** 30;
 
-const test = ownClusterTests({
+const test = isolatedClusterTests({
   nodes: 1,
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE ticket(id INTEGER PRIMARY KEY AUTOINCREMENT, text);
     CREATE TABLE person(id INTEGER PRIMARY KEY, name TEXT DEFAULT 'AUTOINCREMENT' /* , */, age);
@@ -21,7 +21,7 @@ async function clone(cluster: Cluster, name: string): Promise<TestNode> {
   const made = await marmot(cluster.a, "clone", "--to", cluster.folder.file(`${name}.db`));
   assert.equal(made.code, 0, made.stderr);
   assert.doesNotMatch(made.stderr, /WARN/);
-  return await cluster.join(name);
+  return await cluster.addNode(name);
 }
 
 /** Inserts row by row and several at once. @returns the id that the application was told for each text */
@@ -62,13 +62,13 @@ test("marmot ids tells which tables may get one id twice, and ends that while al
   const b = await clone(cluster, "b");
   await b.start();
   const isSaid = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
-  await until("b says which tables may get one id twice", isSaid, { nodes: [b] });
+  await waitUntil("b says which tables may get one id twice", isSaid, { nodes: [b] });
   const before = await marmot(a, "ids");
   assert.match(
     before.stdout,
     /^note +the application gives them\nperson +two nodes may give the same.*\nticket +each node/,
   );
-  await using open = await a.anotherApp();
+  await using open = await a.startExtraApp();
   assert.equal(await open.value("SELECT count(*) FROM adult"), 1);
   for (const node of [a, b]) {
     const done = await marmot(node, "ids", "--autoincrement", "person");
@@ -89,5 +89,5 @@ test("marmot ids tells which tables may get one id twice, and ends that while al
 test("status warns of ids that clients with 32-bit integers will not know for long", async ({ a }) => {
   assert.doesNotMatch((await marmot(a, "status")).stdout, /32-bit/);
   await a.app.run("INSERT INTO ticket VALUES (?, 'imported')", LARGE);
-  await until("status says so", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), { nodes: [a] });
+  await waitUntil("status says so", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), { nodes: [a] });
 });

@@ -4,8 +4,8 @@ import { Kvm } from "@nats-io/kv";
 import { connectNats } from "../../src/nats/connection.ts";
 import { removeDatabase } from "../../src/state/data_directory.ts";
 import { App } from "../harness/app.ts";
-import { type Cluster, ownClusterTests, type TestNode } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { type Cluster, isolatedClusterTests, type TestNode } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -14,8 +14,8 @@ const REFUSED = 6;
 const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE member(id TEXT PRIMARY KEY, name)";
 const ROWS = "INSERT INTO member VALUES ('a', 'Ann'), ('b', 'Ben')";
 
-const test = ownClusterTests({ nodes: 1, prepare: `${TABLE}; ${ROWS}` });
-const emptyTest = ownClusterTests({ nodes: 1, prepare: TABLE });
+const test = isolatedClusterTests({ nodes: 1, prepare: `${TABLE}; ${ROWS}` });
+const emptyTest = isolatedClusterTests({ nodes: 1, prepare: TABLE });
 
 /** A Marmot that must not run: its exit code is 6, and nothing was written to the database. */
 async function refused({ a, folder }: Cluster, name: string, sql: string, ...args: string[]): Promise<string> {
@@ -29,7 +29,7 @@ async function refused({ a, folder }: Cluster, name: string, sql: string, ...arg
 }
 
 async function joined(cluster: Cluster, name: string, sql: string): Promise<TestNode> {
-  const node = await cluster.join(name);
+  const node = await cluster.addNode(name);
   await node.app.script(sql);
   await node.start();
   return node;
@@ -72,7 +72,7 @@ emptyTest("an empty database joins a cluster that began empty; one with rows doe
 emptyTest("an empty database is refused once the streams have dropped changes", async (cluster) => {
   await cluster.a.app.script(ROWS);
   await cluster.converged();
-  const link = await connectNats({ urls: [cluster.server!.url] }, keptLog());
+  const link = await connectNats({ urls: [cluster.server!.url] }, createRecordingLog());
   try {
     await (await jetstreamManager(link.connection)).streams.purge("marmot-changes-1");
   } finally {
@@ -113,7 +113,7 @@ test("databases and a broker from before there were ids get one when they start 
     await node.stop();
     await node.app.script("DELETE FROM __marmot__node WHERE name = 'cluster'");
   }
-  const link = await connectNats({ urls: [server!.url] }, keptLog());
+  const link = await connectNats({ urls: [server!.url] }, createRecordingLog());
   try {
     await (await new Kvm(link.connection).open("marmot-changes-registry")).purge("cluster");
   } finally {

@@ -1,7 +1,7 @@
 /** A DELETE of a large table on one node, and `--max-lock` on both. */
 import assert from "node:assert/strict";
 import { App } from "../harness/app.ts";
-import { clusterTests, logged, until } from "../harness/cluster.ts";
+import { clusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -20,7 +20,7 @@ test("another node's large transaction lets the application write in between, an
   const { a, b, folder, converged } = cluster;
   await a.app.script("DELETE FROM event");
   const left = async () => Number(await b.app.value("SELECT count(*) FROM event"));
-  await until("a part is gone", async () => await left() < ROWS, { nodes: [b] });
+  await waitUntil("a part is gone", async () => await left() < ROWS, { nodes: [b] });
   assert.ok(await left() > 0);
   await b.app.script("INSERT INTO visit VALUES (1)");
   assert.ok(await left() > 0);
@@ -30,5 +30,5 @@ test("another node's large transaction lets the application write in between, an
   assert.equal(await clone.value("SELECT count(*) FROM event"), 0);
   await converged();
   assert.equal(await left(), 0);
-  await logged(b, IS_CUT, 1);
+  await waitForLog(b, IS_CUT, 1);
 });

@@ -1,10 +1,10 @@
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { App } from "../harness/app.ts";
-import { type Cluster, clusterTests, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { type Cluster, clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { unhurried } from "../harness/slowdown.ts";
+import { measureAdjustedMs } from "../harness/slowdown.ts";
 
 const STOP_LIMIT_MS = 2_000;
 const LOCK_HELD_S = 4;
@@ -14,7 +14,7 @@ const PREPARE =
   "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v); CREATE TABLE __user(id INTEGER PRIMARY KEY)";
 
 const calm = clusterTests({ prepare: PREPARE });
-const test = ownClusterTests({ prepare: PREPARE });
+const test = isolatedClusterTests({ prepare: PREPARE });
 
 const marmot = (node: TestNode, ...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", node.path]);
 
@@ -38,14 +38,14 @@ test("SIGTERM ends Marmot within 2 seconds, with what was captured published", a
   // Two nodes that have not joined yet are equal as well; one whose row came back is ready to publish.
   await a.app.script("INSERT INTO t VALUES ('first', 1)");
   await converged();
-  const took = await unhurried(async () => {
+  const took = await measureAdjustedMs(async () => {
     await a.app.script(
       "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) INSERT INTO t SELECT i, 'row' FROM n",
     );
     assert.equal(await a.stop(), 0, a.log);
   });
   assert.ok(took < STOP_LIMIT_MS, `it took ${took} ms`);
-  await until("b has all of it", async () => await b.app.value("SELECT count(*) FROM t") === 5001, { nodes: [b] });
+  await waitUntil("b has all of it", async () => await b.app.value("SELECT count(*) FROM t") === 5001, { nodes: [b] });
   await a.start();
   await converged();
 });
@@ -53,7 +53,7 @@ test("SIGTERM ends Marmot within 2 seconds, with what was captured published", a
 calm(
   "an application that holds a write lock for seconds delays Marmot, and nothing else",
   async ({ a, b, nodes, converged }) => {
-    await using holder = await b.anotherApp();
+    await using holder = await b.startExtraApp();
     const held = holder.python(`db.execute("BEGIN IMMEDIATE")
 db.execute("INSERT INTO t VALUES ('held', 1)")
 time.sleep(${LOCK_HELD_S})
@@ -61,13 +61,13 @@ db.execute("COMMIT")`);
     await a.app.script("INSERT INTO t VALUES ('meanwhile', 1)");
     await held;
     await converged();
-    for (const node of nodes) await node.running();
+    for (const node of nodes) await node.assertRunning();
     assert.equal(await a.app.value("SELECT count(*) FROM t WHERE id IN ('held', 'meanwhile')"), 2);
   },
 );
 
 calm("a reader that keeps its snapshot for seconds holds nobody up", async ({ a, b, converged }) => {
-  await using reader = await b.anotherApp();
+  await using reader = await b.startExtraApp();
   await reader.script("BEGIN; SELECT count(*) FROM t");
   await a.app.script("INSERT INTO t VALUES ('new', 1)");
   await converged();
@@ -93,13 +93,13 @@ calm("a copy of a running node's file, started as it is, is refused and harms no
   await a.app.script("INSERT INTO t VALUES ('still going', 1)");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id = 'still going'"), 1);
-  await a.running();
+  await a.assertRunning();
 });
 
 async function cloneOf(cluster: Cluster, source: TestNode, name: string): Promise<TestNode> {
   const made = await marmot(source, "clone", "--to", cluster.folder.file(`${name}.db`));
   assert.equal(made.code, 0, made.stderr);
-  return await cluster.join(name);
+  return await cluster.addNode(name);
 }
 
 test("a clone made under writes joins with everything, and replicates both ways", async (cluster) => {
@@ -211,7 +211,7 @@ test("status tells node, shards, pending, parked and excluded, while Marmot runs
   await a.app.script("INSERT INTO t VALUES ('x', 1)");
   await converged();
   // it is written twice a second at most
-  await until("status is up to date", async () => {
+  await waitUntil("status is up to date", async () => {
     const { connected, excluded } = await status(a);
     return connected && excluded.length > 0;
   }, { nodes: [a] });
@@ -225,13 +225,13 @@ test("status tells node, shards, pending, parked and excluded, while Marmot runs
   ]]);
   assert.deepEqual(before.excluded.map(({ name }) => name), ["django_migrations"]);
   await a.app.script("ALTER TABLE t ADD COLUMN extra; INSERT INTO t VALUES ('y', 2, 3)");
-  await until("b parks it", async () => (await b.app.facts()).parked > 0, { nodes: [b] });
+  await waitUntil("b parks it", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
   assert.deepEqual((await status(b)).parked.map(({ table }) => table), ["t"]);
   // What b has may not have come back to a yet.
   await settled({ nodes: [a] });
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('z', 3, 4)");
-  await until("a notices", async () => !(await status(a)).connected, { nodes: [a] });
+  await waitUntil("a notices", async () => !(await status(a)).connected, { nodes: [a] });
   assert.deepEqual((await status(a)).pending, [{ table: "t", entries: 1 }]);
   const text = await marmot(a, "status");
   assert.match(text.stdout, /marmot-changes-1/);
@@ -252,11 +252,11 @@ test("--backfill publishes the rows the first node already has, once", async ({ 
   await using joined = await startProgram([...marmotCommand(), "--db-path", second, ...args]);
   const counts = (rows: number) => async () =>
     await one.value("SELECT count(*) FROM t") === rows && await other.value("SELECT count(*) FROM t") === rows;
-  await until(`the rows arrive: ${joined.output}`, counts(2));
+  await waitUntil(`the rows arrive: ${joined.output}`, counts(2));
   await other.script("DELETE FROM t WHERE id = 'too'");
-  await until("the row is gone", counts(1));
+  await waitUntil("the row is gone", counts(1));
   assert.equal((await begun.stop()).code, 0);
   await using again = await startProgram(backfill);
   await other.script("INSERT INTO t VALUES ('later', 1)");
-  await until(`the later row arrives: ${again.output}`, counts(2));
+  await waitUntil(`the later row arrives: ${again.output}`, counts(2));
 });

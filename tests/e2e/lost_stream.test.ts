@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { type JetStreamManager, jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
 import { readStatus } from "../../src/state/status.ts";
-import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -12,14 +12,14 @@ const SUBJECT = "marmot.changes-1";
 const JUNK_MESSAGES = 50;
 const UNKNOWN_VERSION = 99;
 
-const test = ownClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v)" });
+const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v)" });
 
 /** What somebody does to the stream behind Marmot's back. */
 async function tamper(
   { server }: Cluster,
   action: (manager: JetStreamManager, publish: (data: Uint8Array) => Promise<void>) => Promise<void>,
 ): Promise<void> {
-  const link = await connectNats({ urls: [server!.url] }, keptLog());
+  const link = await connectNats({ urls: [server!.url] }, createRecordingLog());
   try {
     const manager = await jetstreamManager(link.connection, { checkAPI: false });
     await action(manager, async (data) => {
@@ -33,10 +33,10 @@ async function tamper(
 /** The shard says why it stopped, in the log too; Marmot runs on, and so does the application, whose entries stay. */
 async function stopsByName(node: TestNode, reason: RegExp): Promise<void> {
   const stopped = async () => (await readStatus(node.path)).shards[0]?.stopped ?? "";
-  await until(`${node.name} stops its shard`, async () => reason.test(await stopped()), { nodes: [node] });
-  await until(`${node.name} logs why`, () => Promise.resolve(reason.test(node.log)), { nodes: [node] });
+  await waitUntil(`${node.name} stops its shard`, async () => reason.test(await stopped()), { nodes: [node] });
+  await waitUntil(`${node.name} logs why`, () => Promise.resolve(reason.test(node.log)), { nodes: [node] });
   await node.app.run("INSERT INTO t VALUES (?, 1)", `of ${node.name}, after it`);
-  await node.running();
+  await node.assertRunning();
   assert.deepEqual((await readStatus(node.path)).pending, [{ table: "t", entries: 1 }]);
 }
 
@@ -52,10 +52,10 @@ test("with --no-heal a node that missed messages which are gone stops by name, a
   await stopsByName(b, /messages this node needs are gone.*marmot clone/);
   const [end] = (await readStatus(a.path)).shards.map(({ cursor }) => cursor);
   const known = async () => (await readStatus(b.path)).shards[0]?.end === end;
-  await until("b says how far the stream goes, though it receives nothing", known, { nodes: [b] });
+  await waitUntil("b says how far the stream goes, though it receives nothing", known, { nodes: [b] });
   const clone = [...marmotCommand(), "clone", "--db-path", a.path, "--to", folder.file("c.db")];
   assert.equal((await runProgram(clone)).code, 0);
-  const c = await cluster.join("c");
+  const c = await cluster.addNode("c");
   await c.start();
   await c.app.script("INSERT INTO t VALUES ('of c', 1)");
   await converged({ nodes: [a, c] });

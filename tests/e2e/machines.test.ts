@@ -4,7 +4,7 @@ import { copyFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 import { DatabaseSync } from "node:sqlite";
-import { until } from "../harness/cluster.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 
@@ -25,12 +25,12 @@ const write = (machine: Machine, id: string) => query(machine, `INSERT INTO note
 async function have(expected: readonly string[], ...machines: readonly Machine[]): Promise<void> {
   const all = () =>
     machines.every((machine) => query(machine, "SELECT id FROM notes ORDER BY id").join() === expected.join());
-  await until(`all have ${expected}`, () => Promise.resolve(all()));
+  await waitUntil(`all have ${expected}`, () => Promise.resolve(all()));
 }
 
 test("three machines become a cluster by the guide's commands as they stand, and one that is cut off misses nothing", async (context) => {
   // a container may forbid networks, and nothing can be installed against that
-  if (!await Machines.areAllowed()) return context.skip("no networks can be made here");
+  if (!await Machines.isSupported()) return context.skip("no networks can be made here");
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
   const [, chapter = ""] = readDocument("docs/guides/topologies.md").split("## Two machines\n");
@@ -50,11 +50,11 @@ test("three machines become a cluster by the guide's commands as they stand, and
   await one.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
   assert.equal((await second.run("marmot nodes app.db")).match(/^marmot-.* complete$/gm)?.length, 3);
 
-  await first.cutCable();
+  await first.disconnect();
   write(first, "1: alone");
   write(second, "2: without the first");
   await have(["2: without the first"], second, third);
   await have(["1: alone"], first);
-  await first.mendCable();
+  await first.reconnect();
   await have(["1: alone", "2: without the first"], ...machines.all);
 });

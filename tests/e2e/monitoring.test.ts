@@ -5,10 +5,10 @@ import { mkdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { test as plainTest } from "node:test";
 import { connectBroker, startNode, systemRuntime } from "../../mod.ts";
-import { metricsOf } from "../../src/http/metrics.ts";
+import { renderMetrics } from "../../src/http/metrics.ts";
 import { parsePosition } from "../../src/state/position.ts";
 import { readStatus } from "../../src/state/status.ts";
-import { type Cluster, ownClusterTests, startCluster, type TestNode, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, startCluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT } from "../harness/runtime.ts";
@@ -19,7 +19,7 @@ const NOTES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY 
 const FAILURE = 1;
 const USAGE = 2;
 
-const test = ownClusterTests({ prepare: NOTES });
+const test = isolatedClusterTests({ prepare: NOTES });
 
 /** The blocks of one section. */
 function blocks(language: string, section: string): string[] {
@@ -34,7 +34,7 @@ async function watched({ nodes }: Cluster): Promise<number[]> {
     await node.stop();
     await node.start("--http", `127.0.0.1:${port}`);
     const isReady = () => fetch(`http://127.0.0.1:${port}/readyz`).then(({ ok }) => ok, () => false);
-    await until(`${node.name} is ready`, isReady, { nodes: [node] });
+    await waitUntil(`${node.name} is ready`, isReady, { nodes: [node] });
     return port;
   }));
 }
@@ -87,7 +87,7 @@ test("a program that embeds Marmot reads what arrives, until its node stops", as
     log: (...words: unknown[]) => said.push(words),
   });
   await b.app.run("INSERT INTO notes VALUES (5, 'x')");
-  await until("it is told", () => Promise.resolve(said.length > 0), { nodes: [b] });
+  await waitUntil("it is told", () => Promise.resolve(said.length > 0), { nodes: [b] });
   assert.deepEqual(said[0]!.slice(1), ["notes", { id: 5 }, { id: 5, body: "x" }]);
   await node.stop();
   await following;
@@ -127,7 +127,7 @@ test("with the guide's cookie, whoever has written something reads it on every n
   const other = await start(b, 1);
   await using _other = other.program;
 
-  await b.freezeAtRest();
+  await b.freezeWhenUnlocked();
   const written = await fetch(one.url, { method: "POST" });
   const [cookie = ""] = written.headers.getSetCookie()[0]?.split(";") ?? [];
   assert.match(cookie, /^position=/, one.program.output);
@@ -175,7 +175,7 @@ plainTest("Prometheus takes the alerts and the dashboard, and says when the brok
   };
   const query = async (text: string): Promise<unknown[]> =>
     (await ask(`query?query=${encodeURIComponent(text.replaceAll("$__rate_interval", "1m"))}`)).result;
-  await until("it has read the node", async () => (await query("marmot_ready == 1")).length > 0, { nodes: [a] });
+  await waitUntil("it has read the node", async () => (await query("marmot_ready == 1")).length > 0, { nodes: [a] });
 
   const dashboard: { panels: { title: string; targets: { expr: string }[] }[] } = JSON.parse(
     readFileSync(join(PROJECT, "packaging", "monitoring", "grafana.json"), "utf8"),
@@ -185,14 +185,14 @@ plainTest("Prometheus takes the alerts and the dashboard, and says when the brok
   const metrics = await (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
   const named = new Set([alerts, ...shown].join().match(/\bmarmot_\w+/g));
   for (const name of named) assert.match(metrics, new RegExp(`^# TYPE ${name} `, "m"), name);
-  const tried = await metricsOf({ ...await readStatus(a.path), restored: "2026-01-31T12:00:00Z" }, undefined);
+  const tried = await renderMetrics({ ...await readStatus(a.path), restored: "2026-01-31T12:00:00Z" }, undefined);
   assert.match(tried.text, /^marmot_last_verified_restore_timestamp_seconds 1769860800$/m);
 
   await server!.stop();
   const rules = async (): Promise<Rule[]> => (await ask("rules")).groups[0].rules;
   const isFiring = async () =>
     (await rules()).some(({ name, state }) => name === "MarmotNotReady" && state === "firing");
-  await until("it says that the node does not replicate", isFiring, { nodes: [a] });
+  await waitUntil("it says that the node does not replicate", isFiring, { nodes: [a] });
   for (const { name, health } of await rules()) assert.equal(health, "ok", name);
 });
 

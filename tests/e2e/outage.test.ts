@@ -3,7 +3,7 @@ import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Cluster, clusterTests, ownClusterTests, until } from "../harness/cluster.ts";
+import { type Cluster, clusterTests, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -36,7 +36,7 @@ async function duringWrites({ nodes, converged }: Cluster, forMs: number, troubl
   const written = (await writing).map(Number).reduce((sum, rows) => sum + rows, 0);
   await converged();
   assert.equal(await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'"), Number(before) + written);
-  for (const node of nodes) await node.running();
+  for (const node of nodes) await node.assertRunning();
 }
 
 test("writes during an outage of the broker that was killed arrive after it", async (cluster) => {
@@ -79,14 +79,14 @@ test("a node that starts while the broker is away captures at once and publishes
   await server!.restart();
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id IN ('while down', 'without broker')"), 2);
-  for (const node of nodes) await node.running();
+  for (const node of nodes) await node.assertRunning();
 });
 
 test("an outage that outlasts a restart of Marmot loses nothing", async (cluster) => {
   const { a, b, server, converged } = cluster;
   await server!.kill();
   await a.app.script("INSERT INTO t VALUES ('first', 1, NULL)");
-  await until("it is pending", async () => (await a.app.facts()).pending.t !== undefined, { nodes: [a] });
+  await waitUntil("it is pending", async () => (await a.app.replicationState()).pending.t !== undefined, { nodes: [a] });
   await a.kill();
   await a.app.script("INSERT INTO t VALUES ('second', 2, NULL)");
   await a.start();
@@ -107,12 +107,12 @@ test("a command asks a broker again that answers too late", async ({ a, server }
   assert.match(stdout, /a\.db .* runs /);
 });
 
-ownClusterTests({ nodes: 1, prepare: PREPARE })(
+isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
   "a broker that is lost in the middle of a node's first start does not end that node",
   async (cluster) => {
     const { server, converged } = cluster;
     for (const [place, name] of ["x", "y", "z"].entries()) {
-      const node = await cluster.join(name);
+      const node = await cluster.addNode(name);
       await node.app.script(PREPARE);
       await node.start();
       // Its tables are there a moment before it has joined the others.
@@ -127,16 +127,16 @@ ownClusterTests({ nodes: 1, prepare: PREPARE })(
   },
 );
 
-ownClusterTests({ nodes: 1, prepare: PREPARE })(
+isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
   "a new node waits for a broker that says nothing while the node reads its rows",
   async (cluster) => {
     // a node that is alone, so that its rows are read for the cluster that it makes
-    const node = await cluster.join("x");
+    const node = await cluster.addNode("x");
     await node.app.script(`${PREPARE}; WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
       INSERT INTO t SELECT printf('%.100d', i), i, NULL FROM n`);
     const starting = node.start("--stream-prefix", "alone", "--subject-prefix", "alone");
     starting.catch(() => {/* awaited below */});
-    await until("it has found the broker", () => Promise.resolve(node.log.includes("Another node joins this one")));
+    await waitUntil("it has found the broker", () => Promise.resolve(node.log.includes("Another node joins this one")));
     cluster.server!.freeze();
     await node.marmot!.waitFor("Connection to NATS lost");
     cluster.server!.thaw();
@@ -170,7 +170,7 @@ embedded("an embedded broker goes and comes with its Marmot, also when that is k
 
 async function brokerPid({ a }: Cluster): Promise<number> {
   let pid = 0;
-  await until("the broker's pid file names a living process", async () => {
+  await waitUntil("the broker's pid file names a living process", async () => {
     pid = Number(await readFile(join(a.folder, "nats", "nats-server.pid"), "utf8").catch(() => "0"));
     return pid > 0 && isAlive(pid);
   }, { nodes: [a] });

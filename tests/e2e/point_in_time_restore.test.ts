@@ -4,7 +4,7 @@ import { mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { EXIT } from "../../src/core/errors.ts";
 import { App } from "../harness/app.ts";
-import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -19,15 +19,15 @@ const segments = (store: string): string[] => {
 
 /** Waits until the store has all that was said so far. */
 async function stored({ a }: Cluster, store: string): Promise<void> {
-  await until("the store has all changes", async () => {
-    const { pending, cursors } = await a.app.facts();
+  await waitUntil("the store has all changes", async () => {
+    const { pending, cursors } = await a.app.replicationState();
     const wanted = cursors.reduce((sum, [, cursor]) => sum + cursor, 0);
     const has = () => Math.max(...segments(store).map((path) => Number(path.split("/").at(-1)!.split("-")[3])));
     return Object.keys(pending).length === 0 && readdirSync(store).includes("messages") && has() >= wanted;
   }, { nodes: [a] });
 }
 
-const test = ownClusterTests({ nodes: 1, prepare: SCHEMA, args: ["--shards", "2"] });
+const test = isolatedClusterTests({ nodes: 1, prepare: SCHEMA, args: ["--shards", "2"] });
 
 test("any moment between two snapshots comes back, also one of while the store was away", async (cluster) => {
   const { a, folder } = cluster;
@@ -38,7 +38,7 @@ test("any moment between two snapshots comes back, also one of while the store w
   await a.stop();
   await a.start("--store", store);
   const isThere = async () => !/no snapshots/.test((await marmot("snapshots", "--store", store)).stdout);
-  await until("there is a snapshot", isThere, { nodes: [a] });
+  await waitUntil("there is a snapshot", isThere, { nodes: [a] });
   const { stdout: ofCluster } = await marmot("snapshots", a.path);
   assert.match(ofCluster, /The nodes store snapshots in \S+store, the newest at 20\S+: --store lists them\.\n$/);
   const times: string[] = [];

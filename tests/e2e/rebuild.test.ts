@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { clusterTests, until } from "../harness/cluster.ts";
+import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
@@ -61,14 +61,14 @@ for (const [place, [way, steps]] of WAYS.entries()) {
       const down = kind.endsWith("down");
       for (const node of nodes) {
         if (down) await node.stop();
-        if (kind === AT_ONCE) await node.freezeAtRest();
+        if (kind === AT_ONCE) await node.freezeWhenUnlocked();
         for (const statement of sql) {
           await node.app.script(statement);
           const [, made] = /^CREATE TABLE (\w+)/.exec(statement) ?? [];
           if (kind !== ONE_BY_ONE || made === undefined) continue;
           await captured([made], [node]);
           // This copy has outlasted the migration hold, so its rows are captured. They must not reach b's empty table.
-          if (node === a) await a.freezeAtRest();
+          if (node === a) await a.freezeWhenUnlocked();
         }
         if (kind === AT_ONCE) node.thaw();
         if (down) await node.start();
@@ -99,7 +99,7 @@ test("changes made on one node while the other rebuilds the table arrive after i
   await captured(["uneven"], [a]);
   await a.app.script("INSERT INTO uneven(id, v) VALUES (3, 'of a'); UPDATE uneven SET extra = 'set' WHERE id = 1");
   await b.app.script("UPDATE uneven SET v = 'of b' WHERE id = 2");
-  await until("b's change arrives", async () => await a.app.value("SELECT v FROM uneven WHERE id = 2") === "of b", {
+  await waitUntil("b's change arrives", async () => await a.app.value("SELECT v FROM uneven WHERE id = 2") === "of b", {
     nodes,
   });
   await b.app.script(rebuild);
@@ -121,11 +121,11 @@ test("a column that gets another type on one node after the other keeps what bot
   await a.app.script(rebuild);
   await captured(["retyped"], [a]);
   await b.app.script("UPDATE retyped SET code = '0020' WHERE id = 2; INSERT INTO retyped VALUES (5, '0050')");
-  await until("b's changes arrive", async () => await a.app.value("SELECT code FROM retyped WHERE id = 5") === "50", {
+  await waitUntil("b's changes arrive", async () => await a.app.value("SELECT code FROM retyped WHERE id = 5") === "50", {
     nodes,
   });
   await a.app.script("UPDATE retyped SET code = '007' WHERE id = 1; INSERT INTO retyped VALUES (4, '1e3')");
-  await until("a's are parked at b", async () => (await b.app.facts()).parked > 0, { nodes });
+  await waitUntil("a's are parked at b", async () => (await b.app.replicationState()).parked > 0, { nodes });
   await b.app.script("UPDATE retyped SET code = '0030' WHERE id = 3");
   await b.app.script(rebuild);
   await converged();
@@ -149,7 +149,7 @@ test("a rebuild that changes the key or a unique constraint waits until all node
   await a.app.script(rebuild);
   await captured(["rekeyed"], [a]);
   await a.app.script("UPDATE rekeyed SET id = 10 WHERE name = 'x'; INSERT INTO rekeyed VALUES (1, 'z')");
-  await until("it is parked at b", async () => (await b.app.facts()).parked > 0, { nodes });
+  await waitUntil("it is parked at b", async () => (await b.app.replicationState()).parked > 0, { nodes });
   await b.app.script(rebuild);
   await captured(["rekeyed"]);
   await b.app.script("DELETE FROM rekeyed WHERE name = 'y'");

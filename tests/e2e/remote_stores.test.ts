@@ -11,12 +11,12 @@ import { startCluster } from "../harness/cluster.ts";
 import { LimitedDisk } from "../harness/disk.ts";
 import {
   type FileServer,
-  serve,
+  createStoreFolder,
   SFTP_PROGRAM,
   type SftpServer,
   startSftp,
   startWebDav,
-  strangeKnownHosts,
+  writeWrongKnownHosts,
   WEBDAV_LOGIN,
   WEBDAV_PROGRAM,
 } from "../harness/file_servers.ts";
@@ -65,7 +65,7 @@ for (const kind of [SFTP, WEBDAV]) {
   test(`${name}: a folder holds objects under their names, and what is empty goes`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
-    serve(there, "a folder+of mine");
+    createStoreFolder(there, "a folder+of mine");
     const store = open(there.store("a folder+of mine"), login);
     assert.equal(await store.get("snapshots/a.json", signal()), undefined);
     assert.deepEqual(await store.list("snapshots", signal()), []);
@@ -94,7 +94,7 @@ for (const kind of [SFTP, WEBDAV]) {
   test(`${name}: a connection that is lost in the middle of an object is tried again`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
-    serve(there, "cut");
+    createStoreFolder(there, "cut");
     await using link = await SlowLink.to(there.port, BYTES_PER_SECOND);
     const store = open(there.store("cut", link.port), login);
     const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
@@ -119,7 +119,7 @@ for (const kind of [SFTP, WEBDAV]) {
     const missing = open(there.store("not mounted"), login);
     assert.match(await refusal(missing.list("snapshots", signal())), /Cannot use .*Make the folder, or mount its disk/);
     assert.match(await refusal(missing.put("pieces/a/0", new Uint8Array(1), signal())), /Make the folder/);
-    serve(there, "closed");
+    createStoreFolder(there, "closed");
     chmodSync(join(there.folder, "closed"), 0o555);
     const closed = open(there.store("closed"), login);
     assert.match(await refusal(closed.put("pieces/a/0", new Uint8Array(1), signal())), /Cannot use the store .*Check/);
@@ -146,7 +146,7 @@ for (const kind of [SFTP, WEBDAV]) {
   test(`${name}: a snapshot goes there and comes back`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
-    serve(there, "db");
+    createStoreFolder(there, "db");
     await using cluster = await startCluster({ nodes: 1 });
     const { a, folder } = cluster;
     await cluster.schema("CREATE TABLE page(id INTEGER PRIMARY KEY, body); INSERT INTO page VALUES (1, 'one')");
@@ -170,7 +170,7 @@ test("SFTP: a server whose host key is unknown, or another one than before, gets
   writeFileSync(folder.file("none"), "");
   const knowing = (file: string) => open(there.store("").replace(/known-hosts=.*/, `known-hosts=${file}`), {});
   assert.match(await refusal(knowing(folder.file("none")).list("x", signal())), /its host key is not known/);
-  const strange = strangeKnownHosts(there, folder.file("strange"));
+  const strange = writeWrongKnownHosts(there, folder.file("strange"));
   assert.match(await refusal(knowing(strange).list("x", signal())), /its host key is not the one that is known/);
   mkdirSync(folder.file("other"));
   const key = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder.file("other", "key")]);
@@ -191,7 +191,7 @@ test("WebDAV: a wrong password, and a server that speaks no WebDAV, are said", a
   if (there === undefined) return;
   const wrong = open(there.store(""), { ...WEBDAV_LOGIN, secret: "wrong" });
   assert.match(await refusal(wrong.list("x", signal())), /status 401.*Check address, user and password/);
-  serve(there, "moved");
+  createStoreFolder(there, "moved");
   const store = open(there.store("moved"), WEBDAV_LOGIN);
   await store.put("pieces/a/0", new Uint8Array(1), signal());
   // somebody has put the disk away while it is used

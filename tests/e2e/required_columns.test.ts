@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { clusterTests, until } from "../harness/cluster.ts";
+import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
@@ -18,7 +18,7 @@ test("rows of a node that lacks a NOT NULL column arrive with what the migration
   await captured(["required"], [a]);
   await b.app.script("INSERT INTO required VALUES (3, 'three'); UPDATE required SET name = 'ONE' WHERE id = 1");
   await b.app.script("INSERT OR REPLACE INTO required VALUES (4, 'two')");
-  await until("they arrive", async () => await a.app.value("SELECT name FROM required WHERE id = 4") === "two", {
+  await waitUntil("they arrive", async () => await a.app.value("SELECT name FROM required WHERE id = 4") === "two", {
     nodes,
   });
   await a.app.script("UPDATE required SET stock = 8 WHERE id = 3");
@@ -35,7 +35,7 @@ test("rows of a node that lacks a NOT NULL column get the zero of its type where
   await a.app.script(rebuild("bare", "7"));
   await captured(["bare"], [a]);
   await b.app.script("INSERT INTO bare VALUES (1, 'x')");
-  await until("it arrives", async () => await a.app.value("SELECT stock FROM bare WHERE id = 1") === 0, { nodes });
+  await waitUntil("it arrives", async () => await a.app.value("SELECT stock FROM bare WHERE id = 1") === 0, { nodes });
   await b.app.script(rebuild("bare", "0"));
   await captured(["bare"]);
   await converged();

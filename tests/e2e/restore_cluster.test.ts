@@ -1,8 +1,8 @@
 /** `marmot restore --cluster`: a running cluster goes back to what it was, while its applications go on. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync } from "node:fs";
-import { ownClusterTests, until } from "../harness/cluster.ts";
-import { emptyStream } from "../harness/nats.ts";
+import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
+import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -21,7 +21,7 @@ const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TRIGGER note_counted AFTER UPDATE ON note BEGIN INSERT INTO visit(page) VALUES (NEW.title); END;`;
 const NOTES = "SELECT id, title, body FROM note ORDER BY id";
 
-const test = ownClusterTests({ nodes: 2, prepare: SCHEMA, args: ["--exclude", "local_*"] });
+const test = isolatedClusterTests({ nodes: 2, prepare: SCHEMA, args: ["--exclude", "local_*"] });
 
 test("a cluster goes back to a time on all nodes, and goes on from there", async (cluster) => {
   const { a, b, folder } = cluster;
@@ -29,7 +29,7 @@ test("a cluster goes back to a time on all nodes, and goes on from there", async
   mkdirSync(store);
   await a.stop();
   await a.start("--store", store);
-  await until("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
+  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
   await cluster.settled();
   const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
@@ -82,7 +82,7 @@ test("what a node wrote before goes under it, too, if the streams have left that
   mkdirSync(store);
   await a.stop();
   await a.start("--store", store);
-  await until("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
+  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
   await cluster.settled();
   const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
@@ -95,9 +95,9 @@ test("what a node wrote before goes under it, too, if the streams have left that
     [...marmotCommand(), "restore", "--db-path", a.path, "--store", store, "--cluster", "--at", time],
   );
   assert.equal(code, 0, stderr);
-  await emptyStream(cluster.server!);
+  await purgeStream(cluster.server!);
   await b.start();
-  await until("b has healed", () => Promise.resolve(/resync from another node completed/.test(b.log)), {
+  await waitUntil("b has healed", () => Promise.resolve(/resync from another node completed/.test(b.log)), {
     nodes: [b],
   });
   await cluster.converged();

@@ -1,8 +1,8 @@
 /** A node that was away for longer than the streams keep messages gets the state of another one, and loses nothing. */
 import assert from "node:assert/strict";
 import { renameSync, statSync } from "node:fs";
-import { ownClusterTests, until } from "../harness/cluster.ts";
-import { emptyStream } from "../harness/nats.ts";
+import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
+import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -10,7 +10,7 @@ const DATABASE = 3;
 const ROWS = 3_000;
 const HEALED = /resync from another node completed/;
 
-const test = ownClusterTests({
+const test = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL;
     CREATE TABLE page(id INTEGER PRIMARY KEY AUTOINCREMENT, title TEXT UNIQUE, body);
     CREATE TABLE tag(id TEXT PRIMARY KEY, name UNIQUE); INSERT INTO tag VALUES ('a', 'one');
@@ -40,9 +40,9 @@ test("it heals by itself, keeps what its application wrote, and the file stays t
     DELETE FROM page WHERE id IN (8, 10); UPDATE page SET title = 'page 10' WHERE id = 4;
     INSERT OR REPLACE INTO tag VALUES ('b', 'one')`);
   await converged({ nodes: [a] });
-  await emptyStream(cluster.server!);
+  await purgeStream(cluster.server!);
   await b.start();
-  await until("b has healed", () => Promise.resolve(HEALED.test(b.log)), { nodes: [b] });
+  await waitUntil("b has healed", () => Promise.resolve(HEALED.test(b.log)), { nodes: [b] });
   await converged();
   assert.equal(statSync(b.path).ino, ino);
   const of = (title: string) => a.app.value("SELECT count(*) FROM page WHERE title = ?", title);
@@ -62,7 +62,7 @@ test("it heals while applications write, also when it is killed in the middle", 
   await b.stop();
   await a.app.script("UPDATE page SET body = 'new' WHERE id % 2 = 0; DELETE FROM page WHERE id % 5 = 0");
   await converged({ nodes: [a] });
-  await emptyStream(cluster.server!);
+  await purgeStream(cluster.server!);
   const write = `for i in range(600):
     db.execute("INSERT INTO page(title) VALUES (?)", (NAME + str(i),))
     db.execute("UPDATE page SET body = ? WHERE id = ?", (NAME, i * 3 % 500 + 1))
@@ -85,7 +85,7 @@ test("a node whose database file is gone gets that of the others, unless it is t
   const { a, b, folder, converged } = cluster;
   await a.app.run("UPDATE page SET body = 'new' WHERE id = 1");
   await converged();
-  await b.loseFile();
+  await b.restartWithoutDatabase();
   await b.app.run("UPDATE page SET body = 'newer' WHERE id = 1");
   await converged();
   assert.equal(await a.app.value("SELECT body FROM page WHERE id = 1"), "newer");

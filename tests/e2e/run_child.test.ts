@@ -1,14 +1,14 @@
 /** `marmot run -- COMMAND`: an application that Marmot starts, and ends with. */
 import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
-import { type Cluster, ownClusterTests, until } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const NOT_FOUND = 127;
 /** takes longer than an ordinary stop waits */
 const LARGE = 200_000;
-const test = ownClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE page(id TEXT PRIMARY KEY)" });
+const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE page(id TEXT PRIMARY KEY)" });
 
 /** Writes a row when it starts, and another one when it is told to end, which takes it a while. */
 const APPLICATION = `import os, signal, sqlite3, sys, time
@@ -38,7 +38,7 @@ for (const [signal, number] of [["SIGTERM", 15], ["SIGHUP", 1]] as const) {
     running.signal(signal);
     assert.deepEqual(await running.exited, { code: 7, signal: null }, running.output);
     const rows = async () => (await b.app.run("SELECT id FROM page ORDER BY id")).flat().join();
-    await until("all arrives", async () => await rows() === `first hello,last ${number}`, { nodes: [b] });
+    await waitUntil("all arrives", async () => await rows() === `first hello,last ${number}`, { nodes: [b] });
   });
 }
 
@@ -50,7 +50,7 @@ test("a large last change is on the other node before Marmot ends", async (clust
     "import sqlite3, sys; db = sqlite3.connect(sys.argv[1], timeout=30); db.execute(sys.argv[2]); db.commit()";
   await using running = await beside(cluster, "python3", "-c", program, a.path, write);
   assert.deepEqual(await running.exited, { code: 0, signal: null }, running.output);
-  await until("all arrives", async () => await b.app.value("SELECT count(*) FROM page") === LARGE, { nodes: [b] });
+  await waitUntil("all arrives", async () => await b.app.value("SELECT count(*) FROM page") === LARGE, { nodes: [b] });
 });
 
 test("its exit code is Marmot's, also when it can't be started", async (cluster) => {

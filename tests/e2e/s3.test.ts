@@ -7,7 +7,7 @@ import { App } from "../harness/app.ts";
 import { startCluster } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { S3_KEY, S3_LISTED, S3_PROGRAM, type S3Server, startS3 } from "../harness/s3.ts";
+import { S3_KEY, S3_PAGE_SIZE, S3_PROGRAM, type S3Server, startS3 } from "../harness/s3.ts";
 import { haveProgram, type SkippableTest } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 
@@ -49,7 +49,7 @@ test("a bucket holds objects under their names, and lists them by folder, howeve
   await store.remove("snapshots/never.json", signal());
   assert.deepEqual(await store.list("snapshots", signal()), []);
 
-  const names = Array.from({ length: 2 * S3_LISTED + 5 }, (_, place) => String(place).padStart(6, "0"));
+  const names = Array.from({ length: 2 * S3_PAGE_SIZE + 5 }, (_, place) => String(place).padStart(6, "0"));
   const waiting = names.values();
   const put = async () => {
     for (const name of waiting) await store.put(`pieces/c/${name}`, new Uint8Array(), signal());

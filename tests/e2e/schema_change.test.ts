@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { clusterTests, until } from "../harness/cluster.ts";
+import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
@@ -34,11 +34,11 @@ test("changes of a column that a node lacks wait for it, and the other tables go
   );
   await a.app.script("INSERT INTO beside_early VALUES (1)");
   await b.app.script("INSERT INTO early VALUES (3, 'of b')");
-  await until("the other table goes on", async () => await b.app.value("SELECT count(*) FROM beside_early") === 1, {
+  await waitUntil("the other table goes on", async () => await b.app.value("SELECT count(*) FROM beside_early") === 1, {
     nodes: [b],
   });
-  await until("the table is parked", async () => (await b.app.facts()).parked > 0, { nodes: [b] });
-  await until("b's row arrives", async () => await a.app.value("SELECT count(*) FROM early") === 3, { nodes: [a] });
+  await waitUntil("the table is parked", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
+  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM early") === 3, { nodes: [a] });
   await b.app.script("ALTER TABLE early ADD COLUMN extra");
   await converged();
   assert.deepEqual(await b.app.run("SELECT * FROM early ORDER BY id"), [[1, "x", "of a"], [2, "y", 2], [
@@ -53,7 +53,7 @@ test("a table made on one node waits for the other's, rows that it had included"
     `BEGIN; CREATE TABLE later(id INTEGER PRIMARY KEY, v); INSERT INTO later VALUES (1, 'with the table'); COMMIT;
     INSERT INTO later VALUES (2, 'after it')`,
   );
-  await until("its changes are parked", async () => (await b.app.facts()).parked > 0, { nodes: [b] });
+  await waitUntil("its changes are parked", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
   await b.app.script("CREATE TABLE later(id INTEGER PRIMARY KEY, v)");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM later"), 2);
@@ -84,7 +84,7 @@ test("a renamed column goes on under its new name, also while the other node sti
     `ALTER TABLE renaming RENAME COLUMN was TO now; INSERT INTO renaming VALUES (2, 'y', 2); UPDATE renaming SET now = 'xx' WHERE id = 1`,
   );
   await b.app.script("INSERT INTO renaming VALUES (3, 'of b', 3)");
-  await until(
+  await waitUntil(
     "the old name arrives under the new one",
     async () => await a.app.value("SELECT now FROM renaming WHERE id = 3") === "of b",
     { nodes: [a, b] },
@@ -100,7 +100,7 @@ test("a renamed table goes on under its new name", async ({ a, b, schema, conver
   await converged();
   await a.app.script("ALTER TABLE former RENAME TO present; INSERT INTO present VALUES (2, 'y')");
   await b.app.script("INSERT INTO former VALUES (3, 'of b')");
-  await until("b's row arrives", async () => await a.app.value("SELECT count(*) FROM present WHERE id = 3") === 1, {
+  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM present WHERE id = 3") === 1, {
     nodes: [a, b],
   });
   await b.app.script("ALTER TABLE former RENAME TO present");
@@ -120,7 +120,7 @@ test("a dropped table ends quietly, and its name can be used again", async ({ a,
   await converged();
   await a.app.script("INSERT INTO dropped VALUES (2, 'y'); DROP TABLE dropped");
   await b.app.script("INSERT INTO dropped VALUES (3, 'z')");
-  await until("b's change was published", async () => Object.keys((await b.app.facts()).pending).length === 0, {
+  await waitUntil("b's change was published", async () => Object.keys((await b.app.replicationState()).pending).length === 0, {
     nodes: [a, b],
   });
   await b.app.script("DROP TABLE dropped");
@@ -139,7 +139,7 @@ test("a dropped column is left out of changes that still carry it", async ({ a, 
   const drop = "ALTER TABLE shrunk DROP COLUMN gone";
   await a.app.script(`${drop}; INSERT INTO shrunk VALUES (3, 'at once')`);
   await b.app.script("INSERT INTO shrunk VALUES (2, 'y', 'still')");
-  await until("b's row arrives", async () => await a.app.value("SELECT count(*) FROM shrunk") === 3, { nodes });
+  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM shrunk") === 3, { nodes });
   await b.app.script(drop);
   await captured(["shrunk"]);
   await a.app.script("UPDATE shrunk SET v = 'new'");
@@ -154,20 +154,20 @@ test("dropped triggers are put back, and the gap is told", async ({ a, b, schema
     "DROP TRIGGER __marmot__untriggered_update; DROP TRIGGER __marmot__untriggered_delete; DROP TRIGGER __marmot__untriggered_key; DROP TRIGGER __marmot__untriggered_insert",
   );
   await captured(["untriggered"]);
-  await until("the log names it", () => Promise.resolve(/untriggered/.test(a.log.slice(told))), { nodes: [a] });
+  await waitUntil("the log names it", () => Promise.resolve(/untriggered/.test(a.log.slice(told))), { nodes: [a] });
   await a.app.script("INSERT INTO untriggered VALUES (1, 'x')");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM untriggered"), 1);
 });
 
-test("constraints and indexes added on all nodes are followed", async ({ a, b, nodes, schema, converged, apart }) => {
+test("constraints and indexes added on all nodes are followed", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
   await schema("CREATE TABLE indexed(id INTEGER PRIMARY KEY, name TEXT)");
   await a.app.script("INSERT INTO indexed VALUES (1, 'x'), (2, 'y')");
   await converged();
   for (const { app } of nodes) await app.script("CREATE UNIQUE INDEX indexed_name ON indexed(name)");
   await b.app.script("INSERT OR REPLACE INTO indexed VALUES (3, 'x')");
   await converged();
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("INSERT INTO indexed VALUES (10, 'clash')");
     await b.app.script("INSERT INTO indexed VALUES (11, 'clash')");
   });
@@ -182,7 +182,7 @@ test("an application that writes while its tables change never fails", async (cl
   await schema("CREATE TABLE busy(id INTEGER PRIMARY KEY, v)");
   const loops = [a.app.python(writing("busy", 400, 0)), b.app.python(writing("busy", 400, 10_000))];
   for (const node of nodes) {
-    await using other = await node.anotherApp();
+    await using other = await node.startExtraApp();
     for (let i = 0; i < 5; i++) {
       await other.script(
         `ALTER TABLE busy ADD COLUMN extra_${i} DEFAULT ${i}; CREATE TABLE busy_${i}(id INTEGER PRIMARY KEY)`,

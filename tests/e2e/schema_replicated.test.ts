@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
-import { clusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -17,39 +17,39 @@ const has = (node: TestNode, table: string) => async () => Object.keys(await nod
 
 test("a table that is made on one node is there on the other, and no write fails while it changes", async ({ a, b, nodes, converged }) => {
   await a.app.script("CREATE TABLE notes(id TEXT PRIMARY KEY, body); INSERT INTO notes VALUES ('a', 'first')");
-  await until("the table has come", has(b, "notes"), { nodes });
+  await waitUntil("the table has come", has(b, "notes"), { nodes });
   const writing = (name: string) =>
     `for i in range(300):
     db.execute("INSERT INTO notes(id, body) VALUES (?, ?)", ("${name}" + str(i), i))
     time.sleep(0.005)`;
-  await using migrating = await b.anotherApp();
+  await using migrating = await b.startExtraApp();
   await Promise.all([
     a.app.python(writing("a")),
     b.app.python(writing("b")),
     migrating.script("ALTER TABLE notes ADD COLUMN tag TEXT DEFAULT 'none'; CREATE INDEX by_tag ON notes(tag)"),
   ]);
   const tagged = async () => await a.app.value("SELECT count(*) FROM pragma_table_info('notes')") === 3;
-  await until("the column has come", tagged, { nodes });
+  await waitUntil("the column has come", tagged, { nodes });
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM notes WHERE tag = 'none'"), 601);
 });
 
 test("`marmot schema` says how nodes differ, and changes how they come to one schema", async ({ a, b, nodes }) => {
   await a.app.script("CREATE TABLE old(id INTEGER PRIMARY KEY); CREATE TABLE other(id INTEGER PRIMARY KEY)");
-  await until("the tables have come", has(b, "other"), { nodes });
+  await waitUntil("the tables have come", has(b, "other"), { nodes });
   await a.app.script("DROP TABLE old");
   const isDropped = async () => /old was dropped on one node/.test(await marmot(a, "schema"));
-  await until("the drop is known", isDropped, { nodes });
+  await waitUntil("the drop is known", isDropped, { nodes });
   assert.equal(await has(b, "old")(), true);
   await marmot(b, "schema", "--drop", "old");
-  await until("it is dropped on both", async () => !await has(b, "old")(), { nodes });
+  await waitUntil("it is dropped on both", async () => !await has(b, "old")(), { nodes });
   const areEqual = async () => JSON.parse(await marmot(b, "schema", "--json")).nodes.every(isEqual);
-  await until("both say that they are equal", areEqual, { nodes });
+  await waitUntil("both say that they are equal", areEqual, { nodes });
   assert.match(await marmot(a, "schema", "local"), /each node migrates its own/);
   await a.app.script("CREATE TABLE alone(id INTEGER PRIMARY KEY); INSERT INTO alone VALUES (1)");
   await b.marmot!.waitFor("lets later ones travel");
   await marmot(a, "schema", "replicated");
-  await until("what was made meanwhile comes", has(b, "alone"), { nodes });
+  await waitUntil("what was made meanwhile comes", has(b, "alone"), { nodes });
 });
 
 const isEqual = ({ schema }: { readonly schema: string }) => schema === "equal";

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test as plainTest } from "node:test";
 import { sqliteShell } from "../harness/app.ts";
-import { clusterTests, logged, startCluster, until } from "../harness/cluster.ts";
+import { clusterTests, waitForLog, startCluster, waitUntil } from "../harness/cluster.ts";
 import { haveProgram } from "../harness/skip.ts";
 
 const SHELL = ["sqlite3", "--version"];
@@ -53,13 +53,13 @@ plainTest("with --wal the database is switched to WAL, without it the log recomm
   await using cluster = await startCluster({ nodes: 1, prepare: "CREATE TABLE t(id INTEGER PRIMARY KEY)" });
   const { a } = cluster;
   await a.app.script("INSERT INTO t VALUES (1)");
-  await logged(a, /--wal/, 1);
+  await waitForLog(a, /--wal/, 1);
   assert.equal(await a.app.value("PRAGMA journal_mode"), "delete");
   await a.stop();
   await a.start("--wal");
   // A connection tells the mode it saw when it last read.
   const mode = async () => (await a.app.run("SELECT * FROM t"), await a.app.value("PRAGMA journal_mode"));
-  await until("it is switched", async () => await mode() === "wal", { nodes: [a] });
+  await waitUntil("it is switched", async () => await mode() === "wal", { nodes: [a] });
 });
 
 plainTest("the sqlite3 shell writes with trusted_schema off, and reads what others wrote", async (context) => {

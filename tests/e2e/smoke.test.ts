@@ -11,7 +11,7 @@ import { EXIT } from "../../src/core/errors.ts";
 import { freezeProcess, type Program, runProgram, startProgram } from "../harness/process.ts";
 import { PROJECT, testedProgram } from "../harness/runtime.ts";
 import { haveProgram, skipTest } from "../harness/skip.ts";
-import { slowdown } from "../harness/slowdown.ts";
+import { measureSlowdown } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const CAPTURING_LIMIT_MS = 300;
@@ -109,7 +109,7 @@ test("it captures within 300 ms, and its broker is up within 600", async () => {
   await startsAndStops(folder.file("my.db"), { env });
   const times = { capturing: [] as number[], connected: [] as number[] };
   for (let attempt = 0; attempt < TIMED_STARTS; attempt++) {
-    const slowed = [slowdown()];
+    const slowed = [measureSlowdown()];
     const started = performance.now();
     await using marmot = await start(["--db-path", folder.file("my.db")], { env });
     const taken: number[] = [];
@@ -117,7 +117,7 @@ test("it captures within 300 ms, and its broker is up within 600", async () => {
       await marmot.waitFor(step);
       taken.push(performance.now() - started);
     }
-    slowed.push(slowdown());
+    slowed.push(measureSlowdown());
     const [capturing = 0, connected = 0] = taken.map((ms) => Math.round(ms / Math.max(...slowed)));
     times.capturing.push(capturing);
     times.connected.push(connected);

@@ -17,8 +17,8 @@ import {
 } from "node:fs";
 import { join } from "node:path";
 import { App } from "../harness/app.ts";
-import { type Cluster, clusterTests, type TestNode, until } from "../harness/cluster.ts";
-import { type Finished, runProgram } from "../harness/process.ts";
+import { type Cluster, clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const FAILURE = 1;
@@ -48,7 +48,7 @@ const test = clusterTests({ nodes: 1, prepare: `${SCHEMA}; ${ROWS}`, args: ["--e
 
 const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
 
-async function done(running: Promise<Finished>): Promise<string> {
+async function done(running: Promise<ProgramResult>): Promise<string> {
   const { code, stdout, stderr } = await running;
   assert.equal(code, 0, stderr);
   return stdout;
@@ -56,7 +56,7 @@ async function done(running: Promise<Finished>): Promise<string> {
 
 const DAMAGED_BYTES = 8;
 
-async function refused(running: Promise<Finished>, code: number, reason: RegExp): Promise<void> {
+async function refused(running: Promise<ProgramResult>, code: number, reason: RegExp): Promise<void> {
   const ended = await running;
   assert.equal(ended.code, code, ended.stdout + ended.stderr);
   assert.match(ended.stderr, reason);
@@ -208,11 +208,11 @@ test("a restored database does not slip into the cluster that it is of, and begi
   await done(marmot("restore", "--store", store, "--to", path));
   const start = marmot("--db-path", path, ...cluster.a.args);
   await refused(start, REFUSED, /Cannot join the cluster on this broker/);
-  const node: TestNode = await cluster.join("again");
+  const node: TestNode = await cluster.addNode("again");
   cluster.nodes.pop();
   try {
     await node.start("--stream-prefix", "again", "--subject-prefix", "again");
-    await node.running();
+    await node.assertRunning();
   } finally {
     await node.kill();
     await node.app[Symbol.asyncDispose]();
@@ -225,7 +225,7 @@ test("a snapshot made while the application writes is of one moment", async (clu
     "CREATE TABLE account(id INTEGER PRIMARY KEY, amount); INSERT INTO account VALUES (1, 500), (2, 500)",
   );
   const ended = folder.file("ended");
-  await using writer = await a.anotherApp();
+  await using writer = await a.startExtraApp();
   const writing = writer.python(`import os
 i = 0
 while not os.path.exists(${JSON.stringify(ended)}):
@@ -236,7 +236,7 @@ while not os.path.exists(${JSON.stringify(ended)}):
     i += 1
     time.sleep(0.001)
 result = i`);
-  await until("it writes", async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500);
+  await waitUntil("it writes", async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500);
   const store = await stored(cluster, "moment");
   writeFileSync(ended, "");
   await writing;

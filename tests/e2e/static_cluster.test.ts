@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { App } from "../harness/app.ts";
-import { Cluster, TestNode, until } from "../harness/cluster.ts";
+import { Cluster, TestNode, waitUntil } from "../harness/cluster.ts";
 import { freePort, natsServerFlags } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -79,7 +79,7 @@ test("a node that has lost the brokers of both others keeps what is written, say
   await a.marmot!.waitFor(missing, PATIENT);
   // the log says it at once, the status up to half a second later
   const says = async () => (await marmot("status", a.path)).includes(missing);
-  await until("the status names them, too", says, { nodes: [a] });
+  await waitUntil("the status names them, too", says, { nodes: [a] });
   await Promise.all([b.start(), c.start()]);
   await cluster.converged();
   assert.equal(await c.app.value("SELECT count(*) FROM note"), 3);

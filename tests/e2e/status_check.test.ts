@@ -1,10 +1,10 @@
 import assert from "node:assert/strict";
 import { readStatus, type StatusReport } from "../../src/state/status.ts";
-import { logged, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
+import { waitForLog, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const test = ownClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
+const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
 
 const WELL = /^\S+\.db is replicated\.\n$/;
 
@@ -21,7 +21,7 @@ async function says(node: TestNode, code: number, line: RegExp): Promise<void> {
 }
 
 async function reports(node: TestNode, what: string, is: (report: StatusReport) => boolean): Promise<void> {
-  await until(`the status says ${what}`, async () => is(await readStatus(node.path)), { nodes: [node] });
+  await waitUntil(`the status says ${what}`, async () => is(await readStatus(node.path)), { nodes: [node] });
 }
 
 test("status --check fails while a table waits, the broker is away or Marmot is down, and not otherwise", async (cluster) => {
@@ -39,7 +39,7 @@ test("status --check fails while a table waits, the broker is away or Marmot is 
   await says(b, 0, WELL);
   await a.app.script("ALTER TABLE t ADD COLUMN more; INSERT INTO t VALUES (3, 'z', 4, 5)");
   await reports(b, "that t is parked again", ({ problems }) => problems?.[0]?.times === 2);
-  await logged(b, /table is parked/, 2);
+  await waitForLog(b, /table is parked/, 2);
   await b.app.script("ALTER TABLE t ADD COLUMN more");
   await converged();
 
@@ -64,7 +64,7 @@ test("status counts tables that were rebuilt each time, and rows that two nodes 
       `it ${times} times`,
       ({ events }) => events?.find(({ event }) => event === again)?.times === times,
     );
-    await logged(a, /capture resumed for table/, times);
+    await waitForLog(a, /capture resumed for table/, times);
   }
   await server!.kill();
   for (const node of [a, b]) await node.app.script(`INSERT INTO t VALUES (7, 'of ${node.name}')`);
@@ -75,7 +75,7 @@ test("status counts tables that were rebuilt each time, and rows that two nodes 
   }
   const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
   assert.match(stdout, /^conflicts {2}1 .*two nodes inserted a row with the same id/m);
-  await until("the log says so", () => Promise.resolve(/the same id: one of two records/.test(a.log + b.log)), {
+  await waitUntil("the log says so", () => Promise.resolve(/the same id: one of two records/.test(a.log + b.log)), {
     nodes: [a, b],
   });
 });

@@ -4,10 +4,10 @@ import { cpSync, existsSync, mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { EXIT, startNode, type StartOptions } from "../../mod.ts";
-import { until } from "../harness/cluster.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { freePort, natsServerFlags, natsServerProgram, startNatsServer } from "../harness/nats.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
@@ -40,7 +40,7 @@ async function startLibrary(options: StartOptions) {
   const broker = options.natsUrl === undefined
     ? { natsServer: await natsServerProgram(), listen: `127.0.0.1:${await freePort()}` }
     : {};
-  const node = await startNode({ ...options, ...broker, log: keptLog() });
+  const node = await startNode({ ...options, ...broker, log: createRecordingLog() });
   return { node, [Symbol.asyncDispose]: () => node.stop() };
 }
 
@@ -86,7 +86,7 @@ test("rejoins its cluster from the backup if the broker outlived the disk", asyn
   await marmot(EXIT.ok, "wait", dbPath);
   await first.kill();
   await using second = await startLibrary({ dbPath: newDisk(folder, "second"), store, natsUrl: server.url });
-  await until("it has caught up", () => Promise.resolve(query(second.node.dbPath, NOTES).join() === "a,b"));
+  await waitUntil("it has caught up", () => Promise.resolve(query(second.node.dbPath, NOTES).join() === "a,b"));
 });
 
 test("does not create a database while the store is unreachable", async () => {

@@ -5,13 +5,13 @@ import { join } from "node:path";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
 import { readStatus } from "../../src/state/status.ts";
-import { type Cluster, logged, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { type Cluster, waitForLog, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";
-const test = ownClusterTests({ broker: "embedded", prepare });
-const testThree = ownClusterTests({ broker: "embedded", prepare, nodes: 3, args: ["--shards", "3"] });
-const testBeside = ownClusterTests({ prepare });
+const test = isolatedClusterTests({ broker: "embedded", prepare });
+const testThree = isolatedClusterTests({ broker: "embedded", prepare, nodes: 3, args: ["--shards", "3"] });
+const testBeside = isolatedClusterTests({ prepare });
 
 const storeOf = ({ folder }: TestNode) => join(folder, "nats", "jetstream");
 
@@ -26,7 +26,7 @@ const countOf = (node: TestNode, name: string) =>
 async function whole({ nodes, settled, converged }: Cluster): Promise<void> {
   await settled();
   const open = () => Promise.all(nodes.map(({ app }) => app.value("SELECT count(*) FROM __marmot__gaps")));
-  await until("what was lost is back", async () => (await open()).every((count) => count === 0), { nodes });
+  await waitUntil("what was lost is back", async () => (await open()).every((count) => count === 0), { nodes });
   await converged();
 }
 
@@ -102,7 +102,7 @@ testThree(
     cpSync(old, storeOf(a), { recursive: true });
     await a.start();
     const hasBegun = () => [a, b].some(({ log }) => /reinitialized from this node's state/.test(log));
-    await until("the streams begin anew", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
+    await waitUntil("the streams begin anew", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
     await c.start();
     await Promise.all(later);
     await whole(cluster);
@@ -117,7 +117,7 @@ testThree(
 testBeside("all streams are deleted, while nodes run and while they are stopped", async (cluster) => {
   const { a, b, nodes } = cluster;
   const deleteAll = async () => {
-    const link = await connectNats({ urls: [cluster.server!.url] }, keptLog());
+    const link = await connectNats({ urls: [cluster.server!.url] }, createRecordingLog());
     const manager = await jetstreamManager(link.connection, { checkAPI: false });
     const names: string[] = [];
     for await (const name of manager.streams.names()) names.push(name);
@@ -142,7 +142,7 @@ testBeside("all streams are deleted, while nodes run and while they are stopped"
 
 /** Its own application goes on there, and nothing of it is changed. */
 async function keepsItsRows(node: TestNode, name: string): Promise<void> {
-  await logged(node, /shard stopped.* that this node has.*the rows here are kept/);
+  await waitForLog(node, /shard stopped.* that this node has.*the rows here are kept/);
   await write(node, "later");
   assert.deepEqual([await countOf(node, name), await countOf(node, "later")], [10, 10]);
 }
@@ -208,16 +208,16 @@ test("a node that has more than the streams, which began anew twice, stops by na
   const { a, b, converged } = cluster;
   await write(a, "both");
   await converged();
-  await a.freezeAtRest();
+  await a.freezeWhenUnlocked();
   await write(b, "only b");
   const isBack = async () => (await readStatus(b.path)).pending.length === 0;
-  await until("b has read back what it wrote", isBack, { nodes: [b] });
+  await waitUntil("b has read back what it wrote", isBack, { nodes: [b] });
   await a.kill();
   await b.kill();
   for (const time of [1, 2]) {
     rmSync(storeOf(a), { recursive: true });
     await a.start();
-    await logged(a, /reinitialized from this node's state/, time);
+    await waitForLog(a, /reinitialized from this node's state/, time);
     await write(a, `since ${time}`);
     await converged({ nodes: [a] });
     await a.stop();
@@ -230,7 +230,7 @@ test("a node that has more than the streams, which began anew twice, stops by na
   const kept = cluster.folder.file("kept.db");
   await b.stop();
   await b.app.run("VACUUM INTO ?", kept);
-  await b.loseFile();
+  await b.restartWithoutDatabase();
   await b.app.script(`ATTACH '${kept}' AS kept; INSERT OR IGNORE INTO note SELECT * FROM kept.note; DETACH kept`);
   await converged();
   const names = ["both", "since 1", "since 2", "only b", "later"];

@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { ownClusterTests, until } from "../harness/cluster.ts";
+import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 
 const LEDGERS = [
   "django_migrations",
@@ -28,7 +28,7 @@ const insert = (tables: readonly string[]) =>
   tables.map((table) => `INSERT INTO "${table}"(v) VALUES ('of a');`).join("\n");
 const prepare = (tables: readonly string[]) => `PRAGMA journal_mode = WAL; ${create(tables)}`;
 
-ownClusterTests({ prepare: prepare([...LEDGERS, ...BACKUPS, "users"]) })(
+isolatedClusterTests({ prepare: prepare([...LEDGERS, ...BACKUPS, "users"]) })(
   "migration ledgers and Litestream's tables stay each node's own, each named once in the log",
   async ({ a, b, converged }) => {
     await a.app.script(insert([...LEDGERS, ...BACKUPS, "users"]));
@@ -42,7 +42,7 @@ ownClusterTests({ prepare: prepare([...LEDGERS, ...BACKUPS, "users"]) })(
   },
 );
 
-ownClusterTests({
+isolatedClusterTests({
   args: ["--include", "users", "--include", "Order*"],
   prepare: prepare(["users", "orders", "order_lines", "cache"]),
 })(
@@ -55,7 +55,7 @@ ownClusterTests({
   },
 );
 
-ownClusterTests({
+isolatedClusterTests({
   args: ["--exclude", "cache_?", "--exclude", "*_log"],
   prepare: prepare(["users", "cache_1", "cache_10", "my_log"]),
 })(
@@ -78,7 +78,7 @@ ownClusterTests({
   },
 );
 
-ownClusterTests({
+isolatedClusterTests({
   args: ["--include", "django_migrations", "--include", "*"],
   prepare: prepare(["django_migrations", "users"]),
 })(
@@ -90,7 +90,7 @@ ownClusterTests({
   },
 );
 
-ownClusterTests({
+isolatedClusterTests({
   args: ["--rowid-tables"],
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE keyless(v); CREATE TABLE odd(rowid TEXT, oid, v UNIQUE)",
 })(
@@ -112,7 +112,7 @@ ownClusterTests({
   },
 );
 
-ownClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id INTEGER PRIMARY KEY, v)" })(
+isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id INTEGER PRIMARY KEY, v)" })(
   "a table excluded at a later start is not replicated any more, and again after the one that includes it",
   async ({ a, b, nodes, converged, captured }) => {
     await a.app.script("INSERT INTO old VALUES (1, 'a')");
@@ -122,7 +122,7 @@ ownClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id INTEG
       await node.start("--exclude", "old");
     }
     for (const { app } of nodes) {
-      await until("triggers are gone", async () => (await app.facts()).captured.length === 0, { nodes });
+      await waitUntil("triggers are gone", async () => (await app.replicationState()).captured.length === 0, { nodes });
     }
     await a.app.script("INSERT INTO old VALUES (2, 'while excluded')");
     await converged({ except: ["old"] });

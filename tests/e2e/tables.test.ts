@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { clusterTests, until } from "../harness/cluster.ts";
+import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 const WIDE_COLUMNS = 200;
 const MANY_TABLES = 500;
@@ -155,7 +155,7 @@ test("rows of an AUTOINCREMENT table arrive under the ids that they were given, 
 test("tables without a key are named once and left alone", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE keyless(v); CREATE TABLE keyed(id INTEGER PRIMARY KEY)", { uncaptured: ["keyless"] });
   await a.app.script("INSERT INTO keyless VALUES (1); INSERT INTO keyed VALUES (1)");
-  await until("the table is named", () => Promise.resolve(/keyless/.test(a.log)), { nodes: [a] });
+  await waitUntil("the table is named", () => Promise.resolve(/keyless/.test(a.log)), { nodes: [a] });
   await converged({ except: ["keyless"] });
   assert.equal(await b.app.value("SELECT count(*) FROM keyless"), 0);
   assert.equal(await b.app.value("SELECT count(*) FROM keyed"), 1);

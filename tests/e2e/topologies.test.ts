@@ -5,7 +5,7 @@ import { rm } from "node:fs/promises";
 import { join } from "node:path";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { until } from "../harness/cluster.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument, runLines, startLine } from "../harness/documents.ts";
 import { freePort, natsServerProgram } from "../harness/nats.ts";
 import { startProgram } from "../harness/process.ts";
@@ -44,7 +44,7 @@ function notes(machine: string): string {
 }
 
 const have = (expected: string, ...paths: readonly string[]) =>
-  until(`all have ${expected}`, () => Promise.resolve(paths.every((path) => notes(path) === expected)));
+  waitUntil(`all have ${expected}`, () => Promise.resolve(paths.every((path) => notes(path) === expected)));
 
 test("of one machine a store brings the database back, and of two the second one goes on and invites others", async () => {
   await using folder = await tempFolder();

@@ -11,7 +11,7 @@ const test = clusterTests();
 
 /** Another process reads at a node, before `write` and until `until` holds, then tells every different result it saw. */
 async function watched(node: TestNode, query: string, until: string, write: () => Promise<unknown>): Promise<unknown> {
-  await using reader = await node.anotherApp();
+  await using reader = await node.startExtraApp();
   const [before] = await reader.run(query);
   const seen = reader.python(`seen = {tuple(${JSON.stringify(before?.map(Number))})}
 deadline = time.time() + 100

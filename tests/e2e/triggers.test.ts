@@ -151,11 +151,11 @@ trigger("a trigger that deletes from its own table deletes only what it deleted 
   tables: "CREATE TABLE session(id TEXT PRIMARY KEY, user INTEGER);",
   triggers:
     "CREATE TRIGGER one_session AFTER INSERT ON session BEGIN DELETE FROM session WHERE user = NEW.user AND id <> NEW.id; END;",
-  run: async ({ a, b, converged, apart }) => {
+  run: async ({ a, b, converged, whileFrozen }) => {
     await a.app.script(
       "INSERT INTO session VALUES ('a1', 1); INSERT INTO session VALUES ('a2', 1); INSERT INTO session VALUES ('a3', 2)",
     );
-    await apart(async () => {
+    await whileFrozen(async () => {
       await a.app.script("INSERT INTO session VALUES ('a4', 3)");
       await b.app.script("INSERT INTO session VALUES ('b4', 3)");
     });
@@ -169,13 +169,13 @@ trigger("a trigger that updates other rows of its own table updates only what it
   triggers:
     `CREATE TRIGGER item_shift BEFORE INSERT ON item BEGIN UPDATE item SET place = place + 1 WHERE place >= NEW.place; END;
     CREATE TRIGGER item_main AFTER UPDATE OF main ON item WHEN NEW.main = 1 BEGIN UPDATE item SET main = 0 WHERE id <> NEW.id AND main <> 0; END;`,
-  run: async ({ a, b, converged, apart }) => {
+  run: async ({ a, b, converged, whileFrozen }) => {
     await a.app.script(
       "INSERT INTO item(id, place) VALUES (1, 1); INSERT INTO item(id, place) VALUES (2, 1); INSERT INTO item(id, place) VALUES (3, 2)",
     );
     await converged();
     assert.deepEqual(await b.app.run("SELECT id, place FROM item ORDER BY id"), [[1, 3], [2, 1], [3, 2]]);
-    await apart(async () => {
+    await whileFrozen(async () => {
       await a.app.script("UPDATE item SET main = 1 WHERE id = 1; INSERT INTO item(id, place) VALUES (10, 1)");
       await b.app.script("UPDATE item SET main = 1 WHERE id = 2; INSERT INTO item(id, place) VALUES (20, 2)");
     });
@@ -193,9 +193,9 @@ trigger("validation with RAISE(ABORT) that held at each origin doesn't stop a ch
       SELECT RAISE(ABORT, 'this row is full'); END;
     CREATE TRIGGER seat_locked BEFORE UPDATE OF row ON seat WHEN OLD.locked BEGIN SELECT RAISE(FAIL, 'locked'); END;
     CREATE TRIGGER seat_kept AFTER DELETE ON seat WHEN OLD.locked BEGIN SELECT RAISE(ROLLBACK, 'locked'); END;`,
-  run: async ({ a, b, converged, apart }) => {
+  run: async ({ a, b, converged, whileFrozen }) => {
     await a.app.script("INSERT INTO seat VALUES ('a1', 1, 0), ('a2', 2, 0)");
-    await apart(async () => {
+    await whileFrozen(async () => {
       await a.app.script("INSERT INTO seat VALUES ('a3', 1, 0); UPDATE seat SET locked = 1 WHERE id = 'a1'");
       await b.app.script(
         "INSERT INTO seat VALUES ('b3', 1, 0); UPDATE seat SET row = 3 WHERE id = 'a1'; DELETE FROM seat WHERE id = 'a2'",
@@ -215,9 +215,9 @@ trigger("RAISE(IGNORE) skips rows at the origin only", {
     `CREATE TRIGGER limited_i BEFORE INSERT ON limited WHEN (SELECT count(*) FROM limited) >= 2 BEGIN SELECT RAISE(IGNORE); END;
     CREATE TRIGGER rising_u BEFORE UPDATE ON rising WHEN NEW.v < OLD.v BEGIN SELECT RAISE(IGNORE); END;
     CREATE TRIGGER rising_d BEFORE DELETE ON rising WHEN OLD.v > 5 BEGIN SELECT RAISE(IGNORE); END;`,
-  run: async ({ a, b, converged, apart }) => {
+  run: async ({ a, b, converged, whileFrozen }) => {
     await a.app.script("INSERT INTO rising VALUES (1, 1), (2, 1)");
-    await apart(async () => {
+    await whileFrozen(async () => {
       await a.app.script(
         "INSERT INTO limited VALUES ('a1'), ('a2'), ('a3'); UPDATE rising SET v = 10; DELETE FROM rising",
       );
@@ -264,13 +264,13 @@ trigger("upserts and REPLACE inside triggers take effect once", {
       INSERT INTO page VALUES (NEW.page, 1) ON CONFLICT (name) DO UPDATE SET hits = hits + 1; END;
     CREATE TRIGGER hit_latest AFTER INSERT ON hit BEGIN REPLACE INTO latest VALUES (NEW.page, NEW.id, hex(randomblob(4))); END;
     CREATE TRIGGER hit_undo AFTER DELETE ON hit BEGIN INSERT OR REPLACE INTO page SELECT name, hits - 1 FROM page WHERE name = OLD.page; END;`,
-  run: async ({ a, b, converged, apart }) => {
+  run: async ({ a, b, converged, whileFrozen }) => {
     await a.app.script("INSERT INTO hit VALUES (1, 'x'), (2, 'x'), (3, 'y')");
     await converged();
     await b.app.script("INSERT INTO hit VALUES (4, 'x'); DELETE FROM hit WHERE id = 1");
     await converged();
     assert.deepEqual(await a.app.run("SELECT * FROM page ORDER BY name"), [["x", 2], ["y", 1]]);
-    await apart(async () => {
+    await whileFrozen(async () => {
       await a.app.script("INSERT INTO hit VALUES (5, 'z')");
       await b.app.script("INSERT INTO hit VALUES (5, 'w')");
     });
@@ -321,9 +321,9 @@ trigger("a local table that mirrors a captured one follows changes of both nodes
     `CREATE TRIGGER source_i AFTER INSERT ON source BEGIN INSERT INTO local_mirror VALUES (NEW.id, NEW.name); END;
     CREATE TRIGGER source_u AFTER UPDATE ON source BEGIN UPDATE local_mirror SET id = NEW.id, name = NEW.name WHERE id = OLD.id; END;
     CREATE TRIGGER source_d AFTER DELETE ON source BEGIN DELETE FROM local_mirror WHERE id = OLD.id; END;`,
-  run: async ({ a, b, converged, apart }) => {
+  run: async ({ a, b, converged, whileFrozen }) => {
     await a.app.script("INSERT INTO source VALUES (1, 'x'), (2, 'y'), (3, 'z')");
-    await apart(async () => {
+    await whileFrozen(async () => {
       await a.app.script(
         "INSERT INTO source VALUES (10, 'clash'); UPDATE source SET name = 'a' WHERE id = 1; DELETE FROM source WHERE id = 2",
       );

@@ -38,7 +38,7 @@ test("unique values swapped inside a transaction arrive swapped", async ({ a, b,
 test("unique values handed on from row to row arrive so", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE shifted(id INTEGER PRIMARY KEY, place INTEGER UNIQUE)");
   const rows = Array.from({ length: 200 }, (_, i) => [i, i]);
-  await a.app.many("INSERT INTO shifted VALUES (?, ?)", rows);
+  await a.app.runMany("INSERT INTO shifted VALUES (?, ?)", rows);
   await converged();
   await b.app.script("BEGIN; UPDATE shifted SET place = -1 - place; UPDATE shifted SET place = -place; COMMIT");
   await converged();
@@ -73,7 +73,7 @@ for i in range(250):
   await converged();
 });
 
-test("partial unique indexes count only for the rows they cover", async ({ a, b, schema, converged, apart }) => {
+test("partial unique indexes count only for the rows they cover", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(`CREATE TABLE partial(id INTEGER PRIMARY KEY, name TEXT, deleted INTEGER NOT NULL DEFAULT 0);
     CREATE UNIQUE INDEX partial_alive ON partial(name) WHERE deleted = 0;`);
   await a.app.script("INSERT INTO partial VALUES (1, 'x', 1), (2, 'x', 1), (3, 'x', 0)");
@@ -84,7 +84,7 @@ test("partial unique indexes count only for the rows they cover", async ({ a, b,
   await b.app.script("INSERT INTO partial VALUES (4, 'y', 0)");
   await converged();
   assert.equal(await b.app.value("SELECT group_concat(id) FROM partial WHERE deleted = 0 ORDER BY id"), "1,4");
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("INSERT INTO partial VALUES (10, 'clash', 0), (11, 'clash', 1)");
     await b.app.script("INSERT INTO partial VALUES (20, 'clash', 0), (21, 'clash', 1)");
   });
@@ -93,7 +93,7 @@ test("partial unique indexes count only for the rows they cover", async ({ a, b,
   assert.equal(await a.app.value("SELECT count(*) FROM partial WHERE name = 'clash' AND deleted = 0"), 1);
 });
 
-test("expression and NOCASE unique indexes displace what they compare as equal", async ({ a, b, schema, converged, apart }) => {
+test("expression and NOCASE unique indexes displace what they compare as equal", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(`CREATE TABLE folded(id INTEGER PRIMARY KEY, mail TEXT, name TEXT, price REAL);
     CREATE UNIQUE INDEX folded_mail ON folded(lower(mail));
     CREATE UNIQUE INDEX folded_name ON folded(name COLLATE NOCASE DESC);
@@ -102,7 +102,7 @@ test("expression and NOCASE unique indexes displace what they compare as equal",
     "INSERT INTO folded VALUES (1, 'A@x', 'One', 1.0), (2, 'b@x', 'Two', 2.0), (3, NULL, NULL, NULL), (4, NULL, NULL, NULL)",
   );
   await converged();
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script(
       "UPDATE folded SET mail = 'C@X' WHERE id = 1; INSERT INTO folded VALUES (10, 'new@x', 'three', 2.5)",
     );
@@ -115,13 +115,13 @@ test("expression and NOCASE unique indexes displace what they compare as equal",
     await a.app.value("SELECT count(*) - count(DISTINCT lower(mail)) FROM folded WHERE mail IS NOT NULL"),
     0,
   );
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("INSERT INTO folded VALUES (30, 'p', 'SAME', NULL)");
     await b.app.script("INSERT INTO folded VALUES (40, 'q', 'same', NULL)");
   });
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM folded WHERE name = 'same' COLLATE NOCASE"), 1);
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("INSERT INTO folded VALUES (50, 'r', 'abcdef', 7.001)");
     await b.app.script("INSERT INTO folded VALUES (60, 's', 'ghijkl', 7.002)");
   });
@@ -129,12 +129,12 @@ test("expression and NOCASE unique indexes displace what they compare as equal",
   assert.equal(await b.app.value("SELECT count(*) FROM folded WHERE price > 7"), 1);
 });
 
-test("a unique index over a generated column displaces as well", async ({ a, b, schema, converged, apart }) => {
+test("a unique index over a generated column displaces as well", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(
     `CREATE TABLE made(id INTEGER PRIMARY KEY, mail TEXT, folded TEXT AS (lower(mail)) VIRTUAL, day TEXT AS (substr(mail, 1, 3)) STORED);
     CREATE UNIQUE INDEX made_folded ON made(folded); CREATE INDEX made_day ON made(day);`,
   );
-  await apart(async () => {
+  await whileFrozen(async () => {
     await a.app.script("INSERT INTO made(id, mail) VALUES (1, 'X@example'), (2, 'other@example')");
     await b.app.script("INSERT INTO made(id, mail) VALUES (3, 'x@EXAMPLE'), (4, 'another@example')");
   });

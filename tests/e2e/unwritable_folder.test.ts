@@ -4,7 +4,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startNatsServer } from "../harness/nats.ts";
-import { startProgram, within } from "../harness/process.ts";
+import { startProgram, withTimeout } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -17,7 +17,7 @@ async function until(what: string, check: () => Promise<boolean>): Promise<void>
   const poll = async () => {
     while (!await check()) await sleep(POLL_MS);
   };
-  await within(PROMPT_MS, poll(), () => `not yet: ${what}`);
+  await withTimeout(PROMPT_MS, poll(), () => `not yet: ${what}`);
 }
 
 test("a node goes on when nothing can be written beside its database, and catches up on it later", async () => {

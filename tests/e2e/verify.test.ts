@@ -1,8 +1,8 @@
 /** `marmot verify`: rows that no trigger saw are found, named and repaired, on real nodes whose applications write meanwhile. */
 import assert from "node:assert/strict";
 import { sqliteShell } from "../harness/app.ts";
-import { type Cluster, ownClusterTests, type TestNode, until } from "../harness/cluster.ts";
-import { type Finished, runProgram } from "../harness/process.ts";
+import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const DIFFERS = 1;
@@ -14,10 +14,10 @@ const PREPARE = `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY 
   WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
   INSERT INTO page SELECT printf('p%04d', i), 0 FROM n`;
 
-const two = ownClusterTests({ prepare: PREPARE });
-const three = ownClusterTests({ prepare: PREPARE, nodes: 3 });
+const two = isolatedClusterTests({ prepare: PREPARE });
+const three = isolatedClusterTests({ prepare: PREPARE, nodes: 3 });
 
-const verify = ({ path }: TestNode, ...args: string[]): Promise<Finished> =>
+const verify = ({ path }: TestNode, ...args: string[]): Promise<ProgramResult> =>
   runProgram([...marmotCommand(), "verify", "--db-path", path, ...args], { timeoutMs: VERIFY_MS });
 
 /** As a tool does that turns triggers off. */
@@ -82,7 +82,7 @@ three(
     await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'");
     let name: string | undefined;
     // on a busy machine a node may answer too late to be compared
-    await until("all have answered, and one is named", async () => {
+    await waitUntil("all have answered, and one is named", async () => {
       const { code, stdout } = await verify(a);
       assert.equal(code, DIFFERS);
       name = /page: only (\S*b\.db) has other rows/.exec(stdout)?.[1];
@@ -96,7 +96,7 @@ three(
   },
 );
 
-const partlyReplicated = ownClusterTests({
+const partlyReplicated = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY); CREATE TABLE keyless(v);
     CREATE TABLE cache(name TEXT PRIMARY KEY); CREATE VIRTUAL TABLE search USING fts5(body)`,
   args: ["--exclude", "cache"],
@@ -106,7 +106,7 @@ partlyReplicated("lists every table that was not compared, with the reason", asy
   const { a, b } = cluster;
   await a.app.run("CREATE TABLE Draft(name TEXT PRIMARY KEY)");
   await a.app.run("INSERT INTO page VALUES ('home')");
-  await until("the row has arrived", async () => await b.app.value("SELECT count(*) FROM page") === 1);
+  await waitUntil("the row has arrived", async () => await b.app.value("SELECT count(*) FROM page") === 1);
   const { code, stdout } = await verify(a);
   assert.equal(code, 0, stdout);
   assert.match(stdout, /^cache was not compared: excluded by --exclude$/m);

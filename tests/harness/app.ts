@@ -1,14 +1,14 @@
 /** Accesses a test database from a separate process, as an application would, using app.py or the sqlite3 shell. */
 import { Buffer } from "node:buffer";
 import { fileURLToPath } from "node:url";
-import { runProgram, within } from "./process.ts";
+import { runProgram, withTimeout } from "./process.ts";
 import { PythonProgram } from "./python_program.ts";
 
 const PROGRAM = fileURLToPath(new URL("./app.py", import.meta.url));
 /** Longer than the 60 seconds that app.py waits for a database lock. */
-const ANSWER_TIMEOUT_MS = 150_000;
+const RESPONSE_TIMEOUT_MS = 150_000;
 /** How much of a failed request is included in the error message. */
-const SHOWN_CHARS = 300;
+const MAX_REQUEST_CHARS = 300;
 const SHELL_BUSY_TIMEOUT_MS = 60_000;
 
 /** A value returned by a query. Integers are bigints only if they exceed the safe integer range. */
@@ -27,7 +27,7 @@ export class Real {
 export type AppParam = AppValue | Real;
 
 /** A node's replication progress, read from Marmot's internal tables. */
-export interface Facts {
+export interface ReplicationState {
   /** True once Marmot has created its internal tables. */
   readonly ready: boolean;
   /** The number of pending changes per table. Tables without pending changes are omitted. */
@@ -49,8 +49,8 @@ export class App implements AsyncDisposable {
 
   /** Executes one statement and returns its rows. */
   async run(sql: string, ...params: AppParam[]): Promise<AppValue[][]> {
-    const rows = await this.#ask({ op: "run", sql, params: params.map(encoded) });
-    return (rows as unknown[][]).map((row) => row.map(decoded));
+    const rows = await this.#request({ op: "run", sql, params: params.map(encodeParam) });
+    return (rows as unknown[][]).map((row) => row.map(decodeValue));
   }
 
   /** Executes one statement and returns the first column of the first row. */
@@ -60,31 +60,31 @@ export class App implements AsyncDisposable {
 
   /** Executes several statements. Each commits separately unless the script uses BEGIN. */
   async script(sql: string, timeoutMs?: number): Promise<void> {
-    await this.#ask({ op: "script", sql }, timeoutMs);
+    await this.#request({ op: "script", sql }, timeoutMs);
   }
 
   /** Executes a statement once for each row, in transactions of `per` rows. */
-  async many(sql: string, rows: readonly AppParam[][], per = rows.length): Promise<void> {
-    await this.#ask({ op: "many", sql, rows: rows.map((row) => row.map(encoded)), per });
+  async runMany(sql: string, rows: readonly AppParam[][], per = rows.length): Promise<void> {
+    await this.#request({ op: "many", sql, rows: rows.map((row) => row.map(encodeParam)), per });
   }
 
   /** Runs Python code and returns its `result` variable. The code can use `db` (in autocommit mode) and `connect()`. */
   python(code: string): Promise<unknown> {
-    return this.#ask({ op: "python", code });
+    return this.#request({ op: "python", code });
   }
 
-  async facts(): Promise<Facts> {
-    return await this.#ask({ op: "replication_state" }) as Facts;
+  async replicationState(): Promise<ReplicationState> {
+    return await this.#request({ op: "replication_state" }) as ReplicationState;
   }
 
   /** Returns the row count and a digest of each given table. Defaults to all application tables. */
   async dump(tables: readonly string[] = []): Promise<Record<string, string>> {
-    return await this.#ask({ op: "dump", tables }) as Record<string, string>;
+    return await this.#request({ op: "dump", tables }) as Record<string, string>;
   }
 
   /** Returns the rows of a table as sorted strings. */
   async rows(table: string): Promise<string[]> {
-    return await this.#ask({ op: "rows", table }) as string[];
+    return await this.#request({ op: "rows", table }) as string[];
   }
 
   /** Kills the process, which rolls back any open transaction. */
@@ -92,11 +92,11 @@ export class App implements AsyncDisposable {
     return this.program.kill();
   }
 
-  async #ask(request: Record<string, unknown>, timeoutMs = ANSWER_TIMEOUT_MS): Promise<unknown> {
+  async #request(request: Record<string, unknown>, timeoutMs = RESPONSE_TIMEOUT_MS): Promise<unknown> {
     try {
-      return await within(timeoutMs, this.program.ask(request), () => "the application did not respond");
+      return await withTimeout(timeoutMs, this.program.send(request), () => "the application did not respond");
     } catch (error) {
-      throw new Error(`${(error as Error).message} in ${JSON.stringify(request).slice(0, SHOWN_CHARS)}`);
+      throw new Error(`${(error as Error).message} in ${JSON.stringify(request).slice(0, MAX_REQUEST_CHARS)}`);
     }
   }
 }
@@ -109,7 +109,7 @@ export async function sqliteShell(path: string, sql: string): Promise<string> {
   return result.stdout;
 }
 
-function encoded(value: AppParam): unknown {
+function encodeParam(value: AppParam): unknown {
   if (value instanceof Uint8Array) return { b: Buffer.from(value).toString("base64") };
   if (value instanceof Real) return { f: Object.is(value.value, -0) ? "-0.0" : String(value.value) };
   if (value instanceof RawText) throw new TypeError("Cannot bind RawText. Bind a blob and CAST it to TEXT.");
@@ -117,7 +117,7 @@ function encoded(value: AppParam): unknown {
   return value;
 }
 
-function decoded(value: unknown): AppValue {
+function decodeValue(value: unknown): AppValue {
   if (typeof value !== "object" || value === null) return value as AppValue;
   const { i, f, b, t } = value as { i?: string; f?: string; b?: string; t?: string };
   if (i !== undefined) return BigInt(i);

@@ -20,45 +20,45 @@ export type { Installed };
 
 /** Provides Python with Django. */
 export function haveDjango(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Django", () => ensurePython("django", () => {}));
+  return installOrSkip(context, "Django", () => ensurePython("django", () => {}));
 }
 
 /** Provides Python with Alembic and SQLAlchemy. */
 export function haveAlembic(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Alembic", () => ensurePython("alembic", () => {}));
+  return installOrSkip(context, "Alembic", () => ensurePython("alembic", () => {}));
 }
 
 /** Provides the linters for container files. Their executables are in `bin/` under the returned PYTHONPATH. */
 export function haveLinters(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "hadolint, check-jsonschema and kubernetes-validate", () => ensurePython("linters", () => {}));
+  return installOrSkip(context, "hadolint, check-jsonschema and kubernetes-validate", () => ensurePython("linters", () => {}));
 }
 
 /** Provides Node.js with Knex and better-sqlite3. */
 export function haveKnex(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Knex with better-sqlite3", () => ensureNpm("knex", () => {}));
+  return installOrSkip(context, "Knex with better-sqlite3", () => ensureNpm("knex", () => {}));
 }
 
 /** Provides Node.js with Drizzle, Sequelize and better-sqlite3. */
 export function haveSchemaTools(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Drizzle and Sequelize", () => ensureNpm("schema_tools", () => {}));
+  return installOrSkip(context, "Drizzle and Sequelize", () => ensureNpm("schema_tools", () => {}));
 }
 
 /** Provides the PocketBase executable. */
 export function havePocketBase(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "PocketBase", () => ensurePocketBase(() => {}));
+  return installOrSkip(context, "PocketBase", () => ensurePocketBase(() => {}));
 }
 
 /** Provides the sqlite3 shell of an old SQLite version. */
 export function haveSqlite(context: SkippableTest, version: string): Promise<Installed | undefined> {
-  return have(context, `SQLite ${version}`, () => ensureSqlite(version, () => {}));
+  return installOrSkip(context, `SQLite ${version}`, () => ensureSqlite(version, () => {}));
 }
 
 /** Provides Bun, even if the test runs on Deno. */
 export function haveBun(context: SkippableTest): Promise<Installed | undefined> {
-  return have(context, "Bun", async () => ({ program: RUNTIME === "bun" ? execPath : await bunProgram(), env: {} }));
+  return installOrSkip(context, "Bun", async () => ({ program: RUNTIME === "bun" ? execPath : await bunProgram(), env: {} }));
 }
 
-async function have(
+async function installOrSkip(
   context: SkippableTest,
   name: string,
   ensure: () => Promise<Installed>,
@@ -90,15 +90,15 @@ export async function runInstalled(
 /**
  * Creates a cluster without starting Marmot or creating any tables, so that the application can set up the databases.
  */
-export async function emptyCluster(count: number, args: readonly string[] = []): Promise<Cluster> {
+export async function createEmptyCluster(count: number, args: readonly string[] = []): Promise<Cluster> {
   const folder = await tempFolder();
   const server = await startNatsServer();
   const nodes: TestNode[] = [];
-  for (const name of "abcdefgh".slice(0, count)) nodes.push(await emptyNode(name, folder, server.url, args));
+  for (const name of "abcdefgh".slice(0, count)) nodes.push(await createEmptyNode(name, folder, server.url, args));
   return new Cluster(nodes, server, folder);
 }
 
-async function emptyNode(name: string, folder: TempFolder, url: string, args: readonly string[]): Promise<TestNode> {
+async function createEmptyNode(name: string, folder: TempFolder, url: string, args: readonly string[]): Promise<TestNode> {
   const path = folder.file(`${name}.db`);
   return new TestNode(name, path, await App.start(path), ["--nats-url", url, ...args], false);
 }

@@ -1,13 +1,13 @@
 /** Streams whose messages say nothing, and a node that stores them. Nobody waits for a clock. */
 import assert from "node:assert/strict";
 import { existsSync, readdirSync, renameSync } from "node:fs";
-import { storeMessages } from "../../src/backup/archive/archiver.ts";
+import { runArchiver } from "../../src/backup/archive/archiver.ts";
 import { writeManifest } from "../../src/backup/snapshot/manifest.ts";
-import { findMoment, messagesOf } from "../../src/backup/restore/recovery_points.ts";
+import { findRecoveryPoint, readArchivedMessages } from "../../src/backup/restore/recovery_points.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { createOwnTables, writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
-import { keptLog, problemsIn } from "./recording_log.ts";
+import { createInternalTables, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { createRecordingLog, createProblems } from "./recording_log.ts";
 import { MemoryStream } from "./memory_stream.ts";
 import type { TempFolder } from "./tmp.ts";
 
@@ -18,17 +18,17 @@ const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 /** Nodes of one cluster that write, and one of them that stores it. */
 export class World {
   readonly streams = [new MemoryStream("one"), new MemoryStream("two")];
-  readonly store: FolderStore;
-  readonly log = keptLog();
+  readonly store: FilesystemStore;
+  readonly log = createRecordingLog();
   /** of all that happens, ms */
   now = 1_000;
   readonly facts = new Map<string, string>();
 
   constructor(private readonly folder: TempFolder) {
-    this.store = new FolderStore(folder.path);
+    this.store = new FilesystemStore(folder.path);
     const db = openDatabase(folder.file("node.db"));
-    createOwnTables(db, new Map());
-    writeFact(db, "cluster", CLUSTER);
+    createInternalTables(db, new Map());
+    writeMetadata(db, "cluster", CLUSTER);
     db.close();
   }
 
@@ -88,13 +88,13 @@ export class World {
       return Promise.resolve(this.facts.get(key));
     };
     const shards = () => this.positions.map((cursor) => ({ cursor, stopped: null, stream: "", end: 0, publisher: "" }));
-    const registry = { change } as unknown as Parameters<typeof storeMessages>[1]["registry"];
-    await storeMessages(this.store, { registry, streams: this.streams }, {
+    const registry = { change } as unknown as Parameters<typeof runArchiver>[1]["registry"];
+    await runArchiver(this.store, { registry, streams: this.streams }, {
       dbPath: this.folder.file("node.db"),
       runtime: { clock: { now: () => clock, sleep }, log: SILENT } as unknown as Parameters<
-        typeof storeMessages
+        typeof runArchiver
       >[2]["runtime"],
-      problems: problemsIn(this.log),
+      problems: createProblems(this.log),
       signal: end.signal,
       status: () => ({ id: "n", connected: true, shards: shards() }),
     });
@@ -113,10 +113,10 @@ export class World {
    * @returns the sequences that a moment ends at, as its messages lead there
    */
   async at(at?: number, each: () => unknown = () => {}): Promise<number[]> {
-    const { snapshot, messages } = await findMoment(this.store, { at }, SIGNAL);
+    const { snapshot, messages } = await findRecoveryPoint(this.store, { at }, SIGNAL);
     const ends = [...snapshot.positions];
     if (messages === undefined) return ends;
-    for await (const entries of messagesOf(messages, ends.map((sequence) => ({ sequence, digest: null })))) {
+    for await (const entries of readArchivedMessages(messages, ends.map((sequence) => ({ sequence, digest: null })))) {
       for (const { shard, message: { sequence } } of entries) assert.equal(sequence, ++ends[shard]!);
       await each();
     }

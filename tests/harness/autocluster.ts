@@ -3,40 +3,40 @@ import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdirSync, rmSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { App } from "./app.ts";
-import { type Cluster, type ClusterOptions, TestNode, until } from "./cluster.ts";
+import { type Cluster, type ClusterOptions, TestNode, waitUntil } from "./cluster.ts";
 import { freePort, natsServerFlags } from "./nats.ts";
 import { runProgram, startProgram } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 
-const PAUSE_MS = 50;
+const WRITE_INTERVAL_MS = 50;
 
 /** Options for a cluster that consists of a seed node with an embedded broker. */
-export const FIRST_NODE: ClusterOptions = {
+export const SEED_NODE_OPTIONS: ClusterOptions = {
   nodes: 1,
   broker: "embedded",
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)",
 };
 
 /** Adds a node to the cluster and starts it with an invitation from `host`. */
-export async function joined(cluster: Cluster, name: string, host: TestNode = cluster.a): Promise<TestNode> {
-  const { path, args, line } = await invited(cluster, name, host);
+export async function joinNode(cluster: Cluster, name: string, host: TestNode = cluster.a): Promise<TestNode> {
+  const { path, args, invitation } = await inviteNode(cluster, name, host);
   const node = new TestNode(name, path, await App.start(path), args, false);
   cluster.nodes.push(node);
-  await node.start("--join", line);
+  await node.start("--join", invitation);
   return node;
 }
 
 /** Like `joinNode`, but starts the application only after Marmot has created the database file. */
-export async function joinedAlone(cluster: Cluster, name: string, timeoutMs: number): Promise<TestNode> {
-  const { path, args, line } = await invited(cluster, name, cluster.a);
-  const marmot = await startProgram([...marmotCommand(), "--db-path", path, ...args, "--join", line]);
-  const isThere = async () => {
+export async function joinNodeBeforeApp(cluster: Cluster, name: string, timeoutMs: number): Promise<TestNode> {
+  const { path, args, invitation } = await inviteNode(cluster, name, cluster.a);
+  const marmot = await startProgram([...marmotCommand(), "--db-path", path, ...args, "--join", invitation]);
+  const databaseExists = async () => {
     const exit = await Promise.race([marmot.exited, Promise.resolve()]);
     if (exit !== undefined) assert.fail(`Marmot exited unexpectedly with ${JSON.stringify(exit)}\n${marmot.output}`);
     return existsSync(path);
   };
   try {
-    await until("the database file exists", isThere, { timeoutMs });
+    await waitUntil("the database file exists", databaseExists, { timeoutMs });
   } catch (error) {
     await marmot.kill();
     throw error;
@@ -48,25 +48,25 @@ export async function joinedAlone(cluster: Cluster, name: string, timeoutMs: num
 }
 
 /** Creates a directory for a new node, and returns its database path, flags and invitation. */
-async function invited(cluster: Cluster, name: string, host: TestNode) {
+async function inviteNode(cluster: Cluster, name: string, host: TestNode) {
   const { folder } = cluster;
   await host.marmot!.waitFor(/ connected broker=/);
-  const known = /listen=127\.0\.0\.1:(\d+)/.exec(host.log)?.[1] ?? await freePort();
-  const door = `127.0.0.1:${known}`;
-  const invite = [...marmotCommand(), "invite", host.path, "--address", door, "--broker-addr", door];
+  const gatewayPort = /listen=127\.0\.0\.1:(\d+)/.exec(host.log)?.[1] ?? await freePort();
+  const gatewayAddress = `127.0.0.1:${gatewayPort}`;
+  const invite = [...marmotCommand(), "invite", host.path, "--address", gatewayAddress, "--broker-addr", gatewayAddress];
   const { code, stdout, stderr } = await runProgram(invite);
   assert.equal(code, 0, stderr);
   mkdirSync(folder.file(name));
   const args = ["--broker-addr", `127.0.0.1:${await freePort()}`, ...await natsServerFlags()];
-  return { path: folder.file(name, "my.db"), args, line: stdout.trim() };
+  return { path: folder.file(name, "my.db"), args, invitation: stdout.trim() };
 }
 
 /** Inserts a row every `pauseMs` in the background. `stop()` returns the number of rows inserted. */
-export function writing(node: TestNode, pauseMs = PAUSE_MS): { stop(): Promise<number> } {
-  let isOver = false;
+export function startWriting(node: TestNode, pauseMs = WRITE_INTERVAL_MS): { stop(): Promise<number> } {
+  let stopped = false;
   const running = (async () => {
     let count = 0;
-    for (; !isOver; count++) {
+    for (; !stopped; count++) {
       await node.app.run("INSERT INTO note VALUES (?, ?)", `${node.name}-${count}`, "written");
       // Leave CPU time for the rest of the test.
       await sleep(pauseMs);
@@ -77,14 +77,14 @@ export function writing(node: TestNode, pauseMs = PAUSE_MS): { stop(): Promise<n
   running.catch(() => {});
   return {
     stop: () => {
-      isOver = true;
+      stopped = true;
       return running;
     },
   };
 }
 
 /** Copies the database and data directory of a stopped node, and returns a function that restores the copy. */
-export async function takeImage(node: TestNode): Promise<() => Promise<void>> {
+export async function takeDiskImage(node: TestNode): Promise<() => Promise<void>> {
   const files = [node.folder, node.path, `${node.path}-wal`];
   const image = (path: string) => `${path}.image`;
   const copy = (from: string, to: string) => existsSync(from) && cpSync(from, to, { recursive: true });

@@ -17,8 +17,8 @@ export interface CertificateFiles {
   readonly key: string;
 }
 
-const HERE = "subjectAltName=DNS:localhost,IP:127.0.0.1";
-const ELSEWHERE = "subjectAltName=DNS:elsewhere.example";
+const LOCALHOST_SAN = "subjectAltName=DNS:localhost,IP:127.0.0.1";
+const OTHER_HOST_SAN = "subjectAltName=DNS:elsewhere.example";
 
 export async function makeCertificates(folder: TempFolder): Promise<Certificates> {
   const ca = await makeCa(folder, "ca");
@@ -26,14 +26,14 @@ export async function makeCertificates(folder: TempFolder): Promise<Certificates
   return {
     ca: ca.cert,
     otherCa: otherCa.cert,
-    server: await makeLeaf(folder, "server", ca, HERE),
-    otherName: await makeLeaf(folder, "other-name", ca, ELSEWHERE),
+    server: await makeLeaf(folder, "server", ca, LOCALHOST_SAN),
+    otherName: await makeLeaf(folder, "other-name", ca, OTHER_HOST_SAN),
     client: await makeLeaf(folder, "client", ca, "subjectAltName=DNS:client"),
   };
 }
 
 export async function makeCa(folder: TempFolder, name: string): Promise<CertificateFiles> {
-  const files = filesOf(folder, name);
+  const files = certificatePaths(folder, name);
   await openssl(["req", "-x509", "-subj", `/CN=${name}`, ...keyOptions(files), "-out", files.cert]);
   return files;
 }
@@ -42,9 +42,9 @@ export async function makeLeaf(
   folder: TempFolder,
   name: string,
   ca: CertificateFiles,
-  altName: string = HERE,
+  altName: string = LOCALHOST_SAN,
 ): Promise<CertificateFiles> {
-  const files = filesOf(folder, name);
+  const files = certificatePaths(folder, name);
   const usage = "extendedKeyUsage=serverAuth,clientAuth";
   await openssl([
     ...["req", "-x509", "-subj", `/CN=${name}`, "-CA", ca.cert, "-CAkey", ca.key],
@@ -55,7 +55,7 @@ export async function makeLeaf(
   return files;
 }
 
-function filesOf(folder: TempFolder, name: string): CertificateFiles {
+function certificatePaths(folder: TempFolder, name: string): CertificateFiles {
   return { cert: folder.file(`${name}.crt`), key: folder.file(`${name}.key`) };
 }
 

@@ -4,7 +4,7 @@ import { rmSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { App, type Facts } from "./app.ts";
+import { App, type ReplicationState } from "./app.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "./nats.ts";
 import { type Program, startProgram, WAIT_TIMEOUT_MS } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
@@ -12,11 +12,11 @@ import { haveProgram } from "./skip.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
 /** Tables with this prefix are excluded when nodes are compared. */
-const LOCAL = "local_";
-const POLL_MS = 20;
-const LOG_SHOWN_CHARS = 6_000;
-const ROWS_SHOWN = 3;
-const ROW_SHOWN_CHARS = 300;
+const LOCAL_TABLE_PREFIX = "local_";
+const POLL_INTERVAL_MS = 20;
+const MAX_LOG_CHARS = 6_000;
+const MAX_DIFFERING_ROWS = 3;
+const MAX_ROW_CHARS = 300;
 
 export interface ClusterOptions {
   /** Defaults to 2. */
@@ -28,7 +28,7 @@ export interface ClusterOptions {
   /** Additional configuration for the external nats-server. */
   readonly serverConfig?: string;
   /** SQL that initializes each database before Marmot starts. By default, it only enables WAL mode. */
-  readonly prepare?: string | ((place: number) => string);
+  readonly prepare?: string | ((index: number) => string);
   /** Timeout for the `prepare` script. */
   readonly prepareMs?: number | undefined;
   /** Whether the applications register custom functions and a collation. See `App.start`. */
@@ -39,7 +39,7 @@ export interface ClusterOptions {
 export class TestNode {
   marmot: Program | undefined;
   /** The output of this node's previous Marmot processes. */
-  #formerly = "";
+  #previousOutput = "";
 
   constructor(
     readonly name: string,
@@ -56,16 +56,16 @@ export class TestNode {
 
   /** The output of all Marmot processes that have run on this node. */
   get log(): string {
-    return this.#formerly + (this.marmot?.output ?? "");
+    return this.#previousOutput + (this.marmot?.output ?? "");
   }
 
   /** Starts Marmot and waits until it has initialized the database. Rejects with the log if Marmot exits first. */
-  async start(...more: string[]): Promise<void> {
-    const marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.args, ...more]);
+  async start(...extraArgs: string[]): Promise<void> {
+    const marmot = await startProgram([...marmotCommand(), "--db-path", this.path, ...this.args, ...extraArgs]);
     this.marmot = marmot;
     const ended = marmot.exited.then((exit) => Promise.reject(new Error(`Marmot exited: ${JSON.stringify(exit)}`)));
     ended.catch(() => {/* Reported by the race below, or later by assertRunning(). */});
-    const ready = until(`the database of ${this.name} is initialized`, async () => (await this.app.facts()).ready, {
+    const ready = waitUntil(`the database of ${this.name} is initialized`, async () => (await this.app.replicationState()).ready, {
       nodes: [this],
     });
     await Promise.race([ready, ended]).catch((error) => {
@@ -74,19 +74,19 @@ export class TestNode {
   }
 
   /** Starts an additional application on this database. The caller must dispose of it. */
-  anotherApp(): Promise<App> {
+  startExtraApp(): Promise<App> {
     return App.start(this.path, { functions: this.functions });
   }
 
   /** Kills the application, runs `whileStopped`, and starts the application again. */
-  async restartApp(meanwhile: () => Promise<void> = () => Promise.resolve()): Promise<void> {
+  async restartApp(whileStopped: () => Promise<void> = () => Promise.resolve()): Promise<void> {
     await this.app[Symbol.asyncDispose]();
-    await meanwhile();
-    this.app = await this.anotherApp();
+    await whileStopped();
+    this.app = await this.startExtraApp();
   }
 
   /** Deletes the database file and restarts Marmot without it. */
-  async loseFile(): Promise<void> {
+  async restartWithoutDatabase(): Promise<void> {
     await this.stop();
     await this.restartApp(async () => {
       for (const suffix of ["", "-wal", "-shm"]) rmSync(this.path + suffix, { force: true });
@@ -106,17 +106,17 @@ export class TestNode {
 
   /** Stops Marmot with SIGTERM and returns its exit code. */
   async stop(): Promise<number | null> {
-    return (await this.#end("stop"))?.code ?? null;
+    return (await this.#terminate("stop"))?.code ?? null;
   }
 
   /** Kills Marmot with SIGKILL. */
   async kill(): Promise<void> {
-    await this.#end("kill");
+    await this.#terminate("kill");
   }
 
   /** Suspends Marmot while it holds no database lock, so that it cannot block the application during the freeze. */
-  async freezeAtRest(): Promise<void> {
-    const isFree = () => {
+  async freezeWhenUnlocked(): Promise<void> {
+    const isUnlocked = () => {
       const db = new DatabaseSync(this.path, { timeout: 0 });
       try {
         db.exec("BEGIN EXCLUSIVE; ROLLBACK");
@@ -129,27 +129,27 @@ export class TestNode {
       }
     };
     this.freeze();
-    while (!isFree()) {
+    while (!isUnlocked()) {
       this.thaw();
-      await sleep(POLL_MS);
+      await sleep(POLL_INTERVAL_MS);
       this.freeze();
     }
   }
 
   /** Throws, with the end of the log, if Marmot has exited unexpectedly. */
-  async running(): Promise<void> {
+  async assertRunning(): Promise<void> {
     if (this.marmot === undefined) return;
     const exit = await Promise.race([this.marmot.exited, Promise.resolve()]);
     if (exit !== undefined) {
-      assert.fail(`${this.name}: Marmot exited unexpectedly with ${JSON.stringify(exit)}\n${shown(this.log)}`);
+      assert.fail(`${this.name}: Marmot exited unexpectedly with ${JSON.stringify(exit)}\n${logTail(this.log)}`);
     }
   }
 
-  async #end(how: "stop" | "kill") {
+  async #terminate(how: "stop" | "kill") {
     const marmot = this.marmot;
     this.marmot = undefined;
     const exit = await marmot?.[how]();
-    this.#formerly += marmot?.output ?? "";
+    this.#previousOutput += marmot?.output ?? "";
     return exit;
   }
 }
@@ -184,9 +184,9 @@ export class Cluster implements AsyncDisposable {
     return this.node(2);
   }
 
-  node(place: number): TestNode {
-    const node = this.nodes[place];
-    assert.ok(node !== undefined, `The cluster has no node at index ${place}.`);
+  node(index: number): TestNode {
+    const node = this.nodes[index];
+    assert.ok(node !== undefined, `The cluster has no node at index ${index}.`);
     return node;
   }
 
@@ -199,27 +199,27 @@ export class Cluster implements AsyncDisposable {
     await Promise.all(this.nodes.map(async (node) => {
       const before = new Set(await tables(node));
       await node.app.script(sql);
-      const made = (await tables(node)).filter((table) => !before.has(table) && !uncaptured.includes(table));
-      if (node.marmot !== undefined) await this.captured(made, [node]);
+      const created = (await tables(node)).filter((table) => !before.has(table) && !uncaptured.includes(table));
+      if (node.marmot !== undefined) await this.captured(created, [node]);
     }));
   };
 
   /** Waits until the tables have capture triggers on the given nodes. */
   readonly captured = async (tables: readonly string[], nodes: readonly TestNode[] = this.nodes): Promise<void> => {
     const check = async (node: TestNode) => {
-      const captured = new Set((await node.app.facts()).captured);
+      const captured = new Set((await node.app.replicationState()).captured);
       return tables.every((table) => captured.has(table));
     };
     const all = async () => (await Promise.all(nodes.map(check))).every((done) => done);
-    await until(`these tables are captured: ${tables.join(", ")}`, all, { nodes });
+    await waitUntil(`these tables are captured: ${tables.join(", ")}`, all, { nodes });
   };
 
   /**
    * Waits for replication to settle, then runs `body` with all Marmot processes frozen, so its writes are concurrent.
    */
-  readonly apart = async (body: () => Promise<void>): Promise<void> => {
+  readonly whileFrozen = async (body: () => Promise<void>): Promise<void> => {
     await this.settled();
-    for (const node of this.nodes) await node.freezeAtRest();
+    for (const node of this.nodes) await node.freezeWhenUnlocked();
     try {
       await body();
     } finally {
@@ -228,7 +228,7 @@ export class Cluster implements AsyncDisposable {
   };
 
   /** Adds a node for the existing database `NAME.db`, with the flags of the last node. Does not start Marmot. */
-  async join(name: string): Promise<TestNode> {
+  async addNode(name: string): Promise<TestNode> {
     const { args, functions } = this.node(this.nodes.length - 1);
     const path = this.folder.file(`${name}.db`);
     const node = new TestNode(name, path, await App.start(path, { functions }), args, functions);
@@ -239,8 +239,8 @@ export class Cluster implements AsyncDisposable {
   /** Waits until all changes so far have been published, and applied on every node. */
   readonly settled = async (options: ConvergedOptions = {}): Promise<void> => {
     const { nodes = this.nodes, timeoutMs = WAIT_TIMEOUT_MS } = options;
-    const all = async () => settledFacts(await Promise.all(nodes.map((node) => node.app.facts())));
-    await until("all nodes have published and applied everything", all, { nodes, timeoutMs });
+    const all = async () => isSettled(await Promise.all(nodes.map((node) => node.app.replicationState())));
+    await waitUntil("all nodes have published and applied everything", all, { nodes, timeoutMs });
   };
 
   /**
@@ -252,11 +252,11 @@ export class Cluster implements AsyncDisposable {
     await this.settled(options);
     const dumps = await Promise.all(nodes.map((node) => node.app.dump()));
     for (const dump of dumps) {
-      for (const table of Object.keys(dump)) if (table.startsWith(LOCAL) || except.includes(table)) delete dump[table];
+      for (const table of Object.keys(dump)) if (table.startsWith(LOCAL_TABLE_PREFIX) || except.includes(table)) delete dump[table];
     }
-    for (const [place, dump] of dumps.entries()) {
+    for (const [index, dump] of dumps.entries()) {
       if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
-      assert.fail(await differences([nodes[0]!, nodes[place]!], [dumps[0]!, dump]));
+      assert.fail(await describeDifferences([nodes[0]!, nodes[index]!], [dumps[0]!, dump]));
     }
   };
 
@@ -275,14 +275,14 @@ export async function startCluster(options: ClusterOptions = {}): Promise<Cluste
   const server = options.broker === "embedded" ? undefined : await startNatsServer({ config: options.serverConfig });
   const port = server?.port ?? await freePort();
   const nodes: TestNode[] = [];
-  for (let place = 0; place < count; place++) {
-    const name = "abcdefgh".charAt(place);
+  for (let index = 0; index < count; index++) {
+    const name = "abcdefgh".charAt(index);
     const path = folder.file(`${name}.db`);
     const functions = options.functions ?? false;
     const app = await App.start(path, { functions });
     const { prepare = "PRAGMA journal_mode = WAL" } = options;
-    await app.script(typeof prepare === "string" ? prepare : prepare(place), options.prepareMs);
-    const broker = server === undefined ? await embeddedFlags(place, port, folder) : ["--nats-url", server.url];
+    await app.script(typeof prepare === "string" ? prepare : prepare(index), options.prepareMs);
+    const broker = server === undefined ? await embeddedFlags(index, port, folder) : ["--nats-url", server.url];
     nodes.push(new TestNode(name, path, app, [...broker, ...args], functions));
   }
   const cluster = new Cluster(nodes, server, folder);
@@ -296,8 +296,8 @@ export async function startCluster(options: ClusterOptions = {}): Promise<Cluste
   return cluster;
 }
 
-async function embeddedFlags(place: number, port: number, folder: TempFolder): Promise<string[]> {
-  if (place === 0) return ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()];
+async function embeddedFlags(index: number, port: number, folder: TempFolder): Promise<string[]> {
+  if (index === 0) return ["--listen", `127.0.0.1:${port}`, ...await natsServerFlags()];
   return ["--nats-url", `nats://127.0.0.1:${port}`, "--nats-credentials", folder.file("a.db-marmot", "credentials")];
 }
 
@@ -309,12 +309,12 @@ type ClusterTest = (name: string, body: (cluster: Cluster) => Promise<void>) => 
  */
 export function clusterTests(options: ClusterOptions = {}): ClusterTest {
   let shared: Promise<Cluster> | undefined;
-  const end = async () => {
-    const ending = shared;
+  const disposeShared = async () => {
+    const previous = shared;
     shared = undefined;
-    await (await ending)?.[Symbol.asyncDispose]();
+    await (await previous)?.[Symbol.asyncDispose]();
   };
-  after(end);
+  after(disposeShared);
   return (name, body) => {
     test(name, async (context) => {
       if (!await haveProgram(context, ["python3", "--version"])) return;
@@ -322,9 +322,9 @@ export function clusterTests(options: ClusterOptions = {}): ClusterTest {
       try {
         const cluster = await shared;
         await body(cluster);
-        for (const node of cluster.nodes) await node.running();
+        for (const node of cluster.nodes) await node.assertRunning();
       } catch (error) {
-        await end().catch(() => {/* Report the test's error instead. */});
+        await disposeShared().catch(() => {/* Report the test's error instead. */});
         throw error;
       }
     });
@@ -332,13 +332,13 @@ export function clusterTests(options: ClusterOptions = {}): ClusterTest {
 }
 
 /** Returns a `test` function that starts a new cluster for each test. */
-export function ownClusterTests(options: ClusterOptions = {}): ClusterTest {
+export function isolatedClusterTests(options: ClusterOptions = {}): ClusterTest {
   return (name, body) => {
     test(name, async (context) => {
       if (!await haveProgram(context, ["python3", "--version"])) return;
       await using cluster = await startCluster(options);
       await body(cluster);
-      for (const node of cluster.nodes) await node.running();
+      for (const node of cluster.nodes) await node.assertRunning();
     });
   };
 }
@@ -347,20 +347,20 @@ export function ownClusterTests(options: ClusterOptions = {}): ClusterTest {
  * Polls until `check` returns true. Rejects with the logs of `nodes` on timeout, or if Marmot exits on one of them.
  * @param description a clause that completes "waiting until …"
  */
-export async function until(
-  promise: string,
+export async function waitUntil(
+  description: string,
   check: () => Promise<boolean>,
   { nodes = [], timeoutMs = WAIT_TIMEOUT_MS }: { nodes?: readonly TestNode[]; timeoutMs?: number } = {},
 ): Promise<void> {
   const started = Date.now();
   while (!await check()) {
-    for (const node of nodes) await node.running();
+    for (const node of nodes) await node.assertRunning();
     if (Date.now() - started > timeoutMs) {
-      const facts = await Promise.all(nodes.map(async ({ app }) => JSON.stringify(await app.facts())));
-      const logs = nodes.map((node, place) => `--- ${node.name}: ${facts[place]}\n${shown(node.log)}`);
-      assert.fail(`Timed out after ${timeoutMs} ms waiting until ${promise}\n${logs.join("\n")}`);
+      const states = await Promise.all(nodes.map(async ({ app }) => JSON.stringify(await app.replicationState())));
+      const logs = nodes.map((node, index) => `--- ${node.name}: ${states[index]}\n${logTail(node.log)}`);
+      assert.fail(`Timed out after ${timeoutMs} ms waiting until ${description}\n${logs.join("\n")}`);
     }
-    await sleep(POLL_MS);
+    await sleep(POLL_INTERVAL_MS);
   }
 }
 
@@ -368,21 +368,21 @@ export async function until(
  * Waits until the node's log matches `pattern`, because log output can lag behind the status. If `times` is given,
  * asserts exactly that many matches.
  */
-export async function logged(node: TestNode, line: RegExp, times?: number): Promise<void> {
-  const found = () => node.log.match(new RegExp(line, "g"))?.length ?? 0;
-  await until(`the log matches ${line}`, () => Promise.resolve(found() >= (times ?? 1)), { nodes: [node] });
-  if (times !== undefined) assert.equal(found(), times, node.log);
+export async function waitForLog(node: TestNode, pattern: RegExp, times?: number): Promise<void> {
+  const countMatches = () => node.log.match(new RegExp(pattern, "g"))?.length ?? 0;
+  await waitUntil(`the log matches ${pattern}`, () => Promise.resolve(countMatches() >= (times ?? 1)), { nodes: [node] });
+  if (times !== undefined) assert.equal(countMatches(), times, node.log);
 }
 
-function settledFacts(all: readonly Facts[]): boolean {
+function isSettled(all: readonly ReplicationState[]): boolean {
   const cursors = JSON.stringify(all[0]?.cursors);
-  return all.every((facts) => {
-    const { ready, pending, parked } = facts;
-    return ready && Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(facts.cursors) === cursors;
+  return all.every((state) => {
+    const { ready, pending, parked } = state;
+    return ready && Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(state.cursors) === cursors;
   });
 }
 
-async function differences(
+async function describeDifferences(
   nodes: readonly [TestNode, TestNode],
   dumps: readonly [Record<string, string>, Record<string, string>],
 ): Promise<string> {
@@ -390,23 +390,23 @@ async function differences(
   const lines = [`${one.name} and ${other.name} differ`];
   const tables = new Set(dumps.flatMap((dump) => Object.keys(dump)));
   for (const table of tables) {
-    const [here, there] = [dumps[0][table], dumps[1][table]];
-    if (here === there) continue;
-    lines.push(`table ${table}: ${here ?? "missing"} in ${one.name}, ${there ?? "missing"} in ${other.name}`);
-    if (here === undefined || there === undefined) continue;
+    const [firstDigest, secondDigest] = [dumps[0][table], dumps[1][table]];
+    if (firstDigest === secondDigest) continue;
+    lines.push(`table ${table}: ${firstDigest ?? "missing"} in ${one.name}, ${secondDigest ?? "missing"} in ${other.name}`);
+    if (firstDigest === undefined || secondDigest === undefined) continue;
     const [rows, others] = [await one.app.rows(table), await other.app.rows(table)];
-    lines.push(...onlyIn(one.name, rows, others), ...onlyIn(other.name, others, rows));
+    lines.push(...describeRowsOnlyIn(one.name, rows, others), ...describeRowsOnlyIn(other.name, others, rows));
   }
-  for (const node of nodes) lines.push(`--- ${node.name}`, shown(node.log));
+  for (const node of nodes) lines.push(`--- ${node.name}`, logTail(node.log));
   return lines.join("\n");
 }
 
-function onlyIn(name: string, rows: readonly string[], others: readonly string[]): string[] {
+function describeRowsOnlyIn(name: string, rows: readonly string[], others: readonly string[]): string[] {
   const known = new Set(others);
-  const only = rows.filter((row) => !known.has(row)).slice(0, ROWS_SHOWN);
-  return only.map((row) => `  only in ${name}: ${row.slice(0, ROW_SHOWN_CHARS)}`);
+  const only = rows.filter((row) => !known.has(row)).slice(0, MAX_DIFFERING_ROWS);
+  return only.map((row) => `  only in ${name}: ${row.slice(0, MAX_ROW_CHARS)}`);
 }
 
-function shown(log: string): string {
-  return log.length > LOG_SHOWN_CHARS ? `…${log.slice(-LOG_SHOWN_CHARS)}` : log;
+function logTail(log: string): string {
+  return log.length > MAX_LOG_CHARS ? `…${log.slice(-MAX_LOG_CHARS)}` : log;
 }

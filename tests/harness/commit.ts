@@ -8,7 +8,7 @@ const PROJECT = fileURLToPath(new URL("../../", import.meta.url));
  * Returns the short hash of HEAD, followed by " and changes" if tracked files in `folders` are modified. Returns
  * "unknown" if git fails.
  */
-export function commitOf(...folders: readonly string[]): string {
+export function describeRevision(...folders: readonly string[]): string {
   const git = (...args: string[]) =>
     execFileSync("git", args, { cwd: PROJECT, encoding: "utf8", stdio: ["ignore", "pipe", "ignore"] }).trim();
   try {

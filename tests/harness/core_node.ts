@@ -1,20 +1,20 @@
 /** The engine of a node, driven one step at a time: no timers, no broker, no process. */
 import { Buffer } from "node:buffer";
 import { Acceptance, type Delivery } from "../../src/wire/acceptance.ts";
-import type { Applied, Applier } from "../../src/replication/apply/applier.ts";
+import type { ApplyResult, Applier } from "../../src/replication/apply/applier.ts";
 import type { TableMapping } from "../../src/replication/apply/table_mapping.ts";
-import type { Agreement } from "../../src/core/broker_interface.ts";
+import type { TablePlacement } from "../../src/core/broker_interface.ts";
 import type { Capture } from "../../src/replication/capture/capture.ts";
 import type { Database } from "../../src/core/database_interface.ts";
 import { Engine } from "../../src/replication/engine.ts";
 import type { Log } from "../../src/core/runtime_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
-import type { Installed } from "../../src/sqlite/install/installed_state.ts";
+import type { InstalledState } from "../../src/sqlite/install/installed_state.ts";
 import type { Publisher } from "../../src/replication/stream/publisher.ts";
 import type { TablePatterns } from "../../src/core/table_filter.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
-import { problemsIn } from "./recording_log.ts";
+import { createProblems } from "./recording_log.ts";
 import type { MemoryStream } from "./memory_stream.ts";
 
 const SILENT: Log = { debug() {}, info() {}, warn() {}, error() {} };
@@ -44,13 +44,13 @@ interface CoreShard {
   readonly queue: Delivery[];
 }
 
-function agree({ logs, names }: Installed, placement: Agreement["placement"]): Map<string, Agreement> {
-  return new Map([...logs].map((name) => [name, { placement, home: names.homeOf(name) }]));
+function agree({ logs, names }: InstalledState, placement: TablePlacement["placement"]): Map<string, TablePlacement> {
+  return new Map([...logs].map((name) => [name, { placement, home: names.getHomeName(name) }]));
 }
 
 /** One process of a node. A crash is `close`, and a new CoreNode on the same file. */
 export class CoreNode {
-  readonly problems = problemsIn(SILENT);
+  readonly problems = createProblems(SILENT);
   readonly engine: Engine;
   readonly db: Database;
   readonly nonce: string;
@@ -76,15 +76,15 @@ export class CoreNode {
       frameBytes: given.frameBytes,
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
       agreements: (installed) => agree(installed, given.whole === true ? "whole" : "rows"),
-      notice: (table, reason) => this.notices.push(`${table}: ${reason}`),
+      onNotApplied: (table, reason) => this.notices.push(`${table}: ${reason}`),
       receives: () => true,
       wake: () => {},
-      mendsReferences: () => true,
+      mayRepairForeignKeys: () => true,
     });
     this.install();
     this.engine.connect(given.streams, (other) => this.conflict = other);
     this.shards = given.streams.map((_, shard) => {
-      const acceptance = new Acceptance(this.applier.allSeen(shard));
+      const acceptance = new Acceptance(this.applier.getAcceptanceState(shard));
       const publisher = this.engine.publishers[shard]!;
       return { publisher, acceptance, received: this.applier.cursor(shard).sequence, queue: [] };
     });
@@ -102,7 +102,7 @@ export class CoreNode {
     return this.engine.applier;
   }
 
-  get installed(): Installed {
+  get installed(): InstalledState {
     return this.engine.installed;
   }
 
@@ -137,7 +137,7 @@ export class CoreNode {
   }
 
   /** Applies what was received, as far as it fits one transaction. */
-  apply(shard: number): Applied | undefined {
+  apply(shard: number): ApplyResult | undefined {
     const { queue } = this.shards[shard]!;
     if (queue.length === 0) return undefined;
     const applied = this.engine.applyNext(new Map([[shard, queue]]));
@@ -148,7 +148,7 @@ export class CoreNode {
 
   /** Lays on what is parked, as far as it can be. */
   applyParked(): void {
-    this.applier.waiting.retry();
+    this.applier.parkedTables.clearFailures();
     while (this.applier.applyParked());
   }
 
@@ -179,7 +179,7 @@ export async function converge(nodes: readonly CoreNode[], streams: readonly Mem
         node.publish(shard);
         quiet &&= node.shards[shard]!.publisher.kind === "ready";
       }
-      quiet &&= stream.network.length === 0;
+      quiet &&= stream.inFlight.length === 0;
       stream.flush();
       await settle();
       for (const node of nodes) {
@@ -188,9 +188,9 @@ export async function converge(nodes: readonly CoreNode[], streams: readonly Mem
           if (kind === "replaced") throw new Error("replaced");
         }
         node.applyParked();
-        node.engine.publishNotes();
-        for (let step = 0; step < GAP_STEPS; step++) node.engine.settleGaps();
-        owed ||= readGaps(node.db).length > 0 || node.engine.references?.areWhole === false;
+        node.engine.publishControlMessages();
+        for (let step = 0; step < GAP_STEPS; step++) node.engine.advanceRepairs();
+        owed ||= readGaps(node.db).length > 0 || node.engine.foreignKeyRepair?.isComplete === false;
       }
     }
     if (quiet && owed) gapsAlone++;

@@ -1,13 +1,13 @@
 /** Counts database work in rows, so that performance tests do not depend on the speed of the machine. */
 import type { Database } from "../../src/core/database_interface.ts";
 
-export interface Counting extends Database {
+export interface RowCountingDatabase extends Database {
   /** The number of rows read or written through prepared statements. */
   rows: number;
 }
 
-export function counting(db: Database): Counting {
-  const counted: Counting = Object.assign(Object.create(db), { rows: 0 });
+export function withRowCounter(db: Database): RowCountingDatabase {
+  const counted: RowCountingDatabase = Object.assign(Object.create(db), { rows: 0 });
   const count = <T extends readonly unknown[]>(rows: T): T => {
     counted.rows += rows.length;
     return rows;

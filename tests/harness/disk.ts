@@ -5,7 +5,7 @@ import { join } from "node:path";
 import process from "node:process";
 
 const CHUNK_BYTES = 1024 * 1024;
-const LAST_BYTES = 4096;
+const SMALL_CHUNK_BYTES = 4096;
 
 export class LimitedDisk implements AsyncDisposable {
   private constructor(readonly path: string, private readonly unmount: () => void) {}
@@ -13,9 +13,9 @@ export class LimitedDisk implements AsyncDisposable {
   /** Mounts a tmpfs of the given size at `path`. Returns undefined if the user may not mount file systems. */
   static async mount(path: string, bytes: number): Promise<LimitedDisk | undefined> {
     await mkdir(path, { recursive: true });
-    for (const rights of [[], ["sudo", "-n"]]) {
+    for (const prefix of [[], ["sudo", "-n"]]) {
       const run = (...command: string[]) => {
-        const [program = "", ...args] = [...rights, ...command];
+        const [program = "", ...args] = [...prefix, ...command];
         return spawnSync(program, args, { stdio: "ignore" }).status === 0;
       };
       const owner = `uid=${process.getuid?.() ?? 0},mode=700`;
@@ -30,17 +30,17 @@ export class LimitedDisk implements AsyncDisposable {
 
   /** Uses up all free space with a filler file. */
   async fill(): Promise<void> {
-    await using file = await open(this.#ballast, "a");
-    for (let size = CHUNK_BYTES; size >= LAST_BYTES;) {
+    await using file = await open(this.#fillerPath, "a");
+    for (let size = CHUNK_BYTES; size >= SMALL_CHUNK_BYTES;) {
       const { bavail, bsize } = await statfs(this.path);
-      if (bavail * bsize < size) size = size === CHUNK_BYTES ? LAST_BYTES : 0;
+      if (bavail * bsize < size) size = size === CHUNK_BYTES ? SMALL_CHUNK_BYTES : 0;
       else if (!await file.write(new Uint8Array(size)).then(() => true, () => false)) size = 0;
     }
   }
 
   /** Deletes the filler file. */
   async free(): Promise<void> {
-    await rm(this.#ballast, { force: true });
+    await rm(this.#fillerPath, { force: true });
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -49,7 +49,7 @@ export class LimitedDisk implements AsyncDisposable {
     return Promise.resolve();
   }
 
-  get #ballast(): string {
+  get #fillerPath(): string {
     return join(this.path, "ballast");
   }
 }

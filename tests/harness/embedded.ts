@@ -6,12 +6,12 @@ import { connect, type NatsConnection, nkeyAuthenticator } from "@nats-io/transp
 import { type EmbeddedServer, type ServerOptions, startServer } from "../../src/broker/server/supervisor.ts";
 import type { Log, LogFields } from "../../src/core/runtime_interface.ts";
 import { freePort, natsServerProgram } from "./nats.ts";
-import { within } from "./process.ts";
+import { withTimeout } from "./process.ts";
 
-const TOLD_TIMEOUT_MS = 20_000;
+const LOG_TIMEOUT_MS = 20_000;
 const API_TIMEOUT_MS = 2_000;
 const EVENTUALLY_TIMEOUT_MS = 30_000;
-const POLL_MS = 100;
+const POLL_INTERVAL_MS = 100;
 
 /** A log that lets a test wait for a message. */
 export class WatchedLog implements Log {
@@ -24,23 +24,23 @@ export class WatchedLog implements Log {
   error = (message: string, fields?: LogFields) => this.#add("error", message, fields);
 
   /** Waits for the first matching line at or after index `from`. Lines have the form `level message key=value …`. */
-  async told(pattern: RegExp, from = 0): Promise<string> {
+  async waitFor(pattern: RegExp, from = 0): Promise<string> {
     const line = new Promise<string>((resolve) => {
-      const look = () => {
+      const check = () => {
         const found = this.lines.slice(from).find((line) => pattern.test(line));
         if (found === undefined) return;
-        this.#listeners.delete(look);
+        this.#listeners.delete(check);
         resolve(found);
       };
-      this.#listeners.add(look);
-      look();
+      this.#listeners.add(check);
+      check();
     });
-    return await within(TOLD_TIMEOUT_MS, line, () => `no log line matched ${pattern}:\n${this.lines.join("\n")}`);
+    return await withTimeout(LOG_TIMEOUT_MS, line, () => `no log line matched ${pattern}:\n${this.lines.join("\n")}`);
   }
 
   #add(level: string, message: string, fields: LogFields = {}): void {
-    const shown = Object.entries(fields).map(([key, value]) => `${key}=${value}`);
-    this.lines.push([level, message, ...shown].join(" "));
+    const pairs = Object.entries(fields).map(([key, value]) => `${key}=${value}`);
+    this.lines.push([level, message, ...pairs].join(" "));
     for (const listener of [...this.#listeners]) listener();
   }
 }
@@ -60,7 +60,7 @@ export async function startEmbedded(options: ServerOptions): Promise<TestServer>
 /**
  * Reserves a loopback address for a broker that restarts. Another test could take the default port during the restart.
  */
-export async function ownAddress(): Promise<{ host: string; port: number }> {
+export async function reserveAddress(): Promise<{ host: string; port: number }> {
   return { host: "127.0.0.1", port: await freePort() };
 }
 
@@ -73,7 +73,7 @@ export async function eventually<T>(attempt: () => Promise<T>): Promise<T> {
     } catch (error) {
       if (Date.now() > deadline) throw error;
     }
-    await sleep(POLL_MS);
+    await sleep(POLL_INTERVAL_MS);
   }
 }
 

@@ -15,10 +15,10 @@ export const WEBDAV_PROGRAM = ["which", "apache2"];
 export const WEBDAV_LOGIN = { keyId: "keeper", secret: "of secrets" };
 
 const READY_TIMEOUT_MS = 30_000;
-const POLL_MS = 50;
-const OPEN_TO_ALL = 0o755;
-const WRITTEN_BY_ALL = 0o777;
-const PRIVATE = 0o600;
+const POLL_INTERVAL_MS = 50;
+const WORLD_READABLE_MODE = 0o755;
+const WORLD_WRITABLE_MODE = 0o777;
+const OWNER_ONLY_MODE = 0o600;
 /** The account that the servers use when the tests run as root. */
 const NOBODY = { name: "nobody", group: "nogroup", id: 65_534 };
 
@@ -39,7 +39,7 @@ const isRoot = process.getuid?.() === 0;
 
 /** Starts an SFTP server that stops when it is disposed of. */
 export async function startSftp(): Promise<SftpServer> {
-  const [folder, served] = await servedFolder();
+  const [folder, served] = await createServedFolder();
   const [host, client, port] = [folder.file("host"), folder.file("client"), await freePort()];
   for (const file of [host, client]) {
     const { code, stderr } = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", file]);
@@ -60,14 +60,14 @@ export async function startSftp(): Promise<SftpServer> {
     "Subsystem sftp internal-sftp",
   ];
   writeFileSync(folder.file("sshd.conf"), `${lines.join("\n")}\n`);
-  const as = ["setpriv", "--reuid", NOBODY.name, "--regid", NOBODY.group, "--clear-groups"];
-  const command = [await pathOf(SFTP_PROGRAM), "-D", "-e", "-f", folder.file("sshd.conf")];
-  const server = await startProgram(isRoot ? [...as, ...command] : command);
+  const dropPrivileges = ["setpriv", "--reuid", NOBODY.name, "--regid", NOBODY.group, "--clear-groups"];
+  const command = [await findProgram(SFTP_PROGRAM), "-D", "-e", "-f", folder.file("sshd.conf")];
+  const server = await startProgram(isRoot ? [...dropPrivileges, ...command] : command);
   await server.waitFor("Server listening");
   const user = isRoot ? NOBODY.name : userInfo().username;
-  const store = (name: string, through = port) =>
-    `sftp://${user}@127.0.0.1:${through}${join(served, name)}?key=${client}&known-hosts=${knownHosts}`;
-  return { port, folder: served, knownHosts, store, [Symbol.asyncDispose]: ending(server, folder) };
+  const store = (name: string, connectPort = port) =>
+    `sftp://${user}@127.0.0.1:${connectPort}${join(served, name)}?key=${client}&known-hosts=${knownHosts}`;
+  return { port, folder: served, knownHosts, store, [Symbol.asyncDispose]: createDisposer(server, folder) };
 }
 
 const MODULES = [
@@ -83,9 +83,9 @@ const MODULES = [
 
 /** Starts a WebDAV server that stops when it is disposed of. */
 export async function startWebDav(): Promise<FileServer> {
-  const [folder, served] = await servedFolder();
+  const [folder, served] = await createServedFolder();
   const port = await freePort();
-  const program = await pathOf(WEBDAV_PROGRAM);
+  const program = await findProgram(WEBDAV_PROGRAM);
   const modules = join(dirname(program), "..", "lib", "apache2", "modules");
   const { keyId, secret } = WEBDAV_LOGIN;
   writeFileSync(folder.file("users"), `${keyId}:{SHA}${createHash("sha1").update(secret).digest("base64")}\n`);
@@ -110,29 +110,29 @@ export async function startWebDav(): Promise<FileServer> {
   writeFileSync(folder.file("apache.conf"), `${lines.join("\n")}\n`);
   // -X runs Apache as a single process, so killing it leaves no workers behind.
   const server = await startProgram([program, "-X", "-f", folder.file("apache.conf")]);
-  const answers = () => fetch(`http://127.0.0.1:${port}/`).then(() => true, () => false);
-  for (const end = performance.now() + READY_TIMEOUT_MS; !await answers();) {
-    if (performance.now() > end) throw new Error(`Timed out waiting for apache2 to start:\n${server.output}`);
-    await sleep(POLL_MS);
+  const responds = () => fetch(`http://127.0.0.1:${port}/`).then(() => true, () => false);
+  for (const deadline = performance.now() + READY_TIMEOUT_MS; !await responds();) {
+    if (performance.now() > deadline) throw new Error(`Timed out waiting for apache2 to start:\n${server.output}`);
+    await sleep(POLL_INTERVAL_MS);
   }
-  const store = (name: string, through = port) => `webdav://127.0.0.1:${through}/${encodeURI(name)}`;
-  return { port, folder: served, store, [Symbol.asyncDispose]: ending(server, folder) };
+  const store = (name: string, connectPort = port) => `webdav://127.0.0.1:${connectPort}/${encodeURI(name)}`;
+  return { port, folder: served, store, [Symbol.asyncDispose]: createDisposer(server, folder) };
 }
 
-async function servedFolder(): Promise<[TempFolder, string]> {
+async function createServedFolder(): Promise<[TempFolder, string]> {
   const folder = await tempFolder();
-  chmodSync(folder.path, OPEN_TO_ALL);
+  chmodSync(folder.path, WORLD_READABLE_MODE);
   const served = folder.file("served");
   mkdirSync(served);
-  chmodSync(served, WRITTEN_BY_ALL);
+  chmodSync(served, WORLD_WRITABLE_MODE);
   return [folder, served];
 }
 
-async function pathOf(which: readonly string[]): Promise<string> {
+async function findProgram(which: readonly string[]): Promise<string> {
   return (await runProgram(which)).stdout.trim();
 }
 
-function ending(server: Program, folder: TempFolder): () => Promise<void> {
+function createDisposer(server: Program, folder: TempFolder): () => Promise<void> {
   return async () => {
     await server.stop();
     await folder[Symbol.asyncDispose]();
@@ -140,16 +140,16 @@ function ending(server: Program, folder: TempFolder): () => Promise<void> {
 }
 
 /** Creates a subdirectory that the server can write to. */
-export function serve(server: FileServer, name: string): void {
+export function createStoreFolder(server: FileServer, name: string): void {
   const path = join(server.folder, name);
   mkdirSync(path, { recursive: true });
-  chmodSync(path, WRITTEN_BY_ALL);
+  chmodSync(path, WORLD_WRITABLE_MODE);
 }
 
 /** Writes a known_hosts file whose key does not match the server's, and returns its path. */
-export function strangeKnownHosts(server: SftpServer, file: string): string {
+export function writeWrongKnownHosts(server: SftpServer, file: string): string {
   const [hosts = "", kind = "", key = ""] = readFileSync(server.knownHosts, "utf8").split(" ");
   const other = key.slice(0, -4) + (key.endsWith("AAAA") ? "BBBB" : "AAAA");
-  writeFileSync(file, `${hosts} ${kind} ${other}\n`, { mode: PRIVATE });
+  writeFileSync(file, `${hosts} ${kind} ${other}\n`, { mode: OWNER_ONLY_MODE });
   return file;
 }

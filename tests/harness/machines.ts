@@ -6,14 +6,14 @@ import { type Program, runProgram, startProgram } from "./process.ts";
 import { marmotCommand } from "./runtime.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
-const CONNECTED_MS = 60_000;
+const CONNECT_TIMEOUT_MS = 60_000;
 
 /** One network namespace and its working directory. */
 export class Machine {
   constructor(
-    private readonly network: string,
-    private readonly cable: string,
-    private readonly exchange: string,
+    private readonly namespace: string,
+    private readonly bridgePort: string,
+    private readonly bridgeNamespace: string,
     readonly address: string,
     /** The working directory for commands. */
     readonly folder: string,
@@ -21,38 +21,38 @@ export class Machine {
 
   /** Runs shell commands from the documentation, with `marmot` bound to the build under test. Returns their stdout. */
   async run(...lines: readonly string[]): Promise<string> {
-    return await done([...inside(this.network), ...shellCommand(lines)], this.folder);
+    return await runChecked([...namespaceCommand(this.namespace), ...shellCommand(lines)], this.folder);
   }
 
   /** Starts a long-running `marmot` command and waits until it has connected to the broker. */
   async start(line: string): Promise<Program> {
     const words = [...wordsOf(line).slice(1), ...await natsServerFlags()];
-    const marmot = await startProgram([...inside(this.network), ...marmotCommand(), ...words], { cwd: this.folder });
-    await marmot.waitFor(/ connected broker=/, { timeoutMs: CONNECTED_MS });
+    const marmot = await startProgram([...namespaceCommand(this.namespace), ...marmotCommand(), ...words], { cwd: this.folder });
+    await marmot.waitFor(/ connected broker=/, { timeoutMs: CONNECT_TIMEOUT_MS });
     return marmot;
   }
 
   /** Takes the machine's link down. Packets are silently dropped in both directions. */
-  async cutCable(): Promise<void> {
-    await ip("-n", this.exchange, "link", "set", this.cable, "down");
+  async disconnect(): Promise<void> {
+    await ip("-n", this.bridgeNamespace, "link", "set", this.bridgePort, "down");
   }
 
-  async mendCable(): Promise<void> {
-    await ip("-n", this.exchange, "link", "set", this.cable, "up");
+  async reconnect(): Promise<void> {
+    await ip("-n", this.bridgeNamespace, "link", "set", this.bridgePort, "up");
   }
 }
 
 export class Machines implements AsyncDisposable {
   readonly all: Machine[] = [];
-  readonly #networks: string[] = [];
+  readonly #namespaces: string[] = [];
 
   private constructor(private readonly folder: TempFolder) {}
 
   /** Checks whether network namespaces can be created. This requires root on Linux, and containers may forbid it. */
-  static async areAllowed(): Promise<boolean> {
+  static async isSupported(): Promise<boolean> {
     const name = `marmot-${crypto.randomUUID()}`;
-    const made = await runProgram(["ip", "netns", "add", name]).catch(() => undefined);
-    if (made?.code !== 0) return false;
+    const created = await runProgram(["ip", "netns", "add", name]).catch(() => undefined);
+    if (created?.code !== 0) return false;
     const linked = await runProgram(["ip", "-n", name, "link", "add", "exchange", "type", "bridge"]);
     await ip("netns", "del", name);
     return linked.code === 0;
@@ -61,7 +61,7 @@ export class Machines implements AsyncDisposable {
   static async start(count: number): Promise<Machines> {
     const machines = new Machines(await tempFolder());
     try {
-      await machines.#make(count);
+      await machines.#createMachines(count);
     } catch (error) {
       await machines[Symbol.asyncDispose]();
       throw error;
@@ -69,44 +69,44 @@ export class Machines implements AsyncDisposable {
     return machines;
   }
 
-  async #make(count: number): Promise<void> {
-    const exchange = await this.#network("exchange");
-    await ip("-n", exchange, "link", "add", "exchange", "type", "bridge");
-    await ip("-n", exchange, "link", "set", "exchange", "up");
+  async #createMachines(count: number): Promise<void> {
+    const bridgeNamespace = await this.#createNamespace("exchange");
+    await ip("-n", bridgeNamespace, "link", "add", "exchange", "type", "bridge");
+    await ip("-n", bridgeNamespace, "link", "set", "exchange", "up");
     for (let number = 1; number <= count; number++) {
-      const [network, cable, address] = [await this.#network(String(number)), `cable${number}`, `10.77.0.${number}`];
-      await ip("link", "add", "eth0", "netns", network, "type", "veth", "peer", "name", cable, "netns", exchange);
-      await ip("-n", exchange, "link", "set", cable, "master", "exchange", "up");
-      await ip("-n", network, "address", "add", `${address}/24`, "dev", "eth0");
-      for (const device of ["lo", "eth0"]) await ip("-n", network, "link", "set", device, "up");
+      const [namespace, bridgePort, address] = [await this.#createNamespace(String(number)), `cable${number}`, `10.77.0.${number}`];
+      await ip("link", "add", "eth0", "netns", namespace, "type", "veth", "peer", "name", bridgePort, "netns", bridgeNamespace);
+      await ip("-n", bridgeNamespace, "link", "set", bridgePort, "master", "exchange", "up");
+      await ip("-n", namespace, "address", "add", `${address}/24`, "dev", "eth0");
+      for (const device of ["lo", "eth0"]) await ip("-n", namespace, "link", "set", device, "up");
       const folder = this.folder.file(`machine-${number}`);
       mkdirSync(folder);
-      this.all.push(new Machine(network, cable, exchange, address, folder));
+      this.all.push(new Machine(namespace, bridgePort, bridgeNamespace, address, folder));
     }
   }
 
-  async #network(name: string): Promise<string> {
-    const full = `marmot-${process.pid}-${name}`;
-    await ip("netns", "add", full);
-    this.#networks.push(full);
-    return full;
+  async #createNamespace(name: string): Promise<string> {
+    const fullName = `marmot-${process.pid}-${name}`;
+    await ip("netns", "add", fullName);
+    this.#namespaces.push(fullName);
+    return fullName;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    for (const network of this.#networks) await ip("netns", "del", network);
+    for (const namespace of this.#namespaces) await ip("netns", "del", namespace);
     await this.folder[Symbol.asyncDispose]();
   }
 }
 
-function inside(network: string): string[] {
-  return ["ip", "netns", "exec", network];
+function namespaceCommand(namespace: string): string[] {
+  return ["ip", "netns", "exec", namespace];
 }
 
 async function ip(...args: readonly string[]): Promise<void> {
-  await done(["ip", ...args]);
+  await runChecked(["ip", ...args]);
 }
 
-async function done(command: readonly string[], cwd?: string): Promise<string> {
+async function runChecked(command: readonly string[], cwd?: string): Promise<string> {
   const { code, stdout, stderr } = await runProgram(command, cwd === undefined ? {} : { cwd });
   if (code !== 0) throw new Error(`${command.join(" ")}: ${code}\n${stdout}\n${stderr}`);
   return stdout.trimEnd();

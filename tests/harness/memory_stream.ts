@@ -12,18 +12,18 @@ import type {
 import { StreamGapError } from "../../src/core/errors.ts";
 
 /** A published message that has not been stored or acknowledged yet. */
-interface Travelling {
+interface InFlightMessage {
   readonly data: Uint8Array;
-  readonly answer: (sequence: number) => void;
+  readonly acknowledge: (sequence: number) => void;
   readonly fail: (error: Error) => void;
 }
 
 export class MemoryStream implements ChangeStream {
   readonly messages: StreamMessage[] = [];
-  readonly network: Travelling[] = [];
+  readonly inFlight: InFlightMessage[] = [];
   connected = true;
   /** If true, published messages are stored immediately. */
-  direct = false;
+  autoDeliver = false;
   /** Returns the timestamp for the next stored message, in milliseconds since the Unix epoch. */
   clock = () => this.messages.length;
   private arrived = Promise.withResolvers<void>();
@@ -40,28 +40,28 @@ export class MemoryStream implements ChangeStream {
       return Promise.reject(new Error(`${data.length} bytes exceed the maximum payload`));
     }
     const { promise, resolve, reject } = Promise.withResolvers<number>();
-    this.network.push({ data: data.slice(), answer: resolve, fail: reject });
-    if (this.direct) this.flush();
+    this.inFlight.push({ data: data.slice(), acknowledge: resolve, fail: reject });
+    if (this.autoDeliver) this.flush();
     return promise;
   }
 
   /** Stores the in-flight message at `index` and acknowledges it. */
-  deliver(place = 0): void {
-    const [{ data, answer }] = this.network.splice(place, 1) as [Travelling];
+  deliver(index = 0): void {
+    const [{ data, acknowledge }] = this.inFlight.splice(index, 1) as [InFlightMessage];
     this.messages.push({ sequence: this.messages.length + 1, time: this.clock(), data });
     this.arrived.resolve();
     this.arrived = Promise.withResolvers();
-    answer(this.messages.length);
+    acknowledge(this.messages.length);
   }
 
   /** Drops the in-flight message at `index` and fails its publish call. */
-  lose(place = 0): void {
-    this.network.splice(place, 1)[0]!.fail(new Error("publish timed out"));
+  lose(index = 0): void {
+    this.inFlight.splice(index, 1)[0]!.fail(new Error("publish timed out"));
   }
 
   /** Delivers all in-flight messages in order. */
   flush(): void {
-    while (this.network.length > 0) this.deliver();
+    while (this.inFlight.length > 0) this.deliver();
   }
 
   subscribe(sequence: number): Promise<Subscription> {
@@ -71,9 +71,9 @@ export class MemoryStream implements ChangeStream {
     let next = sequence;
     const take = async (_maxBytes: number, signal: AbortSignal) => {
       while (next > this.messages.length) await untilAborted(this.arrived.promise, signal);
-      const taken = this.messages.slice(next - 1);
+      const batch = this.messages.slice(next - 1);
       next = this.messages.length + 1;
-      return taken;
+      return batch;
     };
     return Promise.resolve({ take, close: () => Promise.resolve() });
   }
@@ -107,7 +107,7 @@ export function memoryBroker(
   leased: string[] = [],
   listeners = new Set<(connected: boolean) => void>(),
 ): Broker {
-  stream.direct = true;
+  stream.autoDeliver = true;
   return {
     streams: [stream],
     registry: {

@@ -6,16 +6,16 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
 import { NATS_SERVER_VERSION, requireNatsServer } from "../../src/broker/server/find_binary.ts";
-import { keptLog } from "./recording_log.ts";
-import { type Program, startProgram, within } from "./process.ts";
+import { createRecordingLog } from "./recording_log.ts";
+import { type Program, startProgram, withTimeout } from "./process.ts";
 import { testedProgram } from "./runtime.ts";
 import { tempFolder } from "./tmp.ts";
 
 const READY_TIMEOUT_MS = 20_000;
-const READY_POLL_MS = 10;
+const READY_POLL_INTERVAL_MS = 10;
 /** Test ports and their lock ports are below the ephemeral port ranges of Linux, macOS and Windows. */
-const PORTS = { first: 15_000, count: 7_500 };
-const signs: Server[] = [];
+const PORT_RANGE = { first: 15_000, count: 7_500 };
+const portLocks: Server[] = [];
 
 export interface NatsServerOptions {
   /** Defaults to true. */
@@ -75,22 +75,22 @@ export async function startNatsServer(options: NatsServerOptions = {}): Promise<
   let running: Program | undefined;
 
   async function start(config: string): Promise<void> {
-    await writeFile(confFile, configuration(port, options, folder.file("jetstream"), config));
+    await writeFile(confFile, renderConfig(port, options, folder.file("jetstream"), config));
     await rm(folder.file("nats.pid"), { force: true });
     const started = await startProgram([program, "-c", confFile, "-P", folder.file("nats.pid")]);
     running = started;
     await Promise.race([
-      ready(port, folder.file("nats.pid"), started),
+      waitUntilReady(port, folder.file("nats.pid"), started),
       started.exited.then(() => Promise.reject(new Error(`nats-server exited during startup:\n${started.output}`))),
     ]);
   }
 
-  async function end(how: "stop" | "kill"): Promise<void> {
-    const ending = running;
+  async function terminate(how: "stop" | "kill"): Promise<void> {
+    const server = running;
     running = undefined;
-    if (ending === undefined) return;
-    ending.signal("SIGCONT");
-    await ending[how]();
+    if (server === undefined) return;
+    server.signal("SIGCONT");
+    await server[how]();
   }
 
   let config = options.config ?? "";
@@ -104,48 +104,48 @@ export async function startNatsServer(options: NatsServerOptions = {}): Promise<
     get log() {
       return running?.output ?? "";
     },
-    stop: () => end("stop"),
-    kill: () => end("kill"),
+    stop: () => terminate("stop"),
+    kill: () => terminate("kill"),
     freeze: () => running?.freeze(),
     thaw: () => running?.signal("SIGCONT"),
-    restart: async (other = config) => {
-      await end("stop");
-      config = other;
+    restart: async (newConfig = config) => {
+      await terminate("stop");
+      config = newConfig;
       await start(config);
     },
     [Symbol.asyncDispose]: async () => {
-      await end("kill");
+      await terminate("kill");
       await folder[Symbol.asyncDispose]();
     },
   };
 }
 
-function configuration(port: number, options: NatsServerOptions, store: string, more: string): string {
+function renderConfig(port: number, options: NatsServerOptions, store: string, extraConfig: string): string {
   const lines = [`listen: "127.0.0.1:${port}"`];
   if (options.jetstream ?? true) lines.push(`jetstream {\n store_dir: ${JSON.stringify(options.storeDir ?? store)}\n}`);
-  return `${[...lines, more].join("\n")}\n`;
+  return `${[...lines, extraConfig].join("\n")}\n`;
 }
 
 /** Waits until the server sends its greeting. The PID file rules out a previous server on the same port. */
-async function ready(port: number, pidFile: string, server: Program): Promise<void> {
+async function waitUntilReady(port: number, pidFile: string, server: Program): Promise<void> {
   const started = Date.now();
   while (Date.now() - started < READY_TIMEOUT_MS) {
     const pid = await readFile(pidFile, "utf8").catch(() => "");
-    if (pid.trim() === String(server.pid) && await greets(port)) return;
-    await sleep(READY_POLL_MS);
+    if (pid.trim() === String(server.pid) && await sendsGreeting(port)) return;
+    await sleep(READY_POLL_INTERVAL_MS);
   }
   throw new Error(`Timed out waiting for nats-server to start:\n${server.output}`);
 }
 
-async function greets(port: number): Promise<boolean> {
+async function sendsGreeting(port: number): Promise<boolean> {
   const socket = connect(port, "127.0.0.1");
-  const answer = new Promise<boolean>((resolve) => {
+  const greeted = new Promise<boolean>((resolve) => {
     socket.once("data", () => resolve(true));
     socket.once("error", () => resolve(false));
     socket.once("close", () => resolve(false));
   });
   try {
-    return await within(READY_TIMEOUT_MS, answer, () => `port ${port} accepts connections but sends nothing`);
+    return await withTimeout(READY_TIMEOUT_MS, greeted, () => `port ${port} accepts connections but sends nothing`);
   } finally {
     socket.destroy();
   }
@@ -156,12 +156,12 @@ async function greets(port: number): Promise<boolean> {
  * lock port, which keeps concurrent test files from taking the port while its server is stopped.
  */
 export async function freePort(): Promise<number> {
-  for (let tries = 0; tries < PORTS.count; tries++) {
-    const port = PORTS.first + Math.floor(Math.random() * PORTS.count);
-    const sign = await listen(port + PORTS.count);
-    if (sign === undefined) continue;
-    signs.push(sign.unref());
-    const server = await listen(port);
+  for (let tries = 0; tries < PORT_RANGE.count; tries++) {
+    const port = PORT_RANGE.first + Math.floor(Math.random() * PORT_RANGE.count);
+    const lock = await tryListen(port + PORT_RANGE.count);
+    if (lock === undefined) continue;
+    portLocks.push(lock.unref());
+    const server = await tryListen(port);
     if (server === undefined) continue;
     await new Promise((resolve) => server.close(resolve));
     return port;
@@ -170,7 +170,7 @@ export async function freePort(): Promise<number> {
 }
 
 /** Listens on a loopback port. Returns undefined if the port is in use. */
-async function listen(port: number): Promise<Server | undefined> {
+async function tryListen(port: number): Promise<Server | undefined> {
   const server = createServer();
   const listens = await new Promise<boolean>((resolve) => {
     server.once("error", () => resolve(false));
@@ -180,8 +180,8 @@ async function listen(port: number): Promise<Server | undefined> {
 }
 
 /** Purges the first shard's stream, which puts nodes that have not read all of it behind the retention window. */
-export async function emptyStream({ url }: Pick<NatsServer, "url">): Promise<void> {
-  const link = await connectNats({ urls: [url] }, keptLog());
+export async function purgeStream({ url }: Pick<NatsServer, "url">): Promise<void> {
+  const link = await connectNats({ urls: [url] }, createRecordingLog());
   try {
     await (await jetstreamManager(link.connection, { checkAPI: false })).streams.purge("marmot-changes-1");
   } finally {

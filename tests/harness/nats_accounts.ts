@@ -26,9 +26,9 @@ const UNLIMITED = {
   consumer: -1,
 };
 /** Disables JetStream, which is not allowed on the system account. */
-const SYSTEM = { ...UNLIMITED, mem_storage: 0, disk_storage: 0, streams: 0, consumer: 0 };
+const SYSTEM_LIMITS = { ...UNLIMITED, mem_storage: 0, disk_storage: 0, streams: 0, consumer: 0 };
 
-const text = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
+const decodeUtf8 = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
 
 export function makeJwtAccounts(): JwtAccounts {
   const operator = nkeys.createOperator();
@@ -36,16 +36,16 @@ export function makeJwtAccounts(): JwtAccounts {
   const account = nkeys.createAccount();
   const user = nkeys.createUser();
   const accountJwt = (key: KeyPair, limits: object): string =>
-    jwt(operator, key, { type: "account", version: 2, limits, default_permissions: { pub: {}, sub: {} } });
-  const operatorJwt = jwt(operator, operator, { type: "operator", version: 2, system_account: system.getPublicKey() });
-  const userJwt = jwt(account, user, { type: "user", version: 2, pub: {}, sub: {}, subs: -1, data: -1, payload: -1 });
+    signJwt(operator, key, { type: "account", version: 2, limits, default_permissions: { pub: {}, sub: {} } });
+  const operatorJwt = signJwt(operator, operator, { type: "operator", version: 2, system_account: system.getPublicKey() });
+  const userJwt = signJwt(account, user, { type: "user", version: 2, pub: {}, sub: {}, subs: -1, data: -1, payload: -1 });
   return {
     config: [
       `operator: ${operatorJwt}`,
       `system_account: ${system.getPublicKey()}`,
       "resolver: MEMORY",
       "resolver_preload: {",
-      ` ${system.getPublicKey()}: ${accountJwt(system, SYSTEM)}`,
+      ` ${system.getPublicKey()}: ${accountJwt(system, SYSTEM_LIMITS)}`,
       ` ${account.getPublicKey()}: ${accountJwt(account, UNLIMITED)}`,
       "}",
     ].join("\n"),
@@ -55,14 +55,14 @@ export function makeJwtAccounts(): JwtAccounts {
       "------END NATS USER JWT------",
       "",
       "-----BEGIN USER NKEY SEED-----",
-      text(user.getSeed()),
+      decodeUtf8(user.getSeed()),
       "------END USER NKEY SEED------",
       "",
     ].join("\n"),
   };
 }
 
-function jwt(issuer: KeyPair, subject: KeyPair, nats: object): string {
+function signJwt(issuer: KeyPair, subject: KeyPair, nats: object): string {
   const claims = {
     jti: "test",
     iat: Math.floor(Date.now() / 1_000),
@@ -71,7 +71,7 @@ function jwt(issuer: KeyPair, subject: KeyPair, nats: object): string {
     sub: subject.getPublicKey(),
     nats,
   };
-  const part = (value: object): string => Buffer.from(JSON.stringify(value)).toString("base64url");
-  const signed = `${part({ typ: "JWT", alg: "ed25519-nkey" })}.${part(claims)}`;
+  const encodeSegment = (value: object): string => Buffer.from(JSON.stringify(value)).toString("base64url");
+  const signed = `${encodeSegment({ typ: "JWT", alg: "ed25519-nkey" })}.${encodeSegment(claims)}`;
   return `${signed}.${Buffer.from(issuer.sign(new TextEncoder().encode(signed))).toString("base64url")}`;
 }

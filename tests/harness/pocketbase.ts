@@ -7,7 +7,7 @@ import { type Program, startProgram } from "./process.ts";
 export const PASSWORD = "password123";
 /** The email address and password of the superuser. */
 export const SUPERUSER = ["root@x.test", PASSWORD] as const;
-const OPEN = { type: "base", listRule: "", viewRule: "", createRule: "", fields: [{ name: "text", type: "text" }] };
+const PUBLIC_COLLECTION = { type: "base", listRule: "", viewRule: "", createRule: "", fields: [{ name: "text", type: "text" }] };
 
 /** A PocketBase process with its own database. */
 export class PocketBaseServer {
@@ -17,23 +17,23 @@ export class PocketBaseServer {
    * Starts PocketBase, retrying as a service manager would. Its migration transaction reads before it writes, so it
    * fails with SQLITE_BUSY if it coincides with one of Marmot's writes, which take a few milliseconds.
    */
-  static async start(installed: Installed, folder: string, starts = 3): Promise<PocketBaseServer> {
+  static async start(installed: Installed, folder: string, attempts = 3): Promise<PocketBaseServer> {
     const port = await freePort();
     const command = [installed.program, "serve", "--http", `127.0.0.1:${port}`, "--dir", folder];
     const program = await startProgram(command);
     // PocketBase may report only the last failed statement, whose failure is a consequence of the first.
-    const [, refused] = await program.waitFor(/Server started at|(failed to save applied migration)/);
-    if (refused === undefined) return new PocketBaseServer(port, program);
+    const [, migrationError] = await program.waitFor(/Server started at|(failed to save applied migration)/);
+    if (migrationError === undefined) return new PocketBaseServer(port, program);
     await program.stop();
-    assert.ok(starts > 1, program.output);
-    return await PocketBaseServer.start(installed, folder, starts - 1);
+    assert.ok(attempts > 1, program.output);
+    return await PocketBaseServer.start(installed, folder, attempts - 1);
   }
 
   /**
    * Sends a GET request, or a `method` request if there is a body. Returns the JSON response, or rejects on an error
    * status.
    */
-  async ask(path: string, body?: unknown, token = "", method = "POST"): Promise<Record<string, unknown>> {
+  async request(path: string, body?: unknown, token = "", method = "POST"): Promise<Record<string, unknown>> {
     const headers = { "content-type": "application/json", authorization: token };
     const post = body === undefined ? {} : { method, body: JSON.stringify(body) };
     const response = await fetch(`http://127.0.0.1:${this.port}/api/${path}`, { headers, ...post });
@@ -44,32 +44,32 @@ export class PocketBaseServer {
 
   async logIn(collection: string, identity: string): Promise<string> {
     return String(
-      (await this.ask(`collections/${collection}/auth-with-password`, { identity, password: PASSWORD })).token,
+      (await this.request(`collections/${collection}/auth-with-password`, { identity, password: PASSWORD })).token,
     );
   }
 
   /** Creates a collection with a fixed ID. Call it on every node, because collection definitions are not replicated. */
-  async create(name: string): Promise<void> {
-    await this.ask(
+  async createCollection(name: string): Promise<void> {
+    await this.request(
       "collections",
-      { ...OPEN, name, id: name.padEnd(15, "0") },
+      { ...PUBLIC_COLLECTION, name, id: name.padEnd(15, "0") },
       await this.logIn("_superusers", SUPERUSER[0]),
     );
   }
 
   /** Adds a text field to a collection. */
-  async extend(name: string, field: string): Promise<void> {
+  async addField(name: string, field: string): Promise<void> {
     const token = await this.logIn("_superusers", SUPERUSER[0]);
-    const { fields } = await this.ask(`collections/${name}`, undefined, token);
-    const more = { fields: [...fields as unknown[], { name: field, type: "text" }] };
-    await this.ask(`collections/${name}`, more, token, "PATCH");
+    const { fields } = await this.request(`collections/${name}`, undefined, token);
+    const update = { fields: [...fields as unknown[], { name: field, type: "text" }] };
+    await this.request(`collections/${name}`, update, token, "PATCH");
   }
 
-  async remove(name: string): Promise<void> {
-    await this.ask(`collections/${name}`, {}, await this.logIn("_superusers", SUPERUSER[0]), "DELETE");
+  async deleteCollection(name: string): Promise<void> {
+    await this.request(`collections/${name}`, {}, await this.logIn("_superusers", SUPERUSER[0]), "DELETE");
   }
 
-  async count(collection: string): Promise<unknown> {
-    return (await this.ask(`collections/${collection}/records?perPage=1`)).totalItems;
+  async countRecords(collection: string): Promise<unknown> {
+    return (await this.request(`collections/${collection}/records?perPage=1`)).totalItems;
   }
 }

@@ -15,7 +15,7 @@ const RUN_TIMEOUT_MS = 60_000;
  * Variables that are removed from a child's environment. Marmot rejects unknown MARMOT_ variables, and a compiled
  * executable must use the nats-server that it includes.
  */
-const FOR_TESTS_ONLY = {
+const TEST_ONLY_ENV = {
   MARMOT_REQUIRE_ALL: undefined,
   MARMOT_TEST_SKIPS: undefined,
   MARMOT_PROGRAM: undefined,
@@ -63,13 +63,13 @@ process.on("exit", () => {
 /** Starts `command`, whose first element is the executable. Rejects if it cannot be spawned. */
 export async function startProgram(command: readonly string[], options: ProgramOptions = {}): Promise<Program> {
   const [file = "", ...args] = command;
-  const env = { ...process.env, ...FOR_TESTS_ONLY, ...options.env };
+  const env = { ...process.env, ...TEST_ONLY_ENV, ...options.env };
   const child = spawn(file, args, { cwd: options.cwd, env, stdio: "pipe" });
   await once(child, "spawn");
   return new RunningProgram(child, command.join(" "));
 }
 
-export interface Finished extends Exit {
+export interface ProgramResult extends Exit {
   readonly stdout: string;
   readonly stderr: string;
 }
@@ -78,11 +78,11 @@ export interface Finished extends Exit {
 export async function runProgram(
   command: readonly string[],
   options: ProgramOptions & { input?: string; timeoutMs?: number } = {},
-): Promise<Finished> {
+): Promise<ProgramResult> {
   await using program = await startProgram(command, options);
   program.write(options.input ?? "");
   const timeoutMs = options.timeoutMs ?? RUN_TIMEOUT_MS;
-  const exit = await within(timeoutMs, program.exited, () => `${command.join(" ")} did not exit:\n${program.output}`);
+  const exit = await withTimeout(timeoutMs, program.exited, () => `${command.join(" ")} did not exit:\n${program.output}`);
   return { ...exit, stdout: program.stdout, stderr: program.stderr };
 }
 
@@ -92,21 +92,21 @@ class RunningProgram implements Program {
   stdout = "";
   stderr = "";
   output = "";
-  #ended = false;
+  #hasExited = false;
   #listeners = new Set<() => void>();
 
   constructor(private readonly child: ChildProcess, private readonly title: string) {
     this.pid = child.pid ?? 0;
     running.add(child);
     child.stdin?.on("error", () => {/* The process exited without reading all of its input. */});
-    child.stdout?.setEncoding("utf8").on("data", (text: string) => this.#add("stdout", text));
-    child.stderr?.setEncoding("utf8").on("data", (text: string) => this.#add("stderr", text));
+    child.stdout?.setEncoding("utf8").on("data", (text: string) => this.#appendOutput("stdout", text));
+    child.stderr?.setEncoding("utf8").on("data", (text: string) => this.#appendOutput("stderr", text));
     this.exited = new Promise((resolve) => {
       child.once("close", (code, signal) => {
         running.delete(child);
-        this.#ended = true;
+        this.#hasExited = true;
         resolve({ code, signal });
-        this.#tell();
+        this.#notifyListeners();
       });
     });
   }
@@ -115,20 +115,20 @@ class RunningProgram implements Program {
     pattern: RegExp | string,
     options: { timeoutMs?: number; from?: number } = {},
   ): Promise<RegExpExecArray> {
-    const wanted = typeof pattern === "string" ? new RegExp(pattern.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")) : pattern;
+    const regex = typeof pattern === "string" ? new RegExp(pattern.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")) : pattern;
     const match = new Promise<RegExpExecArray>((resolve, reject) => {
-      const look = () => {
-        const found = wanted.exec(this.output.slice(options.from ?? 0));
-        if (found === null && !this.#ended) return;
-        this.#listeners.delete(look);
+      const check = () => {
+        const found = regex.exec(this.output.slice(options.from ?? 0));
+        if (found === null && !this.#hasExited) return;
+        this.#listeners.delete(check);
         if (found !== null) resolve(found);
-        else reject(new Error(`${this.title} exited before printing ${wanted}:\n${this.output}`));
+        else reject(new Error(`${this.title} exited before printing ${regex}:\n${this.output}`));
       };
-      this.#listeners.add(look);
-      look();
+      this.#listeners.add(check);
+      check();
     });
-    const failure = () => `${this.title} did not print ${wanted}:\n${this.output}`;
-    return within(options.timeoutMs ?? WAIT_TIMEOUT_MS, match, failure);
+    const failure = () => `${this.title} did not print ${regex}:\n${this.output}`;
+    return withTimeout(options.timeoutMs ?? WAIT_TIMEOUT_MS, match, failure);
   }
 
   write(input: string): void {
@@ -137,11 +137,11 @@ class RunningProgram implements Program {
 
   signal(signal: NodeJS.Signals): void {
     // Avoid child.kill(). After one call, Deno sends no further signals and does not notice the exit.
-    if (!this.#ended) signalProcess(this.pid, signal);
+    if (!this.#hasExited) signalProcess(this.pid, signal);
   }
 
   freeze(): void {
-    if (!this.#ended) freezeProcess(this.pid);
+    if (!this.#hasExited) freezeProcess(this.pid);
   }
 
   async stop(): Promise<Exit> {
@@ -163,13 +163,13 @@ class RunningProgram implements Program {
     await this.stop();
   }
 
-  #add(stream: "stdout" | "stderr", text: string): void {
+  #appendOutput(stream: "stdout" | "stderr", text: string): void {
     this[stream] += text;
     this.output += text;
-    this.#tell();
+    this.#notifyListeners();
   }
 
-  #tell(): void {
+  #notifyListeners(): void {
     for (const listener of [...this.#listeners]) listener();
   }
 }
@@ -181,13 +181,13 @@ class RunningProgram implements Program {
 export function freezeProcess(pid: number): void {
   signalProcess(pid, "SIGSTOP");
   if (process.platform !== "linux") return;
-  const limit = performance.now() + STOP_TIMEOUT_MS;
-  while (!standsStill(pid)) {
-    if (performance.now() > limit) throw new Error(`Process ${pid} is still running after SIGSTOP.`);
+  const deadline = performance.now() + STOP_TIMEOUT_MS;
+  while (!isSuspended(pid)) {
+    if (performance.now() > deadline) throw new Error(`Process ${pid} is still running after SIGSTOP.`);
   }
 }
 
-function standsStill(pid: number): boolean {
+function isSuspended(pid: number): boolean {
   try {
     // The format is "12 (name) T …"; see proc(5). The name may contain parentheses, so search for the last one.
     const states = readdirSync(`/proc/${pid}/task`)
@@ -213,7 +213,7 @@ function signalProcess(pid: number, signal: NodeJS.Signals): void {
 }
 
 /** Waits for `promise`, or rejects with `message()` after `timeoutMs`. */
-export async function within<T>(timeoutMs: number, promise: Promise<T>, message: () => string): Promise<T> {
+export async function withTimeout<T>(timeoutMs: number, promise: Promise<T>, message: () => string): Promise<T> {
   let timer: ReturnType<typeof setTimeout> | undefined;
   const timeout = new Promise<never>((_, reject) => {
     timer = setTimeout(() => reject(new Error(`Timed out after ${timeoutMs} ms: ${message()}`)), timeoutMs);

@@ -7,7 +7,7 @@ import { once } from "node:events";
 import process from "node:process";
 import { createInterface } from "node:readline";
 
-interface Waiting {
+interface PendingRequest {
   resolve(value: unknown): void;
   reject(error: Error): void;
 }
@@ -18,19 +18,19 @@ process.on("exit", () => {
 });
 
 export class PythonProgram {
-  #waiting: Waiting[] = [];
-  #errors = "";
-  #ended = false;
+  #pending: PendingRequest[] = [];
+  #stderr = "";
+  #hasExited = false;
 
   private constructor(private readonly child: ChildProcessWithoutNullStreams) {
     running.add(child);
     child.stdin.on("error", () => {/* The "close" handler reports the failure. */});
-    child.stderr.setEncoding("utf8").on("data", (text: string) => this.#errors += text);
-    createInterface({ input: child.stdout }).on("line", (line) => this.#answer(line));
+    child.stderr.setEncoding("utf8").on("data", (text: string) => this.#stderr += text);
+    createInterface({ input: child.stdout }).on("line", (line) => this.#handleResponse(line));
     child.once("close", () => {
       running.delete(child);
-      this.#ended = true;
-      for (const waiting of this.#waiting.splice(0)) waiting.reject(this.#gone());
+      this.#hasExited = true;
+      for (const pending of this.#pending.splice(0)) pending.reject(this.#exitError());
     });
   }
 
@@ -45,38 +45,38 @@ export class PythonProgram {
   }
 
   /** Sends a request. Rejects with the Python exception, or with the program's stderr if it exits. */
-  ask(request: Readonly<Record<string, unknown>>): Promise<unknown> {
-    if (this.#ended) return Promise.reject(this.#gone());
-    const answer = new Promise<unknown>((resolve, reject) => this.#waiting.push({ resolve, reject }));
+  send(request: Readonly<Record<string, unknown>>): Promise<unknown> {
+    if (this.#hasExited) return Promise.reject(this.#exitError());
+    const response = new Promise<unknown>((resolve, reject) => this.#pending.push({ resolve, reject }));
     this.child.stdin.write(`${JSON.stringify(request)}\n`);
-    return answer;
+    return response;
   }
 
   /** Closes stdin and waits for the program to exit. */
   end(): Promise<void> {
-    return this.#closed(() => this.child.stdin.end());
+    return this.#terminate(() => this.child.stdin.end());
   }
 
   /** Kills the program with SIGKILL, which rolls back any open transaction. */
   kill(): Promise<void> {
-    return this.#closed(() => this.child.kill("SIGKILL"));
+    return this.#terminate(() => this.child.kill("SIGKILL"));
   }
 
-  async #closed(end: () => void): Promise<void> {
-    if (this.#ended) return;
+  async #terminate(end: () => void): Promise<void> {
+    if (this.#hasExited) return;
     const closed = once(this.child, "close");
     end();
     await closed;
   }
 
-  #answer(line: string): void {
-    const waiting = this.#waiting.shift();
-    const answer: { ok?: unknown; error?: string } = JSON.parse(line);
-    if (answer.error === undefined) waiting?.resolve(answer.ok);
-    else waiting?.reject(new Error(answer.error));
+  #handleResponse(line: string): void {
+    const pending = this.#pending.shift();
+    const response: { ok?: unknown; error?: string } = JSON.parse(line);
+    if (response.error === undefined) pending?.resolve(response.ok);
+    else pending?.reject(new Error(response.error));
   }
 
-  #gone(): Error {
-    return new Error(`The Python program exited: ${this.#errors}`);
+  #exitError(): Error {
+    return new Error(`The Python program exited: ${this.#stderr}`);
   }
 }

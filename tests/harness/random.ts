@@ -14,8 +14,8 @@ export class Random {
   below(limit: number): number {
     return Math.floor(this.next() * limit);
   }
-  pick<T>(some: ArrayLike<T>): T {
-    return some[this.below(some.length)]!;
+  pick<T>(items: ArrayLike<T>): T {
+    return items[this.below(items.length)]!;
   }
   hex(digits: number): string {
     return Array.from({ length: digits }, () => this.below(16).toString(16)).join("");

@@ -8,19 +8,19 @@ export interface LogEntry {
   readonly fields: LogFields;
 }
 
-export interface KeptLog extends Log {
+export interface RecordingLog extends Log {
   readonly entries: readonly LogEntry[];
 }
 
-export function keptLog(): KeptLog {
+export function createRecordingLog(): RecordingLog {
   const entries: LogEntry[] = [];
-  const at = (level: LogEntry["level"]) => (message: string, fields: LogFields = {}): void => {
+  const recordAt = (level: LogEntry["level"]) => (message: string, fields: LogFields = {}): void => {
     entries.push({ level, message, fields });
   };
-  return { entries, debug: at("debug"), info: at("info"), warn: at("warn"), error: at("error") };
+  return { entries, debug: recordAt("debug"), info: recordAt("info"), warn: recordAt("warn"), error: recordAt("error") };
 }
 
 /** Creates a problem tracker that writes to `log`. */
-export function problemsIn(log: Log): Problems {
+export function createProblems(log: Log): Problems {
   return new Problems({ log, clock: performance });
 }

@@ -12,12 +12,12 @@ export const S3_REGION = "us-east-1";
 export const S3_PROGRAM = ["swift-ring-builder"];
 
 /** The maximum number of keys in one listing response. Amazon S3 returns up to 1,000. */
-export const S3_LISTED = 50;
+export const S3_PAGE_SIZE = 50;
 
 const BUCKET = "bucket";
 const READY_TIMEOUT_MS = 30_000;
-const POLL_MS = 100;
-const PARTS = ["account", "container", "object"] as const;
+const POLL_INTERVAL_MS = 100;
+const STORAGE_SERVICES = ["account", "container", "object"] as const;
 
 export interface S3Server extends AsyncDisposable {
   readonly port: number;
@@ -29,25 +29,25 @@ export interface S3Server extends AsyncDisposable {
 export async function startS3(): Promise<S3Server> {
   const folder = await tempFolder();
   const programs: Program[] = [];
-  const end = async () => {
+  const dispose = async () => {
     await Promise.all(programs.map((program) => program.kill()));
     await folder[Symbol.asyncDispose]();
   };
   try {
     mkdirSync(folder.file("disks", "one"), { recursive: true });
-    const ports = await Promise.all([...PARTS, "proxy"].map(() => freePort()));
-    for (const [place, part] of PARTS.entries()) {
-      await makeRing(folder.file(`${part}.builder`), `r1z1-127.0.0.1:${ports[place]}/one`);
-      programs.push(await start(folder.path, part, ports[place]!, partLines(folder.path, part)));
+    const ports = await Promise.all([...STORAGE_SERVICES, "proxy"].map(() => freePort()));
+    for (const [index, service] of STORAGE_SERVICES.entries()) {
+      await makeRing(folder.file(`${service}.builder`), `r1z1-127.0.0.1:${ports[index]}/one`);
+      programs.push(await startService(folder.path, service, ports[index]!, storageServiceConfig(folder.path, service)));
     }
-    const port = ports[PARTS.length]!;
-    programs.push(await start(folder.path, "proxy", port, PROXY_LINES));
-    const store = (prefix: string, through = port) =>
-      `s3://${BUCKET}/${prefix}?region=${S3_REGION}&endpoint=http://127.0.0.1:${through}`;
+    const port = ports[STORAGE_SERVICES.length]!;
+    programs.push(await startService(folder.path, "proxy", port, PROXY_CONFIG));
+    const store = (prefix: string, connectPort = port) =>
+      `s3://${BUCKET}/${prefix}?region=${S3_REGION}&endpoint=http://127.0.0.1:${connectPort}`;
     await makeBucket(port, programs);
-    return { port, store, [Symbol.asyncDispose]: end };
+    return { port, store, [Symbol.asyncDispose]: dispose };
   } catch (error) {
-    await end();
+    await dispose();
     throw error;
   }
 }
@@ -59,18 +59,18 @@ async function makeRing(file: string, device: string): Promise<void> {
   }
 }
 
-function partLines(folder: string, part: string): string[] {
+function storageServiceConfig(folder: string, service: string): string[] {
   return [
     `devices = ${folder}/disks`,
     "mount_check = false",
     "[pipeline:main]",
-    `pipeline = ${part}-server`,
-    `[app:${part}-server]`,
-    `use = egg:swift#${part}`,
+    `pipeline = ${service}-server`,
+    `[app:${service}-server]`,
+    `use = egg:swift#${service}`,
   ];
 }
 
-const PROXY_LINES = [
+const PROXY_CONFIG = [
   "[pipeline:main]",
   "pipeline = catch_errors cache s3api tempauth proxy-server",
   "[app:proxy-server]",
@@ -82,18 +82,18 @@ const PROXY_LINES = [
   "[filter:s3api]",
   "use = egg:swift#s3api",
   `location = ${S3_REGION}`,
-  `max_bucket_listing = ${S3_LISTED}`,
+  `max_bucket_listing = ${S3_PAGE_SIZE}`,
   "[filter:cache]",
   "use = egg:swift#memcache",
   "[filter:catch_errors]",
   "use = egg:swift#catch_errors",
 ];
 
-async function start(folder: string, part: string, port: number, lines: readonly string[]): Promise<Program> {
+async function startService(folder: string, service: string, port: number, lines: readonly string[]): Promise<Program> {
   const common = ["[DEFAULT]", "bind_ip = 127.0.0.1", `bind_port = ${port}`, "workers = 0", `swift_dir = ${folder}`];
-  const file = `${folder}/${part}.conf`;
+  const file = `${folder}/${service}.conf`;
   writeFileSync(file, [...common, `user = ${userInfo().username}`, ...lines, ""].join("\n"));
-  return await startProgram([`swift-${part}-server`, file]);
+  return await startProgram([`swift-${service}-server`, file]);
 }
 
 /** Creates the bucket, retrying until all Swift services are ready. */
@@ -105,11 +105,11 @@ async function makeBucket(port: number, programs: readonly Program[]): Promise<v
     region: S3_REGION,
     retries: 0,
   });
-  for (const end = performance.now() + READY_TIMEOUT_MS; performance.now() < end;) {
-    const answer = await client.fetch(`http://127.0.0.1:${port}/${BUCKET}`, { method: "PUT" }).catch(() => undefined);
-    await answer?.body?.cancel();
-    if (answer?.ok) return;
-    await sleep(POLL_MS);
+  for (const deadline = performance.now() + READY_TIMEOUT_MS; performance.now() < deadline;) {
+    const response = await client.fetch(`http://127.0.0.1:${port}/${BUCKET}`, { method: "PUT" }).catch(() => undefined);
+    await response?.body?.cancel();
+    if (response?.ok) return;
+    await sleep(POLL_INTERVAL_MS);
   }
   throw new Error(`Timed out waiting for the S3 server to start:\n${programs.map(({ output }) => output).join("\n")}`);
 }

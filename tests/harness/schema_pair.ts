@@ -1,20 +1,20 @@
 /** Two nodes of the core whose schema travels, with a registry in memory. Time goes on with each step. */
 import type { Registry } from "../../src/core/broker_interface.ts";
 import { SCHEMA_MODE_KEY } from "../../src/schema/cluster_schema.ts";
-import { TravellingSchema } from "../../src/schema/replicator.ts";
+import { SchemaReplicator } from "../../src/schema/replicator.ts";
 import { type CoreMember, type CorePair, corePair, type CorePairOptions } from "./core_pair.ts";
 import { settle } from "./core_node.ts";
-import { Facts } from "./memory_registry.ts";
-import { keptLog } from "./recording_log.ts";
+import { MemoryKeyValueStore } from "./memory_registry.ts";
+import { createRecordingLog } from "./recording_log.ts";
 
 const STEP_MS = 500;
 const ROUNDS = 32;
 
 /** The facts of a cluster. */
 export function memoryRegistry(): Registry & { readonly facts: Map<string, string> } {
-  const facts = new Facts();
+  const facts = new MemoryKeyValueStore();
   return {
-    facts: facts.texts,
+    facts: facts.values,
     agreeShards: () => Promise.resolve(),
     agreePlacement: (_table, proposal) => Promise.resolve(proposal),
     change: (key, change) => Promise.resolve(facts.change(key, change)),
@@ -45,17 +45,17 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
   const registry = memoryRegistry();
   registry.facts.set(SCHEMA_MODE_KEY.name, "replicated");
   let [now, ids] = [0, 0];
-  const travels = new Map<CoreMember, TravellingSchema>();
+  const travels = new Map<CoreMember, SchemaReplicator>();
   const { signal } = new AbortController();
   const of = (member: CoreMember) => {
     let travel = travels.get(member);
     if (travel !== undefined) return travel;
     const { node } = member;
-    travel = new TravellingSchema({
+    travel = new SchemaReplicator({
       db: node.db,
       runtime: {
         clock: { now: () => now, sleep: () => Promise.resolve() },
-        log: keptLog(),
+        log: createRecordingLog(),
         openings: () =>
           hasOpened && { any: () => hasOpened(member), areLeft: () => hasOpened(member), close: () => {} },
         random: { bytes: (length) => new Uint8Array(length).fill(0).map((_, i) => i > 3 ? 0 : ++ids >> (8 * i)) },
@@ -83,7 +83,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
     ...pair,
     registry,
     alone,
-    holds: (member) => of(member).holdsArrivals(now),
+    holds: (member) => of(member).getApplyDelayMs(now),
     async travelled(...tables) {
       for (let round = 0; round < ROUNDS; round++) {
         now += STEP_MS;
@@ -95,6 +95,6 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
       await pair.converged(...tables);
     },
     problems: ({ node }) =>
-      node.problems.lasting.map(({ name, reason }) => name === null ? reason : `${name}: ${reason}`),
+      node.problems.active.map(({ name, reason }) => name === null ? reason : `${name}: ${reason}`),
   };
 }

@@ -17,9 +17,9 @@ export interface SkippableTest {
 export function skipTest(context: SkippableTest, reason: string): void {
   if (process.env.MARMOT_REQUIRE_ALL === "1") throw new Error(`Cannot skip with MARMOT_REQUIRE_ALL=1: ${reason}`);
   // Deno reports a test that calls skip() at run time as passed, so the test runner counts skips from this file.
-  const record = process.env.MARMOT_TEST_SKIPS;
-  if (record !== undefined) {
-    appendFileSync(record, `${JSON.stringify({ runtime: RUNTIME, test: context.name, reason })}\n`);
+  const skipsFile = process.env.MARMOT_TEST_SKIPS;
+  if (skipsFile !== undefined) {
+    appendFileSync(skipsFile, `${JSON.stringify({ runtime: RUNTIME, test: context.name, reason })}\n`);
   }
   context.skip(reason);
 }

@@ -2,12 +2,12 @@
 import { connect, createServer, type Socket } from "node:net";
 
 const TICK_MS = 20;
-const HELD_BYTES = 64 * 1024;
+const MAX_BUFFERED_BYTES = 64 * 1024;
 
 export class SlowLink implements AsyncDisposable {
   readonly #sockets = new Set<Socket>();
-  readonly #server = createServer((opened) => this.#join(opened, connect(this.target, "127.0.0.1")));
-  #dead = new Set<Socket>();
+  readonly #server = createServer((client) => this.#forward(client, connect(this.target, "127.0.0.1")));
+  #blackholed = new Set<Socket>();
 
   private constructor(private readonly target: number, private readonly bytesPerSecond: number) {}
 
@@ -32,8 +32,8 @@ export class SlowLink implements AsyncDisposable {
   }
 
   /** Stops forwarding on all current connections without closing them. New connections are not affected. */
-  goDead(): void {
-    this.#dead = new Set(this.#sockets);
+  blackhole(): void {
+    this.#blackholed = new Set(this.#sockets);
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -41,27 +41,27 @@ export class SlowLink implements AsyncDisposable {
     await new Promise((resolve) => this.#server.close(resolve));
   }
 
-  #join(one: Socket, other: Socket): void {
+  #forward(one: Socket, other: Socket): void {
     for (const [from, to] of [[one, other], [other, one]] as const) {
       this.#sockets.add(from);
       from.setNoDelay(true);
-      let held = Buffer.alloc(0);
+      let buffered = Buffer.alloc(0);
       from.on("data", (bytes) => {
-        held = Buffer.concat([held, bytes as Buffer]);
-        if (held.length > HELD_BYTES) from.pause();
+        buffered = Buffer.concat([buffered, bytes as Buffer]);
+        if (buffered.length > MAX_BUFFERED_BYTES) from.pause();
       });
       const timer = setInterval(() => {
-        if (this.#dead.has(from)) return from.pause();
-        const part = held.subarray(0, this.bytesPerSecond * TICK_MS / 1_000);
-        held = held.subarray(part.length);
-        if (part.length > 0) to.write(part);
-        if (held.length < HELD_BYTES) from.resume();
+        if (this.#blackholed.has(from)) return from.pause();
+        const chunk = buffered.subarray(0, this.bytesPerSecond * TICK_MS / 1_000);
+        buffered = buffered.subarray(chunk.length);
+        if (chunk.length > 0) to.write(chunk);
+        if (buffered.length < MAX_BUFFERED_BYTES) from.resume();
       }, TICK_MS);
       from.on("error", () => {/* A "close" event follows. */});
       from.on("close", () => {
         clearInterval(timer);
         this.#sockets.delete(from);
-        if (!this.#dead.has(from)) to.destroy();
+        if (!this.#blackholed.has(from)) to.destroy();
       });
     }
   }

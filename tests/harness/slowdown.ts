@@ -5,7 +5,7 @@ import process from "node:process";
 const SPIN_MS = 60;
 
 /** Returns the ratio of elapsed time to CPU time for a busy loop. The ratio is 1 on an idle machine. */
-export function slowdown(): number {
+export function measureSlowdown(): number {
   const started = performance.now();
   const before = process.cpuUsage();
   let used = 0;
@@ -17,10 +17,10 @@ export function slowdown(): number {
 }
 
 /** Estimates how many milliseconds `action` would take on an idle machine, using the slowdown before and after it. */
-export async function unhurried(action: () => Promise<unknown>): Promise<number> {
-  const before = slowdown();
+export async function measureAdjustedMs(action: () => Promise<unknown>): Promise<number> {
+  const before = measureSlowdown();
   const started = performance.now();
   await action();
-  const took = performance.now() - started;
-  return took / Math.max(before, slowdown());
+  const elapsedMs = performance.now() - started;
+  return elapsedMs / Math.max(before, measureSlowdown());
 }

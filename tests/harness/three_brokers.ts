@@ -1,20 +1,20 @@
 /** Runs a cluster of three embedded brokers, each with the cluster monitor that a node would run. */
 import { mkdir, writeFile } from "node:fs/promises";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
-import { Caretaker, type CareTimes } from "../../src/broker/server/cluster_monitor.ts";
+import { ClusterMonitor, type MonitorTimings } from "../../src/broker/server/cluster_monitor.ts";
 import type { ClusterOptions } from "../../src/broker/server/server_config.ts";
 import type { EmbeddedServer } from "../../src/broker/server/supervisor.ts";
 import { connectAs, eventually, startEmbedded, type TestClient } from "./embedded.ts";
-import { keptLog } from "./recording_log.ts";
+import { createRecordingLog } from "./recording_log.ts";
 import { freePort } from "./nats.ts";
 import { type TempFolder, tempFolder } from "./tmp.ts";
 
-const PLACES = [0, 1, 2] as const;
+const BROKER_INDEXES = [0, 1, 2] as const;
 
 export class TestBroker {
-  #running: { readonly server: EmbeddedServer; readonly caretaker: Caretaker } | undefined;
+  #running: { readonly server: EmbeddedServer; readonly monitor: ClusterMonitor } | undefined;
 
-  constructor(private readonly launch: () => Promise<{ server: EmbeddedServer; caretaker: Caretaker }>) {}
+  constructor(private readonly launch: () => Promise<{ server: EmbeddedServer; monitor: ClusterMonitor }>) {}
 
   get server(): EmbeddedServer {
     if (this.#running === undefined) throw new Error("The broker is not running.");
@@ -29,15 +29,15 @@ export class TestBroker {
   async stop(): Promise<void> {
     const running = this.#running;
     this.#running = undefined;
-    await running?.caretaker.close();
+    await running?.monitor.close();
     await running?.server.stop();
   }
 
   /** Stops the server without waiting for a leadership handover. */
-  async end(): Promise<void> {
+  async stopWithoutHandover(): Promise<void> {
     const running = this.#running;
     this.#running = undefined;
-    await Promise.all([running?.server.stop(), running?.caretaker.close()]);
+    await Promise.all([running?.server.stop(), running?.monitor.close()]);
   }
 
   client(): Promise<TestClient> {
@@ -48,18 +48,18 @@ export class TestBroker {
   /** Opens a connection in the same way as a node. */
   link(): Promise<NatsLink> {
     const { url, credentialsFile: file } = this.server;
-    return eventually(() => connectNats({ urls: [url], auth: { kind: "credentials", file } }, keptLog()));
+    return eventually(() => connectNats({ urls: [url], auth: { kind: "credentials", file } }, createRecordingLog()));
   }
 }
 
 export class ThreeBrokers implements AsyncDisposable {
   private constructor(readonly all: readonly TestBroker[], private readonly folder: TempFolder) {}
 
-  static async start(times: CareTimes): Promise<ThreeBrokers> {
+  static async start(times: MonitorTimings): Promise<ThreeBrokers> {
     const folder = await tempFolder();
-    const ports = await Promise.all(PLACES.map(() => freePort()));
-    const all = await Promise.all(ports.map(async (port, place) => {
-      const path = folder.file(`${place}.db-marmot`);
+    const ports = await Promise.all(BROKER_INDEXES.map(() => freePort()));
+    const all = await Promise.all(ports.map(async (port, index) => {
+      const path = folder.file(`${index}.db-marmot`);
       await mkdir(path);
       await writeFile(`${path}/cluster-secret`, "the-same-on-all-of-them");
       const peers = ports.filter((other) => other !== port).map((other) => `nats://127.0.0.1:${other}`);
@@ -67,7 +67,7 @@ export class ThreeBrokers implements AsyncDisposable {
       const listen = { host: "127.0.0.1", port: await freePort() };
       return new TestBroker(async () => {
         const { server, log } = await startEmbedded({ folder: path, cluster, listen });
-        return { server, caretaker: new Caretaker(server, cluster, log, times) };
+        return { server, monitor: new ClusterMonitor(server, cluster, log, times) };
       });
     }));
     const brokers = new ThreeBrokers(all, folder);
@@ -81,14 +81,14 @@ export class ThreeBrokers implements AsyncDisposable {
   }
 
   /** Returns the broker with the given server name. */
-  named(name: string | undefined): TestBroker {
+  byName(name: string | undefined): TestBroker {
     const found = this.all.find(({ server }) => server.name === name);
     if (found === undefined) throw new Error(`No broker is named ${name}.`);
     return found;
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await Promise.all(this.all.map((broker) => broker.end()));
+    await Promise.all(this.all.map((broker) => broker.stopWithoutHandover()));
     await this.folder[Symbol.asyncDispose]();
   }
 }

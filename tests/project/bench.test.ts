@@ -2,10 +2,10 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { collapsed, recordOf } from "../../scripts/bench/check.ts";
-import { DOCUMENTS, renderBlocks, savedReports } from "../../scripts/bench/report.ts";
+import { findRegressions, createBaseline } from "../../scripts/bench/check.ts";
+import { DOCUMENTS, renderBlocks, loadReports } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
-import { costTable, figureColumn, rateColumn, speedTable } from "../../scripts/bench/tables.ts";
+import { renderCostTable, figureColumn, rateColumn, renderSpeedTable } from "../../scripts/bench/tables.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
 /** Returns a result with one round for each of the given throughput ratios to bare SQLite. */
@@ -20,18 +20,18 @@ function squeezed(text: string): string {
 }
 
 test("reports a regression only if the best round is below half of the baseline", () => {
-  const recorded = recordOf([replicatedAt(0.3, 0.5, 0.4)]);
+  const recorded = createBaseline([replicatedAt(0.3, 0.5, 0.4)]);
   assert.deepEqual(recorded, { "insert, single rows": { replicatedRatio: 0.4 } });
-  assert.deepEqual(collapsed([replicatedAt(0.21)], recorded), []);
-  assert.deepEqual(collapsed([replicatedAt(0.02, 0.21)], recorded), []);
-  assert.deepEqual(collapsed([replicatedAt(0.19, 0.1)], recorded), [
+  assert.deepEqual(findRegressions([replicatedAt(0.21)], recorded), []);
+  assert.deepEqual(findRegressions([replicatedAt(0.02, 0.21)], recorded), []);
+  assert.deepEqual(findRegressions([replicatedAt(0.19, 0.1)], recorded), [
     "insert, single rows: replicatedRatio is 19.0 % of bare SQLite, and was 40.0 %",
   ]);
 });
 
 test("reports a baseline figure that is no longer measured", () => {
   const recorded = { "insert, single rows": { endToEndRatio: 0.4 } };
-  assert.deepEqual(collapsed([replicatedAt(0.5)], recorded), ["insert, single rows: endToEndRatio was not measured"]);
+  assert.deepEqual(findRegressions([replicatedAt(0.5)], recorded), ["insert, single rows: endToEndRatio was not measured"]);
 });
 
 test("terminal tables show medians, ranges, ratios to bare SQLite and resource usage", () => {
@@ -39,24 +39,24 @@ test("terminal tables show medians, ranges, ratios to bare SQLite and resource u
   const cost = { bytesIn: 80_000, bytesOut: 160_000, peakMemory: { "node a": 99.6 }, foreignCores: 0.05 };
   result.costs.push({ cpu: { "node a": 0.012, broker: 0.001, "application a": 0.01 }, ...cost });
   assert.equal(
-    speedTable([result]),
+    renderSpeedTable([result]),
     "|  | system | rows | bare SQLite, rows/s | with replication |\n| --- | --- | --- | --- | --- |\n" +
       "| single rows | Marmot | 1,000 | 50,000 (50,000–50,000) | 20,000 rows/s = 40.0 (30.0–50.0) % of bare |\n",
   );
   assert.match(
-    costTable([result]),
+    renderCostTable([result]),
     /\| 12\.0 ms \| 1\.00 ms \| 10\.0 ms \| 80\.0 kB \| 160 kB \| node a 100 MB \| 0\.05/,
   );
 });
 
 test("documentation columns show medians rounded to two digits", () => {
   const result = replicatedAt(0.3, 0.5, 0.4321);
-  assert.equal(rateColumn("", "replicated", "replicatedRatio").cell(result), "22,000 (43%)");
-  assert.equal(figureColumn("", "lag").cell(result), "");
+  assert.equal(rateColumn("", "replicated", "replicatedRatio").renderCell(result), "22,000 (43%)");
+  assert.equal(figureColumn("", "lag").renderCell(result), "");
 });
 
 test("the benchmark page and README.md match the saved results", async () => {
-  const reports = await savedReports();
+  const reports = await loadReports();
   assert.ok(reports.length > 0);
   for (const name of DOCUMENTS) {
     const document = readFileSync(join(PROJECT, name), "utf8");

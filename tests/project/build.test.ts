@@ -4,9 +4,9 @@ import { readFile } from "node:fs/promises";
 import { arch, execPath, platform } from "node:process";
 import { test } from "node:test";
 import type { Component } from "../../scripts/build/contents.ts";
-import { goBuildInfo } from "../../scripts/build/go_build_info.ts";
+import { readGoBuildInfo } from "../../scripts/build/go_build_info.ts";
 import { checkExecutable } from "../../scripts/build/inspect.ts";
-import { billOfMaterials, notices } from "../../scripts/build/manifest.ts";
+import { renderBillOfMaterials, renderNotices } from "../../scripts/build/manifest.ts";
 import { findTarget, TARGETS } from "../../scripts/build/targets.ts";
 import { natsServerProgram } from "../harness/nats.ts";
 
@@ -15,7 +15,7 @@ function component(name: string, licence: string, text: string): Component {
 }
 
 test("a program of Go tells its modules and how it was built; any other program tells nothing", async () => {
-  const info = goBuildInfo(await readFile(await natsServerProgram()));
+  const info = readGoBuildInfo(await readFile(await natsServerProgram()));
   assert.ok(info !== undefined);
   assert.match(info.go, /^go1\.\d+/);
   const [server, ...modules] = info.modules;
@@ -24,7 +24,7 @@ test("a program of Go tells its modules and how it was built; any other program 
     modules.some(({ path, version }) => path === "github.com/nats-io/nkeys" && /^v\d+\.\d+\.\d+$/.test(version)),
   );
   assert.equal(info.settings.get("GOOS"), platform === "win32" ? "windows" : platform);
-  assert.equal(goBuildInfo(Buffer.from("#!/bin/sh\n")), undefined);
+  assert.equal(readGoBuildInfo(Buffer.from("#!/bin/sh\n")), undefined);
 });
 
 test("an executable for another machine, or without its nats-server, is refused", async () => {
@@ -59,10 +59,10 @@ test("licences are listed once for all that have them, and the bill of materials
     component("other", "MIT", "the MIT licence\n"),
     component("third", "ISC", "x"),
   ];
-  const text = notices(parts);
+  const text = renderNotices(parts);
   assert.equal(text.split("the MIT licence").length, 2);
   assert.match(text, /^marmot 1\.0 \(MIT\)\nother 1\.0 \(MIT\)\n\nthe MIT licence\n/m);
-  const bom = JSON.parse(billOfMaterials({ file: "marmot", size: 1, sha256: "abc" }, parts));
+  const bom = JSON.parse(renderBillOfMaterials({ file: "marmot", size: 1, sha256: "abc" }, parts));
   assert.equal(bom.specVersion, "1.6");
   assert.deepEqual(bom.metadata.component.hashes, [{ alg: "SHA-256", content: "abc" }]);
   assert.deepEqual(bom.components.map((found: { purl: string }) => found.purl), [

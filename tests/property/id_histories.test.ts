@@ -7,9 +7,9 @@ import { copyFileSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import type { Highest, Lane } from "../../src/sqlite/metadata/id_partitions.ts";
-import { dropEntries } from "../../src/sqlite/changelog/change_log.ts";
-import { forgetIdentity } from "../../src/sqlite/catalog/internal_tables.ts";
+import type { HighestIds, IdPartition } from "../../src/sqlite/metadata/id_partitions.ts";
+import { clearChangeLogs } from "../../src/sqlite/changelog/change_log.ts";
+import { clearNodeIdentity } from "../../src/sqlite/catalog/internal_tables.ts";
 import { CoreNode, settle } from "../harness/core_node.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 import { Random } from "../harness/random.ts";
@@ -29,8 +29,8 @@ const note = (table: string) =>
   `CREATE TEMP TRIGGER note_${table} AFTER INSERT ON main.${table} BEGIN INSERT INTO given VALUES ('${table}', NEW.id); END`;
 
 interface Offer {
-  readonly lane: Lane;
-  readonly floor: Highest;
+  readonly lane: IdPartition;
+  readonly floor: HighestIds;
 }
 
 class Member {
@@ -41,7 +41,7 @@ class Member {
   away = 0;
   columns = 0;
 
-  constructor(private readonly history: History, readonly path: string, public lane: Lane) {}
+  constructor(private readonly history: History, readonly path: string, public lane: IdPartition) {}
 
   open(): void {
     const { random, stream } = this.history;
@@ -51,7 +51,7 @@ class Member {
   }
 
   /** From the next install on. */
-  use(lane: Lane, floor: Highest = {}): void {
+  use(lane: IdPartition, floor: HighestIds = {}): void {
     this.lane = lane;
     this.node.ids.adopt(lane, floor);
     this.node.install();
@@ -96,7 +96,7 @@ class History {
 
   constructor(readonly random: Random, private readonly folder: TempFolder) {}
 
-  private lane(place: number, of: number): Lane {
+  private lane(place: number, of: number): IdPartition {
     return { place, of, block: BLOCK, holder: "" };
   }
 
@@ -136,7 +136,7 @@ class History {
     else if (x < .985) this.rebuild(member);
     else {
       member.app.exec("DELETE FROM sqlite_sequence");
-      member.node.ids.look();
+      member.node.ids.checkCounters();
     }
   }
 
@@ -169,8 +169,8 @@ class History {
     copyFileSync(source.path, member.path);
     const file = openDatabase(member.path);
     file.exec("PRAGMA synchronous = OFF");
-    dropEntries(file);
-    forgetIdentity(file);
+    clearChangeLogs(file);
+    clearNodeIdentity(file);
     file.close();
     member.columns = source.columns;
     member.open();
@@ -202,7 +202,7 @@ class History {
       assert.ok(!this.given.has(key), `${key} was given twice, by ${this.given.get(key)?.path} and ${member.path}`);
       this.given.set(key, member);
     }
-    if (this.random.next() < .9) member.node.ids.look();
+    if (this.random.next() < .9) member.node.ids.checkCounters();
   }
 
   private statement(app: DatabaseSync): void {

@@ -145,13 +145,13 @@ async function history(seed: number, shape: Shape): Promise<void> {
     const what = random.below(20);
     if (what < 7) {
       node.publish(shard, 1 + random.below(3));
-      if (random.below(2) === 0) node.engine.publishNotes();
+      if (random.below(2) === 0) node.engine.publishControlMessages();
     } else if (what < 12) {
-      for (let left = random.below(4); left > 0 && stream.network.length > 0; left--) stream.deliver();
+      for (let left = random.below(4); left > 0 && stream.inFlight.length > 0; left--) stream.deliver();
     } else if (what < 18) {
       node.receive(shard, 1 + random.below(3));
       node.apply(shard);
-    } else if (what < 19) node.engine.settleGaps();
+    } else if (what < 19) node.engine.advanceRepairs();
     else if (random.below(4) > 0) member.restart();
     else application.rebuild();
     await settle();

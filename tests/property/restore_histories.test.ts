@@ -6,15 +6,15 @@ import assert from "node:assert/strict";
 import { env } from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { replay } from "../../src/backup/restore/replay.ts";
-import { restoreMoment } from "../../src/backup/restore/restore.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { replayArchive } from "../../src/backup/restore/replay.ts";
+import { restoreToFile } from "../../src/backup/restore/restore.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { SIGNAL, waitForBackup } from "../harness/backup_cluster.ts";
 import { type Cluster, startCluster } from "../harness/cluster.ts";
 import { differingTables, dumpDatabase } from "../harness/database_dump.ts";
 import { Random } from "../harness/random.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const ROUNDS = 4;
@@ -49,7 +49,7 @@ async function checkHistory(seed: number, nodes: number): Promise<void> {
   const random = new Random(2 * seed + nodes);
   await using backup = await tempFolder();
   await using cluster = await startCluster({ nodes, prepare: SCHEMA, args: ["--store", backup.path] });
-  const store = new FolderStore(backup.path);
+  const store = new FilesystemStore(backup.path);
   await waitForBackup(cluster, store);
   const points: { at: number; copies: string[] }[] = [];
   const recordPoint = async () => {
@@ -69,13 +69,13 @@ async function checkHistory(seed: number, nodes: number): Promise<void> {
   await waitForBackup(cluster, store, UNREPLICATED);
   await recordPoint();
   for (const node of cluster.nodes) await node.stop();
-  const runtime = systemRuntime(keptLog());
+  const runtime = systemRuntime(createRecordingLog());
   for (const [index, { at, copies }] of points.entries()) {
     const to = cluster.folder.file(`restored-${index}.db`);
-    const options = { store, to, wanted: { at }, force: false, runtime, signal: SIGNAL };
-    const { incomplete } = await restoreMoment({
+    const options = { store, to, target: { at }, force: false, runtime, signal: SIGNAL };
+    const { incomplete } = await restoreToFile({
       ...options,
-      replay: (draft, messages) => replay(draft, messages, runtime),
+      replay: (draft, messages) => replayArchive(draft, messages, runtime),
     });
     const reported = incomplete.map(({ table }) => table);
     const context = `seed ${seed}, ${nodes} nodes, point ${index}, reported: ${reported}`;

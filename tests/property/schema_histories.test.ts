@@ -212,7 +212,7 @@ async function history(seed: number): Promise<void> {
       const sql = `SELECT ${columns} FROM ${id(table)} ORDER BY id`;
       assert.deepEqual(pair.b.rows(sql), pair.a.rows(sql), table);
     }
-    for (const { node } of members) assert.deepEqual(node.applier.waiting.all, []);
+    for (const { node } of members) assert.deepEqual(node.applier.parkedTables.all, []);
   } catch (error) {
     throw new Error(`after ${said.join(";\n")}: ${error}`, { cause: error });
   }

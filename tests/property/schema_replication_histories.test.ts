@@ -4,7 +4,7 @@
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { differences, meaningsOf, readObjects } from "../../src/sqlite/ddl/schema_objects.ts";
+import { diffObjects, normalizeObjects, readSchemaObjects } from "../../src/sqlite/ddl/schema_objects.ts";
 import type { CoreMember } from "../harness/core_pair.ts";
 import { Random } from "../harness/random.ts";
 import { schemaPair } from "../harness/schema_pair.ts";
@@ -84,9 +84,9 @@ async function history(seed: number): Promise<void> {
     if (random.below(5) === 0) await pair.travelled();
   }
   await pair.travelled();
-  const [here, there] = nodes.map(({ member }) => meaningsOf(readObjects(member.node.db)));
+  const [here, there] = nodes.map(({ member }) => normalizeObjects(readSchemaObjects(member.node.db)));
   assert.deepEqual([...pair.problems(pair.a), ...pair.problems(pair.b)], []);
-  assert.deepEqual(differences(here!, there!), []);
+  assert.deepEqual(diffObjects(here!, there!), []);
   const tables = [...here!.keys()].filter((name) => name.startsWith("table ")).map((name) => name.slice(6));
   const ids = (member: CoreMember) => tables.flatMap((table) => member.rows(`SELECT id FROM ${table}`)).flat().sort();
   const written = nodes.flatMap(({ application }) => application.written).sort();

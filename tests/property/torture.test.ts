@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { haveProgram } from "../harness/skip.ts";
 import { RUNTIME } from "../harness/runtime.ts";
-import { describeTorture } from "../harness/torture/report.ts";
-import { torture } from "../harness/torture/run.ts";
+import { formatTortureResult } from "../harness/torture/report.ts";
+import { runTorture } from "../harness/torture/run.ts";
 import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 
 /** On Deno the nodes are mixed, so that Bun's are tried as well. */
@@ -16,7 +16,7 @@ test("whatever is killed, frozen, cut off or put back to an older copy, nothing 
   const seed = FIRST_SEED;
   const lines = [`Again: deno task torture --seconds ${SECONDS} --nodes ${NODES} --seed ${seed}`];
   console.log(lines[0]);
-  const result = await torture({ seconds: SECONDS, seed, nodes: NODES, say: (line) => lines.push(line) });
-  assert.deepEqual(result.violations, [], [...lines, describeTorture(result)].join("\n"));
-  assert.ok(result.commits > SECONDS && result.reads > SECONDS, describeTorture(result));
+  const result = await runTorture({ seconds: SECONDS, seed, nodes: NODES, log: (line) => lines.push(line) });
+  assert.deepEqual(result.violations, [], [...lines, formatTortureResult(result)].join("\n"));
+  assert.ok(result.commits > SECONDS && result.reads > SECONDS, formatTortureResult(result));
 });

@@ -2,8 +2,8 @@ import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { tempFolder } from "../harness/tmp.ts";
-import { Journal, type Lapse } from "../harness/torture/journal.ts";
-import { judge } from "../harness/torture/invariants.ts";
+import { Journal, type LossWindow } from "../harness/torture/journal.ts";
+import { checkFinalState } from "../harness/torture/invariants.ts";
 
 type Writes = Record<string, string | null>;
 
@@ -14,17 +14,17 @@ function text(...lines: readonly unknown[]): string {
   return lines.map((line) => `${JSON.stringify(line)}\n`).join("");
 }
 
-async function journalOf(lives: readonly string[], lapses: readonly Lapse[] = []): Promise<Journal> {
+async function journalOf(lives: readonly string[], lapses: readonly LossWindow[] = []): Promise<Journal> {
   await using folder = await tempFolder();
   const files = lives.map((_, i) => folder.file(`${i + 1}`));
   for (const [i, life] of lives.entries()) await writeFile(files[i]!, life);
   return await Journal.read(files, lapses);
 }
 
-async function judged(state: Record<string, string>, journals: Record<string, string[]>, lapses: Lapse[] = []) {
+async function judged(state: Record<string, string>, journals: Record<string, string[]>, lapses: LossWindow[] = []) {
   const read = new Map<string, Journal>();
   for (const [node, lives] of Object.entries(journals)) read.set(node, await journalOf(lives, lapses));
-  const { lost, stale, problems } = judge(state, { "counter/a": "0" }, read);
+  const { lost, stale, problems } = checkFinalState(state, { "counter/a": "0" }, read);
   return { lost, stale, problems: problems.length };
 }
 
@@ -72,7 +72,7 @@ test("what was committed after the copy that was put back may be gone, what was 
     text(...committed("a-1-2", { "list/2": "2" })),
   ];
   const lives = [before + after, text(...committed("a-2-1", { "list/3": "3" }))];
-  const lapses = [{ copied: { life: 1, bytes: before.length }, life: 2 }];
+  const lapses = [{ copied: { generation: 1, bytes: before.length }, generation: 2 }];
   const { counts } = await journalOf(lives, lapses);
   assert.deepEqual([counts.commits, counts.lapsed], [3, 1]);
   const state = { "counter/a": "0", "list/1": "1", "list/3": "3" };

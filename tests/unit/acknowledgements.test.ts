@@ -66,7 +66,7 @@ for (const parked of [false, true]) {
     assert.deepEqual(a.rows("SELECT * FROM t"), expected);
     await pair.converged("t");
     assert.deepEqual(a.rows("SELECT * FROM t"), expected);
-    assert.equal(a.node.applier.waiting.all.length, parked ? 1 : 0);
+    assert.equal(a.node.applier.parkedTables.all.length, parked ? 1 : 0);
   });
 }
 
@@ -79,7 +79,7 @@ test("changes that wait are counted once although their transaction was undone f
   a.node.publish(0);
   stream.flush();
   take(b);
-  const waiting = b.node.applier.waiting.all.map(({ table, changes }) => [table, changes]);
+  const waiting = b.node.applier.parkedTables.all.map(({ table, changes }) => [table, changes]);
   assert.deepEqual(waiting.sort(), [["missing", 1], ["t", 1]]);
 });
 

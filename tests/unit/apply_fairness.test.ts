@@ -20,7 +20,7 @@ test("every shard goes on while an application writes to all of them without res
   const app = new DatabaseSync(path);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v)");
   const streams = Array.from({ length: SHARDS }, (_, place) => new MemoryStream(`changes-${place + 1}`));
-  for (const stream of streams) stream.direct = true;
+  for (const stream of streams) stream.autoDeliver = true;
   const connect = () => Promise.resolve({ ...memoryBroker(streams[0]!), streams });
   const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(SILENT), shards: SHARDS });
   const put = app.prepare("INSERT INTO t VALUES (?, 1) ON CONFLICT DO UPDATE SET v = v + 1");

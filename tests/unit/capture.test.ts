@@ -82,11 +82,11 @@ test("an older copy of the file is told by entries that a scan has seen and nobo
   const { capture } = a.node;
   a.run("INSERT INTO t VALUES (1, 'a'), (2, 'b')");
   assert.deepEqual(capture.scan(), { kind: "scanned", changes: 2 });
-  assert.ok(capture.holdsWhatWasSeen());
+  assert.ok(capture.areLogsIntact());
   a.run("DELETE FROM __marmot__t_change_log WHERE seq = 2");
-  assert.ok(!capture.holdsWhatWasSeen());
+  assert.ok(!capture.areLogsIntact());
   a.run("DROP TABLE __marmot__t_change_log");
-  assert.ok(!capture.holdsWhatWasSeen());
+  assert.ok(!capture.areLogsIntact());
 });
 
 /** What a start asks for to cut a backlog into pieces. */
@@ -142,7 +142,7 @@ const KEY_ONLY = {
   fingerprint: "",
   affinities: ["N"],
   collations: [],
-  filled: new Map(),
+  backfilledThrough: new Map(),
   nullableKey: false,
 };
 
@@ -198,7 +198,7 @@ test("numbers of entries only grow, whatever is acknowledged, and what remembers
     log.delete([seq, seq + 1]);
     assert.deepEqual([log.highest(), log.lowest(), log.count(10), rows()], [seq + 2, undefined, 0, 1]);
     assert.deepEqual([...log.read(0, 10, 10)], []);
-    assert.deepEqual(log.find([seq + 2], [0n]), []);
+    assert.deepEqual(log.filterPending([seq + 2], [0n]), []);
   }
   db.close();
 });
@@ -212,7 +212,7 @@ test("a batch of many shards is large, and that of a table that is on one of the
   for (const placement of ["rows", "whole"] as const) {
     const node = new CoreNode({ path, streams, hex: (digits) => "a".repeat(digits) });
     const { capture, mapping, installed } = node;
-    capture.useSchema(mapping.logs, new Map([["t", { placement, home: "t" }]]), installed.version);
+    capture.loadSchema(mapping.logs, new Map([["t", { placement, home: "t" }]]), installed.version);
     for (let i = 0; i < 40; i++) {
       app.exec("WITH r(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM r WHERE n < 100) INSERT INTO t(v) SELECT n FROM r");
       capture.scan();

@@ -35,7 +35,7 @@ async function asked({ a, stream }: CorePair): Promise<void> {
   a.run(`${REBUILD} UPDATE t SET v = 'unseen'`);
   while (!stream.messages.some(({ data }) => data[0] === 3)) {
     a.node.publish(0);
-    a.node.engine.settleGaps();
+    a.node.engine.advanceRepairs();
     stream.flush();
     await new Promise((resolve) => setTimeout(resolve));
     a.node.receive(0, 9);
@@ -99,7 +99,7 @@ test("a table that is dropped has no gap any more, and another one may take its 
     a.node.install();
     a.node.install();
   }
-  assert.equal(a.node.engine.settleGaps(), Infinity);
+  assert.equal(a.node.engine.advanceRepairs(), Infinity);
   a.run(REBUILD);
   a.node.install();
   a.run("ALTER TABLE t RENAME TO old");
@@ -119,12 +119,12 @@ test("a table that comes back empty takes no row from other nodes until it is de
     await assert.rejects(pair.converged("t"));
     assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "one"], [2, "two"], [3, "new"]]);
     assert.match(
-      a.node.problems.lasting.map(({ name, reason }) => `${name}: ${reason}`).join(),
+      a.node.problems.active.map(({ name, reason }) => `${name}: ${reason}`).join(),
       /^t: other nodes have rows/,
     );
     b.run(decision);
     await pair.converged("t");
-    assert.deepEqual(a.node.problems.lasting, []);
+    assert.deepEqual(a.node.problems.active, []);
     assert.equal(a.rows("SELECT * FROM t WHERE id < 3").length, left);
   }
 });
@@ -142,10 +142,10 @@ test("a table that came back empty is asked about again when something was decid
   assert.equal(stream.messages.length, before);
   b.run("DELETE FROM t WHERE id = 1");
   await pair.converged();
-  assert.deepEqual(a.node.problems.lasting.map(({ name }) => name), ["t"]);
+  assert.deepEqual(a.node.problems.active.map(({ name }) => name), ["t"]);
   b.run("DELETE FROM t");
   await pair.converged("t");
-  assert.deepEqual(a.node.problems.lasting, []);
+  assert.deepEqual(a.node.problems.active, []);
 });
 
 test("a table that comes back empty on one node after the other needs no decision", async () => {
@@ -159,5 +159,5 @@ test("a table that comes back empty on one node after the other needs no decisio
     await pair.converged();
   }
   await pair.converged("t");
-  assert.deepEqual([a, b].flatMap(({ node }) => [...node.problems.lasting, ...readGaps(node.db)]), []);
+  assert.deepEqual([a, b].flatMap(({ node }) => [...node.problems.active, ...readGaps(node.db)]), []);
 });

@@ -6,7 +6,7 @@ import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { settle } from "../harness/core_node.ts";
 import { CoreMember, corePair } from "../harness/core_pair.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
@@ -32,7 +32,7 @@ async function trio(schema = SCHEMA) {
       time += 500;
       for (const member of members) {
         member.node.publish(0);
-        member.node.engine.settleGaps();
+        member.node.engine.advanceRepairs();
         stream.flush();
         await settle();
         hear(member);
@@ -49,7 +49,7 @@ async function trio(schema = SCHEMA) {
   const copyOf = async ({ node }: CoreMember) => {
     const to = folder.file("copy.db");
     const clock = { now: () => 0, sleep: () => Promise.resolve() };
-    await cloneDatabase({ from: node.db.path, to, log: keptLog(), clock, signal: new AbortController().signal });
+    await cloneDatabase({ from: node.db.path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
     copies.push(third(to, ""));
     return copies.at(-1)!;
   };
@@ -117,11 +117,11 @@ test("what a node wrote under the old name behind such a question stays, and so 
   hear(b);
   b.run("UPDATE t SET v = 'of b' WHERE id = 1; INSERT INTO t VALUES (3, 'two unseen')");
   b.node.publish(0);
-  const late = nodes.stream.network.splice(0);
+  const late = nodes.stream.inFlight.splice(0);
   while (!kinds().includes("answer")) await go([c], 1);
   hear(a);
-  while (nodes.stream.network.length === 0) a.node.engine.settleGaps();
-  nodes.stream.network.unshift(...late);
+  while (nodes.stream.inFlight.length === 0) a.node.engine.advanceRepairs();
+  nodes.stream.inFlight.unshift(...late);
   await go([b], 1);
   b.run("ALTER TABLE t RENAME TO n");
   await go([a, b, c], 20);

@@ -6,7 +6,7 @@ import { SqlText } from "../../src/wire/change.ts";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
 import type { Database, DriverValue, Row, Statement } from "../../src/core/database_interface.ts";
 import { RunningNode } from "../../src/node/node.ts";
-import { lockPlace } from "../../src/state/data_directory.ts";
+import { tryLockNode } from "../../src/state/data_directory.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { untilAborted } from "../../src/core/async.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
@@ -90,7 +90,7 @@ async function withNode(sql: string, act: (scene: Scene) => Promise<void>): Prom
   mkdirSync(place.folder);
   const stream = new HeardStream("changes-1");
   const connect = () => Promise.resolve(memoryBroker(stream));
-  const node = new Locked({ dbPath: path, connect, runtime: systemRuntime(SILENT) }, place, lockPlace(place)!);
+  const node = new Locked({ dbPath: path, connect, runtime: systemRuntime(SILENT) }, place, tryLockNode(place)!);
   try {
     await node.start();
     await act({ app, node, stream, limit: AbortSignal.timeout(PROMPT_MS) });
@@ -117,13 +117,13 @@ test("tables that changed names are taken up although a lock is in the way right
     app.exec("INSERT INTO b VALUES (1, 'x')");
     await node.settled(limit);
     // on their way, and not back
-    [stream.direct, stream.listens] = [false, true];
+    [stream.autoDeliver, stream.listens] = [false, true];
     app.exec("INSERT INTO a VALUES (1, 'a'), (2, 'a'), (3, 'a')");
     await untilAborted(stream.published.promise, limit);
     node.wanted = "log renamed";
     app.exec("BEGIN; ALTER TABLE a RENAME TO c; ALTER TABLE b RENAME TO a; ALTER TABLE c RENAME TO b; COMMIT");
     app.exec("INSERT INTO a VALUES (2, 'new')");
-    stream.direct = true;
+    stream.autoDeliver = true;
     while (node.wanted !== undefined) await systemRuntime(SILENT).clock.sleep(1, limit);
     stream.flush();
     await node.settled(limit);
@@ -141,7 +141,7 @@ test("who waits until writes came back is told although their table is renamed m
   withNode("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'a')", async (scene) => {
     const { app, node, stream, limit } = scene;
     await node.settled(limit);
-    [stream.direct, stream.listens] = [false, true];
+    [stream.autoDeliver, stream.listens] = [false, true];
     app.exec("INSERT INTO t VALUES (2, 'b')");
     await untilAborted(stream.published.promise, limit);
     const settled = node.settled(limit);
@@ -151,7 +151,7 @@ test("who waits until writes came back is told although their table is renamed m
     while (app.prepare("SELECT 1 FROM sqlite_schema WHERE name = '__marmot__u_change_log'").get() === undefined) {
       await scans.sleep(1, limit);
     }
-    stream.direct = true;
+    stream.autoDeliver = true;
     stream.flush();
     await settled;
   }));

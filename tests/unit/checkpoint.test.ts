@@ -2,11 +2,11 @@ import assert from "node:assert/strict";
 import { statSync } from "node:fs";
 import { test } from "node:test";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
-import { WalUpkeep } from "../../src/sqlite/driver/checkpoint.ts";
+import { WalCheckpointer } from "../../src/sqlite/driver/checkpoint.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const LONG_AGO = { ofOthers: 0, own: 0 };
+const LONG_AGO = { external: 0, own: 0 };
 const COMMITS = 100;
 const RESTS_MS = 100;
 
@@ -35,7 +35,7 @@ for (
     for (let commit = 0; commit < COMMITS; commit++) {
       case_.now = 1_000_000 + 2_000 * commit;
       case_.app.exec("INSERT INTO t VALUES (2)");
-      const last = { ofOthers: case_.now - RESTS_MS, own: case_.now - RESTS_MS };
+      const last = { external: case_.now - RESTS_MS, own: case_.now - RESTS_MS };
       case_.wal.step(last, false);
       if (case_.walBytes() === 0) emptied++;
     }
@@ -47,7 +47,7 @@ test("a busy disk does not keep the WAL full for long after the application was 
   await using case_ = await start();
   case_.lookTakesMs = 3_000;
   const stopped = case_.now;
-  const last = { ofOthers: stopped, own: stopped };
+  const last = { external: stopped, own: stopped };
   case_.now += RESTS_MS;
   // its last commit comes while the ones before are copied
   case_.meanwhile = () => case_.app.exec("INSERT INTO t VALUES (2)");
@@ -79,7 +79,7 @@ async function start() {
   const reading = () => void state.meanwhile();
   const runtime = { clock: { now }, openTransactions: () => ({ reading, writing: () => false }) };
   return Object.assign(state, {
-    wal: new WalUpkeep(db, runtime as unknown as Runtime),
+    wal: new WalCheckpointer(db, runtime as unknown as Runtime),
     async [Symbol.asyncDispose]() {
       db.close();
       app.close();

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { mkdir, stat, writeFile } from "node:fs/promises";
 import { test } from "node:test";
-import { joinCommand, joinInfo, rememberJoin } from "../../src/app/join_info.ts";
+import { joinCommand, buildJoinInfo, saveJoinInfo } from "../../src/app/join_info.ts";
 import { loadConfig } from "../../src/config/load.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -16,7 +16,7 @@ test("the commands that add a node are remembered beside the database, without a
   await writeFile(dbPath, "");
   await mkdir(`${dbPath}-marmot`);
   const embedded = { url: "nats://127.0.0.1:4333", credentialsFile: `${dbPath}-marmot/credentials` };
-  rememberJoin(`${dbPath}-marmot`, joinInfo(config("shards = 4\nexclude = ['a b']"), embedded));
+  saveJoinInfo(`${dbPath}-marmot`, buildJoinInfo(config("shards = 4\nexclude = ['a b']"), embedded));
   const quoted = (name: string) => `'${folder.path}/it'\\''s my${name}'`;
   const { commands, notes } = joinCommand(config(""), dbPath);
   assert.deepEqual(commands.split("\n"), [

@@ -1,17 +1,17 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { timeOf } from "../../src/cli/args/timestamps.ts";
+import { parseTimeArgument } from "../../src/cli/args/timestamps.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 
 const NOW = Date.UTC(2026, 5, 15, 12);
 
 function timeAt(text: string): string {
-  return new Date(timeOf("--at", text, NOW)).toISOString();
+  return new Date(parseTimeArgument("--at", text, NOW)).toISOString();
 }
 
 function refusal(text: string): string {
   try {
-    timeOf("--at", text, NOW);
+    parseTimeArgument("--at", text, NOW);
   } catch (error) {
     assert.ok(error instanceof MarmotError && error.exitCode === EXIT.usage, String(error));
     return error.message;

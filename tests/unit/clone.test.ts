@@ -3,13 +3,13 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
-import { findDatabase, lockPlace } from "../../src/state/data_directory.ts";
-import { pendingMarks, stillPending } from "../../src/sqlite/changelog/change_log.ts";
+import { findDatabase, tryLockNode } from "../../src/state/data_directory.ts";
+import { readPendingMarks, countTablesStillPending } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { CoreNode } from "../harness/core_node.ts";
 import { corePair } from "../harness/core_pair.ts";
-import { counting } from "../harness/counting.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { withRowCounter } from "../harness/counting.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -19,16 +19,16 @@ test("a clone waits for what was pending in its copy, also when tables take othe
   await pair.converged();
   a.run("INSERT INTO t VALUES (1)");
   const { db } = a.node;
-  const marks = pendingMarks(db);
-  assert.equal(stillPending(db, marks), 1);
+  const marks = readPendingMarks(db);
+  assert.equal(countTablesStillPending(db, marks), 1);
   for (const { app } of [a, b]) app.exec("ALTER TABLE t RENAME TO v; ALTER TABLE u RENAME TO t");
   a.node.install();
-  assert.equal(stillPending(db, marks), 1);
+  assert.equal(countTablesStillPending(db, marks), 1);
   await pair.converged();
-  assert.equal(stillPending(db, marks), 0);
+  assert.equal(countTablesStillPending(db, marks), 0);
   // with the number of the one that was waited for
   a.run("INSERT INTO v VALUES (2)");
-  assert.equal(stillPending(db, marks), 0);
+  assert.equal(countTablesStillPending(db, marks), 0);
 });
 
 test("a clone looks at no more entries when a thousand are pending than when there is one", async () => {
@@ -38,8 +38,8 @@ test("a clone looks at no more entries when a thousand are pending than when the
     a.run(
       `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t SELECT NULL FROM n`,
     );
-    const db = counting(a.node.db);
-    assert.equal(stillPending(db, pendingMarks(db)), 1);
+    const db = withRowCounter(a.node.db);
+    assert.equal(countTablesStillPending(db, readPendingMarks(db)), 1);
     return db.rows;
   };
   assert.equal(looked(1), looked(1_000));
@@ -51,11 +51,11 @@ test("a clone waits for no more than what is pending in a file that was put back
   const { a } = pair;
   a.run(`VACUUM INTO '${folder.file("older.db")}'`);
   a.run("INSERT INTO t VALUES (1), (2), (3), (4)");
-  const marks = pendingMarks(a.node.db);
+  const marks = readPendingMarks(a.node.db);
   const older = openDatabase(folder.file("older.db"));
-  assert.equal(stillPending(older, marks), 0);
+  assert.equal(countTablesStillPending(older, marks), 0);
   older.exec("INSERT INTO t VALUES (5), (6)");
-  assert.equal(stillPending(older, marks), 0);
+  assert.equal(countTablesStillPending(older, marks), 0);
   older.close();
 });
 
@@ -68,11 +68,11 @@ test("a clone waits for the tables of a Marmot that has just started, and is ref
   const start = () =>
     new CoreNode({ hex: (digits) => "1".repeat(digits), streams: [new MemoryStream("changes-1")], path });
   const clock = { now: () => performance.now(), sleep: () => Promise.resolve(void (node ??= start())) };
-  const cloning = () => cloneDatabase({ from: path, to, log: keptLog(), clock, signal: new AbortController().signal });
+  const cloning = () => cloneDatabase({ from: path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
   await assert.rejects(cloning, /Marmot never ran on it/);
   const place = findDatabase(path, false);
   mkdirSync(place.folder);
-  const lock = lockPlace(place)!;
+  const lock = tryLockNode(place)!;
   await cloning();
   lock.release();
   const clone = openDatabase(to);

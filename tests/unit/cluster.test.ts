@@ -4,7 +4,7 @@ import { test } from "node:test";
 import type { Broker } from "../../src/core/broker_interface.ts";
 import { startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -42,7 +42,7 @@ test("what the application writes while the first node starts counts among the r
   const node = await startNode({
     dbPath: path,
     connect: () => Promise.resolve(broker),
-    runtime: systemRuntime(keptLog()),
+    runtime: systemRuntime(createRecordingLog()),
   });
   await node.stop();
   assert.deepEqual(seen, [[undefined, true], [undefined, false], [2, false]]);

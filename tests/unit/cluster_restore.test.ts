@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { test } from "node:test";
-import { BringingBack } from "../../src/backup/restore/cluster_restore.ts";
+import { ClusterRestore } from "../../src/backup/restore/cluster_restore.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
 import { settle } from "../harness/core_node.ts";
@@ -23,26 +23,26 @@ test("what other nodes had written before they had the restored rows goes under 
     b.run(`UPDATE t SET v = 'late ${id}' WHERE id = ${id}`);
     b.node.publish(0);
   }
-  assert.equal(stream.network.length, 2);
+  assert.equal(stream.inFlight.length, 2);
   // what has not been sent; one of the rows displaces another
   b.run("DELETE FROM t WHERE id = 5; INSERT OR REPLACE INTO t VALUES (6, 'four')");
   const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
   const send = async () => {
-    if (stream.network.length === 2) stream.deliver();
+    if (stream.inFlight.length === 2) stream.deliver();
     a.node.publish(0);
     await settle();
     a.node.publish(0);
-    a.node.engine.publishNotes();
-    while (stream.network.length > 1) stream.deliver(1);
+    a.node.engine.publishControlMessages();
+    while (stream.inFlight.length > 1) stream.deliver(1);
     a.node.receive(0, Infinity);
     while (a.node.apply(0) !== undefined);
   };
   const signal = new AbortController().signal;
   const clock = { now: () => 0, sleep: (ms: number) => ms === 0 ? Promise.resolve() : send() };
   try {
-    const back = new BringingBack({ id: "1", db, past, streams: [stream], only: [], clock, signal });
+    const back = new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal });
     assert.deepEqual([...await back.run()], [["t", 1]]);
-    assert.equal(await back.settle(() => pair.converged("t")), 4);
+    assert.equal(await back.waitForBarriers(() => pair.converged("t")), 4);
     assert.deepEqual(b.rows("SELECT v FROM t ORDER BY id"), [["one"], ["two"], ["three"], ["four"], ["five"]]);
     const lost = readConflicts(b.node.db, {}).map(({ kind, loserNode }) => [kind, loserNode === b.node.id]);
     const kinds = ["update/delete", "update/delete", "update/update", "update/update"];
@@ -77,7 +77,7 @@ test("a transaction of which a node has sent only a part is not waited for long,
   const clock = { now: () => time, sleep: (ms: number) => Promise.resolve(void (time += ms)) };
   try {
     const { signal } = new AbortController();
-    await new BringingBack({ id: "1", db, past, streams: [stream], only: [], clock, signal }).run();
+    await new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal }).run();
     assert.ok(time < 60_000, `${time} ms`);
   } finally {
     past.close();

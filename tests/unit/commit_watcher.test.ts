@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { CommitWatch } from "../../src/replication/capture/commit_watcher.ts";
+import { CommitWatcher } from "../../src/replication/capture/commit_watcher.ts";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -20,7 +20,7 @@ for (const who of ["an application", "the node itself"]) {
     const path = folder.file("app.db");
     const app = openDatabase(path);
     app.exec("CREATE TABLE t(v)");
-    const observation = new CommitWatch(app);
+    const observation = new CommitWatcher(app);
     const end = new AbortController();
     let now = 0;
     const watched: boolean[] = [];
@@ -36,10 +36,10 @@ for (const who of ["an application", "the node itself"]) {
       watched.push(watching);
       if (watched.length === 2 * COMMITS) return end.abort();
       if (watched.length > COMMITS) return;
-      if (who === "the node itself") observation.wrote(now, CHANGES);
-      else observation.scanned(now, CHANGES, 0);
+      if (who === "the node itself") observation.recordOwnCommit(now, CHANGES);
+      else observation.recordScan(now, CHANGES, 0);
     };
-    await observation.follow({ clock: { now: () => now, sleep }, watch } as unknown as Runtime, ring, end.signal);
+    await observation.watchFile({ clock: { now: () => now, sleep }, watch } as unknown as Runtime, ring, end.signal);
     assert.ok(watched.slice(0, SOON).every((one) => one));
     assert.ok(watched.slice(2 * SOON, COMMITS).every((one) => !one));
     assert.ok(watched.slice(COMMITS + SOON).every((one) => one));
@@ -53,7 +53,7 @@ test("an idle node looks once a second, also after an application that wrote wit
   const app = openDatabase(path);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(v)");
   const db = openDatabase(path);
-  const observation = new CommitWatch(db);
+  const observation = new CommitWatcher(db);
   const end = new AbortController();
   let now = 0;
   let watched = 0;
@@ -66,16 +66,16 @@ test("an idle node looks once a second, also after an application that wrote wit
   let commits = 0;
   const ring = () => {
     if (commits === COMMITS) return end.abort();
-    if (now < observation.scanAfter) return;
+    if (now < observation.nextScanAt) return;
     app.exec("INSERT INTO t VALUES (1)");
-    if (observation.committed(now)) commits++;
-    observation.scanned(now, CHANGES, 0);
+    if (observation.pollForCommit(now)) commits++;
+    observation.recordScan(now, CHANGES, 0);
   };
-  observation.committed(now);
+  observation.pollForCommit(now);
   const runtime = { clock, watch } as unknown as Runtime;
-  await observation.follow(runtime, ring, end.signal);
+  await observation.watchFile(runtime, ring, end.signal);
   assert.equal(watched, 1);
-  assert.ok(observation.pollMs(now) < observation.pollMs(now + LONG_AFTER_MS));
+  assert.ok(observation.getPollIntervalMs(now) < observation.getPollIntervalMs(now + LONG_AFTER_MS));
   db.close();
   app.close();
 });
@@ -83,21 +83,21 @@ test("an idle node looks once a second, also after an application that wrote wit
 test("a few commits at once are each looked at at once, a writer without rest only now and then", async () => {
   await using folder = await tempFolder();
   const db = openDatabase(folder.file("app.db"));
-  const observation = new CommitWatch(db);
+  const observation = new CommitWatcher(db);
   let now = LONG_AFTER_MS;
   for (let commit = 0; commit < FEW; commit++) {
-    observation.scanned(now, 1, 0);
-    assert.equal(observation.scanAfter, now);
+    observation.recordScan(now, 1, 0);
+    assert.equal(observation.nextScanAt, now);
   }
   let waited = 0;
   for (let commit = 0; commit < COMMITS; commit++) {
-    observation.scanned(now, 1, 0);
-    if (observation.scanAfter > now) waited++;
-    now = Math.max(now, observation.scanAfter);
+    observation.recordScan(now, 1, 0);
+    if (observation.nextScanAt > now) waited++;
+    now = Math.max(now, observation.nextScanAt);
   }
   assert.ok(waited > COMMITS / 2, `${waited} of ${COMMITS}`);
   now += LONG_AFTER_MS;
-  observation.scanned(now, 1, 0);
-  assert.equal(observation.scanAfter, now);
+  observation.recordScan(now, 1, 0);
+  assert.equal(observation.nextScanAt, now);
   db.close();
 });

@@ -23,14 +23,14 @@ function setting() {
   const clock = { now: () => state.now, sleep: () => Promise.resolve() };
   const windows = new CommitWindows(db, { clock, openTransactions: () => others } as unknown as Runtime);
   const commit = (isMore = false): boolean => {
-    const done = windows.take((takesAll) =>
+    const done = windows.tryRun((takesAll) =>
       transaction(db, "IMMEDIATE", () => {
         state.tookAll = takesAll;
         state.reading ??= state.comes;
         return true;
       })
     );
-    if (done) windows.committed(isMore);
+    if (done) windows.recordCommit(isMore);
     return done === true;
   };
   return { state, commit, windows };

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { backup, DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { ConflictNotes } from "../../src/replication/apply/conflict_recorder.ts";
+import { ConflictRecorder } from "../../src/replication/apply/conflict_recorder.ts";
 import { listConflicts, restoreConflicts } from "../../src/node/admin/conflicts.ts";
 import { writeConflictLimits } from "../../src/sqlite/metadata/conflict_limits.ts";
 import {
@@ -80,7 +80,7 @@ test("a row that waits for a UNIQUE value is kept as a conflict when the applica
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2)");
   await pair.converged();
-  assert.equal(b.node.applier.waiting.all.length, 1);
+  assert.equal(b.node.applier.parkedTables.all.length, 1);
   b.run("UPDATE t SET w = 3");
   await pair.converged();
   a.run("UPDATE t SET v = 'other' WHERE id = 1; CREATE UNIQUE INDEX t_v ON t(v)");
@@ -128,7 +128,7 @@ for (const unique of ["", " UNIQUE"]) {
         await pair.converged();
         a.run(ofA!);
         await pair.converged();
-        assert.equal(b.node.applier.waiting.all.length, 1);
+        assert.equal(b.node.applier.parkedTables.all.length, 1);
         b.run(ofB!);
         if (isBack) await pair.converged();
         b.run("ALTER TABLE t ADD COLUMN c DEFAULT 0");
@@ -229,7 +229,7 @@ test("what is read again after an older copy was put back is no conflict", async
   older.close();
   b.start();
   await pair.converged();
-  assert.equal(b.node.applier.waiting.all[0]?.changes, 2);
+  assert.equal(b.node.applier.parkedTables.all[0]?.changes, 2);
   const app = new DatabaseSync(path);
   app.exec("ALTER TABLE t ADD COLUMN c");
   await pair.converged();
@@ -275,7 +275,7 @@ test("of two changes that lose against the same one, the later is kept, also whe
   await deliver();
   a.node.receive(0, 1);
   a.node.apply(0);
-  a.node.engine.publishNotes();
+  a.node.engine.publishControlMessages();
   await deliver();
   await pair.converged("t");
   // the second note follows once the first one is back
@@ -286,7 +286,7 @@ test("of two changes that lose against the same one, the later is kept, also whe
 test("a node that reads its old notes again, since its file went back, sends what it has once", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { db, installed: { nodeId: origin } } = pair.a.node;
-  const notes = new ConflictNotes(db, origin, { now: () => 0, sleep: () => Promise.resolve() });
+  const notes = new ConflictRecorder(db, origin, { now: () => 0, sleep: () => Promise.resolve() });
   const note = {
     table: "t",
     kind: "displaced",
@@ -295,14 +295,14 @@ test("a node that reads its old notes again, since its file went back, sends wha
     winner: undefined,
     loser: undefined,
   } as const;
-  notes.conflicts.note({ ...note, id: "first", time: 1 });
-  const frame = notes.due(2, 10)!;
-  notes.take({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 1, base: 3 });
-  notes.take({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 2, base: 9 });
-  assert.equal(notes.due(2, 11), undefined);
-  for (const changes of decodeFrame(frame)) notes.take(changes, { origin, epoch: 2, base: 10 });
-  assert.equal(notes.due(2, 12), undefined);
-  assert.deepEqual(notes.conflicts.unsent(1), []);
+  notes.store.record({ ...note, id: "first", time: 1 });
+  const frame = notes.nextFrame(2, 10)!;
+  notes.storeReceived({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 1, base: 3 });
+  notes.storeReceived({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 2, base: 9 });
+  assert.equal(notes.nextFrame(2, 11), undefined);
+  for (const changes of decodeFrame(frame)) notes.storeReceived(changes, { origin, epoch: 2, base: 10 });
+  assert.equal(notes.nextFrame(2, 12), undefined);
+  assert.deepEqual(notes.store.unsent(1), []);
 });
 
 test("several changes that lost are written back in their order, or none of them", async () => {
@@ -337,7 +337,7 @@ async function collide(pair: CorePair, rows: number, rowBytes = 16): Promise<{ k
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows})
     INSERT INTO t(v) SELECT '${letter}' || hex(zeroblob(${rowBytes / 2})) FROM n`;
   await both(pair, insert("a"), insert("b"));
-  while (pair.b.node.applier.notes.conflicts.unsent(1).length > 0) await pair.converged();
+  while (pair.b.node.applier.conflictRecorder.store.unsent(1).length > 0) await pair.converged();
   const [first, second] = [pair.a, pair.b].map(({ node: { db } }) => ({
     kept: countConflicts(db),
     dropped: countDroppedConflicts(db),

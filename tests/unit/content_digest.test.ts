@@ -1,16 +1,16 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { type Contents, ContentsReader } from "../../src/sqlite/copy/content_digest.ts";
+import { type TableDigests, ContentDigestReader } from "../../src/sqlite/copy/content_digest.ts";
 
 const ALL = { include: [], exclude: [] };
 
-async function contentsOf(sql: string): Promise<Contents> {
+async function contentsOf(sql: string): Promise<TableDigests> {
   const db = openDatabase(":memory:");
   try {
     db.exec(sql);
     const run = <T>(action: () => T) => Promise.resolve(action());
-    return await new ContentsReader(db, ALL, false).read(run, () => Promise.resolve());
+    return await new ContentDigestReader(db, ALL, false).read(run, () => Promise.resolve());
   } finally {
     db.close();
   }

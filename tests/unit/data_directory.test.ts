@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { closeSync, existsSync, fstatSync, openSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { removeBesideWriters } from "../../src/state/data_directory.ts";
+import { removeDatabaseGradually } from "../../src/state/data_directory.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const MEGABYTE = 1024 * 1024;
@@ -23,7 +23,7 @@ test("a large database goes piece by piece, and at once when somebody ends Marmo
     truncateSync(path, LARGE_BYTES);
     writeFileSync(`${path}-wal`, "");
     file = openSync(path, "r");
-    const removed = removeBesideWriters(path, clock, stop.signal);
+    const removed = removeDatabaseGradually(path, clock, stop.signal);
     assert.ok(!existsSync(path) && !existsSync(`${path}-wal`));
     // another command begins with a file of that name
     writeFileSync(path, "another one");

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { missesCapture } from "../../src/sqlite/install/installed_state.ts";
+import { needsReinstall } from "../../src/sqlite/install/installed_state.ts";
 import { type CoreMember, type CorePair, corePair } from "../harness/core_pair.ts";
 
 const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, c)";
@@ -84,10 +84,10 @@ test("a column that was renamed can be dropped once Marmot has seen its new name
   const { a, b } = pair;
   a.run("ALTER TABLE t RENAME COLUMN b TO b2; INSERT INTO t VALUES (2, 'a2', 'b2', 'c2')");
   assert.throws(() => a.run("ALTER TABLE t DROP COLUMN b2"), /no such column: NEW.b2/);
-  assert.ok(missesCapture(a.node.db, a.node.installed), "it does not wait until the migration is over");
+  assert.ok(needsReinstall(a.node.db, a.node.installed), "it does not wait until the migration is over");
   b.run("ALTER TABLE t RENAME COLUMN b TO b2");
   await pair.converged("t");
-  assert.ok(!missesCapture(a.node.db, a.node.installed));
+  assert.ok(!needsReinstall(a.node.db, a.node.installed));
   a.run("ALTER TABLE t DROP COLUMN b2; INSERT INTO t VALUES (3, 'a3', 'c3')");
   await pair.converged();
   assert.deepEqual(b.rows("SELECT id, b2 FROM t"), [[1, "b1"], [2, "b2"], [3, null]]);
@@ -131,7 +131,7 @@ test("whatever SQLite drops without Marmot, it drops beside its triggers, which 
     assert.ok(dropped > 0, schema);
     await pair.converged();
     assert.deepEqual(pair.b.rows("SELECT id FROM t ORDER BY id"), pair.a.rows("SELECT id FROM t ORDER BY id"), schema);
-    assert.deepEqual(pair.b.node.applier.waiting.all, []);
+    assert.deepEqual(pair.b.node.applier.parkedTables.all, []);
   }
 });
 

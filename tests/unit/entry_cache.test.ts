@@ -20,7 +20,7 @@ class Log {
 const shardOf = ({ seq }: Change) => seq % SHARDS;
 
 function seqs(shared: EntryCache, shard: number, to: number, read: () => Change[]): number[] | undefined {
-  return shared.of(shard, "t", 0, to, read, shardOf)?.map(({ seq }) => seq);
+  return shared.getChanges(shard, "t", 0, to, read, shardOf)?.map(({ seq }) => seq);
 }
 
 test("a range is read once for all shards, and each gets its own entries", () => {
@@ -45,6 +45,6 @@ test("what is too large to be held is read by each shard for itself, and is held
 test("a shard that goes on inside a range gets what is left of it", () => {
   const [shared, entries] = [new EntryCache(), new Log(12)];
   seqs(shared, 1, 12, entries.read);
-  assert.deepEqual(shared.of(1, "t", 5, 12, entries.read, shardOf)?.map(({ seq }) => seq), [9]);
+  assert.deepEqual(shared.getChanges(1, "t", 5, 12, entries.read, shardOf)?.map(({ seq }) => seq), [9]);
   assert.equal(entries.reads, 1);
 });

@@ -5,11 +5,11 @@ import { test } from "node:test";
 import { SqlText, type SqlValue } from "../../src/wire/change.ts";
 import type { Database } from "../../src/core/database_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { type AroundSnapshot, EntryReader } from "../../src/sqlite/changelog/entry_reader.ts";
+import { type ReadRunner, EntryReader } from "../../src/sqlite/changelog/entry_reader.ts";
 import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const plainly: AroundSnapshot = (snapshot) => snapshot();
+const plainly: ReadRunner = (snapshot) => snapshot();
 
 const ENTRIES = 4_000;
 /** NUL, Latin-1, a surrogate, overlong and cut-off sequences, U+FFFD itself, a byte order mark: in hex */

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { openings } from "../../src/runtime/file_open_watcher.ts";
+import { watchFileOpens } from "../../src/runtime/file_open_watcher.ts";
 import { App } from "../harness/app.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -13,7 +13,7 @@ test("whoever opens a database is noticed, what is done with it afterwards is no
   const path = folder.file("app.db");
   using own = new DatabaseSync(path);
   own.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(v)");
-  const opened = openings(path)!;
+  const opened = watchFileOpens(path)!;
   assert.deepEqual([opened.any(), opened.areLeft()], [false, false]);
   {
     await using app = await App.start(path);

@@ -8,7 +8,7 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { countPending } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { readFact } from "../../src/sqlite/catalog/internal_tables.ts";
+import { readMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const PROMPT_MS = 20_000;
@@ -105,17 +105,17 @@ test("an older copy with the same cursor is noticed by the entries that are not 
     write(path, "INSERT INTO t VALUES (1, 'a')");
     await node.settled(AbortSignal.timeout(PROMPT_MS));
     copyFileSync(path, `${path}.backup`);
-    stream.direct = false;
+    stream.autoDeliver = false;
     write(path, "INSERT INTO t VALUES (2, 'b')");
     const limit = AbortSignal.timeout(PROMPT_MS);
-    while (stream.network.length === 0) await new Promise((resolve) => setTimeout(resolve, 5, limit.throwIfAborted()));
+    while (stream.inFlight.length === 0) await new Promise((resolve) => setTimeout(resolve, 5, limit.throwIfAborted()));
     const older = new DatabaseSync(`${path}.backup`);
     await backup(older, path);
     older.close();
     write(path, "INSERT INTO t VALUES (3, 'c')");
     await told.until("reopening the database");
     stream.flush();
-    stream.direct = true;
+    stream.autoDeliver = true;
     await told.until("capturing", await told.until("reopening the database"));
     await node.settled(AbortSignal.timeout(PROMPT_MS));
     const app = new DatabaseSync(path);
@@ -159,7 +159,7 @@ test("a file that is replaced while a start waits for a lock is the one that the
     const marmot = openDatabase(path);
     assert.deepEqual(countPending(marmot), []);
     assert.deepEqual(node.status().shards.map(({ cursor }) => cursor > 1), [true]);
-    assert.equal(readFact(marmot, "shards"), "1");
+    assert.equal(readMetadata(marmot, "shards"), "1");
     marmot.close();
   } finally {
     await node.stop();

@@ -22,10 +22,10 @@ async function asked({ a, b, stream }: CorePair): Promise<MessageHeader> {
       node.publish(0);
       node.receive(0, Infinity);
       node.apply(0);
-      node.engine.publishNotes();
-      node.engine.settleGaps();
+      node.engine.publishControlMessages();
+      node.engine.advanceRepairs();
     }
-    const messages = stream.network.map(({ data }) => decodeMessage(data));
+    const messages = stream.inFlight.map(({ data }) => decodeMessage(data));
     const question = messages.find(({ kind }) => kind === "question");
     if (question !== undefined) return question;
   }
@@ -121,11 +121,11 @@ for (const place of ["in the network", "in the stream"]) {
     if (place === "in the stream") stream.flush();
     const asking = a.node.id === question.origin ? a : b;
     asking.restart();
-    asking.node.engine.settleGaps();
+    asking.node.engine.advanceRepairs();
     // nothing is left to do
     for (const member of [a, b]) member.run("DELETE FROM thing");
     await pair.converged("model", "thing");
-    for (const { node } of [a, b]) assert.deepEqual(node.applier.comparisons.questions.onShard(0), []);
+    for (const { node } of [a, b]) assert.deepEqual(node.applier.repairs.requests.listForShard(0), []);
   });
 }
 
@@ -146,7 +146,7 @@ test("a record that is inserted while rows are being mended is the same, too", a
   // b sends its range before it hears of that
   b.node.receive(0, stream.messages.length - 1 - b.node.shards[0]!.received);
   while (b.node.apply(0) !== undefined);
-  b.node.engine.settleGaps();
+  b.node.engine.advanceRepairs();
   await pair.converged("model", "permission", "granted");
   assert.deepEqual(a.rows("SELECT who, code FROM granted JOIN permission AS p ON p.id = permission"), [[
     "ann",
@@ -203,6 +203,6 @@ for (
     for (const member of [a, b]) member.run(change!);
     await pair.converged("model");
     assert.deepEqual(a.rows(ORPHANS), []);
-    for (const { node } of [a, b]) assert.deepEqual(node.applier.comparisons.questions.onShard(0), []);
+    for (const { node } of [a, b]) assert.deepEqual(node.applier.repairs.requests.listForShard(0), []);
   });
 }

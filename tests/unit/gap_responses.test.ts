@@ -24,11 +24,11 @@ async function questionsIn(seconds: number, answerMs: number): Promise<{ questio
     time += 1_000;
     for (const { node } of [a, b]) {
       node.publish(0);
-      for (let step = 0; step < 9; step++) node.engine.settleGaps();
-      for (const { data } of [...stream.network]) {
+      for (let step = 0; step < 9; step++) node.engine.advanceRepairs();
+      for (const { data } of [...stream.inFlight]) {
         if (!askedAt.has(data)) askedAt.set(data, time);
         const isLate = decodeMessage(data).kind === "answer" && time - askedAt.get(data)! < answerMs;
-        if (!isLate) stream.deliver(stream.network.findIndex((one) => one.data === data));
+        if (!isLate) stream.deliver(stream.inFlight.findIndex((one) => one.data === data));
       }
       await settle();
       node.receive(0, Infinity);
@@ -57,7 +57,7 @@ test("nodes that rebuilt a table all at once have each other's rows within secon
     assert.ok(time - begun < 10_000, `${(time - begun) / 1_000} s`);
     for (const { node } of both) {
       node.publish(0);
-      node.engine.settleGaps();
+      node.engine.advanceRepairs();
       pair.stream.flush();
       await settle();
       node.receive(0, Infinity);
@@ -99,7 +99,7 @@ test("of many tables that were replaced at once, one is read at a time", async (
   let most = 0;
   for (let step = 0; step < 100; step++) {
     reads = 0;
-    a.node.engine.settleGaps();
+    a.node.engine.advanceRepairs();
     most = Math.max(most, reads);
   }
   assert.equal(most, 1);

@@ -11,7 +11,7 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { readStatus } from "../../src/state/status.ts";
 import { LimitedDisk } from "../harness/disk.ts";
 import { skipTest } from "../harness/skip.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
@@ -34,14 +34,14 @@ async function withNode(body: (setting: Setting) => Promise<void>, dbPath?: stri
   new DatabaseSync(path).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   let tell: Parameters<Broker["onConnection"]>[0] = () => {};
   const stream = new MemoryStream("changes-1");
-  stream.direct = true;
+  stream.autoDeliver = true;
   const onConnection: Broker["onConnection"] = (listener) => {
     tell = listener;
     listener(true);
     return () => {};
   };
   const connect = () => Promise.resolve({ ...memoryBroker(stream), onConnection });
-  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(keptLog()) });
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
   const check: Setting["check"] = async (meanwhile) => {
     let time = 0;
     const clock = {
@@ -51,7 +51,7 @@ async function withNode(body: (setting: Setting) => Promise<void>, dbPath?: stri
         await meanwhile?.();
       },
     };
-    return [(await checkHealth(path, clock, NEVER)).wrong, time];
+    return [(await checkHealth(path, clock, NEVER)).failure, time];
   };
   try {
     await node.settled(AbortSignal.timeout(LIMIT_MS));

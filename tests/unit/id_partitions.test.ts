@@ -1,17 +1,17 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Registry } from "../../src/core/broker_interface.ts";
-import { LaneKeeper } from "../../src/cluster/id_allocator.ts";
+import { IdAllocator } from "../../src/cluster/id_allocator.ts";
 import type { Clock, Runtime } from "../../src/core/runtime_interface.ts";
 import { withAutoincrement } from "../../src/sqlite/catalog/autoincrement.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { IdLanes, type Lane, nextOfLane } from "../../src/sqlite/metadata/id_partitions.ts";
-import { Names } from "../../src/sqlite/metadata/schema_history.ts";
-import { createOwnTables } from "../../src/sqlite/catalog/internal_tables.ts";
+import { IdSequences, type IdPartition, nextIdInPartition } from "../../src/sqlite/metadata/id_partitions.ts";
+import { SchemaHistory } from "../../src/sqlite/metadata/schema_history.ts";
+import { createInternalTables } from "../../src/sqlite/catalog/internal_tables.ts";
 import { settle } from "../harness/core_node.ts";
 import { OP_INSERT } from "../../src/wire/change.ts";
 import { corePair } from "../harness/core_pair.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { Random } from "../harness/random.ts";
 
@@ -65,17 +65,17 @@ function weakRegistry(random: Random): Registry {
 
 class Holder {
   private readonly db = openDatabase(":memory:");
-  readonly ids = new IdLanes(this.db);
+  readonly ids = new IdSequences(this.db);
   private readonly ended = new AbortController();
 
   constructor(readonly nodeId: string, runtime: Runtime, registry: Registry) {
-    createOwnTables(this.db, new Map());
+    createInternalTables(this.db, new Map());
     const run = <T>(action: () => T) => Promise.resolve().then(action);
-    const keeper = new LaneKeeper(undefined, runtime, this.ended.signal, run);
+    const keeper = new IdAllocator(undefined, runtime, this.ended.signal, run);
     const begin = async () => {
       while (!this.ended.signal.aborted) {
         try {
-          return await keeper.take(registry, this);
+          return await keeper.acquirePartition(registry, this);
         } catch {
           await runtime.clock.sleep(100, this.ended.signal).catch(() => {});
         }
@@ -88,9 +88,9 @@ class Holder {
     return action();
   }
 
-  useLane(...lane: Parameters<IdLanes["adopt"]>): boolean {
+  useIdPartition(...lane: Parameters<IdSequences["adopt"]>): boolean {
     this.ids.adopt(...lane);
-    this.ids.install([], Names.read(this.db));
+    this.ids.install([], SchemaHistory.read(this.db));
     return true;
   }
 
@@ -99,7 +99,7 @@ class Holder {
   }
 }
 
-function overlap(a: Lane, b: Lane): boolean {
+function overlap(a: IdPartition, b: IdPartition): boolean {
   return (a.place - b.place) % Math.min(a.of, b.of) === 0;
 }
 
@@ -109,7 +109,7 @@ async function history(seed: number): Promise<void> {
   const registry = weakRegistry(random);
   const runtime = {
     clock,
-    log: keptLog(),
+    log: createRecordingLog(),
     random: { bytes: (length: number) => new Uint8Array(length) },
     watch: () => assert.fail("nothing is watched"),
   };
@@ -120,14 +120,14 @@ async function history(seed: number): Promise<void> {
     if (random.below(150) === 0) holders[random.below(holders.length)]?.end();
     clock.step();
     for (let i = 0; i < 4; i++) await settle();
-    const lanes = holders.flatMap(({ ids }) => ids.lane ?? []);
+    const lanes = holders.flatMap(({ ids }) => ids.partition ?? []);
     for (const [place, lane] of lanes.entries()) {
       for (const other of lanes.slice(place + 1)) {
         assert.ok(!overlap(lane, other), `${JSON.stringify(lane)} and ${JSON.stringify(other)}`);
       }
     }
   }
-  assert.ok(holders.filter(({ ids }) => ids.lane !== undefined).length >= Math.min(2, holders.length));
+  assert.ok(holders.filter(({ ids }) => ids.partition !== undefined).length >= Math.min(2, holders.length));
   for (const holder of holders) holder.end();
 }
 
@@ -140,7 +140,7 @@ test("no two nodes ever hold the same lane, whatever the registry loses", async 
 test("the next id of a lane is in one of its blocks, and leaves half a block", () => {
   const lane = { place: 1, of: 4, block: 64, holder: "" };
   const cases = [[0n, 64n], [63n, 64n], [64n, 64n], [96n, 96n], [97n, 320n], [128n, 320n], [319n, 320n], [360n, 576n]];
-  for (const [from, next] of cases) assert.equal(nextOfLane(from!, lane), next);
+  for (const [from, next] of cases) assert.equal(nextIdInPartition(from!, lane), next);
 });
 
 test("AUTOINCREMENT goes to where SQLite wants it", () => {
@@ -168,10 +168,10 @@ test("AUTOINCREMENT goes to where SQLite wants it", () => {
 test("ids are a node's own also right after a table came, and the rows that had waited for it", async () => {
   await using pair = await corePair("CREATE TABLE other(id INTEGER PRIMARY KEY)");
   const { a, b } = pair;
-  for (const [place, { node }] of [a, b].entries()) node.engine.useLane({ place, of: 2, block: 1_000, holder: "" }, {});
+  for (const [place, { node }] of [a, b].entries()) node.engine.useIdPartition({ place, of: 2, block: 1_000, holder: "" }, {});
   a.run("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v); INSERT INTO t VALUES (2100, 'a')");
   await pair.converged();
-  assert.equal(b.node.applier.waiting.all.length, 1);
+  assert.equal(b.node.applier.parkedTables.all.length, 1);
   b.run("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
   b.node.install();
   b.node.applyParked();
@@ -183,8 +183,8 @@ test("ids are a node's own also right after a table came, and the rows that had 
 test("keeps IDs in the node's partition after a resync writes another node's rows", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
   const { node, app } = pair.b;
-  node.engine.useLane({ place: 1, of: 2, block: 1_000, holder: "" }, {});
-  const target = node.mapping.of(node.mapping.logs.get("t")!.shape);
+  node.engine.useIdPartition({ place: 1, of: 2, block: 1_000, holder: "" }, {});
+  const target = node.mapping.resolve(node.mapping.logs.get("t")!.shape);
   assert.ok(target.kind === "write");
   const row = { op: OP_INSERT, seq: 0, stamp: 0n, values: [2100n, null] } as const;
   assert.ok(node.applier.applyOutOfBand((work) => work.applyChanges([row], target.local, target.mapping)));

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { removeAll } from "../../src/sqlite/catalog/internal_tables.ts";
+import { dropInternalObjects } from "../../src/sqlite/catalog/internal_tables.ts";
 import { logName } from "../../src/sqlite/changelog/triggers.ts";
 import { install } from "../../src/sqlite/install/install.ts";
 import { isPartlyInstalled } from "../../src/sqlite/install/installed_state.ts";
@@ -19,10 +19,10 @@ for (const backfill of [false, true]) {
   test(`resumes an interrupted first installation ${backfill ? "with" : "without"} backfill`, async () => {
     await using pair = await corePair(schemaOf(TABLES), { backfill });
     const { a } = pair;
-    removeAll(a.node.db);
+    dropInternalObjects(a.node.db);
     const patterns = { include: [], exclude: [] };
     const newId = (digits: number) => "a".repeat(digits);
-    install(a.node.db, { patterns, rowidTables: false, backfill, shards: 1, newId, scanned: () => 0 }, 1);
+    install(a.node.db, { patterns, rowidTables: false, backfill, shards: 1, newId, lastScannedSeq: () => 0 }, 1);
     assert.ok(isPartlyInstalled(a.node.db));
     a.restart();
     assert.ok(!isPartlyInstalled(a.node.db));
@@ -54,10 +54,10 @@ test("adopts an ID partition only with the last batch of its triggers", async ()
   const countTriggers = () => pair.a.rows("SELECT count(*) FROM sqlite_schema WHERE type = 'trigger'");
   const whole = { place: 0, of: 2, block: 64, holder: "a" };
   const half = { ...whole, of: 4 };
-  assert.equal(engine.useLane(whole, {}), true);
+  assert.equal(engine.useIdPartition(whole, {}), true);
   const triggers = countTriggers();
-  assert.equal(engine.useLane(half, {}), false);
-  assert.deepEqual([engine.ids.lane, countTriggers()], [whole, triggers]);
-  assert.equal(engine.useLane(half, {}), true);
-  assert.deepEqual([engine.ids.lane, countTriggers()], [half, triggers]);
+  assert.equal(engine.useIdPartition(half, {}), false);
+  assert.deepEqual([engine.ids.partition, countTriggers()], [whole, triggers]);
+  assert.equal(engine.useIdPartition(half, {}), true);
+  assert.deepEqual([engine.ids.partition, countTriggers()], [half, triggers]);
 });

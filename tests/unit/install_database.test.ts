@@ -3,12 +3,12 @@ import assert from "node:assert/strict";
 import { readdirSync, symlinkSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { placeOf } from "../../src/app/join_by_invitation.ts";
+import { resolveDatabasePaths } from "../../src/app/join_by_invitation.ts";
 import type { Database } from "../../src/core/database_interface.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { putDatabase } from "../../src/backup/transfer/install_database.ts";
+import { installDatabase } from "../../src/backup/transfer/install_database.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const CLUSTER = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body || '!'));
@@ -29,7 +29,7 @@ async function put(meanwhile: (app: Database) => unknown, check: (app: Database)
   try {
     await meanwhile(app);
     const { signal } = new AbortController();
-    const reason = await putDatabase(fetched, to, systemRuntime(keptLog()), signal).then(() => undefined, String);
+    const reason = await installDatabase(fetched, to, systemRuntime(createRecordingLog()), signal).then(() => undefined, String);
     check(app);
     assert.deepEqual(app.prepare("PRAGMA integrity_check").get(), ["ok"]);
     return reason;
@@ -83,6 +83,6 @@ test("nothing that only the application has is lost", async () => {
 test("a link to a file that is not there yet stays one", async () => {
   await using folder = await tempFolder();
   symlinkSync("disk.db", folder.file("my.db"));
-  assert.equal(placeOf(folder.file("my.db")).dbPath, folder.file("disk.db"));
+  assert.equal(resolveDatabasePaths(folder.file("my.db")).dbPath, folder.file("disk.db"));
   assert.deepEqual(readdirSync(folder.path), ["my.db"]);
 });

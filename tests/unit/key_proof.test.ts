@@ -1,14 +1,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { nkeys } from "@nats-io/transport-node";
-import { isProven, prove } from "../../src/broker/gateway/key_proof.ts";
+import { verifyKeyProof, createKeyProof } from "../../src/broker/gateway/key_proof.ts";
 
 test("a node proves that a key is its own, at one door only", () => {
   const [own, other] = [nkeys.createUser(), nkeys.createUser()];
-  const proof = prove(new TextDecoder().decode(own.getSeed()), "door");
-  assert.equal(isProven(own.getPublicKey(), "door", proof), true);
-  assert.equal(isProven(own.getPublicKey(), "another door", proof), false);
-  assert.equal(isProven(other.getPublicKey(), "door", proof), false);
-  for (const damaged of ["", "?", proof.slice(1)]) assert.equal(isProven(own.getPublicKey(), "door", damaged), false);
-  assert.equal(isProven("no key", "door", proof), false);
+  const proof = createKeyProof(new TextDecoder().decode(own.getSeed()), "door");
+  assert.equal(verifyKeyProof(own.getPublicKey(), "door", proof), true);
+  assert.equal(verifyKeyProof(own.getPublicKey(), "another door", proof), false);
+  assert.equal(verifyKeyProof(other.getPublicKey(), "door", proof), false);
+  for (const damaged of ["", "?", proof.slice(1)]) assert.equal(verifyKeyProof(own.getPublicKey(), "door", damaged), false);
+  assert.equal(verifyKeyProof("no key", "door", proof), false);
 });

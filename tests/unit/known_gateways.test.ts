@@ -1,28 +1,28 @@
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { AUTHORITY_FILE, rememberDoors, rememberInvitation } from "../../src/app/known_gateways.ts";
-import { readMember } from "../../src/state/membership_file.ts";
+import { AUTHORITY_FILE, saveGateways, saveMembership } from "../../src/app/known_gateways.ts";
+import { readMemberFile } from "../../src/state/membership_file.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 test("a member keeps the addresses by which it joined, whatever doors it learns of", async () => {
   await using folder = await tempFolder();
   const invite = (address: string, authority: string) => {
     const invitation = { addresses: [address], authority, secret: "s", expires: 0 };
-    return rememberInvitation(folder.path, invitation, { key: "D", invitation: "", addresses: [address], flags: [] });
+    return saveMembership(folder.path, invitation, { key: "D", invitation: "", addresses: [address], flags: [] });
   };
   const door = (key: string, address: string) => ({ key, name: key, addresses: [address], authority: `${key};` });
-  const known = () => [readMember(folder.path)!.addresses, readFileSync(folder.file(AUTHORITY_FILE), "utf8")];
+  const known = () => [readMemberFile(folder.path)!.addresses, readFileSync(folder.file(AUTHORITY_FILE), "utf8")];
   invite("router:1", "A;");
-  rememberDoors(folder.path, { offered: [door("B", "b:0"), door("D", "d:0")] }, "router:1");
+  saveGateways(folder.path, { offered: [door("B", "b:0"), door("D", "d:0")] }, "router:1");
   assert.deepEqual(known(), [["router:1", "b:0"], "A;B;"]);
-  rememberDoors(folder.path, { offered: [] }, "router:1");
+  saveGateways(folder.path, { offered: [] }, "router:1");
   assert.deepEqual(known(), [["router:1", "b:0"], "A;"]);
   const doors = { running: [door("A", "a:1"), door("D", "d:1")] };
-  const addresses = rememberDoors(folder.path, doors, "router:1");
+  const addresses = saveGateways(folder.path, doors, "router:1");
   assert.deepEqual(addresses, ["d:1", "router:1", "a:1", "b:0"]);
   assert.deepEqual(known(), [addresses, "D;A;"]);
-  rememberDoors(folder.path, { running: [door("A", "a:2"), door("B", "b:1")] }, "a:1");
+  saveGateways(folder.path, { running: [door("A", "a:2"), door("B", "b:1")] }, "a:1");
   assert.deepEqual(known(), [["a:1", "a:2", "b:1", "router:1", "d:1", "b:0"], "A;B;"]);
   invite("router:2", "B;");
   assert.deepEqual(known(), [["router:2", "router:1", "a:1", "a:2", "b:1", "d:1", "b:0"], "A;B;"]);

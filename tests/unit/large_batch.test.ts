@@ -36,7 +36,7 @@ function applyHalf({ b }: CorePair): void {
   while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
   const [[left]] = b.rows("SELECT count(*) FROM t") as [[number]];
   assert.ok(left > 0 && left < ROWS, `${left} rows are left`);
-  assert.ok(b.node.applier.isHalfApplied);
+  assert.ok(b.node.applier.isPartiallyApplied);
 }
 
 test("a batch that is applied by half goes on where it stood after a crash", async () => {
@@ -45,11 +45,11 @@ test("a batch that is applied by half goes on where it stood after a crash", asy
   applyHalf(pair);
   const left = b.rows("SELECT min(id), count(*) FROM t");
   b.restart();
-  assert.ok(b.node.applier.isHalfApplied);
+  assert.ok(b.node.applier.isPartiallyApplied);
   assert.deepEqual(b.rows("SELECT min(id), count(*) FROM t"), left);
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[0]]);
-  assert.ok(!b.node.applier.isHalfApplied);
+  assert.ok(!b.node.applier.isPartiallyApplied);
   assert.deepEqual(b.rows("SELECT count(*) FROM __marmot__parts"), [[0]]);
 });
 

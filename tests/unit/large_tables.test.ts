@@ -4,7 +4,7 @@ import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
-import { keyBehind, TableReader } from "../../src/sqlite/catalog/table_reader.ts";
+import { findKeyAtOffset, TableReader } from "../../src/sqlite/catalog/table_reader.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { corePair } from "../harness/core_pair.ts";
 import { tempFolder } from "../harness/tmp.ts";
@@ -76,8 +76,8 @@ test("pieces of a table are found by its index, also where NULL is in the keys, 
   const table = tables.get("t")!;
   const ids: unknown[] = [];
   let largest = 0;
-  for (let after = undefined as ReturnType<typeof keyBehind>, isLast = false; !isLast;) {
-    const upTo = keyBehind(heard, table, encoding, { after, count: 400 });
+  for (let after = undefined as ReturnType<typeof findKeyAtOffset>, isLast = false; !isLast;) {
+    const upTo = findKeyAtOffset(heard, table, encoding, { after, count: 400 });
     const reader = new TableReader(heard, table, encoding, { after, upTo });
     for (let rows = reader.next(500); rows.length > 0; rows = reader.next(500)) {
       ids.push(...rows.map(([id]) => id));

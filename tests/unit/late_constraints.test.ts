@@ -31,10 +31,10 @@ for (const [what, migration, row] of MIGRATIONS) {
     await pair.converged("t");
     a.run(`INSERT INTO t VALUES ${row}, (3, 'three', 3)`);
     await pair.converged();
-    assert.equal(b.node.applier.waiting.all.length, 1, "it waits for the migration of the other node");
+    assert.equal(b.node.applier.parkedTables.all.length, 1, "it waits for the migration of the other node");
     a.run(migration);
     await pair.converged();
-    assert.deepEqual(b.node.applier.waiting.all, []);
+    assert.deepEqual(b.node.applier.parkedTables.all, []);
     await pair.converged("t");
     assert.deepEqual(b.rows("SELECT n FROM t WHERE id = 3"), [[3]]);
   });

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { nextMove } from "../../src/broker/server/leader_balancing.ts";
+import { chooseLeaderTransfer } from "../../src/broker/server/leader_balancing.ts";
 import type { ClusterView, ReplicaState } from "../../src/broker/server/cluster_view.ts";
 
 const NAMES = ["a", "b", "c"];
@@ -20,7 +20,7 @@ function view(leaders: string, running = NAMES, state: ReplicaState = "current")
 function settled(leaders: string, running = NAMES): [leads: Record<string, number>, moves: number] {
   const now = [...leaders];
   let moves = 0;
-  for (let move; (move = nextMove(view(now.join(""), running))) !== undefined; moves++) {
+  for (let move; (move = chooseLeaderTransfer(view(now.join(""), running))) !== undefined; moves++) {
     now[Number(move.stream.slice(1))] = move.to;
     assert.ok(moves < leaders.length, "it goes on for ever");
   }
@@ -35,6 +35,6 @@ test("leaders are spread evenly with as few changes as that takes", () => {
 });
 
 test("leaders stay where they are while one is elected, or a replica is behind", () => {
-  assert.equal(nextMove(view("aaa-")), undefined);
-  assert.equal(nextMove(view("aaaa", NAMES, "behind")), undefined);
+  assert.equal(chooseLeaderTransfer(view("aaa-")), undefined);
+  assert.equal(chooseLeaderTransfer(view("aaaa", NAMES, "behind")), undefined);
 });

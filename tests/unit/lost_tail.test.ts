@@ -6,10 +6,10 @@ import type { Subscription } from "../../src/core/change_stream_interface.ts";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
 import { SubscriptionLostError } from "../../src/core/errors.ts";
 import { RunningNode, startNode } from "../../src/node/node.ts";
-import { lockPlace } from "../../src/state/data_directory.ts";
+import { tryLockNode } from "../../src/state/data_directory.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { untilAborted } from "../../src/core/async.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -48,11 +48,11 @@ test("an entry whose message the stream acknowledged and lost is published again
   const place = { dbPath: path, folder: folder.file("app.db-marmot"), created: false };
   mkdirSync(place.folder);
   const stream = new Failing("changes-1");
-  const runtime = systemRuntime(keptLog());
+  const runtime = systemRuntime(createRecordingLog());
   const node = new RunningNode(
     { dbPath: path, connect: () => Promise.resolve(memoryBroker(stream)), runtime },
     place,
-    lockPlace(place)!,
+    tryLockNode(place)!,
   );
   const limit = AbortSignal.timeout(PROMPT_MS);
   await node.start();
@@ -78,15 +78,15 @@ test("a clone whose stream lost messages that it has rows of stops by name, and 
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const stream = new MemoryStream("changes-1");
   const connect = () => Promise.resolve(memoryBroker(stream));
-  const runtime = systemRuntime(keptLog());
+  const runtime = systemRuntime(createRecordingLog());
   const signal = AbortSignal.timeout(PROMPT_MS);
   const source = await startNode({ dbPath: from, connect, runtime });
   app.exec("INSERT INTO t VALUES (1, 'kept')");
   await source.settled(signal);
   const kept = stream.messages.length;
-  stream.direct = false;
+  stream.autoDeliver = false;
   app.exec("INSERT INTO t VALUES (2, 'lost')");
-  while (stream.network.length === 0) await runtime.clock.sleep(5, signal);
+  while (stream.inFlight.length === 0) await runtime.clock.sleep(5, signal);
   const cloned = cloneDatabase({ from, to, log: runtime.log, clock: runtime.clock, signal });
   while (!existsSync(`${to}.marmot-clone`)) await runtime.clock.sleep(5, signal);
   await runtime.clock.sleep(50, signal);

@@ -3,16 +3,16 @@ import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
-import { KeptTables } from "../../src/state/metadata_backup.ts";
+import { MetadataBackup } from "../../src/state/metadata_backup.ts";
 import { findDatabase } from "../../src/state/data_directory.ts";
-import { Conflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { ConflictStore } from "../../src/sqlite/metadata/conflicts.ts";
 import { openDatabase, transaction } from "../../src/sqlite/driver/connection.ts";
-import { ARRIVED, createOwnTables, OWN_TABLES, writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
-import { Parked, renameParked } from "../../src/sqlite/metadata/parked_changes.ts";
-import { copyOwnTables } from "../../src/sqlite/install/copy_internal_tables.ts";
+import { CHANGE_FEED_TABLE, createInternalTables, INTERNAL_TABLES, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
+import { ParkedChangeStore, renameParkedTables } from "../../src/sqlite/metadata/parked_changes.ts";
+import { backUpInternalTables } from "../../src/sqlite/install/copy_internal_tables.ts";
 import { NO_AFFINITY, type TableChanges } from "../../src/wire/change.ts";
-import { counting } from "../harness/counting.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { withRowCounter } from "../harness/counting.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -24,8 +24,8 @@ function ownDatabase(path: string, prepare = ""): Database {
   writeFileSync(path, "");
   const db = openDatabase(path);
   db.exec(`PRAGMA synchronous = OFF; ${prepare}`);
-  createOwnTables(db, new Map());
-  writeFact(db, "id", "a".repeat(16));
+  createInternalTables(db, new Map());
+  writeMetadata(db, "id", "a".repeat(16));
   return db;
 }
 
@@ -41,7 +41,7 @@ function changeOf(table: string, stamp: number, value: Uint8Array | null = null)
 }
 
 function contentsOf(db: Database): unknown {
-  const tables = OWN_TABLES.filter((name) => `"${name}"` !== ARRIVED);
+  const tables = INTERNAL_TABLES.filter((name) => `"${name}"` !== CHANGE_FEED_TABLE);
   return tables.map((name) => [name, db.prepare(`SELECT * FROM main."${name}"`).all()]);
 }
 
@@ -59,10 +59,10 @@ test("of a thousand changes that wait, the copy of Marmot's tables is given thos
   const db = ownDatabase(folder.file("a.db"));
   const place = findDatabase(folder.file("a.db"), false);
   mkdirSync(place.folder);
-  const counted = counting(db);
-  const runtime = { clock: { now: () => 0 }, log: keptLog() } as unknown as ConstructorParameters<typeof KeptTables>[2];
-  const kept = new KeptTables(counted, place, runtime);
-  const parked = new Parked(db);
+  const counted = withRowCounter(db);
+  const runtime = { clock: { now: () => 0 }, log: createRecordingLog() } as unknown as ConstructorParameters<typeof MetadataBackup>[2];
+  const kept = new MetadataBackup(counted, place, runtime);
+  const parked = new ParkedChangeStore(db);
   const written = (version: number, changes: number) => {
     transaction(db, "IMMEDIATE", () => {
       for (let i = 0; i < changes; i++) {
@@ -70,7 +70,7 @@ test("of a thousand changes that wait, the copy of Marmot's tables is given thos
       }
     });
     counted.rows = 0;
-    kept.write(version, version);
+    kept.update(version, version);
     return counted.rows;
   };
   written(1, 1);
@@ -81,22 +81,22 @@ test("of a thousand changes that wait, the copy of Marmot's tables is given thos
 });
 
 /** What waits comes and goes as WaitingTables has it; tables take each other's names, and conflicts are noted. */
-function step(db: Database, parked: Parked, conflicts: Conflicts, random: Random, stamp: number): void {
+function step(db: Database, parked: ParkedChangeStore, conflicts: ConflictStore, random: Random, stamp: number): void {
   const [table, origin] = [random.pick(["t", "u", "v"]), random.pick(["a", "b"])];
   const kind = random.below(10);
   if (kind < 6) {
     const fits = random.below(2) === 0;
     parked.add(table, "no column c", changeOf(table, stamp), origin, { fits, wasPending: false });
   } else if (kind < 8) {
-    const pieces = parked.oldest(table, random.below(6));
-    if (pieces.length > 0) parked.removeFirst(table, pieces);
+    const pieces = parked.readOldest(table, random.below(6));
+    if (pieces.length > 0) parked.removeOldest(table, pieces);
   } else if (kind < 9) {
     const [winnerNode, loserNode] = ["a", "b"];
     const change = changeOf(table, stamp);
     const sides = { winnerNode, loserNode, winner: change, loser: change };
-    conflicts.note({ id: `${random.below(5)}`, time: stamp, table, kind: "update/update", ...sides });
+    conflicts.record({ id: `${random.below(5)}`, time: stamp, table, kind: "update/update", ...sides });
   } else {
-    renameParked(db, [["t", "u"], ["u", "t"]]);
+    renameParkedTables(db, [["t", "u"], ["u", "t"]]);
     parked.load();
   }
 }
@@ -115,11 +115,11 @@ test("the copy has what the tables have, whatever came, went or was renamed sinc
   for (const seed of SEEDS) {
     const random = new Random(seed);
     const db = ownDatabase(folder.file(`${seed}.db`), random.below(2) === 0 ? "PRAGMA encoding = 'UTF-16le'" : "");
-    const [parked, conflicts, copy] = [new Parked(db), new Conflicts(db), folder.file(`${seed}-copy.db`)];
+    const [parked, conflicts, copy] = [new ParkedChangeStore(db), new ConflictStore(db), folder.file(`${seed}-copy.db`)];
     for (let stamp = 1, isFollowed = false; stamp <= STEPS; stamp++) {
       step(db, parked, conflicts, random, stamp);
       if (random.below(3) > 0) continue;
-      copyOwnTables(random.below(5) > 0 ? db : refusingAttach(db), copy, isFollowed);
+      backUpInternalTables(random.below(5) > 0 ? db : refusingAttach(db), copy, isFollowed);
       assert.deepEqual(contentsIn(copy), contentsOf(db), `seed ${seed}, step ${stamp}`);
       // now and then another process goes on
       isFollowed = random.below(5) > 0;
@@ -132,10 +132,10 @@ test("who dies while the copy is written leaves the one from before", async () =
   await using folder = await tempFolder();
   const db = ownDatabase(folder.file("a.db"));
   const [copy, left] = [folder.file("copy.db"), folder.file("left.db")];
-  const parked = new Parked(db);
+  const parked = new ParkedChangeStore(db);
   const add = (stamp: number) => parked.add("t", "", changeOf("t", stamp, new Uint8Array(1024 * 1024)), "b", OF_OTHERS);
   add(1);
-  copyOwnTables(db, copy, false);
+  backUpInternalTables(db, copy, false);
   const before = contentsOf(db);
   // more than SQLite keeps in memory until the end
   transaction(db, "IMMEDIATE", () => [2, 3, 4, 5].forEach(add));
@@ -145,7 +145,7 @@ test("who dies while the copy is written leaves the one from before", async () =
       db.exec(sql);
     },
   });
-  copyOwnTables(dying, copy, true);
+  backUpInternalTables(dying, copy, true);
   assert.deepEqual(contentsIn(copy), contentsOf(db));
   assert.deepEqual(contentsIn(left), before);
   db.close();
@@ -160,11 +160,11 @@ test("a copy that an older Marmot has made, or that is damaged, is replaced by a
   made.close();
   writeFileSync(damaged, "no database".repeat(1_000));
   for (const copy of [older, damaged]) {
-    copyOwnTables(db, copy, false);
+    backUpInternalTables(db, copy, false);
     assert.deepEqual(contentsIn(copy), contentsOf(db));
   }
   writeFileSync(older, "");
-  copyOwnTables(db, older, true);
+  backUpInternalTables(db, older, true);
   assert.deepEqual(contentsIn(older), contentsOf(db));
   db.close();
 });

@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { readObjects } from "../../src/sqlite/ddl/schema_objects.ts";
-import { changeSchema, planSchema } from "../../src/sqlite/ddl/migration_planner.ts";
+import { readSchemaObjects } from "../../src/sqlite/ddl/schema_objects.ts";
+import { runMigration, planMigration } from "../../src/sqlite/ddl/migration_planner.ts";
 
 function databaseWith(sql: string) {
   const db = openDatabase(":memory:");
@@ -23,8 +23,8 @@ test("rows get in a new column what others' rows got, whatever its DEFAULT is by
     const db = databaseWith("CREATE TABLE note(id INTEGER PRIMARY KEY, body); INSERT INTO note VALUES (1, 'one')");
     const other = databaseWith(`CREATE TABLE note(id INTEGER PRIMARY KEY, body, tag ${defaults}, same REAL DEFAULT 1)`);
     const origins = new Map([["note", { table: "note", columns, fills }]]);
-    const { statements, rebuilt } = planSchema(readObjects(db), readObjects(other), origins);
-    changeSchema(db, statements);
+    const { statements, rebuilt } = planMigration(readSchemaObjects(db), readSchemaObjects(other), origins);
+    runMigration(db, statements);
     assert.deepEqual(db.prepare("SELECT body, tag, hits, same FROM note").all(), [["one", "old", 5n, 1]]);
     assert.equal(rebuilt.size === 1, isRebuilt);
     for (const one of [db, other]) one.close();

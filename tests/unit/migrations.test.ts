@@ -126,10 +126,10 @@ test("tables that take each other's names keep their streams, and a new one unde
   const { node, app } = pair.a;
   app.exec("ALTER TABLE t RENAME TO other; ALTER TABLE u RENAME TO t; ALTER TABLE other RENAME TO u");
   node.install();
-  assert.deepEqual(["t", "u"].map((table) => node.installed.names.homeOf(table)), ["u", "t"]);
+  assert.deepEqual(["t", "u"].map((table) => node.installed.names.getHomeName(table)), ["u", "t"]);
   app.exec("ALTER TABLE t RENAME TO v; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   node.install();
-  assert.deepEqual(["t", "u", "v"].map((table) => node.installed.names.homeOf(table)), ["t", "t", "u"]);
+  assert.deepEqual(["t", "u", "v"].map((table) => node.installed.names.getHomeName(table)), ["t", "t", "u"]);
 });
 
 test("a table that was rebuilt keeps its streams, whether it was looked at in between or not", async () => {
@@ -146,7 +146,7 @@ test("a table that was rebuilt keeps its streams, whether it was looked at in be
     pair.b.run(step);
   }
   pair.b.node.install();
-  assert.deepEqual([pair.a, pair.b].map(({ node }) => node.installed.names.homeOf("t")), ["t", "t"]);
+  assert.deepEqual([pair.a, pair.b].map(({ node }) => node.installed.names.getHomeName("t")), ["t", "t"]);
 });
 
 test("an entry that takes the number of one that a new key made useless is published", async () => {

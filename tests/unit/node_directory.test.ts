@@ -4,14 +4,14 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import type { ChangeStream } from "../../src/core/change_stream_interface.ts";
 import type { Database } from "../../src/core/database_interface.ts";
-import { Observer } from "../../src/http/cluster_cache.ts";
+import { ClusterCache } from "../../src/http/cluster_cache.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { removeDatabase } from "../../src/state/data_directory.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { digestOfSchema, SchemaDigest } from "../../src/sqlite/copy/content_digest.ts";
-import { Facts } from "../harness/memory_registry.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { computeSchemaDigest, SchemaDigestCache } from "../../src/sqlite/copy/content_digest.ts";
+import { MemoryKeyValueStore } from "../harness/memory_registry.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -28,7 +28,7 @@ interface Watched {
 
 async function withCluster(body: (watched: Watched) => Promise<void>): Promise<void> {
   await using folder = await tempFolder();
-  const [stream, facts, asked] = [new MemoryStream("changes-1"), new Facts(), { calls: 0, states: 0 }];
+  const [stream, facts, asked] = [new MemoryStream("changes-1"), new MemoryKeyValueStore(), { calls: 0, states: 0 }];
   facts.listen("roll-call", () => asked.calls++);
   const state: ChangeStream["state"] = () => {
     asked.states++;
@@ -38,14 +38,14 @@ async function withCluster(body: (watched: Watched) => Promise<void>): Promise<v
   const plain = memoryBroker(stream);
   const registry = {
     ...plain.registry,
-    change: (...change: Parameters<Facts["change"]>) => Promise.resolve(facts.change(...change)),
-    onChange: (...listener: Parameters<Facts["listen"]>) => facts.listen(...listener),
+    change: (...change: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(facts.change(...change)),
+    onChange: (...listener: Parameters<MemoryKeyValueStore["listen"]>) => facts.listen(...listener),
   };
   const start = (name: string) => {
     const dbPath = folder.file(`${name}.db`);
     new DatabaseSync(dbPath).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const connect = () => Promise.resolve({ ...plain, registry });
-    return startNode({ dbPath, connect, runtime: systemRuntime(keptLog()) });
+    return startNode({ dbPath, connect, runtime: systemRuntime(createRecordingLog()) });
   };
   const nodes = await Promise.all(NAMES.map(start));
   try {
@@ -59,7 +59,7 @@ async function withCluster(body: (watched: Watched) => Promise<void>): Promise<v
 test("when all nodes are scraped, they are asked once, and `marmot nodes` asks them anew", async () => {
   await withCluster(async ({ nodes, asked }) => {
     for (const node of nodes) {
-      const observer = new Observer(node, undefined);
+      const observer = new ClusterCache(node, undefined);
       // it does not wait for long
       let found = await observer.nodes();
       while (found.length === 0) found = await observer.nodes();
@@ -107,7 +107,7 @@ test("the digest of a schema is computed when that has changed, and only then", 
   using app = new DatabaseSync(path);
   app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
-  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(keptLog()) });
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
   await node.stop();
   const db = openDatabase(path);
   let statements = 0;
@@ -117,10 +117,10 @@ test("the digest of a schema is computed when that has changed, and only then", 
       return db.prepare(sql);
     },
   });
-  const digest = new SchemaDigest();
+  const digest = new SchemaDigestCache();
   const read = () => {
     statements = 0;
-    assert.equal(digest.read(counted), digestOfSchema(db));
+    assert.equal(digest.read(counted), computeSchemaDigest(db));
     return statements;
   };
   const anew = read();

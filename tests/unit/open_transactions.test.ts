@@ -4,11 +4,11 @@ import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { listedLocks } from "../../src/runtime/proc_locks.ts";
-import { openTransactions, transactionsBy } from "../../src/runtime/open_transactions.ts";
+import { createProcLocks } from "../../src/runtime/proc_locks.ts";
+import { openTransactions, createDetectorFactory } from "../../src/runtime/open_transactions.ts";
 import type { OpenTransactions } from "../../src/core/runtime_interface.ts";
 import { App } from "../harness/app.ts";
-import { until } from "../harness/cluster.ts";
+import { waitUntil } from "../harness/cluster.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -33,10 +33,10 @@ test("whoever has read and may still write is seen, and nobody else", async (con
 
 test("the lists of locks, which Node has to do with, show the same once the process is known", async (context) => {
   if (!canTell(context)) return;
-  await seesReaders(transactionsBy(listedLocks()), async (app, others) => {
+  await seesReaders(createDetectorFactory(createProcLocks()), async (app, others) => {
     await app.run("BEGIN");
     await app.run("SELECT * FROM t");
-    await until("the process is known", () => Promise.resolve(others.reading() !== undefined));
+    await waitUntil("the process is known", () => Promise.resolve(others.reading() !== undefined));
     await app.run("COMMIT");
   });
 });

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database, DriverValue } from "../../src/core/database_interface.ts";
-import { ParkedTables } from "../../src/replication/apply/parked_retry.ts";
+import { ParkedRetry } from "../../src/replication/apply/parked_retry.ts";
 import { settle } from "../harness/core_node.ts";
 import { corePair } from "../harness/core_pair.ts";
 
@@ -42,8 +42,8 @@ test("later changes wait behind those that are parked, also after a lock undid a
   await pair.converged("t");
   a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 'first', 1)");
   await pair.converged();
-  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
-  const parked = { ...b.node.applier.waiting.all[0] };
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["t"]);
+  const parked = { ...b.node.applier.parkedTables.all[0] };
   a.run("UPDATE t SET v = 'second'");
   a.node.publish(0);
   stream.flush();
@@ -52,7 +52,7 @@ test("later changes wait behind those that are parked, also after a lock undid a
   due.push("COMMIT", "__marmot__parked");
   assert.throws(() => b.node.apply(0), /locked/);
   due.length = 0;
-  assert.deepEqual(b.node.applier.waiting.all, [parked]);
+  assert.deepEqual(b.node.applier.parkedTables.all, [parked]);
   b.run("ALTER TABLE t ADD COLUMN c");
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "second", 1]]);
@@ -65,20 +65,20 @@ test("counts another node's parked rows as incoming once they are applied", asyn
   await pair.converged();
   b.run("INSERT INTO t VALUES (3, 'b')");
   await pair.converged();
-  assert.equal(b.node.applier.waiting.all[0]?.changes, 3);
-  assert.deepEqual(b.node.applier.traffic.all, [{ table: "t", in: 0, out: 1 }]);
+  assert.equal(b.node.applier.parkedTables.all[0]?.changes, 3);
+  assert.deepEqual(b.node.applier.rowCounters.all, [{ table: "t", in: 0, out: 1 }]);
   b.run("ALTER TABLE t ADD COLUMN c");
   await pair.converged("t");
-  assert.deepEqual(b.node.applier.traffic.all, [{ table: "t", in: 2, out: 1 }]);
+  assert.deepEqual(b.node.applier.rowCounters.all, [{ table: "t", in: 2, out: 1 }]);
 });
 
 test("reports a code and advice for parked tables, regardless of the stored reason's wording", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { a, b } = pair;
   const report = () => {
-    const retry = new ParkedTables(b.node.problems, { now: () => 0, sleep: () => Promise.resolve() }, () => false);
+    const retry = new ParkedRetry(b.node.problems, { now: () => 0, sleep: () => Promise.resolve() }, () => false);
     retry.step(b.node.applier, 0, false);
-    return b.node.problems.lasting.map(({ name, code, reason }) => [name, code, reason.includes("run the migration")])
+    return b.node.problems.active.map(({ name, code, reason }) => [name, code, reason.includes("run the migration")])
       .sort();
   };
   a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 1)");
@@ -97,11 +97,11 @@ test("a parked table that has its schema, and refuses a row, says why", async ()
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x', 'text')");
   await pair.converged();
-  assert.deepEqual(b.node.applier.waiting.all.map(({ reason }) => reason), ["this node has no column c"]);
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ reason }) => reason), ["this node has no column c"]);
   b.run("ALTER TABLE t ADD COLUMN c INTEGER");
   await pair.converged();
-  assert.match(b.node.applier.waiting.all[0]!.reason, /cannot store TEXT value in INTEGER column/);
-  assert.equal(b.node.applier.waiting.codeOf("t"), undefined);
+  assert.match(b.node.applier.parkedTables.all[0]!.reason, /cannot store TEXT value in INTEGER column/);
+  assert.equal(b.node.applier.parkedTables.getProblemCode("t"), undefined);
 });
 
 test("what a node has written itself stays in its table between two migrations, and the second one finds it", async () => {
@@ -177,7 +177,7 @@ test("what waits is read once, also while more comes", async () => {
   );
   b.run("ALTER TABLE t ADD COLUMN c");
   b.restart();
-  for (let arrived = 1; b.node.applier.waiting.all.length > 0; arrived++) {
+  for (let arrived = 1; b.node.applier.parkedTables.all.length > 0; arrived++) {
     a.run(`UPDATE t SET v = ${arrived}`);
     a.node.publish(0);
     stream.flush();
@@ -225,8 +225,8 @@ test("a search table that was made without its rows stops its own table, by name
   await pair.converged("notes");
   a.run("UPDATE notes SET body = 'good day' WHERE id = 1; INSERT INTO other VALUES (1, 'arrives')");
   await pair.converged("other");
-  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["notes"]);
-  assert.match(b.node.applier.waiting.all[0]!.reason, /lacks rows: fill it anew, .*'rebuild'/);
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["notes"]);
+  assert.match(b.node.applier.parkedTables.all[0]!.reason, /lacks rows: fill it anew, .*'rebuild'/);
   b.run("INSERT INTO found(found) VALUES ('rebuild')");
   await pair.converged("notes");
 });

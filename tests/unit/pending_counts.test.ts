@@ -3,13 +3,13 @@ import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import type { Database, DriverValue } from "../../src/core/database_interface.ts";
-import { readiness } from "../../src/http/position.ts";
+import { checkReadiness } from "../../src/http/position.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { countPending } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { PendingCounts } from "../../src/sqlite/changelog/pending_counts.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -22,7 +22,7 @@ async function withNode(body: (node: Node, path: string) => Promise<void> | void
   const path = folder.file("my.db");
   new DatabaseSync(path).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
-  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(keptLog()) });
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
   try {
     await node.settled(AbortSignal.timeout(LIMIT_MS));
     await body(node, path);
@@ -89,7 +89,7 @@ test("a node that is ready says so without a look at its database", async () => 
         return path;
       },
     });
-    assert.equal(await readiness(node, false, AbortSignal.timeout(LIMIT_MS)), undefined);
+    assert.equal(await checkReadiness(node, false, AbortSignal.timeout(LIMIT_MS)), undefined);
     assert.equal(looks, 0);
   });
 });

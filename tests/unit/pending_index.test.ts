@@ -3,7 +3,7 @@ import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../src/wire/change.ts";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
-import { type Counting, counting } from "../harness/counting.ts";
+import { type RowCountingDatabase, withRowCounter } from "../harness/counting.ts";
 import { Random } from "../harness/random.ts";
 
 const UPDATES = 20_000;
@@ -19,16 +19,16 @@ function indexOf({ node: { mapping } }: CoreMember) {
     mapping.logs.get("t")!.shape,
     mapping.logs.get("t")!,
   ];
-  const target = mapping.of({ table, columns, key, fingerprint, affinities });
+  const target = mapping.resolve({ table, columns, key, fingerprint, affinities });
   assert.ok(target.kind === "write");
   return { log, index: target.local.pending };
 }
 
 /** Of all connections together. */
 class Reads {
-  private readonly databases: Counting[] = [];
+  private readonly databases: RowCountingDatabase[] = [];
   readonly wrap = (db: Database): Database => {
-    const counted = counting(db);
+    const counted = withRowCounter(db);
     this.databases.push(counted);
     return counted;
   };
@@ -52,8 +52,8 @@ test("of a row that is updated for hours few entries are read", async () => {
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${UPDATES})
     INSERT INTO t SELECT 1, 'one', i FROM n WHERE true ON CONFLICT(id) DO UPDATE SET v = excluded.v`,
   );
-  while (!index.step());
-  const read = reads.since(() => assert.equal(index.newestAbout([1n]), UPDATES + 2));
+  while (!index.indexNextBatch());
+  const read = reads.since(() => assert.equal(index.findNewestEntry([1n]), UPDATES + 2));
   assert.ok(read < FEW, `${read} were read`);
 });
 
@@ -65,9 +65,9 @@ test("entries about a row that have come back are not looked up for each change 
   a.run("DELETE FROM __marmot__t_change_log");
   for (let i = 0; i < WRITES; i++) a.run("UPDATE t SET v = v + 1");
   a.run("INSERT INTO t VALUES (2, 0)");
-  while (!index.step());
+  while (!index.indexNextBatch());
   log.delete([...log.read(0, ALL, WRITES + 1)].map(({ seq }) => seq));
-  const read = reads.since(() => assert.equal(index.newestAbout([1n], () => Infinity), undefined));
+  const read = reads.since(() => assert.equal(index.findNewestEntry([1n], () => Infinity), undefined));
   assert.equal(read, 0);
 });
 
@@ -98,13 +98,13 @@ for (const [what, schema] of Object.entries(SCHEMAS)) {
         if (random.below(8) === 0) {
           const entries = [...log.read(0, ALL, WRITES)].map(({ seq }) => seq);
           log.delete(entries.slice(0, random.below(entries.length + 1)));
-          index.acknowledged(log.lowest());
+          index.discardBefore(log.lowest());
         }
         if (random.below(2) > 0) continue;
-        while (!index.step());
+        while (!index.indexNextBatch());
         const entries = [...log.read(0, ALL, WRITES)];
         const row = [BigInt(1 + random.below(4)), random.pick([10n, 20n, 30n, null]), null];
-        const found = [index.newestAbout([row[0]!]), index.holdsUniqueOf(row)];
+        const found = [index.findNewestEntry([row[0]!]), index.holdsUniqueOf(row)];
         assert.deepEqual(found, byHand(entries, row[0]!, row[1]!), `seed ${seed}`);
       }
     }
@@ -117,8 +117,8 @@ test("entries that a transaction deleted are found again when it was undone", as
   const { log, index } = indexOf(a);
   a.run("INSERT INTO t VALUES (1, 1), (2, 2)");
   const oldest = () => {
-    while (!index.step());
-    return index.newestAbout([1n]);
+    while (!index.indexNextBatch());
+    return index.findNewestEntry([1n]);
   };
   assert.equal(oldest(), 1);
   a.node.db.exec("BEGIN");

@@ -5,9 +5,9 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
-import { within } from "../harness/process.ts";
+import { withTimeout } from "../harness/process.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const COMMITS = 5;
@@ -22,7 +22,7 @@ for (const mode of ["WAL", "DELETE"]) {
     const app = new DatabaseSync(dbPath, { timeout: 5_000 });
     app.exec(`PRAGMA journal_mode = ${mode}; CREATE TABLE t(id INTEGER PRIMARY KEY)`);
     const wait = (ms: number, signal: AbortSignal) => sleep(ms, false, { signal });
-    const runtime = { ...systemRuntime(keptLog()), watch: () => ({ wait, close() {} }) };
+    const runtime = { ...systemRuntime(createRecordingLog()), watch: () => ({ wait, close() {} }) };
     const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1"), []));
     const node = await startNode({ dbPath, connect, runtime });
     try {
@@ -34,7 +34,7 @@ for (const mode of ["WAL", "DELETE"]) {
       for (let id = 1; id <= COMMITS; id++) {
         app.exec(`INSERT INTO t VALUES (${id})`);
         assert.equal(pending.get()?.entries, 1);
-        await within(FOUND_MS, published(), () => `commit ${id} is not found`);
+        await withTimeout(FOUND_MS, published(), () => `commit ${id} is not found`);
       }
     } finally {
       await node.stop();

@@ -2,10 +2,10 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { positionAfterWrites, untilReached } from "../../src/http/position.ts";
+import { getPositionAfterWrites, waitUntilReached } from "../../src/http/position.ts";
 import { startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -21,10 +21,10 @@ test("requests that wait for a position don't each ask the node all the time, an
   using app = new DatabaseSync(path);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
-  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(keptLog()) });
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
   try {
     const ahead = async (messages: number) => {
-      const [cluster, sequence] = (await positionAfterWrites(node, AbortSignal.timeout(LIMIT_MS))).split("-");
+      const [cluster, sequence] = (await getPositionAfterWrites(node, AbortSignal.timeout(LIMIT_MS))).split("-");
       return `${cluster}-${Number(sequence) + messages}`;
     };
     const never = await ahead(1_000);
@@ -36,7 +36,7 @@ test("requests that wait for a position don't each ask the node all the time, an
     };
     const all = (position: string, limitMs: number) =>
       Promise.allSettled(
-        Array.from({ length: REQUESTS }, () => untilReached(node, position, AbortSignal.timeout(limitMs))),
+        Array.from({ length: REQUESTS }, () => waitUntilReached(node, position, AbortSignal.timeout(limitMs))),
       );
     for (const ended of await all(never, WAIT_MS)) {
       assert.match(String(ended.status === "rejected" && ended.reason), /Waited in vain: this node is at \w+-\d+\./);

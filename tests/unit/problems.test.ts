@@ -1,83 +1,83 @@
 /** What the log says of problems and events, how often, and what `status` is told. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { ConflictLog, InstallNotes } from "../../src/replication/event_logging.ts";
+import { ConflictLogger, InstallLogger } from "../../src/replication/event_logging.ts";
 import { Problems } from "../../src/core/problems.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import type { ConflictKind } from "../../src/sqlite/metadata/conflicts.ts";
 import { formatStatus, type StatusReport } from "../../src/state/status.ts";
-import { watchSizes } from "../../src/replication/stream/size_monitor.ts";
-import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { monitorStreamSizes } from "../../src/replication/stream/size_monitor.ts";
+import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
 const MINUTE_MS = 60_000;
 
 test("a problem is logged when it begins and when it comes back, and is in the status for as long as it lasts", () => {
-  const log = keptLog();
-  const problems = problemsIn(log);
-  const cause = problems.cause({ subject: "shard", name: "changes-1", says: "shard stopped" });
-  assert.equal(problems.lasting.length, 0);
-  for (let looks = 0; looks < 3; looks++) cause.met("a gap");
-  const { since, ...problem } = problems.lasting[0]!;
+  const log = createRecordingLog();
+  const problems = createProblems(log);
+  const cause = problems.condition({ subject: "shard", name: "changes-1", message: "shard stopped" });
+  assert.equal(problems.active.length, 0);
+  for (let looks = 0; looks < 3; looks++) cause.raise("a gap");
+  const { since, ...problem } = problems.active[0]!;
   assert.deepEqual(problem, { subject: "shard", name: "changes-1", reason: "a gap", times: 1, stands: true });
   assert.ok(Math.abs(Date.now() - Date.parse(since)) < MINUTE_MS, since);
   assert.deepEqual(log.entries, [
     { level: "error", message: "shard stopped", fields: { stream: "changes-1", reason: "a gap" } },
   ]);
-  cause.over();
-  assert.equal(problems.lasting.length, 0);
-  cause.met("a gap");
+  cause.clear();
+  assert.equal(problems.active.length, 0);
+  cause.raise("a gap");
   assert.equal(log.entries.length, 2);
-  assert.equal(problems.lasting[0]?.times, 2);
+  assert.equal(problems.active[0]?.times, 2);
 });
 
 test("another reason is logged, too, but one that never stays the same does not fill the log", () => {
-  const log = keptLog();
+  const log = createRecordingLog();
   let time = 0;
-  const cause = new Problems({ log, clock: { now: () => time } }).cause({ subject: "node", says: "cannot go on" });
-  for (const reason of ["full", "locked", "full", "locked"]) cause.met(reason);
+  const cause = new Problems({ log, clock: { now: () => time } }).condition({ subject: "node", message: "cannot go on" });
+  for (const reason of ["full", "locked", "full", "locked"]) cause.raise(reason);
   assert.deepEqual(log.entries.map(({ fields }) => fields.reason), ["full", "locked"]);
-  for (let i = 0; i < 1_000; i++) cause.met(`no answer after ${i} ms`);
+  for (let i = 0; i < 1_000; i++) cause.raise(`no answer after ${i} ms`);
   assert.equal(log.entries.length, 10);
   assert.equal(cause.reason, "no answer after 999 ms");
   time = 60 * MINUTE_MS;
-  cause.met("full again");
+  cause.raise("full again");
   assert.equal(log.entries.length, 11);
 });
 
 test("what is said only once each time is logged each time, however often it comes", () => {
-  const log = keptLog();
-  const away = problemsIn(log).cause({ subject: "broker", says: "broker is away", saidOnce: true });
+  const log = createRecordingLog();
+  const away = createProblems(log).condition({ subject: "broker", message: "broker is away", reportedOnce: true });
   for (let times = 0; times < 50; times++) {
-    away.met("the connection was lost");
-    away.over();
+    away.raise("the connection was lost");
+    away.clear();
   }
   assert.equal(log.entries.length, 50);
 });
 
 test("a table is named when its changes wait, and again when they do so after they had been laid on", () => {
-  const log = keptLog();
-  const problems = problemsIn(log);
+  const log = createRecordingLog();
+  const problems = createProblems(log);
   const parked = (...tables: string[]) =>
-    problems.tablesAre({ says: "parked" }, tables.map((table) => ({ table, reason: "no such column" })));
+    problems.setTableProblems({ message: "parked" }, tables.map((table) => ({ table, reason: "no such column" })));
   parked("Users");
   parked("users", "t");
-  assert.deepEqual(problems.lasting.map(({ name }) => name), ["Users", "t"]);
+  assert.deepEqual(problems.active.map(({ name }) => name), ["Users", "t"]);
   parked("t");
-  assert.deepEqual(problems.lasting.map(({ name }) => name), ["t"]);
+  assert.deepEqual(problems.active.map(({ name }) => name), ["t"]);
   parked("t", "Users");
   assert.deepEqual(log.entries.map(({ fields }) => fields.table), ["Users", "t", "Users"]);
 });
 
 test("each time a table is rebuilt is logged and counted; what is so at every look is logged once, until it is no more", () => {
-  const log = keptLog();
-  const problems = problemsIn(log);
-  const notes = new InstallNotes(problems, log);
+  const log = createRecordingLog();
+  const problems = createProblems(log);
+  const notes = new InstallLogger(problems, log);
   const excluded = { code: "notReplicated", table: "cache", reason: "--exclude" } as const;
   const rebuilt = { code: "captureResumed", table: "t" } as const;
-  const install = (...found: Parameters<typeof notes.take>[0][]) => {
-    for (const note of found) notes.take(note);
-    notes.end();
+  const install = (...found: Parameters<typeof notes.report>[0][]) => {
+    for (const note of found) notes.report(note);
+    notes.finish();
   };
   install(excluded, rebuilt);
   install(excluded, rebuilt);
@@ -93,34 +93,34 @@ test("each time a table is rebuilt is logged and counted; what is so at every lo
 });
 
 test("a table that SQLite refuses to capture is a problem, for as long as it does", () => {
-  const log = keptLog();
-  const problems = problemsIn(log);
-  const notes = new InstallNotes(problems, log);
+  const log = createRecordingLog();
+  const problems = createProblems(log);
+  const notes = new InstallLogger(problems, log);
   const reason = "SQLite refuses to capture it: malformed JSON";
   for (const installs of [1, 2, 3]) {
-    if (installs < 3) notes.take({ code: "captureRejected", table: "t", reason });
-    notes.end();
-    assert.deepEqual(problems.lasting.map(({ name, reason }) => [name, reason]), installs < 3 ? [["t", reason]] : []);
+    if (installs < 3) notes.report({ code: "captureRejected", table: "t", reason });
+    notes.finish();
+    assert.deepEqual(problems.active.map(({ name, reason }) => [name, reason]), installs < 3 ? [["t", reason]] : []);
   }
   assert.deepEqual(log.entries.map(({ message }) => message), ["table is not replicated"]);
 });
 
 test("the log has one line a minute about conflicts, which names rows with one id that two nodes inserted", () => {
-  const log = keptLog();
-  const conflicts = new ConflictLog(log);
+  const log = createRecordingLog();
+  const conflicts = new ConflictLogger(log);
   const met = new Map<ConflictKind, number>();
   const take = () => {
     const taken = new Map(met);
     met.clear();
     return taken;
   };
-  conflicts.look(0, take);
+  conflicts.logIfDue(0, take);
   for (let second = 0; second < 120; second++) {
     met.set("update/update", (met.get("update/update") ?? 0) + 1);
     if (second === 70) met.set("insert/insert", 1);
-    conflicts.look(second * 1_000, take);
+    conflicts.logIfDue(second * 1_000, take);
   }
-  conflicts.look(2 * MINUTE_MS, take);
+  conflicts.logIfDue(2 * MINUTE_MS, take);
   assert.deepEqual(log.entries.map(({ fields }) => fields), [
     { "update/update": 1 },
     { "update/update": 60 },
@@ -163,35 +163,35 @@ test("status says of each problem since when it lasts, once", () => {
 });
 
 test("a reason that holds up two things of a node is listed once, for as long as it is in the way of either", () => {
-  const problems = problemsIn(keptLog());
+  const problems = createProblems(createRecordingLog());
   const causes = ["no snapshot can be stored", "the changes can't be stored"].map((says) =>
-    problems.cause({ subject: "node", says, warnsOnly: true })
+    problems.condition({ subject: "node", message: says, warnsOnly: true })
   );
-  const reasons = () => problems.lasting.map(({ reason }) => reason);
-  for (const cause of causes) cause.met("the passphrase does not fit");
+  const reasons = () => problems.active.map(({ reason }) => reason);
+  for (const cause of causes) cause.raise("the passphrase does not fit");
   assert.deepEqual(reasons(), ["the passphrase does not fit"]);
-  causes[0]!.over();
+  causes[0]!.clear();
   assert.deepEqual(reasons(), ["the passphrase does not fit"]);
-  causes[0]!.met("the disk is full");
+  causes[0]!.raise("the disk is full");
   assert.deepEqual(reasons(), ["the disk is full", "the passphrase does not fit"]);
 });
 
 test("a stream that is nearly full is a warning, each time it gets there, and stops nothing", async () => {
-  const log = keptLog();
-  const problems = problemsIn(log);
+  const log = createRecordingLog();
+  const problems = createProblems(log);
   const stream = new MemoryStream("changes-1");
   const sizes = [10, 90, 95, 50, 90];
   const found: (boolean | undefined)[] = [];
   const enough = new AbortController();
   stream.state = () => Promise.resolve({ firstSequence: 1, lastSequence: 7, bytes: sizes.shift()!, maxBytes: 100 });
   const sleep = () => {
-    found.push(problems.lasting[0]?.stands);
+    found.push(problems.active[0]?.stands);
     if (sizes.length === 0) enough.abort(new Error("enough"));
     return Promise.resolve();
   };
   const runtime = { ...systemRuntime(log), clock: { now: () => 0, sleep } };
   const states = new Map();
-  await watchSizes([stream], states, runtime, problems, enough.signal);
+  await monitorStreamSizes([stream], states, runtime, problems, enough.signal);
   assert.equal(states.get(stream).lastSequence, 7);
   assert.deepEqual(found, [undefined, false, false, undefined, false]);
   assert.deepEqual(log.entries.map(({ level, fields }) => [level, fields.bytes]), [["warn", 90], ["warn", 90]]);

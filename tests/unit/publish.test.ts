@@ -5,7 +5,7 @@ import { Acceptance } from "../../src/wire/acceptance.ts";
 import { decodeMessage, encodeMessage } from "../../src/wire/message_codec.ts";
 import { Publisher } from "../../src/replication/stream/publisher.ts";
 import { settle } from "../harness/core_node.ts";
-import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
 const MIB = 1024 * 1024;
@@ -38,23 +38,23 @@ class SlowStream extends MemoryStream {
 
 test("how much waits for an answer, and how large a message is, follow how soon answers come", async () => {
   const stream = new SlowStream("changes-1");
-  stream.direct = true;
+  stream.autoDeliver = true;
   let time = 0;
   const publisher = new Publisher({
     stream,
     origin: "a".repeat(32),
     nonce: "b".repeat(16),
     clock: { now: () => time, sleep: () => Promise.resolve() },
-    log: keptLog(),
-    problems: problemsIn(keptLog()),
+    log: createRecordingLog(),
+    problems: createProblems(createRecordingLog()),
     wake: () => {},
     rewind: () => {},
-    conflict: assert.fail,
+    onDuplicateNode: assert.fail,
   });
   /** Sends what may be sent; all is answered after so long. @returns how many bytes waited */
   const round = async (ms: number) => {
     stream.largest = 0;
-    while (publisher.open) publisher.send({ frame: new Uint8Array(MIB), base: 0, last: true });
+    while (publisher.canSend) publisher.send({ frame: new Uint8Array(MIB), base: 0, last: true });
     time += ms;
     const waiting = await Promise.all(stream.unanswered.splice(0).map((answer) => answer()));
     await settle();
@@ -81,8 +81,8 @@ test("how much waits for an answer, and how large a message is, follow how soon 
 
 /** A process of a node: in a round it reads the stream to its end, and publishes where it may. */
 function processOn(stream: MemoryStream, nonce = "b") {
-  stream.direct = true;
-  const log = keptLog();
+  stream.autoDeliver = true;
+  const log = createRecordingLog();
   const conflicts: string[] = [];
   let time = 0;
   const publisher = new Publisher({
@@ -91,16 +91,16 @@ function processOn(stream: MemoryStream, nonce = "b") {
     nonce: nonce.repeat(16),
     clock: { now: () => time += 500, sleep: () => Promise.resolve() },
     log,
-    problems: problemsIn(log),
+    problems: createProblems(log),
     wake: () => {},
     rewind: () => {},
-    conflict: (other) => conflicts.push(other),
+    onDuplicateNode: (other) => conflicts.push(other),
   });
   const acceptance = new Acceptance(new Map());
   let applied = 0;
   const round = async (sizes: readonly number[] = []) => {
-    publisher.step(applied, acceptance.of("a".repeat(32)));
-    if (publisher.open) {
+    publisher.step(applied, acceptance.getLastAccepted("a".repeat(32)));
+    if (publisher.canSend) {
       for (const size of sizes) publisher.send({ frame: new Uint8Array(size), base: applied, last: true });
     }
     await settle();

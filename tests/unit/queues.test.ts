@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
-import { fromTurn, inTurn } from "../../src/replication/apply/shard_queues.ts";
+import { rotateQueues, interleaveQueues } from "../../src/replication/apply/shard_queues.ts";
 
 function delivery(sequence: number, part = 1, last = true, accepted = true): Delivery {
   const header = { origin: "a", nonce: "n", epoch: 1, number: sequence, base: 0, part, last, continues: false };
@@ -11,7 +11,7 @@ function delivery(sequence: number, part = 1, last = true, accepted = true): Del
 }
 
 function taken(...queues: Delivery[][]): string[] {
-  return [...inTurn(fromTurn(queues, 0))].map(([shard, { sequence }]) => `${shard}:${sequence}`);
+  return [...interleaveQueues(rotateQueues(queues, 0))].map(([shard, { sequence }]) => `${shard}:${sequence}`);
 }
 
 test("messages of all shards come in turn, each shard's in order", () => {
@@ -21,8 +21,8 @@ test("messages of all shards come in turn, each shard's in order", () => {
 
 test("the shard whose turn it is comes first, and one that has nothing is passed over", () => {
   const queues = [[delivery(1)], [], [delivery(3)], [delivery(4)]];
-  assert.deepEqual([...fromTurn(queues, 1).keys()], [2, 3, 0]);
-  assert.deepEqual([...fromTurn(queues, 4).keys()], [0, 2, 3]);
+  assert.deepEqual([...rotateQueues(queues, 1).keys()], [2, 3, 0]);
+  assert.deepEqual([...rotateQueues(queues, 4).keys()], [0, 2, 3]);
 });
 
 test("a batch in several parts takes effect as the first of a transaction only, and its shard waits until then", () => {

@@ -4,10 +4,10 @@ import { readdirSync, readFileSync, rmSync, statSync, utimesSync, writeFileSync 
 import { test } from "node:test";
 import { Archive } from "../../src/backup/archive/archive.ts";
 import { removeSnapshot } from "../../src/backup/snapshot/manifest.ts";
-import { findMoment, listMoments } from "../../src/backup/restore/recovery_points.ts";
-import { encodeSegment, type Position, positionOf } from "../../src/backup/archive/segment.ts";
+import { findRecoveryPoint, listRecoveryRanges } from "../../src/backup/restore/recovery_points.ts";
+import { encodeSegment, type Position, computePosition } from "../../src/backup/archive/segment.ts";
 import type { Store } from "../../src/core/store_interface.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -37,7 +37,7 @@ test("any moment is found, whatever was merged, until the snapshots that it need
   assert.ok(world.segments.length < before);
   assert.deepEqual(await world.at(time), world.positions);
   await assert.rejects(world.at(times[1]), /there is no snapshot from before that time/);
-  const [span] = await listMoments(world.store, SIGNAL);
+  const [span] = await listRecoveryRanges(world.store, SIGNAL);
   assert.equal(span?.from, new Date(Number(second.slice(1))).toISOString());
 });
 
@@ -46,7 +46,7 @@ test("a store says up to when it has all that was written, also while nobody wri
   const world = new World(folder);
   await world.snapshot();
   const time = world.say(0);
-  const until = async (at: number) => (await findMoment(world.store, { at }, SIGNAL)).until ?? "";
+  const until = async (at: number) => (await findRecoveryPoint(world.store, { at }, SIGNAL)).until ?? "";
   const before = new Date().toISOString();
   await world.run(30);
   assert.ok(await until(Date.now()) >= before);
@@ -70,9 +70,9 @@ test("a moment in a gap is refused by name, and those around it are there", asyn
   assert.deepEqual(await world.at(times[0]), [1, 0]);
   // the newest state that is whole, and how much later there are changes that can't be reached
   assert.deepEqual(await world.at(), [1, 0]);
-  assert.equal((await findMoment(world.store, {}, SIGNAL)).cutOff, new Date(times[2]!).toISOString());
+  assert.equal((await findRecoveryPoint(world.store, {}, SIGNAL)).cutOff, new Date(times[2]!).toISOString());
   await world.snapshot();
-  const { cutOff, isLast } = await findMoment(world.store, {}, SIGNAL);
+  const { cutOff, isLast } = await findRecoveryPoint(world.store, {}, SIGNAL);
   assert.deepEqual([cutOff, isLast, await world.at()], [undefined, true, [2, 1]]);
 });
 
@@ -85,13 +85,13 @@ test("of a store that two clusters use, one by one, each can be named", async ()
   world.now += 1_000;
   await world.snapshot(0, [9, 9], "d2");
   await assert.rejects(
-    findMoment(world.store, {}, SIGNAL),
+    findRecoveryPoint(world.store, {}, SIGNAL),
     /2 clusters\. Name one with --cluster-id: c1 \(a\.db, the newest of 1970-\S+\) and d2 \(a\.db, /,
   );
-  const { time } = await findMoment(world.store, { cluster: "c" }, SIGNAL);
+  const { time } = await findRecoveryPoint(world.store, { cluster: "c" }, SIGNAL);
   assert.equal(time, new Date(own).toISOString());
-  assert.equal((await findMoment(world.store, { cluster: "d2" }, SIGNAL)).snapshot.cluster, "d2");
-  await assert.rejects(findMoment(world.store, { cluster: "e" }, SIGNAL), /no snapshot of the cluster e, but of c1 \(/);
+  assert.equal((await findRecoveryPoint(world.store, { cluster: "d2" }, SIGNAL)).snapshot.cluster, "d2");
+  await assert.rejects(findRecoveryPoint(world.store, { cluster: "e" }, SIGNAL), /no snapshot of the cluster e, but of c1 \(/);
 });
 
 test("what no snapshot needs is removed while somebody writes all the time", async () => {
@@ -121,7 +121,7 @@ test("where there is much to remove, changes are stored meanwhile, and can be re
   for (let [count, from, since] = [0, none as Position, world.now]; count < 60; count++) {
     const time = world.say(0);
     const message = world.streams[0]!.messages.at(-1)!;
-    const to = positionOf(message);
+    const to = computePosition(message);
     await archive.write({ from: [from, none], to: [to, none], entries: [{ shard: 0, time, message }] }, since);
     [from, since] = [to, time];
   }
@@ -163,12 +163,12 @@ test("a damaged file at the end of what is stored is stored again, and nothing w
   await world.run(1);
   assert.deepEqual(await world.at(), world.positions);
   assert.equal(world.segments.includes(last), false);
-  assert.equal((await listMoments(world.store, SIGNAL)).length, 1);
+  assert.equal((await listRecoveryRanges(world.store, SIGNAL)).length, 1);
 });
 
 test("a folder's names are not read for each file that is removed, and the last one takes the folder along", async () => {
   await using folder = await tempFolder();
-  const store = new FolderStore(folder.path);
+  const store = new FilesystemStore(folder.path);
   const names = ["a", "b", "c"].map((name) => `messages/${CLUSTER}/${name}`);
   for (const name of names) await store.put(name, new Uint8Array(1), SIGNAL);
   await store.list(`messages/${CLUSTER}`, SIGNAL);
@@ -227,7 +227,7 @@ test("a store that was kept for long is put in order and read without much ado, 
   const data = encodeSegment({ from: [], to: [], entries: [] });
   const store = { list: () => Promise.resolve(names.toSorted()), get: () => Promise.resolve(data) };
   const archive = new Archive(store as unknown as Store, CLUSTER, SIGNAL);
-  const lines = await archive.lines();
+  const lines = await archive.listChains();
   assert.deepEqual(lines.map((line) => line.map(({ name }) => name)), [names.slice(0, GAP), names.slice(GAP)]);
   for (const name of lines[0]!) await archive.read(name);
 });

@@ -9,34 +9,34 @@ import {
   textKey,
 } from "../../src/core/registry_client.ts";
 import { InstantClock } from "../harness/instant_clock.ts";
-import { Facts, registryOf } from "../harness/memory_registry.ts";
+import { MemoryKeyValueStore, createMemoryRegistry } from "../harness/memory_registry.ts";
 import { settled } from "../harness/simulation/virtual_time.ts";
 
 const COUNTER = jsonKey("counter", { count: 0 });
 
 test("an absent key reads as its fallback, and reading does not create it", async () => {
-  const facts = new Facts();
-  assert.deepEqual(await COUNTER.get(registryOf(facts)), { count: 0 });
-  assert.equal(facts.texts.size, 0);
+  const facts = new MemoryKeyValueStore();
+  assert.deepEqual(await COUNTER.get(createMemoryRegistry(facts)), { count: 0 });
+  assert.equal(facts.values.size, 0);
 });
 
 test("set stores JSON or plain text and replaces a value that cannot be decoded", async () => {
-  const facts = new Facts();
-  facts.texts.set("counter", "{");
-  await assert.rejects(COUNTER.get(registryOf(facts)), SyntaxError);
-  await COUNTER.set(registryOf(facts), { count: 1 });
-  await textKey("name").set(registryOf(facts), "a");
-  assert.deepEqual([...facts.texts], [["counter", '{"count":1}'], ["name", "a"]]);
+  const facts = new MemoryKeyValueStore();
+  facts.values.set("counter", "{");
+  await assert.rejects(COUNTER.get(createMemoryRegistry(facts)), SyntaxError);
+  await COUNTER.set(createMemoryRegistry(facts), { count: 1 });
+  await textKey("name").set(createMemoryRegistry(facts), "a");
+  assert.deepEqual([...facts.values], [["counter", '{"count":1}'], ["name", "a"]]);
 });
 
 test("setIfAbsent keeps the first value", async () => {
-  const registry = registryOf(new Facts());
+  const registry = createMemoryRegistry(new MemoryKeyValueStore());
   assert.deepEqual(await COUNTER.setIfAbsent(registry, { count: 1 }), { count: 1 });
   assert.deepEqual(await COUNTER.setIfAbsent(registry, { count: 2 }), { count: 1 });
 });
 
 test("update returns the stored value and writes nothing for undefined", async () => {
-  const registry = registryOf(new Facts());
+  const registry = createMemoryRegistry(new MemoryKeyValueStore());
   let writes = 0;
   COUNTER.watch(registry, () => writes++);
   assert.deepEqual(await COUNTER.update(registry, ({ count }) => ({ count: count + 1 })), { count: 1 });
@@ -50,13 +50,13 @@ test("a registry without the optional methods has no keys and ignores writes", a
   assert.deepEqual(await COUNTER.update(registry, () => assert.fail()), { count: 0 });
   assert.deepEqual(await COUNTER.get(registry), { count: 0 });
   COUNTER.watch(registry, () => assert.fail())();
-  const unwatchable = { change: registryOf(new Facts()).change };
+  const unwatchable = { change: createMemoryRegistry(new MemoryKeyValueStore()).change };
   assert.deepEqual([registry, unwatchable].map(supportsKeys), [false, true]);
   assert.deepEqual([registry, unwatchable].map(supportsWatch), [false, false]);
 });
 
 test("the watch loop runs once more for writes during a run and continues after an error", async () => {
-  const registry = registryOf(new Facts());
+  const registry = createMemoryRegistry(new MemoryKeyValueStore());
   const stop = new AbortController();
   const seen: number[] = [];
   const errors: unknown[] = [];

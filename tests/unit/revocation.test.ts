@@ -7,13 +7,13 @@ import {
   publishRevocation,
   readAccess,
 } from "../../src/broker/gateway/access_registry.ts";
-import { type RevocationContext, revocationProgress } from "../../src/broker/gateway/revocation_progress.ts";
-import { DoorFolder, invitationId } from "../../src/broker/gateway/store.ts";
-import { memberKeys } from "../../src/broker/server/authorized_keys.ts";
-import { parseFact } from "../../src/broker/server/cluster_topology.ts";
+import { type RevocationContext, computeRevocationProgress } from "../../src/broker/gateway/revocation_progress.ts";
+import { GatewayStore, computeInvitationId } from "../../src/broker/gateway/store.ts";
+import { readMemberKeys } from "../../src/broker/server/authorized_keys.ts";
+import { parseTopology } from "../../src/broker/server/cluster_topology.ts";
 import { parseArguments } from "../../src/cli/args/parse.ts";
 import { brokerObstacle } from "../../src/cli/commands/forget.ts";
-import { Facts } from "../harness/memory_registry.ts";
+import { MemoryKeyValueStore } from "../harness/memory_registry.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const keyOf = (letter: string) => `U${letter.repeat(55)}`;
@@ -26,12 +26,12 @@ function report(name: string, applied: string[], admitted: string[] = []): Gatew
 
 function threeBrokers(users: string[]) {
   const members = ["a", "b", "c"].map((name) => ({ key: name, name, addresses: [], authority: "" }));
-  return { ...parseFact(undefined), cluster: { id: "", digest: "", members, users, ready: true } };
+  return { ...parseTopology(undefined), cluster: { id: "", digest: "", members, users, ready: true } };
 }
 
 function progress(reports: GatewayReport[], context: Partial<RevocationContext> = {}) {
   const access = { revoked: [LOST], gateways: Object.fromEntries(reports.map((report) => [report.name, report])) };
-  return revocationProgress(LOST, {
+  return computeRevocationProgress(LOST, {
     access,
     brokers: threeBrokers([LOST]),
     running: [],
@@ -42,22 +42,22 @@ function progress(reports: GatewayReport[], context: Partial<RevocationContext> 
 
 test("revoking a key voids its invitation and keeps other members and invitations", async () => {
   await using folder = await tempFolder();
-  const store = new DoorFolder(folder.path);
-  const [shared, unused] = [store.invite(5, 1), store.invite(1, 1)];
+  const store = new GatewayStore(folder.path);
+  const [shared, unused] = [store.createInvitation(5, 1), store.createInvitation(1, 1)];
   for (const key of [LOST, KEPT]) assert.equal(store.admit(shared, key, "", NOW), undefined);
   store.revoke([LOST]);
   assert.deepEqual(store.admit(shared, NEW, "", NOW), { refusal: "the invitation was revoked" });
   assert.equal(store.admit(shared, KEPT, "", NOW), undefined);
   assert.equal(store.admit(unused, LOST, "", NOW)?.code, "key-revoked");
-  assert.deepEqual(store.activeInvitations(0).map(({ id }) => id), [invitationId(unused)]);
+  assert.deepEqual(store.activeInvitations(0).map(({ id }) => id), [computeInvitationId(unused)]);
   // A shrink or takeover imports the cluster's user list, which may still contain the key.
-  store.keep([[LOST, undefined]], NOW);
-  assert.deepEqual(memberKeys(folder.path), [KEPT]);
+  store.importMembers([[LOST, undefined]], NOW);
+  assert.deepEqual(readMemberKeys(folder.path), [KEPT]);
 });
 
 test("a gateway's report restores revocations that the registry lost", async () => {
-  const facts = new Facts();
-  const registry = { change: (...args: Parameters<Facts["change"]>) => Promise.resolve(facts.change(...args)) };
+  const facts = new MemoryKeyValueStore();
+  const registry = { change: (...args: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(facts.change(...args)) };
   await publishRevocation(registry, NEW);
   await publishReport(registry, "a", report("a", [LOST]));
   assert.deepEqual((await readAccess(registry)).revoked, [LOST, NEW]);
@@ -73,7 +73,7 @@ test("a gateway of an older version is unconfirmed until the inviter has removed
   const reports = [report("a", [LOST]), report("b", [LOST])];
   assert.deepEqual(progress(reports).unconfirmed, ["c"]);
   assert.deepEqual(progress(reports, { brokers: threeBrokers([]) }).unconfirmed, []);
-  const brokers = parseFact(undefined);
+  const brokers = parseTopology(undefined);
   assert.equal(progress([], { brokers }).unconfirmed.length, 1);
   assert.deepEqual(progress([], { brokers, isRemovedAtSeed: true }).unconfirmed, []);
 });

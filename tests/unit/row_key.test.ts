@@ -3,7 +3,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import fc from "fast-check";
 import { SqlText, type SqlValue } from "../../src/wire/change.ts";
-import { canonicalKey, hashKey, shardOf } from "../../src/wire/row_key.ts";
+import { canonicalKey, hashKey, shardForHash } from "../../src/wire/row_key.ts";
 import { FIRST_SEED } from "../harness/seeds.ts";
 
 fc.configureGlobal({ seed: FIRST_SEED });
@@ -145,7 +145,7 @@ test("keys spread evenly over any number of shards", () => {
   for (const shards of [1, 2, 3, 8, 16]) {
     const counts = new Array<number>(shards).fill(0);
     for (let id = 0; id < keys; id++) {
-      const shard = shardOf(hashKey("t", [BigInt(id)], BINARY), shards);
+      const shard = shardForHash(hashKey("t", [BigInt(id)], BINARY), shards);
       counts[shard] = (counts[shard] ?? 0) + 1;
     }
     const even = keys / shards;

@@ -9,7 +9,7 @@ test("a column that a rebuild renames is known by its values, also behind many t
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two'), (3, 'three')");
   await pair.converged("t");
-  for (let i = 0; i < 4; i++) a.node.engine.takeSamples();
+  for (let i = 0; i < 4; i++) a.node.engine.updateSamples();
   a.run(
     "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, title); INSERT INTO new_t SELECT * FROM t; " +
       "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT",
@@ -25,7 +25,7 @@ test("what is kept of a table's rows is small, however large they are", async ()
   const { a } = pair;
   a.run("INSERT INTO t VALUES (1, randomblob(3000000), 'small')");
   await pair.converged("t");
-  a.node.engine.takeSamples();
+  a.node.engine.updateSamples();
   const [[bytes]] = a.rows("SELECT length(rows) FROM __marmot__samples") as [[number]];
   assert.ok(bytes < 1_000, `${bytes}`);
 });

@@ -100,7 +100,7 @@ test("parked changes stay in front of later ones when their table is renamed", a
   await pair.converged();
   b.run("ALTER TABLE t RENAME TO u");
   await pair.converged();
-  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["u"]);
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["u"]);
   a.run("ALTER TABLE t RENAME TO u");
   await pair.converged();
   a.run("UPDATE u SET v = 'new' WHERE id = 1");
@@ -288,14 +288,14 @@ test("changes under a UNIQUE constraint that a node never had are laid on once t
   await pair.converged();
   a.run("INSERT INTO t VALUES (2, 'under it')");
   await pair.converged();
-  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["t"]);
   a.run("DROP INDEX passing");
   await pair.converged();
   a.run("INSERT INTO t VALUES (3, 'after it')");
   await pair.converged();
   b.restart();
   await pair.converged("t");
-  assert.deepEqual(b.node.applier.waiting.all, []);
+  assert.deepEqual(b.node.applier.parkedTables.all, []);
 });
 
 test("rows from a node without a UNIQUE column do not take each other's place", async () => {
@@ -316,7 +316,7 @@ test("rows from a node without a UNIQUE column do not take each other's place", 
   b.run("INSERT INTO t VALUES (5, 'e'), (6, 'f')");
   await pair.converged();
   assert.equal(a.rows("SELECT id FROM t").length, 4);
-  assert.deepEqual(a.node.applier.waiting.all.map(({ changes }) => changes), [2]);
+  assert.deepEqual(a.node.applier.parkedTables.all.map(({ changes }) => changes), [2]);
 });
 
 for (
@@ -338,7 +338,7 @@ for (
     b.run("INSERT INTO t VALUES (3, 'c'), (4, 'd')");
     await pair.converged();
     assert.deepEqual(a.rows("SELECT id FROM t"), [[1], [2]]);
-    assert.deepEqual(a.node.applier.waiting.all.map(({ changes }) => changes), [2]);
+    assert.deepEqual(a.node.applier.parkedTables.all.map(({ changes }) => changes), [2]);
   });
 }
 
@@ -352,7 +352,7 @@ test("changes wait for a table that lost its primary key in a migration", async 
   );
   a.run("INSERT INTO t VALUES (2, 'b')");
   await pair.converged();
-  assert.match(b.node.applier.waiting.all[0]?.reason ?? "", /no primary key/);
+  assert.match(b.node.applier.parkedTables.all[0]?.reason ?? "", /no primary key/);
   b.run(`BEGIN; CREATE TABLE n(id INTEGER PRIMARY KEY, v); INSERT INTO n SELECT * FROM t; DROP TABLE t;
     ALTER TABLE n RENAME TO t; COMMIT`);
   await pair.converged("t");

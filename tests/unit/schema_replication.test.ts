@@ -35,7 +35,7 @@ test("renamed, rebuilt and dropped columns keep their values, and what the other
   const { a, b } = pair;
   a.run("INSERT INTO notes(body) VALUES ('one'), ('two'); INSERT INTO tags VALUES ('x', 7), ('y', 8), ('z', 9)");
   await pair.travelled();
-  a.node.engine.takeSamples();
+  a.node.engine.updateSamples();
   a.run("ALTER TABLE notes RENAME TO entries; ALTER TABLE entries RENAME COLUMN body TO text");
   a.run(
     `BEGIN; CREATE TABLE new__tags(name TEXT PRIMARY KEY, count INTEGER NOT NULL CHECK (count > 0), kind TEXT NOT NULL);

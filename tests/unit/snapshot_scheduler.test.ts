@@ -3,18 +3,18 @@ import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, rmSync } from "node:fs";
 import { test } from "node:test";
 import type { Registry } from "../../src/core/broker_interface.ts";
-import { keepSnapshots, type Known, wantSnapshot } from "../../src/backup/snapshot/scheduler.ts";
+import { runSnapshotScheduler, type SnapshotRecord, requestSnapshot } from "../../src/backup/snapshot/scheduler.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { createOwnTables, writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
-import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { createInternalTables, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
+import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const HOUR_MS = 3_600_000;
 
 /** A cluster whose nodes have their stores, and made a snapshot a moment ago. */
 class World {
-  readonly log = keptLog();
+  readonly log = createRecordingLog();
   private text: string | undefined;
   private readonly registry = {
     change: (_: string, change: (text: string | undefined) => string | undefined) => {
@@ -27,15 +27,15 @@ class World {
     for (const name of ["a", "b"]) {
       for (const path of [name, `${name}.db-marmot`]) mkdirSync(folder.file(path));
       const db = openDatabase(folder.file(`${name}.db`));
-      createOwnTables(db, new Map());
-      writeFact(db, "cluster", "c");
+      createInternalTables(db, new Map());
+      writeMetadata(db, "cluster", "c");
       db.close();
     }
-    this.text = JSON.stringify({ id: "elsewhere", time: Date.now(), positions: [1] } satisfies Known);
+    this.text = JSON.stringify({ id: "elsewhere", time: Date.now(), positions: [1] } satisfies SnapshotRecord);
   }
 
   want(): Promise<boolean> {
-    return wantSnapshot(this.registry);
+    return requestSnapshot(this.registry);
   }
 
   /** The node of that name looks so often whether it is its turn. */
@@ -50,13 +50,13 @@ class World {
       if (look >= looks) end.abort();
     };
     const random = { bytes: (count: number) => crypto.getRandomValues(new Uint8Array(count)) };
-    const plan = { store: new FolderStore(this.folder.file(name)), everyMs: HOUR_MS, keep: 9 };
-    await keepSnapshots(plan, this.registry, {
+    const plan = { store: new FilesystemStore(this.folder.file(name)), everyMs: HOUR_MS, keep: 9 };
+    await runSnapshotScheduler(plan, this.registry, {
       dbPath: this.folder.file(`${name}.db`),
       runtime: { clock: { now: () => clock, sleep }, log: this.log, random } as unknown as Parameters<
-        typeof keepSnapshots
+        typeof runSnapshotScheduler
       >[2]["runtime"],
-      problems: problemsIn(this.log),
+      problems: createProblems(this.log),
       signal: end.signal,
       status: () => ({
         id: name,

@@ -5,8 +5,8 @@ import { test } from "node:test";
 import type { Broker, Registry } from "../../src/core/broker_interface.ts";
 import { BrokerUnreachableError } from "../../src/core/errors.ts";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
-import { askForDatabase, giveDatabase } from "../../src/backup/transfer/snapshot_transfer.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { requestTransfer, serveSnapshotRequests } from "../../src/backup/transfer/snapshot_transfer.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 test("a new node waits on while a broker that stores its snapshot does not answer, and not for ever", async () => {
@@ -22,8 +22,8 @@ test("a new node waits on while a broker that stores its snapshot does not answe
     const clock = { now: () => now, sleep: (ms: number) => Promise.resolve(void (now += ms)) };
     const random = { bytes: (length: number) => new Uint8Array(length) };
     const registry = { change } as unknown as Registry;
-    const asking = { from: undefined, alone: () => Promise.resolve(undefined) };
-    return askForDatabase(registry, asking, { clock, random, log: keptLog() }, new AbortController().signal);
+    const asking = { from: undefined, findFallback: () => Promise.resolve(undefined) };
+    return requestTransfer(registry, asking, { clock, random, log: createRecordingLog() }, new AbortController().signal);
   };
   assert.deepEqual(await asking((looks) => looks > 100), { id: "made", isKept: false });
   await assert.rejects(asking(() => false), silence);
@@ -43,10 +43,10 @@ test("a node whose applications would have to wait for the copy leaves a new nod
       return Promise.resolve(text);
     };
     const other = () => Promise.resolve(void (text = JSON.stringify({ id: "new", giver: "other" })));
-    const runtime = { clock: { now: () => 0, sleep: other }, log: keptLog() } as unknown as Runtime;
+    const runtime = { clock: { now: () => 0, sleep: other }, log: createRecordingLog() } as unknown as Runtime;
     const broker = { registry: { change, onChange: () => () => {} }, handover: {} } as unknown as Broker;
     const status = () => ({ id: "this", connected: true, shards: [], parked: [] });
-    await giveDatabase(broker, { dbPath: path, runtime, signal: end.signal, status });
+    await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: end.signal, status });
     return JSON.parse(text).giver;
   };
   assert.equal(await answeredBy(), "other");
@@ -70,7 +70,7 @@ test("a node that catches up gives nothing before it has, and another one may be
       if (++looks === 5 && isOtherReady) text = JSON.stringify({ id: "new", giver: "other" });
       return Promise.resolve();
     };
-    const runtime = { clock: { now: () => 0, sleep }, log: keptLog() } as unknown as Runtime;
+    const runtime = { clock: { now: () => 0, sleep }, log: createRecordingLog() } as unknown as Runtime;
     const broker = { registry: { change, onChange: () => () => {} }, handover: {} } as unknown as Broker;
     const shard = { publisher: "", stopped: null };
     const status = () => ({
@@ -79,7 +79,7 @@ test("a node that catches up gives nothing before it has, and another one may be
       shards: [{ ...shard, publisher: looks < 10 ? "recovering" : "ready" }],
       parked: [],
     });
-    await giveDatabase(broker, { dbPath: path, runtime, signal: end.signal, status: status as never });
+    await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: end.signal, status: status as never });
     return { giver: JSON.parse(text).giver, looks };
   };
   assert.deepEqual(await answeredBy(true), { giver: "other", looks: 5 });
@@ -105,7 +105,7 @@ test("a node that falls behind while it makes a snapshot leaves that to others",
     return new Promise<never>((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
   };
   const clock = { now: () => 0, sleep: () => new Promise<void>((resolve) => setTimeout(resolve)) };
-  const runtime = { clock, log: keptLog() } as unknown as Runtime;
+  const runtime = { clock, log: createRecordingLog() } as unknown as Runtime;
   const status = () => ({
     id: "this",
     connected: true,
@@ -113,6 +113,6 @@ test("a node that falls behind while it makes a snapshot leaves that to others",
     parked: [],
   });
   const giver = { dbPath: path, runtime, signal: end.signal, status: status as never };
-  await giveDatabase({ registry, handover: {} } as unknown as Broker, giver, make as never);
+  await serveSnapshotRequests({ registry, handover: {} } as unknown as Broker, giver, make as never);
   assert.deepEqual(JSON.parse(text), { id: "new", beats: 4 });
 });

@@ -1,21 +1,21 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { othersOf } from "../../src/broker/autocluster/forced_takeover.ts";
-import { brokerFiles, makeFolders, readState, writeConfiguration, writeState } from "../../src/broker/server/files.ts";
+import { planTakeover } from "../../src/broker/autocluster/forced_takeover.ts";
+import { getBrokerFiles, createBrokerDirectories, readBrokerState, writeConfiguration, writeBrokerState } from "../../src/broker/server/files.ts";
 import { NATS_SERVER_VERSION } from "../../src/broker/server/find_binary.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 test("a takeover accepts the store of the pinned nats-server and rejects an untested version", async () => {
   await using folder = await tempFolder();
-  const files = brokerFiles(folder.path);
-  await makeFolders(folder.path, files);
+  const files = getBrokerFiles(folder.path);
+  await createBrokerDirectories(folder.path, files);
   writeConfiguration(files, "");
   const takeOver = async (serverVersion: string) => {
-    writeState(files, { serverName: "a", mode: "cluster", serverVersion });
-    await (await othersOf(folder.path, undefined))!.leave();
+    writeBrokerState(files, { serverName: "a", mode: "cluster", serverVersion });
+    await (await planTakeover(folder.path, undefined))!.execute();
   };
   await assert.rejects(takeOver("2.140.0"), /written by nats-server 2\.140\.0/);
-  assert.equal((await readState(files))?.mode, "cluster");
+  assert.equal((await readBrokerState(files))?.mode, "cluster");
   await takeOver(NATS_SERVER_VERSION);
-  assert.equal((await readState(files))?.mode, "single");
+  assert.equal((await readBrokerState(files))?.mode, "single");
 });

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { test } from "node:test";
-import { listMoments } from "../../src/backup/restore/recovery_points.ts";
+import { listRecoveryRanges } from "../../src/backup/restore/recovery_points.ts";
 import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -16,7 +16,7 @@ test("while an empty folder stands in the place of the store, changes wait, and 
     if (look === 10 * 21 || look === 20 * 21) world.swap();
   });
   for (const [time, positions] of said) assert.deepEqual(await world.at(time), positions);
-  assert.equal((await listMoments(world.store, SIGNAL)).length, 1);
+  assert.equal((await listRecoveryRanges(world.store, SIGNAL)).length, 1);
   assert.match(
     world.log.entries.map(({ message }) => message).join("\n"),
     /archived changes are missing from the store/,
@@ -42,7 +42,7 @@ test("what is stored behind a gap is stored again from in front of it", async ()
   rmSync(folder.file("messages", CLUSTER, world.segments[1]!));
   await world.segmentsOf([0]);
   assert.deepEqual(await world.at(), world.positions);
-  assert.equal((await listMoments(world.store, SIGNAL)).length, 1);
+  assert.equal((await listRecoveryRanges(world.store, SIGNAL)).length, 1);
 });
 
 test("a snapshot is asked for where the store has none of those that were made", async () => {

@@ -4,11 +4,11 @@ import { test } from "node:test";
 import { latestBackup } from "../../src/backup/restore/latest_backup.ts";
 import { readManifests } from "../../src/backup/snapshot/manifest.ts";
 import { FencedStore, RENEW_INTERVAL_MS, WRITER_TIMEOUT_MS } from "../../src/backup/stores/fenced.ts";
-import { FolderStore } from "../../src/backup/stores/filesystem.ts";
+import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { readWriter } from "../../src/backup/stores/writer_record.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
-import { keptLog } from "../harness/recording_log.ts";
+import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const WAITING = /Backups resume in about a minute/;
@@ -17,9 +17,9 @@ const FENCED = /another copy of this cluster \(production\)/;
 /** A store that a node on "production" has claimed, and a copy of the registry taken right afterwards. */
 async function setUp() {
   const folder = await tempFolder();
-  const store = new FolderStore(folder.path);
+  const store = new FilesystemStore(folder.path);
   const state = { now: 0, takeovers: 0 };
-  const system = systemRuntime(keptLog());
+  const system = systemRuntime(createRecordingLog());
   const start = (location: string, entries: Map<string, string>, node = "a") =>
     new FencedStore(store, {
       registry: {

@@ -2,9 +2,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Log } from "../../src/core/runtime_interface.ts";
 import type { Cursor } from "../../src/sqlite/metadata/cursors.ts";
-import { digestOf, Subscriber } from "../../src/replication/stream/subscriber.ts";
+import { computeMessageDigest, Subscriber } from "../../src/replication/stream/subscriber.ts";
 import { settle } from "../harness/core_node.ts";
-import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
 /** What a subscriber has come to when it waits for the first time. */
@@ -13,7 +13,7 @@ async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscri
   const sleep = () => Promise.resolve(enough.abort(new Error("enough")));
   const log: Log = { debug() {}, info() {}, warn() {}, error() {} };
   const subscriber = new Subscriber(
-    { stream, clock: { now: () => 0, sleep }, log, problems: problemsIn(log), wake: () => {}, again: () => {} },
+    { stream, clock: { now: () => 0, sleep }, log, problems: createProblems(log), wake: () => {}, onResubscribed: () => {} },
     cursor,
     new Map(),
   );
@@ -23,7 +23,7 @@ async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscri
 
 test("a shard that met an unreadable message stays stopped, and says so once", async () => {
   const stream = new MemoryStream("changes-1");
-  stream.direct = true;
+  stream.autoDeliver = true;
   void stream.publish(Uint8Array.of(99, 1, 2, 3));
   const said: string[] = [];
   const log: Log = { debug() {}, info() {}, warn() {}, error: (message) => said.push(message) };
@@ -36,7 +36,7 @@ test("a shard that met an unreadable message stays stopped, and says so once", a
   const clock = { now: () => 0, sleep };
   const cursor = { sequence: 0, digest: null, time: 0 };
   const subscriber = new Subscriber(
-    { stream, clock, log, problems: problemsIn(log), wake: () => {}, again: () => {} },
+    { stream, clock, log, problems: createProblems(log), wake: () => {}, onResubscribed: () => {} },
     cursor,
     new Map(),
   );
@@ -50,7 +50,7 @@ test("the same message that came again, behind others, is no sign that the strea
   const data = Uint8Array.of(1);
   const stream = new MemoryStream("changes-1");
   stream.messages.push({ sequence: 1, time: 2_000, data });
-  const subscriber = await subscribed(stream, { sequence: 1, digest: digestOf(data), time: 1_000 });
+  const subscriber = await subscribed(stream, { sequence: 1, digest: computeMessageDigest(data), time: 1_000 });
   assert.match(subscriber.stopped.reason ?? "", /holds another message at sequence 1/);
 });
 
@@ -66,7 +66,7 @@ test("a stream that loses its tail just before a subscription begins is noticed"
     return subscribe(sequence);
   };
   stream.messages.push({ sequence: 1, time: 0, data: old });
-  const subscriber = await subscribed(stream, { sequence: 1, digest: digestOf(old), time: 0 });
+  const subscriber = await subscribed(stream, { sequence: 1, digest: computeMessageDigest(old), time: 0 });
   assert.match(subscriber.stopped.reason ?? "", /holds another message at sequence 1/);
   assert.equal(subscriber.received, 1);
 });
@@ -74,7 +74,7 @@ test("a stream that loses its tail just before a subscription begins is noticed"
 test("a stream that can't be subscribed to, while the broker is there, is named, until it can", async () => {
   const stream = new MemoryStream("changes-1");
   const subscribe = stream.subscribe.bind(stream);
-  const log = keptLog();
+  const log = createRecordingLog();
   let [tries, pauses] = [0, 0];
   // there is nothing to say then
   stream.connected = false;
@@ -89,7 +89,7 @@ test("a stream that can't be subscribed to, while the broker is there, is named,
     return Promise.resolve();
   };
   const subscriber = new Subscriber(
-    { stream, clock: { now: () => 0, sleep }, log, problems: problemsIn(log), wake: () => {}, again: () => {} },
+    { stream, clock: { now: () => 0, sleep }, log, problems: createProblems(log), wake: () => {}, onResubscribed: () => {} },
     cursor,
     new Map(),
   );

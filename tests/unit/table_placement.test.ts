@@ -3,14 +3,14 @@ import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import type { Agreement } from "../../src/core/broker_interface.ts";
+import type { TablePlacement } from "../../src/core/broker_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { RunningNode } from "../../src/node/node.ts";
-import { lockPlace } from "../../src/state/data_directory.ts";
-import { ShardAgreement } from "../../src/replication/capture/table_placement.ts";
+import { tryLockNode } from "../../src/state/data_directory.ts";
+import { TablePlacements } from "../../src/replication/capture/table_placement.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { corePair } from "../harness/core_pair.ts";
-import { keptLog, problemsIn } from "../harness/recording_log.ts";
+import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -21,26 +21,26 @@ test("a renamed table keeps what the cluster agreed about its rows, also on a no
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
   const { a } = pair;
   const registry = memoryRegistry();
-  const placements = new ShardAgreement(2, problemsIn(keptLog()));
-  await placements.ask(registry, a.node.installed);
+  const placements = new TablePlacements(2, createProblems(createRecordingLog()));
+  await placements.agreeMissing(registry, a.node.installed);
   a.run("ALTER TABLE t RENAME TO u");
   a.node.install();
-  assert.ok(!placements.fits(a.node.installed));
-  await placements.ask(registry, a.node.installed);
-  assert.ok(placements.fits(a.node.installed));
+  assert.ok(!placements.canPublish(a.node.installed));
+  await placements.agreeMissing(registry, a.node.installed);
+  assert.ok(placements.canPublish(a.node.installed));
   assert.deepEqual(placements.all.get("u"), { placement: "whole", home: "t" });
   // set up with the table as it is called now
   await using late = await corePair("CREATE TABLE u(id INTEGER PRIMARY KEY, v UNIQUE)");
-  const others = new ShardAgreement(2, problemsIn(keptLog()));
-  await others.ask(registry, late.a.node.installed);
+  const others = new TablePlacements(2, createProblems(createRecordingLog()));
+  await others.agreeMissing(registry, late.a.node.installed);
   assert.deepEqual(others.all.get("u"), { placement: "whole", home: "t" });
 });
 
 function memoryRegistry() {
-  const agreed = new Map<string, Agreement>();
+  const agreed = new Map<string, TablePlacement>();
   return {
     agreeShards: () => Promise.resolve(),
-    agreePlacement(table: string, proposal: Agreement) {
+    agreePlacement(table: string, proposal: TablePlacement) {
       agreed.set(table, agreed.get(table) ?? proposal);
       return Promise.resolve(agreed.get(table)!);
     },
@@ -56,11 +56,11 @@ test("a table that gets a UNIQUE constraint, while its rows are spread, is publi
   const place = { dbPath: path, folder: folder.file("app.db-marmot"), created: false };
   mkdirSync(place.folder);
   const streams = [new MemoryStream("changes-1"), new MemoryStream("changes-2")];
-  for (const stream of streams) stream.direct = true;
-  const log = keptLog();
+  for (const stream of streams) stream.autoDeliver = true;
+  const log = createRecordingLog();
   const runtime = systemRuntime(log);
   const connect = () => Promise.resolve({ ...memoryBroker(streams[0]!), streams });
-  const node = new RunningNode({ dbPath: path, shards: 2, connect, runtime }, place, lockPlace(place)!);
+  const node = new RunningNode({ dbPath: path, shards: 2, connect, runtime }, place, tryLockNode(place)!);
   const limit = AbortSignal.timeout(PROMPT_MS);
   await node.start();
   try {
@@ -87,27 +87,27 @@ test("what keeps the cluster from agreeing is said, and forgotten once it has ag
   await using pair = await corePair(TABLE);
   const { installed } = pair.a.node;
   const registry = memoryRegistry();
-  const log = keptLog();
-  const placements = new ShardAgreement(2, problemsIn(log));
+  const log = createRecordingLog();
+  const placements = new TablePlacements(2, createProblems(log));
   const agreePlacement = () => Promise.reject(new MarmotError("Cannot place it: unknown.", EXIT.refused));
-  await assert.rejects(placements.ask({ ...registry, agreePlacement }, installed));
-  assert.equal(placements.trouble.reason, "Cannot place it: unknown. Nothing is published until then.");
-  await assert.rejects(placements.ask({ ...registry, agreePlacement }, installed));
+  await assert.rejects(placements.agreeMissing({ ...registry, agreePlacement }, installed));
+  assert.equal(placements.blocked.reason, "Cannot place it: unknown. Nothing is published until then.");
+  await assert.rejects(placements.agreeMissing({ ...registry, agreePlacement }, installed));
   assert.equal(log.entries.length, 1);
-  assert.equal(await placements.ask(registry, installed), true);
-  assert.ok(placements.fits(installed));
-  assert.equal(placements.trouble.reason, undefined);
+  assert.equal(await placements.agreeMissing(registry, installed), true);
+  assert.ok(placements.canPublish(installed));
+  assert.equal(placements.blocked.reason, undefined);
 });
 
 test("a registry that does not answer is said when that does not pass", async () => {
   await using pair = await corePair(TABLE);
-  const placements = new ShardAgreement(2, problemsIn(keptLog()));
+  const placements = new TablePlacements(2, createProblems(createRecordingLog()));
   const agreePlacement = () => Promise.reject(new BrokerUnreachableError("Cannot agree: no answer."));
   const registry = { ...memoryRegistry(), agreePlacement };
-  await assert.rejects(placements.ask(registry, pair.a.node.installed));
-  assert.equal(placements.trouble.reason, undefined);
-  for (let tries = 0; tries < 10; tries++) await assert.rejects(placements.ask(registry, pair.a.node.installed));
-  assert.match(placements.trouble.reason ?? "", /no answer/);
+  await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
+  assert.equal(placements.blocked.reason, undefined);
+  for (let tries = 0; tries < 10; tries++) await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
+  assert.match(placements.blocked.reason ?? "", /no answer/);
 });
 
 test("entries of a table that was gone before anybody agreed about it don't spread it for those that have it", async () => {
@@ -117,9 +117,9 @@ test("entries of a table that was gone before anybody agreed about it don't spre
   a.node.install();
   const registry = memoryRegistry();
   for (const { node } of [a, b]) {
-    const placements = new ShardAgreement(2, problemsIn(keptLog()));
-    await placements.ask(registry, node.installed);
-    assert.ok(placements.fits(node.installed));
+    const placements = new TablePlacements(2, createProblems(createRecordingLog()));
+    await placements.agreeMissing(registry, node.installed);
+    assert.ok(placements.canPublish(node.installed));
     assert.equal(placements.all.get("t")?.placement, "whole");
   }
 });

@@ -4,29 +4,29 @@ import { withHeartbeat } from "../../src/core/heartbeat.ts";
 import { jsonKey } from "../../src/core/registry_client.ts";
 import { type Claim, TaskLease } from "../../src/core/task_lease.ts";
 import { InstantClock } from "../harness/instant_clock.ts";
-import { Facts, registryOf } from "../harness/memory_registry.ts";
+import { MemoryKeyValueStore, createMemoryRegistry } from "../harness/memory_registry.ts";
 import { settled } from "../harness/simulation/virtual_time.ts";
 
 const DURATION_MS = 100;
 const KEY = jsonKey<{ readonly runs: number; readonly claim?: Claim }>("task", { runs: 0 });
 
 class Cluster {
-  readonly facts = new Facts();
+  readonly facts = new MemoryKeyValueStore();
   now = 1_000;
 
   lease({ reentrant = true, skewMs = 0 } = {}) {
     const options = { durationMs: DURATION_MS, reentrant };
-    return new TaskLease(registryOf(this.facts), KEY, options, () => this.now + skewMs);
+    return new TaskLease(createMemoryRegistry(this.facts), KEY, options, () => this.now + skewMs);
   }
 }
 
 test("a claim is stored in the task's entry, and only if the task is due", async () => {
   const cluster = new Cluster();
-  cluster.facts.texts.set("task", '{"runs":3}');
+  cluster.facts.values.set("task", '{"runs":3}');
   assert.equal(await cluster.lease().acquire("a", ({ runs }) => runs < 3), false);
-  assert.equal(cluster.facts.texts.get("task"), '{"runs":3}');
+  assert.equal(cluster.facts.values.get("task"), '{"runs":3}');
   assert.equal(await cluster.lease().acquire("a"), true);
-  assert.equal(cluster.facts.texts.get("task"), '{"runs":3,"claim":{"node":"a","until":1100}}');
+  assert.equal(cluster.facts.values.get("task"), '{"runs":3,"claim":{"node":"a","until":1100}}');
 });
 
 test("another node acquires the lease only after the renewed claim has expired", async () => {

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
-import { readTriggerSql } from "../../src/sqlite/writer/trigger_selects.ts";
+import { parseTriggerSql } from "../../src/sqlite/writer/trigger_selects.ts";
 import { TriggerPolicy } from "../../src/sqlite/writer/trigger_policy.ts";
 
 /** Validations of an application, each refusing every row in another way. */
@@ -43,7 +43,7 @@ for (const [place, refusal] of REFUSALS.entries()) {
     if (!refusal.includes("ROLLBACK")) db.exec("ROLLBACK");
     const schema = readSchema(db, false);
     const policy = new TriggerPolicy(db, schema, schema.tables);
-    assert.equal(policy.of(schema.tables.get("t")!).problem, undefined);
+    assert.equal(policy.getTablePolicy(schema.tables.get("t")!).problem, undefined);
     for (let id = 1n; id <= 3n; id++) db.prepare(insert).run(id, "x");
     assert.deepEqual(db.prepare("SELECT id FROM t").all(), [[1n], [2n], [3n]]);
     assert.deepEqual(db.prepare("SELECT * FROM other").all(), [[1n, "as it was"]]);
@@ -53,14 +53,14 @@ for (const [place, refusal] of REFUSALS.entries()) {
 
 test("a trigger's text is taken apart outside of quotes, comments and parentheses", () => {
   assert.deepEqual(
-    readTriggerSql(`CREATE TRIGGER [x BEGIN] AFTER UPDATE OF "BEGIN" ON t WHEN (CASE 1 WHEN 1 THEN ';' END) = ';'
+    parseTriggerSql(`CREATE TRIGGER [x BEGIN] AFTER UPDATE OF "BEGIN" ON t WHEN (CASE 1 WHEN 1 THEN ';' END) = ';'
       /* BEGIN */ BEGIN SELECT ';'; DELETE FROM t -- ;
       WHERE 1;; END`)?.steps,
     ["SELECT ';'", "DELETE FROM t -- ;\n      WHERE 1"],
   );
-  assert.equal(readTriggerSql("CREATE TRIGGER x AFTER INSERT ON t BEGIN SELECT 1; END")?.head, " AFTER INSERT ON t ");
+  assert.equal(parseTriggerSql("CREATE TRIGGER x AFTER INSERT ON t BEGIN SELECT 1; END")?.head, " AFTER INSERT ON t ");
   assert.equal(
-    readTriggerSql("CREATE TRIGGER x AFTER UPDATE OF begin, end ON t WHEN begin BEGIN-- x\nDELETE FROM t; END")?.head,
+    parseTriggerSql("CREATE TRIGGER x AFTER UPDATE OF begin, end ON t WHEN begin BEGIN-- x\nDELETE FROM t; END")?.head,
     " AFTER UPDATE OF begin, end ON t WHEN begin ",
   );
 });
@@ -77,8 +77,8 @@ test("a trigger that can't be compiled stops its own table, by name, and no othe
   const schema = readSchema(db, false);
   const tables = new Map([...schema.tables].filter(([name]) => name !== "side"));
   const policy = new TriggerPolicy(db, schema, tables);
-  assert.match(policy.of(tables.get("t")!).problem!, /no such table: main.gone/);
-  assert.equal(policy.of(tables.get("other")!).problem, undefined);
+  assert.match(policy.getTablePolicy(tables.get("t")!).problem!, /no such table: main.gone/);
+  assert.equal(policy.getTablePolicy(tables.get("other")!).problem, undefined);
   db.close();
 });
 
@@ -101,7 +101,7 @@ test("an application function parks only the tables whose changes would call it"
     const policy = new TriggerPolicy(db, schema, schema.tables);
     for (const name of order) {
       const expected = parked.includes(name) ? "the function width() is known to the application only" : undefined;
-      assert.equal(policy.of(schema.tables.get(name)!).problem, expected, name);
+      assert.equal(policy.getTablePolicy(schema.tables.get(name)!).problem, expected, name);
     }
     db.exec("INSERT INTO via_captured VALUES (1, 'square')");
     assert.deepEqual(db.prepare("SELECT v FROM widths").all(), [[7n]]);

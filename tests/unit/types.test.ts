@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
-import { affinityOf } from "../../src/sqlite/catalog/affinity.ts";
+import { determineAffinity } from "../../src/sqlite/catalog/affinity.ts";
 import { corePair } from "../harness/core_pair.ts";
 
 const rebuilt = (type: string, others = "") =>
@@ -19,7 +19,7 @@ test("a change waits where a column never had its origin's type, and keeps its v
   a.run("INSERT INTO t VALUES (2, '007')");
   await pair.converged();
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, 1]]);
-  const reasons = b.node.applier.waiting.all.map(({ reason }) => reason);
+  const reasons = b.node.applier.parkedTables.all.map(({ reason }) => reason);
   assert.deepEqual(reasons, ["its column v is TEXT at the origin, and NUMERIC here"]);
   b.run(rebuilt("TEXT"));
   await pair.converged("t");
@@ -55,7 +55,7 @@ test("a column without a type takes what one with a type stores, and a key waits
     await using pair = await corePair(schema, { other });
     pair.a.run("INSERT INTO t VALUES ('007', 7)");
     await pair.converged(...place === 0 ? ["t"] : []);
-    const waits = pair.b.node.applier.waiting.all.map(({ reason }) => reason);
+    const waits = pair.b.node.applier.parkedTables.all.map(({ reason }) => reason);
     assert.deepEqual(waits, place === 0 ? [] : ["its column id is BLOB at the origin, and NUMERIC here"]);
   }
 });
@@ -179,7 +179,7 @@ test("affinities are those that SQLite gives to the types", () => {
   for (const type of types) {
     db.exec(`CREATE TABLE t(v ${type}); INSERT INTO t VALUES (${probes.join("), (")})`);
     const found = db.prepare("SELECT group_concat(typeof(v), ' ') AS types FROM t").get()!.types;
-    assert.equal(found, stored[affinityOf(type, false) as keyof typeof stored], type);
+    assert.equal(found, stored[determineAffinity(type, false) as keyof typeof stored], type);
     db.exec("DROP TABLE t");
   }
   // STRICT tables refuse what does not become of their type; ANY keeps a text that looks like a number
@@ -188,7 +188,7 @@ test("affinities are those that SQLite gives to the types", () => {
     db.exec(`CREATE TABLE t(v ${type}) STRICT; INSERT INTO t VALUES (${probe})`);
     const found = String(db.prepare("SELECT typeof(v) AS type FROM t").get()!.type);
     const expected = affinity || { integer: "N", real: "R", text: "T" }[found];
-    assert.equal(affinityOf(type, true), expected, `${type} (strict)`);
+    assert.equal(determineAffinity(type, true), expected, `${type} (strict)`);
     if (type === "ANY") assert.equal(found, "text");
     db.exec("DROP TABLE t");
   }

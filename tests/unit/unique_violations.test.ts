@@ -1,7 +1,7 @@
 /** A UNIQUE index that one node has first deletes no row there that the others hold side by side. */
 import assert from "node:assert/strict";
 import { mock, test } from "node:test";
-import { Parked } from "../../src/sqlite/metadata/parked_changes.ts";
+import { ParkedChangeStore } from "../../src/sqlite/metadata/parked_changes.ts";
 import { corePair, indexedOnOne } from "../harness/core_pair.ts";
 
 const INDEX = "CREATE UNIQUE INDEX account_email ON account(email)";
@@ -16,7 +16,7 @@ test("rows that clash under an index which their origin lacks wait by name, unti
   b.run("INSERT INTO account VALUES ('anna', 'ann@example.com'), ('bob', 'bob@example.com')");
   await pair.converged();
   assert.deepEqual(a.rows("SELECT id FROM account"), [["ann"]]);
-  assert.match(a.node.applier.waiting.all[0]!.reason, /same value under account_email/);
+  assert.match(a.node.applier.parkedTables.all[0]!.reason, /same value under account_email/);
 
   assert.throws(() => b.run(INDEX), /UNIQUE/);
   b.run(`UPDATE account SET email = 'anna@example.com' WHERE id = 'anna'; ${INDEX}`);
@@ -45,7 +45,7 @@ test("two rows of one statement that clash under an index which their origin lac
   a.node.install();
   await pair.converged();
   assert.deepEqual(a.rows("SELECT * FROM t"), []);
-  assert.match(a.node.applier.waiting.all[0]!.reason, /same value under t_v/);
+  assert.match(a.node.applier.parkedTables.all[0]!.reason, /same value under t_v/);
 
   b.run("DELETE FROM t WHERE id = 2; CREATE UNIQUE INDEX t_v ON t(v)");
   await pair.converged("t");
@@ -71,7 +71,7 @@ for (const mend of ["UPDATE t SET v = 'other' WHERE id = 1", "DELETE FROM t WHER
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (2, 'same')");
     await pair.converged();
-    assert.match(b.node.applier.waiting.all[0]!.reason, /same value under t_v/);
+    assert.match(b.node.applier.parkedTables.all[0]!.reason, /same value under t_v/);
     a.run(mend);
     await pair.converged("t");
     assert.deepEqual(b.rows("SELECT * FROM t WHERE id = 2"), [[2, "same"]]);
@@ -88,7 +88,7 @@ test("a row that clashes with one which this node wrote before its UNIQUE index 
   await pair.converged();
   b.run("CREATE UNIQUE INDEX t_u ON t(u); CREATE UNIQUE INDEX t_v ON t(v)");
   await pair.converged();
-  assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["t"]);
   a.run("UPDATE t SET v = 'other' WHERE id = 2; CREATE UNIQUE INDEX t_v ON t(v)");
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, 1, "same"], [2, 2, "other"]]);
@@ -100,7 +100,7 @@ for (const [what, mend] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["hand
     const { a, b } = pair;
     a.run(`UPDATE t SET v = ${mend}`);
     await pair.converged("t");
-    assert.deepEqual(b.node.applier.waiting.all, []);
+    assert.deepEqual(b.node.applier.parkedTables.all, []);
   });
 }
 
@@ -110,7 +110,7 @@ test("a clash is mended also when its table had thousands of changes since", asy
   a.run("INSERT INTO t VALUES (2, 'same')");
   for (let id = 3; id < 2_000; id++) a.run(`INSERT INTO t VALUES (${id}, ${id})`);
   await pair.converged();
-  assert.equal(b.node.applier.waiting.all[0]!.changes, 1_998);
+  assert.equal(b.node.applier.parkedTables.all[0]!.changes, 1_998);
   a.run("UPDATE t SET v = 'other' WHERE id = 1");
   await pair.converged("t");
   assert.equal(b.rows("SELECT count(*) FROM t")[0]![0], 1_999);
@@ -131,7 +131,7 @@ for (const [rules, index, value] of STRICTER) {
     b.run(index);
     a.run(`INSERT OR REPLACE INTO t VALUES (2, 'taken', ${value})`);
     await pair.converged();
-    assert.deepEqual(b.node.applier.waiting.all.map(({ table }) => table), ["t"]);
+    assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["t"]);
     a.run("UPDATE t SET v = 2");
     await pair.converged("t");
     assert.deepEqual(b.rows("SELECT * FROM t"), [[2, "taken", 2]]);
@@ -144,8 +144,8 @@ test("rows that hand on their values under a new UNIQUE index are not read again
   const { a, b } = pair;
   a.run("UPDATE t SET v = v + 1");
   let reads = 0;
-  const { read } = Parked.prototype;
-  const counted = mock.method(Parked.prototype, "read", function (this: Parked, ...of: Parameters<typeof read>) {
+  const { read } = ParkedChangeStore.prototype;
+  const counted = mock.method(ParkedChangeStore.prototype, "read", function (this: ParkedChangeStore, ...of: Parameters<typeof read>) {
     reads++;
     return read.apply(this, of);
   });

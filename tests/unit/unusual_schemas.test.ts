@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { missesCapture } from "../../src/sqlite/install/installed_state.ts";
+import { needsReinstall } from "../../src/sqlite/install/installed_state.ts";
 import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
 
@@ -64,7 +64,7 @@ test("a table of 1,900 columns, all with text, is replicated, and a wider one is
   await pair.converged();
   assert.deepEqual(a.node.installed.excluded, [{ name: "wide", reason }, { name: "wider", reason }]);
   assert.ok(
-    !missesCapture(a.node.db, a.node.installed),
+    !needsReinstall(a.node.db, a.node.installed),
     "a migration of other tables is not met between two of its steps",
   );
   a.run("UPDATE wide SET c7 = 'later'");
@@ -176,10 +176,10 @@ test("a table that was captured, and that SQLite refuses after a migration, goes
   a.run(`${migration}; CREATE VIEW __marmot__t_displaced AS SELECT 1`);
   a.node.install();
   assert.match(a.node.installed.excluded[0]!.reason, /^SQLite refuses to capture it: use DROP VIEW/);
-  assert.equal(missesCapture(a.node.db, a.node.installed), false);
+  assert.equal(needsReinstall(a.node.db, a.node.installed), false);
   await pair.converged();
   // it remembers no column that it did not take up
-  assert.equal(a.node.installed.names.currentColumn("t", "w", new Set(["x"])), null);
+  assert.equal(a.node.installed.names.resolveColumn("t", "w", new Set(["x"])), null);
   assert.deepEqual(a.rows("SELECT name FROM __marmot__columns WHERE name IN ('x', 'y') OR renamed_to = 'x'"), []);
   assert.deepEqual(a.rows("SELECT v FROM t"), [["pending"], ["two"]]);
   a.run("DROP VIEW __marmot__t_displaced");

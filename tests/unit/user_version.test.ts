@@ -1,9 +1,9 @@
 /** Replication of `PRAGMA user_version` with the schema. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { NOTHING_AGREED, pack, SCHEMA_KEY, unpack } from "../../src/schema/cluster_schema.ts";
-import { follow } from "../../src/schema/reconcile.ts";
-import { writeFact } from "../../src/sqlite/catalog/internal_tables.ts";
+import { EMPTY_SCHEMA, encodeSchema, SCHEMA_KEY, decodeSchema } from "../../src/schema/cluster_schema.ts";
+import { planSchemaUpdate } from "../../src/schema/reconcile.ts";
+import { writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { type SchemaPair, schemaPair } from "../harness/schema_pair.ts";
 
 const INITIAL = "CREATE TABLE t(id INTEGER PRIMARY KEY, v); PRAGMA user_version = 1";
@@ -48,7 +48,7 @@ test("applies a user_version that an older release stored but did not apply", as
   await using pair = await schemaPair(INITIAL);
   pair.a.run("PRAGMA user_version = 2");
   await pair.alone(pair.a, 3_000);
-  writeFact(pair.b.node.db, "schema_agreed", pair.registry.facts.get(SCHEMA_KEY.name)!);
+  writeMetadata(pair.b.node.db, "schema_agreed", pair.registry.facts.get(SCHEMA_KEY.name)!);
   await expectVersion(pair, 2);
 });
 
@@ -56,16 +56,16 @@ test("keeps user_version when an older release proposes a schema without it", as
   await using pair = await schemaPair(INITIAL);
   await expectVersion(pair, 1);
   await pair.registry.change!(SCHEMA_KEY.name, (text) => {
-    const agreed = unpack(text);
-    return pack({ ...agreed, version: agreed.version + 1, userVersion: undefined });
+    const agreed = decodeSchema(text);
+    return encodeSchema({ ...agreed, version: agreed.version + 1, userVersion: undefined });
   });
   await expectVersion(pair, 1);
-  assert.equal(unpack(pair.registry.facts.get(SCHEMA_KEY.name)).userVersion, 1);
+  assert.equal(decodeSchema(pair.registry.facts.get(SCHEMA_KEY.name)).userVersion, 1);
 });
 
 test("ignores a stale user_version unless an operator chose that schema", () => {
-  const base = { ...NOTHING_AGREED, version: 1, userVersion: 2 };
+  const base = { ...EMPTY_SCHEMA, version: 1, userVersion: 2 };
   const stale = { ...base, version: 3, userVersion: 1 };
-  assert.equal(follow(base, base, stale).userVersion, 2);
-  assert.equal(follow(base, base, { ...stale, decided: 3 }).userVersion, 1);
+  assert.equal(planSchemaUpdate(base, base, stale).userVersion, 2);
+  assert.equal(planSchemaUpdate(base, base, { ...stale, decided: 3 }).userVersion, 1);
 });

@@ -1,10 +1,10 @@
 /** Nodes compare all their tables, and find rows that no trigger saw. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import type { Verified } from "../../src/replication/repair/verification.ts";
+import type { VerificationResult } from "../../src/replication/repair/verification.ts";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
-import { decodePieceNote, PIECES_SHAPE } from "../../src/wire/verify_codec.ts";
-import { whyExcluded } from "../../src/core/table_filter.ts";
+import { decodeVerifyMessage, VERIFY_SHAPE } from "../../src/wire/verify_codec.ts";
+import { getExclusionReason } from "../../src/core/table_filter.ts";
 import { converge, type CoreNode, settle } from "../harness/core_node.ts";
 import { CoreMember, type CorePair, corePair } from "../harness/core_pair.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
@@ -24,9 +24,9 @@ function pairInTime(schema = SCHEMA): Promise<CorePair> {
   return corePair(schema, { now: () => time += 1 });
 }
 
-async function verified(pair: CorePair, more: { from?: string } = {}): Promise<Verified> {
+async function verified(pair: CorePair, more: { from?: string } = {}): Promise<VerificationResult> {
   const { a, b } = pair;
-  const verification = a.node.engine.verification({ members: [a.node.id, b.node.id], rest: 0, ...more });
+  const verification = a.node.engine.createVerification({ members: [a.node.id, b.node.id], rest: 0, ...more });
   let isOver = false;
   const running = verification.run(new AbortController().signal).finally(() => isOver = true);
   for (let round = 0; !isOver && round < 500; round++) await pair.converged();
@@ -108,7 +108,7 @@ for (const who of ["a", "b"] as const) {
       // the broker has it, but its answer gets lost
       void publish(data);
       b.node.engine.publishers[0]!.restart("the broker was away");
-      void settle().then(() => a.node.engine.settleGaps());
+      void settle().then(() => a.node.engine.advanceRepairs());
       return Promise.reject(new Error("no answer"));
     };
     assert.equal((await verified(pair, { from: pair[who].node.id })).published, 1);
@@ -121,8 +121,8 @@ for (const who of ["a", "b"] as const) {
 function kindsIn(data: Uint8Array): (string | undefined)[] {
   const { frame } = decodeMessage(data);
   const tables = frame.length === 0 ? [] : decodeFrame(frame);
-  const notes = tables.filter(({ table }) => table === PIECES_SHAPE.table).flatMap(({ changes }) => changes);
-  return notes.map((note) => decodePieceNote(note)?.kind);
+  const notes = tables.filter(({ table }) => table === VERIFY_SHAPE.table).flatMap(({ changes }) => changes);
+  return notes.map((note) => decodeVerifyMessage(note)?.kind);
 }
 
 /** How often nodes were asked about rows one by one. */
@@ -150,7 +150,7 @@ for (const [when, isAway] of ABSENCES) {
     await converge([third, a, b], [stream]);
     b.db.exec("DELETE FROM t WHERE id = 1");
 
-    const verification = a.engine.verification({ members: [third.id, a.id, b.id], rest: 0 });
+    const verification = a.engine.createVerification({ members: [third.id, a.id, b.id], rest: 0 });
     let isOver = false;
     const running = verification.run(new AbortController().signal).finally(() => isOver = true);
     for (let round = 0; !isOver && round < 2_000; round++) {
@@ -161,7 +161,7 @@ for (const [when, isAway] of ABSENCES) {
       for (const node of present) {
         node.receive(0, Infinity);
         while (node.apply(0) !== undefined);
-        node.engine.settleGaps();
+        node.engine.advanceRepairs();
       }
       await settle();
     }
@@ -173,7 +173,7 @@ for (const [when, isAway] of ABSENCES) {
 }
 
 test("nodes of the first version skip what nodes say when they compare", () => {
-  assert.match(whyExcluded(PIECES_SHAPE.table, { include: [], exclude: [] }) ?? "", /temporary copy/);
+  assert.match(getExclusionReason(VERIFY_SHAPE.table, { include: [], exclude: [] }) ?? "", /temporary copy/);
 });
 
 test("a row that others have replaced is named where it stayed, since that node had dropped the constraint already", async () => {

@@ -6,14 +6,14 @@ import { DatabaseSync } from "node:sqlite";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
-import { WalUpkeep } from "../../src/sqlite/driver/checkpoint.ts";
+import { WalCheckpointer } from "../../src/sqlite/driver/checkpoint.ts";
 import { openDatabase, ReplacedError, transaction } from "../../src/sqlite/driver/connection.ts";
 import { hasWalResetBug, ReaderWalGuard } from "../../src/sqlite/driver/wal_guard.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SETUP = "PRAGMA journal_mode = WAL; CREATE TABLE t(v); INSERT INTO t VALUES (1)";
 const RUNTIME = { clock: { now: () => 100_000 } } as unknown as Runtime;
-const IDLE = { ofOthers: 0, own: 0 };
+const IDLE = { external: 0, own: 0 };
 
 /**
  * Takes the locks of a checkpoint that stalls after reading the WAL index header. After the reset, it reports whether it
@@ -91,7 +91,7 @@ test("checkpoints are guarded if Marmot's own SQLite has the bug, and still empt
   const protect = guard.protect.bind(guard);
   let guarded = 0;
   guard.protect = () => (guarded++, protect());
-  new WalUpkeep(db, RUNTIME, "3.50.4").step(IDLE, false);
+  new WalCheckpointer(db, RUNTIME, "3.50.4").step(IDLE, false);
   assert.ok(guarded > 0);
   assert.equal(statSync(folder.file("app.db-wal")).size, 0);
   db.close();
@@ -104,14 +104,14 @@ test("a backup copied over the database after deleting its WAL is not changed by
   db.exec(`VACUUM INTO '${folder.file("backup.db")}'`);
   const backup = readFileSync(folder.file("backup.db"));
   transaction(db, "IMMEDIATE", () => db.exec("INSERT INTO t VALUES (randomblob(50000))"));
-  const wal = new WalUpkeep(db, RUNTIME);
+  const wal = new WalCheckpointer(db, RUNTIME);
 
   for (const suffix of ["-wal", "-shm"]) rmSync(path + suffix);
   writeFileSync(path, backup);
 
   assert.throws(() => transaction(db, "IMMEDIATE", () => db.exec("INSERT INTO t VALUES (3)")), ReplacedError);
   assert.throws(() => wal.step(IDLE, false), ReplacedError);
-  wal.leave();
+  wal.discardOldWal();
   db.close();
   assert.ok(readFileSync(path).equals(backup));
 });

@@ -4,27 +4,27 @@ import { Database, startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
 import {
-  measureInTurn,
-  milliseconds,
+  measureSystems,
+  toMilliseconds,
   type Run,
-  same,
+  waitForConvergence,
   type Scenario,
   warmUp,
-  WATCHED_FIRST,
-  WATCHED_PAUSE_S,
-  WATCHED_ROWS,
-  work,
+  SAMPLED_FIRST_ID,
+  SAMPLED_PAUSE_S,
+  SAMPLED_ROWS,
+  createWorkload,
 } from "../run.ts";
 import { tempFolder } from "../../../tests/harness/tmp.ts";
 import type { System } from "../systems.ts";
 
-const SECONDS = 10;
-const QUICK_SECONDS = 4;
+const DURATION_S = 10;
+const QUICK_DURATION_S = 4;
 const PER_TRANSACTION = 100;
 /** The first row ID of each full-speed writer. */
-const FULL_SPEED_FIRST = [10_000_000, 20_000_000] as const;
+const FULL_SPEED_FIRST_IDS = [10_000_000, 20_000_000] as const;
 /** The rows per request to a full-speed writer. Requests repeat until the measurement ends. */
-const PIECE_ROWS = 20_000;
+const BATCH_ROWS = 20_000;
 
 /** The nodes that write at full speed. */
 type Load = "the other node" | "both nodes" | "none";
@@ -36,10 +36,10 @@ export const APPLICATION: Scenario = {
     const results: Measurement[] = [];
     for (const load of ["none", "the other node", "both nodes"] as const) {
       results.push(
-        ...await measureInTurn(
+        ...await measureSystems(
           run,
           (system) => new Measurement("application", system.name, `full-speed writers: ${load}`, 0),
-          (result, system) => measureRound(result, system, load, secondsOf(run)),
+          (result, system) => measureRound(result, system, load, chooseDuration(run)),
         ),
       );
     }
@@ -47,18 +47,18 @@ export const APPLICATION: Scenario = {
   },
 };
 
-function secondsOf(run: Run): number {
-  return run.quick ? QUICK_SECONDS : SECONDS;
+function chooseDuration(run: Run): number {
+  return run.quick ? QUICK_DURATION_S : DURATION_S;
 }
 
 /** Writes batches continuously. The returned function stops the writer and returns the number of rows written. */
-function fullSpeed(app: Application, first: number): () => Promise<number> {
+function startFullSpeedWriter(app: Application, first: number): () => Promise<number> {
   let stopped = false;
   const writing = (async () => {
     let rows = 0;
     while (!stopped) {
-      await app.write(work(PIECE_ROWS, { first: first + rows }), PER_TRANSACTION);
-      rows += PIECE_ROWS;
+      await app.write(createWorkload(BATCH_ROWS, { first: first + rows }), PER_TRANSACTION);
+      rows += BATCH_ROWS;
     }
     return rows;
   })();
@@ -71,12 +71,12 @@ function fullSpeed(app: Application, first: number): () => Promise<number> {
 /** Runs the same workload without Marmot. There is no other node, so only a local writer adds load. */
 async function measureBare(load: Load, seconds: number): Promise<{ p50: number; p99: number; max: number }> {
   await using folder = await tempFolder();
-  await using database = await Database.make(folder.file("bare.db"));
+  await using database = await Database.create(folder.file("bare.db"));
   await using second = await Application.start(database.path);
-  const stop = load === "both nodes" ? fullSpeed(database.app, FULL_SPEED_FIRST[0]) : undefined;
-  const { commits } = await second.paced(work(WATCHED_ROWS, { first: WATCHED_FIRST }), WATCHED_PAUSE_S, seconds);
+  const stop = load === "both nodes" ? startFullSpeedWriter(database.app, FULL_SPEED_FIRST_IDS[0]) : undefined;
+  const { commits } = await second.writeThrottled(createWorkload(SAMPLED_ROWS, { first: SAMPLED_FIRST_ID }), SAMPLED_PAUSE_S, seconds);
   await stop?.();
-  return milliseconds(commits);
+  return toMilliseconds(commits);
 }
 
 async function measureRound(result: Measurement, system: System, load: Load, seconds: number): Promise<string> {
@@ -88,22 +88,22 @@ async function measureRound(result: Measurement, system: System, load: Load, sec
   await using upgrader = await Application.start(b.database.path);
   const stopMeter = await startMeter(cluster);
   const stops = [
-    ...(load === "none" ? [] : [fullSpeed(a.app, FULL_SPEED_FIRST[0])]),
-    ...(load === "both nodes" ? [fullSpeed(b.app, FULL_SPEED_FIRST[1])] : []),
+    ...(load === "none" ? [] : [startFullSpeedWriter(a.app, FULL_SPEED_FIRST_IDS[0])]),
+    ...(load === "both nodes" ? [startFullSpeedWriter(b.app, FULL_SPEED_FIRST_IDS[1])] : []),
   ];
-  const what = work(WATCHED_ROWS, { first: WATCHED_FIRST });
-  const { commits, waits } = await watched.paced(what, WATCHED_PAUSE_S, seconds);
-  const again = work(WATCHED_ROWS, { first: WATCHED_FIRST + WATCHED_ROWS });
+  const workload = createWorkload(SAMPLED_ROWS, { first: SAMPLED_FIRST_ID });
+  const { commits, waits } = await watched.writeThrottled(workload, SAMPLED_PAUSE_S, seconds);
+  const upgradeWorkload = createWorkload(SAMPLED_ROWS, { first: SAMPLED_FIRST_ID + SAMPLED_ROWS });
   // Lock upgrades fail against a local full-speed writer even without Marmot, so they are not measured in that case.
-  const upgrades = load === "both nodes" ? undefined : await upgrader.upgrading(again, WATCHED_PAUSE_S, seconds);
+  const upgrades = load === "both nodes" ? undefined : await upgrader.runDeferredTransactions(upgradeWorkload, SAMPLED_PAUSE_S, seconds);
   const written = await Promise.all(stops.map((stop) => stop()));
-  await cluster.drained();
+  await cluster.waitUntilDrained();
   // A drained node has read back its own changes, but may not have applied the other node's changes yet.
-  await same(a, b);
+  await waitForConvergence(a, b);
   const rows = written.reduce((sum, count) => sum + count, commits.count + (upgrades?.done ?? 0));
   result.costs.push(await stopMeter(rows));
-  const { p50, p99, max } = milliseconds(commits);
-  const waited = milliseconds(waits);
+  const { p50, p99, max } = toMilliseconds(commits);
+  const waited = toMilliseconds(waits);
   result.add({ bareP50: bare.p50, bareP99: bare.p99, bareMax: bare.max });
   result.add({ commitP50: p50, commitP99: p99, commitMax: max });
   result.add({ waitP99: waited.p99, waitMax: waited.max });

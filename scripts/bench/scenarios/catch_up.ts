@@ -3,22 +3,22 @@ import { type Cluster, startCluster, TABLE } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
 import {
-  arrived,
-  measureInTurn,
+  waitForChecksum,
+  measureSystems,
   NS_PER_MS,
   rate,
   type Run,
   type Scenario,
-  seconds,
-  STATE,
+  elapsedSeconds,
+  CHECKSUM_QUERY,
   warmUp,
-  work,
+  createWorkload,
   writeBare,
 } from "../run.ts";
 import type { System } from "../systems.ts";
 
 const PER_TRANSACTION = 100;
-const LOOK_PAUSE_S = 0.001;
+const POLL_INTERVAL_S = 0.001;
 const TIMEOUT_S = 3_600;
 const SIZES = [10_000, 100_000, 1_000_000];
 const QUICK_SIZES = [10_000, 100_000];
@@ -26,7 +26,7 @@ const LARGE_SIZE = 10_000_000;
 const CATCH_UP_ROWS = 1_000_000;
 
 /** The outage to simulate. "replica away" is part of a key in docs/benchmarks/recorded.json. */
-type Away = "replica away" | "writer's Marmot stopped" | "broker stopped";
+type Outage = "replica away" | "writer's Marmot stopped" | "broker stopped";
 
 export const CATCH_UP: Scenario = {
   name: "catch-up",
@@ -45,19 +45,19 @@ export const BACKLOG: Scenario = {
 
 async function measureAll(
   scenario: string,
-  aways: readonly Away[],
+  outages: readonly Outage[],
   sizes: readonly number[],
   run: Run,
 ): Promise<Measurement[]> {
   const results: Measurement[] = [];
-  for (const away of aways) {
+  for (const outage of outages) {
     for (const size of sizes) {
-      const variant = `${away}, ${size} rows`;
+      const variant = `${outage}, ${size} rows`;
       results.push(
-        ...await measureInTurn(
+        ...await measureSystems(
           run,
-          (system) => new Measurement(scenario, system.name, variant, Math.round(size * system.share)),
-          (result, system) => measureRound(result, system, away),
+          (system) => new Measurement(scenario, system.name, variant, Math.round(size * system.workloadFraction)),
+          (result, system) => measureRound(result, system, outage),
         ),
       );
     }
@@ -65,42 +65,42 @@ async function measureAll(
   return results;
 }
 
-async function measureRound(result: Measurement, system: System, away: Away): Promise<string> {
+async function measureRound(result: Measurement, system: System, outage: Outage): Promise<string> {
   const rows = result.rows;
   const bareRows = Math.min(rows, 200_000);
-  const bare = bareRows / seconds(await writeBare(work(bareRows), PER_TRANSACTION));
+  const bare = bareRows / elapsedSeconds(await writeBare(createWorkload(bareRows), PER_TRANSACTION));
   await using cluster = await startCluster({ system });
   await warmUp(cluster);
-  await leave(cluster, away);
+  await beginOutage(cluster, outage);
   // Start above all existing IDs, so that the highest ID shows a node's progress.
   const first = 2_000_000_000;
-  await cluster.node(0).app.write(work(rows, { first }), PER_TRANSACTION);
-  if (away === "replica away") await cluster.drained();
+  await cluster.node(0).app.write(createWorkload(rows, { first }), PER_TRANSACTION);
+  if (outage === "replica away") await cluster.waitUntilDrained();
   const reader = cluster.node(1).reader;
-  const watching = reader.watch(`SELECT max(id) FROM ${TABLE}`, first + rows - 1, LOOK_PAUSE_S, TIMEOUT_S);
-  const back = await cluster.node(0).app.now();
-  await comeBack(cluster, away);
+  const watching = reader.watch(`SELECT max(id) FROM ${TABLE}`, first + rows - 1, POLL_INTERVAL_S, TIMEOUT_S);
+  const restartedAt = await cluster.node(0).app.now();
+  await endOutage(cluster, outage);
   const stopMeter = await startMeter(cluster);
   const { reached, seen } = await watching;
   if (!reached) throw new Error(`${cluster.node(1).name} did not catch up in time`);
-  await arrived(cluster.node(1), await cluster.node(0).app.rows(STATE));
-  await cluster.drained();
+  await waitForChecksum(cluster.node(1), await cluster.node(0).app.rows(CHECKSUM_QUERY));
+  await cluster.waitUntilDrained();
   result.costs.push(await stopMeter(rows));
   // The first sample is the highest ID from before the outage, so skip it.
-  const [begun, end] = [seen.find(([id]) => id >= first), seen.at(-1)];
-  if (begun === undefined || end === undefined) throw new Error("No replicated row was observed");
-  const catchUp = end[1] === begun[1] ? rate(rows, end[1] - back) : rate(end[0] - begun[0], end[1] - begun[1]);
-  const figures = { bare, catchUp, catchUpRatio: catchUp / bare, start: (begun[1] - back) / NS_PER_MS };
-  result.add({ ...figures, all: (end[1] - back) / NS_PER_MS });
+  const [firstSample, lastSample] = [seen.find(([id]) => id >= first), seen.at(-1)];
+  if (firstSample === undefined || lastSample === undefined) throw new Error("No replicated row was observed");
+  const catchUp = lastSample[1] === firstSample[1] ? rate(rows, lastSample[1] - restartedAt) : rate(lastSample[0] - firstSample[0], lastSample[1] - firstSample[1]);
+  const figures = { bare, catchUp, catchUpRatio: catchUp / bare, start: (firstSample[1] - restartedAt) / NS_PER_MS };
+  result.add({ ...figures, all: (lastSample[1] - restartedAt) / NS_PER_MS });
   return `${Math.round(catchUp)} rows/s after ${figures.start.toFixed(0)} ms`;
 }
 
-async function leave({ nodes, broker }: Cluster, away: Away): Promise<void> {
-  if (away === "broker stopped") await broker.server.stop();
-  else await nodes[away === "replica away" ? 1 : 0]?.stop();
+async function beginOutage({ nodes, broker }: Cluster, outage: Outage): Promise<void> {
+  if (outage === "broker stopped") await broker.server.stop();
+  else await nodes[outage === "replica away" ? 1 : 0]?.stop();
 }
 
-async function comeBack({ nodes, broker }: Cluster, away: Away): Promise<void> {
-  if (away === "broker stopped") await broker.server.restart();
-  else await nodes[away === "replica away" ? 1 : 0]?.spawn();
+async function endOutage({ nodes, broker }: Cluster, outage: Outage): Promise<void> {
+  if (outage === "broker stopped") await broker.server.restart();
+  else await nodes[outage === "replica away" ? 1 : 0]?.spawn();
 }

@@ -2,18 +2,18 @@
 import { copyFile, mkdir, open, rm, stat } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { basename, dirname, join } from "node:path";
-import { freeBytes } from "../../../src/broker/server/disk_space.ts";
+import { readFreeBytes } from "../../../src/broker/server/disk_space.ts";
 import { type Cluster, startCluster } from "../../../tests/harness/cluster.ts";
-import { joinedAlone } from "../../../tests/harness/autocluster.ts";
+import { joinNodeBeforeApp } from "../../../tests/harness/autocluster.ts";
 import { startProgram } from "../../../tests/harness/process.ts";
 import { marmotCommand } from "../../../tests/harness/runtime.ts";
-import { Application, type Spread } from "../application.ts";
+import { Application, type LatencyDistribution } from "../application.ts";
 import { SCHEMA, TABLE } from "../cluster.ts";
 import type { Litestream } from "../litestream.ts";
-import { memoryOf } from "../processes.ts";
+import { readMemoryUsage } from "../processes.ts";
 import { Measurement } from "../results.ts";
-import { measureInTurn, NS_PER_MS, type Run, type Scenario, work } from "../run.ts";
-import { onDeno } from "../systems.ts";
+import { measureSystems, NS_PER_MS, type Run, type Scenario, createWorkload } from "../run.ts";
+import { createDenoSystem } from "../systems.ts";
 
 const GB = 1e9;
 const MS_PER_SECOND = 1_000;
@@ -23,22 +23,22 @@ const BLOB_BYTES = 480;
 const ROWS_PER_TRANSACTION = 100_000;
 const ROWS_PER_GB = 1_000_000;
 const PAUSE_S = 0.0025;
-const PIECE_ROWS = 200;
+const BATCH_ROWS = 200;
 /**
  * The first IDs written during Marmot's snapshot and during Litestream's. Litestream uses the restored database, which
  * already contains rows from the first range.
  */
-const WRITTEN_FIRST = 1_000_000_000;
-const WRITTEN_THEN = 2_000_000_000;
+const MARMOT_FIRST_ID = 1_000_000_000;
+const LITESTREAM_FIRST_ID = 2_000_000_000;
 /** The timeout for one step, long enough for the largest size on a slow disk. */
-const PATIENCE_MS = 3_600_000;
+const STEP_TIMEOUT_MS = 3_600_000;
 const MEMORY_POLL_MS = 50;
 const QUICK_SIZES = [0.1];
 const SIZES = [1];
 const LARGE_SIZES = [1, 5, 20];
 /** Peak disk usage as a multiple of the database size. Litestream adds two copies, so it skips the largest size. */
-const DISK_SHARE = 3.5;
-const LITESTREAM_GB = 5;
+const DISK_USAGE_FACTOR = 3.5;
+const MAX_LITESTREAM_GB = 5;
 
 export const SNAPSHOTS: Scenario = {
   name: "snapshots",
@@ -46,41 +46,41 @@ export const SNAPSHOTS: Scenario = {
     "The steps are a file copy (`cp` and one fsync), a snapshot to a directory, a restore, and joining a new node. " +
     "Litestream snapshots and restores the restored file (`replicate -once`, `restore -integrity-check full`).",
   measure: async (run) => {
-    const { litestream, say } = run;
-    if (litestream === undefined) say("Skipping Litestream: not found in PATH. Use --litestream PATH.");
-    const systems = [await onDeno()];
+    const { litestream, log } = run;
+    if (litestream === undefined) log("Skipping Litestream: not found in PATH. Use --litestream PATH.");
+    const systems = [await createDenoSystem()];
     const results: Measurement[] = [];
-    const free = await freeBytes(tmpdir());
-    for (const size of sizesOf(run)) {
-      if (size * GB * DISK_SHARE > free) {
-        say(`Skipping ${size} GB: it requires ${size * DISK_SHARE} GB of free disk space.`);
+    const free = await readFreeBytes(tmpdir());
+    for (const size of chooseSizes(run)) {
+      if (size * GB * DISK_USAGE_FACTOR > free) {
+        log(`Skipping ${size} GB: it requires ${size * DISK_USAGE_FACTOR} GB of free disk space.`);
         continue;
       }
       const rows = size * ROWS_PER_GB;
-      const resultOf = ({ name }: { readonly name: string }) => new Measurement("snapshots", name, `${size} GB`, rows);
-      const other = size > LITESTREAM_GB ? undefined : litestream && { litestream, result: resultOf(litestream) };
-      results.push(...await measureInTurn({ ...run, systems }, resultOf, (result) => measureRound(result, other)));
-      if (other !== undefined) results.push(other.result);
+      const createResult = ({ name }: { readonly name: string }) => new Measurement("snapshots", name, `${size} GB`, rows);
+      const comparison = size > MAX_LITESTREAM_GB ? undefined : litestream && { litestream, result: createResult(litestream) };
+      results.push(...await measureSystems({ ...run, systems }, createResult, (result) => measureRound(result, comparison)));
+      if (comparison !== undefined) results.push(comparison.result);
     }
     return results;
   },
 };
 
-function sizesOf({ quick, large }: Run): readonly number[] {
+function chooseSizes({ quick, large }: Run): readonly number[] {
   return quick ? QUICK_SIZES : large ? LARGE_SIZES : SIZES;
 }
 
-interface Other {
+interface LitestreamComparison {
   readonly litestream: Litestream;
   readonly result: Measurement;
 }
 
-async function measureRound(result: Measurement, other: Other | undefined): Promise<string> {
+async function measureRound(result: Measurement, comparison: LitestreamComparison | undefined): Promise<string> {
   await using cluster = await startCluster({
     nodes: 1,
     broker: "embedded",
-    prepare: SCHEMA + rowsOf(result.rows),
-    prepareMs: PATIENCE_MS,
+    prepare: SCHEMA + buildInsertSql(result.rows),
+    prepareMs: STEP_TIMEOUT_MS,
   });
   const { a, folder } = cluster;
   const [copy, store, restored] = ["copy.db", "store", "restored.db"].map((name) => folder.file(name)) as [
@@ -89,19 +89,19 @@ async function measureRound(result: Measurement, other: Other | undefined): Prom
     string,
   ];
   await mkdir(store);
-  const copied = await timed(() => copyDurably(a.path, copy));
+  const copied = await measureSeconds(() => copyDurably(a.path, copy));
   await rm(copy);
   const { commits, ...snapshot } = await whileWriting(
     a.path,
-    WRITTEN_FIRST,
-    () => command(...marmotCommand(), "snapshot", "--db-path", a.path, "--store", store),
+    MARMOT_FIRST_ID,
+    () => measureCommand(...marmotCommand(), "snapshot", "--db-path", a.path, "--store", store),
   );
-  const restore = await command(...marmotCommand(), "restore", "--store", store, "--to", restored);
+  const restore = await measureCommand(...marmotCommand(), "restore", "--store", store, "--to", restored);
   await rm(store, { recursive: true });
-  const said = other === undefined ? "" : await measureLitestream(other, restored, folder);
+  const litestreamSummary = comparison === undefined ? "" : await measureLitestream(comparison, restored, folder);
   await rm(restored);
-  const joining = await timed(() => joinedAlone(cluster, "b", PATIENCE_MS));
-  await cluster.settled({ timeoutMs: PATIENCE_MS });
+  const joining = await measureSeconds(() => joinNodeBeforeApp(cluster, "b", STEP_TIMEOUT_MS));
+  await cluster.settled({ timeoutMs: STEP_TIMEOUT_MS });
   result.add({
     fileSize: (await stat(a.path)).size / GB,
     copied,
@@ -109,10 +109,10 @@ async function measureRound(result: Measurement, other: Other | undefined): Prom
     restored: restore.seconds,
     joined: joining,
     snapshotMemory: snapshot.memory,
-    ...shown(commits),
+    ...toCommitFigures(commits),
   });
   return `cp ${copied.toFixed(1)} s, snapshot ${snapshot.seconds.toFixed(1)} s (${snapshot.memory.toFixed(0)} MB), ` +
-    `restore ${restore.seconds.toFixed(1)} s, join ${joining.toFixed(1)} s${said}`;
+    `restore ${restore.seconds.toFixed(1)} s, join ${joining.toFixed(1)} s${litestreamSummary}`;
 }
 
 /**
@@ -120,7 +120,7 @@ async function measureRound(result: Measurement, other: Other | undefined): Prom
  * @param path A database that is otherwise unused, because Litestream adds tables to it.
  */
 async function measureLitestream(
-  { litestream: { program, name }, result }: Other,
+  { litestream: { program, name }, result }: LitestreamComparison,
   path: string,
   folder: Cluster["folder"],
 ): Promise<string> {
@@ -129,12 +129,12 @@ async function measureLitestream(
   const url = `file://${replica}`;
   const { commits, ...replicated } = await whileWriting(
     path,
-    WRITTEN_THEN,
-    () => command(program, "replicate", "-once", path, url),
+    LITESTREAM_FIRST_ID,
+    () => measureCommand(program, "replicate", "-once", path, url),
   );
   // Remove Litestream's metadata directory.
   await rm(join(dirname(path), `.${basename(path)}-litestream`), { recursive: true });
-  const restore = await command(program, "restore", "-integrity-check", "full", "-o", restored, url);
+  const restore = await measureCommand(program, "restore", "-integrity-check", "full", "-o", restored, url);
   await rm(replica, { recursive: true });
   await rm(restored);
   result.add({
@@ -142,17 +142,17 @@ async function measureLitestream(
     snapshot: replicated.seconds,
     restored: restore.seconds,
     snapshotMemory: replicated.memory,
-    ...shown(commits),
+    ...toCommitFigures(commits),
   });
   return `; ${name}: replicate ${replicated.seconds.toFixed(1)} s, restore ${restore.seconds.toFixed(1)} s`;
 }
 
-function shown({ p50, p99, max }: Spread) {
+function toCommitFigures({ p50, p99, max }: LatencyDistribution) {
   return { commitP50: p50 / NS_PER_MS, commitP99: p99 / NS_PER_MS, commitMax: max / NS_PER_MS };
 }
 
 /** Returns SQL that inserts `count` rows. It runs before Marmot starts, so the rows are not in any stream. */
-function rowsOf(count: number): string {
+function buildInsertSql(count: number): string {
   const values = `value, value * 7919, hex(randomblob(${TEXT_BYTES / 2})), randomblob(${BLOB_BYTES}), value / 8.0`;
   const parts: string[] = [];
   for (let first = 1; first <= count; first += ROWS_PER_TRANSACTION) {
@@ -165,7 +165,7 @@ function rowsOf(count: number): string {
   return parts.join("\n");
 }
 
-async function timed(action: () => Promise<unknown>): Promise<number> {
+async function measureSeconds(action: () => Promise<unknown>): Promise<number> {
   const started = performance.now();
   await action();
   return (performance.now() - started) / MS_PER_SECOND;
@@ -181,22 +181,22 @@ async function copyDurably(from: string, to: string): Promise<void> {
   }
 }
 
-interface Ended {
+interface CommandUsage {
   readonly seconds: number;
   /** Peak memory in MB. */
   readonly memory: number;
 }
 
 /** Runs a command to completion and measures its duration and peak memory. */
-async function command(...args: string[]): Promise<Ended> {
+async function measureCommand(...args: string[]): Promise<CommandUsage> {
   await using program = await startProgram(args);
   let memory = 0;
   const polling = setInterval(() => {
     // The process may already have exited.
-    memoryOf(program.pid).then(({ peak }) => memory = Math.max(memory, peak || 0), () => {});
+    readMemoryUsage(program.pid).then(({ peak }) => memory = Math.max(memory, peak || 0), () => {});
   }, MEMORY_POLL_MS);
   try {
-    const seconds = await timed(async () => {
+    const seconds = await measureSeconds(async () => {
       const { code } = await program.exited;
       if (code !== 0) throw new Error(program.output);
     });
@@ -209,8 +209,8 @@ async function command(...args: string[]): Promise<Ended> {
 async function whileWriting(
   path: string,
   firstId: number,
-  action: () => Promise<Ended>,
-): Promise<Ended & { readonly commits: Spread }> {
+  action: () => Promise<CommandUsage>,
+): Promise<CommandUsage & { readonly commits: LatencyDistribution }> {
   const writing = await startWriting(path, firstId);
   try {
     return { ...await action(), commits: await writing() };
@@ -224,22 +224,22 @@ async function whileWriting(
  * Writes single-row transactions continuously. The returned function stops the writer and returns the commit latencies
  * of the batch with the worst p99.
  */
-async function startWriting(path: string, firstId: number): Promise<() => Promise<Spread>> {
+async function startWriting(path: string, firstId: number): Promise<() => Promise<LatencyDistribution>> {
   const app = await Application.start(path);
-  let isOver = false;
+  let isStopped = false;
   const writing = (async () => {
-    const pieces: Spread[] = [];
-    for (let first = firstId; !isOver; first += PIECE_ROWS) {
-      pieces.push((await app.paced(work(PIECE_ROWS, { first }), PAUSE_S, PIECE_ROWS)).commits);
+    const batches: LatencyDistribution[] = [];
+    for (let first = firstId; !isStopped; first += BATCH_ROWS) {
+      batches.push((await app.writeThrottled(createWorkload(BATCH_ROWS, { first }), PAUSE_S, BATCH_ROWS)).commits);
     }
-    return pieces;
+    return batches;
   })();
   // The stop function rethrows any error.
   writing.catch(() => {});
   return async () => {
-    isOver = true;
-    const pieces = await writing;
+    isStopped = true;
+    const batches = await writing;
     await app[Symbol.asyncDispose]();
-    return pieces.reduce((worst, piece) => piece.p99 > worst.p99 ? piece : worst);
+    return batches.reduce((worst, batch) => batch.p99 > worst.p99 ? batch : worst);
   };
 }

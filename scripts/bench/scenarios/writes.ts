@@ -1,18 +1,18 @@
 /** Measures write throughput with bare SQLite, with capture only and with replication, and the resulting lag. */
-import type { Kind, Written } from "../application.ts";
+import type { WriteKind, WriteResult } from "../application.ts";
 import { startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { type FigureName, Measurement } from "../results.ts";
 import {
-  measureInTurn,
+  measureSystems,
   NS_PER_MS,
-  prepare,
+  prepareRows,
   rate,
-  ROW_SIZE,
+  ROW_BYTES,
   type Run,
   type Scenario,
   warmUp,
-  work,
+  createWorkload,
   writeBare,
   writeReplicated,
 } from "../run.ts";
@@ -28,8 +28,8 @@ const BYTES_PER_MB = 1e6;
 interface Variant {
   readonly name: string;
   readonly rows: number;
-  readonly per: number;
-  readonly kind?: Kind;
+  readonly rowsPerTransaction: number;
+  readonly kind?: WriteKind;
   readonly shuffled?: boolean;
   readonly size?: number;
   readonly shards?: number;
@@ -37,7 +37,7 @@ interface Variant {
 }
 
 /** Creates a scenario that measures each variant on every system. */
-function writes(name: string, about: string, variants: (run: Run) => readonly Variant[]): Scenario {
+function createWriteScenario(name: string, about: string, variants: (run: Run) => readonly Variant[]): Scenario {
   return {
     name,
     about,
@@ -50,11 +50,11 @@ function writes(name: string, about: string, variants: (run: Run) => readonly Va
 }
 
 function measureVariant(scenario: string, variant: Variant, run: Run): Promise<Measurement[]> {
-  const resultOf = (system: System) => {
-    const rows = Math.max(variant.per, Math.round(variant.rows * system.share));
+  const createResult = (system: System) => {
+    const rows = Math.max(variant.rowsPerTransaction, Math.round(variant.rows * system.workloadFraction));
     return new Measurement(scenario, system.name, variant.name, rows);
   };
-  return measureInTurn(run, resultOf, async (result, system) => {
+  return measureSystems(run, createResult, async (result, system) => {
     await measureRound(result, system, variant);
     const last = (name: FigureName) => result.figures[name]?.at(-1) ?? NaN;
     return `bare ${last("bare").toFixed(0)} rows/s, captured ${percent(last("capturedRatio"))}, replicated ` +
@@ -65,26 +65,26 @@ function measureVariant(scenario: string, variant: Variant, run: Run): Promise<M
 
 /** Runs one round. Bare SQLite is measured right before each comparison because the machine's speed drifts. */
 async function measureRound(result: Measurement, system: System, variant: Variant): Promise<void> {
-  const { per, nodes, shards, kind = "insert", size = ROW_SIZE, shuffled = false } = variant;
-  const all = work(variant.rows, { kind, size, shuffled });
-  const what = { ...all, count: result.rows };
-  const bare = async () => rateOf(await writeBare(all, per), all.count);
+  const { rowsPerTransaction, nodes, shards, kind = "insert", size = ROW_BYTES, shuffled = false } = variant;
+  const all = createWorkload(variant.rows, { kind, size, shuffled });
+  const workload = { ...all, count: result.rows };
+  const bare = async () => computeWriteRate(await writeBare(all, rowsPerTransaction), all.count);
   const bareRate = await bare();
-  await using cluster = await startCluster({ system, nodes, shards, prepare: (app) => prepare(app, all) });
+  await using cluster = await startCluster({ system, nodes, shards, prepare: (app) => prepareRows(app, all) });
   await warmUp(cluster);
   const stopMeter = await startMeter(cluster);
-  const { written, visible, wal } = await writeReplicated(cluster, what, per, 1);
-  await cluster.drained();
-  result.costs.push(await stopMeter(what.count));
+  const { written, visible, wal } = await writeReplicated(cluster, workload, rowsPerTransaction, 1);
+  await cluster.waitUntilDrained();
+  result.costs.push(await stopMeter(workload.count));
   const last = Math.max(...visible);
-  const replicated = rateOf(written, what.count);
-  const endToEnd = rate(what.count, last - written.started);
+  const replicated = computeWriteRate(written, workload.count);
+  const endToEnd = rate(workload.count, last - written.started);
   await cluster.stopNodes();
   // Marmot is stopped but its triggers remain. Measure capture alone, with the same row count as bare SQLite.
-  const again = { ...all, turn: 2, first: all.first + (kind === "insert" ? what.count : 0) };
-  if (kind === "delete") await cluster.node(0).app.fill(what);
+  const captureWorkload = { ...all, turn: 2, first: all.first + (kind === "insert" ? workload.count : 0) };
+  if (kind === "delete") await cluster.node(0).app.fill(workload);
   const bareAgain = await bare();
-  const captured = rateOf(await cluster.node(0).app.write(again, per, 2), again.count);
+  const captured = computeWriteRate(await cluster.node(0).app.write(captureWorkload, rowsPerTransaction, 2), captureWorkload.count);
   result.add({ bare: bareAgain });
   result.add({
     bare: bareRate,
@@ -104,7 +104,7 @@ async function measureRound(result: Measurement, system: System, variant: Varian
   });
 }
 
-function rateOf({ started, ended }: Written, rows: number): number {
+function computeWriteRate({ started, ended }: WriteResult, rows: number): number {
   return rate(rows, ended - started);
 }
 
@@ -112,48 +112,48 @@ function percent(share: number): string {
   return `${(share * 100).toFixed(1)} %`;
 }
 
-function byTransaction({ quick }: Run): Variant[] {
+function transactionSizeVariants({ quick }: Run): Variant[] {
   return [
-    { name: "transactions of 100", rows: quick ? QUICK_ROWS : ROWS, per: 100 },
-    { name: "single rows", rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, per: 1 },
+    { name: "transactions of 100", rows: quick ? QUICK_ROWS : ROWS, rowsPerTransaction: 100 },
+    { name: "single rows", rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, rowsPerTransaction: 1 },
   ];
 }
 
 /** Returns variants in key order and in random order. In random order, a 100-row transaction writes 100 pages. */
-function byOrder(run: Run, kind: Kind): Variant[] {
-  const [hundred, single] = byTransaction(run).map((variant) => ({ ...variant, kind }));
+function keyOrderVariants(run: Run, kind: WriteKind): Variant[] {
+  const [hundred, single] = transactionSizeVariants(run).map((variant) => ({ ...variant, kind }));
   if (hundred === undefined || single === undefined) return [];
   return [hundred, { ...hundred, name: `${hundred.name}, random order`, shuffled: true }, single];
 }
 
 export const WRITES: readonly Scenario[] = [
-  writes("insert", "Inserts of rows of about 90 bytes, on two nodes.", (run) => byTransaction(run)),
-  writes("update", "Updates of two of the five columns in every row.", (run) => byOrder(run, "update")),
-  writes("delete", "Deletes of every row.", (run) => byOrder(run, "delete")),
-  writes("size", "Inserts of larger rows, half text and half incompressible data.", ({ quick }) => [
-    { name: "1 KB, transactions of 100", rows: quick ? 10_000 : 50_000, per: 100, size: 1_000 },
-    { name: "1 KB, single rows", rows: quick ? 3_000 : 20_000, per: 1, size: 1_000 },
-    { name: "100 KB, transactions of 10", rows: quick ? 200 : 1_000, per: 10, size: 100_000 },
-    { name: "100 KB, single rows", rows: quick ? 200 : 1_000, per: 1, size: 100_000 },
+  createWriteScenario("insert", "Inserts of rows of about 90 bytes, on two nodes.", (run) => transactionSizeVariants(run)),
+  createWriteScenario("update", "Updates of two of the five columns in every row.", (run) => keyOrderVariants(run, "update")),
+  createWriteScenario("delete", "Deletes of every row.", (run) => keyOrderVariants(run, "delete")),
+  createWriteScenario("size", "Inserts of larger rows, half text and half incompressible data.", ({ quick }) => [
+    { name: "1 KB, transactions of 100", rows: quick ? 10_000 : 50_000, rowsPerTransaction: 100, size: 1_000 },
+    { name: "1 KB, single rows", rows: quick ? 3_000 : 20_000, rowsPerTransaction: 1, size: 1_000 },
+    { name: "100 KB, transactions of 10", rows: quick ? 200 : 1_000, rowsPerTransaction: 10, size: 100_000 },
+    { name: "100 KB, single rows", rows: quick ? 200 : 1_000, rowsPerTransaction: 1, size: 100_000 },
   ]),
-  writes(
+  createWriteScenario(
     "shards",
     "Inserts into one table whose rows are distributed over several streams.",
     ({ quick }) =>
       [1, 4, 16].flatMap((shards) => [
-        { name: `${shards} shards, transactions of 100`, rows: quick ? QUICK_ROWS : ROWS, per: 100, shards },
-        { name: `${shards} shards, single rows`, rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, per: 1, shards },
+        { name: `${shards} shards, transactions of 100`, rows: quick ? QUICK_ROWS : ROWS, rowsPerTransaction: 100, shards },
+        { name: `${shards} shards, single rows`, rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, rowsPerTransaction: 1, shards },
       ]),
   ),
-  writes(
+  createWriteScenario(
     "nodes",
     "One node writes. All nodes share one machine and one broker.",
     ({ quick, large }) =>
       (large ? [2, 5, 20] : [2, 5]).map((nodes) => (
-        { name: `${nodes} nodes`, rows: quick ? QUICK_ROWS : ROWS, per: 100, nodes }
+        { name: `${nodes} nodes`, rows: quick ? QUICK_ROWS : ROWS, rowsPerTransaction: 100, nodes }
       )),
   ),
-  writes("lag", "The replication lag that remains when a full-speed writer stops.", ({ quick }) => [
-    { name: "transactions of 100", rows: quick ? QUICK_ROWS : LAG_ROWS, per: 100 },
+  createWriteScenario("lag", "The replication lag that remains when a full-speed writer stops.", ({ quick }) => [
+    { name: "transactions of 100", rows: quick ? QUICK_ROWS : LAG_ROWS, rowsPerTransaction: 100 },
   ]),
 ];

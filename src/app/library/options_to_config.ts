@@ -9,9 +9,9 @@ import type { Log, LogFields } from "../../core/runtime_interface.ts";
 import type { StartOptions } from "./options.ts";
 
 /** Matches the configuration keys that are in ClusterOptions. Keys in neither list apply only to the CLI. */
-const OF_CLUSTER =
+const CLUSTER_OPTION_PATTERN =
   /^(join|nats|listen$|cluster|leaf|tls|stream|subject|replicas|retention|updateStreams|store|snapshot\w)/;
-const OF_NODE = [
+const NODE_OPTION_NAMES = [
   ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
   ...["schema", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
   ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs"],
@@ -21,43 +21,43 @@ const OF_NODE = [
  * Checks that `dbPath` is set and that all options are known and compatible.
  * @throws MarmotError (usage) that lists every invalid option
  */
-export function checkNames(options: StartOptions): void {
+export function validateOptionNames(options: StartOptions): void {
   if (typeof options.dbPath !== "string" || options.dbPath === "") {
     throw new MarmotError(
       "Cannot start the node: no database was specified. Set dbPath to the database file.",
       EXIT.usage,
     );
   }
-  const ofCluster = OPTIONS.map(({ key }) => key).filter((key) => OF_CLUSTER.test(key));
+  const clusterOptionNames = OPTIONS.map(({ key }) => key).filter((key) => CLUSTER_OPTION_PATTERN.test(key));
   const given = Object.entries(options).filter(([, value]) => value !== undefined).map(([name]) => name);
-  const known = [...OF_NODE, ...ofCluster];
-  const wrong = given.filter((name) => !known.includes(name)).map((name) =>
+  const known = [...NODE_OPTION_NAMES, ...clusterOptionNames];
+  const problems = given.filter((name) => !known.includes(name)).map((name) =>
     `Cannot use ${name}: there is no such option.${didYouMean(name, known)}`
   );
-  const idle = options.connect === undefined ? [] : given.filter((name) => !OF_NODE.includes(name));
-  wrong.push(...idle.map((name) => `Cannot use ${name} with connect: these options are mutually exclusive.`));
-  if (wrong.length > 0) throw new MarmotError(wrong.join("\n"), EXIT.usage);
+  const conflicting = options.connect === undefined ? [] : given.filter((name) => !NODE_OPTION_NAMES.includes(name));
+  problems.push(...conflicting.map((name) => `Cannot use ${name} with connect: these options are mutually exclusive.`));
+  if (problems.length > 0) throw new MarmotError(problems.join("\n"), EXIT.usage);
 }
 
 /**
  * Builds the configuration from the options. Environment variables are ignored.
  * @param baseFlags Additional flag values, which the options override.
  */
-export function configured(options: StartOptions, more: Readonly<Record<string, FlagValue>> = {}): EffectiveConfig {
+export function buildConfig(options: StartOptions, baseFlags: Readonly<Record<string, FlagValue>> = {}): EffectiveConfig {
   const given = Object.entries(options).filter(([key, value]) =>
     value !== undefined && OPTIONS.some((option) => option.key === key)
   );
   const flags = given.map(([key, value]) => [key, typeof value === "number" ? String(value) : value]);
-  return loadConfig({ flags: { ...more, ...Object.fromEntries(flags) }, variables: {}, directory: process.cwd() });
+  return loadConfig({ flags: { ...baseFlags, ...Object.fromEntries(flags) }, variables: {}, directory: process.cwd() });
 }
 
 /** Matches flags and variables. Whole `marmot` commands match first, so that their flags are left unchanged. */
-const NAMES = /`marmot [^`]*`|^marmot .*$|the variable MARMOT_(\w+)|--(no-)?([a-z][a-z-]*)/gm;
+const FLAG_PATTERN = /`marmot [^`]*`|^marmot .*$|the variable MARMOT_(\w+)|--(no-)?([a-z][a-z-]*)/gm;
 
 /** Replaces the flags and environment variables in a message with the corresponding library options. */
-export function inOptions(text: string): string {
+export function translateFlags(text: string): string {
   return text.replace(
-    NAMES,
+    FLAG_PATTERN,
     (found, variable: string | undefined, no: string | undefined, flag: string | undefined) => {
       const option = OPTIONS.find((option) => option.flag === (flag ?? variable?.toLowerCase().replaceAll("_", "-")));
       if (option === undefined) return found;
@@ -67,22 +67,22 @@ export function inOptions(text: string): string {
 }
 
 /** Rewrites a MarmotError's message and stack in place to use option names. */
-export function errorInOptions(error: unknown): unknown {
+export function translateError(error: unknown): unknown {
   if (!(error instanceof MarmotError)) return error;
   const { message, stack } = error;
-  error.message = inOptions(message);
+  error.message = translateFlags(message);
   error.stack = stack?.replace(message, () => error.message);
   return error;
 }
 
 /** Wraps a logger so that its messages and string fields use option names. */
-export function logInOptions(log: Log): Log {
-  const line = (level: keyof Log) => (message: string, fields?: LogFields) => {
-    const said = Object.entries(fields ?? {}).map(([name, value]) => [
+export function translateLog(log: Log): Log {
+  const wrapLevel = (level: keyof Log) => (message: string, fields?: LogFields) => {
+    const translated = Object.entries(fields ?? {}).map(([name, value]) => [
       name,
-      typeof value === "string" ? inOptions(value) : value,
+      typeof value === "string" ? translateFlags(value) : value,
     ]);
-    log[level](inOptions(message), ...(fields === undefined ? [] : [Object.fromEntries(said)]));
+    log[level](translateFlags(message), ...(fields === undefined ? [] : [Object.fromEntries(translated)]));
   };
-  return { debug: line("debug"), info: line("info"), warn: line("warn"), error: line("error") };
+  return { debug: wrapLevel("debug"), info: wrapLevel("info"), warn: wrapLevel("warn"), error: wrapLevel("error") };
 }

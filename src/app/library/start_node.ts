@@ -1,20 +1,20 @@
 /** Implements the library's `startNode`, which runs a node inside the calling process. */
 import type { Broker } from "../../core/broker_interface.ts";
-import { STDERR, writeNow } from "../../runtime/stdio.ts";
-import { httpOf } from "../resolve_config.ts";
+import { STDERR, writeStdio } from "../../runtime/stdio.ts";
+import { resolveHttpOptions } from "../resolve_config.ts";
 import { type StartedNode, startFromConfig, startFromOptions } from "../start.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { type HttpServer, startHttp } from "../../http/server.ts";
 import { createLog } from "../../runtime/logger.ts";
 import type { Node as PlainNode } from "../../node/options.ts";
-import { nodesBehind } from "../../cluster/node_directory.ts";
+import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { checkNames, configured, errorInOptions, logInOptions } from "./options_to_config.ts";
+import { validateOptionNames, buildConfig, translateError, translateLog } from "./options_to_config.ts";
 import type { StartOptions } from "./options.ts";
 
 /** Each poll queries every node. */
-const LOOK_MS = 100;
+const POLL_INTERVAL_MS = 100;
 
 /** The options of `Node.settled`. */
 export interface Settling {
@@ -45,35 +45,35 @@ export interface Node extends Omit<PlainNode, "settled"> {
 export async function startNode(options: StartOptions): Promise<Node> {
   let http: HttpServer | undefined;
   try {
-    checkNames(options);
-    const runtime = options.runtime ?? systemRuntime(logInOptions(options.log ?? toStderr()));
-    http = await listening(options);
+    validateOptionNames(options);
+    const runtime = options.runtime ?? systemRuntime(translateLog(options.log ?? createStderrLog()));
+    http = await startHttpIfConfigured(options);
     const started = await start(options, runtime);
-    http?.show(started.node, started.store);
-    return publicNode(started, runtime, http);
+    http?.attachNode(started.node, started.store);
+    return createPublicNode(started, runtime, http);
   } catch (error) {
     await http?.close();
-    throw errorInOptions(error);
+    throw translateError(error);
   }
 }
 
 /** Starts the HTTP server if one is configured. As with the CLI, it responds while the node is still starting. */
-async function listening({ dbPath, http, httpTokenFile }: StartOptions): Promise<HttpServer | undefined> {
+async function startHttpIfConfigured({ dbPath, http, httpTokenFile }: StartOptions): Promise<HttpServer | undefined> {
   if (http === undefined) return undefined;
-  const address = await httpOf(configured({ dbPath, http, httpTokenFile }));
+  const address = await resolveHttpOptions(buildConfig({ dbPath, http, httpTokenFile }));
   return address && await startHttp(address);
 }
 
-function toStderr(): Log {
-  return createLog({ format: "text", level: "warn", colors: false, write: (line) => writeNow(STDERR, line) });
+function createStderrLog(): Log {
+  return createLog({ format: "text", level: "warn", colors: false, write: (line) => writeStdio(STDERR, line) });
 }
 
 function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
   const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots, snapshotEveryMs } = options;
   if (connect !== undefined) return startFromOptions({ ...options, connect, runtime });
   return startFromConfig({
-    given: configured(options),
-    reconfigure: (memberFlags) => configured(options, memberFlags),
+    given: buildConfig(options),
+    reconfigure: (memberFlags) => buildConfig(options, memberFlags),
     overrides: {
       dbPath,
       create,
@@ -87,7 +87,7 @@ function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
   });
 }
 
-function publicNode({ node, broker, close }: StartedNode, runtime: Runtime, http: HttpServer | undefined): Node {
+function createPublicNode({ node, broker, close }: StartedNode, runtime: Runtime, http: HttpServer | undefined): Node {
   return {
     // The ID changes if the database file is replaced.
     get id() {
@@ -104,13 +104,13 @@ function publicNode({ node, broker, close }: StartedNode, runtime: Runtime, http
       const { on, signal } = until instanceof AbortSignal ? { on: undefined, signal: until } : until;
       await node.settled(signal);
       const sequences = node.status().shards.map(({ cursor }) => cursor);
-      if (on === "all nodes") await onAllNodes(() => broker()!, sequences, runtime, signal);
+      if (on === "all nodes") await waitForAllNodes(() => broker()!, sequences, runtime, signal);
     },
   };
 }
 
 /** Waits until every node has applied each shard up to the given sequence number. */
-async function onAllNodes(
+async function waitForAllNodes(
   broker: () => Broker,
   sequences: readonly number[],
   runtime: Runtime,
@@ -119,8 +119,8 @@ async function onAllNodes(
   let behind: readonly string[] = [];
   try {
     do {
-      behind = await nodesBehind(broker(), sequences, runtime, signal);
-      if (behind.length > 0) await runtime.clock.sleep(LOOK_MS, signal);
+      behind = await describeLaggingNodes(broker(), sequences, runtime, signal);
+      if (behind.length > 0) await runtime.clock.sleep(POLL_INTERVAL_MS, signal);
     } while (behind.length > 0);
   } catch (cause) {
     if (!signal.aborted || behind.length === 0) throw cause;

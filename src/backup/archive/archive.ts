@@ -3,29 +3,29 @@
  * after each gap.
  */
 import type { Store } from "../../core/store_interface.ts";
-import { decodeSegment, encodeSegment, nameOf, parseName, type Segment, type SegmentName } from "./segment.ts";
+import { decodeSegment, encodeSegment, buildSegmentName, parseSegmentName, type Segment, type SegmentName } from "./segment.ts";
 
-const MESSAGES = "messages";
-const SEEN = "seen";
+const ARCHIVE_DIRECTORY = "messages";
+const WATERMARK_DIRECTORY = "seen";
 /** Runs of this many segments at one level are merged, up to MAX_MERGED_BYTES and MAX_MERGE_LEVEL. */
-const MERGED_AT_ONCE = 16;
-const MERGED_BYTES = 4 * 1024 * 1024;
-const MERGED_LEVEL = 3;
+const MERGE_RUN_LENGTH = 16;
+const MAX_MERGED_BYTES = 4 * 1024 * 1024;
+const MAX_MERGE_LEVEL = 3;
 
 /**
  * Records that the streams ended at `positions` at `time`, and that all their messages were archived. Stored as JSON.
  */
-export interface Seen {
+export interface Watermark {
   /** Milliseconds since the epoch. */
   readonly time: number;
   readonly positions: readonly number[];
 }
 
 /** Consecutive segments without a gap, oldest first. A chain read from the store is never empty. */
-export type Line = readonly SegmentName[];
+export type SegmentChain = readonly SegmentName[];
 
 /** A segment was merged or removed after it was listed. */
-export class SegmentGoneError extends Error {}
+export class SegmentMissingError extends Error {}
 
 /** A segment cannot be read, and retrying will not help. */
 export class SegmentDamagedError extends Error {}
@@ -39,45 +39,45 @@ export function isDamaged(error: unknown): error is SegmentDamagedError {
 
 export class Archive {
   /** Recently read or written segments. Merging and searching read the same segments repeatedly. */
-  private readonly known = new Map<string, Segment>();
-  private knownBytes = 0;
+  private readonly cache = new Map<string, Segment>();
+  private cacheBytes = 0;
 
   constructor(private readonly store: Store, private readonly cluster: string, private readonly signal: AbortSignal) {}
 
   /** Lists the chains, oldest first. Segments left over from an interrupted merge are omitted. */
-  async lines(): Promise<Line[]> {
-    const names = await this.store.list(`${MESSAGES}/${this.cluster}`, this.signal);
-    const all = names.map(parseName).filter((name) => name !== undefined);
+  async listChains(): Promise<SegmentChain[]> {
+    const names = await this.store.list(`${ARCHIVE_DIRECTORY}/${this.cluster}`, this.signal);
+    const all = names.map(parseSegmentName).filter((name) => name !== undefined);
     const byEnd = Map.groupBy(all, ({ to }) => to);
-    const placed = new Set<SegmentName>();
-    const lines: Line[] = [];
+    const assigned = new Set<SegmentName>();
+    const chains: SegmentChain[] = [];
     let since = Infinity;
-    for (const end of all.toSorted((one, other) => other.until - one.until || other.last - one.last)) {
-      if (end.until > since || placed.has(end)) continue;
-      const line = lineTo(end, byEnd, placed);
-      lines.push(line);
-      since = line[0]!.since;
+    for (const end of all.toSorted((a, b) => b.until - a.until || b.last - a.last)) {
+      if (end.until > since || assigned.has(end)) continue;
+      const chain = buildChain(end, byEnd, assigned);
+      chains.push(chain);
+      since = chain[0]!.since;
     }
-    return lines.reverse();
+    return chains.reverse();
   }
 
   async read({ name }: SegmentName): Promise<Segment> {
-    const known = this.known.get(name);
-    if (known !== undefined) return known;
-    const path = this.pathOf(name);
+    const cached = this.cache.get(name);
+    if (cached !== undefined) return cached;
+    const path = this.segmentPath(name);
     const data = await this.store.get(path, this.signal);
-    if (data === undefined) throw new SegmentGoneError(`${path} is missing`);
+    if (data === undefined) throw new SegmentMissingError(`${path} is missing`);
     const segment = decodeSegment(data);
-    if (typeof segment === "object") return this.remember(name, segment);
+    if (typeof segment === "object") return this.addToCache(name, segment);
     if (segment !== undefined) throw new SegmentTooNewError(`${path} cannot be read: ${segment}`);
     throw new SegmentDamagedError(`${path} is damaged`);
   }
 
   /** Returns the chain's last undamaged segment and its index, or undefined if all segments are damaged. */
-  async readEnd(line: Line): Promise<{ readonly place: number; readonly segment: Segment } | undefined> {
-    for (let place = line.length - 1; place >= 0; place--) {
+  async readLastIntact(chain: SegmentChain): Promise<{ readonly index: number; readonly segment: Segment } | undefined> {
+    for (let index = chain.length - 1; index >= 0; index--) {
       try {
-        return { place, segment: await this.read(line[place]!) };
+        return { index, segment: await this.read(chain[index]!) };
       } catch (error) {
         if (!isDamaged(error)) throw error;
       }
@@ -90,29 +90,29 @@ export class Archive {
    * @param since The time of the preceding message, or of the snapshot at which the chain starts.
    */
   async write(segment: Segment, since: number, level = 0): Promise<SegmentName> {
-    const name = nameOf(segment, since, level);
-    await this.store.put(this.pathOf(name.name), encodeSegment(segment), this.signal);
-    this.remember(name.name, segment);
+    const name = buildSegmentName(segment, since, level);
+    await this.store.put(this.segmentPath(name.name), encodeSegment(segment), this.signal);
+    this.addToCache(name.name, segment);
     return name;
   }
 
   /** Returns whether the segment is still in the store, bypassing the cache. */
   async has({ name }: SegmentName): Promise<boolean> {
-    return await this.store.has(this.pathOf(name), this.signal);
+    return await this.store.has(this.segmentPath(name), this.signal);
   }
 
   async remove({ name }: SegmentName): Promise<void> {
-    this.forget(name);
-    await this.store.remove(this.pathOf(name), this.signal);
+    this.evict(name);
+    await this.store.remove(this.segmentPath(name), this.signal);
   }
 
   /** Returns the index of the first segment needed to replay from `sequences`, or -1 if the chain starts later. */
-  async placeOf(line: Line, sequences: readonly number[]): Promise<number> {
+  async findStartIndex(chain: SegmentChain, sequences: readonly number[]): Promise<number> {
     const sum = sequences.reduce((sum, sequence) => sum + sequence, 0);
     // With several shards, the sum is only an upper bound for the index, so check each shard.
-    for (let place = line.findLastIndex(({ first }) => first <= sum); place >= 0; place--) {
-      const { from } = await this.read(line[place]!);
-      if (from.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0))) return place;
+    for (let index = chain.findLastIndex(({ first }) => first <= sum); index >= 0; index--) {
+      const { from } = await this.read(chain[index]!);
+      if (from.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0))) return index;
     }
     return -1;
   }
@@ -121,46 +121,46 @@ export class Archive {
    * Merges one run of segments if possible, and returns the resulting chain. The last segment is never merged, because
    * an archiver may be continuing from it.
    */
-  async merge(line: Line): Promise<Line> {
-    const run = toMerge(line.slice(0, -1));
-    if (run.length < 2) return line;
+  async merge(chain: SegmentChain): Promise<SegmentChain> {
+    const run = selectMergeRun(chain.slice(0, -1));
+    if (run.length < 2) return chain;
     const segments: Segment[] = [];
     for (const name of run) segments.push(await this.read(name));
     const [first, last] = [segments[0]!, segments.at(-1)!];
-    const whole = { from: first.from, to: last.to, entries: segments.flatMap(({ entries }) => entries) };
-    const merged = await this.write(whole, run[0]!.since, run[0]!.level + 1);
+    const combined = { from: first.from, to: last.to, entries: segments.flatMap(({ entries }) => entries) };
+    const merged = await this.write(combined, run[0]!.since, run[0]!.level + 1);
     for (const name of run) await this.remove(name);
-    return line.toSpliced(line.indexOf(run[0]!), run.length, merged);
+    return chain.toSpliced(chain.indexOf(run[0]!), run.length, merged);
   }
 
   /** Records that the archive is up to date. In an idle cluster there are no new segments to show this. */
-  async writeSeen(seen: Seen): Promise<void> {
-    await this.store.put(`${SEEN}/${this.cluster}`, new TextEncoder().encode(JSON.stringify(seen)), this.signal);
+  async writeWatermark(watermark: Watermark): Promise<void> {
+    await this.store.put(`${WATERMARK_DIRECTORY}/${this.cluster}`, new TextEncoder().encode(JSON.stringify(watermark)), this.signal);
   }
 
   /** Returns the watermark, or undefined if none has been written. Older versions do not write one. */
-  async readSeen(): Promise<Seen | undefined> {
-    const data = await this.store.get(`${SEEN}/${this.cluster}`, this.signal);
+  async readWatermark(): Promise<Watermark | undefined> {
+    const data = await this.store.get(`${WATERMARK_DIRECTORY}/${this.cluster}`, this.signal);
     return data === undefined ? undefined : JSON.parse(new TextDecoder().decode(data));
   }
 
-  private pathOf(name: string): string {
-    return `${MESSAGES}/${this.cluster}/${name}`;
+  private segmentPath(name: string): string {
+    return `${ARCHIVE_DIRECTORY}/${this.cluster}/${name}`;
   }
 
-  private remember(name: string, segment: Segment): Segment {
-    this.forget(name);
-    this.known.set(name, segment);
-    this.knownBytes += parseName(name)!.bytes;
-    for (const oldest of this.known.keys()) {
-      if (this.knownBytes <= MERGED_BYTES || oldest === name) break;
-      this.forget(oldest);
+  private addToCache(name: string, segment: Segment): Segment {
+    this.evict(name);
+    this.cache.set(name, segment);
+    this.cacheBytes += parseSegmentName(name)!.bytes;
+    for (const oldest of this.cache.keys()) {
+      if (this.cacheBytes <= MAX_MERGED_BYTES || oldest === name) break;
+      this.evict(oldest);
     }
     return segment;
   }
 
-  private forget(name: string): void {
-    if (this.known.delete(name)) this.knownBytes -= parseName(name)!.bytes;
+  private evict(name: string): void {
+    if (this.cache.delete(name)) this.cacheBytes -= parseSegmentName(name)!.bytes;
   }
 }
 
@@ -168,29 +168,29 @@ export class Archive {
  * Builds the chain that ends at `end`.
  * @param assigned The segments that already belong to a chain. This chain's segments are added to it.
  */
-function lineTo(end: SegmentName, byEnd: ReadonlyMap<string, Line>, placed: Set<SegmentName>): Line {
-  const line: SegmentName[] = [];
+function buildChain(end: SegmentName, byEnd: ReadonlyMap<string, SegmentChain>, assigned: Set<SegmentName>): SegmentChain {
+  const chain: SegmentName[] = [];
   for (let next: SegmentName | undefined = end; next !== undefined;) {
-    line.push(next);
-    placed.add(next);
+    chain.push(next);
+    assigned.add(next);
     const { from, since }: SegmentName = next;
     // A merged segment and its last input have the same end. Prefer the merged segment, which starts earlier.
-    next = byEnd.get(from)?.filter((other) => other.until <= since && !placed.has(other))
-      .sort((one, other) => one.first - other.first)[0];
+    next = byEnd.get(from)?.filter((b) => b.until <= since && !assigned.has(b))
+      .sort((a, b) => a.first - b.first)[0];
   }
-  return line.reverse();
+  return chain.reverse();
 }
 
 /** Selects a run of segments to merge, starting with the lowest level, which has the most segments. */
-function toMerge(line: Line): Line {
-  for (let level = 0; level < MERGED_LEVEL; level++) {
-    for (let at = 0; at + MERGED_AT_ONCE <= line.length; at++) {
-      const run = line.slice(at, at + MERGED_AT_ONCE);
+function selectMergeRun(chain: SegmentChain): SegmentChain {
+  for (let level = 0; level < MAX_MERGE_LEVEL; level++) {
+    for (let start = 0; start + MERGE_RUN_LENGTH <= chain.length; start++) {
+      const run = chain.slice(start, start + MERGE_RUN_LENGTH);
       if (run.some((name) => name.level !== level)) continue;
       let bytes = 0;
-      const fitting = run.findIndex((name) => (bytes += name.bytes) > MERGED_BYTES);
-      const some = fitting < 0 ? run : run.slice(0, fitting);
-      if (some.length > 1) return some;
+      const overflowIndex = run.findIndex((name) => (bytes += name.bytes) > MAX_MERGED_BYTES);
+      const selected = overflowIndex < 0 ? run : run.slice(0, overflowIndex);
+      if (selected.length > 1) return selected;
     }
   }
   return [];

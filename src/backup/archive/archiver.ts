@@ -4,19 +4,19 @@
  */
 import { errorMessage } from "../../core/errors.ts";
 import type { Broker } from "../../core/broker_interface.ts";
-import { clusterOf } from "../../cluster/membership.ts";
+import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
-import type { Cause, Problems } from "../../core/problems.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease } from "../../core/task_lease.ts";
-import { Archive, isDamaged, type Line } from "./archive.ts";
-import { wantSnapshot } from "../snapshot/scheduler.ts";
-import { hasSnapshot, type Manifest, readManifests, snapshotNames } from "../snapshot/manifest.ts";
-import { saidNext } from "./merge_streams.ts";
-import { type Entry, isFrom, type Position, positionOf, type Positions, type SegmentName } from "./segment.ts";
+import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
+import { requestSnapshot } from "../snapshot/scheduler.ts";
+import { hasSnapshot, type Manifest, readManifests, listManifestNames } from "../snapshot/manifest.ts";
+import { mergeStreams } from "./merge_streams.ts";
+import { type ArchiveEntry, isAtOrBefore, type Position, computePosition, type Positions, type SegmentName } from "./segment.ts";
 
 /** The stored value is the claim itself. */
 const KEY = new RegistryKey<{ readonly claim?: Claim }>(
@@ -25,29 +25,29 @@ const KEY = new RegistryKey<{ readonly claim?: Claim }>(
   ({ claim }) => JSON.stringify(claim),
 );
 /** Another node takes over if the lease is not renewed within this time. */
-const CLAIM_MS = 30_000;
+const LEASE_DURATION_MS = 30_000;
 /** How often the other nodes try to acquire the lease. */
-const OTHERS_MS = 10_000;
+const STANDBY_POLL_INTERVAL_MS = 10_000;
 /** How often the archiver checks for newly applied messages. */
-const LOOK_MS = 250;
+const POLL_INTERVAL_MS = 250;
 /** The minimum delay between segments, unless there is a backlog. */
-const EVERY_MS = 5_000;
+const SEGMENT_INTERVAL_MS = 5_000;
 /** A segment ends once its messages reach this size. */
-const SEGMENT_BYTES = 4 * 1024 * 1024;
+const TARGET_SEGMENT_BYTES = 4 * 1024 * 1024;
 /** How often the archiver checks for segments that the remaining snapshots no longer need. */
-const PRUNE_MS = 600_000;
+const PRUNE_INTERVAL_MS = 600_000;
 /** Limits the deletions between writes, because each may take 30 ms in a remote store. */
-const REMOVED_AT_ONCE = 20;
-const STORED_AGAIN = "archive segment is damaged; archiving its changes again";
-const NO_START = "archiving paused until the next snapshot";
-const EMPTIED =
+const REMOVAL_BATCH_SIZE = 20;
+const DAMAGED_SEGMENT_WARNING = "archive segment is damaged; archiving its changes again";
+const NO_SNAPSHOT_WARNING = "archiving paused until the next snapshot";
+const NO_SNAPSHOT_REASON =
   "has no snapshot that the archive can start from; it may have been emptied or replaced. A new snapshot will be taken soon";
 /** How often an idle archiver records that the archive is up to date. */
-const SEEN_MS = 60_000;
+const WATERMARK_INTERVAL_MS = 60_000;
 /** A larger difference between the clocks of a node and the broker is treated as a clock error. */
 const MAX_SKEW_MS = 60_000;
 
-interface Surroundings {
+interface ArchiverContext {
   readonly dbPath: string;
   readonly runtime: Runtime;
   readonly problems: Problems;
@@ -63,74 +63,74 @@ interface Surroundings {
  * Archives messages until either signal is aborted. Does nothing with a custom broker that predates registry keys or
  * stream reads.
  */
-export async function storeMessages(
+export async function runArchiver(
   store: Store,
   broker: Pick<Broker, "registry" | "streams">,
-  node: Surroundings,
+  context: ArchiverContext,
 ): Promise<void> {
   const { registry, streams } = broker;
   if (!supportsKeys(registry) || streams.some(({ read }) => read === undefined)) return;
-  const { runtime: { clock }, problems, signal, stopping } = node;
-  const awake = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
+  const { runtime: { clock }, problems, signal, stopping } = context;
+  const sleepSignal = stopping === undefined ? signal : AbortSignal.any([signal, stopping]);
   const says = "cannot archive changes; they remain in the streams";
-  const failing = problems.cause({ subject: "node", says, warnsOnly: true });
-  const lease = new TaskLease(registry, KEY, { durationMs: CLAIM_MS, reentrant: true });
+  const problem = problems.condition({ subject: "node", message: says, warnsOnly: true });
+  const lease = new TaskLease(registry, KEY, { durationMs: LEASE_DURATION_MS, reentrant: true });
   const holdsLease = async () => {
-    const { id, connected, shards } = node.status();
+    const { id, connected, shards } = context.status();
     if (!connected || shards.some(({ stopped }) => stopped !== null)) return false;
     return lease.isFresh || await lease.acquire(id);
   };
   let archiver: Archiver | undefined;
   let pruneAt = -Infinity;
   while (!signal.aborted) {
-    let pause = OTHERS_MS;
+    let delayMs = STANDBY_POLL_INTERVAL_MS;
     try {
       if (await holdsLease()) {
-        archiver ??= new Archiver(store, broker, node);
-        if (stopping?.aborted) return await archiver.storeRest();
+        archiver ??= new Archiver(store, broker, context);
+        if (stopping?.aborted) return await archiver.flush();
         // Prune first, because a full store has no room for new segments.
         if (clock.now() >= pruneAt) {
           // Set this first, so that a pruning failure does not block archiving.
-          pruneAt = clock.now() + PRUNE_MS;
+          pruneAt = clock.now() + PRUNE_INTERVAL_MS;
           await archiver.findUnused();
         }
         await archiver.removeUnused();
-        pause = await archiver.goOn();
+        delayMs = await archiver.archiveNext();
       } else {
         archiver = undefined;
-        lacking(problems).over();
+        noSnapshotProblem(problems).clear();
       }
-      failing.over();
+      problem.clear();
     } catch (error) {
       // Reload the state from the store, because another node may have taken over.
       archiver = undefined;
-      if (!signal.aborted && node.status().connected) {
-        failing.met(errorMessage(error));
+      if (!signal.aborted && context.status().connected) {
+        problem.raise(errorMessage(error));
       }
-      pause = EVERY_MS;
+      delayMs = SEGMENT_INTERVAL_MS;
     }
     if (stopping?.aborted) return;
-    await clock.sleep(pause, awake).catch(() => {/* aborted */});
+    await clock.sleep(delayMs, sleepSignal).catch(() => {/* aborted */});
   }
 }
 
-function lacking(problems: Problems): Cause {
-  return problems.cause({ subject: "node", says: NO_START, level: "warn", warnsOnly: true });
+function noSnapshotProblem(problems: Problems): Condition {
+  return problems.condition({ subject: "node", message: NO_SNAPSHOT_WARNING, level: "warn", warnsOnly: true });
 }
 
 class Archiver {
   private readonly archive: Archive;
   private readonly cluster: string;
   /** The chain being extended. Empty until its first segment is written. */
-  private line: Line = [];
+  private chain: SegmentChain = [];
   /** Where the next segment starts. For a new chain, `snapshot` is the ID of the snapshot at that position. */
   private end: { readonly positions: Positions; readonly time: number; readonly snapshot?: string } | undefined;
   private wroteAt = -Infinity;
-  private seenAt = -Infinity;
+  private watermarkAt = -Infinity;
   /** The manifest names at the last search for unused segments. */
-  private needed = "";
+  private prunedManifestNames = "";
   /** Damaged segments at the end of the chain. They are removed once a replacement segment is written. */
-  private damaged: Line = [];
+  private damaged: SegmentChain = [];
   /** Segments that no snapshot needs and that have not been removed yet. */
   private unused: SegmentName[] = [];
 
@@ -139,100 +139,100 @@ class Archiver {
   constructor(
     private readonly store: Store,
     private readonly broker: Pick<Broker, "registry" | "streams">,
-    private readonly node: Surroundings,
+    private readonly context: ArchiverContext,
   ) {
     this.streams = broker.streams;
-    this.cluster = clusterOf(node.dbPath) ?? "";
-    this.archive = new Archive(store, this.cluster, node.signal);
+    this.cluster = readDatabaseClusterId(context.dbPath) ?? "";
+    this.archive = new Archive(store, this.cluster, context.signal);
   }
 
   /** Writes a segment of applied messages if one is due. Returns the delay before the next call, in milliseconds. */
-  async goOn(): Promise<number> {
-    const { clock } = this.node.runtime;
-    const wanted = this.node.status().shards.map(({ cursor }) => cursor);
-    const left = this.wroteAt + EVERY_MS - clock.now();
-    if (left > 0) return Math.min(left, LOOK_MS);
+  async archiveNext(): Promise<number> {
+    const { clock } = this.context.runtime;
+    const targets = this.context.status().shards.map(({ cursor }) => cursor);
+    const remainingMs = this.wroteAt + SEGMENT_INTERVAL_MS - clock.now();
+    if (remainingMs > 0) return Math.min(remainingMs, POLL_INTERVAL_MS);
     this.end ??= await this.findEnd();
     if (this.end === undefined) {
       this.wroteAt = clock.now();
       // A new cluster takes its first snapshot automatically, so that case is not reported as a problem.
-      if (await wantSnapshot(this.broker.registry)) {
-        lacking(this.node.problems).met(`${this.store.description} ${EMPTIED}`);
+      if (await requestSnapshot(this.broker.registry)) {
+        noSnapshotProblem(this.context.problems).raise(`${this.store.description} ${NO_SNAPSHOT_REASON}`);
       }
-      return LOOK_MS;
+      return POLL_INTERVAL_MS;
     }
-    lacking(this.node.problems).over();
+    noSnapshotProblem(this.context.problems).clear();
     const { positions } = this.end;
-    const news = positions.map(({ sequence }, shard) => sequence < wanted[shard]!);
-    const isNew = news.includes(true);
-    if (!isNew && clock.now() < this.seenAt + SEEN_MS) return LOOK_MS;
-    if (!await this.isEndThere()) {
+    const shardsWithMessages = positions.map(({ sequence }, shard) => sequence < targets[shard]!);
+    const hasMessages = shardsWithMessages.includes(true);
+    if (!hasMessages && clock.now() < this.watermarkAt + WATERMARK_INTERVAL_MS) return POLL_INTERVAL_MS;
+    if (!await this.chainEndExists()) {
       this.end = undefined;
       return 0;
     }
-    if (isNew) {
-      if (!await this.isSame(positions, news)) throw new Error("the streams were truncated or recreated");
-      await this.node.beforeWrite?.();
-      const isAll = await this.write(wanted);
-      this.line = await this.archive.merge(this.line);
-      if (!isAll) return 0;
+    if (hasMessages) {
+      if (!await this.streamsContinueFrom(positions, shardsWithMessages)) throw new Error("the streams were truncated or recreated");
+      await this.context.beforeWrite?.();
+      const isCaughtUp = await this.writeSegment(targets);
+      this.chain = await this.archive.merge(this.chain);
+      if (!isCaughtUp) return 0;
       this.wroteAt = clock.now();
-    } else await this.see(positions);
-    return LOOK_MS;
+    } else await this.recordWatermark(positions);
+    return POLL_INTERVAL_MS;
   }
 
   /**
    * Checks that the chain's last segment or starting snapshot still exists. If the disk was unmounted or rolled back,
    * later segments could never be restored.
    */
-  private async isEndThere(): Promise<boolean> {
-    const last = this.line.at(-1);
+  private async chainEndExists(): Promise<boolean> {
+    const last = this.chain.at(-1);
     if (last === undefined) {
       const { snapshot } = this.end!;
-      return snapshot !== undefined && await hasSnapshot(this.store, snapshot, this.node.signal);
+      return snapshot !== undefined && await hasSnapshot(this.store, snapshot, this.context.signal);
     }
-    const isThere = await this.archive.has(last);
-    if (!isThere) this.node.problems.recordEvent("archiveIncomplete", { name: last.name });
-    return isThere;
+    const exists = await this.archive.has(last);
+    if (!exists) this.context.problems.recordEvent("archiveIncomplete", { name: last.name });
+    return exists;
   }
 
   /** Queues the segments that no snapshot needs for removal. */
   async findUnused(): Promise<void> {
     // Load the chain first, so that unused segments can be dropped from it and are not merged.
     this.end ??= await this.findEnd();
-    const names = (await snapshotNames(this.store, this.node.signal)).join();
-    if (names === this.needed) return;
-    const snapshots = await this.snapshots();
-    if (snapshots.length === 0) {
+    const names = (await listManifestNames(this.store, this.context.signal)).join();
+    if (names === this.prunedManifestNames) return;
+    const manifests = await this.readSnapshots();
+    if (manifests.length === 0) {
       this.end = undefined;
       return;
     }
-    const lines = await this.archive.lines();
-    const unused: Line[] = [];
-    for (const line of lines) {
+    const chains = await this.archive.listChains();
+    const unused: SegmentChain[] = [];
+    for (const chain of chains) {
       try {
-        unused.push(await this.unusedOf(line, line === lines.at(-1), snapshots));
+        unused.push(await this.findUnusedSegments(chain, chain === chains.at(-1), manifests));
       } catch (error) {
         // Keep a damaged chain, since its range is unknown, and continue with the other chains.
         if (!isDamaged(error)) throw error;
       }
     }
     this.unused = unused.flat();
-    const gone = new Set(this.unused.map(({ name }) => name));
-    this.line = this.line.filter(({ name }) => !gone.has(name));
-    this.needed = names;
+    const unusedNames = new Set(this.unused.map(({ name }) => name));
+    this.chain = this.chain.filter(({ name }) => !unusedNames.has(name));
+    this.prunedManifestNames = names;
   }
 
-  private async unusedOf(line: Line, isNewest: boolean, snapshots: readonly Manifest[]): Promise<Line> {
-    const end = await this.archive.readEnd(line);
+  private async findUnusedSegments(chain: SegmentChain, isNewest: boolean, manifests: readonly Manifest[]): Promise<SegmentChain> {
+    const end = await this.archive.readLastIntact(chain);
     if (end === undefined) return [];
     const { to } = end.segment;
-    const using = isNewest
-      ? snapshots
-      : snapshots.filter(({ positions }) => to.some(({ sequence }, shard) => sequence > positions[shard]!));
-    if (using.length === 0) return line;
-    const oldest = to.map((_, shard) => Math.min(...using.map(({ positions }) => positions[shard]!)));
-    return line.slice(0, Math.max(0, await this.archive.placeOf(line, oldest)));
+    const dependents = isNewest
+      ? manifests
+      : manifests.filter(({ positions }) => to.some(({ sequence }, shard) => sequence > positions[shard]!));
+    if (dependents.length === 0) return chain;
+    const oldest = to.map((_, shard) => Math.min(...dependents.map(({ positions }) => positions[shard]!)));
+    return chain.slice(0, Math.max(0, await this.archive.findStartIndex(chain, oldest)));
   }
 
   /**
@@ -240,50 +240,50 @@ class Archiver {
    * chain.
    */
   async removeUnused(): Promise<void> {
-    for (const name of this.unused.splice(-REMOVED_AT_ONCE).reverse()) await this.archive.remove(name);
+    for (const name of this.unused.splice(-REMOVAL_BATCH_SIZE).reverse()) await this.archive.remove(name);
   }
 
   /** Archives everything that this node has applied so far. */
-  async storeRest(): Promise<void> {
-    do this.wroteAt = -Infinity; while (await this.goOn() === 0);
+  async flush(): Promise<void> {
+    do this.wroteAt = -Infinity; while (await this.archiveNext() === 0);
   }
 
   /** Records that the archive is up to date, if the streams confirm that there are no later messages. */
-  private async see(positions: Positions): Promise<void> {
-    this.seenAt = this.node.runtime.clock.now();
+  private async recordWatermark(positions: Positions): Promise<void> {
+    this.watermarkAt = this.context.runtime.clock.now();
     const time = Date.now();
     const states = await Promise.all(this.streams.map((stream) => stream.state()));
     const sequences = positions.map(({ sequence }) => sequence);
-    const isAll = states.every(({ lastSequence }, shard) => lastSequence === sequences[shard]);
-    if (isAll) await this.archive.writeSeen({ time, positions: sequences });
+    const isCaughtUp = states.every(({ lastSequence }, shard) => lastSequence === sequences[shard]);
+    if (isCaughtUp) await this.archive.writeWatermark({ time, positions: sequences });
   }
 
   /** Writes the next segment and returns whether it reaches `targets` on every shard. */
-  private async write(wanted: readonly number[]): Promise<boolean> {
+  private async writeSegment(targets: readonly number[]): Promise<boolean> {
     const from = this.end!.positions;
     let { time } = this.end!;
     let since = time;
     const to = [...from];
-    const entries: Entry[] = [];
+    const entries: ArchiveEntry[] = [];
     let bytes = 0;
-    for await (const { shard, message } of saidNext(this.streams, from, wanted)) {
+    for await (const { shard, message } of mergeStreams(this.streams, from, targets)) {
       // A snapshot stamped by a fast clock must not postdate the changes that follow it.
-      if (this.line.length === 0 && entries.length === 0 && time > message.time + MAX_SKEW_MS) {
+      if (this.chain.length === 0 && entries.length === 0 && time > message.time + MAX_SKEW_MS) {
         since = time = message.time;
       }
       // Cap the timestamp at the local time, or a fast broker clock would postdate all later entries.
       time = Math.max(time, Math.min(message.time, Date.now()));
       entries.push({ shard, time, message });
-      to[shard] = positionOf(message);
+      to[shard] = computePosition(message);
       bytes += message.data.length;
-      if (bytes >= SEGMENT_BYTES) break;
+      if (bytes >= TARGET_SEGMENT_BYTES) break;
     }
     const written = await this.archive.write({ from, to, entries }, since);
-    this.line = [...this.line, written];
+    this.chain = [...this.chain, written];
     this.end = { positions: to, time };
     for (const segment of this.damaged) if (segment.name !== written.name) await this.archive.remove(segment);
     this.damaged = [];
-    return to.every(({ sequence }, shard) => sequence >= wanted[shard]!);
+    return to.every(({ sequence }, shard) => sequence >= targets[shard]!);
   }
 
   /**
@@ -291,41 +291,41 @@ class Archiver {
    * still cover.
    */
   private async findEnd(): Promise<Archiver["end"]> {
-    [this.line, this.damaged] = [[], []];
-    const snapshots = await this.snapshots();
-    const line = await this.newestOfUse(snapshots);
-    const end = line && await this.archive.readEnd(line);
+    [this.chain, this.damaged] = [[], []];
+    const manifests = await this.readSnapshots();
+    const chain = await this.findUsableChain(manifests);
+    const end = chain && await this.archive.readLastIntact(chain);
     if (end !== undefined) {
-      const { place, segment: { to } } = end;
-      if (to.length === this.streams.length && await this.isSame(to)) {
-        [this.line, this.damaged] = [line!.slice(0, place + 1), line!.slice(place + 1)];
-        for (const { name } of this.damaged) this.node.runtime.log.warn(STORED_AGAIN, { name });
-        return { positions: to, time: line![place]!.until };
+      const { index, segment: { to } } = end;
+      if (to.length === this.streams.length && await this.streamsContinueFrom(to)) {
+        [this.chain, this.damaged] = [chain!.slice(0, index + 1), chain!.slice(index + 1)];
+        for (const { name } of this.damaged) this.context.runtime.log.warn(DAMAGED_SEGMENT_WARNING, { name });
+        return { positions: to, time: chain![index]!.until };
       }
     }
-    for (const { id, positions, time } of snapshots) {
-      const some = positions.map((sequence) => ({ sequence, digest: null }));
-      if (some.length !== this.streams.length || !await this.isSame(some)) continue;
-      const known = await Promise.all(some.map((one, shard) => this.known(one, shard)));
-      return { positions: known, time: Date.parse(time), snapshot: id };
+    for (const { id, positions, time } of manifests) {
+      const start = positions.map((sequence) => ({ sequence, digest: null }));
+      if (start.length !== this.streams.length || !await this.streamsContinueFrom(start)) continue;
+      const identified = await Promise.all(start.map((position, shard) => this.addDigest(position, shard)));
+      return { positions: identified, time: Date.parse(time), snapshot: id };
     }
     return undefined;
   }
 
   /** Returns the newest chain that starts at or before a snapshot. A chain that starts later cannot be restored. */
-  private async newestOfUse(snapshots: readonly Manifest[]): Promise<Line | undefined> {
-    const lines = snapshots.length === 0 ? [] : await this.archive.lines();
-    for (const line of lines.toReversed()) {
-      const from = await this.archive.read(line[0]!).then((segment) => segment.from, (error) => {
+  private async findUsableChain(manifests: readonly Manifest[]): Promise<SegmentChain | undefined> {
+    const chains = manifests.length === 0 ? [] : await this.archive.listChains();
+    for (const chain of chains.toReversed()) {
+      const from = await this.archive.read(chain[0]!).then((segment) => segment.from, (error) => {
         if (!isDamaged(error)) throw error;
       });
-      if (from === undefined || snapshots.some(({ positions }) => isFrom(from, positions))) return line;
-      if (line === lines.at(-1)) this.node.problems.recordEvent("archiveDisconnected", { name: line[0]!.name });
+      if (from === undefined || manifests.some(({ positions }) => isAtOrBefore(from, positions))) return chain;
+      if (chain === chains.at(-1)) this.context.problems.recordEvent("archiveDisconnected", { name: chain[0]!.name });
     }
     return undefined;
   }
 
-  private async known({ sequence }: Position, shard: number): Promise<Position> {
+  private async addDigest({ sequence }: Position, shard: number): Promise<Position> {
     return { sequence, digest: (await this.streams[shard]!.identity(sequence))?.digest ?? null };
   }
 
@@ -333,20 +333,20 @@ class Archiver {
    * Returns whether the streams still continue from `positions`.
    * @param shardMask The shards to check. Defaults to all shards.
    */
-  private async isSame(positions: Positions, which?: readonly boolean[]): Promise<boolean> {
-    const answers = await Promise.all(positions.map(async ({ sequence, digest }, shard) => {
-      if (which?.[shard] === false) return true;
+  private async streamsContinueFrom(positions: Positions, shardMask?: readonly boolean[]): Promise<boolean> {
+    const results = await Promise.all(positions.map(async ({ sequence, digest }, shard) => {
+      if (shardMask?.[shard] === false) return true;
       const stream = this.streams[shard]!;
       const identity = digest === null ? undefined : await stream.identity(sequence);
       if (identity !== undefined) return identity.digest === digest;
       const { firstSequence, lastSequence } = await stream.state();
       return firstSequence <= sequence + 1 && sequence <= lastSequence;
     }));
-    return !answers.includes(false);
+    return !results.includes(false);
   }
 
-  private async snapshots(): Promise<readonly Manifest[]> {
-    const { manifests } = await readManifests(this.store, this.node.signal);
+  private async readSnapshots(): Promise<readonly Manifest[]> {
+    const { manifests } = await readManifests(this.store, this.context.signal);
     return manifests.filter(({ cluster }) => cluster === this.cluster);
   }
 }

@@ -4,9 +4,9 @@ import type { Positions } from "./segment.ts";
 
 /** The read size for all shards together. Each shard reads at least MIN_READ_BYTES. */
 const READ_BYTES = 4 * 1024 * 1024;
-const LEAST_BYTES = 64 * 1024;
+const MIN_READ_BYTES = 64 * 1024;
 
-interface Said {
+interface ShardMessage {
   readonly shard: number;
   readonly message: StreamMessage;
 }
@@ -15,33 +15,33 @@ interface Said {
  * Yields the messages after `from`, up to and including the sequences in `to`.
  * @throws StreamGapError if a message has been deleted, or Error if a read returns no messages.
  */
-export async function* saidNext(
+export async function* mergeStreams(
   streams: readonly ChangeStream[],
   from: Positions,
   to: readonly number[],
-): AsyncGenerator<Said> {
-  const maxBytes = Math.max(LEAST_BYTES, READ_BYTES / streams.length);
-  const waiting: StreamMessage[][] = streams.map(() => []);
+): AsyncGenerator<ShardMessage> {
+  const maxBytes = Math.max(MIN_READ_BYTES, READ_BYTES / streams.length);
+  const buffers: StreamMessage[][] = streams.map(() => []);
   const next = from.map(({ sequence }) => sequence + 1);
   for (;;) {
     for (const [shard, stream] of streams.entries()) {
-      if (waiting[shard]!.length > 0 || next[shard]! > to[shard]!) continue;
-      const read = await stream.read!({ from: next[shard]!, to: to[shard]!, maxBytes });
-      if (read.length === 0) throw new Error(`stream ${stream.name} returned no messages`);
-      waiting[shard] = read;
-      next[shard] = read.at(-1)!.sequence + 1;
+      if (buffers[shard]!.length > 0 || next[shard]! > to[shard]!) continue;
+      const messages = await stream.read!({ from: next[shard]!, to: to[shard]!, maxBytes });
+      if (messages.length === 0) throw new Error(`stream ${stream.name} returned no messages`);
+      buffers[shard] = messages;
+      next[shard] = messages.at(-1)!.sequence + 1;
     }
-    const shard = earliest(waiting);
+    const shard = findEarliestShard(buffers);
     if (shard < 0) return;
-    yield { shard, message: waiting[shard]!.shift()! };
+    yield { shard, message: buffers[shard]!.shift()! };
   }
 }
 
 /** Returns the shard with the oldest buffered message, or -1 if all buffers are empty. */
-function earliest(waiting: readonly (readonly StreamMessage[])[]): number {
+function findEarliestShard(buffers: readonly (readonly StreamMessage[])[]): number {
   let found = -1;
-  for (const [shard, [message]] of waiting.entries()) {
-    if (message !== undefined && (found < 0 || message.time < waiting[found]![0]!.time)) found = shard;
+  for (const [shard, [message]] of buffers.entries()) {
+    if (message !== undefined && (found < 0 || message.time < buffers[found]![0]!.time)) found = shard;
   }
   return found;
 }

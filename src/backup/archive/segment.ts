@@ -7,17 +7,17 @@ import { createHash } from "node:crypto";
 import { constants, zstdCompressSync, zstdDecompressSync } from "node:zlib";
 import type { StreamMessage } from "../../core/change_stream_interface.ts";
 import { ByteReader, ByteWriter } from "../../wire/bytes.ts";
-import { digestOf } from "../snapshot/manifest.ts";
+import { sha256Hex } from "../snapshot/manifest.ts";
 
 /** Increment this when older versions can no longer read new segments. */
-const FORMAT = 1;
-const MOST_BYTES = 2 ** 31 - 1;
-const CHECK_BYTES = 32;
-const HEAD_BYTES = CHECK_BYTES + 8;
-const LEVEL = 3;
+const FORMAT_VERSION = 1;
+const MAX_CONTENT_BYTES = 2 ** 31 - 1;
+const CHECKSUM_BYTES = 32;
+const PREFIX_BYTES = CHECKSUM_BYTES + 8;
+const COMPRESSION_LEVEL = 3;
 /** Length of a truncated SHA-256 message digest, in hex digits. Cursors use the same length. */
 const DIGEST_DIGITS = 32;
-const MARK_DIGITS = 16;
+const POSITIONS_DIGEST_DIGITS = 16;
 
 /**
  * Identifies a message in a shard. The digest detects a stream that was recreated or truncated and has a different
@@ -32,7 +32,7 @@ export interface Position {
 /** Positions indexed by shard. */
 export type Positions = readonly Position[];
 
-export interface Entry {
+export interface ArchiveEntry {
   readonly shard: number;
   /** The archive timestamp in milliseconds since the epoch. It is never less than the previous entry's timestamp. */
   readonly time: number;
@@ -42,7 +42,7 @@ export interface Entry {
 export interface Segment {
   readonly from: Positions;
   readonly to: Positions;
-  readonly entries: readonly Entry[];
+  readonly entries: readonly ArchiveEntry[];
 }
 
 /** The metadata in a segment's name, which is enough to order segments without reading them. */
@@ -63,48 +63,48 @@ export interface SegmentName {
   readonly bytes: number;
 }
 
-export function positionOf({ sequence, data }: StreamMessage): Position {
+export function computePosition({ sequence, data }: StreamMessage): Position {
   return { sequence, digest: createHash("sha256").update(data).digest("hex").slice(0, DIGEST_DIGITS) };
 }
 
-export function sumOf(positions: Positions): number {
+export function sumSequences(positions: Positions): number {
   return positions.reduce((sum, { sequence }) => sum + sequence, 0);
 }
 
 /** Returns whether `positions` is at or before `sequences` on every shard. */
-export function isFrom(positions: Positions, sequences: readonly number[]): boolean {
+export function isAtOrBefore(positions: Positions, sequences: readonly number[]): boolean {
   return positions.every(({ sequence }, shard) => sequence <= (sequences[shard] ?? 0));
 }
 
 /** Returns whether `positions` is at or after `sequences` on every shard. */
-export function reach(positions: Positions, sequences: readonly number[]): boolean {
+export function isAtOrAfter(positions: Positions, sequences: readonly number[]): boolean {
   return positions.every(({ sequence }, shard) => sequence >= (sequences[shard] ?? 0));
 }
 
-export function bytesOf(entries: readonly Entry[]): number {
+export function sumMessageBytes(entries: readonly ArchiveEntry[]): number {
   return entries.reduce((sum, { message }) => sum + message.data.length, 0);
 }
 
-export function nameOf({ from, to, entries }: Segment, since: number, level: number): SegmentName {
-  const [first, last, bytes] = [sumOf(from), sumOf(to), bytesOf(entries)];
-  const [begin, end] = [markOf(from), markOf(to)];
+export function buildSegmentName({ from, to, entries }: Segment, since: number, level: number): SegmentName {
+  const [first, last, bytes] = [sumSequences(from), sumSequences(to), sumMessageBytes(entries)];
+  const [begin, end] = [digestPositions(from), digestPositions(to)];
   const until = entries.at(-1)?.time ?? since;
   const name = [since, until, first, last, begin, end, level, bytes].join("-");
   return { name, since, until, first, last, from: begin, to: end, level, bytes };
 }
 
 /** Parses a segment name. Returns undefined for any other name. */
-export function parseName(name: string): SegmentName | undefined {
+export function parseSegmentName(name: string): SegmentName | undefined {
   const parts = /^(\d+)-(\d+)-(\d+)-(\d+)-([0-9a-f]+)-([0-9a-f]+)-(\d+)-(\d+)$/.exec(name);
   if (parts === null) return undefined;
   const [, since, until, first, last, from = "", to = "", level, bytes] = parts;
-  const [begin, end, one, other] = [Number(since), Number(until), Number(first), Number(last)];
+  const [begin, end, firstSum, lastSum] = [Number(since), Number(until), Number(first), Number(last)];
   return {
     name,
     since: begin,
     until: end,
-    first: one,
-    last: other,
+    first: firstSum,
+    last: lastSum,
     from,
     to,
     level: Number(level),
@@ -112,52 +112,52 @@ export function parseName(name: string): SegmentName | undefined {
   };
 }
 
-function markOf(positions: Positions): string {
+function digestPositions(positions: Positions): string {
   const text = positions.map(({ sequence, digest }) => `${sequence} ${digest}`).join();
-  return digestOf(new TextEncoder().encode(text)).slice(0, MARK_DIGITS);
+  return sha256Hex(new TextEncoder().encode(text)).slice(0, POSITIONS_DIGEST_DIGITS);
 }
 
 /** Encodes a segment as a checksum, the uncompressed length and the compressed content. */
 export function encodeSegment({ from, to, entries }: Segment): Uint8Array {
-  const content = new ByteWriter(MOST_BYTES);
-  const head = new TextEncoder().encode(JSON.stringify({ format: FORMAT, from, to }));
-  for (const part of [head.length, entries.length]) content.varint(part);
-  content.raw(head);
-  for (const { shard, time, message: { sequence, time: stored, data } } of entries) {
-    for (const value of [shard, time, sequence, Math.max(0, stored), data.length]) content.varint(value);
+  const content = new ByteWriter(MAX_CONTENT_BYTES);
+  const header = new TextEncoder().encode(JSON.stringify({ format: FORMAT_VERSION, from, to }));
+  for (const part of [header.length, entries.length]) content.varint(part);
+  content.raw(header);
+  for (const { shard, time, message: { sequence, time: brokerTime, data } } of entries) {
+    for (const value of [shard, time, sequence, Math.max(0, brokerTime), data.length]) content.varint(value);
     content.raw(data);
   }
-  const packed = zstdCompressSync(content.written, { params: { [constants.ZSTD_c_compressionLevel]: LEVEL } });
-  const whole = new Uint8Array(HEAD_BYTES + packed.length);
-  whole.set(createHash("sha256").update(content.written).digest());
-  new DataView(whole.buffer).setFloat64(CHECK_BYTES, content.length);
-  whole.set(packed, HEAD_BYTES);
-  return whole;
+  const compressed = zstdCompressSync(content.written, { params: { [constants.ZSTD_c_compressionLevel]: COMPRESSION_LEVEL } });
+  const encoded = new Uint8Array(PREFIX_BYTES + compressed.length);
+  encoded.set(createHash("sha256").update(content.written).digest());
+  new DataView(encoded.buffer).setFloat64(CHECKSUM_BYTES, content.length);
+  encoded.set(compressed, PREFIX_BYTES);
+  return encoded;
 }
 
 /** Returns the segment, undefined if it is damaged, or an error message if it requires a newer version. */
 export function decodeSegment(data: Uint8Array): Segment | string | undefined {
-  if (data.length <= HEAD_BYTES) return undefined;
-  const length = new DataView(data.buffer, data.byteOffset).getFloat64(CHECK_BYTES);
-  const content = unpacked(data.subarray(HEAD_BYTES), length);
+  if (data.length <= PREFIX_BYTES) return undefined;
+  const length = new DataView(data.buffer, data.byteOffset).getFloat64(CHECKSUM_BYTES);
+  const content = decompress(data.subarray(PREFIX_BYTES), length);
   if (content === undefined) return undefined;
-  const check = createHash("sha256").update(content).digest();
-  if (content.length !== length || !check.equals(data.subarray(0, CHECK_BYTES))) return undefined;
+  const checksum = createHash("sha256").update(content).digest();
+  if (content.length !== length || !checksum.equals(data.subarray(0, CHECKSUM_BYTES))) return undefined;
   const reader = new ByteReader(content);
-  const [headLength, count] = [reader.varint(), reader.varint()];
-  const { format, from, to } = JSON.parse(new TextDecoder().decode(reader.raw(headLength)));
-  if (format !== FORMAT) return `it was written by a newer version (format ${format}), so upgrade Marmot`;
-  const entries = Array.from({ length: count }, (): Entry => {
-    const [shard, time, sequence, stored] = [reader.varint(), reader.varint(), reader.varint(), reader.varint()];
-    return { shard, time, message: { sequence, time: stored, data: reader.raw(reader.varint()) } };
+  const [headerLength, count] = [reader.varint(), reader.varint()];
+  const { format, from, to } = JSON.parse(new TextDecoder().decode(reader.raw(headerLength)));
+  if (format !== FORMAT_VERSION) return `it was written by a newer version (format ${format}), so upgrade Marmot`;
+  const entries = Array.from({ length: count }, (): ArchiveEntry => {
+    const [shard, time, sequence, brokerTime] = [reader.varint(), reader.varint(), reader.varint(), reader.varint()];
+    return { shard, time, message: { sequence, time: brokerTime, data: reader.raw(reader.varint()) } };
   });
   return { from, to, entries };
 }
 
-function unpacked(packed: Uint8Array, length: number): Uint8Array | undefined {
-  if (!Number.isSafeInteger(length) || length < 0 || length > MOST_BYTES) return undefined;
+function decompress(compressed: Uint8Array, length: number): Uint8Array | undefined {
+  if (!Number.isSafeInteger(length) || length < 0 || length > MAX_CONTENT_BYTES) return undefined;
   try {
-    return zstdDecompressSync(packed, { maxOutputLength: length });
+    return zstdDecompressSync(compressed, { maxOutputLength: length });
   } catch {
     return undefined;
   }

@@ -4,33 +4,33 @@
  * rows that change during the comparison are rechecked under the write lock.
  */
 import { applyChanges } from "../../replication/apply/row_applier.ts";
-import { columnIndexes, DiffSource, diffTable, isEqual, isSame } from "../../replication/repair/table_diff.ts";
-import { type LocalTable, type Mapping, TableMapping } from "../../replication/apply/table_mapping.ts";
+import { columnIndexes, DiffSource, diffTable, isEqual, haveSameSchema } from "../../replication/repair/table_diff.ts";
+import { type LocalTable, type ColumnMapping, TableMapping } from "../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { type SaidRow, SaidRows } from "./touched_rows.ts";
-import { Arrivals } from "../../sqlite/writer/change_feed_table.ts";
+import { type TouchedRow, TouchedRows } from "./touched_rows.ts";
+import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { countConflicts } from "../../sqlite/metadata/conflicts.ts";
-import { holdingLock, transaction } from "../../sqlite/driver/connection.ts";
-import { Cursors, readHalfApplied, readPositions } from "../../sqlite/metadata/cursors.ts";
+import { asyncTransaction, transaction } from "../../sqlite/driver/connection.ts";
+import { CursorStore, readPartiallyAppliedShards, readPositions } from "../../sqlite/metadata/cursors.ts";
 import { EntryWriter } from "../../sqlite/changelog/entry_writer.ts";
-import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
-import { readInstalled } from "../../sqlite/install/installed_state.ts";
-import { readParked } from "../../sqlite/metadata/parked_changes.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { readInstalledState } from "../../sqlite/install/installed_state.ts";
+import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { Restores } from "../../sqlite/metadata/restore_barriers.ts";
+import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { readSchema, schemaVersion, type Table } from "../../sqlite/catalog/introspect.ts";
 import { type Change, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
-import { rowName } from "../../wire/row_key.ts";
+import { serializeKey } from "../../wire/row_key.ts";
 
 /** How often to check for a batch boundary, or for the restore barriers to be read back. */
-const LOOK_MS = 50;
+const POLL_INTERVAL_MS = 50;
 /** How long to wait for the rest of a batch. Its origin may have failed while publishing it. */
-const BATCH_MS = 10_000;
+const BATCH_TIMEOUT_MS = 10_000;
 
-export interface BringingBackOptions {
+export interface ClusterRestoreOptions {
   /** A random ID for this restore. */
   readonly id: string;
   /** A connection to the running node's database, separate from the node's own connection. */
@@ -45,52 +45,52 @@ export interface BringingBackOptions {
 }
 
 /** A live table paired with its version at the recovery point. */
-interface Pair {
-  readonly own: Table;
+interface TablePair {
+  readonly liveTable: Table;
   readonly local: LocalTable;
-  readonly mapping: Mapping;
-  readonly now: DiffSource;
-  readonly then: DiffSource;
+  readonly mapping: ColumnMapping;
+  readonly liveRows: DiffSource;
+  readonly pastRows: DiffSource;
   /** For each column of the live table, the index of that column at the recovery point. */
-  readonly places: readonly number[];
+  readonly pastColumnIndexes: readonly number[];
   readonly entries: EntryWriter;
   /** The keys of the rows to recheck under the write lock, indexed by their encoded form. */
   readonly rows: Map<string, readonly SqlValue[]>;
   /** Whether the table may have been modified since the comparison began. */
-  isSaid: boolean;
+  isTouched: boolean;
 }
 
-export class BringingBack {
+export class ClusterRestore {
   private readonly mapping: TableMapping;
-  private readonly arrivals: Arrivals;
-  private readonly pairs = new Map<string, Pair>();
+  private readonly changeFeed: ChangeFeedTable;
+  private readonly pairs = new Map<string, TablePair>();
   /** One reader per shard. */
-  private said: readonly SaidRows[] = [];
+  private touchedRows: readonly TouchedRows[] = [];
   /** The number of recorded conflicts just before the restore wrote its rows. */
-  private conflicts = 0;
+  private conflictsBefore = 0;
 
   /** @throws MarmotError (refused) if a table is not replicated, cannot be written or has a different schema. */
-  constructor(private readonly options: BringingBackOptions) {
+  constructor(private readonly options: ClusterRestoreOptions) {
     const { db, past, only } = options;
-    const installed = readInstalled(db);
+    const installed = readInstalledState(db);
     const include = ["*", ...[...installed.captured.values()].map(({ name }) => name)];
-    this.arrivals = new Arrivals(db);
-    this.arrivals.useSchema(installed);
-    this.mapping = new TableMapping(db, installed, { include, exclude: [] }, this.arrivals);
-    const before = new Map(readCaptured(past).tables.map((table) => [fold(table.name), table]));
-    const wanted = new Set(only.map(fold));
+    this.changeFeed = new ChangeFeedTable(db);
+    this.changeFeed.useSchema(installed);
+    this.mapping = new TableMapping(db, installed, { include, exclude: [] }, this.changeFeed);
+    const pastTables = new Map(readCapturedTables(past).tables.map((table) => [fold(table.name), table]));
+    const selected = new Set(only.map(fold));
     const unknown = only.find((name) => !installed.captured.has(fold(name)));
-    if (unknown !== undefined) throw refused(`${unknown} is not a replicated table`);
-    const gone = [...before.values()].find(({ name }) => wanted.size === 0 && !installed.schema.tables.has(fold(name)));
-    if (gone !== undefined) throw refused(`table ${gone.name} has been dropped since the recovery point`);
+    if (unknown !== undefined) throw restoreError(`${unknown} is not a replicated table`);
+    const dropped = [...pastTables.values()].find(({ name }) => selected.size === 0 && !installed.schema.tables.has(fold(name)));
+    if (dropped !== undefined) throw restoreError(`table ${dropped.name} has been dropped since the recovery point`);
     for (const [name, table] of installed.captured) {
-      if (wanted.size > 0 && !wanted.has(name)) continue;
-      const then = before.get(name);
-      if (then === undefined) throw refused(`table ${table.name} did not exist at the recovery point`);
-      if (!isSame(table, then)) {
-        throw refused(`the columns or constraints of table ${table.name} have changed since the recovery point`);
+      if (selected.size > 0 && !selected.has(name)) continue;
+      const pastTable = pastTables.get(name);
+      if (pastTable === undefined) throw restoreError(`table ${table.name} did not exist at the recovery point`);
+      if (!haveSameSchema(table, pastTable)) {
+        throw restoreError(`the columns or constraints of table ${table.name} have changed since the recovery point`);
       }
-      this.pairs.set(name, this.pairOf(table, then));
+      this.pairs.set(name, this.createPair(table, pastTable));
     }
   }
 
@@ -107,15 +107,15 @@ export class BringingBack {
    */
   private async tryOnce(): Promise<ReadonlyMap<string, number> | undefined> {
     const { db, clock, signal } = this.options;
-    const patience = clock.now() + BATCH_MS;
-    while (!transaction(db, "DEFERRED", () => this.listen(patience))) await clock.sleep(LOOK_MS, signal);
+    const deadline = clock.now() + BATCH_TIMEOUT_MS;
+    while (!transaction(db, "DEFERRED", () => this.startTracking(deadline))) await clock.sleep(POLL_INTERVAL_MS, signal);
     for (const pair of this.pairs.values()) await this.compare(pair);
-    await this.hear();
-    return await holdingLock(db, async () => {
-      await this.hear();
-      if (this.said.some(({ hasMissed }) => hasMissed)) return undefined;
-      for (const [{ own }, key] of this.pending()) this.note({ table: own.name, key });
-      return this.arrivals.noting(() => this.write())();
+    await this.collectTouchedRows();
+    return await asyncTransaction(db, async () => {
+      await this.collectTouchedRows();
+      if (this.touchedRows.some(({ hasMissedRows }) => hasMissedRows)) return undefined;
+      for (const [{ liveTable }, key] of this.pendingRows()) this.markTouched({ table: liveTable.name, key });
+      return this.changeFeed.withRecording(() => this.writeRows())();
     });
   }
 
@@ -125,34 +125,34 @@ export class BringingBack {
    * @param waitForNodes Resolves once all running nodes have applied the streams' current messages.
    * @returns The number of conflicts recorded since the restore, which includes the superseded changes.
    */
-  async settle(reached: () => Promise<unknown>): Promise<number> {
+  async waitForBarriers(waitForNodes: () => Promise<unknown>): Promise<number> {
     const { db, id, clock, signal } = this.options;
-    const isPlaced = () => new Restores(db).own.find((one) => one.id === id)?.places.includes(null) === false;
-    while (!isPlaced()) await clock.sleep(LOOK_MS, signal);
-    await reached();
-    return countConflicts(db) - this.conflicts;
+    const hasAllBarriers = () => new RestoreBarrierStore(db).localRestores.find((restore) => restore.id === id)?.places.includes(null) === false;
+    while (!hasAllBarriers()) await clock.sleep(POLL_INTERVAL_MS, signal);
+    await waitForNodes();
+    return countConflicts(db) - this.conflictsBefore;
   }
 
-  private pairOf(own: Table, then: Table): Pair {
+  private createPair(liveTable: Table, pastTable: Table): TablePair {
     const { db, past } = this.options;
     const { encoding } = this.mapping.installed.schema;
-    const target = this.mapping.of(this.mapping.logs.get(fold(own.name))!.shape);
-    const waiting = readParked(db).find(({ table }) => fold(table) === fold(own.name));
-    if (target.kind !== "write" || waiting !== undefined) {
-      throw refused(
-        `table ${own.name} cannot be written: ${waiting?.reason ?? ("reason" in target ? target.reason : "")}`,
+    const target = this.mapping.resolve(this.mapping.logs.get(fold(liveTable.name))!.shape);
+    const parked = readParkedTables(db).find(({ table }) => fold(table) === fold(liveTable.name));
+    if (target.kind !== "write" || parked !== undefined) {
+      throw restoreError(
+        `table ${liveTable.name} cannot be written: ${parked?.reason ?? ("reason" in target ? target.reason : "")}`,
       );
     }
     return {
-      own,
+      liveTable,
       local: target.local,
       mapping: target.mapping,
-      now: new DiffSource(db, own, encoding),
-      then: new DiffSource(past, then, readSchema(past, true).encoding),
-      places: columnIndexes(then, own),
-      entries: new EntryWriter(db, own, encoding),
+      liveRows: new DiffSource(db, liveTable, encoding),
+      pastRows: new DiffSource(past, pastTable, readSchema(past, true).encoding),
+      pastColumnIndexes: columnIndexes(pastTable, liveTable),
+      entries: new EntryWriter(db, liveTable, encoding),
       rows: new Map(),
-      isSaid: false,
+      isTouched: false,
     };
   }
 
@@ -161,18 +161,18 @@ export class BringingBack {
    * @param deadline When to stop waiting for the rest of a partially received batch.
    * @returns False if a batch is partially applied, or partially received before the deadline.
    */
-  private listen(patience: number): boolean {
+  private startTracking(deadline: number): boolean {
     const { db, streams, clock } = this.options;
-    if (readHalfApplied(db).length > 0) return false;
-    if (!new Cursors(db).isBetweenBatches && clock.now() < patience) return false;
-    this.said = streams.map((stream, shard) => new SaidRows(db, shard, stream, this.mapping));
+    if (readPartiallyAppliedShards(db).length > 0) return false;
+    if (!new CursorStore(db).isBetweenBatches && clock.now() < deadline) return false;
+    this.touchedRows = streams.map((stream, shard) => new TouchedRows(db, shard, stream, this.mapping));
     return true;
   }
 
-  private async compare(pair: Pair): Promise<void> {
-    const { now, then } = pair;
+  private async compare(pair: TablePair): Promise<void> {
+    const { liveRows, pastRows } = pair;
     const { clock, signal } = this.options;
-    for (const diff of [diffTable(now, then, "missing or changed"), diffTable(then, now, "missing")]) {
+    for (const diff of [diffTable(liveRows, pastRows, "missing or changed"), diffTable(pastRows, liveRows, "missing")]) {
       for (const rows of diff) {
         for (const { key } of rows) markForRecheck(pair, key);
         await clock.sleep(0, signal);
@@ -181,85 +181,85 @@ export class BringingBack {
   }
 
   /** Marks the rows affected by stream messages up to the database's current cursors for rechecking. */
-  private async hear(): Promise<void> {
+  private async collectTouchedRows(): Promise<void> {
     const cursors = readPositions(this.options.db);
-    for (const [shard, said] of this.said.entries()) {
-      for await (const row of said.upTo(cursors.get(shard)?.sequence ?? 0)) this.note(row);
+    for (const [shard, reader] of this.touchedRows.entries()) {
+      for await (const row of reader.readUpTo(cursors.get(shard)?.sequence ?? 0)) this.markTouched(row);
     }
   }
 
-  private note({ table, key }: Pick<SaidRow, "table" | "key">): void {
+  private markTouched({ table, key }: Pick<TouchedRow, "table" | "key">): void {
     const pair = this.pairs.get(fold(table));
     if (pair === undefined) return;
     markForRecheck(pair, key);
-    pair.isSaid = true;
+    pair.isTouched = true;
   }
 
   /** Yields the rows that have pending local changes. */
-  private *pending(): Generator<[Pair, readonly SqlValue[]]> {
+  private *pendingRows(): Generator<[TablePair, readonly SqlValue[]]> {
     for (const pair of this.pairs.values()) {
-      const { own, local: { log } } = pair;
+      const { liveTable, local: { log } } = pair;
       for (const { op, values } of log.read(0, log.highest(), Infinity)) {
-        yield [pair, op === OP_DELETE ? values : own.keyIndexes.map((place) => values[place]!)];
+        yield [pair, op === OP_DELETE ? values : liveTable.keyIndexes.map((index) => values[index]!)];
       }
     }
   }
 
   /** Writes the restored rows and their log entries. The caller must hold the write lock. */
-  private write(): Map<string, number> {
+  private writeRows(): Map<string, number> {
     if (schemaVersion(this.options.db) !== this.mapping.installed.version) {
-      throw refused("the schema changed during the restore. Try again");
+      throw restoreError("the schema changed during the restore. Try again");
     }
     const changed = new Map<string, number>();
-    const made = new Map<string, number>();
-    this.conflicts = countConflicts(this.options.db);
+    const lastSeqByTable = new Map<string, number>();
+    this.conflictsBefore = countConflicts(this.options.db);
     for (const [name, pair] of this.pairs) {
-      const changes = this.changesOf(pair);
-      made.set(name, 0);
+      const changes = this.computeChanges(pair);
+      lastSeqByTable.set(name, 0);
       if (changes.length === 0) continue;
       applyChanges(changes, pair.local, pair.mapping, undefined, () => {});
       for (const change of changes) pair.entries.add(change);
-      made.set(name, pair.local.log.highest());
-      changed.set(pair.own.name, changes.length);
+      lastSeqByTable.set(name, pair.local.log.highest());
+      changed.set(pair.liveTable.name, changes.length);
     }
     // Record the restore even if no row differs, because other nodes may have writes that have not arrived yet.
     const places = this.options.streams.map(() => null);
-    new Restores(this.options.db).begin({ id: this.options.id, tables: Object.fromEntries(made), places });
+    new RestoreBarrierStore(this.options.db).recordRestore({ id: this.options.id, tables: Object.fromEntries(lastSeqByTable), places });
     return changed;
   }
 
   /** Computes the changes that restore a table. Deletes come first, to release their UNIQUE values. */
-  private changesOf(pair: Pair): Change[] {
-    const { own, now, then, rows } = pair;
+  private computeChanges(pair: TablePair): Change[] {
+    const { liveTable, liveRows, pastRows, rows } = pair;
     // A concurrent write may have displaced a row through a UNIQUE constraint, which no change records.
-    if (pair.isSaid && own.uniques.length > 0) {
-      for (const missing of diffTable(then, now, "missing")) {
+    if (pair.isTouched && liveTable.uniques.length > 0) {
+      for (const missing of diffTable(pastRows, liveRows, "missing")) {
         for (const { key } of missing) markForRecheck(pair, key);
       }
     }
-    const [gone, written]: [Change[], Change[]] = [[], []];
+    const [deletes, upserts]: [Change[], Change[]] = [[], []];
     for (const key of rows.values()) {
-      const [present, past] = [now.finder.read(key), pastRow(pair, key)];
-      if (past === undefined && present !== undefined) gone.push({ op: OP_DELETE, seq: 0, stamp: 0n, values: key });
+      const [present, past] = [liveRows.finder.read(key), readPastRow(pair, key)];
+      if (past === undefined && present !== undefined) deletes.push({ op: OP_DELETE, seq: 0, stamp: 0n, values: key });
       // Several rows can share a key that contains NULL, so one matching row does not prove that nothing changed.
       else if (past !== undefined && (key.includes(null) || !isEqual(past, present))) {
-        written.push({ op: present === undefined ? OP_INSERT : OP_UPDATE, seq: 0, stamp: 0n, values: past });
+        upserts.push({ op: present === undefined ? OP_INSERT : OP_UPDATE, seq: 0, stamp: 0n, values: past });
       }
     }
-    return [...gone, ...written];
+    return [...deletes, ...upserts];
   }
 }
 
-function pastRow({ then, places }: Pair, key: readonly SqlValue[]): SqlValue[] | undefined {
-  const row = then.finder.read(key);
-  return row && places.map((place) => row[place]!);
+function readPastRow({ pastRows, pastColumnIndexes }: TablePair, key: readonly SqlValue[]): SqlValue[] | undefined {
+  const row = pastRows.finder.read(key);
+  return row && pastColumnIndexes.map((index) => row[index]!);
 }
 
 /** Adds a row to those that are compared again under the write lock. */
-function markForRecheck({ own, rows }: Pair, key: readonly SqlValue[]): void {
-  rows.set(rowName(key, own.collations), key);
+function markForRecheck({ liveTable, rows }: TablePair, key: readonly SqlValue[]): void {
+  rows.set(serializeKey(key, liveTable.collations), key);
 }
 
-function refused(state: string): MarmotError {
-  return new MarmotError(`Cannot restore the cluster: ${state}.`, EXIT.refused);
+function restoreError(reason: string): MarmotError {
+  return new MarmotError(`Cannot restore the cluster: ${reason}.`, EXIT.refused);
 }

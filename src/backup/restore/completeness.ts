@@ -1,10 +1,10 @@
 /** Determines and describes the tables that a restore cannot reproduce. */
 import type { Store } from "../../core/store_interface.ts";
-import { isLedger } from "../../core/table_filter.ts";
+import { isMigrationHistoryTable } from "../../core/table_filter.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { type IncompleteTable, TableReports } from "../snapshot/table_reports.ts";
-import { SHOWN_ID, type Wanted } from "./recovery_points.ts";
+import { SHORT_ID_LENGTH, type RecoveryTarget } from "./recovery_points.ts";
 
 const EXPLANATIONS: Record<IncompleteTable["cause"], string> = {
   "schema": "created, altered or dropped after the snapshot",
@@ -18,7 +18,7 @@ const EXPLANATIONS: Record<IncompleteTable["cause"], string> = {
 export async function findStaleTables(
   store: Store,
   snapshot: Manifest,
-  { id, at = Infinity }: Wanted,
+  { id, at = Infinity }: RecoveryTarget,
   signal: AbortSignal,
 ): Promise<IncompleteTable[]> {
   // A snapshot requested by ID is its own recovery point.
@@ -41,11 +41,11 @@ export function formatIncomplete(tables: readonly IncompleteTable[]): string {
 /** Returns lines that name the tables whose rows the archive does not contain. */
 export function describeUnarchived({ tables = [], node, time }: Manifest): string[] {
   const labels = {
-    uncaptured: `Not replicated, so only as new as the snapshot (node ${node.slice(0, SHOWN_ID)}, ${time})`,
+    uncaptured: `Not replicated, so only as new as the snapshot (node ${node.slice(0, SHORT_ID_LENGTH)}, ${time})`,
     derived: "Updated only by triggers after the snapshot",
   };
   return Object.entries(labels).flatMap(([kind, label]) => {
-    const names = tables.filter((table) => table.kind === kind && !isLedger(table.name)).map(({ name }) => name);
+    const names = tables.filter((table) => table.kind === kind && !isMigrationHistoryTable(table.name)).map(({ name }) => name);
     return names.length === 0 ? [] : [`${label}: ${names.join(", ")}`];
   });
 }

@@ -3,7 +3,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { readWriter } from "../stores/writer_record.ts";
-import { SHOWN_ID, type Wanted } from "./recovery_points.ts";
+import { SHORT_ID_LENGTH, type RecoveryTarget } from "./recovery_points.ts";
 
 const ADVICE = "To choose a backup, run `marmot restore --cluster-id ID --to FILE` before starting.";
 
@@ -17,15 +17,15 @@ export async function latestBackup(
   manifests: readonly Manifest[],
   database: string,
   signal: AbortSignal,
-): Promise<Wanted> {
-  const backups: { readonly wanted: Wanted; readonly start: number; readonly end: number }[] = [];
+): Promise<RecoveryTarget> {
+  const backups: { readonly target: RecoveryTarget; readonly start: number; readonly end: number }[] = [];
   for (const [cluster, snapshots] of Map.groupBy(manifests, ({ cluster }) => cluster)) {
     const newest = snapshots.findLast((snapshot) => snapshot.database === database);
     if (newest === undefined) continue;
     const writer = cluster === null ? undefined : await readWriter(store, cluster, signal);
     const times = [...snapshots.map(({ time }) => Date.parse(time)), ...writer ? [writer.since, writer.time] : []];
-    const wanted = cluster === null ? { id: newest.id } : { cluster };
-    backups.push({ wanted, start: Math.min(...times), end: Math.max(...times) });
+    const target = cluster === null ? { id: newest.id } : { cluster };
+    backups.push({ target, start: Math.min(...times), end: Math.max(...times) });
   }
   const ambiguous = (reason: string) =>
     new MarmotError(`Cannot select a backup in ${store.description}: ${reason}. ${ADVICE}`, EXIT.refused);
@@ -35,7 +35,7 @@ export async function latestBackup(
     throw ambiguous(`it has backups of ${[...names].join(", ")}, but not of ${database}`);
   }
   const concurrent = backups.filter(({ end }) => end >= latest.start);
-  if (concurrent.length === 1) return latest.wanted;
-  const ids = concurrent.map(({ wanted }) => wanted.cluster?.slice(0, SHOWN_ID) ?? wanted.id);
+  if (concurrent.length === 1) return latest.target;
+  const ids = concurrent.map(({ target }) => target.cluster?.slice(0, SHORT_ID_LENGTH) ?? target.id);
   throw ambiguous(`the clusters ${ids.join(" and ")} used it at the same time`);
 }

@@ -1,17 +1,17 @@
 /** Finds the recovery points in a store: its snapshots, and every time reachable by replaying the archive onto one. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { Archive, isDamaged, type Line, SegmentDamagedError, SegmentGoneError } from "../archive/archive.ts";
+import { Archive, isDamaged, type SegmentChain, SegmentDamagedError, SegmentMissingError } from "../archive/archive.ts";
 import { type Manifest, readManifests } from "../snapshot/manifest.ts";
-import { type Entry, isFrom, positionOf, type Positions, reach, type Segment } from "../archive/segment.ts";
+import { type ArchiveEntry, isAtOrBefore, computePosition, type Positions, isAtOrAfter, type Segment } from "../archive/segment.ts";
 
 /** The maximum number of attempts when segments are merged between listing and reading them. */
-const TRIES = 10;
+const MAX_ATTEMPTS = 10;
 /** The number of digits of a cluster or node ID to display. */
-export const SHOWN_ID = 8;
+export const SHORT_ID_LENGTH = 8;
 
 /** Selects a recovery point. Defaults to the latest. */
-export interface Wanted {
+export interface RecoveryTarget {
   /** The ID of a snapshot to restore without replay. */
   readonly id?: string | undefined;
   /** The target time, in milliseconds since the epoch. */
@@ -21,7 +21,7 @@ export interface Wanted {
 }
 
 /** A state that can be restored. All times in string form are ISO 8601. */
-export interface Moment {
+export interface RecoveryPoint {
   /** The base snapshot. */
   readonly snapshot: Manifest;
   /** The time of the last included change, or the snapshot's time if that is later. */
@@ -37,7 +37,7 @@ export interface Moment {
 }
 
 /** A range of restorable times. If `snapshot` is set, the range is the single time of that snapshot. */
-export interface Span {
+export interface RecoveryRange {
   readonly from: string;
   readonly to: string;
   readonly cluster: string | null;
@@ -49,75 +49,75 @@ export interface Span {
  * @throws MarmotError (refused) if there is none, if changes are missing from the archive, or if the target is
  * ambiguous.
  */
-export async function findMoment(
+export async function findRecoveryPoint(
   store: Store,
-  { id, at = Infinity, cluster }: Wanted,
+  { id, at = Infinity, cluster }: RecoveryTarget,
   signal: AbortSignal,
-): Promise<Moment> {
+): Promise<RecoveryPoint> {
   const { manifests: all, unreadable } = await readManifests(store, signal);
   const manifests = cluster === undefined ? all : all.filter((manifest) => manifest.cluster?.startsWith(cluster));
-  const cannot = (state: string) =>
-    new MarmotError(`Cannot restore from ${store.description}: ${state}.`, EXIT.refused);
+  const restoreError = (reason: string) =>
+    new MarmotError(`Cannot restore from ${store.description}: ${reason}.`, EXIT.refused);
   if (id !== undefined) {
     const found = all.find((manifest) => manifest.id === id);
-    if (found !== undefined) return alone(found, false);
-    throw cannot(`snapshot ${id} does not exist. Run \`marmot snapshots\` to list the snapshots`);
+    if (found !== undefined) return snapshotOnly(found, false);
+    throw restoreError(`snapshot ${id} does not exist. Run \`marmot snapshots\` to list the snapshots`);
   }
   const before = manifests.filter(({ time }) => Date.parse(time) <= at);
   const newest = before.at(-1);
   if (newest === undefined) {
     const first = manifests[0];
-    const others = first !== undefined
+    const detail = first !== undefined
       ? ` before that time; the earliest was taken at ${first.time}`
       : all.length > 0
-      ? ` of cluster ${cluster?.slice(0, SHOWN_ID)}, only of ${clustersOf(all)}`
+      ? ` of cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}, only of ${formatClusters(all)}`
       : "";
-    throw cannot(`there is no snapshot${others}${unreadable.map((reason) => `. ${reason}`).join("")}`);
+    throw restoreError(`there is no snapshot${detail}${unreadable.map((reason) => `. ${reason}`).join("")}`);
   }
   // Group by cluster ID if there is one, because nodes of one cluster may use different file names.
   const { size } = new Set(before.map(({ cluster, database }) => cluster ?? database));
   if (size > 1) {
-    throw cannot(`it contains snapshots of ${size} clusters. Select one with --cluster-id: ${clustersOf(before)}`);
+    throw restoreError(`it contains snapshots of ${size} clusters. Select one with --cluster-id: ${formatClusters(before)}`);
   }
-  if (newest.cluster === null) return alone(newest);
-  const own = manifests.filter(({ cluster }) => cluster === newest.cluster);
+  if (newest.cluster === null) return snapshotOnly(newest);
+  const clusterManifests = manifests.filter(({ cluster }) => cluster === newest.cluster);
   const archive = new Archive(store, newest.cluster, signal);
-  return await unlessGone(async () => {
-    const lines = await archive.lines();
-    const found = await new Search(archive, lines, own).find(at);
-    if ("snapshot" in found) return found.isLast ? { ...found, until: await untilWhen(found, archive) } : found;
-    throw cannot(
+  return await retryIfMerged(async () => {
+    const chains = await archive.listChains();
+    const found = await new RecoveryPointSearch(archive, chains, clusterManifests).find(at);
+    if ("snapshot" in found) return found.isLast ? { ...found, until: await findCompleteUntil(found, archive) } : found;
+    throw restoreError(
       `the changes between ${found.after} and ${found.before} are missing. Specify another time with --at; ` +
         "`marmot restore --list` shows the available times",
     );
   }).catch((error) => {
-    if (error instanceof SegmentDamagedError) throw cannot(`${error.message}. Specify an earlier time with --at`);
+    if (error instanceof SegmentDamagedError) throw restoreError(`${error.message}. Specify an earlier time with --at`);
     throw error;
   });
 }
 
 /** Lists the clusters, each in the form "3fa94c21 (my.db, latest snapshot 2026-01-31T12:00:05.000Z)". */
-function clustersOf(manifests: readonly Manifest[]): string {
+function formatClusters(manifests: readonly Manifest[]): string {
   const newest = new Map(manifests.map((manifest) => [manifest.cluster ?? manifest.database, manifest]));
   return [...newest].map(([id, { database, time }]) =>
-    `${id.slice(0, SHOWN_ID)} (${database}, latest snapshot ${time})`
+    `${id.slice(0, SHORT_ID_LENGTH)} (${database}, latest snapshot ${time})`
   )
     .join(" and ");
 }
 
-function alone(snapshot: Manifest, isLast = true): Moment {
+function snapshotOnly(snapshot: Manifest, isLast = true): RecoveryPoint {
   return { snapshot, time: snapshot.time, isLast, ...isLast ? { until: snapshot.time } : {} };
 }
 
-async function untilWhen(moment: Moment, archive: Archive): Promise<string> {
-  const seen = await archive.readSeen();
-  const isSame = seen !== undefined &&
-    reachedBy(moment).every((at, shard) => at >= (seen.positions[shard] ?? Infinity));
-  return isSame && seen.time > Date.parse(moment.time) ? iso(seen.time) : moment.time;
+async function findCompleteUntil(point: RecoveryPoint, archive: Archive): Promise<string> {
+  const watermark = await archive.readWatermark();
+  const coversWatermark = watermark !== undefined &&
+    finalSequences(point).every((sequence, shard) => sequence >= (watermark.positions[shard] ?? Infinity));
+  return coversWatermark && watermark.time > Date.parse(point.time) ? formatTime(watermark.time) : point.time;
 }
 
 /** Returns the last sequence on each shard that a recovery point includes. */
-export function reachedBy({ snapshot, messages }: Moment): readonly number[] {
+export function finalSequences({ snapshot, messages }: RecoveryPoint): readonly number[] {
   return messages?.to ?? snapshot.whole ?? snapshot.positions;
 }
 
@@ -132,51 +132,51 @@ interface Gap {
   readonly before: string;
 }
 
-class Search {
+class RecoveryPointSearch {
   constructor(
     private readonly archive: Archive,
-    private readonly lines: readonly Line[],
+    private readonly chains: readonly SegmentChain[],
     private readonly manifests: readonly Manifest[],
   ) {}
 
-  async find(at: number): Promise<Moment | Gap> {
+  async find(at: number): Promise<RecoveryPoint | Gap> {
     const newest = this.manifests.findLast(({ time }) => Date.parse(time) <= at)!;
     // There is no archive, for example because no node was ever started with this store.
-    if (this.lines.length === 0) return alone(newest);
-    const line = this.lines.findLast(([first]) => first!.since <= at);
-    const cut = line && await this.cut(line, at);
-    if (cut === undefined || !reach(cut.positions, newest.positions)) {
+    if (this.chains.length === 0) return snapshotOnly(newest);
+    const chain = this.chains.findLast(([head]) => head!.since <= at);
+    const cut = chain && await this.findCut(chain, at);
+    if (cut === undefined || !isAtOrAfter(cut.positions, newest.positions)) {
       const corrected = await this.afterClockCorrection(newest, at);
       if (corrected !== undefined) return corrected;
     }
-    const base = cut && await this.baseOf(line, cut, at);
-    const following = base && this.following(base, cut!, at);
-    if (cut !== undefined && at <= line!.at(-1)!.until) {
-      return following ?? { after: newest.time, before: iso(await this.first(line!) ?? line!.at(-1)!.until) };
+    const base = cut && await this.findBaseSnapshot(chain, cut, at);
+    const replayed = base && this.withReplay(base, cut!, at);
+    if (cut !== undefined && at <= chain!.at(-1)!.until) {
+      return replayed ?? { after: newest.time, before: formatTime(await this.findEarliestTime(chain!) ?? chain!.at(-1)!.until) };
     }
     // The target is after the last message. A snapshot may be more recent, or a later snapshot may reveal a gap.
-    const found = await this.last(at, newest);
-    const next = this.after(at, reachedBy(found));
+    const found = await this.findLatest(at, newest);
+    const next = this.findGapEnd(at, finalSequences(found));
     if (next !== undefined) return { after: found.time, before: next };
     const isCutOff = cut !== undefined && base === undefined &&
-      cut.positions.some(({ sequence }, shard) => sequence > (reachedBy(found)[shard] ?? 0));
-    return { ...found, isLast: true, ...isCutOff ? { cutOff: iso(line!.at(-1)!.until) } : {} };
+      cut.positions.some(({ sequence }, shard) => sequence > (finalSequences(found)[shard] ?? 0));
+    return { ...found, isLast: true, ...isCutOff ? { cutOff: formatTime(chain!.at(-1)!.until) } : {} };
   }
 
   /**
    * Archive times never decrease, so they stay in the future after a fast clock is corrected. Starting from a snapshot
    * taken after the correction, this selects changes by the broker's original timestamps instead.
    */
-  private async afterClockCorrection(snapshot: Manifest, at: number): Promise<Moment | undefined> {
-    const line = this.lines.at(-1)!;
-    const { until } = line.at(-1)!;
-    const start = until > at ? await this.archive.placeOf(line, snapshot.positions) : -1;
+  private async afterClockCorrection(snapshot: Manifest, at: number): Promise<RecoveryPoint | undefined> {
+    const chain = this.chains.at(-1)!;
+    const { until } = chain.at(-1)!;
+    const start = until > at ? await this.archive.findStartIndex(chain, snapshot.positions) : -1;
     if (start < 0 || snapshot.whole === undefined) return undefined;
     const positions = snapshot.positions.map((sequence) => ({ sequence, digest: null }));
     let time = 0;
     const result = () =>
-      reach(positions, snapshot.whole!) ? this.following(snapshot, { positions, time }, until) : undefined;
-    for (const name of line.slice(start)) {
+      isAtOrAfter(positions, snapshot.whole!) ? this.withReplay(snapshot, { positions, time }, until) : undefined;
+    for (const name of chain.slice(start)) {
       for (const { shard, message } of (await this.archive.read(name)).entries) {
         if (message.sequence <= positions[shard]!.sequence) continue;
         if (message.time > at) return result();
@@ -184,65 +184,65 @@ class Search {
         time = Math.max(time, message.time);
       }
     }
-    const last = result();
-    return last && { ...last, isLast: true };
+    const point = result();
+    return point && { ...point, isLast: true };
   }
 
   /**
    * Returns the latest restorable state up to `at`. Chains that no snapshot connects to are skipped, because an earlier
    * chain may still extend beyond the newest snapshot.
    */
-  private async last(at: number, newest: Manifest): Promise<Moment> {
-    for (const line of this.lines.filter(([first]) => first!.since <= at).toReversed()) {
-      const until = Math.min(at, line.at(-1)!.until);
-      const cut = await this.cut(line, until);
-      const base = await this.baseOf(line, cut, at);
+  private async findLatest(at: number, newest: Manifest): Promise<RecoveryPoint> {
+    for (const chain of this.chains.filter(([head]) => head!.since <= at).toReversed()) {
+      const until = Math.min(at, chain.at(-1)!.until);
+      const cut = await this.findCut(chain, until);
+      const base = await this.findBaseSnapshot(chain, cut, at);
       if (base === undefined) continue;
-      if (reach(cut.positions, newest.positions)) return this.following(base, cut, until);
+      if (isAtOrAfter(cut.positions, newest.positions)) return this.withReplay(base, cut, until);
       break;
     }
-    return alone(newest);
+    return snapshotOnly(newest);
   }
 
   /** Returns the earliest restorable time in a chain, or undefined if no snapshot connects to the chain. */
-  async first(line: Line): Promise<number | undefined> {
-    const { from } = await this.archive.read(line[0]!);
-    const { to } = await this.archive.read(line.at(-1)!);
+  async findEarliestTime(chain: SegmentChain): Promise<number | undefined> {
+    const { from } = await this.archive.read(chain[0]!);
+    const { to } = await this.archive.read(chain.at(-1)!);
     const base = this.manifests.find(({ positions, whole }) =>
-      whole !== undefined && isFrom(from, positions) && reach(to, whole)
+      whole !== undefined && isAtOrBefore(from, positions) && isAtOrAfter(to, whole)
     );
     if (base === undefined) return undefined;
-    const place = await this.archive.placeOf(line, base.whole!);
-    const { from: start, entries } = await this.archive.read(line[place]!);
-    const at = start.map(({ sequence }) => sequence);
-    const isThere = () => base.whole!.every((sequence, shard) => at[shard]! >= sequence);
-    let { since: time } = line[place]!;
+    const index = await this.archive.findStartIndex(chain, base.whole!);
+    const { from: start, entries } = await this.archive.read(chain[index]!);
+    const sequences = start.map(({ sequence }) => sequence);
+    const isReached = () => base.whole!.every((sequence, shard) => sequences[shard]! >= sequence);
+    let { since: time } = chain[index]!;
     for (const entry of entries) {
-      if (isThere()) break;
-      at[entry.shard] = entry.message.sequence;
+      if (isReached()) break;
+      sequences[entry.shard] = entry.message.sequence;
       time = entry.time;
     }
     return Math.max(time, Date.parse(base.time));
   }
 
-  private following(snapshot: Manifest, { positions, time }: Cut, until: number): Moment {
+  private withReplay(snapshot: Manifest, { positions, time }: Cut, until: number): RecoveryPoint {
     const to = positions.map(({ sequence }) => sequence);
     return {
       isLast: false,
       snapshot,
-      time: iso(Math.max(time, Date.parse(snapshot.time))),
+      time: formatTime(Math.max(time, Date.parse(snapshot.time))),
       messages: { archive: this.archive, until, to },
     };
   }
 
-  private async cut(line: Line, at: number): Promise<Cut> {
-    const name = line.findLast(({ since }) => since <= at)!;
+  private async findCut(chain: SegmentChain, at: number): Promise<Cut> {
+    const name = chain.findLast(({ since }) => since <= at)!;
     const { from, entries } = await this.archive.read(name);
     const positions = [...from];
     let time = name.since;
     for (const entry of entries) {
       if (entry.time > at) break;
-      positions[entry.shard] = positionOf(entry.message);
+      positions[entry.shard] = computePosition(entry.message);
       time = entry.time;
     }
     return { positions, time };
@@ -252,33 +252,33 @@ class Search {
    * Returns the newest snapshot from which the chain reaches the cut. Snapshots after `at` are excluded, because they
    * may have a later schema.
    */
-  private async baseOf(line: Line, { positions: cut }: Cut, at: number): Promise<Manifest | undefined> {
-    const { from } = await this.archive.read(line[0]!);
+  private async findBaseSnapshot(chain: SegmentChain, { positions: cut }: Cut, at: number): Promise<Manifest | undefined> {
+    const { from } = await this.archive.read(chain[0]!);
     return this.manifests.findLast(({ positions, whole, time }) =>
-      Date.parse(time) <= at && whole !== undefined && isFrom(from, positions) && reach(cut, whole)
+      Date.parse(time) <= at && whole !== undefined && isAtOrBefore(from, positions) && isAtOrAfter(cut, whole)
     );
   }
 
   /** Returns the time of the first snapshot or chain after `at` that indicates missing changes, if there is one. */
-  private after(at: number, known: readonly number[]): string | undefined {
-    const isNew = ({ positions }: Manifest) => positions.some((sequence, shard) => sequence > (known[shard] ?? 0));
+  private findGapEnd(at: number, reached: readonly number[]): string | undefined {
+    const isNew = ({ positions }: Manifest) => positions.some((sequence, shard) => sequence > (reached[shard] ?? 0));
     const snapshot = this.manifests.find((manifest) => Date.parse(manifest.time) > at && isNew(manifest))?.time;
-    const line = this.lines.find(([first]) => first!.since > at);
-    return snapshot ?? (line === undefined ? undefined : iso(line[0]!.since));
+    const chain = this.chains.find(([head]) => head!.since > at);
+    return snapshot ?? (chain === undefined ? undefined : formatTime(chain[0]!.since));
   }
 }
 
-function iso(time: number): string {
+function formatTime(time: number): string {
   return new Date(time).toISOString();
 }
 
 /** Retries `read` if a concurrent merge removes a segment that it needs. */
-async function unlessGone<T>(look: () => Promise<T>): Promise<T> {
-  for (let tries = 1;; tries++) {
+async function retryIfMerged<T>(read: () => Promise<T>): Promise<T> {
+  for (let attempt = 1;; attempt++) {
     try {
-      return await look();
+      return await read();
     } catch (error) {
-      if (!(error instanceof SegmentGoneError) || tries === TRIES) throw error;
+      if (!(error instanceof SegmentMissingError) || attempt === MAX_ATTEMPTS) throw error;
     }
   }
 }
@@ -288,31 +288,31 @@ async function unlessGone<T>(look: () => Promise<T>): Promise<T> {
  * @param from The cursors of the snapshot's database.
  * @throws SegmentDamagedError if segments are damaged or missing, or belong to different streams than the snapshot.
  */
-export async function* messagesOf(
-  { archive, until, to }: NonNullable<Moment["messages"]>,
+export async function* readArchivedMessages(
+  { archive, until, to }: NonNullable<RecoveryPoint["messages"]>,
   from: Positions,
-): AsyncGenerator<readonly Entry[]> {
-  const at = from.map(({ sequence }) => sequence);
-  const isThere = () => to.every((sequence, shard) => at[shard]! >= sequence);
+): AsyncGenerator<readonly ArchiveEntry[]> {
+  const sequences = from.map(({ sequence }) => sequence);
+  const isReached = () => to.every((sequence, shard) => sequences[shard]! >= sequence);
   let isFirst = true;
-  while (!isThere()) {
-    let isNew = false;
-    for await (const segment of segmentsFrom(archive, until, at)) {
-      if (isFirst && !isSame(from, segment)) {
+  while (!isReached()) {
+    let madeProgress = false;
+    for await (const segment of readSegments(archive, until, sequences)) {
+      if (isFirst && !matchesSegment(from, segment)) {
         throw new SegmentDamagedError("the streams were truncated or recreated after the snapshot was taken");
       }
       isFirst = false;
-      const some = segment.entries.filter(({ shard, message: { sequence } }) =>
-        sequence > at[shard]! && sequence <= to[shard]!
+      const needed = segment.entries.filter(({ shard, message: { sequence } }) =>
+        sequence > sequences[shard]! && sequence <= to[shard]!
       );
       // A snapshot that is far ahead on one shard may already include whole segments.
-      if (some.length === 0) continue;
-      isNew = true;
-      for (const { shard, message } of some) at[shard] = message.sequence;
-      yield some;
-      if (isThere()) return;
+      if (needed.length === 0) continue;
+      madeProgress = true;
+      for (const { shard, message } of needed) sequences[shard] = message.sequence;
+      yield needed;
+      if (isReached()) return;
     }
-    if (!isNew) throw new SegmentDamagedError("the changes after the snapshot are missing");
+    if (!madeProgress) throw new SegmentDamagedError("the changes after the snapshot are missing");
   }
 }
 
@@ -320,18 +320,18 @@ export async function* messagesOf(
  * Yields a chain's segments from `sequences` onward. Ends early if a segment is merged concurrently, in which case the
  * caller must call it again.
  */
-async function* segmentsFrom(archive: Archive, until: number, at: readonly number[]): AsyncGenerator<Segment> {
-  const following = await unlessGone(async () => {
-    const line = (await archive.lines()).findLast(([first]) => first!.since <= until);
-    const place = line === undefined ? -1 : await archive.placeOf(line, at);
-    return place < 0 ? [] : line!.slice(place);
+async function* readSegments(archive: Archive, until: number, sequences: readonly number[]): AsyncGenerator<Segment> {
+  const following = await retryIfMerged(async () => {
+    const chain = (await archive.listChains()).findLast(([first]) => first!.since <= until);
+    const index = chain === undefined ? -1 : await archive.findStartIndex(chain, sequences);
+    return index < 0 ? [] : chain!.slice(index);
   });
   if (following.length === 0) {
     throw new SegmentDamagedError("the changes after the snapshot were removed during the restore");
   }
   for (const name of following) {
     const segment = await archive.read(name).catch((error) => {
-      if (!(error instanceof SegmentGoneError)) throw error;
+      if (!(error instanceof SegmentMissingError)) throw error;
     });
     if (segment === undefined) return;
     yield segment;
@@ -339,41 +339,41 @@ async function* segmentsFrom(archive: Archive, until: number, at: readonly numbe
 }
 
 /** Returns false if the segment has a different message at any of the positions. */
-function isSame(positions: Positions, { from, entries }: Segment): boolean {
+function matchesSegment(positions: Positions, { from, entries }: Segment): boolean {
   return positions.every(({ sequence, digest }, shard) => {
-    const known = from[shard]!.sequence === sequence
+    const archived = from[shard]!.sequence === sequence
       ? from[shard]
       : entries.filter((entry) => entry.shard === shard && entry.message.sequence === sequence).map(({ message }) =>
-        positionOf(message)
+        computePosition(message)
       )[0];
-    return digest === null || (known?.digest ?? digest) === digest;
+    return digest === null || (archived?.digest ?? digest) === digest;
   });
 }
 
 /** Lists the restorable time ranges of each cluster, oldest first. */
-export async function listMoments(store: Store, signal: AbortSignal): Promise<Span[]> {
+export async function listRecoveryRanges(store: Store, signal: AbortSignal): Promise<RecoveryRange[]> {
   const { manifests } = await readManifests(store, signal);
-  const spans: Span[] = [];
+  const ranges: RecoveryRange[] = [];
   for (const cluster of new Set(manifests.map(({ cluster }) => cluster))) {
-    const own = manifests.filter((manifest) => manifest.cluster === cluster);
-    const found = cluster === null ? [] : await unlessGone(async () => {
+    const clusterManifests = manifests.filter((manifest) => manifest.cluster === cluster);
+    const found = cluster === null ? [] : await retryIfMerged(async () => {
       const archive = new Archive(store, cluster, signal);
-      const lines = await archive.lines();
-      const search = new Search(archive, lines, own);
+      const chains = await archive.listChains();
+      const search = new RecoveryPointSearch(archive, chains, clusterManifests);
       // Omit damaged chains, which cannot be restored.
       const unlessDamaged = (error: unknown) => {
         if (!isDamaged(error)) throw error;
         return undefined;
       };
-      const firsts = await Promise.all(lines.map((line) => search.first(line).catch(unlessDamaged)));
-      return lines.flatMap((line, place): Span[] => {
-        const [from, to] = [firsts[place], line.at(-1)!.until];
-        return from === undefined ? [] : [{ from: iso(Math.min(from, to)), to: iso(to), cluster }];
+      const startTimes = await Promise.all(chains.map((chain) => search.findEarliestTime(chain).catch(unlessDamaged)));
+      return chains.flatMap((chain, index): RecoveryRange[] => {
+        const [from, to] = [startTimes[index], chain.at(-1)!.until];
+        return from === undefined ? [] : [{ from: formatTime(Math.min(from, to)), to: formatTime(to), cluster }];
       });
     });
     const isOutside = ({ time }: Manifest) => !found.some(({ from, to }) => from <= time && time <= to);
-    const single = own.filter(isOutside).map(({ id, time }) => ({ from: time, to: time, cluster, snapshot: id }));
-    spans.push(...[...found, ...single].sort((one, other) => one.from < other.from ? -1 : 1));
+    const single = clusterManifests.filter(isOutside).map(({ id, time }) => ({ from: time, to: time, cluster, snapshot: id }));
+    ranges.push(...[...found, ...single].sort((a, b) => a.from < b.from ? -1 : 1));
   }
-  return spans;
+  return ranges;
 }

@@ -2,24 +2,24 @@
 import type { Clock } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
-import { readFact } from "../../sqlite/catalog/internal_tables.ts";
+import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { findMoment, reachedBy } from "./recovery_points.ts";
+import { findRecoveryPoint, finalSequences } from "./recovery_points.ts";
 
-const LOOK_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 /** Allows for a failover: another node takes over archiving only after the 30-second lease expires. */
-const PATIENCE_MS = 90_000;
+const TIMEOUT_MS = 90_000;
 
 /** Waits until the store has every change that the database has applied. Returns false on timeout. */
-export async function untilStored(store: Store, dbPath: string, clock: Clock, signal: AbortSignal): Promise<boolean> {
+export async function waitForArchive(store: Store, dbPath: string, clock: Clock, signal: AbortSignal): Promise<boolean> {
   const db = openDatabase(dbPath, { readOnly: true });
-  const wanted = readPositions(db);
-  const cluster = readFact(db, "cluster");
+  const cursors = readPositions(db);
+  const cluster = readMetadata(db, "cluster");
   db.close();
-  for (const until = clock.now() + PATIENCE_MS; clock.now() < until;) {
-    const there = reachedBy(await findMoment(store, { cluster }, signal));
-    if ([...wanted].every(([shard, { sequence }]) => (there[shard] ?? 0) >= sequence)) return true;
-    await clock.sleep(LOOK_MS, signal);
+  for (const deadline = clock.now() + TIMEOUT_MS; clock.now() < deadline;) {
+    const archived = finalSequences(await findRecoveryPoint(store, { cluster }, signal));
+    if ([...cursors].every(([shard, { sequence }]) => (archived[shard] ?? 0) >= sequence)) return true;
+    await clock.sleep(POLL_INTERVAL_MS, signal);
   }
   return false;
 }

@@ -2,7 +2,7 @@
 import type { Broker } from "../../core/broker_interface.ts";
 import { readManifests } from "./manifest.ts";
 
-export interface Wanted {
+export interface SnapshotRequirements {
   /** The ID of the node's cluster. */
   readonly cluster: string | undefined;
   /** The minimum sequence that the snapshot must include on each shard, so that the node does not move backward. */
@@ -12,19 +12,19 @@ export interface Wanted {
 }
 
 /** Returns the ID of the newest cached snapshot, or undefined if it is missing or does not meet the requirements. */
-export async function newestFor(
-  { newest, streams }: Pick<Broker, "newest" | "streams">,
-  { cluster, from, migrations }: Wanted,
+export async function findCachedSnapshot(
+  { newest: cache, streams }: Pick<Broker, "newest" | "streams">,
+  { cluster, from, migrations }: SnapshotRequirements,
   signal: AbortSignal,
 ): Promise<string | undefined> {
-  const last = newest && (await readManifests(newest, signal)).manifests.at(-1);
-  if (last === undefined || last.cluster !== cluster || !last.settled) return undefined;
-  if (migrations !== undefined && migrations !== last.migrations) return undefined;
-  const { positions, whole = positions } = last;
+  const manifest = cache && (await readManifests(cache, signal)).manifests.at(-1);
+  if (manifest === undefined || manifest.cluster !== cluster || !manifest.settled) return undefined;
+  if (migrations !== undefined && migrations !== manifest.migrations) return undefined;
+  const { positions, whole = positions } = manifest;
   for (const [shard, stream] of streams.entries()) {
     const { firstSequence, lastSequence } = await stream.state();
-    const at = positions[shard] ?? 0;
-    if (at < (from[shard] ?? 0) || at + 1 < firstSequence || (whole[shard] ?? 0) > lastSequence) return undefined;
+    const position = positions[shard] ?? 0;
+    if (position < (from[shard] ?? 0) || position + 1 < firstSequence || (whole[shard] ?? 0) > lastSequence) return undefined;
   }
-  return last.id;
+  return manifest.id;
 }

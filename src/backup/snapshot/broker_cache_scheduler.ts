@@ -3,38 +3,38 @@
  * shares the broker's disks, so it is kept small and is emptied when disk space runs low.
  */
 import { statSync } from "node:fs";
-import { type Broker, KEPT_DATABASE_BYTES } from "../../core/broker_interface.ts";
+import { type Broker, MAX_CACHED_DATABASE_BYTES } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
-import { type Known, NEVER, SnapshotKeeper, type Surroundings } from "./scheduler.ts";
+import { type SnapshotRecord, NO_SNAPSHOT, SnapshotScheduler, type SnapshotContext } from "./scheduler.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 
-const KEY = jsonKey("newest-snapshots", NEVER);
-const KEEP = 2;
+const KEY = jsonKey("newest-snapshots", NO_SNAPSHOT);
+const RETAINED_SNAPSHOTS = 2;
 const HOUR_MS = 60 * 60 * 1_000;
 const DAY_MS = 24 * HOUR_MS;
 /** The cache is emptied below this much free disk space, because all nodes stall if the streams cannot grow. */
-const LEAST_FREE_BYTES = 1024 * 1024 * 1024;
-const TOO_LARGE =
+const MIN_FREE_BYTES = 1024 * 1024 * 1024;
+const TOO_LARGE_MESSAGE =
   "database is too large for the broker's snapshot cache; snapshots will be created on demand for joins and resyncs";
 
 /**
  * Maintains the cache until the signal is aborted.
  * @param everyMs The minimum interval between snapshots.
  */
-export async function keepNewest(broker: Broker, node: Surroundings, everyMs: number = HOUR_MS): Promise<void> {
+export async function runBrokerCacheScheduler(broker: Broker, context: SnapshotContext, everyMs: number = HOUR_MS): Promise<void> {
   const { newest, registry } = broker;
   if (newest === undefined || !supportsKeys(registry)) return;
-  await new NewestKeeper(broker, newest, node, everyMs).keep();
+  await new BrokerCacheScheduler(broker, newest, context, everyMs).run();
 }
 
-class NewestKeeper extends SnapshotKeeper {
-  protected override readonly isGentle = true;
+class BrokerCacheScheduler extends SnapshotScheduler {
+  protected override readonly isThrottled = true;
   /** The monotonic time before which no snapshot is attempted. */
   private notBefore = -Infinity;
   /** This node's cursors at the last check, and the time of that check. */
-  private looked: { readonly cursors: string; readonly at: number } | undefined;
+  private lastCheck: { readonly cursors: string; readonly at: number } | undefined;
   private isTooLarge = false;
   /** While disk space is low, the time of the next cleanup. */
   private cleanupAfter = -Infinity;
@@ -42,85 +42,85 @@ class NewestKeeper extends SnapshotKeeper {
   constructor(
     private readonly broker: Broker,
     private readonly store: Store,
-    around: Surroundings,
+    context: SnapshotContext,
     everyMs: number,
   ) {
-    super({ store, everyMs, keep: KEEP }, broker.registry, around, KEY);
+    super({ store, everyMs, keep: RETAINED_SNAPSHOTS }, broker.registry, context, KEY);
   }
 
   /**
    * Failures are not reported as problems. The NATS account may forbid the bucket or lack space for it, in which case
    * joining nodes request a snapshot from a peer.
    */
-  protected override outcome() {
-    const { clock, log } = this.around.runtime;
-    const failed = (error: Error) => {
-      const later = error instanceof BrokerUnreachableError ? this.plan.everyMs : DAY_MS;
-      this.notBefore = clock.now() + later;
+  protected override createReporter() {
+    const { clock, log } = this.context.runtime;
+    const onFailure = (error: Error) => {
+      const delayMs = error instanceof BrokerUnreachableError ? this.plan.everyMs : DAY_MS;
+      this.notBefore = clock.now() + delayMs;
       log.debug("cannot cache snapshot in the broker; will retry later", { reason: error.message });
     };
-    return { over: () => {}, failed };
+    return { onSuccess: () => {}, onFailure };
   }
 
   /** Adds the cache's size and growth conditions. An idle node checks the registry only once per interval. */
-  protected override async isMine(): Promise<boolean> {
-    const { runtime: { clock }, status } = this.around;
+  protected override async claimIfDue(): Promise<boolean> {
+    const { runtime: { clock }, status } = this.context;
     const { connected, shards } = status();
-    if (!connected || !await this.hasRoom() || clock.now() < this.notBefore) return false;
+    if (!connected || !await this.checkFreeSpace() || clock.now() < this.notBefore) return false;
     const cursors = shards.map(({ cursor }) => cursor).join();
-    const { looked, plan: { everyMs } } = this;
-    if (looked?.cursors === cursors && clock.now() - looked.at < everyMs) return false;
-    this.looked = { cursors, at: clock.now() };
+    const { lastCheck, plan: { everyMs } } = this;
+    if (lastCheck?.cursors === cursors && clock.now() - lastCheck.at < everyMs) return false;
+    this.lastCheck = { cursors, at: clock.now() };
     const now = Date.now();
     // A new cluster also waits one interval before its first snapshot.
-    const known = await KEY.update(this.registry, (known) => known === NEVER ? { ...NEVER, time: now } : known);
-    if (known.time + everyMs > now) {
-      this.notBefore = clock.now() + known.time + everyMs - now;
-      this.looked = undefined;
+    const record = await KEY.update(this.registry, (record) => record === NO_SNAPSHOT ? { ...NO_SNAPSHOT, time: now } : record);
+    if (record.time + everyMs > now) {
+      this.notBefore = clock.now() + record.time + everyMs - now;
+      this.lastCheck = undefined;
       return false;
     }
-    return (await this.lacksLast() || await this.isWorthIt(known)) && this.isSmall() && await this.fitsOnDisk() &&
-      await super.isMine();
+    return (await this.isLastSnapshotMissing() || await this.isWorthwhile(record)) && this.checkDatabaseSize() && await this.fitsOnDisk() &&
+      await super.claimIfDue();
   }
 
-  protected override async make(): Promise<Manifest> {
-    const { signal } = this.around;
+  protected override async takeSnapshot(): Promise<Manifest> {
+    const { signal } = this.context;
     // The bucket holds only two snapshots, so make room first.
-    const before = (await readManifests(this.store, signal)).manifests.slice(0, 1 - KEEP);
-    for (const { id } of before) await removeSnapshot(this.store, id, signal);
-    const made = await super.make();
-    await this.removeHandedOver();
-    return made;
+    const older = (await readManifests(this.store, signal)).manifests.slice(0, 1 - RETAINED_SNAPSHOTS);
+    for (const { id } of older) await removeSnapshot(this.store, id, signal);
+    const manifest = await super.takeSnapshot();
+    await this.removeOldTransfers();
+    return manifest;
   }
 
-  protected override async factOf(manifest: Manifest): Promise<Known> {
+  protected override async createRecord(manifest: Manifest): Promise<SnapshotRecord> {
     const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
     const streamed = states.reduce((sum, { bytes }) => sum + bytes, 0);
-    return { ...await super.factOf(manifest), stored: manifest.stored, streamed };
+    return { ...await super.createRecord(manifest), stored: manifest.stored, streamed };
   }
 
   /**
    * Returns whether a new snapshot is worthwhile: it should cost no more than the changes since the last snapshot,
    * which it saves a joining node from reading.
    */
-  private async isWorthIt({ id, time, positions, stored = 0, streamed = 0 }: Known): Promise<boolean> {
+  private async isWorthwhile({ id, time, positions, stored = 0, streamed = 0 }: SnapshotRecord): Promise<boolean> {
     if (id === undefined || Date.now() - time >= DAY_MS) return true;
     const states = await Promise.all(this.broker.streams.map((stream) => stream.state()));
-    const all = states.reduce((sum, { bytes }) => sum + bytes, 0);
+    const totalBytes = states.reduce((sum, { bytes }) => sum + bytes, 0);
     // A full stream discards old messages instead of growing, so also estimate the new bytes from the sequences.
-    const later = states.map(({ firstSequence, lastSequence, bytes }, shard) =>
+    const newBytesByShard = states.map(({ firstSequence, lastSequence, bytes }, shard) =>
       bytes * Math.min(1, (lastSequence - (positions[shard] ?? 0)) / Math.max(1, lastSequence + 1 - firstSequence))
     );
-    const since = Math.max(all - streamed, later.reduce((sum, bytes) => sum + bytes, 0));
+    const newBytes = Math.max(totalBytes - streamed, newBytesByShard.reduce((sum, bytes) => sum + bytes, 0));
     // The limit of half the streams' size keeps the cached snapshot within their retention window.
-    return since > 0 && since >= Math.min(stored, all / 2);
+    return newBytes > 0 && newBytes >= Math.min(stored, totalBytes / 2);
   }
 
-  private isSmall(): boolean {
-    const { dbPath, runtime: { clock, log } } = this.around;
+  private checkDatabaseSize(): boolean {
+    const { dbPath, runtime: { clock, log } } = this.context;
     const { size } = statSync(dbPath);
-    if (size <= KEPT_DATABASE_BYTES) return true;
-    if (!this.isTooLarge) log.info(TOO_LARGE, { bytes: size, most: KEPT_DATABASE_BYTES });
+    if (size <= MAX_CACHED_DATABASE_BYTES) return true;
+    if (!this.isTooLarge) log.info(TOO_LARGE_MESSAGE, { bytes: size, most: MAX_CACHED_DATABASE_BYTES });
     this.isTooLarge = true;
     this.notBefore = clock.now() + DAY_MS;
     return false;
@@ -129,28 +129,28 @@ class NewestKeeper extends SnapshotKeeper {
   /** Creating a snapshot needs space for a temporary copy of the database and for the stored chunks. */
   private async fitsOnDisk(): Promise<boolean> {
     const free = await this.broker.freeBytes?.() ?? Infinity;
-    return free - 2 * statSync(this.around.dbPath).size >= LEAST_FREE_BYTES;
+    return free - 2 * statSync(this.context.dbPath).size >= MIN_FREE_BYTES;
   }
 
   /** Returns whether the broker has enough free disk space, and empties the cache if it does not. */
-  private async hasRoom(): Promise<boolean> {
-    const { runtime: { clock, log }, signal } = this.around;
+  private async checkFreeSpace(): Promise<boolean> {
+    const { runtime: { clock, log }, signal } = this.context;
     const free = await this.broker.freeBytes?.() ?? Infinity;
-    if (free >= LEAST_FREE_BYTES) return true;
+    if (free >= MIN_FREE_BYTES) return true;
     if (clock.now() < this.cleanupAfter) return false;
     this.cleanupAfter = clock.now() + this.plan.everyMs;
     const { manifests } = await readManifests(this.store, signal);
     if (manifests.length > 0) log.warn("broker disk is nearly full; removing cached snapshots", { free });
     // A timestamp in the future stops all nodes from caching snapshots for a day.
-    await KEY.set(this.registry, { ...NEVER, time: Date.now() + DAY_MS });
+    await KEY.set(this.registry, { ...NO_SNAPSHOT, time: Date.now() + DAY_MS });
     for (const { id } of manifests) await removeSnapshot(this.store, id, signal);
-    await this.removeHandedOver();
+    await this.removeOldTransfers();
     return false;
   }
 
   /** Removes on-demand snapshots older than a day, which the requesting nodes have downloaded by now. */
-  private async removeHandedOver(): Promise<void> {
-    const { broker: { handover }, around: { signal } } = this;
+  private async removeOldTransfers(): Promise<void> {
+    const { broker: { handover }, context: { signal } } = this;
     if (handover === undefined) return;
     const { manifests } = await readManifests(handover, signal);
     const old = manifests.filter(({ time }) => Date.parse(time) < Date.now() - DAY_MS);

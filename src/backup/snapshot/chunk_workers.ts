@@ -4,37 +4,37 @@
  */
 import { availableParallelism } from "node:os";
 import { constants, type ZstdOptions } from "node:zlib";
-import { Thread } from "../../sqlite/driver/worker_thread.ts";
-import type { Piece } from "./manifest.ts";
+import { WorkerThread } from "../../sqlite/driver/worker_thread.ts";
+import type { Chunk } from "./manifest.ts";
 
 /** Level 2 takes a third of the time of level 3 and produces 3% more output. */
-const LEVEL = 2;
+const COMPRESSION_LEVEL = 2;
 /** Additional threads would only wait for the disk. */
-const MOST_THREADS = 4;
+const MAX_THREADS = 4;
 /** Extra room in the output buffer, so that even incompressible data fits and needs no concatenation. */
-const ROOM_BYTES = 64 * 1024;
+const OUTPUT_SLACK_BYTES = 64 * 1024;
 /** Syncing periodically overlaps disk writes with downloads and shortens the final sync. */
-const SYNC_EVERY = 8;
+const CHUNKS_PER_SYNC = 8;
 
-interface Place {
+interface FileLocation {
   readonly path: string;
   /** Byte offset of the chunk in the file. */
   readonly at: number;
 }
 
-interface Packing extends Place {
+interface CompressJob extends FileLocation {
   readonly bytes: number;
   readonly options: ZstdOptions;
 }
 
-interface Packed {
+interface CompressedChunk {
   readonly digest: string;
   /** The first `length` bytes are the compressed chunk. */
   readonly data: ArrayBuffer;
   readonly length: number;
 }
 
-interface Unpacking extends Place, Piece {
+interface DecompressJob extends FileLocation, Chunk {
   /** The compressed chunk. If omitted, the worker only checks whether the file already contains the chunk. */
   readonly data?: ArrayBuffer;
   readonly options?: ZstdOptions;
@@ -43,12 +43,12 @@ interface Unpacking extends Place, Piece {
 }
 
 /** A pool of threads that run the same function. Jobs are assigned round-robin. */
-class Threads<Data, Result> implements AsyncDisposable {
-  private readonly threads: Thread<Data, Result>[];
+class ThreadPool<Data, Result> implements AsyncDisposable {
+  private readonly threads: WorkerThread<Data, Result>[];
   private next = 0;
 
   constructor(count: number, work: (data: Data) => Result, niceness?: number) {
-    this.threads = Array.from({ length: count }, () => new Thread(work, niceness));
+    this.threads = Array.from({ length: count }, () => new WorkerThread(work, niceness));
   }
 
   run(data: Data, signal?: AbortSignal): Promise<Result> {
@@ -60,21 +60,21 @@ class Threads<Data, Result> implements AsyncDisposable {
   }
 }
 
-const threadsFor = (pieces: number) => Math.max(1, Math.min(pieces, availableParallelism(), MOST_THREADS));
+const chooseThreadCount = (concurrency: number) => Math.max(1, Math.min(concurrency, availableParallelism(), MAX_THREADS));
 
 /** Reads chunks from a file and compresses them. */
-export class Packer implements AsyncDisposable {
-  private readonly threads: Threads<Packing, Packed>;
+export class ChunkCompressor implements AsyncDisposable {
+  private readonly threads: ThreadPool<CompressJob, CompressedChunk>;
 
-  constructor(private readonly path: string, atOnce: number) {
-    this.threads = new Threads(threadsFor(atOnce), packPiece);
+  constructor(private readonly path: string, concurrency: number) {
+    this.threads = new ThreadPool(chooseThreadCount(concurrency), packPiece);
   }
 
   /** Returns the compressed chunk and its digest. The caller must release `data` with `releaseBuffer`. */
-  async pack(at: number, bytes: number, signal: AbortSignal): Promise<{ digest: string; data: Uint8Array }> {
-    const params = { [constants.ZSTD_c_compressionLevel]: LEVEL, [constants.ZSTD_c_checksumFlag]: 1 };
-    const options = { params, chunkSize: bytes + ROOM_BYTES };
-    const { digest, data, length } = await this.threads.run({ path: this.path, at, bytes, options }, signal);
+  async compress(offset: number, bytes: number, signal: AbortSignal): Promise<{ digest: string; data: Uint8Array }> {
+    const params = { [constants.ZSTD_c_compressionLevel]: COMPRESSION_LEVEL, [constants.ZSTD_c_checksumFlag]: 1 };
+    const options = { params, chunkSize: bytes + OUTPUT_SLACK_BYTES };
+    const { digest, data, length } = await this.threads.run({ path: this.path, at: offset, bytes, options }, signal);
     return { digest, data: new Uint8Array(data, 0, length) };
   }
 
@@ -84,18 +84,18 @@ export class Packer implements AsyncDisposable {
 }
 
 /** Decompresses chunks and writes them to their offsets in a file. */
-export class Unpacker implements AsyncDisposable {
-  private readonly threads: Threads<Unpacking, boolean>;
+export class ChunkWriter implements AsyncDisposable {
+  private readonly threads: ThreadPool<DecompressJob, boolean>;
   private written = 0;
 
-  constructor(private readonly path: string, atOnce: number) {
+  constructor(private readonly path: string, concurrency: number) {
     // Use normal priority, because the application may be unable to start until the restore finishes.
-    this.threads = new Threads(threadsFor(atOnce), unpackPiece, 0);
+    this.threads = new ThreadPool(chooseThreadCount(concurrency), unpackPiece, 0);
   }
 
   /** Returns whether the file already contains the chunk. */
-  isThere(at: number, piece: Piece, signal: AbortSignal): Promise<boolean> {
-    return this.threads.run({ path: this.path, at, ...piece, isSynced: false }, signal);
+  hasChunk(offset: number, chunk: Chunk, signal: AbortSignal): Promise<boolean> {
+    return this.threads.run({ path: this.path, at: offset, ...chunk, isSynced: false }, signal);
   }
 
   /**
@@ -103,13 +103,13 @@ export class Unpacker implements AsyncDisposable {
    * @param compressed The buffer may be transferred to the worker, so the caller must not use it afterward.
    * @returns False if the chunk is damaged, in which case nothing is written.
    */
-  write(at: number, piece: Piece, compressed: Uint8Array): Promise<boolean> {
+  write(offset: number, chunk: Chunk, compressed: Uint8Array): Promise<boolean> {
     const { buffer, byteLength } = compressed;
-    const isAlone = buffer instanceof ArrayBuffer && buffer.byteLength === byteLength;
-    const data = isAlone ? buffer : new Uint8Array(compressed).buffer;
-    const isSynced = ++this.written % SYNC_EVERY === 0;
-    const options = { maxOutputLength: piece.bytes, chunkSize: piece.bytes + ROOM_BYTES };
-    return this.threads.run({ path: this.path, at, ...piece, data, options, isSynced });
+    const ownsBuffer = buffer instanceof ArrayBuffer && buffer.byteLength === byteLength;
+    const data = ownsBuffer ? buffer : new Uint8Array(compressed).buffer;
+    const isSynced = ++this.written % CHUNKS_PER_SYNC === 0;
+    const options = { maxOutputLength: chunk.bytes, chunkSize: chunk.bytes + OUTPUT_SLACK_BYTES };
+    return this.threads.run({ path: this.path, at: offset, ...chunk, data, options, isSynced });
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -118,12 +118,12 @@ export class Unpacker implements AsyncDisposable {
 }
 
 /** Frees a buffer immediately. The garbage collector would let 64 MB accumulate in each thread. */
-export function free({ buffer }: Uint8Array): void {
+export function releaseBuffer({ buffer }: Uint8Array): void {
   if (buffer instanceof ArrayBuffer) buffer.transfer(0);
 }
 
 /** Reads, hashes and compresses a chunk. Runs in a `Thread`, so it must not refer to anything outside its body. */
-function packPiece({ path, at, bytes, options }: Packing): Packed {
+function packPiece({ path, at, bytes, options }: CompressJob): CompressedChunk {
   const { openSync, readSync, closeSync } = globalThis.process.getBuiltinModule("node:fs");
   const { zstdCompressSync } = globalThis.process.getBuiltinModule("node:zlib");
   const { createHash } = globalThis.process.getBuiltinModule("node:crypto");
@@ -147,7 +147,7 @@ function packPiece({ path, at, bytes, options }: Packing): Packed {
 }
 
 /** Verifies a chunk and, if `data` is set, writes it. Runs in a `Thread`, so it must be self-contained. */
-function unpackPiece({ path, at, bytes, digest, data, options, isSynced }: Unpacking): boolean {
+function unpackPiece({ path, at, bytes, digest, data, options, isSynced }: DecompressJob): boolean {
   const { openSync, readSync, writeSync, fdatasyncSync, closeSync } = globalThis.process.getBuiltinModule("node:fs");
   const { zstdDecompressSync } = globalThis.process.getBuiltinModule("node:zlib");
   const { createHash } = globalThis.process.getBuiltinModule("node:crypto");

@@ -2,17 +2,17 @@
 import { open } from "node:fs/promises";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { damaged, type Manifest, type Piece, pieceName } from "./manifest.ts";
-import { free, Packer, Unpacker } from "./chunk_workers.ts";
+import { damagedSnapshotError, type Manifest, type Chunk, chunkName } from "./manifest.ts";
+import { releaseBuffer, ChunkCompressor, ChunkWriter } from "./chunk_workers.ts";
 
-const PIECE_BYTES = 4 * 1024 * 1024;
+const CHUNK_BYTES = 4 * 1024 * 1024;
 /** The number of chunks in flight, which bounds memory use. */
-const AT_ONCE = 3;
+const CONCURRENCY = 3;
 /** After each chunk, a throttled upload sleeps this many times as long as the chunk took. */
-const REST = 4;
-const SAY_MS = 5_000;
+const IDLE_FACTOR = 4;
+const PROGRESS_INTERVAL_MS = 5_000;
 
-export interface Work {
+export interface TransferContext {
   readonly store: Store;
   readonly clock: Clock;
   readonly log: Log;
@@ -24,57 +24,57 @@ export interface Work {
  * @param isThrottled Idle most of the time, to leave the broker and its disk available for replication.
  * @returns The chunk list and the total compressed size in bytes.
  */
-export async function storePieces(
+export async function uploadChunks(
   path: string,
   bytes: number,
   id: string,
-  { store, clock, log, signal }: Work,
-  isGentle: boolean,
-): Promise<{ readonly pieces: readonly Piece[]; readonly stored: number }> {
-  const pieces = new Array<Piece>(Math.ceil(bytes / PIECE_BYTES));
-  const say: Log["info"] = (...said) => isGentle ? log.debug(...said) : log.info(...said);
-  const progress = new Progress("uploading snapshot", bytes, clock, say);
+  { store, clock, log, signal }: TransferContext,
+  isThrottled: boolean,
+): Promise<{ readonly chunks: readonly Chunk[]; readonly stored: number }> {
+  const chunks = new Array<Chunk>(Math.ceil(bytes / CHUNK_BYTES));
+  const logProgress: Log["info"] = (...args) => isThrottled ? log.debug(...args) : log.info(...args);
+  const progress = new ProgressLogger("uploading snapshot", bytes, clock, logProgress);
   let stored = 0;
-  const atOnce = isGentle ? 1 : AT_ONCE;
-  await using packer = new Packer(path, atOnce);
-  await eachPiece(pieces.length, atOnce, signal, async (place, stop) => {
-    const begun = clock.now();
-    const at = place * PIECE_BYTES;
-    const length = Math.min(PIECE_BYTES, bytes - at);
-    const { digest, data } = await packer.pack(at, length, stop);
-    await store.put(pieceName(id, place), data, stop);
-    pieces[place] = { digest, bytes: length };
+  const concurrency = isThrottled ? 1 : CONCURRENCY;
+  await using compressor = new ChunkCompressor(path, concurrency);
+  await forEachChunk(chunks.length, concurrency, signal, async (index, chunkSignal) => {
+    const startedAt = clock.now();
+    const offset = index * CHUNK_BYTES;
+    const length = Math.min(CHUNK_BYTES, bytes - offset);
+    const { digest, data } = await compressor.compress(offset, length, chunkSignal);
+    await store.put(chunkName(id, index), data, chunkSignal);
+    chunks[index] = { digest, bytes: length };
     stored += data.length;
-    free(data);
+    releaseBuffer(data);
     progress.add(length);
-    if (isGentle) await clock.sleep((clock.now() - begun) * REST, stop);
+    if (isThrottled) await clock.sleep((clock.now() - startedAt) * IDLE_FACTOR, chunkSignal);
   });
-  return { pieces, stored };
+  return { chunks, stored };
 }
 
 /**
  * Downloads a snapshot into the existing file at `path`. Chunks that the file already contains from an interrupted
  * attempt are verified and not downloaded again.
  */
-export async function fetchPieces(
+export async function downloadChunks(
   path: string,
   manifest: Manifest,
-  pieces: readonly Piece[],
-  { store, clock, log, signal }: Work,
+  chunks: readonly Chunk[],
+  { store, clock, log, signal }: TransferContext,
 ): Promise<void> {
   const { id, bytes } = manifest;
-  const progress = new Progress("downloading snapshot", bytes, clock, (...said) => log.info(...said));
-  await using unpacker = new Unpacker(path, AT_ONCE);
+  const progress = new ProgressLogger("downloading snapshot", bytes, clock, (...args) => log.info(...args));
+  await using writer = new ChunkWriter(path, CONCURRENCY);
   await using file = await open(path, "r+");
   const { size } = await file.stat();
-  await eachPiece(pieces.length, AT_ONCE, signal, async (place, stop) => {
-    const [at, piece, name] = [place * PIECE_BYTES, pieces[place]!, pieceName(id, place)];
-    if (at + piece.bytes > size || !await unpacker.isThere(at, piece, stop)) {
-      const data = await store.get(name, stop);
-      if (data === undefined) throw damaged(store, id, `${name} is missing`);
-      if (!await unpacker.write(at, piece, data)) throw damaged(store, id, `${name} is damaged`);
+  await forEachChunk(chunks.length, CONCURRENCY, signal, async (index, chunkSignal) => {
+    const [offset, chunk, name] = [index * CHUNK_BYTES, chunks[index]!, chunkName(id, index)];
+    if (offset + chunk.bytes > size || !await writer.hasChunk(offset, chunk, chunkSignal)) {
+      const data = await store.get(name, chunkSignal);
+      if (data === undefined) throw damagedSnapshotError(store, id, `${name} is missing`);
+      if (!await writer.write(offset, chunk, data)) throw damagedSnapshotError(store, id, `${name} is damaged`);
     }
-    progress.add(piece.bytes);
+    progress.add(chunk.bytes);
   });
   // Discard trailing data from an earlier attempt, and make the file durable.
   await file.truncate(bytes);
@@ -82,56 +82,56 @@ export async function fetchPieces(
 }
 
 /** Runs `work` for each chunk index with limited concurrency. The first failure aborts the rest and is rethrown. */
-async function eachPiece(
+async function forEachChunk(
   count: number,
-  atOnce: number,
+  concurrency: number,
   signal: AbortSignal,
-  work: (place: number, stop: AbortSignal) => Promise<void>,
+  work: (index: number, chunkSignal: AbortSignal) => Promise<void>,
 ): Promise<void> {
   const failed = new AbortController();
-  const stop = AbortSignal.any([signal, failed.signal]);
+  const chunkSignal = AbortSignal.any([signal, failed.signal]);
   let next = 0;
-  const inTurn = async () => {
+  const runWorker = async () => {
     while (next < count) {
-      stop.throwIfAborted();
-      await work(next++, stop);
+      chunkSignal.throwIfAborted();
+      await work(next++, chunkSignal);
     }
   };
-  const turns = Array.from({ length: atOnce }, () =>
-    inTurn().catch((error) => {
-      if (!stop.aborted) failed.abort(error);
+  const workers = Array.from({ length: concurrency }, () =>
+    runWorker().catch((error) => {
+      if (!chunkSignal.aborted) failed.abort(error);
     }));
-  await Promise.all(turns);
-  stop.throwIfAborted();
+  await Promise.all(workers);
+  chunkSignal.throwIfAborted();
 }
 
 /** Periodically logs a transfer's progress, speed and estimated remaining time. */
-class Progress {
+class ProgressLogger {
   private done = 0;
   private readonly start: number;
-  private saidAt: number;
+  private loggedAt: number;
 
   constructor(
-    private readonly says: string,
+    private readonly message: string,
     private readonly bytes: number,
     private readonly clock: Clock,
-    private readonly say: Log["info"],
+    private readonly logProgress: Log["info"],
   ) {
-    this.start = this.saidAt = clock.now();
+    this.start = this.loggedAt = clock.now();
   }
 
   add(bytes: number): void {
     this.done += bytes;
     const now = this.clock.now();
-    if (now - this.saidAt < SAY_MS || this.done === this.bytes) return;
-    this.saidAt = now;
+    if (now - this.loggedAt < PROGRESS_INTERVAL_MS || this.done === this.bytes) return;
+    this.loggedAt = now;
     const rate = this.done / (now - this.start);
-    const left = Math.ceil((this.bytes - this.done) / rate / 1_000);
-    this.say(this.says, {
+    const secondsLeft = Math.ceil((this.bytes - this.done) / rate / 1_000);
+    this.logProgress(this.message, {
       done: `${Math.floor(100 * this.done / this.bytes)} %`,
       megabytes: Math.round(this.done / 1e6),
       megabytesPerSecond: Math.round(rate / 1e3),
-      secondsLeft: left,
+      secondsLeft,
     });
   }
 }

@@ -7,10 +7,10 @@ import { chmodSync, existsSync, renameSync, type Stats, statSync, writeFileSync 
 import { resolve } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
-import { giveLane, type Taken } from "../../cluster/id_allocator.ts";
+import { installClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import {
-  commandProblem,
-  DATABASE_FILES,
+  toCommandError,
+  DATABASE_FILE_SUFFIXES,
   findDatabase,
   isRunning,
   removeDatabase,
@@ -19,23 +19,23 @@ import {
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import { copyDatabase } from "../../sqlite/copy/online_copy.ts";
-import { dropEntries, type PendingMarks, pendingMarks, stillPending } from "../../sqlite/changelog/change_log.ts";
+import { clearChangeLogs, type PendingMarks, readPendingMarks, countTablesStillPending } from "../../sqlite/changelog/change_log.ts";
 import { rebuildDatabase } from "../../sqlite/copy/compact.ts";
-import { type Cursor, readHalfApplied, readPositions, writeAhead } from "../../sqlite/metadata/cursors.ts";
-import { addOwnColumns, forgetIdentity, hasOwnTables, textOfSchema } from "../../sqlite/catalog/internal_tables.ts";
+import { type Cursor, readPartiallyAppliedShards, readPositions, writeAheadPositions } from "../../sqlite/metadata/cursors.ts";
+import { upgradeInternalTables, clearNodeIdentity, hasInternalTables, readSchemaText } from "../../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
-import { journalMode, overwriteDeleted } from "../../sqlite/driver/pragmas.ts";
+import { journalMode, configureTemporaryCopy } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
-const POLL_MS = 100;
-const SAY_WAITING_MS = 5_000;
+const POLL_INTERVAL_MS = 100;
+const WAIT_LOG_INTERVAL_MS = 5_000;
 const BUSY_TIMEOUT_MS = 5_000;
-const GROUP_MAY = 0o070;
-const OTHERS_MAY = 0o007;
+const GROUP_PERMISSIONS = 0o070;
+const OTHER_PERMISSIONS = 0o007;
 /** The owner can always read and write the copy, even if the source is a read-only backup. */
-const OWNER_MAY = 0o600;
-export const CLONED = "clone completed";
-const BEGINS_ANEW =
+const OWNER_READ_WRITE = 0o600;
+export const CLONE_COMPLETED_MESSAGE = "clone completed";
+const COPY_RESTART_WARNING =
   "database uses a rollback journal, so the copy restarts at every application commit; if it takes too long, pause " +
   "the application or switch to WAL (marmot --wal)";
 
@@ -51,7 +51,7 @@ export interface CloneOptions {
    * Requests an ID partition from the cluster, so that an application can write to the clone before Marmot starts on
    * it. If this is omitted or returns undefined, the clone gets a partition when Marmot first starts.
    */
-  readonly lane?: () => Promise<Taken | undefined>;
+  readonly lane?: () => Promise<PartitionAssignment | undefined>;
   /**
    * Marks the clone as an intermediate file, such as the input to a snapshot. It need not survive a power failure, and
    * it is rebuilt without deleted data if SQLite can do so without blocking writers.
@@ -67,55 +67,55 @@ export interface CloneOptions {
 export async function cloneDatabase(options: CloneOptions): Promise<boolean> {
   const { from, log } = options;
   const to = resolve(options.to);
-  const place = findDatabase(from, false);
-  const there = DATABASE_FILES.map((suffix) => to + suffix).find((path) => existsSync(path));
-  if (there !== undefined) {
-    throw new MarmotError(`Cannot clone to ${to}: ${there} exists. Remove it or choose another path.`, EXIT.refused);
+  const paths = findDatabase(from, false);
+  const existing = DATABASE_FILE_SUFFIXES.map((suffix) => to + suffix).find((path) => existsSync(path));
+  if (existing !== undefined) {
+    throw new MarmotError(`Cannot clone to ${to}: ${existing} exists. Remove it or choose another path.`, EXIT.refused);
   }
-  const draft = `${to}.marmot-clone`;
+  const tempPath = `${to}.marmot-clone`;
   let isRebuilt = false;
   try {
-    makeDraft(draft, statSync(place.dbPath));
-    const source = openDatabase(place.dbPath, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
+    createTempFile(tempPath, statSync(paths.dbPath));
+    const source = openDatabase(paths.dbPath, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
     try {
       shareWithGroup(source, log);
-      const running = () => isRunning(place);
-      if (running()) await untilTakenUp(source, running, options);
-      if (!hasOwnTables(source)) {
+      const isSourceRunning = () => isRunning(paths);
+      if (isSourceRunning()) await waitForInstallation(source, isSourceRunning, options);
+      if (!hasInternalTables(source)) {
         throw new MarmotError(
           `Cannot clone ${from}: Marmot has never run on this database. Copy the file instead.`,
           EXIT.refused,
         );
       }
       // Compare the application's schema only, because Marmot's own objects may change when a node joins.
-      const schema = textOfSchema(source);
+      const schema = readSchemaText(source);
       let marks: PendingMarks | undefined;
       while (marks === undefined) {
         const version = schemaVersion(source);
-        isRebuilt = await copyPages(source, draft, options);
-        marks = prepareCopy(draft, version, options);
+        isRebuilt = await copyPages(source, tempPath, options);
+        marks = prepareCopy(tempPath, version, options);
         if (marks !== undefined) break;
-        await untilWhole(source, running, options);
-        makeDraft(draft, statSync(place.dbPath));
+        await waitForCompleteBatch(source, isSourceRunning, options);
+        createTempFile(tempPath, statSync(paths.dbPath));
       }
       if (marks.ends.size > 0) {
-        const cursors = await readBack(source, marks, running, options);
+        const cursors = await waitForReadBack(source, marks, isSourceRunning, options);
         // Pending values in a dropped column are never published, but the copy would contain them.
-        if (textOfSchema(source) !== schema) throw schemaChanged(from);
-        keepAhead(draft, cursors, options);
+        if (readSchemaText(source) !== schema) throw schemaChangedError(from);
+        recordSourceCursors(tempPath, cursors, options);
       }
-      if (options.lane !== undefined) await giveLane(draft, options.lane, log);
+      if (options.lane !== undefined) await installClonePartition(tempPath, options.lane, log);
     } finally {
       source.close();
     }
-    renameSync(draft, to);
-    log.info(CLONED, { from: place.dbPath, to });
+    renameSync(tempPath, to);
+    log.info(CLONE_COMPLETED_MESSAGE, { from: paths.dbPath, to });
     return isRebuilt;
   } catch (error) {
-    removeDatabase(draft);
+    removeDatabase(tempPath);
     const problem = sqliteProblem(error);
     // The source is only read, so write errors concern the destination.
-    throw commandProblem(problem === "full" || problem === "read-only" ? to : from, error);
+    throw toCommandError(problem === "full" || problem === "read-only" ? to : from, error);
   }
 }
 
@@ -124,13 +124,13 @@ async function copyPages(source: Database, to: string, { isStep, log, signal }: 
   // With a rollback journal, rebuilding would block all commits.
   if (isStep && journalMode(source) === "wal") {
     if (await rebuildDatabase(source, to, signal) === undefined) return true;
-    makeDraft(to, statSync(source.path));
+    createTempFile(to, statSync(source.path));
   }
-  await copyDatabase(source, to, signal, () => log.warn(BEGINS_ANEW));
+  await copyDatabase(source, to, signal, () => log.warn(COPY_RESTART_WARNING));
   return false;
 }
 
-function schemaChanged(from: string): MarmotError {
+function schemaChangedError(from: string): MarmotError {
   return new MarmotError(
     `Cannot clone ${from}: its schema changed while pending changes were being read back from the stream. Try again.`,
     EXIT.refused,
@@ -141,12 +141,12 @@ function schemaChanged(from: string): MarmotError {
  * Creates an empty file that grants no wider access than the source. If the file's group differs from the source's,
  * that group gets the source's permissions for other users.
  */
-function makeDraft(path: string, source: Stats): void {
+function createTempFile(path: string, source: Stats): void {
   try {
     removeDatabase(path);
-    writeFileSync(path, "", { mode: OWNER_MAY });
-    const ofGroup = statSync(path).gid === source.gid ? source.mode : source.mode << 3;
-    chmodSync(path, OWNER_MAY | ofGroup & GROUP_MAY | source.mode & OTHERS_MAY);
+    writeFileSync(path, "", { mode: OWNER_READ_WRITE });
+    const groupMode = statSync(path).gid === source.gid ? source.mode : source.mode << 3;
+    chmodSync(path, OWNER_READ_WRITE | groupMode & GROUP_PERMISSIONS | source.mode & OTHER_PERMISSIONS);
   } catch (cause) {
     const reason = errorMessage(cause);
     throw new MarmotError(
@@ -168,13 +168,13 @@ function makeDraft(path: string, source: Stats): void {
 function prepareCopy(path: string, version: number, { isStep }: CloneOptions): PendingMarks | undefined {
   const copy = openDatabase(path);
   try {
-    if (isStep) overwriteDeleted(copy);
+    if (isStep) configureTemporaryCopy(copy);
     return transaction(copy, "IMMEDIATE", () => {
-      if (readHalfApplied(copy).length > 0) return undefined;
-      addOwnColumns(copy);
-      const marks = pendingMarks(copy, version);
-      dropEntries(copy);
-      forgetIdentity(copy);
+      if (readPartiallyAppliedShards(copy).length > 0) return undefined;
+      upgradeInternalTables(copy);
+      const marks = readPendingMarks(copy, version);
+      clearChangeLogs(copy);
+      clearNodeIdentity(copy);
       return marks;
     });
   } finally {
@@ -183,30 +183,30 @@ function prepareCopy(path: string, version: number, { isStep }: CloneOptions): P
 }
 
 /** Waits until the source has read back the pending entries, and returns its cursors at that time. */
-function readBack(
+function waitForReadBack(
   source: Database,
   marks: PendingMarks,
-  running: () => boolean,
+  isSourceRunning: () => boolean,
   options: CloneOptions,
 ): Promise<ReadonlyMap<number, Cursor>> {
-  const isBack = () => stillPending(source, marks) === 0 ? readPositions(source) : undefined;
-  return waitFor(isBack, running, options, {
+  const check = () => countTablesStillPending(source, marks) === 0 ? readPositions(source) : undefined;
+  return waitFor(check, isSourceRunning, options, {
     problem: "pending changes have not been read back from the stream",
     waiting: "waiting for the source to read back its pending changes",
   });
 }
 
 /** Waits for Marmot's internal tables. A starting node may print join instructions before it has created them. */
-function untilTakenUp(source: Database, running: () => boolean, options: CloneOptions): Promise<true> {
-  return waitFor(() => (hasOwnTables(source) && !isPartlyInstalled(source)) || undefined, running, options, {
+function waitForInstallation(source: Database, isSourceRunning: () => boolean, options: CloneOptions): Promise<true> {
+  return waitFor(() => (hasInternalTables(source) && !isPartlyInstalled(source)) || undefined, isSourceRunning, options, {
     problem: "its internal tables have not been created",
     waiting: "waiting for the source to create its internal tables",
   });
 }
 
 /** Waits until the source finishes a large remote transaction that it applies in several parts (see --max-lock). */
-function untilWhole(source: Database, running: () => boolean, options: CloneOptions): Promise<true> {
-  return waitFor(() => readHalfApplied(source).length === 0 || undefined, running, options, {
+function waitForCompleteBatch(source: Database, isSourceRunning: () => boolean, options: CloneOptions): Promise<true> {
+  return waitFor(() => readPartiallyAppliedShards(source).length === 0 || undefined, isSourceRunning, options, {
     problem: "a large remote transaction is only partially applied",
     waiting: "waiting for the source to finish applying a large transaction",
   });
@@ -214,25 +214,25 @@ function untilWhole(source: Database, running: () => boolean, options: CloneOpti
 
 /** Polls until `check` returns a value other than undefined. Fails if Marmot is not running on the source. */
 async function waitFor<T>(
-  ask: () => T | undefined,
-  running: () => boolean,
+  check: () => T | undefined,
+  isSourceRunning: () => boolean,
   { from, clock, log, signal }: CloneOptions,
   { problem, waiting }: { readonly problem: string; readonly waiting: string },
 ): Promise<T> {
-  for (let saidAt = clock.now();;) {
-    const answer = askedWhenFree(ask);
-    if (answer !== undefined) return answer;
-    if (!running()) {
+  for (let loggedAt = clock.now();;) {
+    const result = checkUnlessBusy(check);
+    if (result !== undefined) return result;
+    if (!isSourceRunning()) {
       throw new MarmotError(
         `Cannot clone ${from}: ${problem}, and Marmot is not running on it. Start Marmot with access to its broker and try again.`,
         EXIT.refused,
       );
     }
-    if (clock.now() - saidAt >= SAY_WAITING_MS) {
+    if (clock.now() - loggedAt >= WAIT_LOG_INTERVAL_MS) {
       log.info(waiting, { from });
-      saidAt = clock.now();
+      loggedAt = clock.now();
     }
-    await clock.sleep(POLL_MS, signal);
+    await clock.sleep(POLL_INTERVAL_MS, signal);
   }
 }
 
@@ -240,20 +240,20 @@ async function waitFor<T>(
  * Records the source's cursors in the copy. The copy contains rows up to those positions, so it must stop if a stream
  * loses messages before them.
  */
-function keepAhead(path: string, source: ReadonlyMap<number, Cursor>, { isStep }: CloneOptions): void {
+function recordSourceCursors(path: string, source: ReadonlyMap<number, Cursor>, { isStep }: CloneOptions): void {
   const copy = openDatabase(path);
   try {
-    if (isStep) overwriteDeleted(copy);
-    transaction(copy, "IMMEDIATE", () => writeAhead(copy, source));
+    if (isStep) configureTemporaryCopy(copy);
+    transaction(copy, "IMMEDIATE", () => writeAheadPositions(copy, source));
   } finally {
     copy.close();
   }
 }
 
 /** Runs `check`, returning undefined if the database is locked so that the caller polls again. */
-function askedWhenFree<T>(ask: () => T): T | undefined {
+function checkUnlessBusy<T>(check: () => T): T | undefined {
   try {
-    return ask();
+    return check();
   } catch (error) {
     if (sqliteProblem(error) === "busy") return undefined;
     throw error;

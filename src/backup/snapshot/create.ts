@@ -1,40 +1,40 @@
 /** Creates a snapshot of a live database and uploads it to a store. */
 import { readdirSync, rmSync, statSync } from "node:fs";
 import { basename, join } from "node:path";
-import { CLONED, cloneDatabase } from "./clone.ts";
+import { CLONE_COMPLETED_MESSAGE, cloneDatabase } from "./clone.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { commandProblem, findDatabase, type NodePlace, removeBesideWriters } from "../../state/data_directory.ts";
+import { toCommandError, findDatabase, type NodePlace, removeDatabaseGradually } from "../../state/data_directory.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { compact, localTables } from "../../sqlite/copy/compact.ts";
-import { digestOfMigrations } from "../../sqlite/copy/content_digest.ts";
-import { readAhead, readPositions } from "../../sqlite/metadata/cursors.ts";
-import { hasOwnTables, readFact } from "../../sqlite/catalog/internal_tables.ts";
-import { readParked } from "../../sqlite/metadata/parked_changes.ts";
+import { compact, listExcludedTables } from "../../sqlite/copy/compact.ts";
+import { computeMigrationDigest } from "../../sqlite/copy/content_digest.ts";
+import { readAheadPositions, readPositions } from "../../sqlite/metadata/cursors.ts";
+import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
+import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { journalMode } from "../../sqlite/driver/pragmas.ts";
-import { lastStatus, type NodeStatus } from "../../state/status.ts";
+import { readStatusFile, type NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { whyUnsettled } from "../../sqlite/metadata/resync_state.ts";
+import { findInconsistency } from "../../sqlite/metadata/resync_state.ts";
 import { VERSION } from "../../core/version.ts";
-import { hex } from "../../wire/bytes.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 import {
   type Manifest,
   readManifests,
   removeSnapshot,
-  removeUnfinished,
-  snapshotNames,
+  removeUnfinishedSnapshots,
+  listManifestNames,
   writeManifest,
 } from "./manifest.ts";
 import { scanTableStates } from "../../sqlite/copy/table_states.ts";
 import { cooperativeReads } from "./table_watcher.ts";
-import { storePieces } from "./chunks.ts";
+import { uploadChunks } from "./chunks.ts";
 
-const DRAFT = /^snapshot-.*\.db/;
+const TEMP_FILE_PATTERN = /^snapshot-.*\.db/;
 /** Temporary files and unfinished uploads older than this are assumed to belong to a killed process. */
-const ABANDONED_MS = 24 * 60 * 60 * 1_000;
-const UNCOMPACTED =
+const ABANDONED_AFTER_MS = 24 * 60 * 60 * 1_000;
+const NOT_COMPACTED_WARNING =
   "cannot compact the snapshot without the application's functions or collations; it may contain deleted rows";
 
 export interface SnapshotOptions {
@@ -43,7 +43,7 @@ export interface SnapshotOptions {
   readonly runtime: Pick<Runtime, "clock" | "log" | "random">;
   readonly signal: AbortSignal;
   /** Throttles the upload. It takes several times as long, but interferes less with other work. */
-  readonly isGentle?: boolean;
+  readonly isThrottled?: boolean;
   /** See `Manifest.unscheduled`. */
   readonly unscheduled?: boolean;
 }
@@ -52,41 +52,41 @@ export interface SnapshotOptions {
  * Clones, compacts and uploads the database, and returns the new snapshot's manifest.
  * @throws MarmotError. A partially uploaded snapshot is never visible in the store.
  */
-export async function makeSnapshot(
-  { dbPath, store, runtime, signal, isGentle = false, unscheduled = false }: SnapshotOptions,
+export async function createSnapshot(
+  { dbPath, store, runtime, signal, isThrottled = false, unscheduled = false }: SnapshotOptions,
 ): Promise<Manifest> {
   const { clock, log, random } = runtime;
-  const place = findDatabase(dbPath, false);
+  const paths = findDatabase(dbPath, false);
   // With a rollback journal, an application's lock also blocks readers.
-  const { node, journal } = await retryDatabase(() => sourceOf(place), dbPath, runtime, signal);
-  removeAbandoned(place);
-  await removeUnfinished(store, snapshotId(new Date(Date.now() - ABANDONED_MS), ""), signal);
+  const { node, journal } = await retryDatabase(() => readSourceInfo(paths), dbPath, runtime, signal);
+  removeAbandonedTempFiles(paths);
+  await removeUnfinishedSnapshots(store, formatSnapshotId(new Date(Date.now() - ABANDONED_AFTER_MS), ""), signal);
   const earliest = await earliestIdTime(store, signal);
   const time = new Date();
-  const id = snapshotId(new Date(Math.max(time.getTime(), earliest)), hex(random.bytes(3)));
-  const [copy, compacted] = ["copy", "whole"].map((kind) => join(place.folder, `snapshot-${id}.${kind}.db`)) as [
+  const id = formatSnapshotId(new Date(Math.max(time.getTime(), earliest)), bytesToHex(random.bytes(3)));
+  const [copy, compacted] = ["copy", "whole"].map((kind) => join(paths.folder, `snapshot-${id}.${kind}.db`)) as [
     string,
     string,
   ];
   try {
     const isRebuilt = await cloneDatabase({
-      from: place.dbPath,
+      from: paths.dbPath,
       to: copy,
-      log: quiet(log),
+      log: demoteCloneMessage(log),
       clock,
       signal,
       isStep: true,
     });
-    const excluded = lastStatus(place)?.excluded ?? [];
-    const { about, path } = await prepare(copy, compacted, isRebuilt, excluded, { ...runtime, signal });
-    if (path !== copy) await removeBesideWriters(copy, clock, signal);
+    const excluded = readStatusFile(paths)?.excluded ?? [];
+    const { about: metadata, path } = await prepareUpload(copy, compacted, isRebuilt, excluded, { ...runtime, signal });
+    if (path !== copy) await removeDatabaseGradually(copy, clock, signal);
     const bytes = statSync(path).size;
-    const { pieces, stored } = await storePieces(path, bytes, id, { store, clock, log, signal }, isGentle);
-    const made = { id, time: time.toISOString(), database: basename(place.dbPath), node, marmot: VERSION, journal };
+    const { chunks, stored } = await uploadChunks(path, bytes, id, { store, clock, log, signal }, isThrottled);
+    const identity = { id, time: time.toISOString(), database: basename(paths.dbPath), node, marmot: VERSION, journal };
     return await writeManifest(
       store,
-      { ...made, ...about, bytes, stored, ...unscheduled ? { unscheduled } : {} },
-      pieces,
+      { ...identity, ...metadata, bytes, stored, ...unscheduled ? { unscheduled } : {} },
+      chunks,
       signal,
     );
   } catch (error) {
@@ -94,32 +94,32 @@ export async function makeSnapshot(
     await removeSnapshot(store, id, signal).catch((cause) =>
       log.debug("cannot remove partial snapshot", { reason: String(cause) })
     );
-    throw commandProblem(dbPath, error);
+    throw toCommandError(dbPath, error);
   } finally {
-    for (const name of readdirSync(place.folder)) {
-      if (name.startsWith(`snapshot-${id}`)) await removeBesideWriters(join(place.folder, name), clock, signal);
+    for (const name of readdirSync(paths.folder)) {
+      if (name.startsWith(`snapshot-${id}`)) await removeDatabaseGradually(join(paths.folder, name), clock, signal);
     }
   }
 }
 
 /** Returns the earliest time for an ID that sorts after every snapshot, including those stamped by a fast clock. */
 async function earliestIdTime(store: Store, signal: AbortSignal): Promise<number> {
-  const last = (await snapshotNames(store, signal)).at(-1);
-  if (last === undefined || last < snapshotId(new Date(), "")) return 0;
+  const last = (await listManifestNames(store, signal)).at(-1);
+  if (last === undefined || last < formatSnapshotId(new Date(), "")) return 0;
   const id = (await readManifests(store, signal)).manifests.at(-1)?.id ?? "";
   const time = Date.parse(id.replace(/^(\d{4})(\d\d)(\d\d)t(\d\d)(\d\d)(\d\d)(\d{3})z.*/, "$1-$2-$3T$4:$5:$6.$7Z"));
   return Number.isNaN(time) ? 0 : time + 1;
 }
 
 /** Formats a snapshot ID. IDs sort by time. */
-function snapshotId(time: Date, mark: string): string {
-  return `${time.toISOString().replace(/[-:.]/g, "").toLowerCase()}-${mark}`;
+function formatSnapshotId(time: Date, suffix: string): string {
+  return `${time.toISOString().replace(/[-:.]/g, "").toLowerCase()}-${suffix}`;
 }
 
 /**
  * Compacts the clone. Returns the path to upload (`copy` or `to`) and the manifest fields that describe the database.
  */
-async function prepare(
+async function prepareUpload(
   copy: string,
   to: string,
   isRebuilt: boolean,
@@ -129,59 +129,59 @@ async function prepare(
   const clone = openDatabase(copy);
   try {
     const tables = await scanTableStates(clone, cooperativeReads(copy, { clock, log }, signal));
-    const about = { ...describe(clone, excluded), tables };
-    const { path, reason } = await compact(clone, to, about.emptied, isRebuilt, signal);
-    if (reason !== undefined) log.warn(UNCOMPACTED, { reason });
-    return { about, path };
+    const metadata = { ...describeClone(clone, excluded), tables };
+    const { path, reason } = await compact(clone, to, metadata.emptied, isRebuilt, signal);
+    if (reason !== undefined) log.warn(NOT_COMPACTED_WARNING, { reason });
+    return { about: metadata, path };
   } finally {
     // Closing checkpoints the WAL, which makes the database file self-contained.
     clone.close();
   }
 }
 
-function describe(clone: Database, excluded: NodeStatus["excluded"]) {
-  const [cursors, ahead] = [readPositions(clone), readAhead(clone)];
-  const shards = Array.from({ length: Number(readFact(clone, "shards") ?? cursors.size) }, (_, shard) => shard);
+function describeClone(clone: Database, excluded: NodeStatus["excluded"]) {
+  const [cursors, ahead] = [readPositions(clone), readAheadPositions(clone)];
+  const shards = Array.from({ length: Number(readMetadata(clone, "shards") ?? cursors.size) }, (_, shard) => shard);
   const positions = shards.map((shard) => cursors.get(shard)?.sequence ?? 0);
   return {
-    cluster: readFact(clone, "cluster") ?? null,
+    cluster: readMetadata(clone, "cluster") ?? null,
     positions,
     whole: positions.map((sequence, shard) => Math.max(sequence, ahead.get(shard)?.sequence ?? 0)),
-    migrations: digestOfMigrations(clone),
-    settled: whyUnsettled(clone) === undefined,
-    emptied: localTables(clone, excluded),
-    behind: readParked(clone).map(({ table }) => table),
+    migrations: computeMigrationDigest(clone),
+    settled: findInconsistency(clone) === undefined,
+    emptied: listExcludedTables(clone, excluded),
+    behind: readParkedTables(clone).map(({ table }) => table),
   };
 }
 
-function sourceOf({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal"> {
+function readSourceInfo({ dbPath }: NodePlace): Pick<Manifest, "node" | "journal"> {
   const db = openDatabase(dbPath, { readOnly: true });
   try {
-    if (hasOwnTables(db)) return { node: readFact(db, "id") ?? "", journal: journalMode(db) };
+    if (hasInternalTables(db)) return { node: readMetadata(db, "id") ?? "", journal: journalMode(db) };
     throw new MarmotError(
       `Cannot create a snapshot of ${dbPath}: Marmot has never run on this database. Start Marmot on it once, or copy the file instead.`,
       EXIT.refused,
     );
   } catch (error) {
-    throw commandProblem(dbPath, error);
+    throw toCommandError(dbPath, error);
   } finally {
     db.close();
   }
 }
 
-function removeAbandoned({ folder }: NodePlace): void {
-  for (const name of readdirSync(folder).filter((name) => DRAFT.test(name))) {
+function removeAbandonedTempFiles({ folder }: NodePlace): void {
+  for (const name of readdirSync(folder).filter((name) => TEMP_FILE_PATTERN.test(name))) {
     const path = join(folder, name);
-    const made = statSync(path, { throwIfNoEntry: false })?.mtimeMs ?? Infinity;
-    if (made < Date.now() - ABANDONED_MS) rmSync(path, { force: true });
+    const modifiedAt = statSync(path, { throwIfNoEntry: false })?.mtimeMs ?? Infinity;
+    if (modifiedAt < Date.now() - ABANDONED_AFTER_MS) rmSync(path, { force: true });
   }
 }
 
 /** Demotes the clone's completion message to debug level. Messages about waiting are still logged. */
-function quiet(log: Log): Log {
+function demoteCloneMessage(log: Log): Log {
   return {
     debug: (message, fields) => log.debug(message, fields),
-    info: (message, fields) => message === CLONED ? log.debug(message, fields) : log.info(message, fields),
+    info: (message, fields) => message === CLONE_COMPLETED_MESSAGE ? log.debug(message, fields) : log.info(message, fields),
     warn: (message, fields) => log.warn(message, fields),
     error: (message, fields) => log.error(message, fields),
   };

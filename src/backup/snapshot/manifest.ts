@@ -5,11 +5,11 @@ import type { Store } from "../../core/store_interface.ts";
 import type { TableState } from "../../sqlite/copy/table_states.ts";
 
 /** Increment this when older versions can no longer restore new snapshots. */
-const FORMAT = 1;
-const MANIFESTS = "snapshots";
-const PIECES = "pieces";
+const FORMAT_VERSION = 1;
+const MANIFESTS_DIRECTORY = "snapshots";
+const CHUNKS_DIRECTORY = "pieces";
 const SUFFIX = ".json";
-const READ_AT_ONCE = 8;
+const READ_CONCURRENCY = 8;
 
 /**
  * Describes a snapshot. The manifest is written last and removed first, so only complete snapshots have one. The
@@ -62,41 +62,41 @@ export interface Manifest {
 }
 
 /** An entry in a snapshot's chunk list, which is stored as JSON in file order. */
-export interface Piece {
+export interface Chunk {
   /** The SHA-256 digest of the uncompressed chunk. */
   readonly digest: string;
   readonly bytes: number;
 }
 
-export function pieceName(id: string, place: number): string {
-  return `${PIECES}/${id}/${String(place).padStart(6, "0")}`;
+export function chunkName(id: string, index: number): string {
+  return `${CHUNKS_DIRECTORY}/${id}/${String(index).padStart(6, "0")}`;
 }
 
-function listName(id: string): string {
-  return `${PIECES}/${id}/list${SUFFIX}`;
+function chunkListName(id: string): string {
+  return `${CHUNKS_DIRECTORY}/${id}/list${SUFFIX}`;
 }
 
-export function digestOf(data: Uint8Array): string {
+export function sha256Hex(data: Uint8Array): string {
   return createHash("sha256").update(data).digest("hex");
 }
 
 /** Completes a snapshot by writing its chunk list and then its manifest. */
 export async function writeManifest(
   store: Store,
-  about: Omit<Manifest, "format" | "pieces" | "list">,
-  pieces: readonly Piece[],
+  metadata: Omit<Manifest, "format" | "pieces" | "list">,
+  chunks: readonly Chunk[],
   signal: AbortSignal,
 ): Promise<Manifest> {
-  const list = encoded(pieces);
-  await store.put(listName(about.id), list, signal);
-  const manifest: Manifest = { format: FORMAT, ...about, pieces: pieces.length, list: digestOf(list) };
-  await store.put(manifestName(about.id), encoded(manifest), signal);
+  const list = encodeJson(chunks);
+  await store.put(chunkListName(metadata.id), list, signal);
+  const manifest: Manifest = { format: FORMAT_VERSION, ...metadata, pieces: chunks.length, list: sha256Hex(list) };
+  await store.put(manifestName(metadata.id), encodeJson(manifest), signal);
   return manifest;
 }
 
 /** Returns the file names of all manifests in the store, oldest first. */
-export async function snapshotNames(store: Store, signal: AbortSignal): Promise<string[]> {
-  return (await store.list(MANIFESTS, signal)).filter((name) => name.endsWith(SUFFIX));
+export async function listManifestNames(store: Store, signal: AbortSignal): Promise<string[]> {
+  return (await store.list(MANIFESTS_DIRECTORY, signal)).filter((name) => name.endsWith(SUFFIX));
 }
 
 export async function hasSnapshot(store: Store, id: string, signal: AbortSignal): Promise<boolean> {
@@ -108,54 +108,54 @@ export async function readManifests(
   store: Store,
   signal: AbortSignal,
 ): Promise<{ readonly manifests: readonly Manifest[]; readonly unreadable: readonly string[] }> {
-  const names = await snapshotNames(store, signal);
+  const names = await listManifestNames(store, signal);
   const found: (Manifest | string | undefined)[] = [];
-  for (let at = 0; at < names.length; at += READ_AT_ONCE) {
-    const group = names.slice(at, at + READ_AT_ONCE).map((name) => readManifest(store, name, signal));
+  for (let index = 0; index < names.length; index += READ_CONCURRENCY) {
+    const group = names.slice(index, index + READ_CONCURRENCY).map((name) => readManifest(store, name, signal));
     found.push(...await Promise.all(group));
   }
   return {
-    manifests: found.filter((one) => typeof one === "object"),
-    unreadable: found.filter((one) => typeof one === "string"),
+    manifests: found.filter((result) => typeof result === "object"),
+    unreadable: found.filter((result) => typeof result === "string"),
   };
 }
 
 /** Returns the manifest, an error message if it is unreadable, or undefined if it has been removed. */
 async function readManifest(store: Store, name: string, signal: AbortSignal): Promise<Manifest | string | undefined> {
-  const data = await store.get(`${MANIFESTS}/${name}`, signal);
+  const data = await store.get(`${MANIFESTS_DIRECTORY}/${name}`, signal);
   if (data === undefined) return undefined;
-  const manifest = decoded<Manifest>(data);
-  if (manifest?.format === FORMAT && manifest.id + SUFFIX === name) return manifest;
-  const isNewer = typeof manifest?.format === "number" && manifest.format > FORMAT;
-  const state = isNewer
+  const manifest = decodeJson<Manifest>(data);
+  if (manifest?.format === FORMAT_VERSION && manifest.id + SUFFIX === name) return manifest;
+  const isNewer = typeof manifest?.format === "number" && manifest.format > FORMAT_VERSION;
+  const reason = isNewer
     ? `it was written by a newer version (format ${manifest.format}), so upgrade Marmot`
     : "it is damaged";
-  return `${MANIFESTS}/${name} cannot be read: ${state}`;
+  return `${MANIFESTS_DIRECTORY}/${name} cannot be read: ${reason}`;
 }
 
-export async function readPieces(store: Store, manifest: Manifest, signal: AbortSignal): Promise<readonly Piece[]> {
-  const data = await store.get(listName(manifest.id), signal);
-  const pieces = data === undefined || digestOf(data) !== manifest.list ? undefined : decoded<readonly Piece[]>(data);
-  if (pieces !== undefined) return pieces;
-  throw damaged(store, manifest.id, `${listName(manifest.id)} is ${data === undefined ? "missing" : "damaged"}`);
+export async function readChunkList(store: Store, manifest: Manifest, signal: AbortSignal): Promise<readonly Chunk[]> {
+  const data = await store.get(chunkListName(manifest.id), signal);
+  const chunks = data === undefined || sha256Hex(data) !== manifest.list ? undefined : decodeJson<readonly Chunk[]>(data);
+  if (chunks !== undefined) return chunks;
+  throw damagedSnapshotError(store, manifest.id, `${chunkListName(manifest.id)} is ${data === undefined ? "missing" : "damaged"}`);
 }
 
 /** Removes a snapshot, manifest first. If interrupted, `removeUnfinishedSnapshots` deletes the remaining chunks. */
 export async function removeSnapshot(store: Store, id: string, signal: AbortSignal): Promise<void> {
   await store.remove(manifestName(id), signal);
-  for (const name of await store.list(`${PIECES}/${id}`, signal)) await store.remove(`${PIECES}/${id}/${name}`, signal);
+  for (const name of await store.list(`${CHUNKS_DIRECTORY}/${id}`, signal)) await store.remove(`${CHUNKS_DIRECTORY}/${id}/${name}`, signal);
   // This also removes the directory if it contained only a temporary file.
-  await store.remove(listName(id), signal);
+  await store.remove(chunkListName(id), signal);
 }
 
 /** Removes chunks that have no manifest. Skips IDs from `since` onward, which may still be uploading. */
-export async function removeUnfinished(store: Store, since: string, signal: AbortSignal): Promise<void> {
-  const begun = await store.list(PIECES, signal);
-  const finished = new Set(await store.list(MANIFESTS, signal));
-  for (const id of begun) if (id < since && !finished.has(id + SUFFIX)) await removeSnapshot(store, id, signal);
+export async function removeUnfinishedSnapshots(store: Store, since: string, signal: AbortSignal): Promise<void> {
+  const started = await store.list(CHUNKS_DIRECTORY, signal);
+  const finished = new Set(await store.list(MANIFESTS_DIRECTORY, signal));
+  for (const id of started) if (id < since && !finished.has(id + SUFFIX)) await removeSnapshot(store, id, signal);
 }
 
-export function damaged(store: Store, id: string, reason: string): MarmotError {
+export function damagedSnapshotError(store: Store, id: string, reason: string): MarmotError {
   return new MarmotError(
     `Cannot restore snapshot ${id} from ${store.description}: ${reason}. Run \`marmot snapshots\` ` +
       "and choose another snapshot.",
@@ -164,15 +164,15 @@ export function damaged(store: Store, id: string, reason: string): MarmotError {
 }
 
 function manifestName(id: string): string {
-  return `${MANIFESTS}/${id}${SUFFIX}`;
+  return `${MANIFESTS_DIRECTORY}/${id}${SUFFIX}`;
 }
 
-function encoded(value: unknown): Uint8Array {
+function encodeJson(value: unknown): Uint8Array {
   return new TextEncoder().encode(JSON.stringify(value));
 }
 
 /** Parses JSON. Returns undefined if the data is invalid. */
-function decoded<T>(data: Uint8Array): T | undefined {
+function decodeJson<T>(data: Uint8Array): T | undefined {
   try {
     return JSON.parse(new TextDecoder().decode(data));
   } catch {

@@ -1,11 +1,11 @@
 /** Reports changes that the archive does not contain to the store, and tells the scheduler when they need a snapshot. */
 import { errorMessage } from "../../core/errors.ts";
-import { clusterOf } from "../../cluster/membership.ts";
-import type { Cause, Problems } from "../../core/problems.ts";
+import { readDatabaseClusterId } from "../../cluster/membership.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { isLedger } from "../../core/table_filter.ts";
-import { type Manifest, readManifests, snapshotNames } from "./manifest.ts";
+import { isMigrationHistoryTable } from "../../core/table_filter.ts";
+import { type Manifest, readManifests, listManifestNames } from "./manifest.ts";
 import { compareWithSnapshot, diffTables, type TableReport, TableReports } from "./table_reports.ts";
 import { cooperativeReads, TableWatcher } from "./table_watcher.ts";
 
@@ -59,7 +59,7 @@ export class TableMonitor {
     const now = this.context.runtime.clock.now();
     const isQuiet = now - migration.changedAt >= QUIET_MS || now - migration.startedAt >= MAX_DEBOUNCE_MS;
     const isMigrated = stale.some(({ table, cause }) =>
-      cause === "schema" || cause === "gap" || (cause === "uncaptured" && isLedger(table))
+      cause === "schema" || cause === "gap" || (cause === "uncaptured" && isMigrationHistoryTable(table))
     );
     return isMigrated && isQuiet ? "prompt" : "scheduled";
   }
@@ -98,19 +98,19 @@ export class TableMonitor {
     await this.check();
   }
 
-  private async attempt(says: string, action: () => Promise<void>): Promise<void> {
-    const problem: Cause = this.context.problems.cause({ subject: "node", says, warnsOnly: true });
+  private async attempt(message: string, action: () => Promise<void>): Promise<void> {
+    const problem: Condition = this.context.problems.condition({ subject: "node", message, warnsOnly: true });
     try {
       await action();
-      problem.over();
+      problem.clear();
     } catch (error) {
-      if (!this.context.signal.aborted) problem.met(errorMessage(error));
+      if (!this.context.signal.aborted) problem.raise(errorMessage(error));
     }
   }
 
   private async update(): Promise<void> {
     const { dbPath, runtime, signal, status } = this.context;
-    this.cluster ??= await cooperativeReads(dbPath, runtime, signal)(() => clusterOf(dbPath));
+    this.cluster ??= await cooperativeReads(dbPath, runtime, signal)(() => readDatabaseClusterId(dbPath));
     if (this.cluster === undefined) return;
     const reports = new TableReports(this.store, this.cluster, signal);
     if (this.current?.node !== status().id) {
@@ -149,9 +149,9 @@ export class TableMonitor {
     };
     this.checkedAt = started;
     if (JSON.stringify(tables) === JSON.stringify(previous?.tables)) return false;
-    const isMigration = changes.some(({ table, cause }) => cause !== "uncaptured" || isLedger(table));
+    const isMigration = changes.some(({ table, cause }) => cause !== "uncaptured" || isMigrationHistoryTable(table));
     if (isMigration) this.debounce();
-    const verdict = (one: TableReport) => JSON.stringify(newest && compareWithSnapshot(newest, one));
+    const verdict = (candidate: TableReport) => JSON.stringify(newest && compareWithSnapshot(newest, candidate));
     if (changes.length > 0 && !isMigration && verdict(report) === verdict(previous!)) {
       this.deferred = { ...report, since: this.deferred?.since ?? since };
     } else this.enqueue(report);
@@ -174,7 +174,7 @@ export class TableMonitor {
     const { runtime: { clock }, signal } = this.context;
     if (clock.now() - this.listing.at < LIST_INTERVAL_MS) return false;
     const before = this.newest?.id;
-    const names = (await snapshotNames(this.store, signal)).join();
+    const names = (await listManifestNames(this.store, signal)).join();
     if (names !== this.listing.names) {
       const { manifests } = await readManifests(this.store, signal);
       this.newest = manifests.findLast(({ cluster }) => cluster === this.cluster);

@@ -4,12 +4,12 @@
  */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { isLedger } from "../../core/table_filter.ts";
+import { isMigrationHistoryTable } from "../../core/table_filter.ts";
 import type { TableState } from "../../sqlite/copy/table_states.ts";
 import type { Manifest } from "./manifest.ts";
 
-const FOLDER = "tables";
-const NAME = /^(\w+)-(\d+)-(\d+)-(\d+)\.json$/;
+const REPORTS_DIRECTORY = "tables";
+const REPORT_NAME_PATTERN = /^(\w+)-(\d+)-(\d+)-(\d+)\.json$/;
 /** Running nodes report after every snapshot. A node that has been silent this long is considered retired. */
 const RETIRED_AFTER_MS = 48 * 3_600_000;
 
@@ -58,7 +58,7 @@ export function compareWithSnapshot(
     if (current?.contents === undefined) return [];
     const [rows, storedRows] = [current.contents[0], stored?.contents?.[0] ?? 0];
     // Migration history tables contain each node's own timestamps.
-    if (isLedger(table)) return rows !== storedRows && changedLater(table) ? [{ table, cause: "uncaptured" }] : [];
+    if (isMigrationHistoryTable(table)) return rows !== storedRows && changedLater(table) ? [{ table, cause: "uncaptured" }] : [];
     if (stored !== undefined && !contentsDiffer(stored, current)) return [];
     const hasOwnRows = rows > storedRows || changedLater(table) || (rows > 0 && changed.has(table));
     return hasOwnRows ? [{ table, cause: "other-node" }] : [];
@@ -82,7 +82,7 @@ export class TableReports {
   constructor(private readonly store: Store, private readonly cluster: string, private readonly signal: AbortSignal) {}
 
   async write(report: TableReport): Promise<void> {
-    await this.store.put(this.pathOf(report), new TextEncoder().encode(JSON.stringify(report)), this.signal);
+    await this.store.put(this.reportPath(report), new TextEncoder().encode(JSON.stringify(report)), this.signal);
   }
 
   /** Returns the node's last serial number and, unless it is damaged, its last report. */
@@ -101,7 +101,7 @@ export class TableReports {
       for (const name of names.slice(Math.max(0, current))) {
         if (name.since > at || name.time < earliest) continue;
         const report = await this.read(name);
-        if (report === undefined) throw this.unreadable(name);
+        if (report === undefined) throw this.damagedReportError(name);
         // Rows are scanned less often than the schema, so such a report may repeat schema changes known to be later.
         const rowsOnly = names.some(({ serial, since }, index) =>
           index > current && serial < name.serial && since > at
@@ -120,13 +120,13 @@ export class TableReports {
     for (const names of (await this.listByNode()).values()) {
       const current = names.findLastIndex(({ time }) => time <= oldest);
       const unused = names.filter(({ time }, index) => time < oldest - (index < current ? 0 : RETIRED_AFTER_MS));
-      for (const name of unused) await this.store.remove(this.pathOf(name), this.signal);
+      for (const name of unused) await this.store.remove(this.reportPath(name), this.signal);
     }
   }
 
   private async listByNode(): Promise<Map<string, ReportName[]>> {
-    const names = (await this.store.list(`${FOLDER}/${this.cluster}`, this.signal)).flatMap((name) => {
-      const [, node, serial, since, time] = NAME.exec(name) ?? [];
+    const names = (await this.store.list(`${REPORTS_DIRECTORY}/${this.cluster}`, this.signal)).flatMap((name) => {
+      const [, node, serial, since, time] = REPORT_NAME_PATTERN.exec(name) ?? [];
       return node === undefined ? [] : [{ node, serial: Number(serial), since: Number(since), time: Number(time) }];
     });
     return Map.groupBy(names.sort((a, b) => a.serial - b.serial || a.time - b.time), ({ node }) => node);
@@ -134,7 +134,7 @@ export class TableReports {
 
   /** Returns undefined if the report is missing or damaged. */
   private async read(name: ReportName): Promise<TableReport | undefined> {
-    const data = await this.store.get(this.pathOf(name), this.signal);
+    const data = await this.store.get(this.reportPath(name), this.signal);
     try {
       const report = JSON.parse(new TextDecoder().decode(data));
       return Array.isArray(report?.tables) && Array.isArray(report.changed) ? report : undefined;
@@ -144,15 +144,15 @@ export class TableReports {
     }
   }
 
-  private unreadable(name: ReportName): MarmotError {
+  private damagedReportError(name: ReportName): MarmotError {
     return new MarmotError(
-      `Cannot check whether the restore is complete: ${this.pathOf(name)} in ${this.store.description} is damaged. ` +
+      `Cannot check whether the restore is complete: ${this.reportPath(name)} in ${this.store.description} is damaged. ` +
         "Delete that file to restore without it, or use --snapshot.",
       EXIT.refused,
     );
   }
 
-  private pathOf({ node, serial, since, time }: ReportName): string {
-    return `${FOLDER}/${this.cluster}/${node}-${serial}-${since}-${time}.json`;
+  private reportPath({ node, serial, since, time }: ReportName): string {
+    return `${REPORTS_DIRECTORY}/${this.cluster}/${node}-${serial}-${since}-${time}.json`;
   }
 }

@@ -3,7 +3,7 @@ import { existsSync } from "node:fs";
 import { setImmediate as yieldToEventLoop } from "node:timers/promises";
 import type { Database } from "../../core/database_interface.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
-import { lastWritten } from "../../sqlite/copy/online_copy.ts";
+import { readModificationTimes } from "../../sqlite/copy/online_copy.ts";
 import {
   readSchemaStamp,
   readTableStates,
@@ -75,7 +75,7 @@ export class TableWatcher {
 
   /** Reads twice per modification time, because a commit can become visible after the time was set. */
   private async ifModified(poll: "schema" | "rows", read: (db: Database) => Promise<void>): Promise<void> {
-    const times = String(lastWritten(this.path));
+    const times = String(readModificationTimes(this.path));
     if (this.modified[poll].every((seen) => seen === times) || !existsSync(this.path)) return;
     const db = openDatabase(this.path, { readOnly: true });
     try {

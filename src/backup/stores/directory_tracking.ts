@@ -1,12 +1,12 @@
 /** Tracks temporary files and directory contents for the filesystem, SFTP and WebDAV stores. */
 
 /** Suffix of a file that is still being written. Listings omit such files. */
-export const DRAFT = ".new";
+export const TEMP_SUFFIX = ".new";
 
-export const isDraft = (name: string): boolean => name.endsWith(DRAFT);
+export const isTempFile = (name: string): boolean => name.endsWith(TEMP_SUFFIX);
 
 /** Returns the directory part of an object name, or "" for a top-level name. */
-export function folderOf(name: string): string {
+export function parentDirectory(name: string): string {
   return name.slice(0, Math.max(0, name.lastIndexOf("/")));
 }
 
@@ -15,22 +15,22 @@ export function folderOf(name: string): string {
  * directory, including any temporary files left by a killed process. Top-level directories are never reported as empty,
  * because other nodes may write to them at any time.
  */
-export class FolderContents {
-  private readonly known = new Map<string, Set<string>>();
+export class DirectoryTracker {
+  private readonly filesByDirectory = new Map<string, Set<string>>();
 
-  listed(folder: string, names: readonly string[]): void {
-    this.known.set(folder, new Set(names.map((name) => `${folder}/${name}`)));
+  recordListing(folder: string, names: readonly string[]): void {
+    this.filesByDirectory.set(folder, new Set(names.map((name) => `${folder}/${name}`)));
   }
 
-  added(name: string): void {
-    this.known.get(folderOf(name))?.add(name);
+  recordAddition(name: string): void {
+    this.filesByDirectory.get(parentDirectory(name))?.add(name);
   }
 
   /** Records a removal and returns whether the directory may now be empty. */
-  removed(name: string): boolean {
-    const folder = folderOf(name);
-    const left = this.known.get(folder);
-    left?.delete(name);
-    return folder.includes("/") && (left === undefined || left.size === 0);
+  recordRemoval(name: string): boolean {
+    const folder = parentDirectory(name);
+    const remaining = this.filesByDirectory.get(folder);
+    remaining?.delete(name);
+    return folder.includes("/") && (remaining === undefined || remaining.size === 0);
   }
 }

@@ -3,7 +3,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { type KeyValueRegistry, supportsKeys } from "../../core/registry_client.ts";
-import { hex } from "../../wire/bytes.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 import {
   isFenced,
   isKnownWriter,
@@ -48,7 +48,7 @@ export class FencedStore implements Store {
 
   constructor(private readonly inner: Store, private readonly context: FenceContext) {
     this.description = inner.description;
-    this.session = hex(context.runtime.random.bytes(8));
+    this.session = bytesToHex(context.runtime.random.bytes(8));
   }
 
   put: Store["put"] = (name, data, signal) => this.guard(signal, () => this.inner.put(name, data, signal));

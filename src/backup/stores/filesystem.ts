@@ -4,15 +4,15 @@ import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:
 import { dirname, join } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { DRAFT, FolderContents, isDraft } from "./directory_tracking.ts";
+import { TEMP_SUFFIX, DirectoryTracker, isTempFile } from "./directory_tracking.ts";
 
 /** Snapshots contain the database's data, so only their owner may read them. */
-const FOLDER_MODE = 0o700;
+const DIRECTORY_MODE = 0o700;
 const FILE_MODE = 0o600;
 
-export class FolderStore implements Store {
+export class FilesystemStore implements Store {
   readonly description: string;
-  private readonly contents = new FolderContents();
+  private readonly directories = new DirectoryTracker();
 
   constructor(private readonly folder: string) {
     this.description = folder;
@@ -21,9 +21,9 @@ export class FolderStore implements Store {
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
     const path = join(this.folder, name);
     await this.attempt("write to", signal, async () => {
-      await this.requireFolder();
-      await mkdir(dirname(path), { recursive: true, mode: FOLDER_MODE });
-      const file = await open(path + DRAFT, "w", FILE_MODE);
+      await this.requireRoot();
+      await mkdir(dirname(path), { recursive: true, mode: DIRECTORY_MODE });
+      const file = await open(path + TEMP_SUFFIX, "w", FILE_MODE);
       try {
         await file.writeFile(data);
         // Without a sync, a power failure could leave an empty file under the final name.
@@ -31,8 +31,8 @@ export class FolderStore implements Store {
       } finally {
         await file.close();
       }
-      await rename(path + DRAFT, path);
-      this.contents.added(name);
+      await rename(path + TEMP_SUFFIX, path);
+      this.directories.recordAddition(name);
     });
   }
 
@@ -41,17 +41,17 @@ export class FolderStore implements Store {
   }
 
   has(name: string, signal: AbortSignal): Promise<boolean> {
-    const found = () => unlessMissing(access(join(this.folder, name)).then(() => true), false);
-    return this.attempt("read", signal, found);
+    const exists = () => unlessMissing(access(join(this.folder, name)).then(() => true), false);
+    return this.attempt("read", signal, exists);
   }
 
   list(folder: string, signal: AbortSignal): Promise<string[]> {
     return this.attempt("read", signal, async () => {
-      await this.requireFolder();
+      await this.requireRoot();
       const names = await unlessMissing(readdir(join(this.folder, folder)), []);
-      const whole = names.filter((name) => !isDraft(name)).sort();
-      this.contents.listed(folder, whole);
-      return whole;
+      const complete = names.filter((name) => !isTempFile(name)).sort();
+      this.directories.recordListing(folder, complete);
+      return complete;
     });
   }
 
@@ -59,20 +59,20 @@ export class FolderStore implements Store {
     return this.attempt("remove from", signal, async () => {
       const path = join(this.folder, name);
       await rm(path, { force: true });
-      await rm(path + DRAFT, { force: true });
+      await rm(path + TEMP_SUFFIX, { force: true });
       const folder = dirname(path);
       // After the last file, delete temporary files left by a killed process so that the directory can be removed.
-      if (this.contents.removed(name)) {
-        const left = await unlessMissing(readdir(folder), []);
-        if (!left.every(isDraft)) return;
-        for (const draft of left) await rm(join(folder, draft), { force: true });
+      if (this.directories.recordRemoval(name)) {
+        const remaining = await unlessMissing(readdir(folder), []);
+        if (!remaining.every(isTempFile)) return;
+        for (const tempFile of remaining) await rm(join(folder, tempFile), { force: true });
       }
       await rmdir(folder).catch(() => {/* the directory is not empty */});
     });
   }
 
   /** Checks that the root exists. Creating it would make an unmounted disk look like an empty store. */
-  private async requireFolder(): Promise<void> {
+  private async requireRoot(): Promise<void> {
     await access(this.folder, constants.R_OK);
   }
 
@@ -90,11 +90,11 @@ export class FolderStore implements Store {
   }
 }
 
-async function unlessMissing<T, Other>(reading: Promise<T>, otherwise: Other): Promise<T | Other> {
+async function unlessMissing<T, Other>(reading: Promise<T>, fallback: Other): Promise<T | Other> {
   try {
     return await reading;
   } catch (error) {
-    if (isMissing(error)) return otherwise;
+    if (isMissing(error)) return fallback;
     throw error;
   }
 }

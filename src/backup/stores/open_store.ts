@@ -1,16 +1,16 @@
 /** Parses a store address and opens the directory, S3, WebDAV or SFTP store that it names. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { FolderStore } from "./filesystem.ts";
+import { FilesystemStore } from "./filesystem.ts";
 import { S3Store } from "./s3.ts";
-import { SealedStore } from "./encrypted.ts";
+import { EncryptedStore } from "./encrypted.ts";
 import { SftpStore } from "./sftp.ts";
 import { WebDavStore } from "./webdav.ts";
 
 const DEFAULT_REGION = "us-east-1";
 
 /** Credentials for a store. `keyId` and `secret` are the S3 access key, or the WebDAV user and password. */
-export interface StoreLogin {
+export interface StoreCredentials {
   readonly keyId?: string | undefined;
   readonly secret?: string | undefined;
   /** The encryption passphrase, or undefined for an unencrypted store. */
@@ -25,31 +25,31 @@ export interface StoreLogin {
  * or `sftp://USER@HOST/PATH?key=…&known-hosts=…`.
  * @throws MarmotError (usage) if the address is invalid or credentials are missing.
  */
-export function openStore(address: string, login: StoreLogin): Store {
-  return new SealedStore(openPlain(address, login), login.passphrase);
+export function openStore(address: string, credentials: StoreCredentials): Store {
+  return new EncryptedStore(openBackend(address, credentials), credentials.passphrase);
 }
 
-function openPlain(address: string, login: StoreLogin): Store {
-  if (!/^\w+:\/\//.test(address)) return new FolderStore(address);
+function openBackend(address: string, credentials: StoreCredentials): Store {
+  if (!/^\w+:\/\//.test(address)) return new FilesystemStore(address);
   const url = URL.parse(address);
-  if (url?.protocol === "file:") return new FolderStore(decodeURIComponent(url.pathname));
-  const open = url === null || url.hostname === "" ? undefined : KINDS[url.protocol];
-  if (open !== undefined) return open(url!, login);
-  throw refusal(address, "expected a directory, s3://BUCKET/PREFIX, webdavs://HOST/PATH or sftp://USER@HOST/PATH");
+  if (url?.protocol === "file:") return new FilesystemStore(decodeURIComponent(url.pathname));
+  const open = url === null || url.hostname === "" ? undefined : BACKENDS[url.protocol];
+  if (open !== undefined) return open(url!, credentials);
+  throw addressError(address, "expected a directory, s3://BUCKET/PREFIX, webdavs://HOST/PATH or sftp://USER@HOST/PATH");
 }
 
-const KINDS: Readonly<Record<string, (url: URL, login: StoreLogin) => Store>> = {
+const BACKENDS: Readonly<Record<string, (url: URL, credentials: StoreCredentials) => Store>> = {
   "s3:": openS3,
   "webdav:": openWebDav,
   "webdavs:": openWebDav,
   "sftp:": openSftp,
 };
 
-function openWebDav(url: URL, { keyId, secret }: StoreLogin): Store {
-  requireKnown(url, []);
+function openWebDav(url: URL, { keyId, secret }: StoreCredentials): Store {
+  rejectUnknownParameters(url, []);
   const user = url.username === "" ? keyId : decodeURIComponent(url.username);
   if (user !== undefined && secret === undefined) {
-    throw refusal(url.href, "a user was specified without a password. Specify --store-secret-file");
+    throw addressError(url.href, "a user was specified without a password. Specify --store-secret-file");
   }
   const scheme = url.protocol === "webdavs:" ? "https" : "http";
   const path = url.pathname.replace(/\/*$/, "/");
@@ -61,10 +61,10 @@ function openWebDav(url: URL, { keyId, secret }: StoreLogin): Store {
   });
 }
 
-function openSftp(url: URL, { keyId, secret }: StoreLogin): Store {
-  requireKnown(url, ["key", "known-hosts"]);
+function openSftp(url: URL, { keyId, secret }: StoreCredentials): Store {
+  rejectUnknownParameters(url, ["key", "known-hosts"]);
   if (keyId !== undefined || secret !== undefined) {
-    throw refusal(
+    throw addressError(
       url.href,
       "SFTP passwords are not supported. Put the user in the address, and add key=FILE if ssh needs it",
     );
@@ -81,26 +81,26 @@ function openSftp(url: URL, { keyId, secret }: StoreLogin): Store {
   });
 }
 
-function requireKnown(url: URL, names: readonly string[]): void {
+function rejectUnknownParameters(url: URL, names: readonly string[]): void {
   const unknown = [...url.searchParams.keys()].find((name) => !names.includes(name));
   if (unknown === undefined) return;
-  const may = names.length === 0 ? "" : `. Supported parameters: ${names.map((name) => `${name}=`).join(" and ")}`;
-  throw refusal(url.href, `unknown parameter ${unknown}${may}`);
+  const hint = names.length === 0 ? "" : `. Supported parameters: ${names.map((name) => `${name}=`).join(" and ")}`;
+  throw addressError(url.href, `unknown parameter ${unknown}${hint}`);
 }
 
-function openS3(url: URL, { keyId, secret, variables }: StoreLogin): Store {
-  requireKnown(url, ["region", "endpoint"]);
+function openS3(url: URL, { keyId, secret, variables }: StoreCredentials): Store {
+  rejectUnknownParameters(url, ["region", "endpoint"]);
   const endpoint = url.searchParams.get("endpoint") ?? variables.AWS_ENDPOINT_URL;
   if (endpoint !== undefined && !/^https?:\/\//.test(endpoint)) {
-    throw refusal(url.href, "the endpoint must be an http:// or https:// URL");
+    throw addressError(url.href, "the endpoint must be an http:// or https:// URL");
   }
-  const login = {
+  const credentials = {
     keyId: keyId ?? variables.AWS_ACCESS_KEY_ID,
     secret: secret ?? variables.AWS_SECRET_ACCESS_KEY,
     sessionToken: keyId === undefined ? variables.AWS_SESSION_TOKEN : undefined,
   };
-  if (!login.keyId || !login.secret) {
-    throw refusal(
+  if (!credentials.keyId || !credentials.secret) {
+    throw addressError(
       url.href,
       "the access key is missing. Specify --store-key-id and --store-secret-file, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     );
@@ -111,14 +111,14 @@ function openS3(url: URL, { keyId, secret, variables }: StoreLogin): Store {
     prefix: path === "" ? "" : `${path}/`,
     region: url.searchParams.get("region") ?? variables.AWS_REGION ?? DEFAULT_REGION,
     endpoint,
-    ...login,
-    keyId: login.keyId,
-    secret: login.secret,
+    ...credentials,
+    keyId: credentials.keyId,
+    secret: credentials.secret,
   });
 }
 
 /** Creates a usage error. The password and query string are removed from the address. */
-function refusal(address: string, state: string): MarmotError {
-  const shown = address.replace(/\?.*/s, "").replace(/(?<=^\w+:\/\/[^/]*?):[^/]*@/, "@");
-  return new MarmotError(`Cannot use the store ${shown}: ${state}.`, EXIT.usage);
+function addressError(address: string, reason: string): MarmotError {
+  const redacted = address.replace(/\?.*/s, "").replace(/(?<=^\w+:\/\/[^/]*?):[^/]*@/, "@");
+  return new MarmotError(`Cannot use the store ${redacted}: ${reason}.`, EXIT.usage);
 }

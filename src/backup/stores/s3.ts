@@ -3,13 +3,13 @@ import { createHash } from "node:crypto";
 import { AwsClient } from "aws4fetch";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type Outcome, persistently, reasonOf, type Refusal, TIMEOUT_MS } from "./retry.ts";
+import { type AttemptResult, retryRequest, rootCauseMessage, type RequestFailure, REQUEST_TIMEOUT_MS } from "./retry.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
 const TOO_MANY_REQUESTS = 429;
 const SERVER_ERROR = 500;
 const NOT_FOUND = 404;
-const NOT_S3: Refusal = { reason: "the endpoint did not return a valid S3 response", mayPass: false };
+const NOT_S3: RequestFailure = { reason: "the endpoint did not return a valid S3 response", retryable: false };
 
 export interface S3Options {
   readonly bucket: string;
@@ -47,7 +47,7 @@ export class S3Store implements Store {
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
     const body = await this.request("PUT", this.path(name), signal, data);
     // S3 acknowledges an upload with an empty body.
-    if (new TextDecoder().decode(body).trim() !== "") throw this.failure(NOT_S3);
+    if (new TextDecoder().decode(body).trim() !== "") throw this.toError(NOT_S3);
   }
 
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
@@ -61,17 +61,17 @@ export class S3Store implements Store {
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
     const prefix = `${this.options.prefix}${folder}/`;
     const names: string[] = [];
-    for (let next = "";;) {
+    for (let continuationToken = "";;) {
       const query = new URLSearchParams({ "list-type": "2", delimiter: "/", prefix });
-      if (next !== "") query.set("continuation-token", next);
+      if (continuationToken !== "") query.set("continuation-token", continuationToken);
       const listing = parseResponse(await this.request("GET", `?${query}`, signal), "ListBucketResult");
-      if (listing === undefined) throw this.failure(NOT_S3);
+      if (listing === undefined) throw this.toError(NOT_S3);
       const found = [...textsAt(listing, "Contents", "Key"), ...textsAt(listing, "CommonPrefixes", "Prefix")];
       names.push(...found.filter((name) => name.startsWith(prefix)).map((name) => name.slice(prefix.length)));
-      [next = ""] = textsAt(listing, "NextContinuationToken");
-      if (next !== "") continue;
+      [continuationToken = ""] = textsAt(listing, "NextContinuationToken");
+      if (continuationToken !== "") continue;
       if (textsAt(listing, "IsTruncated")[0] !== "true") break;
-      throw this.failure({ reason: "the endpoint truncated a listing without a continuation token", mayPass: false });
+      throw this.toError({ reason: "the endpoint truncated a listing without a continuation token", retryable: false });
     }
     return names.map((name) => name.replace(/\/$/, "")).filter((name) => name !== "").sort();
   }
@@ -92,7 +92,7 @@ export class S3Store implements Store {
     data: Uint8Array = new Uint8Array(),
   ): Promise<Uint8Array | undefined> {
     const attempt = () => this.attempt(method, path, signal, data);
-    return persistently(attempt, (refusal) => this.failure(refusal), signal);
+    return retryRequest(attempt, (failure) => this.toError(failure), signal);
   }
 
   private async attempt(
@@ -100,7 +100,7 @@ export class S3Store implements Store {
     path: string,
     signal: AbortSignal,
     data: Uint8Array,
-  ): Promise<Outcome<Uint8Array | undefined>> {
+  ): Promise<AttemptResult<Uint8Array | undefined>> {
     try {
       const request = await this.client.sign(this.url + path, {
         method,
@@ -108,26 +108,26 @@ export class S3Store implements Store {
         headers: { "x-amz-content-sha256": createHash("sha256").update(data).digest("hex") },
         ...(method === "PUT" ? { body: data as Uint8Array<ArrayBuffer> } : {}),
       });
-      const response = await fetch(request, { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) });
-      const answer = new Uint8Array(await response.arrayBuffer());
-      if (response.ok) return isWebPage(answer) ? NOT_S3 : { answer };
-      const details = parseResponse(answer, "Error");
+      const response = await fetch(request, { signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]) });
+      const body = new Uint8Array(await response.arrayBuffer());
+      if (response.ok) return isWebPage(body) ? NOT_S3 : { answer: body };
+      const details = parseResponse(body, "Error");
       const [code = `status ${response.status}`] = textsAt(details, "Code");
       const [message = ""] = textsAt(details, "Message");
       // A 404 for an upload, a listing or the bucket itself means that the address is wrong.
       const isObject = method !== "PUT" && !path.startsWith("?");
       if (response.status === NOT_FOUND && isObject && code !== "NoSuchBucket") return { answer: undefined };
-      const mayPass = response.status >= SERVER_ERROR || response.status === TOO_MANY_REQUESTS;
-      return { reason: message === "" ? code : `${code}: ${message.replace(/\.+$/, "")}`, mayPass };
+      const retryable = response.status >= SERVER_ERROR || response.status === TOO_MANY_REQUESTS;
+      return { reason: message === "" ? code : `${code}: ${message.replace(/\.+$/, "")}`, retryable };
     } catch (error) {
       signal.throwIfAborted();
-      return { reason: reasonOf(error), mayPass: true };
+      return { reason: rootCauseMessage(error), retryable: true };
     }
   }
 
-  private failure({ reason, mayPass }: Refusal): MarmotError {
+  private toError({ reason, retryable }: RequestFailure): MarmotError {
     const { description } = this;
-    if (mayPass) {
+    if (retryable) {
       return new MarmotError(`Cannot reach the store ${description}: ${reason}. Try again later.`, EXIT.failure);
     }
     return new MarmotError(

@@ -2,12 +2,12 @@
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type Outcome, persistently, type Refusal, TIMEOUT_MS } from "./retry.ts";
-import { DRAFT, FolderContents, folderOf, isDraft } from "./directory_tracking.ts";
-import { SftpClosedError, SftpRefusal, SftpSession } from "./sftp_session.ts";
+import { type AttemptResult, retryRequest, type RequestFailure, REQUEST_TIMEOUT_MS } from "./retry.ts";
+import { TEMP_SUFFIX, DirectoryTracker, parentDirectory, isTempFile } from "./directory_tracking.ts";
+import { SftpClosedError, SftpStatusError, SftpSession } from "./sftp_session.ts";
 
 /** An unused connection is closed after this long. */
-const IDLE_MS = 10_000;
+const IDLE_TIMEOUT_MS = 10_000;
 
 export interface SftpOptions {
   /** The host name, optionally prefixed with `user@`. */
@@ -22,7 +22,7 @@ export interface SftpOptions {
 }
 
 /** Patterns in ssh's error output that indicate a permanent failure, each with a reason and a remedy. */
-const REFUSALS: readonly [RegExp, reason: string, advice: string][] = [
+const PERMANENT_SSH_ERRORS: readonly [RegExp, reason: string, advice: string][] = [
   [
     /HOST IDENTIFICATION HAS CHANGED|host key for .* has changed|REVOKED HOST KEY/i,
     "its host key has changed, which may indicate a man-in-the-middle attack",
@@ -39,19 +39,19 @@ const REFUSALS: readonly [RegExp, reason: string, advice: string][] = [
 
 export class SftpStore implements Store {
   readonly description: string;
-  private readonly ssh: readonly string[];
+  private readonly sshArgs: readonly string[];
   private session: Promise<SftpSession> | undefined;
-  private readonly made = new Set<string>();
-  private readonly contents = new FolderContents();
-  private idle: NodeJS.Timeout | undefined;
-  private used = 0;
+  private readonly knownDirectories = new Set<string>();
+  private readonly directories = new DirectoryTracker();
+  private idleTimer: NodeJS.Timeout | undefined;
+  private activeRequests = 0;
 
   constructor(private readonly options: SftpOptions) {
     const { host, port, folder, key, knownHosts } = options;
     this.description = `sftp://${host}${port === undefined ? "" : `:${port}`}${
       folder.startsWith("/") ? "" : "/~/"
     }${folder}`;
-    this.ssh = [
+    this.sshArgs = [
       // Never prompt, and never accept an unknown host key.
       ...["BatchMode=yes", "StrictHostKeyChecking=yes", "ConnectTimeout=20", "ServerAliveInterval=15"],
       ...["ClearAllForwardings=yes", "ForwardAgent=no"],
@@ -65,83 +65,83 @@ export class SftpStore implements Store {
       try {
         await this.write(session, name, data);
       } catch (error) {
-        if (!(error instanceof SftpRefusal && error.isMissing)) throw error;
+        if (!(error instanceof SftpStatusError && error.isMissing)) throw error;
         // The directory may have been removed along with its last file.
-        this.made.clear();
+        this.knownDirectories.clear();
         await this.write(session, name, data);
       }
-      this.contents.added(name);
+      this.directories.recordAddition(name);
     });
   }
 
   private async write(session: SftpSession, name: string, data: Uint8Array): Promise<void> {
-    await this.makeFolders(session, folderOf(name));
-    const path = this.pathOf(name);
-    await session.write(path + DRAFT, data);
-    await session.rename(path + DRAFT, path);
+    await this.createDirectories(session, parentDirectory(name));
+    const path = this.remotePath(name);
+    await session.write(path + TEMP_SUFFIX, data);
+    await session.rename(path + TEMP_SUFFIX, path);
   }
 
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
-    return await this.request(signal, (session) => unlessMissing(session.read(this.pathOf(name)), undefined));
+    return await this.request(signal, (session) => unlessMissing(session.read(this.remotePath(name)), undefined));
   }
 
   async has(name: string, signal: AbortSignal): Promise<boolean> {
-    const found = (session: SftpSession) => unlessMissing(session.stat(this.pathOf(name)).then(() => true), false);
-    return await this.request(signal, found);
+    const exists = (session: SftpSession) => unlessMissing(session.stat(this.remotePath(name)).then(() => true), false);
+    return await this.request(signal, exists);
   }
 
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
     const names = await this.request(signal, async (session) => {
       // Require the root directory, so that an unmounted disk is not mistaken for an empty store.
       await session.stat(this.options.folder);
-      return await unlessMissing(session.list(this.pathOf(folder)), []);
+      return await unlessMissing(session.list(this.remotePath(folder)), []);
     });
-    const whole = names.filter((name) => !isDraft(name)).sort();
-    this.contents.listed(folder, whole);
-    return whole;
+    const complete = names.filter((name) => !isTempFile(name)).sort();
+    this.directories.recordListing(folder, complete);
+    return complete;
   }
 
   async remove(name: string, signal: AbortSignal): Promise<void> {
     await this.request(signal, async (session) => {
-      await unlessMissing(session.remove(this.pathOf(name)), undefined);
-      if (!this.contents.removed(name)) return;
-      const folder = this.pathOf(folderOf(name));
-      const left = await unlessMissing(session.list(folder), undefined);
-      if (!left?.every(isDraft)) return;
-      for (const draft of left) await unlessMissing(session.remove(`${folder}/${draft}`), undefined);
-      await unlessMissing(session.removeFolder(folder), undefined);
-      this.made.delete(folderOf(name));
+      await unlessMissing(session.remove(this.remotePath(name)), undefined);
+      if (!this.directories.recordRemoval(name)) return;
+      const folder = this.remotePath(parentDirectory(name));
+      const remaining = await unlessMissing(session.list(folder), undefined);
+      if (!remaining?.every(isTempFile)) return;
+      for (const tempFile of remaining) await unlessMissing(session.remove(`${folder}/${tempFile}`), undefined);
+      await unlessMissing(session.removeDirectory(folder), undefined);
+      this.knownDirectories.delete(parentDirectory(name));
     });
   }
 
-  private async makeFolders(session: SftpSession, folder: string): Promise<void> {
-    if (folder === "" || this.made.has(folder)) return;
+  private async createDirectories(session: SftpSession, folder: string): Promise<void> {
+    if (folder === "" || this.knownDirectories.has(folder)) return;
     await session.stat(this.options.folder);
     const parts = folder.split("/");
-    for (const place of parts.keys()) {
-      const path = this.pathOf(parts.slice(0, place + 1).join("/"));
-      await session.makeFolder(path).catch(async (error) => {
+    for (const index of parts.keys()) {
+      const path = this.remotePath(parts.slice(0, index + 1).join("/"));
+      await session.createDirectory(path).catch(async (error) => {
         // Most servers return only a generic failure if the directory already exists.
         if (!await session.stat(path).then(() => true, () => false)) throw error;
       });
     }
-    this.made.add(folder);
+    this.knownDirectories.add(folder);
   }
 
-  private pathOf(name: string): string {
+  private remotePath(name: string): string {
     return `${this.options.folder}/${name}`;
   }
 
   private async request<T>(signal: AbortSignal, action: (session: SftpSession) => Promise<T>): Promise<T> {
-    this.used++;
-    clearTimeout(this.idle);
+    this.activeRequests++;
+    clearTimeout(this.idleTimer);
     try {
-      return await persistently(() => this.attempt(signal, action), (refusal) => this.failure(refusal), signal);
+      return await retryRequest(() => this.attempt(signal, action), (failure) => this.toError(failure), signal);
     } finally {
-      this.used--;
-      if (this.used === 0) {
-        this.idle = setTimeout(() => this.disconnect(), IDLE_MS);
-        this.idle.unref();
+      this.activeRequests--;
+      if (this.activeRequests === 0) {
+        this.idleTimer = setTimeout(() => this.disconnect(), IDLE_TIMEOUT_MS);
+        this.idleTimer.unref();
       }
     }
   }
@@ -149,27 +149,27 @@ export class SftpStore implements Store {
   private async attempt<T>(
     signal: AbortSignal,
     action: (session: SftpSession) => Promise<T>,
-  ): Promise<Outcome<T>> {
+  ): Promise<AttemptResult<T>> {
     signal.throwIfAborted();
-    const limit = AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]);
-    const ended = Promise.withResolvers<never>();
-    const end = () => ended.reject(limit.reason);
-    limit.addEventListener("abort", end, { once: true });
+    const attemptSignal = AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]);
+    const aborted = Promise.withResolvers<never>();
+    const onAbort = () => aborted.reject(attemptSignal.reason);
+    attemptSignal.addEventListener("abort", onAbort, { once: true });
     try {
-      const working = this.connect().then(action);
-      return { answer: await Promise.race([working, ended.promise]) };
+      const operation = this.connect().then(action);
+      return { answer: await Promise.race([operation, aborted.promise]) };
     } catch (error) {
       signal.throwIfAborted();
-      if (error instanceof SftpRefusal) return refusalOf(error, this.options.folder);
+      if (error instanceof SftpStatusError) return classifyStatusError(error, this.options.folder);
       this.disconnect();
-      return unreachable(error);
+      return classifyConnectionError(error);
     } finally {
-      limit.removeEventListener("abort", end);
+      attemptSignal.removeEventListener("abort", onAbort);
     }
   }
 
   private connect(): Promise<SftpSession> {
-    return this.session ??= SftpSession.open(this.ssh);
+    return this.session ??= SftpSession.open(this.sshArgs);
   }
 
   private disconnect(): void {
@@ -177,35 +177,35 @@ export class SftpStore implements Store {
     this.session = undefined;
   }
 
-  private failure({ reason, mayPass, advice = "Try again later." }: Refusal): MarmotError {
-    const [verb, code] = mayPass ? ["reach", EXIT.failure] as const : ["use", EXIT.refused] as const;
+  private toError({ reason, retryable, advice = "Try again later." }: RequestFailure): MarmotError {
+    const [verb, code] = retryable ? ["reach", EXIT.failure] as const : ["use", EXIT.refused] as const;
     return new MarmotError(`Cannot ${verb} the store ${this.description}: ${reason}. ${advice}`, code);
   }
 }
 
-function refusalOf(error: SftpRefusal, folder: string): Refusal {
+function classifyStatusError(error: SftpStatusError, folder: string): RequestFailure {
   if (error.isMissing) {
-    return { reason: `${folder} does not exist`, mayPass: false, advice: "Create the directory or mount its disk." };
+    return { reason: `${folder} does not exist`, retryable: false, advice: "Create the directory or mount its disk." };
   }
   const advice = "Check the directory's owner and permissions. A full disk can also cause this error.";
-  return { reason: `the server returned "${error.message}"`, mayPass: false, advice };
+  return { reason: `the server returned "${error.message}"`, retryable: false, advice };
 }
 
-function unreachable(error: unknown): Refusal {
+function classifyConnectionError(error: unknown): RequestFailure {
   if (error instanceof Error && "code" in error && error.code === "ENOENT") {
-    return { reason: "ssh is not installed on this machine", mayPass: false, advice: "Install the OpenSSH client." };
+    return { reason: "ssh is not installed on this machine", retryable: false, advice: "Install the OpenSSH client." };
   }
-  const said = errorMessage(error);
-  const known = error instanceof SftpClosedError ? REFUSALS.find(([pattern]) => pattern.test(said)) : undefined;
-  if (known !== undefined) return { reason: known[1], mayPass: false, advice: known[2] };
-  return { reason: said.split("\n").at(-1)!.trim().replace(/\.+$/, ""), mayPass: true };
+  const message = errorMessage(error);
+  const known = error instanceof SftpClosedError ? PERMANENT_SSH_ERRORS.find(([pattern]) => pattern.test(message)) : undefined;
+  if (known !== undefined) return { reason: known[1], retryable: false, advice: known[2] };
+  return { reason: message.split("\n").at(-1)!.trim().replace(/\.+$/, ""), retryable: true };
 }
 
-async function unlessMissing<T, Other>(asking: Promise<T>, otherwise: Other): Promise<T | Other> {
+async function unlessMissing<T, Other>(request: Promise<T>, fallback: Other): Promise<T | Other> {
   try {
-    return await asking;
+    return await request;
   } catch (error) {
-    if (error instanceof SftpRefusal && error.isMissing) return otherwise;
+    if (error instanceof SftpStatusError && error.isMissing) return fallback;
     throw error;
   }
 }

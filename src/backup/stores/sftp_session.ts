@@ -7,12 +7,12 @@ import { type ChildProcessWithoutNullStreams, spawn } from "node:child_process";
 const VERSION = 3;
 /** The largest read or write that every server accepts in one packet. */
 const CHUNK_BYTES = 32 * 1024;
-const FOLDER_MODE = 0o700;
+const DIRECTORY_MODE = 0o700;
 const FILE_MODE = 0o600;
 /** Size of a packet's length, type and request ID. */
-const HEAD_BYTES = 9;
+const HEADER_BYTES = 9;
 
-const TYPE = {
+const PACKET_TYPE = {
   init: 1,
   open: 3,
   close: 4,
@@ -32,14 +32,14 @@ const TYPE = {
   data: 103,
   name: 104,
 };
-const OPEN = { read: 1, write: 2, create: 8, truncate: 16 };
-const HAS = { size: 1, ids: 2, mode: 4, times: 8, extended: 0x80000000 };
-const [OK, END, NO_SUCH_FILE] = [0, 1, 2];
-const RENAME = "posix-rename@openssh.com";
-const SYNC = "fsync@openssh.com";
+const OPEN_FLAG = { read: 1, write: 2, create: 8, truncate: 16 };
+const ATTRIBUTE_FLAG = { size: 1, ids: 2, mode: 4, times: 8, extended: 0x80000000 };
+const [OK, END_OF_FILE, NO_SUCH_FILE] = [0, 1, 2];
+const RENAME_EXTENSION = "posix-rename@openssh.com";
+const FSYNC_EXTENSION = "fsync@openssh.com";
 
 /** An error status returned by the server. */
-export class SftpRefusal extends Error {
+export class SftpStatusError extends Error {
   constructor(readonly code: number, message: string) {
     super(message);
   }
@@ -52,7 +52,7 @@ export class SftpRefusal extends Error {
 /** The connection failed or was closed. The message contains ssh's error output, if any. */
 export class SftpClosedError extends Error {}
 
-interface Answer {
+interface SftpResponse {
   readonly type: number;
   readonly body: Buffer;
 }
@@ -60,20 +60,20 @@ interface Answer {
 type Field = number | bigint | string | Uint8Array;
 
 export class SftpSession {
-  private readonly waiting = new Map<number, PromiseWithResolvers<Answer>>();
-  private readonly greeted = Promise.withResolvers<Answer>();
+  private readonly pending = new Map<number, PromiseWithResolvers<SftpResponse>>();
+  private readonly handshake = Promise.withResolvers<SftpResponse>();
   private extensions: ReadonlySet<string> = new Set();
   private received: Buffer = Buffer.alloc(0);
   private lastId = 0;
-  private said = "";
-  private closed: Error | undefined;
+  private stderr = "";
+  private closeReason: Error | undefined;
 
   private constructor(private readonly ssh: ChildProcessWithoutNullStreams) {
     ssh.stdout.on("data", (data: Buffer) => this.receive(data));
-    ssh.stderr.on("data", (data: Buffer) => this.said += data);
+    ssh.stderr.on("data", (data: Buffer) => this.stderr += data);
     // Wait for "close" rather than "exit", so that stderr has been read completely.
-    ssh.on("close", (code) => this.end(new SftpClosedError(this.said.trim() || `ssh exited with code ${code}`)));
-    ssh.on("error", (error) => this.end(error));
+    ssh.on("close", (code) => this.failPending(new SftpClosedError(this.stderr.trim() || `ssh exited with code ${code}`)));
+    ssh.on("error", (error) => this.failPending(error));
     ssh.stdin.on("error", () => {/* ssh has exited, which the handlers above report */});
   }
 
@@ -84,14 +84,14 @@ export class SftpSession {
    */
   static async open(args: readonly string[]): Promise<SftpSession> {
     const session = new SftpSession(spawn("ssh", [...args, "sftp"], { stdio: "pipe" }));
-    session.post(TYPE.init, [VERSION]);
-    const { body } = await session.greeted.promise;
+    session.sendPacket(PACKET_TYPE.init, [VERSION]);
+    const { body } = await session.handshake.promise;
     // Do not keep the process alive. This must follow the handshake, because Deno has no handle to unref if ssh did not
     // start.
     session.ssh.unref();
-    const names = new Fields(body.subarray(4));
+    const names = new FieldReader(body.subarray(4));
     const extensions = new Set<string>();
-    while (names.areLeft) {
+    while (names.hasMore) {
       extensions.add(names.text());
       names.text();
     }
@@ -100,37 +100,37 @@ export class SftpSession {
   }
 
   get isClosed(): boolean {
-    return this.closed !== undefined;
+    return this.closeReason !== undefined;
   }
 
   close(): void {
     this.ssh.kill();
-    this.end(new SftpClosedError("the connection was closed"));
+    this.failPending(new SftpClosedError("the connection was closed"));
   }
 
   async write(path: string, data: Uint8Array): Promise<void> {
-    const flags = OPEN.write | OPEN.create | OPEN.truncate;
-    await this.withHandle(TYPE.open, [path, flags, HAS.mode, FILE_MODE], async (handle) => {
-      const writing: Promise<Answer>[] = [];
-      for (let at = 0; at < data.length; at += CHUNK_BYTES) {
-        writing.push(this.ask(TYPE.write, [handle, BigInt(at), data.subarray(at, at + CHUNK_BYTES)]));
+    const flags = OPEN_FLAG.write | OPEN_FLAG.create | OPEN_FLAG.truncate;
+    await this.withHandle(PACKET_TYPE.open, [path, flags, ATTRIBUTE_FLAG.mode, FILE_MODE], async (handle) => {
+      const writes: Promise<SftpResponse>[] = [];
+      for (let offset = 0; offset < data.length; offset += CHUNK_BYTES) {
+        writes.push(this.request(PACKET_TYPE.write, [handle, BigInt(offset), data.subarray(offset, offset + CHUNK_BYTES)]));
       }
-      await Promise.all(writing);
+      await Promise.all(writes);
       // Without a sync, a power failure could leave an empty file under the final name.
-      if (this.extensions.has(SYNC)) await this.ask(TYPE.extended, [SYNC, handle]);
+      if (this.extensions.has(FSYNC_EXTENSION)) await this.request(PACKET_TYPE.extended, [FSYNC_EXTENSION, handle]);
     });
   }
 
   async read(path: string): Promise<Uint8Array> {
-    return await this.withHandle(TYPE.open, [path, OPEN.read, 0], async (handle) => {
-      const { size } = attributes(new Fields((await this.ask(TYPE.fstat, [handle])).body));
+    return await this.withHandle(PACKET_TYPE.open, [path, OPEN_FLAG.read, 0], async (handle) => {
+      const { size } = readAttributes(new FieldReader((await this.request(PACKET_TYPE.fstat, [handle])).body));
       const content = new Uint8Array(size);
       const readPart = async (from: number) => {
         const to = Math.min(size, from + CHUNK_BYTES);
-        for (let at = from; at < to;) {
-          const part = new Fields((await this.ask(TYPE.read, [handle, BigInt(at), to - at])).body).bytes();
-          content.set(part, at);
-          at += part.length;
+        for (let offset = from; offset < to;) {
+          const part = new FieldReader((await this.request(PACKET_TYPE.read, [handle, BigInt(offset), to - offset])).body).bytes();
+          content.set(part, offset);
+          offset += part.length;
         }
       };
       await Promise.all(
@@ -142,19 +142,19 @@ export class SftpSession {
 
   /** Returns the names in a directory, in no particular order. */
   async list(path: string): Promise<string[]> {
-    return await this.withHandle(TYPE.opendir, [path], async (handle) => {
+    return await this.withHandle(PACKET_TYPE.opendir, [path], async (handle) => {
       const names: string[] = [];
       for (;;) {
-        const answer = await this.ask(TYPE.readdir, [handle]).catch((error) => {
-          if (error instanceof SftpRefusal && error.code === END) return undefined;
+        const response = await this.request(PACKET_TYPE.readdir, [handle]).catch((error) => {
+          if (error instanceof SftpStatusError && error.code === END_OF_FILE) return undefined;
           throw error;
         });
-        if (answer === undefined) return names.filter((name) => name !== "." && name !== "..");
-        const fields = new Fields(answer.body);
-        for (let left = fields.number(); left > 0; left--) {
+        if (response === undefined) return names.filter((name) => name !== "." && name !== "..");
+        const fields = new FieldReader(response.body);
+        for (let remaining = fields.number(); remaining > 0; remaining--) {
           names.push(fields.text());
           fields.text();
-          attributes(fields);
+          readAttributes(fields);
         }
       }
     });
@@ -162,113 +162,113 @@ export class SftpSession {
 
   /** Renames a file, replacing the destination if it exists. */
   async rename(from: string, to: string): Promise<void> {
-    if (this.extensions.has(RENAME)) return void await this.ask(TYPE.extended, [RENAME, from, to]);
+    if (this.extensions.has(RENAME_EXTENSION)) return void await this.request(PACKET_TYPE.extended, [RENAME_EXTENSION, from, to]);
     await this.remove(to).catch(() => {/* the destination may not exist */});
-    await this.ask(TYPE.rename, [from, to]);
+    await this.request(PACKET_TYPE.rename, [from, to]);
   }
 
   async stat(path: string): Promise<void> {
-    await this.ask(TYPE.stat, [path]);
+    await this.request(PACKET_TYPE.stat, [path]);
   }
 
   async remove(path: string): Promise<void> {
-    await this.ask(TYPE.remove, [path]);
+    await this.request(PACKET_TYPE.remove, [path]);
   }
 
-  async makeFolder(path: string): Promise<void> {
-    await this.ask(TYPE.mkdir, [path, HAS.mode, FOLDER_MODE]);
+  async createDirectory(path: string): Promise<void> {
+    await this.request(PACKET_TYPE.mkdir, [path, ATTRIBUTE_FLAG.mode, DIRECTORY_MODE]);
   }
 
   /** Removes a directory. Fails if the directory is not empty. */
-  async removeFolder(path: string): Promise<void> {
-    await this.ask(TYPE.rmdir, [path]);
+  async removeDirectory(path: string): Promise<void> {
+    await this.request(PACKET_TYPE.rmdir, [path]);
   }
 
   private async withHandle<T>(type: number, fields: Field[], action: (handle: Uint8Array) => Promise<T>): Promise<T> {
-    const handle = new Fields((await this.ask(type, fields)).body).bytes();
+    const handle = new FieldReader((await this.request(type, fields)).body).bytes();
     try {
       return await action(handle);
     } finally {
-      if (!this.isClosed) await this.ask(TYPE.close, [handle]);
+      if (!this.isClosed) await this.request(PACKET_TYPE.close, [handle]);
     }
   }
 
-  private async ask(type: number, fields: Field[]): Promise<Answer> {
-    if (this.closed !== undefined) throw this.closed;
+  private async request(type: number, fields: Field[]): Promise<SftpResponse> {
+    if (this.closeReason !== undefined) throw this.closeReason;
     const id = this.lastId = (this.lastId + 1) >>> 0;
-    const waiting = Promise.withResolvers<Answer>();
-    this.waiting.set(id, waiting);
-    this.post(type, [id, ...fields]);
-    const answer = await waiting.promise;
-    if (answer.type !== TYPE.status) return answer;
-    const status = new Fields(answer.body);
+    const pending = Promise.withResolvers<SftpResponse>();
+    this.pending.set(id, pending);
+    this.sendPacket(type, [id, ...fields]);
+    const response = await pending.promise;
+    if (response.type !== PACKET_TYPE.status) return response;
+    const status = new FieldReader(response.body);
     const code = status.number();
-    if (code === OK) return answer;
-    throw new SftpRefusal(code, status.areLeft ? status.text() : `status ${code}`);
+    if (code === OK) return response;
+    throw new SftpStatusError(code, status.hasMore ? status.text() : `status ${code}`);
   }
 
-  private post(type: number, fields: Field[]): void {
+  private sendPacket(type: number, fields: Field[]): void {
     const parts = fields.flatMap((field) => {
-      if (typeof field === "number") return [numberBytes(field)];
+      if (typeof field === "number") return [encodeUint32(field)];
       if (typeof field === "bigint") {
-        return [numberBytes(Number(field >> 32n)), numberBytes(Number(field & 0xffffffffn))];
+        return [encodeUint32(Number(field >> 32n)), encodeUint32(Number(field & 0xffffffffn))];
       }
       const bytes = typeof field === "string" ? Buffer.from(field) : field;
-      return [numberBytes(bytes.length), bytes];
+      return [encodeUint32(bytes.length), bytes];
     });
     const length = parts.reduce((sum, part) => sum + part.length, 1);
-    this.ssh.stdin.write(Buffer.concat([numberBytes(length), Uint8Array.of(type), ...parts]));
+    this.ssh.stdin.write(Buffer.concat([encodeUint32(length), Uint8Array.of(type), ...parts]));
   }
 
   private receive(data: Buffer): void {
     this.received = this.received.length === 0 ? data : Buffer.concat([this.received, data]);
     for (;;) {
       const { received } = this;
-      const end = received.length < HEAD_BYTES ? Infinity : received.readUInt32BE(0) + 4;
-      if (received.length < end) return;
-      this.received = received.subarray(end);
+      const packetEnd = received.length < HEADER_BYTES ? Infinity : received.readUInt32BE(0) + 4;
+      if (received.length < packetEnd) return;
+      this.received = received.subarray(packetEnd);
       const type = received[4]!;
       // The handshake response has the protocol version in place of a request ID.
-      if (type === TYPE.init + 1) this.greeted.resolve({ type, body: received.subarray(5, end) });
+      if (type === PACKET_TYPE.init + 1) this.handshake.resolve({ type, body: received.subarray(5, packetEnd) });
       const id = received.readUInt32BE(5);
-      this.waiting.get(id)?.resolve({ type, body: received.subarray(HEAD_BYTES, end) });
-      this.waiting.delete(id);
+      this.pending.get(id)?.resolve({ type, body: received.subarray(HEADER_BYTES, packetEnd) });
+      this.pending.delete(id);
     }
   }
 
-  private end(error: Error): void {
-    this.closed ??= error;
-    this.greeted.reject(this.closed);
-    for (const { reject } of this.waiting.values()) reject(this.closed);
-    this.waiting.clear();
+  private failPending(error: Error): void {
+    this.closeReason ??= error;
+    this.handshake.reject(this.closeReason);
+    for (const { reject } of this.pending.values()) reject(this.closeReason);
+    this.pending.clear();
   }
 }
 
-function numberBytes(value: number): Uint8Array {
+function encodeUint32(value: number): Uint8Array {
   const bytes = Buffer.alloc(4);
   bytes.writeUInt32BE(value >>> 0);
   return bytes;
 }
 
 /** Reads the fields of a packet sequentially. */
-class Fields {
-  private at = 0;
+class FieldReader {
+  private offset = 0;
 
   constructor(private readonly data: Buffer) {}
 
-  get areLeft(): boolean {
-    return this.at < this.data.length;
+  get hasMore(): boolean {
+    return this.offset < this.data.length;
   }
 
   number(): number {
-    this.at += 4;
-    return this.data.readUInt32BE(this.at - 4);
+    this.offset += 4;
+    return this.data.readUInt32BE(this.offset - 4);
   }
 
   bytes(): Uint8Array {
     const length = this.number();
-    this.at += length;
-    return this.data.subarray(this.at - length, this.at);
+    this.offset += length;
+    return this.data.subarray(this.offset - length, this.offset);
   }
 
   text(): string {
@@ -277,12 +277,12 @@ class Fields {
 }
 
 /** Consumes a file attributes structure and returns the file size. */
-function attributes(fields: Fields): { readonly size: number } {
+function readAttributes(fields: FieldReader): { readonly size: number } {
   const flags = fields.number();
   const has = (flag: number) => (flags & flag) !== 0;
-  const size = has(HAS.size) ? fields.number() * 2 ** 32 + fields.number() : 0;
-  for (const flag of [HAS.ids, HAS.ids, HAS.mode, HAS.times, HAS.times]) if (has(flag)) fields.number();
-  for (let left = has(HAS.extended) ? fields.number() : 0; left > 0; left--) {
+  const size = has(ATTRIBUTE_FLAG.size) ? fields.number() * 2 ** 32 + fields.number() : 0;
+  for (const flag of [ATTRIBUTE_FLAG.ids, ATTRIBUTE_FLAG.ids, ATTRIBUTE_FLAG.mode, ATTRIBUTE_FLAG.times, ATTRIBUTE_FLAG.times]) if (has(flag)) fields.number();
+  for (let remaining = has(ATTRIBUTE_FLAG.extended) ? fields.number() : 0; remaining > 0; remaining--) {
     fields.text();
     fields.text();
   }

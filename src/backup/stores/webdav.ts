@@ -1,8 +1,8 @@
 /** Implements a store in a directory on a WebDAV server. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type Outcome, persistently, reasonOf, type Refusal, TIMEOUT_MS } from "./retry.ts";
-import { DRAFT, FolderContents, folderOf, isDraft } from "./directory_tracking.ts";
+import { type AttemptResult, retryRequest, rootCauseMessage, type RequestFailure, REQUEST_TIMEOUT_MS } from "./retry.ts";
+import { TEMP_SUFFIX, DirectoryTracker, parentDirectory, isTempFile } from "./directory_tracking.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
 const STATUS = {
@@ -18,8 +18,8 @@ const STATUS = {
   full: 507,
 };
 /** Statuses that describe the state of a path. They are returned to the caller rather than treated as failures. */
-const OF_PATH: readonly number[] = [STATUS.notFound, STATUS.notAllowed, STATUS.conflict];
-const NAMES = `<?xml version="1.0"?><propfind xmlns="DAV:"><prop><resourcetype/></prop></propfind>`;
+const PATH_STATUSES: readonly number[] = [STATUS.notFound, STATUS.notAllowed, STATUS.conflict];
+const PROPFIND_BODY = `<?xml version="1.0"?><propfind xmlns="DAV:"><prop><resourcetype/></prop></propfind>`;
 
 export interface WebDavOptions {
   /** The directory's http:// or https:// URL, with a trailing slash. */
@@ -30,7 +30,7 @@ export interface WebDavOptions {
   readonly password?: string | undefined;
 }
 
-interface Answer {
+interface HttpResult {
   readonly status: number;
   readonly data: Uint8Array;
 }
@@ -39,25 +39,25 @@ export class WebDavStore implements Store {
   readonly description: string;
   private readonly headers: Readonly<Record<string, string>>;
   /** Directories that are known to exist. */
-  private readonly made = new Set<string>();
-  private readonly contents = new FolderContents();
+  private readonly knownDirectories = new Set<string>();
+  private readonly directories = new DirectoryTracker();
 
   constructor(private readonly options: WebDavOptions) {
     const { user, password = "", description } = options;
     this.description = description;
-    const login = Buffer.from(`${user}:${password}`).toString("base64");
-    this.headers = user === undefined ? {} : { authorization: `Basic ${login}` };
+    const credentials = Buffer.from(`${user}:${password}`).toString("base64");
+    this.headers = user === undefined ? {} : { authorization: `Basic ${credentials}` };
   }
 
   async put(name: string, data: Uint8Array, signal: AbortSignal): Promise<void> {
     let status = await this.write(name, data, signal);
     if (!isOk(status)) {
       // The directory may have been removed along with its last file, or a successful response may have been lost.
-      this.made.clear();
+      this.knownDirectories.clear();
       status = await this.write(name, data, signal);
     }
-    if (isOk(status)) this.contents.added(name);
-    else throw this.failure({ reason: `writing ${name} failed with status ${status}`, mayPass: false });
+    if (isOk(status)) this.directories.recordAddition(name);
+    else throw this.toError({ reason: `writing ${name} failed with status ${status}`, retryable: false });
   }
 
   /**
@@ -65,90 +65,90 @@ export class WebDavStore implements Store {
    * HTTP status.
    */
   private async write(name: string, data: Uint8Array, signal: AbortSignal): Promise<number> {
-    await this.make(folderOf(name), signal);
-    const { status } = await this.request("PUT", name + DRAFT, signal, { body: data as Uint8Array<ArrayBuffer> });
+    await this.createDirectories(parentDirectory(name), signal);
+    const { status } = await this.request("PUT", name + TEMP_SUFFIX, signal, { body: data as Uint8Array<ArrayBuffer> });
     if (!isOk(status)) return status;
-    const headers = { destination: this.urlOf(name), overwrite: "T" };
-    const moved = await this.request("MOVE", name + DRAFT, signal, { headers });
+    const headers = { destination: this.buildUrl(name), overwrite: "T" };
+    const moved = await this.request("MOVE", name + TEMP_SUFFIX, signal, { headers });
     // WebDAV acknowledges a move with 201 or 204.
-    if (moved.status === STATUS.ok && moved.data.length > 0) throw this.notWebDav(moved.status);
+    if (moved.status === STATUS.ok && moved.data.length > 0) throw this.invalidResponseError(moved.status);
     return moved.status;
   }
 
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
     const { status, data } = await this.request("GET", name, signal);
-    if (isOk(status) && isWebPage(data)) throw this.notWebDav(status);
+    if (isOk(status) && isWebPage(data)) throw this.invalidResponseError(status);
     if (isOk(status)) return data;
     if (status === STATUS.notFound) return undefined;
-    throw this.failure({ reason: `reading ${name} failed with status ${status}`, mayPass: false });
+    throw this.toError({ reason: `reading ${name} failed with status ${status}`, retryable: false });
   }
 
   async has(name: string, signal: AbortSignal): Promise<boolean> {
     const { status } = await this.request("HEAD", name, signal);
     if (isOk(status) || status === STATUS.notFound) return isOk(status);
-    throw this.failure({ reason: `checking for ${name} failed with status ${status}`, mayPass: false });
+    throw this.toError({ reason: `checking for ${name} failed with status ${status}`, retryable: false });
   }
 
   async list(folder: string, signal: AbortSignal): Promise<string[]> {
-    const names = await this.names(folder, signal);
+    const entries = await this.readDirectory(folder, signal);
     // A missing root directory means that the store is unavailable, not that it is empty.
-    if (names === undefined && await this.names("", signal) === undefined) throw this.missing();
-    const whole = (names ?? []).filter((name) => !isDraft(name)).sort();
-    this.contents.listed(folder, whole);
-    return whole;
+    if (entries === undefined && await this.readDirectory("", signal) === undefined) throw this.missingRootError();
+    const complete = (entries ?? []).filter((name) => !isTempFile(name)).sort();
+    this.directories.recordListing(folder, complete);
+    return complete;
   }
 
   async remove(name: string, signal: AbortSignal): Promise<void> {
     await this.request("DELETE", name, signal);
-    if (!this.contents.removed(name)) return;
-    const folder = folderOf(name);
-    if (!(await this.names(folder, signal))?.every(isDraft)) return;
+    if (!this.directories.recordRemoval(name)) return;
+    const folder = parentDirectory(name);
+    if (!(await this.readDirectory(folder, signal))?.every(isTempFile)) return;
     await this.request("DELETE", `${folder}/`, signal);
-    this.made.delete(folder);
+    this.knownDirectories.delete(folder);
   }
 
   /** Returns the names in a directory, or undefined if the directory does not exist. */
-  private async names(folder: string, signal: AbortSignal): Promise<string[] | undefined> {
+  private async readDirectory(folder: string, signal: AbortSignal): Promise<string[] | undefined> {
     const path = folder === "" ? "" : `${folder}/`;
     const headers = { depth: "1", "content-type": "application/xml" };
-    const { status, data } = await this.request("PROPFIND", path, signal, { headers, body: NAMES });
+    const { status, data } = await this.request("PROPFIND", path, signal, { headers, body: PROPFIND_BODY });
     if (status === STATUS.notFound) return undefined;
     const found = textsAt(parseResponse(data, "multistatus"), "response", "href")
       .map((href) => decodeURIComponent(new URL(href.trim(), this.options.url).pathname).replace(/\/+$/, ""));
     // The response includes the directory itself, which has the shortest path.
-    const own = found.reduce((one, other) => other.length < one.length ? other : one, found[0] ?? "");
-    if (status !== STATUS.multiStatus || found.length === 0 || !own.endsWith(folder)) {
-      throw this.notWebDav(status);
+    const directoryPath = found.reduce((one, other) => other.length < one.length ? other : one, found[0] ?? "");
+    if (status !== STATUS.multiStatus || found.length === 0 || !directoryPath.endsWith(folder)) {
+      throw this.invalidResponseError(status);
     }
-    return found.filter((path) => path !== own).map((path) => path.slice(own.length + 1));
+    return found.filter((path) => path !== directoryPath).map((path) => path.slice(directoryPath.length + 1));
   }
 
   /**
    * Creates a directory and its parents. Never creates the store's root, because an unmounted disk would then be
    * mistaken for an empty store.
    */
-  private async make(folder: string, signal: AbortSignal): Promise<void> {
+  private async createDirectories(folder: string, signal: AbortSignal): Promise<void> {
     const parts = folder.split("/");
-    for (const place of parts.keys()) {
-      const path = parts.slice(0, place + 1).join("/");
-      if (path === "" || this.made.has(path)) continue;
+    for (const index of parts.keys()) {
+      const path = parts.slice(0, index + 1).join("/");
+      if (path === "" || this.knownDirectories.has(path)) continue;
       const { status } = await this.request("MKCOL", `${path}/`, signal);
-      if (status === STATUS.conflict || status === STATUS.notFound) throw this.missing();
+      if (status === STATUS.conflict || status === STATUS.notFound) throw this.missingRootError();
       // Apache also returns 403 if another client creates the directory concurrently.
-      if (status === STATUS.forbidden && await this.names(path, signal) === undefined) {
-        throw this.failure({ reason: "creating a directory failed with status 403", mayPass: false });
+      if (status === STATUS.forbidden && await this.readDirectory(path, signal) === undefined) {
+        throw this.toError({ reason: "creating a directory failed with status 403", retryable: false });
       }
-      this.made.add(path);
+      this.knownDirectories.add(path);
     }
   }
 
-  private urlOf(path: string): string {
+  private buildUrl(path: string): string {
     return this.options.url + path.split("/").map(encodeURIComponent).join("/");
   }
 
-  private request(method: string, path: string, signal: AbortSignal, init: RequestInit = {}): Promise<Answer> {
+  private request(method: string, path: string, signal: AbortSignal, init: RequestInit = {}): Promise<HttpResult> {
     const attempt = () => this.attempt(method, path, signal, init);
-    return persistently(attempt, (refusal) => this.failure(refusal), signal);
+    return retryRequest(attempt, (failure) => this.toError(failure), signal);
   }
 
   private async attempt(
@@ -156,46 +156,46 @@ export class WebDavStore implements Store {
     path: string,
     signal: AbortSignal,
     init: RequestInit,
-  ): Promise<Outcome<Answer>> {
+  ): Promise<AttemptResult<HttpResult>> {
     try {
-      const response = await fetch(this.urlOf(path), {
+      const response = await fetch(this.buildUrl(path), {
         ...init,
         method,
         headers: { ...this.headers, ...init.headers },
         // Do not follow redirects, which could send the password to another server.
         redirect: "manual",
-        signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]),
+        signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]),
       });
       const { status, statusText } = response;
       const data = new Uint8Array(await response.arrayBuffer());
-      const isOfPath = OF_PATH.includes(status) || method === "MKCOL" && status === STATUS.forbidden;
-      if (response.ok || isOfPath) return { answer: { status, data } };
-      if (status === STATUS.full) return { reason: "it is full", mayPass: false, advice: "Free space on the server." };
-      const mayPass = status >= STATUS.serverError || status === STATUS.tooMany || status === STATUS.locked;
-      return { reason: `${method}: status ${status} ${statusText}`.trimEnd(), mayPass };
+      const isPathStatus = PATH_STATUSES.includes(status) || method === "MKCOL" && status === STATUS.forbidden;
+      if (response.ok || isPathStatus) return { answer: { status, data } };
+      if (status === STATUS.full) return { reason: "it is full", retryable: false, advice: "Free space on the server." };
+      const retryable = status >= STATUS.serverError || status === STATUS.tooMany || status === STATUS.locked;
+      return { reason: `${method}: status ${status} ${statusText}`.trimEnd(), retryable };
     } catch (error) {
       signal.throwIfAborted();
-      return { reason: reasonOf(error), mayPass: true };
+      return { reason: rootCauseMessage(error), retryable: true };
     }
   }
 
-  private notWebDav(status: number): MarmotError {
-    return this.failure({
+  private invalidResponseError(status: number): MarmotError {
+    return this.toError({
       reason: `the server did not return a valid WebDAV response (status ${status})`,
-      mayPass: false,
+      retryable: false,
     });
   }
 
-  private missing(): MarmotError {
+  private missingRootError(): MarmotError {
     const advice = "Create the directory or mount its disk.";
-    return this.failure({ reason: "the directory does not exist", mayPass: false, advice });
+    return this.toError({ reason: "the directory does not exist", retryable: false, advice });
   }
 
-  private failure({ reason, mayPass, advice = "Check the address, user and password." }: Refusal): MarmotError {
-    const [verb, what, code] = mayPass
+  private toError({ reason, retryable, advice = "Check the address, user and password." }: RequestFailure): MarmotError {
+    const [verb, remedy, code] = retryable
       ? ["reach", "Try again later.", EXIT.failure] as const
       : ["use", advice, EXIT.refused] as const;
-    return new MarmotError(`Cannot ${verb} the store ${this.description}: ${reason}. ${what}`, code);
+    return new MarmotError(`Cannot ${verb} the store ${this.description}: ${reason}. ${remedy}`, code);
   }
 }
 

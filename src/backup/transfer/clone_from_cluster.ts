@@ -2,22 +2,22 @@
 import { statSync } from "node:fs";
 import { resolve } from "node:path";
 import type { Broker } from "../../core/broker_interface.ts";
-import { clusterIn } from "../../cluster/membership.ts";
+import { readRegistryClusterId } from "../../cluster/membership.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Clock, Runtime } from "../../core/runtime_interface.ts";
 import { removeDatabase } from "../../state/data_directory.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { supportsKeys } from "../../core/registry_client.ts";
-import { askForDatabase, type Asking } from "./snapshot_transfer.ts";
+import { requestTransfer, type TransferOptions } from "./snapshot_transfer.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
-import { findMoment } from "../restore/recovery_points.ts";
-import { newestFor } from "../snapshot/broker_cache.ts";
-import { putDatabase } from "./install_database.ts";
-import { bringDatabase } from "../restore/restore.ts";
+import { findRecoveryPoint } from "../restore/recovery_points.ts";
+import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
+import { installDatabase } from "./install_database.ts";
+import { downloadSnapshot } from "../restore/restore.ts";
 
 /** Returns whether the file exists and is empty, as SQLite leaves a new database before the first write. */
-export function isEmpty(path: string): boolean {
+export function isEmptyFile(path: string): boolean {
   return statSync(path, { throwIfNoEntry: false })?.size === 0;
 }
 
@@ -43,38 +43,38 @@ export async function cloneFromCluster(
     );
   }
   runtime.log.info("requesting database from the cluster", { to });
-  const alone = async () => newestFor(broker, { from, cluster: await clusterIn(registry) }, signal);
-  const fetch = async (path: string, asking: Asking) => {
-    const { id, isKept } = await askForDatabase(registry, asking, runtime, signal);
-    const store = patient(isKept ? broker.newest! : handover, runtime.clock);
+  const findFallback = async () => findCachedSnapshot(broker, { from, cluster: await readRegistryClusterId(registry) }, signal);
+  const tryDownload = async (path: string, options: TransferOptions) => {
+    const { id, isCached } = await requestTransfer(registry, options, runtime, signal);
+    const store = withReadRetries(isCached ? broker.newest! : handover, runtime.clock);
     try {
-      const { snapshot } = await findMoment(store, { id }, signal);
+      const { snapshot } = await findRecoveryPoint(store, { id }, signal);
       // Keep Marmot's internal tables, so that the new node resumes from the snapshot's cursors.
-      await bringDatabase(path, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
+      await downloadSnapshot(path, snapshot, { store, ...runtime, signal }, () => Promise.resolve());
       return snapshot;
     } catch (error) {
-      if (!isKept || !(error instanceof MarmotError) || error.exitCode !== EXIT.refused) throw error;
+      if (!isCached || !(error instanceof MarmotError) || error.exitCode !== EXIT.refused) throw error;
       // The cached snapshot is damaged or was removed during the download.
       runtime.log.info("cached snapshot is unusable; requesting a new snapshot", { reason: error.message });
       return undefined;
     }
   };
-  const bring = async (path: string) => {
-    const kept = await fetch(path, { from, alone });
-    return kept ?? (await fetch(path, { from: undefined, alone: () => Promise.resolve(undefined) }))!;
+  const download = async (path: string) => {
+    const manifest = await tryDownload(path, { from, findFallback });
+    return manifest ?? (await tryDownload(path, { from: undefined, findFallback: () => Promise.resolve(undefined) }))!;
   };
-  const fetched = `${to}.marmot-fetched`;
+  const downloadPath = `${to}.marmot-fetched`;
   try {
-    const manifest = await bring(fetched);
-    await putDatabase(fetched, to, runtime, signal);
+    const manifest = await download(downloadPath);
+    await installDatabase(downloadPath, to, runtime, signal);
     return manifest;
   } finally {
-    removeDatabase(fetched);
+    removeDatabase(downloadPath);
   }
 }
 
 /** Wraps a store so that reads are retried indefinitely while the broker is overloaded or restarting. */
-function patient(store: Store, clock: Clock): Store {
+function withReadRetries(store: Store, clock: Clock): Store {
   return {
     description: store.description,
     get: (name, signal) => retryBroker(() => store.get(name, signal), clock, signal),

@@ -1,35 +1,35 @@
 /** Installs a downloaded database at a path where an application may already have created and opened one. */
 import { existsSync, linkSync, renameSync } from "node:fs";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { commandProblem } from "../../state/data_directory.ts";
+import { toCommandError } from "../../state/data_directory.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { findLost } from "../../sqlite/copy/content_digest.ts";
-import { fillDatabase, lastWritten } from "../../sqlite/copy/online_copy.ts";
+import { findTablesLosingData } from "../../sqlite/copy/content_digest.ts";
+import { overwriteDatabase, readModificationTimes } from "../../sqlite/copy/online_copy.ts";
 
 /** Writes that are closer together than this may have the same modification time. */
-const ONE_MOMENT_MS = 20;
+const MTIME_RESOLUTION_MS = 20;
 
 /**
  * Installs the database `downloaded` at `to`. An existing database is overwritten in place.
  * @throws MarmotError (refused) if the existing database contains data that the downloaded one lacks.
  */
-export async function putDatabase(
-  fetched: string,
+export async function installDatabase(
+  downloaded: string,
   to: string,
   runtime: Pick<Runtime, "clock" | "log">,
   signal: AbortSignal,
 ): Promise<void> {
   try {
-    while (!putIfFree(fetched, to)) {
-      const seen = lastWritten(to);
-      await runtime.clock.sleep(ONE_MOMENT_MS, signal);
-      await requireNothingLost(fetched, to, runtime, signal);
-      if (await fillDatabase(fetched, to, seen, signal)) return;
+    while (!installIfAbsent(downloaded, to)) {
+      const modifiedAt = readModificationTimes(to);
+      await runtime.clock.sleep(MTIME_RESOLUTION_MS, signal);
+      await requireNoDataLoss(downloaded, to, runtime, signal);
+      if (await overwriteDatabase(downloaded, to, modifiedAt, signal)) return;
     }
   } catch (error) {
-    throw commandProblem(to, error);
+    throw toCommandError(to, error);
   }
 }
 
@@ -37,30 +37,30 @@ export async function putDatabase(
  * Links or moves the file to `to`, and returns false if `to` exists. Replacing the file would leave an application that
  * has it open writing to an unlinked file.
  */
-function putIfFree(fetched: string, to: string): boolean {
+function installIfAbsent(downloaded: string, to: string): boolean {
   try {
-    linkSync(fetched, to);
+    linkSync(downloaded, to);
     return true;
   } catch {
     if (existsSync(to)) return false;
     // The file system does not support hard links.
-    renameSync(fetched, to);
+    renameSync(downloaded, to);
     return true;
   }
 }
 
 /** Fails if an application that started early has written data that the installation would overwrite. */
-async function requireNothingLost(
-  fetched: string,
+async function requireNoDataLoss(
+  downloaded: string,
   to: string,
   runtime: Pick<Runtime, "clock" | "log">,
   signal: AbortSignal,
 ): Promise<void> {
-  const possible = <T>(read: () => T) => retryDatabase(read, to, runtime, signal);
-  const there = openDatabase(fetched, { readOnly: true });
-  const here = await possible(() => openDatabase(to, { readOnly: true }));
-  const lost = await findLost(here, there, possible, () => runtime.clock.sleep(0, signal)).finally(() => {
-    for (const db of [here, there]) db.close();
+  const withRetry = <T>(read: () => T) => retryDatabase(read, to, runtime, signal);
+  const incoming = openDatabase(downloaded, { readOnly: true });
+  const existing = await withRetry(() => openDatabase(to, { readOnly: true }));
+  const lost = await findTablesLosingData(existing, incoming, withRetry, () => runtime.clock.sleep(0, signal)).finally(() => {
+    for (const db of [existing, incoming]) db.close();
   });
   if (lost.length === 0) return;
   throw new MarmotError(

@@ -6,39 +6,39 @@ import type { Broker, Registry } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { digestOfMigrations } from "../../sqlite/copy/content_digest.ts";
-import { isCopyNoticed } from "../../sqlite/copy/online_copy.ts";
-import { readFact } from "../../sqlite/catalog/internal_tables.ts";
+import { computeMigrationDigest } from "../../sqlite/copy/content_digest.ts";
+import { copyBlocksWriters } from "../../sqlite/copy/online_copy.ts";
+import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import type { NodeStatus } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, runWatchLoop, supportsWatch } from "../../core/registry_client.ts";
-import { hex } from "../../wire/bytes.ts";
-import { makeSnapshot } from "../snapshot/create.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+import { createSnapshot } from "../snapshot/create.ts";
 import { readManifests, removeSnapshot } from "../snapshot/manifest.ts";
-import { newestFor } from "../snapshot/broker_cache.ts";
+import { findCachedSnapshot } from "../snapshot/broker_cache.ts";
 
-const KEY = jsonKey<Request | undefined>("handover", undefined);
+const KEY = jsonKey<TransferRequest | undefined>("handover", undefined);
 /** How often the donor updates the request while it creates a snapshot. */
-const BEAT_MS = 3_000;
+const HEARTBEAT_INTERVAL_MS = 3_000;
 /** How often the requesting node reads the request. */
-const LOOK_MS = 250;
+const POLL_INTERVAL_MS = 250;
 /** How long the requesting node tolerates an unresponsive broker, which may be storing the snapshot or restarting. */
-export const SILENT_MS = 120_000;
+export const BROKER_TIMEOUT_MS = 120_000;
 /** A request that has not changed for this long is posted again. */
-const PATIENCE_MS = 4 * BEAT_MS;
+const REQUEST_TIMEOUT_MS = 4 * HEARTBEAT_INTERVAL_MS;
 /** A node waits this long for a better donor if it has parked changes or if copying would block its applications. */
-const AFTER_YOU_MS = 2_000;
+const DONOR_DELAY_MS = 2_000;
 /** A donor releases the request after lagging for this many consecutive heartbeats. */
-const LATE_BEATS = 4;
+const MAX_LAGGING_HEARTBEATS = 4;
 /** How often a lagging node checks whether it has caught up. */
-const CATCH_UP_MS = 1_000;
+const CATCH_UP_POLL_MS = 1_000;
 /** The broker retains the new snapshot and the previous one, which another node may still be downloading. */
-const KEEP = 2;
+const RETAINED_SNAPSHOTS = 2;
 
 /** The registry entry for a transfer. The property names are part of the stored format. */
-interface Request {
+interface TransferRequest {
   readonly id: string;
   /** Allows a cached snapshot that includes at least these sequences. Older versions omit it. */
   readonly from?: readonly number[];
@@ -54,7 +54,7 @@ interface Request {
   readonly refusal?: string;
 }
 
-export interface Giver {
+export interface DonorContext {
   readonly dbPath: string;
   readonly runtime: Runtime;
   readonly signal: AbortSignal;
@@ -62,75 +62,75 @@ export interface Giver {
 }
 
 /** Serves snapshot requests. Resolves once the signal is aborted and any request in progress has ended. */
-export async function giveDatabase(broker: Broker, giver: Giver, make = makeSnapshot): Promise<void> {
+export async function serveSnapshotRequests(broker: Broker, donor: DonorContext, create = createSnapshot): Promise<void> {
   const { registry, handover } = broker;
-  const { signal, runtime: { log } } = giver;
+  const { signal, runtime: { log } } = donor;
   if (!supportsWatch(registry) || handover === undefined) return;
   await runWatchLoop(registry, {
     keys: [KEY],
     signal,
-    handle: () => answer(broker, handover, giver, make),
+    handle: () => handleRequest(broker, handover, donor, create),
     onError: (error) => log.warn("cannot serve snapshot request", { reason: errorMessage(error) }),
   });
 }
 
-async function answer(broker: Broker, store: Store, giver: Giver, make: typeof makeSnapshot): Promise<void> {
+async function handleRequest(broker: Broker, store: Store, donor: DonorContext, create: typeof createSnapshot): Promise<void> {
   const { registry } = broker;
-  const { runtime: { clock, log }, signal } = giver;
+  const { runtime: { clock, log }, signal } = donor;
   let request = await KEY.get(registry);
   // A lagging node cannot read back its pending changes yet, so let another node claim the request first.
-  while (request !== undefined && request.giver === undefined && isCatchingUp(giver)) {
-    await clock.sleep(CATCH_UP_MS, signal);
+  while (request !== undefined && request.giver === undefined && isCatchingUp(donor)) {
+    await clock.sleep(CATCH_UP_POLL_MS, signal);
     request = await KEY.get(registry);
   }
-  if (request === undefined || request.giver !== undefined || standsStill(giver)) return;
-  const { id: nodeId, parked } = giver.status();
-  if (parked.length > 0 || isCopyNoticed(giver.dbPath)) await clock.sleep(AFTER_YOU_MS, signal);
+  if (request === undefined || request.giver !== undefined || isStalled(donor)) return;
+  const { id: nodeId, parked } = donor.status();
+  if (parked.length > 0 || copyBlocksWriters(donor.dbPath)) await clock.sleep(DONOR_DELAY_MS, signal);
   // A new snapshot also satisfies requests made while it was being created. Other responses apply to one request ID.
-  const tell = (news: Partial<Request>, only?: string) =>
-    KEY.update(registry, (now) => {
-      const isOurs = now !== undefined && (now.giver ?? nodeId) === nodeId && (only ?? now.id) === now.id;
-      return isOurs ? { ...now, giver: nodeId, ...news } : undefined;
+  const updateRequest = (changes: Partial<TransferRequest>, requestId?: string) =>
+    KEY.update(registry, (current) => {
+      const isOurs = current !== undefined && (current.giver ?? nodeId) === nodeId && (requestId ?? current.id) === current.id;
+      return isOurs ? { ...current, giver: nodeId, ...changes } : undefined;
     });
-  if ((await tell({ beats: 0 }, request.id))?.giver !== nodeId) return;
-  const kept = request.from === undefined ? undefined : await keptFor(request.from, broker, giver);
-  if (kept !== undefined) return void await tell({ snapshot: kept, isKept: true }, request.id);
+  if ((await updateRequest({ beats: 0 }, request.id))?.giver !== nodeId) return;
+  const cachedId = request.from === undefined ? undefined : await findCompatibleSnapshot(request.from, broker, donor);
+  if (cachedId !== undefined) return void await updateRequest({ snapshot: cachedId, isKept: true }, request.id);
   log.info("creating snapshot for another node");
-  const unable = new AbortController();
-  let late = 0;
+  const stalled = new AbortController();
+  let laggingHeartbeats = 0;
   const send = (beats: number) => {
-    late = isCatchingUp(giver) ? late + 1 : 0;
+    laggingHeartbeats = isCatchingUp(donor) ? laggingHeartbeats + 1 : 0;
     // A stalled or lagging donor may never read back the pending changes in the copy.
-    if (standsStill(giver) || late >= LATE_BEATS) unable.abort();
-    return tell({ beats });
+    if (isStalled(donor) || laggingHeartbeats >= MAX_LAGGING_HEARTBEATS) stalled.abort();
+    return updateRequest({ beats });
   };
-  const outcome = await withHeartbeat<Partial<Request>>({ clock, intervalMs: BEAT_MS, signal, send }, async () => {
+  const outcome = await withHeartbeat<Partial<TransferRequest>>({ clock, intervalMs: HEARTBEAT_INTERVAL_MS, signal, send }, async () => {
     try {
-      const options = { ...giver, store, signal: AbortSignal.any([signal, unable.signal]) };
+      const options = { ...donor, store, signal: AbortSignal.any([signal, stalled.signal]) };
       // The brokers may be electing a leader.
-      const { id: snapshot } = await retryBroker(() => make(options), clock, options.signal);
-      const old = (await readManifests(store, signal)).manifests.slice(0, -KEEP);
+      const { id: snapshot } = await retryBroker(() => create(options), clock, options.signal);
+      const old = (await readManifests(store, signal)).manifests.slice(0, -RETAINED_SNAPSHOTS);
       for (const { id } of old) await removeSnapshot(store, id, signal);
       return { snapshot };
     } catch (error) {
       // If this node has stalled or is lagging, release the request so that another node can serve it.
-      return unable.signal.aborted ? { giver: undefined } : { refusal: errorMessage(error) };
+      return stalled.signal.aborted ? { giver: undefined } : { refusal: errorMessage(error) };
     }
   });
-  await tell(outcome, outcome.refusal === undefined ? undefined : request.id);
+  await updateRequest(outcome, outcome.refusal === undefined ? undefined : request.id);
 }
 
 /** Returns the ID of the newest cached snapshot if it is usable and has this node's schema and migrations. */
-async function keptFor(
+async function findCompatibleSnapshot(
   from: readonly number[],
   broker: Broker,
-  { dbPath, runtime: { log }, signal }: Giver,
+  { dbPath, runtime: { log }, signal }: DonorContext,
 ): Promise<string | undefined> {
   try {
     const db = openDatabase(dbPath, { readOnly: true });
-    const here = { cluster: readFact(db, "cluster"), migrations: digestOfMigrations(db) };
+    const local = { cluster: readMetadata(db, "cluster"), migrations: computeMigrationDigest(db) };
     db.close();
-    return await newestFor(broker, { from, ...here }, signal);
+    return await findCachedSnapshot(broker, { from, ...local }, signal);
   } catch (error) {
     log.debug("cannot use cached snapshots; creating a new snapshot", { reason: errorMessage(error) });
     return undefined;
@@ -138,70 +138,70 @@ async function keptFor(
 }
 
 /** Returns whether the node is disconnected or has a stopped shard. Such a node may need a snapshot itself. */
-function standsStill({ status }: Giver): boolean {
+function isStalled({ status }: DonorContext): boolean {
   const { connected, shards } = status();
   return !connected || shards.some(({ stopped }) => stopped !== null);
 }
 
-function isCatchingUp(giver: Giver): boolean {
-  return !standsStill(giver) && giver.status().shards.some(({ publisher }) => publisher !== "ready");
+function isCatchingUp(donor: DonorContext): boolean {
+  return !isStalled(donor) && donor.status().shards.some(({ publisher }) => publisher !== "ready");
 }
 
-export interface Asking {
+export interface TransferOptions {
   /** See `TransferRequest.from`. */
   readonly from: readonly number[] | undefined;
   /** Finds a cached snapshot to use if no node responds. */
-  readonly alone: () => Promise<string | undefined>;
+  readonly findFallback: () => Promise<string | undefined>;
 }
 
 /** A snapshot that is ready to download. */
-export interface Given {
+export interface AvailableSnapshot {
   readonly id: string;
   /** Whether the snapshot is in the broker's cache rather than its transfer bucket. */
-  readonly isKept: boolean;
+  readonly isCached: boolean;
 }
 
 /**
  * Requests a snapshot and waits until it can be downloaded.
  * @throws MarmotError if the donor could not create the snapshot.
  */
-export async function askForDatabase(
+export async function requestTransfer(
   registry: Registry,
-  { from, alone }: Asking,
+  { from, findFallback }: TransferOptions,
   { clock, random, log }: Pick<Runtime, "clock" | "random" | "log">,
   signal: AbortSignal,
-): Promise<Given> {
-  const own: Request = { id: hex(random.bytes(8)), ...from && { from } };
-  const ask = (): Promise<Request | undefined> => KEY.set(registry, own).then(() => own);
-  let isGiven = false;
-  let [seen, since, heard] = [await retryBroker(ask, clock, signal, SILENT_MS), clock.now(), clock.now()];
-  const answered = (request: Request | undefined) => {
-    heard = clock.now();
+): Promise<AvailableSnapshot> {
+  const ownRequest: TransferRequest = { id: bytesToHex(random.bytes(8)), ...from && { from } };
+  const postRequest = (): Promise<TransferRequest | undefined> => KEY.set(registry, ownRequest).then(() => ownRequest);
+  let hasDonor = false;
+  let [lastSeen, changedAt, respondedAt] = [await retryBroker(postRequest, clock, signal, BROKER_TIMEOUT_MS), clock.now(), clock.now()];
+  const onResponse = (request: TransferRequest | undefined) => {
+    respondedAt = clock.now();
     return request;
   };
-  const silent = (error: unknown) => {
-    if (!(error instanceof BrokerUnreachableError) || clock.now() - heard >= SILENT_MS) throw error;
-    return seen;
+  const onError = (error: unknown) => {
+    if (!(error instanceof BrokerUnreachableError) || clock.now() - respondedAt >= BROKER_TIMEOUT_MS) throw error;
+    return lastSeen;
   };
   for (;;) {
-    await clock.sleep(LOOK_MS, signal);
-    const request = await KEY.get(registry).then(answered, silent);
-    if (request?.snapshot !== undefined) return { id: request.snapshot, isKept: request.isKept ?? false };
-    if (request?.refusal !== undefined) throw refused(request);
-    if (request?.giver !== undefined && !isGiven) log.info("another node is preparing a snapshot", {});
-    isGiven ||= request?.giver !== undefined;
-    if (JSON.stringify(request) !== JSON.stringify(seen)) [seen, since] = [request, clock.now()];
-    if (clock.now() - since < PATIENCE_MS) continue;
-    const kept = await alone();
-    if (kept !== undefined) {
+    await clock.sleep(POLL_INTERVAL_MS, signal);
+    const request = await KEY.get(registry).then(onResponse, onError);
+    if (request?.snapshot !== undefined) return { id: request.snapshot, isCached: request.isKept ?? false };
+    if (request?.refusal !== undefined) throw donorError(request);
+    if (request?.giver !== undefined && !hasDonor) log.info("another node is preparing a snapshot", {});
+    hasDonor ||= request?.giver !== undefined;
+    if (JSON.stringify(request) !== JSON.stringify(lastSeen)) [lastSeen, changedAt] = [request, clock.now()];
+    if (clock.now() - changedAt < REQUEST_TIMEOUT_MS) continue;
+    const cachedId = await findFallback();
+    if (cachedId !== undefined) {
       log.warn("no node responded; using the broker's cached snapshot, which lacks any later migrations", {});
-      return { id: kept, isKept: true };
+      return { id: cachedId, isCached: true };
     }
     log.warn("no node responded to the snapshot request; start a node that has the database", {});
-    [seen, since] = [await ask().then(answered, silent), clock.now()];
+    [lastSeen, changedAt] = [await postRequest().then(onResponse, onError), clock.now()];
   }
 }
 
-function refused({ giver, refusal }: Request): MarmotError {
+function donorError({ giver, refusal }: TransferRequest): MarmotError {
   return new MarmotError(`Cannot get the database from node ${giver}: ${refusal}`, EXIT.failure);
 }

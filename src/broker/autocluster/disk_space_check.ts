@@ -4,16 +4,16 @@
  */
 import { readdir, stat } from "node:fs/promises";
 import { join } from "node:path";
-import { freeBytes } from "../server/disk_space.ts";
+import { readFreeBytes } from "../server/disk_space.ts";
 
 /** A stream arrives as an archive and is extracted on the same disk, so it temporarily needs twice its size. */
-const COPIES = 2;
+const SPACE_FACTOR = 2;
 /** Allows for writes during the copy. */
-const SPARE_BYTES = 64 * 1024 * 1024;
+const HEADROOM_BYTES = 64 * 1024 * 1024;
 const MIB = 1024 * 1024;
 
 /** Returns the total size in bytes of the files below a directory. */
-export async function bytesIn(folder: string): Promise<number> {
+export async function measureDirectorySize(folder: string): Promise<number> {
   const entries = await readdir(folder, { recursive: true, withFileTypes: true });
   const files = entries.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name));
   // The server may delete files during the scan.
@@ -22,9 +22,9 @@ export async function bytesIn(folder: string): Promise<number> {
 }
 
 /** Throws if the directory's disk has too little free space to receive streams of the given size. */
-export async function requireRoom(folder: string, bytes: number): Promise<void> {
-  const [free, needed] = [await freeBytes(folder), bytes * COPIES + SPARE_BYTES];
+export async function requireDiskSpace(folder: string, bytes: number): Promise<void> {
+  const [free, needed] = [await readFreeBytes(folder), bytes * SPACE_FACTOR + HEADROOM_BYTES];
   if (free >= needed) return;
-  const [has, wants] = [Math.floor(free / MIB), Math.ceil(needed / MIB)];
-  throw new Error(`the disk that holds ${folder} has ${has} MiB free, but the cluster's streams need ${wants} MiB`);
+  const [freeMiB, neededMiB] = [Math.floor(free / MIB), Math.ceil(needed / MIB)];
+  throw new Error(`the disk that holds ${folder} has ${freeMiB} MiB free, but the cluster's streams need ${neededMiB} MiB`);
 }

@@ -4,24 +4,24 @@
  */
 import { readFileSync } from "node:fs";
 import { copyFile } from "node:fs/promises";
-import { DoorFolder } from "../gateway/store.ts";
-import { keepOnce } from "../server/offline_replica_reset.ts";
-import { brokerFiles, publicKeyOf, readState, writeState } from "../server/files.ts";
-import { silentPeers } from "../server/cluster_view.ts";
-import { isReachable } from "./candidates.ts";
-import { type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
+import { GatewayStore } from "../gateway/store.ts";
+import { resetReplicaCounts } from "../server/offline_replica_reset.ts";
+import { getBrokerFiles, loadOrCreatePublicKey, readBrokerState, writeBrokerState } from "../server/files.ts";
+import { findUnreachablePeers } from "../server/cluster_view.ts";
+import { isCandidateReachable } from "./candidates.ts";
+import { type ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
 import { requireRewritableStore } from "../server/storage_format.ts";
 
-const ROUTES = /routes: \[ (.*) \]/;
+const ROUTES_PATTERN = /routes: \[ (.*) \]/;
 
 /** A possible takeover of the cluster that this node's broker belongs to. */
-export interface Others {
+export interface Takeover {
   /** The display names of the other brokers. */
-  readonly names: readonly string[];
+  readonly peerNames: readonly string[];
   /** Returns the names of the other brokers that still respond. */
-  reached(): Promise<readonly string[]>;
+  findReachablePeers(): Promise<readonly string[]>;
   /** Makes this broker standalone from its next start. Can be repeated after an interruption. */
-  leave(): Promise<void>;
+  execute(): Promise<void>;
 }
 
 /**
@@ -29,45 +29,45 @@ export interface Others {
  * @param folder the absolute path of the data directory, `<database>-marmot`
  * @param memberKeyFile the node's nkey file, if it joined by invitation
  */
-export async function othersOf(folder: string, memberKey: string | undefined): Promise<Others | undefined> {
-  const plans = new PlanFolder(folder);
+export async function planTakeover(folder: string, memberKeyFile: string | undefined): Promise<Takeover | undefined> {
+  const plans = new ClusterPlanStore(folder);
   const plan = plans.read();
-  if (plan?.ready === true && (plan.members.length > 1 || memberKey !== undefined)) {
-    return await othersInPlan(folder, plan, memberKey);
+  if (plan?.ready === true && (plan.members.length > 1 || memberKeyFile !== undefined)) {
+    return await planAutoClusterTakeover(folder, plan, memberKeyFile);
   }
-  const files = brokerFiles(folder);
-  const state = await readState(files);
+  const files = getBrokerFiles(folder);
+  const state = await readBrokerState(files);
   if (state?.mode !== "cluster") return undefined;
-  const peers = routesIn(readFileSync(files.configuration, "utf8"));
+  const peers = parseRoutes(readFileSync(files.configuration, "utf8"));
   return {
-    names: peers,
-    reached: async () => {
-      const silent = await silentPeers({ peers });
-      return peers.filter((peer) => !silent.some((text) => text.startsWith(peer)));
+    peerNames: peers,
+    findReachablePeers: async () => {
+      const unreachable = await findUnreachablePeers({ peers });
+      return peers.filter((peer) => !unreachable.some((text) => text.startsWith(peer)));
     },
-    leave: () =>
+    execute: () =>
       Promise.try(() => {
         requireRewritableStore(state.serverVersion);
-        keepOnce(files.store);
-        writeState(files, { ...state, mode: "single" });
+        resetReplicaCounts(files.store);
+        writeBrokerState(files, { ...state, mode: "single" });
       }),
   };
 }
 
-async function othersInPlan(folder: string, plan: ClusterPlan, memberKey: string | undefined): Promise<Others> {
-  const { credentials } = brokerFiles(folder);
-  const key = await publicKeyOf(memberKey ?? credentials);
-  const others = plan.members.filter((one) => one.key !== key);
+async function planAutoClusterTakeover(folder: string, plan: ClusterPlan, memberKeyFile: string | undefined): Promise<Takeover> {
+  const { credentials } = getBrokerFiles(folder);
+  const key = await loadOrCreatePublicKey(memberKeyFile ?? credentials);
+  const others = plan.members.filter((member) => member.key !== key);
   return {
-    names: others.map(({ name }) => name),
-    reached: async () => {
-      const found = await Promise.all(others.map(isReachable));
-      return others.filter((_, place) => found[place]).map(({ name }) => name);
+    peerNames: others.map(({ name }) => name),
+    findReachablePeers: async () => {
+      const found = await Promise.all(others.map(isCandidateReachable));
+      return others.filter((_, index) => found[index]).map(({ name }) => name);
     },
-    leave: async () => {
-      requireRewritableStore((await readState(brokerFiles(new PlanFolder(folder).path)))?.serverVersion);
-      if (memberKey !== undefined) await copyFile(memberKey, credentials);
-      goAlone(folder, plan, key);
+    execute: async () => {
+      requireRewritableStore((await readBrokerState(getBrokerFiles(new ClusterPlanStore(folder).path)))?.serverVersion);
+      if (memberKeyFile !== undefined) await copyFile(memberKeyFile, credentials);
+      becomeSoleMember(folder, plan, key);
     },
   };
 }
@@ -76,20 +76,20 @@ async function othersInPlan(folder: string, plan: ClusterPlan, memberKey: string
  * Reduces the stored plan to the node with this key and returns it. Also records the takeover, so that the gateway
  * reports it to the former members.
  */
-export function goAlone(folder: string, plan: ClusterPlan, key: string): ClusterPlan {
-  const plans = new PlanFolder(folder);
+export function becomeSoleMember(folder: string, plan: ClusterPlan, key: string): ClusterPlan {
+  const plans = new ClusterPlanStore(folder);
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
   // Nodes that were admitted by any gateway must be accepted by this one from now on.
   const users = plan.users.filter((user) => user !== key).map((user) => [user, names.get(user)] as const);
-  new DoorFolder(folder).keep(users, new Date());
-  plans.noteTakenOver(plan.id);
-  const alone = { ...plan, members: plan.members.filter((one) => one.key === key) };
-  plans.write(alone);
-  return alone;
+  new GatewayStore(folder).importMembers(users, new Date());
+  plans.recordTakeover(plan.id);
+  const reducedPlan = { ...plan, members: plan.members.filter((member) => member.key === key) };
+  plans.write(reducedPlan);
+  return reducedPlan;
 }
 
 /** Extracts the HOST:PORT of each route from a nats-server configuration. */
-function routesIn(text: string): string[] {
-  const urls: string[] = JSON.parse(`[${ROUTES.exec(text)?.[1] ?? ""}]`);
+function parseRoutes(text: string): string[] {
+  const urls: string[] = JSON.parse(`[${ROUTES_PATTERN.exec(text)?.[1] ?? ""}]`);
   return urls.map((url) => new URL(url.replace(/^[a-z-]+:/, "http:")).host);
 }

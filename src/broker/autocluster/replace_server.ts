@@ -4,200 +4,200 @@
  */
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { brokerFiles } from "../server/files.ts";
-import { type ClusterView, Overview } from "../server/cluster_view.ts";
+import { getBrokerFiles } from "../server/files.ts";
+import { type ClusterView, ClusterInspector } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
-import { keepCopies, releaseAll } from "./replica_count.ts";
-import { give, isReachable } from "./candidates.ts";
+import { enforceReplicaCounts, resumeAllStreams } from "./replica_count.ts";
+import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
 import {
-  type BrokersFact,
-  changeFact,
+  type BrokerTopology,
+  updateTopology,
   type ClusterPlan,
-  type Offer,
-  type PlanFolder,
+  type BrokerCandidate,
+  type ClusterPlanStore,
 } from "../server/cluster_topology.ts";
-import { bytesIn } from "./disk_space_check.ts";
-import { copiesOf } from "../../nats/replica_count.ts";
+import { measureDirectorySize } from "./disk_space_check.ts";
+import { computeReplicaCount } from "../../nats/replica_count.ts";
 
-const LOOK_MS = 3_000;
+const CHECK_INTERVAL_MS = 3_000;
 /** The time limit for delivering the cluster secret. A later check tries again. */
-const GIVE_MS = 30_000;
+const DELIVERY_TIMEOUT_MS = 30_000;
 /** How often the streams' replica counts are checked. */
-const COPIES_MS = 15_000;
+const REPLICA_CHECK_INTERVAL_MS = 15_000;
 /** How long a broker that was dropped from the plan may be offline before it is removed. */
-const DISMISSED_MS = 10_000;
+const DROPPED_BROKER_TIMEOUT_MS = 10_000;
 /** How long the seed may be unresponsive before its paused streams are resumed. It may only be overloaded. */
-const HOLDER_SILENT_MS = 10_000;
+const SEED_TIMEOUT_MS = 10_000;
 
-export interface SuccessionOptions {
+export interface BrokerReplacerOptions {
   readonly server: EmbeddedServer;
-  readonly plans: PlanFolder;
+  readonly plans: ClusterPlanStore;
   /** How long a broker may be offline before it is replaced. */
   readonly replaceAfterMs: number;
   readonly signal: AbortSignal;
 }
 
-export class Succession {
-  readonly #overview: Overview;
+export class BrokerReplacer {
+  readonly #inspector: ClusterInspector;
   /** The `performance.now()` time at which each broker was first seen offline, by server name. */
-  readonly #awaySince = new Map<string, number>();
-  #nextLook = 0;
+  readonly #offlineSince = new Map<string, number>();
+  #nextCheck = 0;
   /** The last logged vacancy: the name of the broker to replace, or the target size. */
-  #missed = "";
-  #nextCopies = 0;
+  #loggedVacancy = "";
+  #nextReplicaCheck = 0;
   /** The `performance.now()` time at which the seed's broker was last seen. */
-  #holderSeen = performance.now();
-  #nextRelease = 0;
+  #seedLastSeen = performance.now();
+  #nextResume = 0;
   /** The last logged streams that prevent the removal of an offline broker. */
-  #needed = "";
+  #loggedBlockers = "";
 
-  constructor(private readonly options: SuccessionOptions, private readonly log: Log) {
-    this.#overview = new Overview(options.server);
+  constructor(private readonly options: BrokerReplacerOptions, private readonly log: Log) {
+    this.#inspector = new ClusterInspector(options.server);
   }
 
   /** Performs at most one membership change. Does nothing unless this broker is the metadata leader. */
-  async look(fact: BrokersFact, registry: Registry): Promise<void> {
+  async reconcile(topology: BrokerTopology, registry: Registry): Promise<void> {
     const now = performance.now();
-    if (now < this.#nextLook) return;
-    this.#nextLook = now + LOOK_MS;
-    const view = await this.#overview.look(false);
+    if (now < this.#nextCheck) return;
+    this.#nextCheck = now + CHECK_INTERVAL_MS;
+    const view = await this.#inspector.fetchView(false);
     const isLeader = view.leader === view.self;
-    if (!isLeader || view.running.includes(fact.servers[fact.cluster!.members[0]!.key] ?? "")) this.#holderSeen = now;
-    if (!isLeader) return this.#awaySince.clear();
-    await this.#releaseHeld(now);
-    if (fact.single) return;
-    const away = view.peers.filter((name) => !view.running.includes(name));
-    for (const name of this.#awaySince.keys()) if (!away.includes(name)) this.#awaySince.delete(name);
-    for (const name of away) this.#awaySince.set(name, this.#awaySince.get(name) ?? now);
-    const there = view.peers.filter((name) => view.running.includes(name));
-    const copies = copiesIn(fact);
-    if (there.length >= copies) await this.#keepCopies(now, copies);
-    const lost = away.find((name) => now - this.#awaySince.get(name)! >= this.#patience(name, fact));
-    if (lost !== undefined && there.length >= fact.size) await this.#release(lost, fact, registry);
-    else if (lost !== undefined || view.peers.length < fact.size) await this.#summon(lost, view, fact, registry);
-    else if (away.length === 0 && there.length > fact.size) await this.#dismiss(view, fact, registry);
+    if (!isLeader || view.running.includes(topology.servers[topology.cluster!.members[0]!.key] ?? "")) this.#seedLastSeen = now;
+    if (!isLeader) return this.#offlineSince.clear();
+    await this.#resumePausedStreams(now);
+    if (topology.single) return;
+    const offline = view.peers.filter((name) => !view.running.includes(name));
+    for (const name of this.#offlineSince.keys()) if (!offline.includes(name)) this.#offlineSince.delete(name);
+    for (const name of offline) this.#offlineSince.set(name, this.#offlineSince.get(name) ?? now);
+    const online = view.peers.filter((name) => view.running.includes(name));
+    const replicas = getTargetReplicas(topology);
+    if (online.length >= replicas) await this.#checkReplicaCounts(now, replicas);
+    const lost = offline.find((name) => now - this.#offlineSince.get(name)! >= this.#getOfflineTimeoutMs(name, topology));
+    if (lost !== undefined && online.length >= topology.size) await this.#removeOfflineBroker(lost, topology, registry);
+    else if (lost !== undefined || view.peers.length < topology.size) await this.#recruitBroker(lost, view, topology, registry);
+    else if (offline.length === 0 && online.length > topology.size) await this.#removeSurplusBroker(view, topology, registry);
   }
 
   async close(): Promise<void> {
-    await this.#overview.close();
+    await this.#inspector.close();
   }
 
   /** Returns how long a broker may be offline, in milliseconds. One that was dropped from the plan will not return. */
-  #patience(name: string, { cluster, servers }: BrokersFact): number {
+  #getOfflineTimeoutMs(name: string, { cluster, servers }: BrokerTopology): number {
     const { replaceAfterMs } = this.options;
     const [key] = Object.entries(servers).find(([, server]) => server === name) ?? [];
-    const isDismissed = key !== undefined && !cluster!.members.some((member) => member.key === key);
-    return isDismissed ? Math.min(DISMISSED_MS, replaceAfterMs) : replaceAfterMs;
+    const isDropped = key !== undefined && !cluster!.members.some((member) => member.key === key);
+    return isDropped ? Math.min(DROPPED_BROKER_TIMEOUT_MS, replaceAfterMs) : replaceAfterMs;
   }
 
   /** Resumes streams that the seed paused for a shrink, if the seed appears to have died. */
-  async #releaseHeld(now: number): Promise<void> {
-    if (now - this.#holderSeen < HOLDER_SILENT_MS || now < this.#nextRelease) return;
-    this.#nextRelease = now + COPIES_MS;
-    await releaseAll(this.options.server);
+  async #resumePausedStreams(now: number): Promise<void> {
+    if (now - this.#seedLastSeen < SEED_TIMEOUT_MS || now < this.#nextResume) return;
+    this.#nextResume = now + REPLICA_CHECK_INTERVAL_MS;
+    await resumeAllStreams(this.options.server);
   }
 
   /** Restores the streams' replica counts, because nodes of older versions may still create unreplicated streams. */
-  async #keepCopies(now: number, copies: number): Promise<void> {
-    if (now < this.#nextCopies) return;
-    this.#nextCopies = now + COPIES_MS;
-    const weak = await keepCopies(this.options.server, copies);
-    if (weak.length > 0) this.log.debug("replicating streams to other brokers", { streams: weak.join(", ") });
+  async #checkReplicaCounts(now: number, replicas: number): Promise<void> {
+    if (now < this.#nextReplicaCheck) return;
+    this.#nextReplicaCheck = now + REPLICA_CHECK_INTERVAL_MS;
+    const underReplicated = await enforceReplicaCounts(this.options.server, replicas);
+    if (underReplicated.length > 0) this.log.debug("replicating streams to other brokers", { streams: underReplicated.join(", ") });
   }
 
   /** Removes an offline broker once the other brokers hold its data. nats-server then reassigns its replicas. */
-  async #release(lost: string, fact: BrokersFact, registry: Registry): Promise<void> {
-    const needed = (await keepCopies(this.options.server, copiesIn(fact), lost)).join(", ");
-    if (needed !== "") {
-      if (needed !== this.#needed) {
+  async #removeOfflineBroker(lost: string, topology: BrokerTopology, registry: Registry): Promise<void> {
+    const blockers = (await enforceReplicaCounts(this.options.server, getTargetReplicas(topology), lost)).join(", ");
+    if (blockers !== "") {
+      if (blockers !== this.#loggedBlockers) {
         this.log.warn("cannot remove the offline broker yet; other brokers lack its data", {
-          streams: needed,
+          streams: blockers,
         });
       }
-      this.#needed = needed;
+      this.#loggedBlockers = blockers;
       return;
     }
-    this.#needed = "";
-    await this.#overview.remove(lost);
-    const [first, ...others] = fact.cluster!.members;
-    const gone = others.find(({ key }) => fact.servers[key] === lost);
+    this.#loggedBlockers = "";
+    await this.#inspector.removeBroker(lost);
+    const [seed, ...others] = topology.cluster!.members;
+    const removed = others.find(({ key }) => topology.servers[key] === lost);
     this.log.info("offline broker replaced and removed from the cluster", {
-      away: gone?.name ?? (fact.servers[first!.key] === lost ? first!.name : lost),
+      away: removed?.name ?? (topology.servers[seed!.key] === lost ? seed!.name : lost),
     });
     // The seed stays in the plan, because clients may depend on its address. It rejoins as an additional broker.
-    if (gone === undefined) return;
-    await leaveOut(registry, gone);
+    if (removed === undefined) return;
+    await removeFromPlan(registry, removed);
   }
 
   /** Removes one broker from a cluster that exceeds its target size. Its node then stops it. */
-  async #dismiss({ running, self }: ClusterView, fact: BrokersFact, registry: Registry): Promise<void> {
-    const serverOf = ({ key }: Offer) => fact.servers[key] ?? "";
-    const [, ...others] = fact.cluster!.members;
-    const one = others.findLast((member) => serverOf(member) !== self && running.includes(serverOf(member)));
-    if (one === undefined || (await keepCopies(this.options.server, fact.size, serverOf(one))).length > 0) return;
+  async #removeSurplusBroker({ running, self }: ClusterView, topology: BrokerTopology, registry: Registry): Promise<void> {
+    const getServerName = ({ key }: BrokerCandidate) => topology.servers[key] ?? "";
+    const [, ...others] = topology.cluster!.members;
+    const surplus = others.findLast((member) => getServerName(member) !== self && running.includes(getServerName(member)));
+    if (surplus === undefined || (await enforceReplicaCounts(this.options.server, topology.size, getServerName(surplus))).length > 0) return;
     this.log.info("cluster exceeds its target size; removing a broker", {
-      node: one.name,
+      node: surplus.name,
     });
-    await leaveOut(registry, one);
+    await removeFromPlan(registry, surplus);
     // Remove the broker while it is running, because four brokers need a quorum of three, whereas three need two.
-    await this.#overview.remove(serverOf(one));
-    this.#nextCopies = 0;
+    await this.#inspector.removeBroker(getServerName(surplus));
+    this.#nextReplicaCheck = 0;
   }
 
   /**
    * Adds a reachable candidate to the plan and sends it the cluster secret.
    * @param lost the offline broker to replace, or undefined if the cluster is growing
    */
-  async #summon(
+  async #recruitBroker(
     lost: string | undefined,
     { peers }: ClusterView,
-    fact: BrokersFact,
+    topology: BrokerTopology,
     registry: Registry,
   ): Promise<void> {
     const { plans, signal } = this.options;
-    const plan = fact.cluster!;
-    const isMember = ({ key }: Offer) => plan.members.some((member) => member.key === key);
-    const free = fact.offers.filter(({ key }) => !peers.includes(fact.servers[key] ?? ""));
+    const plan = topology.cluster!;
+    const isMember = ({ key }: BrokerCandidate) => plan.members.some((member) => member.key === key);
+    const available = topology.offers.filter(({ key }) => !peers.includes(topology.servers[key] ?? ""));
     // Prefer a candidate that this or a previous leader has already added to the plan.
-    for (const offer of free.toSorted((a, b) => Number(isMember(b)) - Number(isMember(a)))) {
-      if (!await isReachable(offer)) continue;
-      if (!isMember(offer)) {
+    for (const candidate of available.toSorted((a, b) => Number(isMember(b)) - Number(isMember(a)))) {
+      if (!await isCandidateReachable(candidate)) continue;
+      if (!isMember(candidate)) {
         const message = lost === undefined ? "adding a broker to the cluster" : "replacing an offline broker";
-        this.log.info(message, { node: offer.name });
-        const bytes = await bytesIn(brokerFiles(plans.path).store);
-        await changeCluster(registry, (cluster) => ({ ...cluster, members: [...cluster.members, offer], bytes }));
+        this.log.info(message, { node: candidate.name });
+        const bytes = await measureDirectorySize(getBrokerFiles(plans.path).store);
+        await updatePlan(registry, (cluster) => ({ ...cluster, members: [...cluster.members, candidate], bytes }));
       }
-      await give(offer, plans.secret(plan)!, AbortSignal.any([signal, AbortSignal.timeout(GIVE_MS)]));
+      await deliverClusterSecret(candidate, plans.secret(plan)!, AbortSignal.any([signal, AbortSignal.timeout(DELIVERY_TIMEOUT_MS)]));
       return;
     }
-    const missed = lost ?? String(fact.size);
-    if (missed === this.#missed) return;
-    this.#missed = missed;
+    const vacancy = lost ?? String(topology.size);
+    if (vacancy === this.#loggedVacancy) return;
+    this.#loggedVacancy = vacancy;
     if (lost === undefined) {
       this.log.warn("cluster is below its target size and no other node can run a broker; invite another node", {
         brokers: peers.length,
-        wanted: fact.size,
+        wanted: topology.size,
       });
       return;
     }
-    const away = plan.members.find(({ key }) => fact.servers[key] === lost)?.name ?? lost;
-    this.log.warn("no node can replace the offline broker; invite another node", { away });
+    const offline = plan.members.find(({ key }) => topology.servers[key] === lost)?.name ?? lost;
+    this.log.warn("no node can replace the offline broker; invite another node", { away: offline });
   }
 }
 
 /** Removes a node from the plan, which tells the node to stop its broker. */
-async function leaveOut(registry: Registry, { key }: Offer): Promise<void> {
-  await changeCluster(registry, (cluster) => {
+async function removeFromPlan(registry: Registry, { key }: BrokerCandidate): Promise<void> {
+  await updatePlan(registry, (cluster) => {
     return { ...cluster, members: cluster.members.filter((member) => member.key !== key) };
   });
 }
 
-function copiesIn({ cluster, size }: BrokersFact): number {
-  return copiesOf(cluster!.members.length, size);
+function getTargetReplicas({ cluster, size }: BrokerTopology): number {
+  return computeReplicaCount(cluster!.members.length, size);
 }
 
-async function changeCluster(registry: Registry, change: (cluster: ClusterPlan) => ClusterPlan): Promise<void> {
-  await changeFact(registry, (fact) => {
-    return fact.cluster === undefined ? fact : { ...fact, cluster: change(fact.cluster) };
+async function updatePlan(registry: Registry, change: (cluster: ClusterPlan) => ClusterPlan): Promise<void> {
+  await updateTopology(registry, (topology) => {
+    return topology.cluster === undefined ? topology : { ...topology, cluster: change(topology.cluster) };
   });
 }

@@ -3,73 +3,73 @@
  */
 import type { StreamConfig, StreamInfo } from "@nats-io/jetstream";
 import type { EmbeddedServer } from "../server/supervisor.ts";
-import { released } from "../../nats/stream_pause.ts";
-import { type Place, placeAt } from "./migrate_streams.ts";
+import { buildResumeUpdate } from "../../nats/stream_pause.ts";
+import { type JetStreamSession, openJetStreamSession } from "./migrate_streams.ts";
 
-const TIMES: Readonly<Record<number, string>> = { 1: "one replica", 2: "two replicas" };
+const REPLICA_COUNT_LABELS: Readonly<Record<number, string>> = { 1: "one replica", 2: "two replicas" };
 
 /**
  * Sets every stream's replica count, overriding any other change to it.
  * @param excludedBroker the name of a broker whose replicas do not count as current
  * @returns the name and reason for each stream that is not yet sufficiently replicated
  */
-export async function keepCopies(server: EmbeddedServer, copies: number, away?: string): Promise<string[]> {
-  const place = await placeAt(server);
+export async function enforceReplicaCounts(server: EmbeddedServer, replicas: number, excludedBroker?: string): Promise<string[]> {
+  const session = await openJetStreamSession(server);
   try {
-    const weak: string[] = [];
-    for await (const name of place.manager.streams.names()) {
-      const reason = await weakness(place, name, copies, away).catch((error) => String(error));
-      if (reason !== undefined) weak.push(`${name}: ${reason}`);
+    const underReplicated: string[] = [];
+    for await (const name of session.manager.streams.names()) {
+      const reason = await enforceStreamReplicas(session, name, replicas, excludedBroker).catch((error) => String(error));
+      if (reason !== undefined) underReplicated.push(`${name}: ${reason}`);
     }
-    return weak;
+    return underReplicated;
   } finally {
-    await place.connection.close();
+    await session.connection.close();
   }
 }
 
 /** Resumes all paused streams. Call this if the broker that paused them has died. */
-export async function releaseAll(server: EmbeddedServer): Promise<void> {
-  const place = await placeAt(server);
+export async function resumeAllStreams(server: EmbeddedServer): Promise<void> {
+  const session = await openJetStreamSession(server);
   try {
-    for await (const { config } of place.manager.streams.list()) await release(place, config);
+    for await (const { config } of session.manager.streams.list()) await resumeStream(session, config);
   } finally {
-    await place.connection.close();
+    await session.connection.close();
   }
 }
 
 /** Resumes a paused stream. Returns false if it was not paused. */
-export async function release({ manager }: Place, config: StreamConfig): Promise<boolean> {
-  const before = released(config);
-  if (before.metadata === undefined) return false;
-  await manager.streams.update(config.name, before);
+export async function resumeStream({ manager }: JetStreamSession, config: StreamConfig): Promise<boolean> {
+  const original = buildResumeUpdate(config);
+  if (original.metadata === undefined) return false;
+  await manager.streams.update(config.name, original);
   return true;
 }
 
 /** Corrects one stream's replica count. Returns the reason if the stream is not yet sufficiently replicated. */
-async function weakness(
-  place: Place,
+async function enforceStreamReplicas(
+  session: JetStreamSession,
   name: string,
-  copies: number,
-  away: string | undefined,
+  replicas: number,
+  excludedBroker: string | undefined,
 ): Promise<string | undefined> {
-  const { manager } = place;
+  const { manager } = session;
   const info = await manager.streams.info(name);
-  const { num_replicas: found } = info.config;
+  const { num_replicas: configured } = info.config;
   // The stream may have been paused by a process that has since died.
-  await release(place, info.config);
-  const stored = 1 + (info.cluster?.replicas?.length ?? 0);
+  await resumeStream(session, info.config);
+  const assigned = 1 + (info.cluster?.replicas?.length ?? 0);
   // Lower the count only after the surplus brokers have left. Otherwise nats-server may keep the replicas on the
   // departing brokers and drop the others.
-  if (found < copies || (found > copies && stored <= copies)) {
-    await manager.streams.update(name, { num_replicas: copies });
-    return `it had ${TIMES[found] ?? `${found} replicas`} instead of ${copies}`;
+  if (configured < replicas || (configured > replicas && assigned <= replicas)) {
+    await manager.streams.update(name, { num_replicas: replicas });
+    return `it had ${REPLICA_COUNT_LABELS[configured] ?? `${configured} replicas`} instead of ${replicas}`;
   }
-  const current = currentCopies(info).filter((broker) => broker !== away).length;
-  return current > Math.max(copies, stored) / 2 ? undefined : `${current} current replicas`;
+  const current = listCurrentReplicas(info).filter((broker) => broker !== excludedBroker).length;
+  return current > Math.max(replicas, assigned) / 2 ? undefined : `${current} current replicas`;
 }
 
 /** Returns the names of the brokers whose replicas are online and up to date. */
-function currentCopies({ cluster }: StreamInfo): string[] {
+function listCurrentReplicas({ cluster }: StreamInfo): string[] {
   if (cluster?.leader === undefined) return [];
   const followers = (cluster.replicas ?? []).filter(({ current, offline }) => current && offline !== true);
   return [cluster.leader, ...followers.map(({ name }) => name)];

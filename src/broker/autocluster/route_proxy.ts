@@ -4,42 +4,42 @@
  */
 import { Worker } from "node:worker_threads";
 import { ROUTE_PROTOCOL } from "../gateway/tls_proxy.ts";
-import type { Offer } from "../server/cluster_topology.ts";
-import { DOOR_NAME } from "../../nats/address.ts";
+import type { BrokerCandidate } from "../server/cluster_topology.ts";
+import { GATEWAY_SERVER_NAME } from "../../nats/address.ts";
 
-interface Opening {
-  readonly doors: readonly Pick<Offer, "addresses" | "authority">[];
+interface RouteWorkerData {
+  readonly doors: readonly Pick<BrokerCandidate, "addresses" | "authority">[];
   readonly servername: string;
   readonly protocol: string;
 }
 
-type Report = { readonly ports: readonly number[] } | { readonly failed: string };
+type WorkerMessage = { readonly ports: readonly number[] } | { readonly failed: string };
 
-export interface Outlets {
+export interface RouteProxy {
   /** The loopback port for each gateway, in the same order. */
   readonly ports: readonly number[];
   /** Replaces the addresses of each gateway, in the same order. */
-  lead(addresses: readonly (readonly string[])[]): void;
+  setAddresses(addresses: readonly (readonly string[])[]): void;
   close(): Promise<void>;
 }
 
-export async function openOutlets(doors: Opening["doors"]): Promise<Outlets> {
-  const program = `(${outlets})(process.getBuiltinModule("node:worker_threads"))`;
-  const opening: Opening = {
-    doors: doors.map(({ addresses, authority }) => ({ addresses, authority })),
-    servername: DOOR_NAME,
+export async function startRouteProxy(gateways: RouteWorkerData["doors"]): Promise<RouteProxy> {
+  const source = `(${outlets})(process.getBuiltinModule("node:worker_threads"))`;
+  const workerData: RouteWorkerData = {
+    doors: gateways.map(({ addresses, authority }) => ({ addresses, authority })),
+    servername: GATEWAY_SERVER_NAME,
     protocol: ROUTE_PROTOCOL,
   };
-  const thread = new Worker(program, { eval: true, workerData: opening });
+  const worker = new Worker(source, { eval: true, workerData });
   const { promise, resolve, reject } = Promise.withResolvers<readonly number[]>();
-  thread.on("message", (report: Report) => {
-    if ("ports" in report) resolve(report.ports);
-    else reject(new Error(report.failed));
+  worker.on("message", (message: WorkerMessage) => {
+    if ("ports" in message) resolve(message.ports);
+    else reject(new Error(message.failed));
   });
-  thread.once("error", reject);
-  const close = async () => void await thread.terminate();
+  worker.once("error", reject);
+  const close = async () => void await worker.terminate();
   try {
-    return { ports: await promise, lead: (addresses) => thread.postMessage(addresses), close };
+    return { ports: await promise, setAddresses: (addresses) => worker.postMessage(addresses), close };
   } catch (error) {
     await close();
     throw error;
@@ -48,8 +48,8 @@ export async function openOutlets(doors: Opening["doors"]): Promise<Outlets> {
 
 /** The worker's entry point. It is passed as source text, so it must not refer to module scope. */
 function outlets({ parentPort, workerData }: typeof import("node:worker_threads")): void {
-  const CONNECT_MS = 3_000;
-  const { doors, servername, protocol }: Opening = workerData;
+  const CONNECT_TIMEOUT_MS = 3_000;
+  const { doors, servername, protocol }: RouteWorkerData = workerData;
   const { createServer } = process.getBuiltinModule("node:net");
   const { connect } = process.getBuiltinModule("node:tls");
   type Socket = import("node:net").Socket;
@@ -57,43 +57,43 @@ function outlets({ parentPort, workerData }: typeof import("node:worker_threads"
   /**
    * Tries the gateway's addresses in turn. A failed address moves to the end, so a working one is tried first later.
    */
-  const lead = (inside: Socket, door: { addresses: string[]; authority: string }, tried = 0) => {
-    const address = door.addresses[0];
-    if (inside.destroyed || address === undefined || tried >= door.addresses.length) return void inside.destroy();
+  const forward = (local: Socket, gateway: { addresses: string[]; authority: string }, attempts = 0) => {
+    const address = gateway.addresses[0];
+    if (local.destroyed || address === undefined || attempts >= gateway.addresses.length) return void local.destroy();
     const { hostname, port } = new URL(`nats://${address}`);
     const host = hostname.replace(/^\[|\]$/g, "");
-    const options = { host, port: Number(port), ca: door.authority, servername, ALPNProtocols: [protocol] };
-    const outside = connect(options);
+    const options = { host, port: Number(port), ca: gateway.authority, servername, ALPNProtocols: [protocol] };
+    const remote = connect(options);
     let isOpen = false;
-    const timer = setTimeout(() => outside.destroy(), CONNECT_MS);
-    outside.on("error", () => {/* A close event follows. */});
-    outside.once("secureConnect", () => {
+    const timer = setTimeout(() => remote.destroy(), CONNECT_TIMEOUT_MS);
+    remote.on("error", () => {/* A close event follows. */});
+    remote.once("secureConnect", () => {
       clearTimeout(timer);
       isOpen = true;
-      outside.setNoDelay(true);
-      outside.pipe(inside);
-      inside.pipe(outside);
+      remote.setNoDelay(true);
+      remote.pipe(local);
+      local.pipe(remote);
     });
-    outside.once("close", () => {
+    remote.once("close", () => {
       clearTimeout(timer);
-      if (isOpen) return void inside.destroy();
+      if (isOpen) return void local.destroy();
       // The address list may have been replaced during the attempt.
-      if (door.addresses[0] === address) door.addresses = [...door.addresses.slice(1), address];
-      lead(inside, door, tried + 1);
+      if (gateway.addresses[0] === address) gateway.addresses = [...gateway.addresses.slice(1), address];
+      forward(local, gateway, attempts + 1);
     });
-    inside.once("close", () => outside.destroy());
+    local.once("close", () => remote.destroy());
   };
 
-  const known = doors.map(({ addresses, authority }) => ({ addresses: [...addresses], authority }));
-  parentPort!.on("message", (told: readonly (readonly string[])[]) => {
-    told.forEach((addresses, place) => known[place]!.addresses = [...addresses]);
+  const gateways = doors.map(({ addresses, authority }) => ({ addresses: [...addresses], authority }));
+  parentPort!.on("message", (update: readonly (readonly string[])[]) => {
+    update.forEach((addresses, index) => gateways[index]!.addresses = [...addresses]);
   });
-  const opened = known.map((own) =>
+  const opened = gateways.map((gateway) =>
     new Promise<number>((resolve) => {
-      const server = createServer((inside) => {
-        inside.on("error", () => {/* A close event follows. */});
-        inside.setNoDelay(true);
-        lead(inside, own);
+      const server = createServer((local) => {
+        local.on("error", () => {/* A close event follows. */});
+        local.setNoDelay(true);
+        forward(local, gateway);
       });
       server.on("error", ({ message }: Error) => parentPort!.postMessage({ failed: message }));
       server.listen(0, "127.0.0.1", () => resolve((server.address() as import("node:net").AddressInfo).port));

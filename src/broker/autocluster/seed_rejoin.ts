@@ -7,23 +7,23 @@ import { copyFile, readFile } from "node:fs/promises";
 import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
-import { ClusterAwaitedError } from "../../core/errors.ts";
+import { ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { DoorFolder } from "../gateway/store.ts";
-import { brokerFiles, makeFolders, publicKeyOf, writeState } from "../server/files.ts";
-import { findSuccessor } from "./candidates.ts";
+import { GatewayStore } from "../gateway/store.ts";
+import { getBrokerFiles, createBrokerDirectories, loadOrCreatePublicKey, writeBrokerState } from "../server/files.ts";
+import { findMembershipReport } from "./candidates.ts";
 import {
   BROKERS_KEY,
-  type BrokersFact,
+  type BrokerTopology,
   type ClusterPlan,
-  clusterSchema,
-  PlanFolder,
-  readFact,
+  clusterPlanSchema,
+  ClusterPlanStore,
+  readTopology,
 } from "../server/cluster_topology.ts";
 import { CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
-const partSchema = v.object({
-  plan: clusterSchema,
+const rejoinStateSchema = v.object({
+  plan: clusterPlanSchema,
   secret: v.string(),
   /** The public nkeys of the nodes that joined through the rejoining node's gateway. */
   admitted: v.array(v.string()),
@@ -32,39 +32,39 @@ const partSchema = v.object({
 });
 
 /** The state that a node needs to rejoin its cluster. It is sent as JSON in the join protocol. */
-export type Part = v.InferOutput<typeof partSchema>;
+export type RejoinState = v.InferOutput<typeof rejoinStateSchema>;
 
 /**
  * Returns the rejoin state for a member. It includes the cluster secret, so the caller must have verified the member's
  * key. Returns undefined if the node is not a member of a ready cluster or this node lacks the secret.
  */
-export async function recall(plans: PlanFolder, registry: Registry, key: string): Promise<Part | undefined> {
-  const { cluster: plan, admitted, servers } = await readFact(registry);
+export async function buildRejoinState(plans: ClusterPlanStore, registry: Registry, key: string): Promise<RejoinState | undefined> {
+  const { cluster: plan, admitted, servers } = await readTopology(registry);
   if (plan?.ready !== true || !plan.members.some((member) => member.key === key)) return undefined;
   const secret = plans.secret(plan);
   return secret === undefined ? undefined : { plan, secret, admitted: admitted[key] ?? [], server: servers[key] };
 }
 
 /** Returns true if a broker's topology is from before the ready plan `localPlan` was created. */
-export function isForgotten(known: ClusterPlan, { cluster, single, over }: BrokersFact): boolean {
-  return cluster === undefined && !single && over?.ids.includes(known.id) !== true;
+export function predatesCluster(localPlan: ClusterPlan, { cluster, single, over }: BrokerTopology): boolean {
+  return cluster === undefined && !single && over?.ids.includes(localPlan.id) !== true;
 }
 
 /** Returns the gateway addresses of all members except the one that has the given address. */
-export function otherDoors({ members }: ClusterPlan, address: string): string[] {
+export function listOtherGateways({ members }: ClusterPlan, address: string): string[] {
   return members.flatMap(({ addresses }) => addresses.includes(address) ? [] : addresses);
 }
 
 /** Returns the other members' gateway addresses if the broker at `address` predates this node's cluster. */
-export async function findOthers(
-  plans: PlanFolder,
+export async function findGatewaysIfStale(
+  plans: ClusterPlanStore,
   registry: Registry,
   address: string,
 ): Promise<string[] | undefined> {
-  const known = plans.read();
-  if (known?.ready !== true) return undefined;
-  const fact = await BROKERS_KEY.get(registry);
-  return fact !== undefined && isForgotten(known, fact) ? otherDoors(known, address) : undefined;
+  const localPlan = plans.read();
+  if (localPlan?.ready !== true) return undefined;
+  const topology = await BROKERS_KEY.get(registry);
+  return topology !== undefined && predatesCluster(localPlan, topology) ? listOtherGateways(localPlan, address) : undefined;
 }
 
 /**
@@ -74,29 +74,29 @@ export async function findOthers(
  * undefined if no cluster was found
  * @throws ClusterAwaitedError if a cluster exists or probably exists, but the rejoin state is unavailable
  */
-export async function findForgotten(
+export async function findClusterToRejoin(
   folder: string,
-): Promise<{ readonly by: string; readonly part: Part | "too old" } | undefined> {
-  const plans = new PlanFolder(folder);
-  const { offers } = plans;
-  if (offers.length === 0) return undefined;
-  const { credentials } = brokerFiles(folder);
-  const key = await publicKeyOf(credentials);
-  const { successor, isAnyThere } = await findSuccessor(plans, key, (await readFile(credentials, "utf8")).trim());
-  const names = offers.map(({ name }) => name).join(" and ");
-  if (successor !== undefined) {
-    const { offer, part } = successor;
-    if (part === undefined) return { by: offer.name, part: "too old" };
-    if (part !== null) return { by: offer.name, part: v.parse(partSchema, part) };
-    throw new ClusterAwaitedError(
-      `This node was restored to a state from before its broker cluster was created, and ${offer.name} cannot reach ` +
+): Promise<{ readonly by: string; readonly part: RejoinState | "too old" } | undefined> {
+  const plans = new ClusterPlanStore(folder);
+  const { candidates } = plans;
+  if (candidates.length === 0) return undefined;
+  const { credentials } = getBrokerFiles(folder);
+  const key = await loadOrCreatePublicKey(credentials);
+  const { report, isAnyReachable } = await findMembershipReport(plans, key, (await readFile(credentials, "utf8")).trim());
+  const names = candidates.map(({ name }) => name).join(" and ");
+  if (report !== undefined) {
+    const { candidate, rejoinState } = report;
+    if (rejoinState === undefined) return { by: candidate.name, part: "too old" };
+    if (rejoinState !== null) return { by: candidate.name, part: v.parse(rejoinStateSchema, rejoinState) };
+    throw new ClusterNotFormedError(
+      `This node was restored to a state from before its broker cluster was created, and ${candidate.name} cannot reach ` +
         "a quorum of that cluster. Local writes are captured and queued until it can.",
     );
   }
   // A cluster is unlikely if there were too few candidates, or if an earlier attempt was blocked or undone.
-  const isAlone = offers.length < CLUSTER_SIZE - 1 || plans.isSlow || plans.isUnreachable || plans.left.length > 0;
-  if (isAnyThere || isAlone) return undefined;
-  throw new ClusterAwaitedError(
+  const isClusterUnlikely = candidates.length < CLUSTER_SIZE - 1 || plans.wasMigrationTooSlow || plans.wereCandidatesUnreachable || plans.leftClusterIds.length > 0;
+  if (isAnyReachable || isClusterUnlikely) return undefined;
+  throw new ClusterNotFormedError(
     `This node may have formed a broker cluster with ${names}, but cannot reach any of them. Local writes are ` +
       "captured and queued until one responds.",
   );
@@ -105,16 +105,16 @@ export async function findForgotten(
 /**
  * Stores the rejoin state so that the broker next starts as a cluster member. Can be repeated after an interruption.
  */
-export async function comeBack(folder: string, { plan, secret, admitted, server }: Part, log: Log): Promise<void> {
-  const plans = new PlanFolder(folder);
+export async function prepareRejoin(folder: string, { plan, secret, admitted, server }: RejoinState, log: Log): Promise<void> {
+  const plans = new ClusterPlanStore(folder);
   plans.clear();
-  const files = brokerFiles(plans.path);
-  await makeFolders(plans.path, files);
-  if (server !== undefined) writeState(files, { serverName: server, mode: "cluster" });
+  const files = getBrokerFiles(plans.path);
+  await createBrokerDirectories(plans.path, files);
+  if (server !== undefined) writeBrokerState(files, { serverName: server, mode: "cluster" });
   // The restored files lack the nodes that this gateway admitted after the backup was taken.
   const names = new Map(plan.members.map((member) => [member.key, member.name]));
-  new DoorFolder(folder).keep(admitted.map((key) => [key, names.get(key)]), new Date());
-  await copyFile(brokerFiles(folder).credentials, join(plans.path, "credentials"));
+  new GatewayStore(folder).importMembers(admitted.map((key) => [key, names.get(key)]), new Date());
+  await copyFile(getBrokerFiles(folder).credentials, join(plans.path, "credentials"));
   plans.writeSecret(secret);
   plans.write(plan);
   log.warn(

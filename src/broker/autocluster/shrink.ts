@@ -1,40 +1,40 @@
 /** Reduces every stream to a single replica on this node's broker while nodes continue to write. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { Overview } from "../server/cluster_view.ts";
+import { ClusterInspector } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
-import { held, released } from "../../nats/stream_pause.ts";
-import { release } from "./replica_count.ts";
-import { type Place, placeAt } from "./migrate_streams.ts";
+import { buildPauseUpdate, buildResumeUpdate } from "../../nats/stream_pause.ts";
+import { resumeStream } from "./replica_count.ts";
+import { type JetStreamSession, openJetStreamSession } from "./migrate_streams.ts";
 
-const STEP_DOWN = "$JS.API.STREAM.LEADER.STEPDOWN";
+const STEP_DOWN_SUBJECT = "$JS.API.STREAM.LEADER.STEPDOWN";
 const STEP_DOWN_TIMEOUT_MS = 3_000;
-const LOOK_MS = 250;
-const STORED_LOOK_MS = 20;
+const POLL_INTERVAL_MS = 250;
+const APPLY_POLL_INTERVAL_MS = 20;
 /** Matches buckets, which need no pause: only their leader serves reads, and only from data that it has stored. */
-const IS_READ_HERE = /^(KV|OBJ)_/;
+const BUCKET_STREAM_PATTERN = /^(KV|OBJ)_/;
 
-interface Gathering extends Place {
+interface ShrinkContext extends JetStreamSession {
   /** The name of the broker that keeps the streams. */
   readonly own: string;
-  readonly overview: Overview;
+  readonly overview: ClusterInspector;
   readonly signal: AbortSignal;
 }
 
 /** Resolves once this broker holds the only replica of every stream. Rejects on abort, and can be called again. */
-export async function gatherStreams(server: EmbeddedServer, signal: AbortSignal): Promise<void> {
-  const place = await placeAt(server);
-  const overview = new Overview(server);
+export async function consolidateStreams(server: EmbeddedServer, signal: AbortSignal): Promise<void> {
+  const session = await openJetStreamSession(server);
+  const overview = new ClusterInspector(server);
   try {
-    const gathering = { ...place, own: server.name, overview, signal };
+    const context = { ...session, own: server.name, overview, signal };
     // Repeat until a pass changes nothing, because streams may be created or replicated again concurrently.
-    for (let areHere = false; !areHere;) {
-      areHere = true;
-      for await (const name of place.manager.streams.names()) {
-        for (; !await isHere(gathering, name); areHere = false) await sleep(LOOK_MS, undefined, { signal });
+    for (let isDone = false; !isDone;) {
+      isDone = true;
+      for await (const name of session.manager.streams.names()) {
+        for (; !await advanceStream(context, name); isDone = false) await sleep(POLL_INTERVAL_MS, undefined, { signal });
       }
     }
   } finally {
-    await Promise.all([place.connection.close(), overview.close()]);
+    await Promise.all([session.connection.close(), overview.close()]);
   }
 }
 
@@ -42,32 +42,32 @@ export async function gatherStreams(server: EmbeddedServer, signal: AbortSignal)
  * Takes one step towards a single local replica, and returns true if the stream is already there. nats-server keeps the
  * leader's replica, so this broker must first get a replica and become the leader.
  */
-async function isHere(gathering: Gathering, name: string): Promise<boolean> {
-  const { connection, manager, own, overview } = gathering;
+async function advanceStream(context: ShrinkContext, name: string): Promise<boolean> {
+  const { connection, manager, own, overview } = context;
   const { config, cluster } = await manager.streams.info(name);
   // An interrupted attempt may have left the stream paused. Resume it, because the steps before the pause may be slow.
-  if (await release(gathering, config)) return false;
+  if (await resumeStream(context, config)) return false;
   const { num_replicas } = config;
-  const copies = [cluster?.leader, ...(cluster?.replicas ?? []).map((replica) => replica.name)];
+  const replicaHosts = [cluster?.leader, ...(cluster?.replicas ?? []).map((replica) => replica.name)];
   // Wait while a replica change is in progress. Missing replicas can also mean that brokers have left.
-  if (copies.length > num_replicas || (copies.length < num_replicas && !copies.includes(own))) return false;
-  if (!copies.includes(own)) await manager.streams.update(name, { num_replicas: num_replicas + 1 });
+  if (replicaHosts.length > num_replicas || (replicaHosts.length < num_replicas && !replicaHosts.includes(own))) return false;
+  if (!replicaHosts.includes(own)) await manager.streams.update(name, { num_replicas: num_replicas + 1 });
   else if (num_replicas === 1) return true;
   // nats-server would let this broker lead even while its replica is still catching up.
   else if (!await overview.isHealthy()) return false;
   else if (cluster?.leader !== own) {
     const request = JSON.stringify({ placement: { preferred: own } });
-    await connection.request(`${STEP_DOWN}.${name}`, request, { timeout: STEP_DOWN_TIMEOUT_MS });
+    await connection.request(`${STEP_DOWN_SUBJECT}.${name}`, request, { timeout: STEP_DOWN_TIMEOUT_MS });
   } else {
-    const hold = IS_READ_HERE.test(name) ? {} : held(config);
-    const former = released({ ...config, ...hold });
-    await manager.streams.update(name, hold);
+    const pauseUpdate = BUCKET_STREAM_PATTERN.test(name) ? {} : buildPauseUpdate(config);
+    const resumeUpdate = buildResumeUpdate({ ...config, ...pauseUpdate });
+    await manager.streams.update(name, pauseUpdate);
     try {
-      await allStored(gathering, cluster.raft_group!);
-      await manager.streams.update(name, { ...former, num_replicas: 1 });
+      await waitUntilApplied(context, cluster.raft_group!);
+      await manager.streams.update(name, { ...resumeUpdate, num_replicas: 1 });
     } catch (error) {
       // If this broker has died, the new metadata leader resumes the stream instead.
-      await manager.streams.update(name, former).catch(() => {});
+      await manager.streams.update(name, resumeUpdate).catch(() => {});
       throw error;
     }
   }
@@ -79,12 +79,12 @@ async function isHere(gathering: Gathering, name: string): Promise<boolean> {
  * have delivered those messages. nats-server deletes the log when it drops them, so an overloaded broker would lose the
  * entries that it has not applied.
  */
-async function allStored({ overview, signal }: Gathering, group: string): Promise<void> {
-  for (let before = -1;; await sleep(STORED_LOOK_MS, undefined, { signal })) {
-    const progress = await overview.progress(group);
+async function waitUntilApplied({ overview, signal }: ShrinkContext, group: string): Promise<void> {
+  for (let previousIndex = -1;; await sleep(APPLY_POLL_INTERVAL_MS, undefined, { signal })) {
+    const progress = await overview.fetchRaftProgress(group);
     if (progress === undefined) throw new Error(`this broker is not a member of the Raft group ${group}`);
-    const { agreed, stored } = progress;
-    if (stored >= agreed && agreed === before) return;
-    before = agreed;
+    const { lastIndex, appliedIndex } = progress;
+    if (appliedIndex >= lastIndex && lastIndex === previousIndex) return;
+    previousIndex = lastIndex;
   }
 }

@@ -1,33 +1,33 @@
 /** Creates a gateway's certificates: a private CA, which every invitation includes, and a server certificate. */
 import { Buffer } from "node:buffer";
 import { randomUUID } from "node:crypto";
-import { DOOR_NAME } from "../../nats/address.ts";
+import { GATEWAY_SERVER_NAME } from "../../nats/address.ts";
 
-const YEARS = 30;
+const VALIDITY_YEARS = 30;
 const YEAR_MS = 365 * 24 * 60 * 60 * 1_000;
 /** Certificates are backdated to tolerate clock skew between machines. */
-const EARLIER_MS = 24 * 60 * 60 * 1_000;
+const BACKDATE_MS = 24 * 60 * 60 * 1_000;
 const ALGORITHM = { name: "ECDSA", namedCurve: "P-256", hash: "SHA-256" };
 
 /** The CA certificate, server certificate and server key, in PEM format. */
-export interface Certificates {
+export interface GatewayCertificates {
   readonly authority: string;
   readonly certificate: string;
   readonly key: string;
 }
 
 /** Creates a CA and a server certificate. The CA's key is discarded, because it never signs anything else. */
-export async function makeCertificates(now = Date.now()): Promise<Certificates> {
+export async function createGatewayCertificates(now = Date.now()): Promise<GatewayCertificates> {
   // These modules take 100 ms to load, so they are imported on demand.
   await import("reflect-metadata");
   const x509 = await import("@peculiar/x509");
   const { BasicConstraintsExtension, ExtendedKeyUsage, ExtendedKeyUsageExtension, KeyUsageFlags, KeyUsagesExtension } =
     x509;
-  const generate = () => crypto.subtle.generateKey(ALGORITHM, true, ["sign", "verify"]) as Promise<CryptoKeyPair>;
-  const [authorityKeys, keys] = [await generate(), await generate()];
+  const generateKeyPair = () => crypto.subtle.generateKey(ALGORITHM, true, ["sign", "verify"]) as Promise<CryptoKeyPair>;
+  const [authorityKeys, keys] = [await generateKeyPair(), await generateKeyPair()];
   const validity = {
-    notBefore: new Date(now - EARLIER_MS),
-    notAfter: new Date(now + YEARS * YEAR_MS),
+    notBefore: new Date(now - BACKDATE_MS),
+    notAfter: new Date(now + VALIDITY_YEARS * YEAR_MS),
     signingAlgorithm: ALGORITHM,
   };
   const authority = await x509.X509CertificateGenerator.createSelfSigned({
@@ -42,31 +42,31 @@ export async function makeCertificates(now = Date.now()): Promise<Certificates> 
   });
   const certificate = await x509.X509CertificateGenerator.create({
     ...validity,
-    subject: `CN=${DOOR_NAME}`,
+    subject: `CN=${GATEWAY_SERVER_NAME}`,
     issuer: authority.subject,
     publicKey: keys.publicKey,
     signingKey: authorityKeys.privateKey,
     extensions: [
-      new x509.SubjectAlternativeNameExtension([{ type: "dns", value: DOOR_NAME }]),
+      new x509.SubjectAlternativeNameExtension([{ type: "dns", value: GATEWAY_SERVER_NAME }]),
       new ExtendedKeyUsageExtension([ExtendedKeyUsage.serverAuth]),
     ],
   });
   const key = await crypto.subtle.exportKey("pkcs8", keys.privateKey);
   return {
-    authority: pemOf("CERTIFICATE", authority.rawData),
-    certificate: pemOf("CERTIFICATE", certificate.rawData),
-    key: pemOf("PRIVATE KEY", key),
+    authority: encodePem("CERTIFICATE", authority.rawData),
+    certificate: encodePem("CERTIFICATE", certificate.rawData),
+    key: encodePem("PRIVATE KEY", key),
   };
 }
 
-const PEM_LINE = /.{1,64}/g;
+const PEM_LINE_PATTERN = /.{1,64}/g;
 
-export function pemOf(label: string, data: ArrayBuffer | Uint8Array): string {
-  const text = Buffer.from(data as Uint8Array).toString("base64").match(PEM_LINE)!.join("\n");
+export function encodePem(label: string, data: ArrayBuffer | Uint8Array): string {
+  const text = Buffer.from(data as Uint8Array).toString("base64").match(PEM_LINE_PATTERN)!.join("\n");
   return `-----BEGIN ${label}-----\n${text}\n-----END ${label}-----\n`;
 }
 
 /** Decodes a PEM text that contains a single object. */
-export function bytesOfPem(pem: string): Uint8Array {
+export function decodePem(pem: string): Uint8Array {
   return Buffer.from(pem.replace(/-----[^-]+-----|\s/g, ""), "base64");
 }

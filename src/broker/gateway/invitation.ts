@@ -5,11 +5,11 @@
 import { Buffer } from "node:buffer";
 import * as v from "valibot";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { bytesOfPem, pemOf } from "./certificate_authority.ts";
+import { decodePem, encodePem } from "./certificate_authority.ts";
 
-const START = "marmot-invitation-";
+const INVITATION_PREFIX = "marmot-invitation-";
 
-const schema = v.object({
+const payloadSchema = v.object({
   /** The gateway's `host:port` addresses, in order of preference. */
   a: v.pipe(v.array(v.string()), v.minLength(1)),
   /** The CA certificate, in base64. */
@@ -30,18 +30,18 @@ export interface Invitation {
   readonly expires: number;
 }
 
-export function lineOf({ addresses, authority, secret, expires }: Invitation): string {
-  const written = { a: addresses, c: Buffer.from(bytesOfPem(authority)).toString("base64"), s: secret, e: expires };
-  return START + Buffer.from(JSON.stringify(written)).toString("base64url");
+export function encodeInvitation({ addresses, authority, secret, expires }: Invitation): string {
+  const payload = { a: addresses, c: Buffer.from(decodePem(authority)).toString("base64"), s: secret, e: expires };
+  return INVITATION_PREFIX + Buffer.from(JSON.stringify(payload)).toString("base64url");
 }
 
 /** Parses an invitation. Throws MarmotError (usage) if it is invalid; the message omits the line, which is secret. */
 export function parseInvitation(line: string): Invitation {
   const text = line.trim();
   try {
-    if (!text.startsWith(START)) throw new Error("missing invitation prefix");
-    const { a, c, s, e } = v.parse(schema, JSON.parse(Buffer.from(text.slice(START.length), "base64url").toString()));
-    return { addresses: a, authority: pemOf("CERTIFICATE", Buffer.from(c, "base64")), secret: s, expires: e };
+    if (!text.startsWith(INVITATION_PREFIX)) throw new Error("missing invitation prefix");
+    const { a, c, s, e } = v.parse(payloadSchema, JSON.parse(Buffer.from(text.slice(INVITATION_PREFIX.length), "base64url").toString()));
+    return { addresses: a, authority: encodePem("CERTIFICATE", Buffer.from(c, "base64")), secret: s, expires: e };
   } catch (cause) {
     throw new MarmotError(
       "Cannot join: the invitation is invalid or incomplete. Pass the whole line that `marmot invite` printed, or " +

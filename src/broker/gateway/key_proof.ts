@@ -4,19 +4,19 @@ import { createHash } from "node:crypto";
 import { nkeys } from "@nats-io/transport-node";
 
 /** Returns the text to sign. It is part of the join protocol and must not change. */
-function statement(authority: string): Uint8Array {
+function buildStatement(authority: string): Uint8Array {
   return Buffer.from(`marmot node at the door ${createHash("sha256").update(authority).digest("hex")}`);
 }
 
 /** Signs a proof with the node's nkey seed, for the gateway that has this CA certificate. */
-export function prove(seed: string, authority: string): string {
-  return Buffer.from(nkeys.fromSeed(Buffer.from(seed)).sign(statement(authority))).toString("base64url");
+export function createKeyProof(seed: string, authority: string): string {
+  return Buffer.from(nkeys.fromSeed(Buffer.from(seed)).sign(buildStatement(authority))).toString("base64url");
 }
 
 /** Returns true if the owner of the public nkey signed the proof for the gateway that has this CA certificate. */
-export function isProven(key: string, authority: string, proof: string): boolean {
+export function verifyKeyProof(key: string, authority: string, proof: string): boolean {
   try {
-    return nkeys.fromPublic(key).verify(statement(authority), Buffer.from(proof, "base64url"));
+    return nkeys.fromPublic(key).verify(buildStatement(authority), Buffer.from(proof, "base64url"));
   } catch {
     return false;
   }

@@ -16,7 +16,7 @@ export interface JoinRequest {
 }
 
 /** A gateway's response: the flags for an admitted node, or a rejection, which also carries query results. */
-export type JoinAnswer =
+export type JoinResponse =
   | { readonly flags: readonly string[] }
   | Rejection & {
     /** This gateway's revoked public nkeys and invitation IDs, if requested. Neither is a secret. */

@@ -1,10 +1,10 @@
 /** Decides from the gateways' reports whether the revocation of a key is in effect. */
-import type { BrokersFact } from "../server/cluster_topology.ts";
+import type { BrokerTopology } from "../server/cluster_topology.ts";
 import type { Access } from "./access_registry.ts";
 
 export interface RevocationContext {
   readonly access: Access;
-  readonly brokers: BrokersFact;
+  readonly brokers: BrokerTopology;
   /** The nodes that responded to a status poll. */
   readonly running: readonly { readonly key?: string | undefined; readonly name: string }[];
   /** True if the command runs on a seed node that admitted the key, and has removed the key from its files. */
@@ -18,7 +18,7 @@ export interface RevocationProgress {
   readonly offline: readonly string[];
 }
 
-export function revocationProgress(
+export function computeRevocationProgress(
   key: string,
   { access: { gateways }, brokers: { cluster, over }, running, isRemovedAtSeed }: RevocationContext,
 ): RevocationProgress {

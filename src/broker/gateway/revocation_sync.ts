@@ -1,14 +1,14 @@
 /** Keeps a gateway's stored revocations in step with the rest of the cluster. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { Alarm, sleepUnless, untilAborted } from "../../core/async.ts";
+import { Alarm, sleepUntilWoken, untilAborted } from "../../core/async.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
-import { Repetitions } from "../../core/log_throttle.ts";
+import { LogThrottle } from "../../core/log_throttle.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { type KeyValueRegistry } from "../../core/registry_client.ts";
-import { type ClusterPlan, PlanFolder } from "../server/cluster_topology.ts";
+import { type ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
 import { ACCESS_KEY, publishReport, readAccess } from "./access_registry.ts";
 import { fetchRevocations } from "./client.ts";
-import { DoorFolder } from "./store.ts";
+import { GatewayStore } from "./store.ts";
 
 /** Polling covers lost notifications and invitations that `marmot invite` has written. */
 const POLL_INTERVAL_MS = 2_000;
@@ -27,10 +27,10 @@ export interface GatewaySession {
 }
 
 export class RevocationSync {
-  readonly #store: DoorFolder;
-  readonly #plans: PlanFolder;
+  readonly #store: GatewayStore;
+  readonly #plans: ClusterPlanStore;
   readonly #wake = new Alarm();
-  readonly #warnings = new Repetitions(WARNING_INTERVAL_MS);
+  readonly #warnings = new LogThrottle(WARNING_INTERVAL_MS);
   /** Callers of `refresh` that wait for the next successful round. */
   readonly #waiters = new Set<() => void>();
   #session: GatewaySession | undefined;
@@ -44,8 +44,8 @@ export class RevocationSync {
     private readonly log: Log,
     private readonly signal: AbortSignal,
   ) {
-    this.#store = new DoorFolder(nodeFolder);
-    this.#plans = new PlanFolder(nodeFolder);
+    this.#store = new GatewayStore(nodeFolder);
+    this.#plans = new ClusterPlanStore(nodeFolder);
   }
 
   /** True once this process has applied the registry's revocations. */
@@ -68,8 +68,8 @@ export class RevocationSync {
     const { promise, resolve } = Promise.withResolvers<void>();
     this.#waiters.add(resolve);
     this.#wake.ring();
-    const limit = AbortSignal.timeout(REFRESH_TIMEOUT_MS);
-    const isCurrent = await untilAborted(promise, limit).then(() => true, () => false);
+    const deadline = AbortSignal.timeout(REFRESH_TIMEOUT_MS);
+    const isCurrent = await untilAborted(promise, deadline).then(() => true, () => false);
     this.#waiters.delete(resolve);
     return isCurrent;
   }
@@ -78,7 +78,7 @@ export class RevocationSync {
     while (!this.signal.aborted) {
       const woken = this.#wake.next();
       await this.#sync(this.#session!).catch((error) => this.#logFailure(error));
-      await sleepUnless(woken, (signal) => sleep(POLL_INTERVAL_MS, undefined, { signal, ref: false }));
+      await sleepUntilWoken(woken, (signal) => sleep(POLL_INTERVAL_MS, undefined, { signal, ref: false }));
     }
     this.#unsubscribe?.();
   }
@@ -102,7 +102,7 @@ export class RevocationSync {
 
   #logFailure(error: unknown): void {
     const reason = String(error);
-    if (this.signal.aborted || !this.#warnings.isNew(reason, performance.now())) return;
+    if (this.signal.aborted || !this.#warnings.shouldLog(reason, performance.now())) return;
     // The node reports broker outages separately.
     const level = error instanceof BrokerUnreachableError ? "debug" : "warn";
     this.log[level]("cannot sync revocations with the cluster; retrying", { reason });
@@ -120,7 +120,7 @@ export async function copyPeerRevocations(nodeFolder: string, { members }: Clust
       Promise.any(addresses.map((address) => fetchRevocations(address, authority, signal)))
     ),
   );
-  new DoorFolder(nodeFolder).revoke(
+  new GatewayStore(nodeFolder).revoke(
     responses.flatMap((response) => response.status === "fulfilled" ? response.value : []),
   );
 }

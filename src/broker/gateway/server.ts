@@ -2,23 +2,23 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorMessage } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
-import { PlanFolder } from "../server/cluster_topology.ts";
-import { hostPort } from "../server/server_config.ts";
-import { DoorFolder } from "./store.ts";
-import { isProven } from "./key_proof.ts";
-import { type Inside, openTunnel, type Tunnel } from "./tls_proxy.ts";
+import { ClusterPlanStore } from "../server/cluster_topology.ts";
+import { formatHostPort } from "../server/server_config.ts";
+import { GatewayStore } from "./store.ts";
+import { verifyKeyProof } from "./key_proof.ts";
+import { type ProxyTarget, startTlsProxy, type TlsProxy } from "./tls_proxy.ts";
 import { RevocationSync } from "./revocation_sync.ts";
-import type { JoinAnswer, JoinRequest } from "./protocol.ts";
+import type { JoinResponse, JoinRequest } from "./protocol.ts";
 
 /** How often the gateway checks its files for changed settings, members and revocations. */
-const LOOK_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 
 /** The time limit for looking up a node's rejoin state. The requester waits only 2 seconds for the response. */
-const RECALL_MS = 1_000;
+const REJOIN_LOOKUP_TIMEOUT_MS = 1_000;
 
 /** The broker behind the gateway. */
-export interface Host {
-  address(): Promise<Inside>;
+export interface GatewayBackend {
+  address(): Promise<ProxyTarget>;
   /** Makes the broker reload the list of members. */
   reload(): Promise<void>;
   /** Stores the secret if it is the cluster secret of this node's plan. Returns false for any other secret. */
@@ -27,33 +27,33 @@ export interface Host {
   recall?(key: string): Promise<unknown>;
 }
 
-export class Door {
+export class Gateway {
   readonly revocations: RevocationSync;
-  private readonly ended = new AbortController();
-  private readonly folder: DoorFolder;
-  private readonly plans: PlanFolder;
-  private readonly watching: Promise<void>;
+  private readonly shutdown = new AbortController();
+  private readonly store: GatewayStore;
+  private readonly plans: ClusterPlanStore;
+  private readonly polling: Promise<void>;
   private readonly opening = Promise.withResolvers<void>();
-  private tunnel: Tunnel | undefined;
-  private openedAt = "";
+  private proxy: TlsProxy | undefined;
+  private listenAddress = "";
   /** The proxy's current target, serialized for comparison. */
-  private inside = "";
-  private failure = "";
+  private target = "";
+  private lastFailure = "";
   /** The version of the store that the broker last loaded. */
-  private seen: string;
+  private loadedVersion: string;
 
   /** @param flags the command-line flags that a joining node must use, other than those for reaching this broker */
   constructor(
     nodeFolder: string,
-    private readonly host: Host,
+    private readonly backend: GatewayBackend,
     private readonly flags: readonly string[],
     private readonly log: Log,
   ) {
-    this.plans = new PlanFolder(nodeFolder);
-    this.folder = new DoorFolder(nodeFolder);
-    this.seen = this.folder.version;
-    this.revocations = new RevocationSync(nodeFolder, () => this.reloadIfChanged(), log, this.ended.signal);
-    this.watching = this.watch();
+    this.plans = new ClusterPlanStore(nodeFolder);
+    this.store = new GatewayStore(nodeFolder);
+    this.loadedVersion = this.store.version;
+    this.revocations = new RevocationSync(nodeFolder, () => this.reloadIfChanged(), log, this.shutdown.signal);
+    this.polling = this.poll();
   }
 
   /** Resolves when the gateway first starts listening. */
@@ -62,33 +62,33 @@ export class Door {
   }
 
   async close(): Promise<void> {
-    this.ended.abort();
-    await this.watching;
-    await this.tunnel?.close();
+    this.shutdown.abort();
+    await this.polling;
+    await this.proxy?.close();
   }
 
-  private async watch(): Promise<void> {
-    const { signal } = this.ended;
-    for (; !signal.aborted; await sleep(LOOK_MS, undefined, { signal }).catch(() => {})) {
+  private async poll(): Promise<void> {
+    const { signal } = this.shutdown;
+    for (; !signal.aborted; await sleep(POLL_INTERVAL_MS, undefined, { signal }).catch(() => {})) {
       try {
-        await this.open();
+        await this.updateListener();
         await this.reloadIfChanged();
       } catch (error) {
-        this.fail(error);
+        this.logFailure(error);
       }
     }
   }
 
   private async reloadIfChanged(): Promise<void> {
-    if (this.folder.version !== this.seen) await this.tellBroker();
+    if (this.store.version !== this.loadedVersion) await this.reloadBroker();
   }
 
   /** Reloads the broker and records the version, because a redundant reload would drop connections during login. */
-  private async tellBroker(): Promise<void> {
-    const before = this.seen;
-    this.seen = this.folder.version;
-    await this.host.reload().catch((error) => {
-      this.seen = before;
+  private async reloadBroker(): Promise<void> {
+    const before = this.loadedVersion;
+    this.loadedVersion = this.store.version;
+    await this.backend.reload().catch((error) => {
+      this.loadedVersion = before;
       throw error;
     });
   }
@@ -97,90 +97,90 @@ export class Door {
    * Starts listening once the gateway has settings, and restarts if the listen address changes. Also keeps the proxy's
    * target up to date.
    */
-  private async open(): Promise<void> {
-    const settings = this.folder.settings();
+  private async updateListener(): Promise<void> {
+    const settings = this.store.settings();
     if (settings === undefined) return;
-    const wanted = hostPort(settings.listen);
-    const address = await this.host.address();
-    const inside = JSON.stringify(address);
-    if (wanted === this.openedAt) {
-      if (inside !== this.inside) this.tunnel?.lead(address);
-      this.inside = inside;
+    const configuredAddress = formatHostPort(settings.listen);
+    const address = await this.backend.address();
+    const target = JSON.stringify(address);
+    if (configuredAddress === this.listenAddress) {
+      if (target !== this.target) this.proxy?.setTarget(address);
+      this.target = target;
       return;
     }
-    await this.tunnel?.close();
-    this.tunnel = undefined;
-    this.tunnel = await openTunnel(settings, address, (request) => this.answer(request)).catch((error) => {
-      this.folder.fail(settings.listen, textOf(error));
+    await this.proxy?.close();
+    this.proxy = undefined;
+    this.proxy = await startTlsProxy(settings, address, (request) => this.respond(request)).catch((error) => {
+      this.store.recordListenFailure(settings.listen, describeError(error));
       throw error;
     });
-    this.folder.forgetFailure();
-    [this.openedAt, this.inside, this.failure] = [wanted, inside, ""];
-    this.log.info("gateway listening for remote nodes", { listen: wanted });
+    this.store.clearListenFailure();
+    [this.listenAddress, this.target, this.lastFailure] = [configuredAddress, target, ""];
+    this.log.info("gateway listening for remote nodes", { listen: configuredAddress });
     this.opening.resolve();
   }
 
-  private fail(error: unknown): void {
-    const reason = textOf(error);
-    if (reason !== this.failure) this.log.error("gateway cannot accept remote nodes", { reason });
-    this.failure = reason;
+  private logFailure(error: unknown): void {
+    const reason = describeError(error);
+    if (reason !== this.lastFailure) this.log.error("gateway cannot accept remote nodes", { reason });
+    this.lastFailure = reason;
   }
 
-  private async answer(text: string): Promise<string> {
+  private async respond(text: string): Promise<string> {
     return JSON.stringify(
-      await this.admit(text).catch((error): JoinAnswer => {
-        this.fail(error);
+      await this.handleRequest(text).catch((error): JoinResponse => {
+        this.logFailure(error);
         return { refusal: "the node that invited failed: its log has the reason" };
       }),
     );
   }
 
-  private async recall(key: string): Promise<unknown> {
-    return await Promise.race([this.host.recall?.(key), sleep(RECALL_MS, undefined, { ref: false })]);
+  private async lookUpRejoinState(key: string): Promise<unknown> {
+    return await Promise.race([this.backend.recall?.(key), sleep(REJOIN_LOOKUP_TIMEOUT_MS, undefined, { ref: false })]);
   }
 
-  private async admit(text: string): Promise<JoinAnswer> {
-    const { secret, key, name, proof, revocations } = requestOf(text);
-    if (revocations) return { refusal: "there is no invitation", revoked: this.folder.revocations() };
+  private async handleRequest(text: string): Promise<JoinResponse> {
+    const { secret, key, name, proof, revocations } = parseJoinRequest(text);
+    if (revocations) return { refusal: "there is no invitation", revoked: this.store.revocations() };
     // A request without a secret is a probe from `marmot invite`, or a broker's query about its cluster.
     if (secret === "") {
-      const [cluster, over] = [this.plans.clusterOf(key), this.plans.takenOver];
-      const { authority = "" } = this.folder.settings() ?? {};
-      const isKnown = cluster !== undefined && proof !== undefined && isProven(key, authority, proof);
-      const part = isKnown ? await this.recall(key).catch(() => undefined) ?? null : undefined;
+      const [cluster, over] = [this.plans.findSharedClusterId(key), this.plans.takenOverClusterIds];
+      const { authority = "" } = this.store.settings() ?? {};
+      const isVerifiedMember = cluster !== undefined && proof !== undefined && verifyKeyProof(key, authority, proof);
+      const part = isVerifiedMember ? await this.lookUpRejoinState(key).catch(() => undefined) ?? null : undefined;
       return { refusal: "there is no invitation", cluster, over, part };
     }
-    if (this.host.receive?.(secret) === true) return { flags: [] };
+    if (this.backend.receive?.(secret) === true) return { flags: [] };
     // The cluster secret arrived before the plan. The sender will retry.
     if (key === "") return { refusal: "there is no plan for a cluster" };
     // The invitation may have been revoked on another node while this gateway was offline.
-    if (this.folder.hasInvitation(secret) && !await this.revocations.refresh()) {
+    if (this.store.hasInvitation(secret) && !await this.revocations.refresh()) {
       return { refusal: "the inviting node cannot reach its cluster to validate the invitation", code: "unavailable" };
     }
-    const rejection = this.folder.admit(secret, key, name, new Date());
+    const rejection = this.store.admit(secret, key, name, new Date());
     if (rejection !== undefined) {
       this.log.warn("join request rejected", { name, reason: rejection.refusal });
       return rejection;
     }
-    await this.tellBroker();
+    await this.reloadBroker();
     this.log.info("node joined", { name });
     return { flags: this.flags };
   }
 }
 
-function textOf(error: unknown): string {
+function describeError(error: unknown): string {
   return errorMessage(error);
 }
 
 /** Parses an untrusted request, and coerces its fields to the expected types. */
-export function requestOf(text: string): JoinRequest {
-  let found: Partial<Record<keyof JoinRequest, unknown>> = {};
+export function parseJoinRequest(text: string): JoinRequest {
+  let fields: Partial<Record<keyof JoinRequest, unknown>> = {};
   try {
-    found = JSON.parse(text) ?? {};
+    fields = JSON.parse(text) ?? {};
   } catch {
     // A malformed request is rejected later, because it has no secret.
   }
-  const { secret = "", key, name, proof, revocations } = found;
+  const { secret = "", key, name, proof, revocations } = fields;
   return {
     secret: String(secret),
     key: String(key),

@@ -17,17 +17,17 @@ import {
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
-import { type HostPort, hostPort } from "../server/server_config.ts";
-import type { Certificates } from "./certificate_authority.ts";
+import { type HostPort, formatHostPort } from "../server/server_config.ts";
+import type { GatewayCertificates } from "./certificate_authority.ts";
 import { syncDirectory, writeFileAtomic } from "../../runtime/atomic_file.ts";
-import { gatewayDirectory, listRecords, memberKeys, PUBLIC_KEY, RECORD_SUFFIX } from "../server/authorized_keys.ts";
+import { gatewayDirectory, listRecords, readMemberKeys, PUBLIC_KEY_PATTERN, RECORD_SUFFIX } from "../server/authorized_keys.ts";
 import type { IssuedInvitation } from "./access_registry.ts";
 
 const FOLDER_MODE = 0o700;
 const SECRET_BYTES = 16;
-const FAILURE = "failure";
+const FAILURE_RECORD = "failure";
 
-const doorSchema = v.object({
+const settingsSchema = v.object({
   listen: v.object({ host: v.string(), port: v.number() }),
   authority: v.string(),
   certificate: v.string(),
@@ -38,7 +38,7 @@ const invitationSchema = v.object({ uses: v.number(), expires: v.number(), used:
 const memberSchema = v.object({ name: v.string(), since: v.string() });
 
 /** The gateway's listen address and certificates. */
-export type DoorSettings = v.InferOutput<typeof doorSchema>;
+export type GatewaySettings = v.InferOutput<typeof settingsSchema>;
 
 /** A node that joined by invitation. */
 export interface Member extends v.InferOutput<typeof memberSchema> {
@@ -54,7 +54,7 @@ export interface Rejection {
   readonly code?: "key-revoked" | "unavailable";
 }
 
-export class DoorFolder {
+export class GatewayStore {
   private readonly folder: string;
 
   /** @param nodeFolder the data directory, `<database>-marmot` */
@@ -63,46 +63,46 @@ export class DoorFolder {
   }
 
   /** Returns the settings, or undefined if the gateway has never been enabled. */
-  settings(): DoorSettings | undefined {
-    return this.read(doorSchema, "door");
+  settings(): GatewaySettings | undefined {
+    return this.read(settingsSchema, "door");
   }
 
-  open(listen: HostPort, { authority, certificate, key }: Certificates): DoorSettings {
+  saveSettings(listen: HostPort, { authority, certificate, key }: GatewayCertificates): GatewaySettings {
     const settings = { listen, authority, certificate, key };
     this.write("door", settings);
     return settings;
   }
 
   /** Returns the reason that the gateway could not listen on an address, for `marmot invite` to report. */
-  failure(at: HostPort): string | undefined {
-    const found = this.read(failureSchema, FAILURE);
-    return found?.listen === hostPort(at) ? found.reason : undefined;
+  readListenFailure(address: HostPort): string | undefined {
+    const found = this.read(failureSchema, FAILURE_RECORD);
+    return found?.listen === formatHostPort(address) ? found.reason : undefined;
   }
 
-  fail(at: HostPort, reason: string): void {
-    if (this.failure(at) !== reason) this.write(FAILURE, { listen: hostPort(at), reason });
+  recordListenFailure(address: HostPort, reason: string): void {
+    if (this.readListenFailure(address) !== reason) this.write(FAILURE_RECORD, { listen: formatHostPort(address), reason });
   }
 
-  forgetFailure(): void {
-    rmSync(join(this.folder, FAILURE + RECORD_SUFFIX), { force: true });
+  clearListenFailure(): void {
+    rmSync(join(this.folder, FAILURE_RECORD + RECORD_SUFFIX), { force: true });
   }
 
   /** A value that changes whenever the settings, members or revoked keys change. */
   get version(): string {
-    const changed = ["door.json", "members"].map((name) =>
+    const stats = ["door.json", "members"].map((name) =>
       statSync(join(this.folder, name), { throwIfNoEntry: false })
     );
-    const revokedKeys = this.revocations().filter((id) => PUBLIC_KEY.test(id));
-    return [...changed.map((found) => found?.mtimeMs ?? 0), revokedKeys.length].join();
+    const revokedKeys = this.revocations().filter((id) => PUBLIC_KEY_PATTERN.test(id));
+    return [...stats.map((found) => found?.mtimeMs ?? 0), revokedKeys.length].join();
   }
 
   /**
    * Creates an invitation and returns its secret.
    * @param expires the expiry time in milliseconds since 1970
    */
-  invite(uses: number, expires: number): string {
+  createInvitation(uses: number, expires: number): string {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
-    this.write(invitationName(secret), { uses, expires, used: [] });
+    this.write(getInvitationRecordName(secret), { uses, expires, used: [] });
     return secret;
   }
 
@@ -111,8 +111,8 @@ export class DoorFolder {
    * because the first response may have been lost.
    */
   admit(secret: string, key: string, name: string, now: Date): Rejection | undefined {
-    if (!PUBLIC_KEY.test(key)) return { refusal: "it gave no key" };
-    const invitation = this.read(invitationSchema, invitationName(secret));
+    if (!PUBLIC_KEY_PATTERN.test(key)) return { refusal: "it gave no key" };
+    const invitation = this.read(invitationSchema, getInvitationRecordName(secret));
     if (invitation === undefined) return { refusal: "there is no such invitation" };
     const { uses, expires, used } = invitation;
     if (used.includes(key)) {
@@ -121,7 +121,7 @@ export class DoorFolder {
         : { refusal: "this node was forgotten since" };
     }
     const revoked = this.revocations();
-    if ([invitationId(secret), ...used].some((id) => revoked.includes(id))) {
+    if ([computeInvitationId(secret), ...used].some((id) => revoked.includes(id))) {
       return { refusal: "the invitation was revoked" };
     }
     if (now.getTime() > expires) return { refusal: "the invitation has expired" };
@@ -130,12 +130,12 @@ export class DoorFolder {
       return { refusal: "this node's key was revoked; delete its member.nkey file", code: "key-revoked" };
     }
     this.write(`members/${key}`, { name, since: now.toISOString() });
-    this.write(invitationName(secret), { ...invitation, used: [...used, key] });
+    this.write(getInvitationRecordName(secret), { ...invitation, used: [...used, key] });
     return undefined;
   }
 
   members(): Member[] {
-    return memberKeys(this.nodeFolder).flatMap((key) => {
+    return readMemberKeys(this.nodeFolder).flatMap((key) => {
       const member = this.read(memberSchema, `members/${key}`);
       return member === undefined ? [] : [{ key, ...member }];
     });
@@ -144,8 +144,8 @@ export class DoorFolder {
   /**
    * Adds members that were admitted elsewhere, except revoked ones. Each node is a public nkey and an optional name.
    */
-  keep(nodes: readonly (readonly [key: string, name: string | undefined])[], now: Date): void {
-    const known = new Set([...memberKeys(this.nodeFolder), ...this.revocations()]);
+  importMembers(nodes: readonly (readonly [key: string, name: string | undefined])[], now: Date): void {
+    const known = new Set([...readMemberKeys(this.nodeFolder), ...this.revocations()]);
     const since = now.toISOString();
     for (const [key, name = "let in by another node"] of nodes) {
       if (!known.has(key)) this.write(`members/${key}`, { name, since });
@@ -154,11 +154,11 @@ export class DoorFolder {
 
   /** Returns the keys of the current members and of all nodes that ever used one of this gateway's invitations. */
   admittedKeys(): string[] {
-    return [...new Set([...memberKeys(this.nodeFolder), ...this.invitations().flatMap(({ used }) => used)])];
+    return [...new Set([...readMemberKeys(this.nodeFolder), ...this.invitations().flatMap(({ used }) => used)])];
   }
 
   hasInvitation(secret: string): boolean {
-    return this.read(invitationSchema, invitationName(secret)) !== undefined;
+    return this.read(invitationSchema, getInvitationRecordName(secret)) !== undefined;
   }
 
   invitations(): IssuedInvitation[] {
@@ -235,11 +235,11 @@ export class DoorFolder {
 }
 
 /** Returns an invitation's record name. Only the digest of the secret is stored. */
-function invitationName(secret: string): string {
-  return `invitations/${invitationId(secret)}`;
+function getInvitationRecordName(secret: string): string {
+  return `invitations/${computeInvitationId(secret)}`;
 }
 
-export function invitationId(secret: string): string {
+export function computeInvitationId(secret: string): string {
   return createHash("sha256").update(secret).digest("hex");
 }
 

@@ -8,7 +8,7 @@ import { createServer } from "node:tls";
 import { Worker } from "node:worker_threads";
 import type { NatsTls } from "../../nats/options.ts";
 import type { HostPort } from "../server/server_config.ts";
-import type { DoorSettings } from "./store.ts";
+import type { GatewaySettings } from "./store.ts";
 
 /** The ALPN protocol that selects the join protocol instead of a connection to the broker. */
 export const JOIN_PROTOCOL = "marmot-join/1";
@@ -16,7 +16,7 @@ export const JOIN_PROTOCOL = "marmot-join/1";
 export const ROUTE_PROTOCOL = "marmot-route/1";
 
 /** The local addresses of the broker behind the gateway. */
-export interface Inside {
+export interface ProxyTarget {
   /** The client address, or undefined while the broker must not serve clients. */
   readonly clients: HostPort | undefined;
   /** The TLS options, if the broker also requires TLS from local clients. */
@@ -25,26 +25,26 @@ export interface Inside {
   readonly routes: HostPort;
 }
 
-interface Opening extends Omit<DoorSettings, "authority"> {
-  readonly inside: Inside;
+interface ProxyWorkerData extends Omit<GatewaySettings, "authority"> {
+  readonly inside: ProxyTarget;
   readonly joinProtocol: string;
   readonly routeProtocol: string;
 }
 
 /** A message from the worker: it is listening, it has failed, or it has received a join request. */
-type Report =
+type WorkerMessage =
   | { readonly listens: true }
   | { readonly failed: string }
   | { readonly request: string; readonly id: number };
 /** The main thread's response to a join request. */
-interface Answer {
+interface WorkerReply {
   readonly id: number;
   readonly answer: string;
 }
 
-export interface Tunnel {
+export interface TlsProxy {
   /** Forwards new connections to a different target. */
-  lead(inside: Inside): void;
+  setTarget(inside: ProxyTarget): void;
   close(): Promise<void>;
 }
 
@@ -58,27 +58,27 @@ function requireTlsServer(): void {
  * Starts the proxy and resolves once it is listening.
  * @param handleJoin receives a join request as one line and returns the response line
  */
-export async function openTunnel(
-  { listen, certificate, key }: DoorSettings,
-  inside: Inside,
-  join: (request: string) => Promise<string>,
-): Promise<Tunnel> {
+export async function startTlsProxy(
+  { listen, certificate, key }: GatewaySettings,
+  inside: ProxyTarget,
+  handleJoin: (request: string) => Promise<string>,
+): Promise<TlsProxy> {
   requireTlsServer();
-  const program = `(${tunnel})(process.getBuiltinModule("node:worker_threads"), ${greet})`;
+  const source = `(${tunnel})(process.getBuiltinModule("node:worker_threads"), ${greet})`;
   const protocols = { joinProtocol: JOIN_PROTOCOL, routeProtocol: ROUTE_PROTOCOL };
-  const opening: Opening = { listen, certificate, key, inside, ...protocols };
-  const thread = new Worker(program, { eval: true, workerData: opening });
+  const workerData: ProxyWorkerData = { listen, certificate, key, inside, ...protocols };
+  const worker = new Worker(source, { eval: true, workerData });
   const { promise: opened, resolve, reject } = Promise.withResolvers<void>();
-  thread.on("message", (report: Report) => {
-    if ("listens" in report) resolve();
-    else if ("failed" in report) reject(new Error(report.failed));
-    else void join(report.request).then((answer) => thread.postMessage({ id: report.id, answer } satisfies Answer));
+  worker.on("message", (message: WorkerMessage) => {
+    if ("listens" in message) resolve();
+    else if ("failed" in message) reject(new Error(message.failed));
+    else void handleJoin(message.request).then((answer) => worker.postMessage({ id: message.id, answer } satisfies WorkerReply));
   });
-  thread.once("error", reject);
-  const close = async () => void await thread.terminate();
+  worker.once("error", reject);
+  const close = async () => void await worker.terminate();
   try {
     await opened;
-    return { close, lead: (inside) => thread.postMessage({ inside } satisfies { inside: Inside }) };
+    return { close, setTarget: (inside) => worker.postMessage({ inside } satisfies { inside: ProxyTarget }) };
   } catch (error) {
     await close();
     throw error;
@@ -88,60 +88,60 @@ export async function openTunnel(
 /** The worker's entry point. It and `greet` are passed as source text, so they must not refer to module scope. */
 function tunnel(
   { parentPort, workerData }: typeof import("node:worker_threads"),
-  meet: typeof greet,
+  forwardClient: typeof greet,
 ): void {
-  const HANDSHAKE_MS = 10_000;
-  const MOST_CHARACTERS = 4_096;
-  const { listen, certificate, key, joinProtocol, routeProtocol }: Opening = workerData;
-  let { inside: leads }: Opening = workerData;
+  const HANDSHAKE_TIMEOUT_MS = 10_000;
+  const MAX_REQUEST_LENGTH = 4_096;
+  const { listen, certificate, key, joinProtocol, routeProtocol }: ProxyWorkerData = workerData;
+  let { inside: target }: ProxyWorkerData = workerData;
   const { createServer } = process.getBuiltinModule("node:tls");
   const { connect } = process.getBuiltinModule("node:net");
-  const answers = new Map<number, (answer: string) => void>();
-  let requests = 0;
+  const pendingReplies = new Map<number, (answer: string) => void>();
+  let lastRequestId = 0;
 
   /** Reads one request line, passes it to the main thread and writes the response line. */
-  const join = (node: Socket) => {
+  const serveJoinRequest = (node: Socket) => {
     let text = "";
-    node.setTimeout(HANDSHAKE_MS, () => node.destroy());
+    node.setTimeout(HANDSHAKE_TIMEOUT_MS, () => node.destroy());
     node.setEncoding("utf8");
-    node.on("data", (more: string) => {
+    node.on("data", (chunk: string) => {
       if (text.includes("\n")) return;
-      text += more;
-      if (text.length > MOST_CHARACTERS) return void node.destroy();
+      text += chunk;
+      if (text.length > MAX_REQUEST_LENGTH) return void node.destroy();
       if (!text.includes("\n")) return;
-      const id = ++requests;
-      answers.set(id, (answer) => node.end(`${answer}\n`));
+      const id = ++lastRequestId;
+      pendingReplies.set(id, (answer) => node.end(`${answer}\n`));
       parentPort!.postMessage({ request: text, id });
     });
   };
 
   const ALPNProtocols = [joinProtocol, routeProtocol];
   const options = { key, cert: certificate, minVersion: "TLSv1.3" as const, ALPNProtocols };
-  const server = createServer({ ...options, handshakeTimeout: HANDSHAKE_MS }, (node) => {
+  const server = createServer({ ...options, handshakeTimeout: HANDSHAKE_TIMEOUT_MS }, (node) => {
     node.on("error", () => {/* A close event follows. */});
-    if (node.alpnProtocol === joinProtocol) return join(node);
-    const isBroker = node.alpnProtocol === routeProtocol;
-    const address = isBroker ? leads.routes : leads.clients;
+    if (node.alpnProtocol === joinProtocol) return serveJoinRequest(node);
+    const isRoute = node.alpnProtocol === routeProtocol;
+    const address = isRoute ? target.routes : target.clients;
     if (address === undefined) return void node.destroy();
-    const inside = connect(address.port, address.host);
-    const end = () => [node, inside].forEach((socket) => socket.destroy());
-    inside.on("error", end);
-    inside.on("close", end);
+    const upstream = connect(address.port, address.host);
+    const end = () => [node, upstream].forEach((socket) => socket.destroy());
+    upstream.on("error", end);
+    upstream.on("close", end);
     node.on("close", end);
     node.setNoDelay(true);
-    inside.setNoDelay(true);
-    if (!isBroker) return meet(inside, node, leads.tls);
-    inside.pipe(node);
-    node.pipe(inside);
+    upstream.setNoDelay(true);
+    if (!isRoute) return forwardClient(upstream, node, target.tls);
+    upstream.pipe(node);
+    node.pipe(upstream);
   });
   // Ignore clients that fail the TLS handshake.
   server.on("tlsClientError", () => {});
   server.on("error", ({ message }: Error) => parentPort!.postMessage({ failed: message }));
   server.listen(listen.port, listen.host, () => parentPort!.postMessage({ listens: true }));
-  parentPort!.on("message", (told: Answer | { inside: Inside }) => {
-    if ("inside" in told) return void (leads = told.inside);
-    answers.get(told.id)?.(told.answer);
-    answers.delete(told.id);
+  parentPort!.on("message", (message: WorkerReply | { inside: ProxyTarget }) => {
+    if ("inside" in message) return void (target = message.inside);
+    pendingReplies.get(message.id)?.(message.answer);
+    pendingReplies.delete(message.id);
   });
 }
 
@@ -149,31 +149,31 @@ function tunnel(
  * Rewrites the broker's INFO message and then pipes both connections. The broker is unaware of the gateway's TLS, so
  * `tls_required` is set. `connect_urls` is removed, because remote nodes cannot reach those addresses.
  */
-function greet(from: Socket, node: Socket, tls: NatsTls | undefined): void {
-  const encrypted = ({ caFile = "", ...names }: NatsTls) => {
+function greet(upstream: Socket, node: Socket, tls: NatsTls | undefined): void {
+  const upgradeToTls = ({ caFile = "", ...names }: NatsTls) => {
     const { connect } = process.getBuiltinModule("node:tls");
     const ca = process.getBuiltinModule("node:fs").readFileSync(caFile);
-    const broker = connect({ ...names, ca, socket: from });
+    const broker = connect({ ...names, ca, socket: upstream });
     broker.on("error", () => node.destroy());
     broker.on("close", () => node.destroy());
     node.on("close", () => broker.destroy());
     return broker;
   };
-  let held = Buffer.alloc(0);
-  const read = (more: Buffer) => {
-    held = Buffer.concat([held, more]);
-    const end = held.indexOf("\r\n");
+  let buffered = Buffer.alloc(0);
+  const onData = (chunk: Buffer) => {
+    buffered = Buffer.concat([buffered, chunk]);
+    const end = buffered.indexOf("\r\n");
     if (end < 0) return;
-    from.off("data", read);
-    if (tls === undefined) from.pause();
-    const text = held.toString("utf8", 0, end);
+    upstream.off("data", onData);
+    if (tls === undefined) upstream.pause();
+    const text = buffered.toString("utf8", 0, end);
     // Another process may have taken the port of a stopped broker.
-    if (!text.startsWith("INFO {")) return void from.destroy();
+    if (!text.startsWith("INFO {")) return void upstream.destroy();
     const { connect_urls: _, ...info } = JSON.parse(text.slice("INFO ".length));
     node.write(`INFO ${JSON.stringify({ ...info, tls_required: true })}`);
-    node.write(held.subarray(end));
+    node.write(buffered.subarray(end));
     try {
-      const broker = tls === undefined ? from : encrypted(tls);
+      const broker = tls === undefined ? upstream : upgradeToTls(tls);
       broker.pipe(node);
       node.pipe(broker);
     } catch {
@@ -181,5 +181,5 @@ function greet(from: Socket, node: Socket, tls: NatsTls | undefined): void {
       node.destroy();
     }
   };
-  from.on("data", read);
+  upstream.on("data", onData);
 }

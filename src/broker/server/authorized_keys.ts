@@ -2,7 +2,7 @@
 import { readdirSync } from "node:fs";
 import { join } from "node:path";
 
-export const PUBLIC_KEY = /^U[A-Z2-7]{55}$/;
+export const PUBLIC_KEY_PATTERN = /^U[A-Z2-7]{55}$/;
 export const RECORD_SUFFIX = ".json";
 
 /** Returns the gateway's directory inside the node's data directory, `<database>-marmot`. */
@@ -11,11 +11,11 @@ export function gatewayDirectory(nodeFolder: string): string {
 }
 
 /** Returns the public nkeys of the nodes that joined through this node's gateway. */
-export function memberKeys(nodeFolder: string): string[] {
-  return withoutRevoked(nodeFolder, listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY.test(key)));
+export function readMemberKeys(nodeFolder: string): string[] {
+  return excludeRevokedKeys(nodeFolder, listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY_PATTERN.test(key)));
 }
 
-export function withoutRevoked(nodeFolder: string, keys: readonly string[]): string[] {
+export function excludeRevokedKeys(nodeFolder: string, keys: readonly string[]): string[] {
   const revoked = new Set(listRecords(nodeFolder, "revoked"));
   return keys.filter((key) => !revoked.has(key));
 }

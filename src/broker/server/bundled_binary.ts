@@ -9,20 +9,20 @@ import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import { cacheFolder, type NatsServerBinary, natsServerVersion, PROGRAM } from "./find_binary.ts";
+import { getCacheDirectory, type NatsServerBinary, readNatsServerVersion, BINARY_NAME } from "./find_binary.ts";
 
 /** scripts/build.ts places both files next to the bundle that contains this module. */
-const RECORD = new URL("./nats-server.json", import.meta.url);
-const CONTENT = new URL("./nats-server", import.meta.url);
+const MANIFEST_URL = new URL("./nats-server.json", import.meta.url);
+const BINARY_URL = new URL("./nats-server", import.meta.url);
 
 const PRIVATE_MODE = 0o700;
-const OTHERS_WRITE = 0o022;
-const DIGEST_SHOWN = 12;
-const RANDOM_BYTES = 6;
+const GROUP_OTHER_WRITE_BITS = 0o022;
+const DIGEST_PREFIX_LENGTH = 12;
+const TEMP_SUFFIX_BYTES = 6;
 
-const recordSchema = v.object({ version: v.string(), sha256: v.string() });
+const manifestSchema = v.object({ version: v.string(), sha256: v.string() });
 
-export interface EmbeddedProgram {
+export interface BundledBinary {
   /** The release, such as "2.14.5". */
   readonly version: string;
   /** The hex digest of the binary. */
@@ -31,10 +31,10 @@ export interface EmbeddedProgram {
 }
 
 /** Returns the bundled binary, or undefined if Marmot runs from source. */
-export function embeddedNatsServer(): EmbeddedProgram | undefined {
-  if (!existsSync(RECORD)) return undefined;
-  const record = v.parse(recordSchema, JSON.parse(readFileSync(RECORD, "utf8")));
-  return { ...record, bytes: () => readFile(CONTENT) };
+export function findBundledNatsServer(): BundledBinary | undefined {
+  if (!existsSync(MANIFEST_URL)) return undefined;
+  const manifest = v.parse(manifestSchema, JSON.parse(readFileSync(MANIFEST_URL, "utf8")));
+  return { ...manifest, bytes: () => readFile(BINARY_URL) };
 }
 
 /**
@@ -43,69 +43,69 @@ export function embeddedNatsServer(): EmbeddedProgram | undefined {
  * @param folder the absolute path of the data directory, `<database>-marmot`
  * @throws MarmotError (broker) with the reason that each location failed
  */
-export async function unpackNatsServer(program: EmbeddedProgram, folder: string): Promise<NatsServerBinary> {
-  const cache = cacheFolder();
-  const obstacles: string[] = [];
-  for (const place of [...(cache === undefined ? [] : [join(cache, "marmot")]), folder]) {
+export async function extractNatsServer(binary: BundledBinary, folder: string): Promise<NatsServerBinary> {
+  const cache = getCacheDirectory();
+  const failures: string[] = [];
+  for (const parentDirectory of [...(cache === undefined ? [] : [join(cache, "marmot")]), folder]) {
     try {
-      return { path: await unpackInto(place, program), version: program.version };
+      return { path: await extractInto(parentDirectory, binary), version: binary.version };
     } catch (error) {
-      obstacles.push(`${place}: ${obstacle(error)}`);
+      failures.push(`${parentDirectory}: ${describeFailure(error)}`);
     }
   }
   throw new MarmotError(
-    `Cannot start the embedded broker: nats-server could not be extracted (${obstacles.join("; ")}). ` +
+    `Cannot start the embedded broker: nats-server could not be extracted (${failures.join("; ")}). ` +
       "Set XDG_CACHE_HOME to a directory in which this user can write and execute files, or use --nats-server PATH.",
     EXIT.broker,
   );
 }
 
 /** Extracts the binary below `parentDirectory` unless an intact copy exists, and returns its path. */
-async function unpackInto(place: string, program: EmbeddedProgram): Promise<string> {
-  const folder = join(place, `nats-server-${program.version}-${program.sha256.slice(0, DIGEST_SHOWN)}`);
-  const path = join(folder, PROGRAM);
+async function extractInto(parentDirectory: string, binary: BundledBinary): Promise<string> {
+  const folder = join(parentDirectory, `nats-server-${binary.version}-${binary.sha256.slice(0, DIGEST_PREFIX_LENGTH)}`);
+  const path = join(folder, BINARY_NAME);
   await mkdir(folder, { recursive: true, mode: PRIVATE_MODE });
   // A user who can write to either directory could replace the binary between verification and execution.
-  for (const checked of [dirname(folder), folder]) await refuseOthers(checked);
-  if (await digestOf(path) !== program.sha256) await unpack(path, program);
-  if (await natsServerVersion(path) === undefined) {
+  for (const directory of [dirname(folder), folder]) await requirePrivateDirectory(directory);
+  if (await hashFile(path) !== binary.sha256) await writeBinary(path, binary);
+  if (await readNatsServerVersion(path) === undefined) {
     throw new Error("the binary cannot be executed; the file system may be mounted noexec");
   }
   return path;
 }
 
 /** Rejects a directory that another user owns, and removes write access for other users. */
-async function refuseOthers(folder: string): Promise<void> {
+async function requirePrivateDirectory(folder: string): Promise<void> {
   const { uid, mode } = await stat(folder);
   if (process.getuid === undefined) return;
   if (uid !== process.getuid()) throw new Error("the directory is owned by another user");
-  if ((mode & OTHERS_WRITE) !== 0) await chmod(folder, PRIVATE_MODE);
+  if ((mode & GROUP_OTHER_WRITE_BITS) !== 0) await chmod(folder, PRIVATE_MODE);
 }
 
 /** Returns the SHA-256 of a file, or undefined if it cannot be read. */
-async function digestOf(path: string): Promise<string | undefined> {
+async function hashFile(path: string): Promise<string | undefined> {
   const bytes = await readFile(path).catch(() => undefined);
   return bytes && createHash("sha256").update(bytes).digest("hex");
 }
 
 /** Writes the binary atomically, because another Marmot process may be extracting or running it concurrently. */
-async function unpack(path: string, program: EmbeddedProgram): Promise<void> {
-  const bytes = await program.bytes();
-  if (createHash("sha256").update(bytes).digest("hex") !== program.sha256) {
+async function writeBinary(path: string, binary: BundledBinary): Promise<void> {
+  const bytes = await binary.bytes();
+  if (createHash("sha256").update(bytes).digest("hex") !== binary.sha256) {
     throw new Error("the bundled binary is corrupt; download Marmot again");
   }
-  const fresh = `${path}.${randomBytes(RANDOM_BYTES).toString("hex")}`;
+  const tempPath = `${path}.${randomBytes(TEMP_SUFFIX_BYTES).toString("hex")}`;
   try {
-    await writeFile(fresh, bytes, { mode: PRIVATE_MODE, flag: "wx" });
-    await rename(fresh, path);
+    await writeFile(tempPath, bytes, { mode: PRIVATE_MODE, flag: "wx" });
+    await rename(tempPath, path);
   } catch (error) {
-    await rm(fresh, { force: true });
+    await rm(tempPath, { force: true });
     throw error;
   }
 }
 
-function obstacle(error: unknown): string {
-  const states: Record<string, string> = {
+function describeFailure(error: unknown): string {
+  const descriptions: Record<string, string> = {
     EACCES: "permission denied",
     EPERM: "permission denied",
     EROFS: "the file system is read-only",
@@ -113,5 +113,5 @@ function obstacle(error: unknown): string {
     ENOTDIR: "a path component is not a directory",
   };
   const code = error instanceof Error && "code" in error ? String(error.code) : "";
-  return states[code] ?? (errorMessage(error));
+  return descriptions[code] ?? (errorMessage(error));
 }

@@ -8,13 +8,13 @@ import { join } from "node:path";
 import * as v from "valibot";
 import type { Registry } from "../../core/broker_interface.ts";
 import { RegistryKey } from "../../core/registry_client.ts";
-import { lastingPort } from "./ports.ts";
+import { findStablePort } from "./ports.ts";
 import { writeFileAtomic } from "../../runtime/atomic_file.ts";
-import { BROKERS, CLUSTER_SIZE } from "../../nats/replica_count.ts";
+import { BROKERS_KEY_NAME, CLUSTER_SIZE } from "../../nats/replica_count.ts";
 
 /** The supported numbers of brokers. Three tolerate one failure, and five tolerate two. */
 export const CLUSTER_SIZES = [3, 5] as const;
-export const CLUSTER_MAJORITY = 2;
+export const CLUSTER_QUORUM = 2;
 export type ClusterSize = (typeof CLUSTER_SIZES)[number];
 
 const FOLDER_MODE = 0o700;
@@ -22,7 +22,7 @@ const LOOPBACK = "127.0.0.1";
 
 const addressSchema = v.object({ host: v.string(), port: v.number() });
 
-const offerSchema = v.object({
+const candidateSchema = v.object({
   /** The node's public nkey. */
   key: v.string(),
   /** The host name and database path, for display. */
@@ -33,12 +33,12 @@ const offerSchema = v.object({
   authority: v.string(),
 });
 
-export const clusterSchema = v.object({
+export const clusterPlanSchema = v.object({
   id: v.string(),
   /** The SHA-256 of the cluster secret. The secret itself is sent only to broker nodes, through their gateways. */
   digest: v.string(),
   /** The nodes that run the brokers. The first is the seed, whose standalone broker originally held the streams. */
-  members: v.array(offerSchema),
+  members: v.array(candidateSchema),
   /** The public nkeys of all nodes that the brokers accept. */
   users: v.array(v.string()),
   /** True once the streams have been migrated. Until then, the plan can be abandoned. */
@@ -47,10 +47,10 @@ export const clusterSchema = v.object({
   bytes: v.optional(v.number()),
 });
 
-const factSchema = v.object({
+const topologySchema = v.object({
   /** The candidates: nodes that are willing to run a broker. */
-  offers: v.array(offerSchema),
-  cluster: v.optional(clusterSchema),
+  offers: v.array(candidateSchema),
+  cluster: v.optional(clusterPlanSchema),
   /** True if an operator has requested a single broker. */
   single: v.optional(v.boolean(), false),
   /** The target number of brokers. */
@@ -62,55 +62,55 @@ const factSchema = v.object({
   /** The nats-server name of each broker, keyed by its node's public nkey. */
   servers: v.optional(v.record(v.string(), v.string()), {}),
   /** The IDs of the clusters that were dissolved by a takeover or shrink, and the node that now runs the broker. */
-  over: v.optional(v.object({ ids: v.array(v.string()), by: offerSchema })),
+  over: v.optional(v.object({ ids: v.array(v.string()), by: candidateSchema })),
 });
 const portsSchema = v.object({ clients: addressSchema, routes: addressSchema });
 
-const offersSchema = v.array(offerSchema);
-const leftSchema = v.array(v.string());
+const candidateListSchema = v.array(candidateSchema);
+const clusterIdsSchema = v.array(v.string());
 
 /** A node that is willing to run one of the cluster's brokers. */
-export type Offer = v.InferOutput<typeof offerSchema>;
-export type ClusterPlan = v.InferOutput<typeof clusterSchema>;
+export type BrokerCandidate = v.InferOutput<typeof candidateSchema>;
+export type ClusterPlan = v.InferOutput<typeof clusterPlanSchema>;
 /** The contents of the `brokers` registry entry. */
-export type BrokersFact = v.InferOutput<typeof factSchema>;
+export type BrokerTopology = v.InferOutput<typeof topologySchema>;
 /** The loopback addresses on which a clustered broker listens. */
 export type BrokerPorts = v.InferOutput<typeof portsSchema>;
 
-export function digestOf(secret: string): string {
+export function hashSecret(secret: string): string {
   return createHash("sha256").update(secret).digest("hex");
 }
 
-export function parseFact(text: string | undefined): BrokersFact {
-  return v.parse(factSchema, text === undefined ? { offers: [] } : JSON.parse(text));
+export function parseTopology(text: string | undefined): BrokerTopology {
+  return v.parse(topologySchema, text === undefined ? { offers: [] } : JSON.parse(text));
 }
 
 /** Reads as undefined until a node has written the entry. */
-export const BROKERS_KEY: RegistryKey<BrokersFact | undefined> = new RegistryKey(
-  BROKERS,
-  (text) => text === undefined ? undefined : parseFact(text),
-  (fact) => JSON.stringify(fact),
+export const BROKERS_KEY: RegistryKey<BrokerTopology | undefined> = new RegistryKey(
+  BROKERS_KEY_NAME,
+  (text) => text === undefined ? undefined : parseTopology(text),
+  (topology) => JSON.stringify(topology),
 );
 
 /** Reads the topology, which is empty until a node has written it. */
-export async function readFact(registry: Registry): Promise<BrokersFact> {
-  return await BROKERS_KEY.get(registry) ?? parseFact(undefined);
+export async function readTopology(registry: Registry): Promise<BrokerTopology> {
+  return await BROKERS_KEY.get(registry) ?? parseTopology(undefined);
 }
 
 /** Updates the topology by compare-and-set and returns the result. `change` is called again after a conflict. */
-export async function changeFact(
+export async function updateTopology(
   registry: Registry,
-  change: (fact: BrokersFact) => BrokersFact,
-): Promise<BrokersFact> {
-  const stored = await BROKERS_KEY.update(registry, (before = parseFact(undefined)) => {
+  change: (topology: BrokerTopology) => BrokerTopology,
+): Promise<BrokerTopology> {
+  const stored = await BROKERS_KEY.update(registry, (before = parseTopology(undefined)) => {
     const next = change(before);
     return JSON.stringify(next) === JSON.stringify(before) ? undefined : next;
   });
-  return stored ?? parseFact(undefined);
+  return stored ?? parseTopology(undefined);
 }
 
 /** The information that one broker node publishes about itself once the cluster is ready. */
-export interface Part {
+export interface MemberReport {
   readonly key: string;
   /** The public nkeys of the nodes that joined through this node's gateway. */
   readonly admitted: readonly string[];
@@ -124,37 +124,37 @@ export interface Part {
  * Merges a member's report into the topology of a ready cluster and returns the result.
  * @param prepare adjusts the stored topology before the report is merged
  */
-export async function contribute(
+export async function publishMemberReport(
   registry: Registry,
-  { key, admitted, server, addresses }: Part,
-  found: (fact: BrokersFact) => BrokersFact = (fact) => fact,
-): Promise<BrokersFact> {
-  return await changeFact(registry, (before) => {
-    const fact = found(before);
-    if (fact.cluster?.ready !== true) return before;
-    const all = { ...fact.admitted, ...(admitted.length > 0 || key in fact.admitted ? { [key]: [...admitted] } : {}) };
-    const users = [...new Set(Object.values(all).flat())].sort();
-    const members = fact.cluster.members.map((member) =>
+  { key, admitted, server, addresses }: MemberReport,
+  prepare: (topology: BrokerTopology) => BrokerTopology = (topology) => topology,
+): Promise<BrokerTopology> {
+  return await updateTopology(registry, (before) => {
+    const topology = prepare(before);
+    if (topology.cluster?.ready !== true) return before;
+    const admittedByGateway = { ...topology.admitted, ...(admitted.length > 0 || key in topology.admitted ? { [key]: [...admitted] } : {}) };
+    const users = [...new Set(Object.values(admittedByGateway).flat())].sort();
+    const members = topology.cluster.members.map((member) =>
       member.key === key ? { ...member, addresses: [...addresses] } : member
     );
-    const servers = server === undefined ? fact.servers : { ...fact.servers, [key]: server };
-    return { ...fact, admitted: all, servers, cluster: { ...fact.cluster, members, users } };
+    const servers = server === undefined ? topology.servers : { ...topology.servers, [key]: server };
+    return { ...topology, admitted: admittedByGateway, servers, cluster: { ...topology.cluster, members, users } };
   });
 }
 
 /** Removes the node with this public nkey from the broker candidates. */
-export async function withdraw(registry: Registry, key: string): Promise<void> {
-  await changeFact(registry, (fact) => ({ ...fact, offers: fact.offers.filter((offer) => offer.key !== key) }));
+export async function withdrawCandidate(registry: Registry, key: string): Promise<void> {
+  await updateTopology(registry, (topology) => ({ ...topology, offers: topology.offers.filter((candidate) => candidate.key !== key) }));
 }
 
 /** Returns the directory to pass to `getBrokerFiles`, which differs once the node is part of an automatic cluster. */
-export function brokerFolder(nodeFolder: string): string {
-  const plans = new PlanFolder(nodeFolder);
+export function resolveBrokerDirectory(nodeFolder: string): string {
+  const plans = new ClusterPlanStore(nodeFolder);
   return plans.read()?.ready === true ? plans.path : nodeFolder;
 }
 
 /** Stores a node's cluster plan, secret and related state in `<database>-marmot/cluster`. */
-export class PlanFolder {
+export class ClusterPlanStore {
   /** The clustered broker's directory. Its broker files are laid out as in `<database>-marmot`. */
   readonly path: string;
 
@@ -165,28 +165,28 @@ export class PlanFolder {
 
   /** Returns the plan, or undefined if this node is not part of an automatic cluster. */
   read(): ClusterPlan | undefined {
-    return this.#read(clusterSchema, "plan.json");
+    return this.#readJson(clusterPlanSchema, "plan.json");
   }
 
   /** True if this broker is the only remaining member. It becomes standalone at its next start. */
-  get isAlone(): boolean {
+  get isSoleMember(): boolean {
     const plan = this.read();
     return plan?.ready === true && plan.members.length === 1;
   }
 
   write(plan: ClusterPlan): void {
-    this.#write("plan.json", plan);
+    this.#writeJson("plan.json", plan);
   }
 
   /** Returns the cluster secret of a plan, or undefined if this node has not received it. */
   secret({ digest }: ClusterPlan): string | undefined {
     const path = join(this.path, "cluster-secret");
     const secret = existsSync(path) ? readFileSync(path, "utf8").trim() : "";
-    return digestOf(secret) === digest ? secret : undefined;
+    return hashSecret(secret) === digest ? secret : undefined;
   }
 
   writeSecret(secret: string): void {
-    this.#replace("cluster-secret", `${secret}\n`);
+    this.#writeFile("cluster-secret", `${secret}\n`);
   }
 
   /** Deletes the plan and store of an abandoned attempt. Throws for a ready plan, whose store holds the streams. */
@@ -198,58 +198,58 @@ export class PlanFolder {
   }
 
   /** True if a stream migration took too long. This is stored so that a restart does not trigger another attempt. */
-  get isSlow(): boolean {
+  get wasMigrationTooSlow(): boolean {
     return existsSync(join(this.path, "slow"));
   }
 
-  noteSlow(): void {
-    this.#replace("slow", "");
+  recordSlowMigration(): void {
+    this.#writeFile("slow", "");
   }
 
   /** True if too few candidates were reachable when the seed last tried to form a cluster. */
-  get isUnreachable(): boolean {
+  get wereCandidatesUnreachable(): boolean {
     return existsSync(join(this.path, "unreachable"));
   }
 
-  set isUnreachable(is: boolean) {
-    if (is === this.isUnreachable) return;
-    if (is) this.#replace("unreachable", "");
+  set wereCandidatesUnreachable(value: boolean) {
+    if (value === this.wereCandidatesUnreachable) return;
+    if (value) this.#writeFile("unreachable", "");
     else rmSync(join(this.path, "unreachable"), { force: true });
   }
 
   /** Returns the ID of this node's ready cluster, if the node with this public nkey is also a member. */
-  clusterOf(key: string): string | undefined {
+  findSharedClusterId(key: string): string | undefined {
     const plan = this.read();
     return plan?.ready === true && plan.members.some((member) => member.key === key) ? plan.id : undefined;
   }
 
   /** The candidates that had registered while this node ran the only broker. */
-  get offers(): readonly Offer[] {
-    return this.#read(offersSchema, "offers.json") ?? [];
+  get candidates(): readonly BrokerCandidate[] {
+    return this.#readJson(candidateListSchema, "offers.json") ?? [];
   }
 
-  set offers(offers: readonly Offer[]) {
-    if (JSON.stringify(offers) !== JSON.stringify(this.offers)) this.#write("offers.json", offers);
+  set candidates(candidates: readonly BrokerCandidate[]) {
+    if (JSON.stringify(candidates) !== JSON.stringify(this.candidates)) this.#writeJson("offers.json", candidates);
   }
 
   /** The IDs of the clusters that this broker has left. */
-  get left(): readonly string[] {
-    return this.#read(leftSchema, "left.json") ?? [];
+  get leftClusterIds(): readonly string[] {
+    return this.#readJson(clusterIdsSchema, "left.json") ?? [];
   }
 
   /** The IDs of the clusters that this node has taken over. */
-  get takenOver(): readonly string[] {
-    return this.#read(leftSchema, "taken-over.json") ?? [];
+  get takenOverClusterIds(): readonly string[] {
+    return this.#readJson(clusterIdsSchema, "taken-over.json") ?? [];
   }
 
-  noteTakenOver(id: string): void {
-    if (!this.takenOver.includes(id)) this.#write("taken-over.json", [...this.takenOver, id]);
+  recordTakeover(id: string): void {
+    if (!this.takenOverClusterIds.includes(id)) this.#writeJson("taken-over.json", [...this.takenOverClusterIds, id]);
   }
 
   /** Records that this broker has left the cluster, and deletes its plan, secret and stale store. */
   retire(): void {
     const plan = this.read();
-    if (plan !== undefined) this.#write("left.json", [...this.left, plan.id]);
+    if (plan !== undefined) this.#writeJson("left.json", [...this.leftClusterIds, plan.id]);
     for (const name of ["plan.json", "cluster-secret", "nats"]) {
       rmSync(join(this.path, name), { recursive: true, force: true });
     }
@@ -257,18 +257,18 @@ export class PlanFolder {
 
   /** Returns the broker's ports, choosing them on first use. They are stored because the gateway forwards to them. */
   async ports(): Promise<BrokerPorts> {
-    const known = this.#read(portsSchema, "ports.json");
-    return known ?? await this.choosePorts();
+    const stored = this.#readJson(portsSchema, "ports.json");
+    return stored ?? await this.choosePorts();
   }
 
   async choosePorts(): Promise<BrokerPorts> {
-    const [clients, routes] = [await lastingPort(LOOPBACK), await lastingPort(LOOPBACK)];
+    const [clients, routes] = [await findStablePort(LOOPBACK), await findStablePort(LOOPBACK)];
     const ports = { clients: { host: LOOPBACK, port: clients }, routes: { host: LOOPBACK, port: routes } };
-    this.#write("ports.json", ports);
+    this.#writeJson("ports.json", ports);
     return ports;
   }
 
-  #read<S extends v.GenericSchema>(schema: S, name: string): v.InferOutput<S> | undefined {
+  #readJson<S extends v.GenericSchema>(schema: S, name: string): v.InferOutput<S> | undefined {
     try {
       return v.parse(schema, JSON.parse(readFileSync(join(this.path, name), "utf8")));
     } catch (error) {
@@ -277,12 +277,12 @@ export class PlanFolder {
     }
   }
 
-  #write(name: string, value: unknown): void {
-    this.#replace(name, `${JSON.stringify(value)}\n`);
+  #writeJson(name: string, value: unknown): void {
+    this.#writeFile(name, `${JSON.stringify(value)}\n`);
   }
 
   /** Replaces a file atomically and durably. */
-  #replace(name: string, text: string): void {
+  #writeFile(name: string, text: string): void {
     mkdirSync(this.path, { recursive: true, mode: FOLDER_MODE });
     writeFileAtomic(join(this.path, name), text);
   }

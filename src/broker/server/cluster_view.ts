@@ -1,29 +1,29 @@
 /** Queries a broker's system account for the state of its cluster: running brokers, leaders and replica lag. */
 import type { NatsConnection } from "@nats-io/transport-node";
 import * as v from "valibot";
-import { authenticatorOf } from "../../nats/credentials.ts";
-import { connectFailure } from "../../nats/errors.ts";
+import { createAuthenticator } from "../../nats/credentials.ts";
+import { classifyConnectError } from "../../nats/errors.ts";
 import { connectTransport } from "../../nats/transport.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import type { ClusterOptions, HostPort } from "./server_config.ts";
-import { readGreeting } from "./server_info.ts";
+import { readServerInfo } from "./server_info.ts";
 
 const CONNECT_TIMEOUT_MS = 5_000;
 /** How long to wait for another response to a broadcast. Brokers respond together unless a machine is overloaded. */
-const NEXT_ANSWER_MS = 400;
-const ANSWERS_MS = 2_000;
-const GREETING_TIMEOUT_MS = 1_500;
+const RESPONSE_STALL_MS = 400;
+const REQUEST_TIMEOUT_MS = 2_000;
+const SERVER_INFO_TIMEOUT_MS = 1_500;
 const DEFAULT_CLUSTER_PORT = 6222;
 /** The subject prefix of a request to all brokers. The endpoint, such as JSZ, is appended. */
-const QUESTION = "$SYS.REQ.SERVER.PING";
+const BROADCAST_SUBJECT = "$SYS.REQ.SERVER.PING";
 /** The account that holds all streams. */
 const ACCOUNT = "$G";
 /** Matches nats-server's placeholder for a peer that it has not seen since it started, and captures the peer ID. */
-const NAMELESS = /^Server name unknown.*peerID: (\w+)/;
+const UNKNOWN_PEER_PATTERN = /^Server name unknown.*peerID: (\w+)/;
 /** A broker counts as active if it was seen within this time. Brokers send a heartbeat every second. */
-const THERE_NS = 3e9;
-const STEP_DOWN = "$JS.API.META.LEADER.STEPDOWN";
-const REMOVAL = "$JS.API.SERVER.REMOVE";
+const MAX_INACTIVE_NS = 3e9;
+const META_STEP_DOWN_SUBJECT = "$JS.API.META.LEADER.STEPDOWN";
+const REMOVE_SERVER_SUBJECT = "$JS.API.SERVER.REMOVE";
 const REMOVAL_TIMEOUT_MS = 5_000;
 
 const replicaSchema = v.object({
@@ -41,7 +41,7 @@ const streamSchema = v.object({
   cluster: v.optional(groupSchema),
   consumer_detail: v.optional(v.array(consumerSchema), []),
 });
-const answerSchema = v.object({
+const jszResponseSchema = v.object({
   server: v.object({ name: v.string() }),
   data: v.object({
     meta_cluster: v.optional(v.object({ ...groupSchema.entries, cluster_size: v.optional(v.number(), 0) })),
@@ -52,7 +52,7 @@ const answerSchema = v.object({
   }),
 });
 const healthSchema = v.object({ data: v.object({ status: v.string() }) });
-const groupsSchema = v.object({
+const raftGroupsSchema = v.object({
   data: v.record(v.string(), v.record(v.string(), v.object({ pindex: v.number(), applied: v.number() }))),
 });
 const routesSchema = v.object({
@@ -60,7 +60,7 @@ const routesSchema = v.object({
   data: v.object({ routes: v.optional(v.array(v.object({ remote_name: v.string() })), []) }),
 });
 const removalSchema = v.object({ error: v.optional(v.object({ description: v.string() })) });
-type Answer = v.InferOutput<typeof answerSchema>;
+type JszResponse = v.InferOutput<typeof jszResponseSchema>;
 
 /** The state of a stream replica. "behind" catches up automatically, and "away" means offline. */
 export type ReplicaState = "current" | "behind" | "away";
@@ -89,127 +89,127 @@ export interface ClusterView {
 }
 
 /** A broker's position in a stream's Raft log: the last index that it has logged and the last that it has applied. */
-export interface Progress {
-  readonly agreed: number;
-  readonly stored: number;
+export interface RaftProgress {
+  readonly lastIndex: number;
+  readonly appliedIndex: number;
 }
 
 /** A transfer of a stream's leadership to another broker. */
-export interface Move {
+export interface LeaderTransfer {
   readonly stream: string;
   readonly to: string;
 }
 
 /** The roles that a broker must hand off before it stops. */
-export interface OwnPart {
+export interface BrokerRoles {
   /** A transfer for each stream that the broker leads and that has another active replica. */
-  readonly leads: readonly Move[];
+  readonly streamTransfers: readonly LeaderTransfer[];
   /** The broker that should take over as metadata leader, if this broker is the leader. */
-  readonly heir: string | undefined;
+  readonly nextMetaLeader: string | undefined;
   /** True if any of the broker's Raft groups has no leader. */
   readonly isElecting: boolean;
   /** The delivery subjects of the broker's push consumers. */
-  readonly readers: readonly string[];
+  readonly deliverySubjects: readonly string[];
 }
 
-export function hasMajority({ size, running, leader }: ClusterView): boolean {
+export function hasQuorum({ size, running, leader }: ClusterView): boolean {
   return leader !== undefined && running.length * 2 > size;
 }
 
-export interface Asked {
+export interface InspectorTarget {
   readonly url: string;
   /** The file with the nkey seed of the system account's user. */
   readonly overseerFile: string;
   readonly tls?: NatsTls | undefined;
 }
 
-export class Overview {
+export class ClusterInspector {
   #connecting: Promise<NatsConnection> | undefined;
 
-  constructor(private readonly server: Asked) {}
+  constructor(private readonly server: InspectorTarget) {}
 
   /**
    * Returns the current state of the cluster. Rejects if the queried broker is unreachable.
    * @param includeStreams whether to query the streams as well
    */
-  async look(streams: boolean): Promise<ClusterView> {
-    const answers = await this.#ask("JSZ", answerSchema, streams ? { accounts: true, streams: true } : {});
-    return viewOf(answers, (await this.#connect()).info?.server_name ?? "");
+  async fetchView(includeStreams: boolean): Promise<ClusterView> {
+    const responses = await this.#requestAll("JSZ", jszResponseSchema, includeStreams ? { accounts: true, streams: true } : {});
+    return buildView(responses, (await this.#connect()).info?.server_name ?? "");
   }
 
   /** Returns true if at least `size` brokers are healthy and each has direct routes to the others. */
   async isComplete(size: number): Promise<boolean> {
-    const health = await this.#ask("HEALTHZ", healthSchema, {});
+    const health = await this.#requestAll("HEALTHZ", healthSchema, {});
     if (health.filter(({ data }) => data.status === "ok").length < size) return false;
-    const routes = await this.#ask("ROUTEZ", routesSchema, {});
-    const others = routes.map(({ data }) => new Set(data.routes.map((route) => route.remote_name)).size);
-    return others.filter((count) => count >= size - 1).length >= size;
+    const routes = await this.#requestAll("ROUTEZ", routesSchema, {});
+    const peerCounts = routes.map(({ data }) => new Set(data.routes.map((route) => route.remote_name)).size);
+    return peerCounts.filter((count) => count >= size - 1).length >= size;
   }
 
   /** Returns true if the queried broker has all its replicas and follows their leaders. */
   async isHealthy(): Promise<boolean> {
-    return (await this.#askOne("HEALTHZ", healthSchema, {})).data.status === "ok";
+    return (await this.#requestOne("HEALTHZ", healthSchema, {})).data.status === "ok";
   }
 
   /** Returns the queried broker's position in a stream's Raft group, or undefined if it is not a member. */
-  async progress(group: string): Promise<Progress | undefined> {
-    const { data } = await this.#askOne("RAFTZ", groupsSchema, { account: ACCOUNT, group });
+  async fetchRaftProgress(group: string): Promise<RaftProgress | undefined> {
+    const { data } = await this.#requestOne("RAFTZ", raftGroupsSchema, { account: ACCOUNT, group });
     const found = data[ACCOUNT]?.[group];
-    return found && { agreed: found.pindex, stored: found.applied };
+    return found && { lastIndex: found.pindex, appliedIndex: found.applied };
   }
 
   /** Returns the leaderships and consumers of the queried broker. */
-  async ownPart(): Promise<OwnPart> {
+  async fetchRoles(): Promise<BrokerRoles> {
     const self = (await this.#connect()).info?.server_name ?? "";
-    const question = { accounts: true, streams: true, consumer: true, config: true };
-    const { meta_cluster: all, account_details: accounts } = (await this.#askOne("JSZ", answerSchema, question)).data;
+    const request = { accounts: true, streams: true, consumer: true, config: true };
+    const { meta_cluster: metaGroup, account_details: accounts } = (await this.#requestOne("JSZ", jszResponseSchema, request)).data;
     const streams = accounts.flatMap((account) => account.stream_detail);
     return {
-      leads: streams.flatMap(({ name, cluster }) => {
-        const to = cluster?.leader === self ? nextLeader(cluster) : undefined;
+      streamTransfers: streams.flatMap(({ name, cluster }) => {
+        const to = cluster?.leader === self ? chooseNextLeader(cluster) : undefined;
         return to === undefined ? [] : [{ stream: name, to }];
       }),
-      heir: all?.leader === self ? nextLeader(all) : undefined,
-      isElecting: [all, ...streams.map(({ cluster }) => cluster)].some((group) => group?.leader === ""),
-      readers: streams.flatMap((stream) =>
+      nextMetaLeader: metaGroup?.leader === self ? chooseNextLeader(metaGroup) : undefined,
+      isElecting: [metaGroup, ...streams.map(({ cluster }) => cluster)].some((group) => group?.leader === ""),
+      deliverySubjects: streams.flatMap((stream) =>
         stream.consumer_detail.flatMap(({ config }) => config?.deliver_subject ?? [])
       ),
     };
   }
 
   /** Transfers the metadata leadership to another broker. */
-  async leadCluster(to: string): Promise<void> {
+  async transferMetaLeadership(to: string): Promise<void> {
     const connection = await this.#connect();
-    await connection.request(STEP_DOWN, JSON.stringify({ placement: { preferred: to } }), { timeout: ANSWERS_MS });
+    await connection.request(META_STEP_DOWN_SUBJECT, JSON.stringify({ placement: { preferred: to } }), { timeout: REQUEST_TIMEOUT_MS });
   }
 
   /** Removes a broker from the cluster. Throws the metadata leader's error if it rejects the request. */
-  async remove(name: string): Promise<void> {
+  async removeBroker(name: string): Promise<void> {
     const connection = await this.#connect();
-    const id = NAMELESS.exec(name)?.[1];
+    const id = UNKNOWN_PEER_PATTERN.exec(name)?.[1];
     const request = JSON.stringify(id === undefined ? { peer: name } : { peer: "", peer_id: id });
-    const answer = await connection.request(REMOVAL, request, { timeout: REMOVAL_TIMEOUT_MS });
-    const { error } = v.parse(removalSchema, answer.json());
+    const response = await connection.request(REMOVE_SERVER_SUBJECT, request, { timeout: REMOVAL_TIMEOUT_MS });
+    const { error } = v.parse(removalSchema, response.json());
     if (error !== undefined) throw new Error(error.description);
   }
 
-  async #askOne<S extends v.GenericSchema>(about: string, schema: S, request: unknown): Promise<v.InferOutput<S>> {
+  async #requestOne<S extends v.GenericSchema>(endpoint: string, schema: S, request: unknown): Promise<v.InferOutput<S>> {
     const connection = await this.#connect();
-    const subject = `$SYS.REQ.SERVER.${connection.info?.server_id}.${about}`;
-    const answer = await connection.request(subject, JSON.stringify(request), { timeout: ANSWERS_MS });
-    return v.parse(schema, answer.json());
+    const subject = `$SYS.REQ.SERVER.${connection.info?.server_id}.${endpoint}`;
+    const response = await connection.request(subject, JSON.stringify(request), { timeout: REQUEST_TIMEOUT_MS });
+    return v.parse(schema, response.json());
   }
 
-  async #ask<S extends v.GenericSchema>(about: string, schema: S, request: unknown): Promise<v.InferOutput<S>[]> {
+  async #requestAll<S extends v.GenericSchema>(endpoint: string, schema: S, request: unknown): Promise<v.InferOutput<S>[]> {
     const connection = await this.#connect();
-    const options = { strategy: "stall", stall: NEXT_ANSWER_MS, maxWait: ANSWERS_MS } as const;
-    const answers: v.InferOutput<S>[] = [];
+    const options = { strategy: "stall", stall: RESPONSE_STALL_MS, maxWait: REQUEST_TIMEOUT_MS } as const;
+    const responses: v.InferOutput<S>[] = [];
     for await (
-      const message of await connection.requestMany(`${QUESTION}.${about}`, JSON.stringify(request), options)
+      const message of await connection.requestMany(`${BROADCAST_SUBJECT}.${endpoint}`, JSON.stringify(request), options)
     ) {
-      answers.push(v.parse(schema, message.json()));
+      responses.push(v.parse(schema, message.json()));
     }
-    return answers;
+    return responses;
   }
 
   async close(): Promise<void> {
@@ -218,7 +218,7 @@ export class Overview {
 
   #connect(): Promise<NatsConnection> {
     const { url, overseerFile, tls } = this.server;
-    const authenticator = authenticatorOf({ kind: "credentials", file: overseerFile }, []);
+    const authenticator = createAuthenticator({ kind: "credentials", file: overseerFile }, []);
     const connecting = this.#connecting ??= connectTransport({
       name: "marmot overview",
       servers: url,
@@ -233,11 +233,11 @@ export class Overview {
   }
 }
 
-function viewOf(answers: readonly Answer[], self: string): ClusterView {
-  const groups = answers.flatMap(({ data }) => data.meta_cluster ?? []);
-  const names = answers.map(({ server }) => server.name).sort();
+function buildView(responses: readonly JszResponse[], self: string): ClusterView {
+  const groups = responses.flatMap(({ data }) => data.meta_cluster ?? []);
+  const names = responses.map(({ server }) => server.name).sort();
   const streams = new Map<string, StreamView>();
-  for (const { server, data } of answers) {
+  for (const { server, data } of responses) {
     for (const { name, cluster } of data.account_details.flatMap((account) => account.stream_detail)) {
       if (cluster === undefined) continue;
       // Only the leader knows the lag of the other replicas, so its report takes precedence.
@@ -248,7 +248,7 @@ function viewOf(answers: readonly Answer[], self: string): ClusterView {
         leader: names.includes(cluster.leader) ? cluster.leader : undefined,
         replicas: Object.fromEntries([
           [server.name, "current"],
-          ...cluster.replicas.map((replica) => [replica.name, stateOf(replica, isLeader, names)]),
+          ...cluster.replicas.map((replica) => [replica.name, classifyReplica(replica, isLeader, names)]),
         ]),
       });
     }
@@ -265,18 +265,18 @@ function viewOf(answers: readonly Answer[], self: string): ClusterView {
 }
 
 /** Returns the active replica with the least lag, or undefined if there is none. */
-function nextLeader({ replicas }: v.InferOutput<typeof groupSchema>): string | undefined {
-  const there = replicas.filter(({ offline, active }) => !offline && active < THERE_NS);
-  return there.sort((a, b) => a.lag - b.lag)[0]?.name;
+function chooseNextLeader({ replicas }: v.InferOutput<typeof groupSchema>): string | undefined {
+  const activeReplicas = replicas.filter(({ offline, active }) => !offline && active < MAX_INACTIVE_NS);
+  return activeReplicas.sort((a, b) => a.lag - b.lag)[0]?.name;
 }
 
-function stateOf(
+function classifyReplica(
   { name, current, offline }: v.InferOutput<typeof replicaSchema>,
-  isKnown: boolean,
+  isReportedByLeader: boolean,
   running: readonly string[],
 ): ReplicaState {
   if (offline || !running.includes(name)) return "away";
-  return current || !isKnown ? "current" : "behind";
+  return current || !isReportedByLeader ? "current" : "behind";
 }
 
 /**
@@ -284,30 +284,30 @@ function stateOf(
  * peer's display name if it has one, and otherwise its address followed by the reason.
  * @param tls the TLS options, if the cluster uses certificates
  */
-export async function silentPeers(
+export async function findUnreachablePeers(
   { peers, names }: Pick<ClusterOptions, "peers" | "names">,
   tls?: NatsTls,
 ): Promise<string[]> {
   const found = await Promise.all(peers.map(async (peer) => {
-    const address = clusterAddress(peer);
+    const address = parsePeerAddress(peer);
     const name = names?.get(peer);
     try {
-      const greeting = await readGreeting(address, AbortSignal.timeout(GREETING_TIMEOUT_MS), tls);
-      if (greeting === undefined && name !== undefined) return [name];
-      return greeting === undefined ? [`${shown(peer)} (not a NATS server)`] : [];
+      const serverInfo = await readServerInfo(address, AbortSignal.timeout(SERVER_INFO_TIMEOUT_MS), tls);
+      if (serverInfo === undefined && name !== undefined) return [name];
+      return serverInfo === undefined ? [`${stripPeerUrl(peer)} (not a NATS server)`] : [];
     } catch (error) {
-      return [name ?? `${shown(peer)} (${connectFailure(error).state})`];
+      return [name ?? `${stripPeerUrl(peer)} (${classifyConnectError(error).state})`];
     }
   }));
   return found.flat();
 }
 
 /** Strips the scheme, credentials and trailing slashes from a peer URL. */
-function shown(peer: string): string {
+function stripPeerUrl(peer: string): string {
   return peer.replace(/^[a-z-]+:\/\//i, "").replace(/^.*@/, "").replace(/\/+$/, "");
 }
 
-function clusterAddress(peer: string): HostPort {
-  const { hostname, port } = new URL(`route://${shown(peer)}`);
+function parsePeerAddress(peer: string): HostPort {
+  const { hostname, port } = new URL(`route://${stripPeerUrl(peer)}`);
   return { host: hostname.replace(/^\[|\]$/g, ""), port: port === "" ? DEFAULT_CLUSTER_PORT : Number(port) };
 }

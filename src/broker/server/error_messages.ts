@@ -1,40 +1,40 @@
 /** Translates nats-server's errors and log lines into messages that tell a Marmot user what to do. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { type HostPort, hostPort } from "./server_config.ts";
+import { type HostPort, formatHostPort } from "./server_config.ts";
 import type { BrokerFiles, BrokerMode } from "./files.ts";
-import type { ServerLine } from "./log_tail.ts";
+import type { ServerLogLine } from "./log_tail.ts";
 
-const ADDRESS_TAKEN = /address already in use|only one usage of each socket/i;
+const ADDRESS_IN_USE_PATTERN = /address already in use|only one usage of each socket/i;
 
 /** The client port was free when it was chosen, but another process bound it before the server did. */
-export class AddressTakenError extends MarmotError {}
+export class AddressInUseError extends MarmotError {}
 
 /** Builds the error for a failed start from nats-server's last error message, `reason`. */
-export function explainStart(
+export function createStartError(
   reason: string,
   files: BrokerFiles,
   listen: HostPort,
   cluster: HostPort | undefined,
 ): MarmotError {
-  const say = (state: string, advice: string) => `Cannot start the embedded broker: ${state}. ${advice}`;
-  if (ADDRESS_TAKEN.test(reason)) {
+  const formatMessage = (state: string, advice: string) => `Cannot start the embedded broker: ${state}. ${advice}`;
+  if (ADDRESS_IN_USE_PATTERN.test(reason)) {
     const isCluster = cluster !== undefined && (reason.includes(`:${cluster.port}`) || /rout/i.test(reason));
-    const [holder, flag] = isCluster ? [cluster, "--cluster-addr"] : [listen, "--listen"];
-    const message = say(
-      `another process is listening on ${hostPort(holder)}`,
+    const [address, flag] = isCluster ? [cluster, "--cluster-addr"] : [listen, "--listen"];
+    const message = formatMessage(
+      `another process is listening on ${formatHostPort(address)}`,
       `Choose a free address with ${flag} HOST:PORT.`,
     );
-    return isCluster ? new MarmotError(message, EXIT.broker) : new AddressTakenError(message, EXIT.broker);
+    return isCluster ? new MarmotError(message, EXIT.broker) : new AddressInUseError(message, EXIT.broker);
   }
-  return new MarmotError(say(...startFailure(reason, files)), EXIT.broker);
+  return new MarmotError(formatMessage(...describeStartFailure(reason, files)), EXIT.broker);
 }
 
 /**
  * Builds the error for a start in a different mode. JetStream deletes or hides a standalone server's streams when the
  * server joins a cluster.
  */
-export function modeChanged(files: BrokerFiles, was: BrokerMode, wanted: BrokerMode): MarmotError {
-  if (was === "moved") {
+export function createModeChangeError(files: BrokerFiles, previous: BrokerMode, requested: BrokerMode): MarmotError {
+  if (previous === "moved") {
     return new MarmotError(
       `Cannot start the embedded broker: its streams were migrated from ${files.folder} to a three-broker cluster. ` +
         "Restore the `cluster` directory next to it, and do not use --cluster-addr or --leaf-url.",
@@ -43,14 +43,14 @@ export function modeChanged(files: BrokerFiles, was: BrokerMode, wanted: BrokerM
   }
   const names = { single: "a standalone broker", cluster: "a cluster member", leaf: "a leaf node", moved: "" };
   return new MarmotError(
-    `Cannot run the embedded broker as ${names[wanted]}: the streams that it stored as ${names[was]} would be lost. ` +
+    `Cannot run the embedded broker as ${names[requested]}: the streams that it stored as ${names[previous]} would be lost. ` +
       `Start it with its previous options, or wait until all nodes have caught up, stop them and move ${files.store} ` +
       "elsewhere.",
     EXIT.refused,
   );
 }
 
-function startFailure(reason: string, files: BrokerFiles): [state: string, advice: string] {
+function describeStartFailure(reason: string, files: BrokerFiles): [state: string, advice: string] {
   if (/no space left|disk quota/i.test(reason)) {
     return [`the disk that holds ${files.folder} is full`, "Free some space and try again."];
   }
@@ -63,13 +63,13 @@ function startFailure(reason: string, files: BrokerFiles): [state: string, advic
   return [`nats-server reported: ${reason}`, `See ${files.log}.`];
 }
 
-export interface Note {
+export interface TranslatedLogEntry {
   readonly level: "debug" | "warn" | "error";
   readonly message: string;
 }
 
 /** Returns the Marmot log entry for a line of the server's log, or undefined if the line should not be logged. */
-export function noteworthy(line: ServerLine, files: BrokerFiles): Note | undefined {
+export function translateLogLine(line: ServerLogLine, files: BrokerFiles): TranslatedLogEntry | undefined {
   // An authentication timeout indicates an overloaded machine rather than a wrong secret.
   if (/\brid:\d+\b.*(authentication|authorization)(?! timeout)/i.test(line.text)) {
     return {

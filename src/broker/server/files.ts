@@ -11,8 +11,8 @@ const FOLDER_MODE = 0o700;
 const FILE_MODE = 0o600;
 const SECRET_BYTES = 24;
 const NAME_BYTES = 4;
-const NKEY_SEED = /^SU[A-Z2-7]{56}$/m;
-const SECRET = /^[\w-]{16,}$/;
+const NKEY_SEED_PATTERN = /^SU[A-Z2-7]{56}$/m;
+const SECRET_PATTERN = /^[\w-]{16,}$/;
 
 /**
  * Where a broker's streams are stored: locally, in a cluster, or on a leaf node's hub. "moved" means that they were
@@ -48,13 +48,13 @@ export interface BrokerFiles {
   /** The nkey seed of the broker's own user, which local clients and manually configured nodes use. */
   readonly credentials: string;
   /** The nkey seed of the system account's user, which queries the cluster's state. It is only used locally. */
-  readonly overseer: string;
+  readonly systemCredentials: string;
   /** The secret that the brokers of a cluster share. */
   readonly clusterSecret: string;
 }
 
 /** Returns the paths of the broker's files in `folder`, the absolute path of the data directory. */
-export function brokerFiles(folder: string): BrokerFiles {
+export function getBrokerFiles(folder: string): BrokerFiles {
   const broker = join(folder, "nats");
   return {
     folder: broker,
@@ -64,13 +64,13 @@ export function brokerFiles(folder: string): BrokerFiles {
     log: join(broker, "nats-server.log"),
     pid: join(broker, "nats-server.pid"),
     credentials: join(folder, "credentials"),
-    overseer: join(broker, "overseer.nkey"),
+    systemCredentials: join(broker, "overseer.nkey"),
     clusterSecret: join(folder, "cluster-secret"),
   };
 }
 
 /** Creates the directories and restricts them to their owner. */
-export async function makeFolders(folder: string, files: BrokerFiles): Promise<void> {
+export async function createBrokerDirectories(folder: string, files: BrokerFiles): Promise<void> {
   for (const path of [folder, files.folder]) {
     await mkdir(path, { recursive: true, mode: FOLDER_MODE });
     await chmod(path, FOLDER_MODE);
@@ -81,8 +81,8 @@ export async function makeFolders(folder: string, files: BrokerFiles): Promise<v
  * Returns the state that the previous start saved, if any.
  * @throws MarmotError (broker) if the file is corrupt
  */
-export async function readState(files: BrokerFiles): Promise<BrokerState | undefined> {
-  const text = await readIfThere(files.state);
+export async function readBrokerState(files: BrokerFiles): Promise<BrokerState | undefined> {
+  const text = await readIfExists(files.state);
   if (text === undefined) return undefined;
   try {
     return v.parse(stateSchema, JSON.parse(text));
@@ -96,12 +96,12 @@ export async function readState(files: BrokerFiles): Promise<BrokerState | undef
   }
 }
 
-export function writeState(files: BrokerFiles, state: BrokerState): void {
+export function writeBrokerState(files: BrokerFiles, state: BrokerState): void {
   writeFileAtomic(files.state, `${JSON.stringify(state)}\n`);
 }
 
 /** Generates a random server name. */
-export function newServerName(): string {
+export function generateServerName(): string {
   return `marmot-${randomBytes(NAME_BYTES).toString("hex")}`;
 }
 
@@ -115,8 +115,8 @@ export async function hasStreams(files: BrokerFiles): Promise<boolean> {
  * Returns the public key for the nkey seed in a file. Generates the seed if the file does not exist.
  * @throws MarmotError (broker) if the file does not contain an nkey user seed
  */
-export async function publicKeyOf(file: string): Promise<string> {
-  const text = await readIfThere(file);
+export async function loadOrCreatePublicKey(file: string): Promise<string> {
+  const text = await readIfExists(file);
   if (text === undefined) {
     const user = nkeys.createUser();
     writeFileAtomic(file, `${new TextDecoder().decode(user.getSeed())}\n`);
@@ -124,7 +124,7 @@ export async function publicKeyOf(file: string): Promise<string> {
   }
   await chmod(file, FILE_MODE);
   try {
-    const seed = NKEY_SEED.exec(text)?.[0] ?? "";
+    const seed = NKEY_SEED_PATTERN.exec(text)?.[0] ?? "";
     return nkeys.fromSeed(new TextEncoder().encode(seed)).getPublicKey();
   } catch {
     throw new MarmotError(
@@ -140,16 +140,16 @@ export async function publicKeyOf(file: string): Promise<string> {
  * result indicates whether it is new, so that the caller can tell the user to distribute it.
  * @throws MarmotError (broker) if the file does not contain a valid secret
  */
-export async function clusterSecret(files: BrokerFiles): Promise<{ secret: string; made: boolean }> {
-  const text = await readIfThere(files.clusterSecret);
+export async function clusterSecret(files: BrokerFiles): Promise<{ secret: string; isNew: boolean }> {
+  const text = await readIfExists(files.clusterSecret);
   if (text === undefined) {
     const secret = randomBytes(SECRET_BYTES).toString("base64url");
     writeFileAtomic(files.clusterSecret, `${secret}\n`);
-    return { secret, made: true };
+    return { secret, isNew: true };
   }
   await chmod(files.clusterSecret, FILE_MODE);
   const secret = text.trim();
-  if (SECRET.test(secret)) return { secret, made: false };
+  if (SECRET_PATTERN.test(secret)) return { secret, isNew: false };
   throw new MarmotError(
     `Cannot start the embedded broker: ${files.clusterSecret} does not contain a cluster secret (one line of ` +
       "at least 16 letters, digits, dashes or underscores). Copy the file from another node of this cluster.",
@@ -161,7 +161,7 @@ export function writeConfiguration(files: BrokerFiles, text: string): void {
   writeFileAtomic(files.configuration, text);
 }
 
-async function readIfThere(path: string): Promise<string | undefined> {
+async function readIfExists(path: string): Promise<string | undefined> {
   try {
     return await readFile(path, "utf8");
   } catch (error) {

@@ -10,10 +10,10 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 /** The release that Marmot is tested with. */
 export const NATS_SERVER_VERSION = "2.14.5";
 /** The oldest release that --nats-server accepts. Leases need its per-key TTL. */
-export const NATS_SERVER_MINIMUM = "2.11.0";
+export const MIN_NATS_SERVER_VERSION = "2.11.0";
 const VERSION_TIMEOUT_MS = 5_000;
 
-export const PROGRAM = platform === "win32" ? "nats-server.exe" : "nats-server";
+export const BINARY_NAME = platform === "win32" ? "nats-server.exe" : "nats-server";
 
 export interface NatsServerBinary {
   readonly path: string;
@@ -22,38 +22,38 @@ export interface NatsServerBinary {
 }
 
 /** Returns the cache path of the tested release, which may not exist. Returns undefined if the user has no cache. */
-export function cachedNatsServer(): string | undefined {
-  const folder = cacheFolder();
-  return folder && join(folder, "marmot", `nats-server-${NATS_SERVER_VERSION}`, PROGRAM);
+export function getCachedNatsServerPath(): string | undefined {
+  const folder = getCacheDirectory();
+  return folder && join(folder, "marmot", `nats-server-${NATS_SERVER_VERSION}`, BINARY_NAME);
 }
 
 /** Returns the name of the npm package that scripts/pack.ts builds for a `node:process` platform and architecture. */
-export function natsServerPackage(machine: { readonly platform: string; readonly arch: string }): string {
+export function getNatsServerPackageName(machine: { readonly platform: string; readonly arch: string }): string {
   return `marmot-nats-server-${machine.platform}-${machine.arch}`;
 }
 
 /** Returns the path of the binary in the npm package installed alongside Marmot, if there is one. */
-function installedNatsServer(): string | undefined {
+function findPackagedNatsServer(): string | undefined {
   try {
-    return createRequire(import.meta.url).resolve(`${natsServerPackage({ platform, arch })}/bin/${PROGRAM}`);
+    return createRequire(import.meta.url).resolve(`${getNatsServerPackageName({ platform, arch })}/bin/${BINARY_NAME}`);
   } catch {
     return undefined;
   }
 }
 
 /** Returns the platform's cache directory for the current user, or undefined if the user has no home directory. */
-export function cacheFolder(): string | undefined {
+export function getCacheDirectory(): string | undefined {
   // The XDG specification requires relative paths to be ignored, since they depend on the working directory.
   if (env.XDG_CACHE_HOME && isAbsolute(env.XDG_CACHE_HOME)) return env.XDG_CACHE_HOME;
   if (platform === "win32" && env.LOCALAPPDATA) return env.LOCALAPPDATA;
-  const home = homeFolder();
+  const home = getHomeDirectory();
   if (home === undefined) return undefined;
   if (platform === "win32") return join(home, "AppData", "Local");
   return platform === "darwin" ? join(home, "Library", "Caches") : join(home, ".cache");
 }
 
 /** Returns the home directory from HOME or the user database. If neither has one, Bun throws and Deno returns null. */
-function homeFolder(): string | undefined {
+function getHomeDirectory(): string | undefined {
   try {
     return homedir() || undefined;
   } catch {
@@ -68,12 +68,12 @@ function homeFolder(): string | undefined {
  * @throws MarmotError (broker) if the explicit binary is missing, is not nats-server or is too old
  */
 export async function findNatsServer(explicit?: string): Promise<NatsServerBinary | undefined> {
-  if (explicit !== undefined) return await explicitNatsServer(explicit);
+  if (explicit !== undefined) return await validateNatsServer(explicit);
   const folders = (env.PATH ?? "").split(delimiter).filter((folder) => folder !== "");
-  const paths = [installedNatsServer(), ...folders.map((folder) => join(folder, PROGRAM)), cachedNatsServer()];
+  const paths = [findPackagedNatsServer(), ...folders.map((folder) => join(folder, BINARY_NAME)), getCachedNatsServerPath()];
   for (const path of paths.filter((path) => path !== undefined)) {
-    const version = await natsServerVersion(path);
-    if (version !== undefined && fits(version, NATS_SERVER_VERSION)) return { path, version };
+    const version = await readNatsServerVersion(path);
+    if (version !== undefined && isCompatibleVersion(version, NATS_SERVER_VERSION)) return { path, version };
   }
   return undefined;
 }
@@ -84,41 +84,41 @@ export async function requireNatsServer(explicit?: string): Promise<NatsServerBi
   if (found !== undefined) return found;
   throw new MarmotError(
     `Cannot start the embedded broker: nats-server ${NATS_SERVER_VERSION} or newer was not found in PATH or at ` +
-      `${cachedNatsServer() ?? "~/.cache"}. Specify a binary with --nats-server PATH, or use an external NATS server ` +
+      `${getCachedNatsServerPath() ?? "~/.cache"}. Specify a binary with --nats-server PATH, or use an external NATS server ` +
       "with --nats-url URL.",
     EXIT.broker,
   );
 }
 
-async function explicitNatsServer(path: string): Promise<NatsServerBinary> {
-  const version = await natsServerVersion(path);
+async function validateNatsServer(path: string): Promise<NatsServerBinary> {
+  const version = await readNatsServerVersion(path);
   if (version === undefined) {
-    const state = await access(path).then(
+    const problem = await access(path).then(
       () => "not a nats-server binary that runs on this machine",
       () => "no such file",
     );
     throw new MarmotError(
-      `Cannot start the embedded broker: --nats-server ${path}: ${state}. ` +
+      `Cannot start the embedded broker: --nats-server ${path}: ${problem}. ` +
         `Specify a nats-server ${NATS_SERVER_VERSION} binary for this platform.`,
       EXIT.broker,
     );
   }
-  if (fits(version, NATS_SERVER_MINIMUM)) return { path, version };
+  if (isCompatibleVersion(version, MIN_NATS_SERVER_VERSION)) return { path, version };
   throw new MarmotError(
     `Cannot start the embedded broker: --nats-server ${path} is version ${version}. ` +
-      `Marmot requires ${NATS_SERVER_MINIMUM} or newer (2.x) and is tested with ${NATS_SERVER_VERSION}.`,
+      `Marmot requires ${MIN_NATS_SERVER_VERSION} or newer (2.x) and is tested with ${NATS_SERVER_VERSION}.`,
     EXIT.broker,
   );
 }
 
 /** Runs `path --version` and returns the version, or undefined if the file is not an executable nats-server. */
-export async function natsServerVersion(path: string): Promise<string | undefined> {
+export async function readNatsServerVersion(path: string): Promise<string | undefined> {
   const runnable = await access(path, constants.X_OK).then(() => true, () => false);
   if (!runnable) return undefined;
   const output = await new Promise<string>((resolve) => {
     // Deno throws some spawn errors synchronously instead of passing them to the callback.
     try {
-      execFile(path, ["--version"], { env: bareEnvironment(), timeout: VERSION_TIMEOUT_MS }, (error, stdout) => {
+      execFile(path, ["--version"], { env: createMinimalEnvironment(), timeout: VERSION_TIMEOUT_MS }, (error, stdout) => {
         resolve(error === null ? String(stdout) : "");
       });
     } catch {
@@ -129,7 +129,7 @@ export async function natsServerVersion(path: string): Promise<string | undefine
 }
 
 /** Returns the minimal environment for a Go program, which is empty except on Windows. It passes on no secrets. */
-export function bareEnvironment(): Record<string, string> {
+export function createMinimalEnvironment(): Record<string, string> {
   const environment: Record<string, string> = {};
   for (const name of ["SYSTEMROOT", "TEMP", "TMP"]) {
     const value = env[name];
@@ -139,7 +139,7 @@ export function bareEnvironment(): Record<string, string> {
 }
 
 /** Returns true if `version` has the same major version as `minimum` and is not older. */
-function fits(version: string, minimum: string): boolean {
+function isCompatibleVersion(version: string, minimum: string): boolean {
   const [major = 0, minor = 0, patch = 0] = version.split(".").map(Number);
   const [minMajor = 0, minMinor = 0, minPatch = 0] = minimum.split(".").map(Number);
   if (major !== minMajor) return false;

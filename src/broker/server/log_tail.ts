@@ -2,21 +2,21 @@
 import { open, stat } from "node:fs/promises";
 
 /** If more than this was written since the last read, only the end is read. */
-const READ_LIMIT_BYTES = 256 * 1024;
+const MAX_READ_BYTES = 256 * 1024;
 
-export type ServerLevel = "info" | "warn" | "error";
+export type ServerLogLevel = "info" | "warn" | "error";
 
-export interface ServerLine {
-  readonly level: ServerLevel;
+export interface ServerLogLine {
+  readonly level: ServerLogLevel;
   readonly text: string;
 }
 
-const LEVELS: Readonly<Record<string, ServerLevel>> = { WRN: "warn", ERR: "error", FTL: "error" };
+const LEVELS: Readonly<Record<string, ServerLogLevel>> = { WRN: "warn", ERR: "error", FTL: "error" };
 
 /** Follows a log file across truncation and rotation. */
 export class ServerLogTail {
   #position: number;
-  #rest = "";
+  #partialLine = "";
 
   private constructor(private readonly file: string, position: number) {
     this.#position = position;
@@ -24,22 +24,22 @@ export class ServerLogTail {
 
   /** Creates a reader that skips the file's current contents. */
   static async atEnd(file: string): Promise<ServerLogTail> {
-    return new ServerLogTail(file, await sizeOf(file));
+    return new ServerLogTail(file, await readFileSize(file));
   }
 
   /** Returns the complete lines written since the previous call. */
-  async read(): Promise<ServerLine[]> {
-    const size = await sizeOf(this.file);
+  async read(): Promise<ServerLogLine[]> {
+    const size = await readFileSize(this.file);
     if (size === this.#position) return [];
     if (size < this.#position) this.#position = 0;
-    const start = Math.max(this.#position, size - READ_LIMIT_BYTES);
+    const start = Math.max(this.#position, size - MAX_READ_BYTES);
     const bytes = new Uint8Array(size - start);
     const handle = await open(this.file, "r");
     try {
       const { bytesRead } = await handle.read(bytes, 0, bytes.length, start);
       this.#position = start + bytesRead;
-      const lines = (this.#rest + new TextDecoder().decode(bytes.subarray(0, bytesRead))).split("\n");
-      this.#rest = lines.pop() ?? "";
+      const lines = (this.#partialLine + new TextDecoder().decode(bytes.subarray(0, bytesRead))).split("\n");
+      this.#partialLine = lines.pop() ?? "";
       return lines.map(parseLine).filter((line) => line !== undefined);
     } finally {
       await handle.close();
@@ -47,24 +47,24 @@ export class ServerLogTail {
   }
 }
 
-async function sizeOf(file: string): Promise<number> {
+async function readFileSize(file: string): Promise<number> {
   return await stat(file).then((found) => found.size, () => 0);
 }
 
 /** Parses a line of the form `[123] 2026/01/31 12:00:00.000000 [ERR] text`. */
-function parseLine(line: string): ServerLine | undefined {
-  const [, mark = "", text = ""] = /^\[\d+\] [\d/]+ [\d:.]+ \[(\w+)\] (.*)$/.exec(line) ?? [];
-  return text === "" ? undefined : { level: LEVELS[mark] ?? "info", text };
+function parseLine(line: string): ServerLogLine | undefined {
+  const [, levelTag = "", text = ""] = /^\[\d+\] [\d/]+ [\d:.]+ \[(\w+)\] (.*)$/.exec(line) ?? [];
+  return text === "" ? undefined : { level: LEVELS[levelTag] ?? "info", text };
 }
 
 /** Returns true if the line reports a failed write. JetStream then stores nothing until it is restarted. */
-export function isStorageFailure(line: ServerLine): boolean {
+export function isStorageFailure(line: ServerLogLine): boolean {
   return line.level === "error" &&
     /critical write error|out of (file )?(resources|space)|no space left/i.test(line.text);
 }
 
 /** Returns the reason that a server exited: its last logged error, or else the first line of its standard error. */
-export function lastError(lines: readonly ServerLine[], output: string): string {
+export function findExitReason(lines: readonly ServerLogLine[], output: string): string {
   const error = lines.findLast((line) => line.level === "error")?.text;
   // Skip the shell's "Killed" or "Terminated" line, which only repeats the exit status.
   const printed = output.split("\n").map((line) => line.trim()).find((line) => !/^(Killed|Terminated)?$/.test(line)) ??

@@ -2,13 +2,13 @@
 import { randomInt } from "node:crypto";
 import { createServer } from "node:net";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { type HostPort, hostPort, reachable } from "./server_config.ts";
-import { readGreeting } from "./server_info.ts";
+import { type HostPort, formatHostPort, toConnectableAddress } from "./server_config.ts";
+import { readServerInfo } from "./server_info.ts";
 
 /** A range below the ephemeral ports, so that an outgoing connection cannot take a stopped broker's port. */
-const LASTING = { first: 23_000, count: 9_000 };
+const STABLE_PORT_RANGE = { first: 23_000, count: 9_000 };
 /** The probe is local, so a short timeout is sufficient. */
-const GREETING_TIMEOUT_MS = 500;
+const SERVER_INFO_TIMEOUT_MS = 500;
 
 /** Tries to bind an address. Returns "free" or an error code such as EADDRINUSE, EACCES or EADDRNOTAVAIL. */
 export async function probePort({ host, port }: HostPort): Promise<string> {
@@ -20,7 +20,7 @@ export async function probePort({ host, port }: HostPort): Promise<string> {
 }
 
 /** Returns an ephemeral port that is currently free on `host`. */
-export async function freePort(host: string): Promise<number> {
+export async function findFreePort(host: string): Promise<number> {
   const server = createServer();
   return await new Promise((resolve, reject) => {
     server.once("error", reject);
@@ -35,29 +35,29 @@ export async function freePort(host: string): Promise<number> {
 }
 
 /** Returns a free port outside the ephemeral range, which stays free unless a process binds it explicitly. */
-export async function lastingPort(host: string): Promise<number> {
-  for (let tries = 0; tries < LASTING.count; tries++) {
-    const port = randomInt(LASTING.first, LASTING.first + LASTING.count);
+export async function findStablePort(host: string): Promise<number> {
+  for (let attempt = 0; attempt < STABLE_PORT_RANGE.count; attempt++) {
+    const port = randomInt(STABLE_PORT_RANGE.first, STABLE_PORT_RANGE.first + STABLE_PORT_RANGE.count);
     if (await probePort({ host, port }) === "free") return port;
   }
   throw new Error(`no free port on ${host}`);
 }
 
 /** Describes the process that listens on an address. A NATS server is identified by its INFO message. */
-export async function portHolder(address: HostPort): Promise<string> {
-  const greeting = await readGreeting(reachable(address), AbortSignal.timeout(GREETING_TIMEOUT_MS)).catch(() =>
+export async function describePortHolder(address: HostPort): Promise<string> {
+  const serverInfo = await readServerInfo(toConnectableAddress(address), AbortSignal.timeout(SERVER_INFO_TIMEOUT_MS)).catch(() =>
     undefined
   );
-  if (greeting === undefined) return "another process";
-  const name = greeting.server_name ?? "unknown";
+  if (serverInfo === undefined) return "another process";
+  const name = serverInfo.server_name ?? "unknown";
   const kind = name.startsWith("marmot-") ? "another Marmot node's embedded broker" : "a NATS server";
-  return `${kind} (${name}, version ${greeting.version ?? "unknown"})`;
+  return `${kind} (${name}, version ${serverInfo.version ?? "unknown"})`;
 }
 
 /** Builds the user-facing error for an address that cannot be bound. `code` is a result of `probePort`. */
-export function addressRefused(wanted: HostPort, state: string, holder: string): MarmotError {
-  const address = hostPort(wanted);
-  const states: Record<string, string> = {
+export function createListenError(requested: HostPort, code: string, holder: string): MarmotError {
+  const address = formatHostPort(requested);
+  const descriptions: Record<string, string> = {
     EADDRINUSE: `${holder} is already listening on it`,
     EACCES: "this user has no permission to listen on that port",
     EADDRNOTAVAIL: "the address does not belong to this machine",
@@ -66,7 +66,7 @@ export function addressRefused(wanted: HostPort, state: string, holder: string):
     ENOTFOUND: "host not found",
   };
   return new MarmotError(
-    `Cannot start the embedded broker on ${address}: ${states[state] ?? state}. ` +
+    `Cannot start the embedded broker on ${address}: ${descriptions[code] ?? code}. ` +
       "Choose a free address with --listen HOST:PORT, or connect to an existing server with --nats-url.",
     EXIT.broker,
   );

@@ -6,15 +6,15 @@ import { constants } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
-import { bareEnvironment } from "./find_binary.ts";
+import { createMinimalEnvironment } from "./find_binary.ts";
 import type { BrokerFiles } from "./files.ts";
 
-const READY_POLL_MS = 10;
+const READY_POLL_INTERVAL_MS = 10;
 /** A slower start is reported, and reported again each time the elapsed time doubles. */
-const LONG_START_MS = 5_000;
+const SLOW_START_MS = 5_000;
 /** Marmot's whole shutdown must fit in two seconds. Killing the broker loses nothing, because it syncs every write. */
 const STOP_TIMEOUT_MS = 600;
-const OUTPUT_KEPT = 8_192;
+const MAX_OUTPUT_LENGTH = 8_192;
 /** How long to wait for remaining output after the process exits. */
 const OUTPUT_TIMEOUT_MS = 200;
 export const SHELL = "/bin/sh";
@@ -23,7 +23,7 @@ export const SHELL = "/bin/sh";
  * Runs "$@" and stops it when standard input closes, which happens however Marmot exits, including SIGKILL. Exits with
  * the server's exit code. It uses only POSIX shell builtins, because PATH is not set.
  */
-const GUARD = `exec 3<&0 </dev/null
+const GUARD_SCRIPT = `exec 3<&0 </dev/null
 "$@" 3<&- &
 server=$!
 (read -r _ <&3; kill -TERM "$server") 2>/dev/null &
@@ -34,7 +34,7 @@ code=$?
 kill "$guard" 2>/dev/null
 exit "$code"`;
 
-export interface ServerEnd {
+export interface ServerExit {
   /** A description such as "exit code 1" or "signal SIGKILL". */
   readonly how: string;
 }
@@ -42,51 +42,51 @@ export interface ServerEnd {
 export class ServerProcess {
   /** The end of the server's standard error, which contains panics and configuration errors. */
   output = "";
-  readonly ended: Promise<ServerEnd>;
+  readonly exited: Promise<ServerExit>;
   /** Aborted when the process exits, so that callers can cancel other waits. */
-  readonly gone: AbortSignal;
-  #end: ServerEnd | undefined;
+  readonly exitSignal: AbortSignal;
+  #exit: ServerExit | undefined;
 
-  private constructor(private readonly child: ChildProcess, private readonly guarded: boolean) {
+  private constructor(private readonly child: ChildProcess, private readonly isGuarded: boolean) {
     child.stdin?.on("error", () => {/* The process has exited, which `exited` reports. */});
     child.stderr?.setEncoding("utf8").on("data", (text: string) => {
-      this.output = (this.output + text).slice(-OUTPUT_KEPT);
+      this.output = (this.output + text).slice(-MAX_OUTPUT_LENGTH);
     });
-    const gone = new AbortController();
-    this.gone = gone.signal;
+    const exitController = new AbortController();
+    this.exitSignal = exitController.signal;
     const closed = new Promise<void>((resolve) => child.once("close", () => resolve()));
-    this.ended = new Promise((resolve) => {
-      const end = (how: string) => {
-        this.#end ??= { how };
-        const done = this.#end;
+    this.exited = new Promise((resolve) => {
+      const onExit = (how: string) => {
+        this.#exit ??= { how };
+        const exit = this.#exit;
         void Promise.race([closed, sleep(OUTPUT_TIMEOUT_MS)]).then(() => {
-          resolve(done);
-          gone.abort();
+          resolve(exit);
+          exitController.abort();
         });
       };
-      child.once("error", (error) => end(error.message));
-      child.once("exit", (code, signal) => end(describeEnd(code, signal)));
+      child.once("error", (error) => onExit(error.message));
+      child.once("exit", (code, signal) => onExit(describeExit(code, signal)));
     });
   }
 
   /** Starts the server with a minimal environment and only the configuration path as argument. See `waitUntilReady`. */
   static start(program: string, files: BrokerFiles): ServerProcess {
-    const guarded = process.platform !== "win32" && existsSync(SHELL);
+    const isGuarded = process.platform !== "win32" && existsSync(SHELL);
     const command = [program, "-c", files.configuration];
-    const [file = "", ...args] = guarded ? [SHELL, "-c", GUARD, "marmot-broker", ...command] : command;
+    const [file = "", ...args] = isGuarded ? [SHELL, "-c", GUARD_SCRIPT, "marmot-broker", ...command] : command;
     const child = spawn(file, args, {
       cwd: files.folder,
-      env: bareEnvironment(),
+      env: createMinimalEnvironment(),
       stdio: ["pipe", "ignore", "pipe"],
       // Use a separate process group so that Ctrl-C reaches only Marmot, which needs the broker to finish publishing.
       detached: process.platform !== "win32",
       windowsHide: true,
     });
-    return new ServerProcess(child, guarded);
+    return new ServerProcess(child, isGuarded);
   }
 
   get running(): boolean {
-    return this.#end === undefined;
+    return this.#exit === undefined;
   }
 
   /**
@@ -96,33 +96,33 @@ export class ServerProcess {
    * @param onSlowStart called periodically with the elapsed milliseconds
    * @throws Error if the process exits first
    */
-  async ready(files: BrokerFiles, signal: AbortSignal, waiting: (ms: number) => void): Promise<number> {
+  async waitUntilReady(files: BrokerFiles, signal: AbortSignal, onSlowStart: (elapsedMs: number) => void): Promise<number> {
     const started = performance.now();
-    let sayAfter = LONG_START_MS;
+    let nextReportMs = SLOW_START_MS;
     while (this.running) {
       const pid = Number.parseInt(await readFile(files.pid, "utf8").catch(() => ""), 10);
-      if (pid > 0 && await portsWritten(files, pid)) return pid;
-      await sleep(READY_POLL_MS, undefined, { signal });
-      const ms = performance.now() - started;
-      if (ms < sayAfter) continue;
-      sayAfter = 2 * ms;
-      waiting(ms);
+      if (pid > 0 && await hasPortsFile(files, pid)) return pid;
+      await sleep(READY_POLL_INTERVAL_MS, undefined, { signal });
+      const elapsedMs = performance.now() - started;
+      if (elapsedMs < nextReportMs) continue;
+      nextReportMs = 2 * elapsedMs;
+      onSlowStart(elapsedMs);
     }
-    throw new Error(`the process exited with ${(await this.ended).how}`);
+    throw new Error(`the process exited with ${(await this.exited).how}`);
   }
 
   /** Stops the server, and kills it if it does not exit in time. */
   async stop(): Promise<void> {
     if (!this.running) return;
-    if (this.guarded) this.child.stdin?.end();
-    else this.#signal("SIGTERM");
-    const timer = setTimeout(() => this.#signal("SIGKILL"), STOP_TIMEOUT_MS);
-    await this.ended;
+    if (this.isGuarded) this.child.stdin?.end();
+    else this.#sendSignal("SIGTERM");
+    const timer = setTimeout(() => this.#sendSignal("SIGKILL"), STOP_TIMEOUT_MS);
+    await this.exited;
     clearTimeout(timer);
   }
 
   /** Signals the whole process group. This avoids `child.kill`, after which Deno does not report the exit. */
-  #signal(signal: NodeJS.Signals): void {
+  #sendSignal(signal: NodeJS.Signals): void {
     const pid = this.child.pid;
     if (pid === undefined || !this.running) return;
     try {
@@ -134,14 +134,14 @@ export class ServerProcess {
 }
 
 /** Describes an exit status. The shell reports death by a signal as 128 plus the signal number. */
-function describeEnd(code: number | null, signal: string | null): string {
+function describeExit(code: number | null, signal: string | null): string {
   const name = Object.entries(constants.signals).find(([, number]) => number + 128 === code)?.[0];
-  const ending = signal ?? name;
-  return ending === undefined ? `exit code ${code}` : `signal ${ending}`;
+  const signalName = signal ?? name;
+  return signalName === undefined ? `exit code ${code}` : `signal ${signalName}`;
 }
 
 /** Returns true if the server has written `<program>_<pid>.ports`, which it does once it is listening. */
-async function portsWritten(files: BrokerFiles, pid: number): Promise<boolean> {
+async function hasPortsFile(files: BrokerFiles, pid: number): Promise<boolean> {
   const names = await readdir(files.folder);
   const name = names.find((found) => found.endsWith(`_${pid}.ports`));
   if (name === undefined) return false;

@@ -2,15 +2,15 @@
 import { resolve } from "node:path";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { BrokerFiles } from "./files.ts";
-import { withoutUserInfo } from "../../nats/address.ts";
+import { stripUserInfo } from "../../nats/address.ts";
 import type { NatsTls } from "../../nats/options.ts";
-import type { CertificateFiles, OwnCertificate } from "./certificate.ts";
+import type { CertificateFiles, BrokerCertificate } from "./certificate.ts";
 
-const LOG_SIZE_BYTES = 1024 * 1024;
+const MAX_LOG_BYTES = 1024 * 1024;
 /** The current log file and its predecessor. */
-const LOG_FILES = 2;
+const MAX_LOG_FILES = 2;
 /** Larger than any disk. Otherwise JetStream rejects streams whose size limit exceeds the currently free space. */
-const STORE_LIMIT = "4PB";
+const MAX_STORE_SIZE = "4PB";
 /** A single write may be JetStream's whole 32 MiB flow control window, and has to cross a link of about 4 Mbit/s. */
 const WRITE_DEADLINE = "60s";
 /** nats-server's default, which is kept for routes between brokers. */
@@ -62,7 +62,7 @@ export interface Hub {
   readonly tls?: NatsTls | undefined;
 }
 
-export interface Configuration {
+export interface ServerConfiguration {
   readonly serverName: string;
   readonly listen: HostPort;
   /** The public nkeys of the accepted clients. */
@@ -74,104 +74,104 @@ export interface Configuration {
   /** The address on which to accept leaf nodes. */
   readonly leafListen?: HostPort | undefined;
   /** The certificate presented to leaf nodes and other brokers. Other brokers must present one too. */
-  readonly certificate?: OwnCertificate | undefined;
+  readonly certificate?: BrokerCertificate | undefined;
   /** Whether client connections also use TLS with this certificate. */
   readonly encryptsClients?: boolean;
 }
 
 /** JSON string syntax is also valid in nats-server's configuration format. */
-const quoted = JSON.stringify;
+const quote = JSON.stringify;
 
-export function configurationText(files: BrokerFiles, wanted: Configuration): string {
+export function renderConfiguration(files: BrokerFiles, config: ServerConfiguration): string {
   const lines = [
     "# Written by Marmot at each start: changes are lost.",
-    `server_name: ${quoted(wanted.serverName)}`,
-    `listen: ${quoted(hostPort(wanted.listen))}`,
-    `pid_file: ${quoted(files.pid)}`,
-    `ports_file_dir: ${quoted(files.folder)}`,
-    `log_file: ${quoted(files.log)}`,
-    `log_size_limit: ${LOG_SIZE_BYTES}`,
-    `log_max_num: ${LOG_FILES}`,
-    `write_deadline: ${quoted(WRITE_DEADLINE)}`,
+    `server_name: ${quote(config.serverName)}`,
+    `listen: ${quote(formatHostPort(config.listen))}`,
+    `pid_file: ${quote(files.pid)}`,
+    `ports_file_dir: ${quote(files.folder)}`,
+    `log_file: ${quote(files.log)}`,
+    `log_size_limit: ${MAX_LOG_BYTES}`,
+    `log_max_num: ${MAX_LOG_FILES}`,
+    `write_deadline: ${quote(WRITE_DEADLINE)}`,
     "authorization {",
     `  timeout: ${LOGIN_TIMEOUT_S}`,
-    `  users: [ ${wanted.users.map((key) => `{ nkey: ${quoted(key)} }`).join(", ")} ]`,
+    `  users: [ ${config.users.map((key) => `{ nkey: ${quote(key)} }`).join(", ")} ]`,
     "}",
   ];
-  if (wanted.certificate !== undefined && wanted.encryptsClients) lines.push(...listenerTls(wanted.certificate, ""));
-  if (wanted.overseer !== undefined) {
-    lines.push("accounts {", `  $SYS { users: [ { nkey: ${quoted(wanted.overseer)} } ] }`, "}");
+  if (config.certificate !== undefined && config.encryptsClients) lines.push(...renderListenerTls(config.certificate, ""));
+  if (config.overseer !== undefined) {
+    lines.push("accounts {", `  $SYS { users: [ { nkey: ${quote(config.overseer)} } ] }`, "}");
   }
-  if (wanted.hub === undefined) {
+  if (config.hub === undefined) {
     // By default JetStream syncs every two minutes, so a power failure could lose acknowledged messages.
-    lines.push("jetstream {", `  store_dir: ${quoted(files.folder)}`, "  sync_interval: always");
-    lines.push(`  max_file_store: ${STORE_LIMIT}`);
+    lines.push("jetstream {", `  store_dir: ${quote(files.folder)}`, "  sync_interval: always");
+    lines.push(`  max_file_store: ${MAX_STORE_SIZE}`);
     // Leaf nodes can only address JetStream through a domain.
-    if (wanted.leafListen !== undefined) lines.push(`  domain: ${LEAF_DOMAIN}`);
+    if (config.leafListen !== undefined) lines.push(`  domain: ${LEAF_DOMAIN}`);
     lines.push("}");
   }
-  if (wanted.cluster !== undefined) lines.push(...clusterLines(wanted.cluster, wanted.certificate));
-  if (wanted.hub !== undefined || wanted.leafListen !== undefined) lines.push(...leafLines(wanted));
+  if (config.cluster !== undefined) lines.push(...renderClusterBlock(config.cluster, config.certificate));
+  if (config.hub !== undefined || config.leafListen !== undefined) lines.push(...renderLeafBlock(config));
   return `${lines.join("\n")}\n`;
 }
 
-function clusterLines(
+function renderClusterBlock(
   cluster: ClusterOptions & { secret: string },
-  certificate: Configuration["certificate"],
+  certificate: ServerConfiguration["certificate"],
 ): string[] {
   // A JetStream cluster requires at least one route, so the first broker gets a harmless route to itself.
-  const { host, port } = reachable(cluster.listen);
-  const self = `nats-route://${hostPort({ host: certificate?.name ?? host, port })}`;
+  const { host, port } = toConnectableAddress(cluster.listen);
+  const self = `nats-route://${formatHostPort({ host: certificate?.name ?? host, port })}`;
   const peers = cluster.peers.length > 0 ? cluster.peers : [self];
-  const routes = peers.map((peer) => quoted(routeUrl(peer, cluster.secret, certificate !== undefined)));
+  const routes = peers.map((peer) => quote(buildRouteUrl(peer, cluster.secret, certificate !== undefined)));
   return [
     "cluster {",
-    `  name: ${quoted(cluster.name)}`,
-    `  listen: ${quoted(hostPort(cluster.listen))}`,
-    `  write_deadline: ${quoted(ROUTE_WRITE_DEADLINE)}`,
+    `  name: ${quote(cluster.name)}`,
+    `  listen: ${quote(formatHostPort(cluster.listen))}`,
+    `  write_deadline: ${quote(ROUTE_WRITE_DEADLINE)}`,
     "  authorization {",
     `    timeout: ${LOGIN_TIMEOUT_S}`,
-    `    user: ${quoted(CLUSTER_USER)}`,
-    `    password: ${quoted(cluster.secret)}`,
+    `    user: ${quote(CLUSTER_USER)}`,
+    `    password: ${quote(cluster.secret)}`,
     "  }",
     `  routes: [ ${routes.join(", ")} ]`,
-    ...(certificate === undefined ? [] : listenerTls(certificate, "  ")),
+    ...(certificate === undefined ? [] : renderListenerTls(certificate, "  ")),
     // Each broker has its own user, so clients must not be redirected to another broker.
     "  no_advertise: true",
     "}",
   ];
 }
 
-function routeUrl(peer: string, secret: string, isEncrypted: boolean): string {
-  const shown = withoutUserInfo(peer);
+function buildRouteUrl(peer: string, secret: string, isEncrypted: boolean): string {
+  const displayUrl = stripUserInfo(peer);
   if (/^tls:/i.test(peer) && !isEncrypted) {
     throw new MarmotError(
-      `Cannot use the cluster address ${shown}: this broker has no TLS certificate. Set --tls-cert, --tls-key and ` +
+      `Cannot use the cluster address ${displayUrl}: this broker has no TLS certificate. Set --tls-cert, --tls-key and ` +
         "--tls-ca on all nodes of the cluster.",
       EXIT.usage,
     );
   }
-  const rest = shown.replace(/^[a-z-]+:\/\//i, "").replace(/\/+$/, "");
-  if (shown !== peer) return `nats-route://${peer.replace(/^[a-z-]+:\/\//i, "").replace(/\/+$/, "")}`;
-  return `nats-route://${CLUSTER_USER}:${secret}@${rest}`;
+  const address = displayUrl.replace(/^[a-z-]+:\/\//i, "").replace(/\/+$/, "");
+  if (displayUrl !== peer) return `nats-route://${peer.replace(/^[a-z-]+:\/\//i, "").replace(/\/+$/, "")}`;
+  return `nats-route://${CLUSTER_USER}:${secret}@${address}`;
 }
 
-function leafLines({ hub, leafListen, certificate }: Configuration): string[] {
+function renderLeafBlock({ hub, leafListen, certificate }: ServerConfiguration): string[] {
   const lines = ["leafnodes {"];
-  if (leafListen !== undefined) lines.push(`  listen: ${quoted(hostPort(leafListen))}`);
-  if (leafListen !== undefined && certificate !== undefined) lines.push(...listenerTls(certificate, "  "));
+  if (leafListen !== undefined) lines.push(`  listen: ${quote(formatHostPort(leafListen))}`);
+  if (leafListen !== undefined && certificate !== undefined) lines.push(...renderListenerTls(certificate, "  "));
   if (hub !== undefined) {
-    lines.push("  remotes: [", "    {", `      urls: [ ${hub.urls.map((url) => quoted(url)).join(", ")} ]`);
-    if (hub.login?.kind === "creds") lines.push(`      credentials: ${quoted(hub.login.file)}`);
-    if (hub.login?.kind === "nkey") lines.push(`      nkey: ${quoted(hub.login.seed)}`);
-    if (hub.tls !== undefined) lines.push(...tlsLines(hub.tls, "      "));
+    lines.push("  remotes: [", "    {", `      urls: [ ${hub.urls.map((url) => quote(url)).join(", ")} ]`);
+    if (hub.login?.kind === "creds") lines.push(`      credentials: ${quote(hub.login.file)}`);
+    if (hub.login?.kind === "nkey") lines.push(`      nkey: ${quote(hub.login.seed)}`);
+    if (hub.tls !== undefined) lines.push(...renderTlsBlock(hub.tls, "      "));
     lines.push("    }", "  ]");
   }
   lines.push("}");
   // Map local JetStream requests to the hub's domain. Key-value writes have no API prefix and need their own mapping.
   const api = hub === undefined ? "" : `$JS.${hub.domain}.API`;
   const mappings = [["$JS.API.>", `${api}.>`], ["$KV.>", `${api}.$KV.>`]].map((pair) =>
-    pair.map((name) => quoted(name))
+    pair.map((name) => quote(name))
   );
   if (hub !== undefined) lines.push("mappings {", ...mappings.map((pair) => `  ${pair.join(": ")}`), "}");
   if (hub?.maxPayload !== undefined) lines.push(`max_payload: ${Math.min(hub.maxPayload, MAX_PAYLOAD_BYTES)}`);
@@ -179,24 +179,24 @@ function leafLines({ hub, leafListen, certificate }: Configuration): string[] {
 }
 
 /** Returns a listener's tls block. nats-server requires a client certificate only on routes between brokers. */
-function listenerTls(files: CertificateFiles, indent: string): string[] {
-  return tlsLines(files, indent, [`${indent}  timeout: ${LOGIN_TIMEOUT_S}`]);
+function renderListenerTls(files: CertificateFiles, indent: string): string[] {
+  return renderTlsBlock(files, indent, [`${indent}  timeout: ${LOGIN_TIMEOUT_S}`]);
 }
 
-function tlsLines({ caFile, certFile, keyFile }: NatsTls, indent: string, more: readonly string[] = []): string[] {
+function renderTlsBlock({ caFile, certFile, keyFile }: NatsTls, indent: string, extraLines: readonly string[] = []): string[] {
   const files = Object.entries({ ca_file: caFile, cert_file: certFile, key_file: keyFile });
-  const given = files.flatMap(([name, file]) =>
-    file === undefined ? [] : [`${indent}  ${name}: ${quoted(resolve(file))}`]
+  const fileLines = files.flatMap(([name, file]) =>
+    file === undefined ? [] : [`${indent}  ${name}: ${quote(resolve(file))}`]
   );
-  return [`${indent}tls {`, ...given, ...more, `${indent}}`];
+  return [`${indent}tls {`, ...fileLines, ...extraLines, `${indent}}`];
 }
 
-export function hostPort({ host, port }: HostPort): string {
+export function formatHostPort({ host, port }: HostPort): string {
   return host.includes(":") ? `[${host}]:${port}` : `${host}:${port}`;
 }
 
 /** Replaces a wildcard listen address with the loopback address, so that a local client can connect to it. */
-export function reachable({ host, port }: HostPort): HostPort {
+export function toConnectableAddress({ host, port }: HostPort): HostPort {
   if (host === "0.0.0.0" || host === "") return { host: "127.0.0.1", port };
   return host === "::" ? { host: "::1", port } : { host, port };
 }

@@ -5,33 +5,33 @@ import { connect, isIP, type Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
 import * as v from "valibot";
 import type { NatsTls } from "../../nats/credentials.ts";
-import { type HostPort, hostPort } from "./server_config.ts";
+import { type HostPort, formatHostPort } from "./server_config.ts";
 
-const GREETING_LIMIT = 65_536;
+const MAX_RESPONSE_LENGTH = 65_536;
 const WEBSOCKET_KEY_BYTES = 16;
-const INFO = /INFO (\{.*\})\s*\r\n/;
+const INFO_PATTERN = /INFO (\{.*\})\s*\r\n/;
 
-const greetingSchema = v.object({
+const serverInfoSchema = v.object({
   server_name: v.optional(v.string()),
   version: v.optional(v.string()),
   max_payload: v.optional(v.number()),
   /** The JetStream domain, which the server reports to leaf nodes. */
   domain: v.optional(v.string()),
 });
-export type Greeting = v.InferOutput<typeof greetingSchema>;
+export type NatsServerInfo = v.InferOutput<typeof serverInfoSchema>;
 
 /**
  * Returns the server's INFO, or undefined if the endpoint is not a NATS server. Rejects if the connection fails or no
  * data arrives before `signal` is aborted.
  * @param tls for listeners that start with a TLS handshake, such as cluster ports
  */
-export async function readGreeting(
+export async function readServerInfo(
   { host, port }: HostPort,
-  limit: AbortSignal,
+  signal: AbortSignal,
   tls?: NatsTls,
-): Promise<Greeting | undefined> {
+): Promise<NatsServerInfo | undefined> {
   const socket = tls === undefined ? connect({ host, port }) : connectSecurely({ host, port }, tls);
-  return greetingIn(await firstWords(socket, "", /\n/, limit));
+  return parseServerInfo(await readResponse(socket, "", /\n/, signal));
 }
 
 /**
@@ -40,22 +40,22 @@ export async function readGreeting(
  * @param path the path prefix that a reverse proxy requires
  * @param tls undefined for ws://
  */
-export async function readWebSocketGreeting(
+export async function readWebSocketServerInfo(
   { host, port }: HostPort,
   path: string,
   tls: NatsTls | undefined,
-  limit: AbortSignal,
-): Promise<Greeting | undefined> {
+  signal: AbortSignal,
+): Promise<NatsServerInfo | undefined> {
   const request = [
     `GET ${path.replace(/\/+$/, "")}/leafnode HTTP/1.1`,
-    `Host: ${hostPort({ host, port })}`,
+    `Host: ${formatHostPort({ host, port })}`,
     "Upgrade: websocket",
     "Connection: Upgrade",
     `Sec-WebSocket-Key: ${randomBytes(WEBSOCKET_KEY_BYTES).toString("base64")}`,
     "Sec-WebSocket-Version: 13",
   ];
   const socket = tls === undefined ? connect({ host, port }) : connectSecurely({ host, port }, tls);
-  return greetingIn(await firstWords(socket, `${request.join("\r\n")}\r\n\r\n`, INFO, limit));
+  return parseServerInfo(await readResponse(socket, `${request.join("\r\n")}\r\n\r\n`, INFO_PATTERN, signal));
 }
 
 function connectSecurely({ host, port }: HostPort, { caFile, certFile, keyFile }: NatsTls): Socket {
@@ -64,10 +64,10 @@ function connectSecurely({ host, port }: HostPort, { caFile, certFile, keyFile }
   return connectTls({ host, port, ...files, ...(isIP(host) === 0 ? { servername: host } : {}) });
 }
 
-function greetingIn(words: string): Greeting | undefined {
-  const info = INFO.exec(words)?.[1];
+function parseServerInfo(response: string): NatsServerInfo | undefined {
+  const info = INFO_PATTERN.exec(response)?.[1];
   try {
-    return info === undefined ? undefined : v.parse(greetingSchema, JSON.parse(info));
+    return info === undefined ? undefined : v.parse(serverInfoSchema, JSON.parse(info));
   } catch {
     return undefined;
   }
@@ -76,25 +76,25 @@ function greetingIn(words: string): Greeting | undefined {
 /**
  * Sends `request` and collects the response until it matches `endPattern`, the socket closes or `signal` is aborted.
  */
-function firstWords(socket: Socket, request: string, whole: RegExp, limit: AbortSignal): Promise<string> {
+function readResponse(socket: Socket, request: string, endPattern: RegExp, signal: AbortSignal): Promise<string> {
   return new Promise((resolve, reject) => {
-    let words = "";
+    let response = "";
     const end = () => {
-      limit.removeEventListener("abort", giveUp);
+      signal.removeEventListener("abort", onAbort);
       socket.destroy();
-      resolve(words);
+      resolve(response);
     };
     const fail = (error: Error) => {
-      limit.removeEventListener("abort", giveUp);
+      signal.removeEventListener("abort", onAbort);
       socket.destroy();
       reject(error);
     };
-    const giveUp = () => words === "" ? fail(new Error("timeout")) : end();
-    limit.addEventListener("abort", giveUp, { once: true });
-    if (limit.aborted) giveUp();
+    const onAbort = () => response === "" ? fail(new Error("timeout")) : end();
+    signal.addEventListener("abort", onAbort, { once: true });
+    if (signal.aborted) onAbort();
     socket.on("data", (data) => {
-      words += String(data);
-      if (whole.test(words) || words.length > GREETING_LIMIT) end();
+      response += String(data);
+      if (endPattern.test(response) || response.length > MAX_RESPONSE_LENGTH) end();
     });
     socket.on("error", fail);
     socket.once("close", end);

@@ -6,55 +6,55 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import { type NatsServerBinary, requireNatsServer } from "./find_binary.ts";
-import { type CertificateFiles, OwnCertificate } from "./certificate.ts";
-import { embeddedNatsServer, unpackNatsServer } from "./bundled_binary.ts";
+import { type CertificateFiles, BrokerCertificate } from "./certificate.ts";
+import { findBundledNatsServer, extractNatsServer } from "./bundled_binary.ts";
 import {
   type ClusterOptions,
-  type Configuration,
-  configurationText,
+  type ServerConfiguration,
+  renderConfiguration,
   type HostPort,
-  hostPort,
+  formatHostPort,
   type LeafOptions,
-  reachable,
+  toConnectableAddress,
 } from "./server_config.ts";
-import { mendStore } from "./store_integrity.ts";
-import { hasRoom, isFull } from "./disk_space.ts";
-import { AddressTakenError, explainStart, modeChanged, noteworthy } from "./error_messages.ts";
+import { resetStoreIfCorrupt } from "./store_integrity.ts";
+import { hasFreeSpace, isDiskFull } from "./disk_space.ts";
+import { AddressInUseError, createStartError, createModeChangeError, translateLogLine } from "./error_messages.ts";
 import {
   type BrokerFiles,
-  brokerFiles,
+  getBrokerFiles,
   type BrokerMode,
   type BrokerState,
   clusterSecret,
   hasStreams,
-  makeFolders,
-  newServerName,
-  publicKeyOf,
-  readState,
+  createBrokerDirectories,
+  generateServerName,
+  loadOrCreatePublicKey,
+  readBrokerState,
   writeConfiguration,
-  writeState,
+  writeBrokerState,
 } from "./files.ts";
-import { findHub } from "./leaf_node.ts";
-import { endLeftovers } from "./orphan_processes.ts";
-import { isStorageFailure, lastError, type ServerLine, ServerLogTail } from "./log_tail.ts";
-import { addressRefused, freePort, portHolder, probePort } from "./ports.ts";
+import { discoverHub } from "./leaf_node.ts";
+import { stopOrphanedServers } from "./orphan_processes.ts";
+import { isStorageFailure, findExitReason, type ServerLogLine, ServerLogTail } from "./log_tail.ts";
+import { createListenError, findFreePort, describePortHolder, probePort } from "./ports.ts";
 import { removeRunFiles, ServerProcess } from "./process.ts";
-import { Repetitions } from "../../core/log_throttle.ts";
-import { memberKeys } from "./authorized_keys.ts";
+import { LogThrottle } from "../../core/log_throttle.ts";
+import { readMemberKeys } from "./authorized_keys.ts";
 import { isStorageFormatSupported } from "./storage_format.ts";
 
 export const DEFAULT_LISTEN: HostPort = { host: "127.0.0.1", port: 4222 };
 /** Another process can take a free port before the server binds it, so the start is retried. */
-const START_ATTEMPTS = 3;
-const LOG_POLL_MS = 1_000;
-const SAME_LINE_QUIET_MS = 600_000;
+const MAX_START_ATTEMPTS = 3;
+const LOG_POLL_INTERVAL_MS = 1_000;
+const LOG_REPEAT_INTERVAL_MS = 600_000;
 /** The number of recent log lines that are kept to explain an exit. */
-const LINES_KEPT = 100;
-const FULL = "no space left on the disk";
+const MAX_RECENT_LINES = 100;
+const DISK_FULL_REASON = "no space left on the disk";
 const RESTART_DELAY_MS = 100;
-const RESTART_DELAY_MAX_MS = 10_000;
+const MAX_RESTART_DELAY_MS = 10_000;
 /** A run that lasts this long resets the restart backoff. */
-const GOOD_RUN_MS = 30_000;
+const STABLE_RUN_MS = 30_000;
 
 export interface ServerOptions {
   /** The absolute path of the data directory, `<database>-marmot`. The caller must hold its lock. */
@@ -85,7 +85,7 @@ export interface EmbeddedServer {
   /** The file that contains the nkey seed of the system account's user, which can query the whole cluster. */
   readonly overseerFile: string;
   readonly version: string;
-  readonly certificate?: OwnCertificate | undefined;
+  readonly certificate?: BrokerCertificate | undefined;
   /** The TLS options for local clients, or undefined if they do not use TLS. */
   readonly tls?: NatsTls | undefined;
   /** The process ID, or undefined while the server is down. */
@@ -104,81 +104,81 @@ export interface EmbeddedServer {
  * @throws MarmotError (broker or refused) with the cause and remedy
  */
 export async function startServer(options: ServerOptions, log: Log): Promise<EmbeddedServer> {
-  const binary = await serverProgram(options);
-  const files = brokerFiles(options.folder);
-  const prepared = await prepare(options, files, log).catch((error: unknown) => {
+  const binary = await selectBinary(options);
+  const files = getBrokerFiles(options.folder);
+  const startPlan = await prepareStart(options, files, log).catch((error: unknown) => {
     if (error instanceof MarmotError) throw error;
     throw new MarmotError(
-      `Cannot start the embedded broker: ${files.folder} is not usable: ${text(error)}. ` +
+      `Cannot start the embedded broker: ${files.folder} is not usable: ${describeError(error)}. ` +
         "Make sure that this user can write to it and that its disk has free space.",
       EXIT.broker,
       { cause: error },
     );
   });
-  const server = new SupervisedServer(binary, files, prepared, log);
+  const server = new SupervisedServer(binary, files, startPlan, log);
   if (options.cluster !== undefined) {
-    const untested = [binary.version, prepared.state?.serverVersion].find((version) =>
+    const untested = [binary.version, startPlan.state?.serverVersion].find((version) =>
       !isStorageFormatSupported(version)
     );
-    if (untested === undefined) await mendStore(files.store, options.cluster, server.certificate, log);
+    if (untested === undefined) await resetStoreIfCorrupt(files.store, options.cluster, server.certificate, log);
     else log.warn("skipping the store integrity check for an untested nats-server version", { version: untested });
   }
   const { signal } = options;
-  const end = () => void server.stop();
+  const onAbort = () => void server.stop();
   signal?.throwIfAborted();
-  signal?.addEventListener("abort", end, { once: true });
+  signal?.addEventListener("abort", onAbort, { once: true });
   try {
     await server.start();
   } finally {
-    signal?.removeEventListener("abort", end);
+    signal?.removeEventListener("abort", onAbort);
   }
   return server;
 }
 
 /** Selects the binary given with --nats-server, then the bundled binary, then one installed on this machine. */
-async function serverProgram({ program, folder }: ServerOptions): Promise<NatsServerBinary> {
+async function selectBinary({ program, folder }: ServerOptions): Promise<NatsServerBinary> {
   if (program !== undefined) return await requireNatsServer(resolve(program));
-  const embedded = embeddedNatsServer();
-  return embedded === undefined ? await requireNatsServer() : await unpackNatsServer(embedded, folder);
+  const bundled = findBundledNatsServer();
+  return bundled === undefined ? await requireNatsServer() : await extractNatsServer(bundled, folder);
 }
 
 /** The inputs for a start, except for the client address, which is chosen for each attempt. */
-interface Prepared {
+interface StartPlan {
   readonly options: ServerOptions;
-  readonly configuration: Omit<Configuration, "listen">;
+  readonly configuration: Omit<ServerConfiguration, "listen">;
   readonly mode: BrokerMode;
   readonly state: BrokerState | undefined;
 }
 
-async function prepare(options: ServerOptions, files: BrokerFiles, log: Log): Promise<Prepared> {
-  await makeFolders(options.folder, files);
-  await endLeftovers(files, log);
-  const state = await readState(files);
+async function prepareStart(options: ServerOptions, files: BrokerFiles, log: Log): Promise<StartPlan> {
+  await createBrokerDirectories(options.folder, files);
+  await stopOrphanedServers(files, log);
+  const state = await readBrokerState(files);
   const mode = options.leaf !== undefined ? "leaf" : options.cluster !== undefined ? "cluster" : "single";
   if (state !== undefined && state.mode !== mode && (state.mode === "moved" || await hasStreams(files))) {
-    throw modeChanged(files, state.mode, mode);
+    throw createModeChangeError(files, state.mode, mode);
   }
-  const certificate = options.tls && await OwnCertificate.read(options.tls, options.cluster !== undefined);
-  let cluster: Configuration["cluster"];
+  const certificate = options.tls && await BrokerCertificate.read(options.tls, options.cluster !== undefined);
+  let cluster: ServerConfiguration["cluster"];
   if (options.cluster !== undefined) {
-    const { secret, made } = await clusterSecret(files);
+    const { secret, isNew } = await clusterSecret(files);
     cluster = { ...options.cluster, secret };
-    if (made) {
+    if (isNew) {
       log.info("cluster secret generated; copy it to the same location on the other nodes", {
         file: files.clusterSecret,
       });
     }
   }
-  const hub = options.leaf === undefined ? undefined : await findHub(options.leaf, state, options.signal);
-  const serverName = state?.serverName ?? newServerName();
-  const overseer = cluster && await publicKeyOf(files.overseer);
-  const users = [await publicKeyOf(files.credentials)];
+  const hub = options.leaf === undefined ? undefined : await discoverHub(options.leaf, state, options.signal);
+  const serverName = state?.serverName ?? generateServerName();
+  const overseer = cluster && await loadOrCreatePublicKey(files.systemCredentials);
+  const users = [await loadOrCreatePublicKey(files.credentials)];
   const listeners = { cluster, hub, leafListen: options.leafListen, encryptsClients: options.listen !== undefined };
   return { options, configuration: { serverName, users, overseer, certificate, ...listeners }, mode, state };
 }
 
 /** Why a server process stopped: it exited, or it was stopped because it could not write to its store. */
-type RunEnd =
+type RunOutcome =
   | { readonly kind: "ended"; readonly how: string; readonly reason: string }
   | { readonly kind: "storage"; readonly reason: string };
 
@@ -187,7 +187,7 @@ class SupervisedServer implements EmbeddedServer {
   readonly credentialsFile: string;
   readonly overseerFile: string;
   readonly version: string;
-  readonly certificate: OwnCertificate | undefined;
+  readonly certificate: BrokerCertificate | undefined;
   readonly tls: NatsTls | undefined;
   restarts = 0;
   #listen = DEFAULT_LISTEN;
@@ -196,24 +196,24 @@ class SupervisedServer implements EmbeddedServer {
   #tail: ServerLogTail | undefined;
   #supervision: Promise<void> | undefined;
   readonly #stopping = new AbortController();
-  readonly #repetitions = new Repetitions(SAME_LINE_QUIET_MS);
+  readonly #logThrottle = new LogThrottle(LOG_REPEAT_INTERVAL_MS);
 
   constructor(
     private readonly binary: NatsServerBinary,
     private readonly files: BrokerFiles,
-    private readonly prepared: Prepared,
+    private readonly startPlan: StartPlan,
     private readonly log: Log,
   ) {
-    this.name = prepared.configuration.serverName;
+    this.name = startPlan.configuration.serverName;
     this.credentialsFile = files.credentials;
-    this.overseerFile = files.overseer;
+    this.overseerFile = files.systemCredentials;
     this.version = binary.version;
-    this.certificate = prepared.configuration.certificate;
-    this.tls = prepared.configuration.encryptsClients ? this.certificate?.local : undefined;
+    this.certificate = startPlan.configuration.certificate;
+    this.tls = startPlan.configuration.encryptsClients ? this.certificate?.local : undefined;
   }
 
   get url(): string {
-    return `${this.tls === undefined ? "nats" : "tls"}://${hostPort(reachable(this.#listen))}`;
+    return `${this.tls === undefined ? "nats" : "tls"}://${formatHostPort(toConnectableAddress(this.#listen))}`;
   }
 
   get pid(): number | undefined {
@@ -226,13 +226,13 @@ class SupervisedServer implements EmbeddedServer {
       try {
         await this.#launch();
       } catch (error) {
-        const again = error instanceof AddressTakenError && this.prepared.options.listen === undefined;
-        if (!again || attempt === START_ATTEMPTS) throw error;
+        const canRetry = error instanceof AddressInUseError && this.startPlan.options.listen === undefined;
+        if (!canRetry || attempt === MAX_START_ATTEMPTS) throw error;
       }
     }
-    const { options, configuration, mode } = this.prepared;
-    const port = options.listen === undefined ? this.#listen.port : this.prepared.state?.port;
-    writeState(this.files, {
+    const { options, configuration, mode } = this.startPlan;
+    const port = options.listen === undefined ? this.#listen.port : this.startPlan.state?.port;
+    writeBrokerState(this.files, {
       serverName: configuration.serverName,
       serverVersion: this.version,
       mode,
@@ -254,16 +254,16 @@ class SupervisedServer implements EmbeddedServer {
   }
 
   async #chooseAddress(): Promise<HostPort> {
-    const asked = this.prepared.options.listen;
-    const before = this.prepared.state?.port;
-    const wanted = asked ?? { ...DEFAULT_LISTEN, port: before ?? DEFAULT_LISTEN.port };
-    const state = await probePort(wanted);
-    if (state === "free") return wanted;
-    const holder = state === "EADDRINUSE" ? await portHolder(wanted) : "";
-    if (asked !== undefined || state !== "EADDRINUSE") throw addressRefused(wanted, state, holder);
-    const free = { ...wanted, port: await freePort(wanted.host) };
-    const fields = { busy: hostPort(wanted), holder, now: hostPort(free) };
-    if (before === undefined) {
+    const requested = this.startPlan.options.listen;
+    const previousPort = this.startPlan.state?.port;
+    const preferred = requested ?? { ...DEFAULT_LISTEN, port: previousPort ?? DEFAULT_LISTEN.port };
+    const state = await probePort(preferred);
+    if (state === "free") return preferred;
+    const holder = state === "EADDRINUSE" ? await describePortHolder(preferred) : "";
+    if (requested !== undefined || state !== "EADDRINUSE") throw createListenError(preferred, state, holder);
+    const free = { ...preferred, port: await findFreePort(preferred.host) };
+    const fields = { busy: formatHostPort(preferred), holder, now: formatHostPort(free) };
+    if (previousPort === undefined) {
       this.log.info("default port is in use; embedded broker is using a different port", fields);
     } else this.log.warn("embedded broker's previous port is in use; other nodes must use its new address", fields);
     return free;
@@ -272,36 +272,36 @@ class SupervisedServer implements EmbeddedServer {
   /** Starts one server process and waits until it is ready. Throws MarmotError if it fails to start. */
   async #launch(): Promise<void> {
     await removeRunFiles(this.files);
-    const users = this.#users().join();
+    const users = this.#listUsers().join();
     this.#configure();
     const tail = await ServerLogTail.atEnd(this.files.log);
-    const started = ServerProcess.start(this.binary.path, this.files);
-    const lines: ServerLine[] = [];
-    this.#process = started;
+    const child = ServerProcess.start(this.binary.path, this.files);
+    const lines: ServerLogLine[] = [];
+    this.#process = child;
     this.#tail = tail;
     try {
-      const waiting = (ms: number) => void this.#sayStarting(tail, lines, ms);
-      this.#pid = await started.ready(this.files, this.#stopping.signal, waiting);
+      const onSlowStart = (ms: number) => void this.#logSlowStart(tail, lines, ms);
+      this.#pid = await child.waitUntilReady(this.files, this.#stopping.signal, onSlowStart);
       // A starting server cannot be reloaded, so it may have missed a revocation.
-      if (this.#users().join() !== users) await this.reload();
+      if (this.#listUsers().join() !== users) await this.reload();
     } catch (error) {
-      await started.stop();
+      await child.stop();
       this.#stopping.signal.throwIfAborted();
-      const reason = lastError([...lines, ...await tail.read()], started.output);
-      const { cluster } = this.prepared.options;
-      throw explainStart(reason === "" ? text(error) : reason, this.files, this.#listen, cluster?.listen);
+      const reason = findExitReason([...lines, ...await tail.read()], child.output);
+      const { cluster } = this.startPlan.options;
+      throw createStartError(reason === "" ? describeError(error) : reason, this.files, this.#listen, cluster?.listen);
     }
   }
 
-  #users(): string[] {
-    const { configuration, options } = this.prepared;
-    const members = options.users?.() ?? memberKeys(options.folder);
+  #listUsers(): string[] {
+    const { configuration, options } = this.startPlan;
+    const members = options.users?.() ?? readMemberKeys(options.folder);
     return [...new Set([...configuration.users, ...members])];
   }
 
   #configure(): void {
-    const wanted = { ...this.prepared.configuration, users: this.#users(), listen: this.#listen };
-    writeConfiguration(this.files, configurationText(this.files, wanted));
+    const config = { ...this.startPlan.configuration, users: this.#listUsers(), listen: this.#listen };
+    writeConfiguration(this.files, renderConfiguration(this.files, config));
   }
 
   reload(): Promise<void> {
@@ -313,9 +313,9 @@ class SupervisedServer implements EmbeddedServer {
   }
 
   /** Logs the progress of a slow start, and appends the server's new log lines to `lines`. */
-  async #sayStarting(tail: ServerLogTail, lines: ServerLine[], ms: number): Promise<void> {
+  async #logSlowStart(tail: ServerLogTail, lines: ServerLogLine[], ms: number): Promise<void> {
     lines.push(...await tail.read().catch(() => []));
-    lines.splice(0, lines.length - LINES_KEPT);
+    lines.splice(0, lines.length - MAX_RECENT_LINES);
     this.log.info("embedded broker is still starting; recovering stored changes", {
       seconds: Math.round(ms / 1000),
       server: lines.at(-1)?.text,
@@ -328,18 +328,18 @@ class SupervisedServer implements EmbeddedServer {
     while (!this.#stopping.signal.aborted) {
       const started = performance.now();
       const run = this.#process;
-      const end = run === undefined ? undefined : await this.#watch(run);
-      if (end === undefined) return;
-      if (performance.now() - started > GOOD_RUN_MS) delay = RESTART_DELAY_MS;
-      if (end.kind === "storage") {
+      const outcome = run === undefined ? undefined : await this.#watch(run);
+      if (outcome === undefined) return;
+      if (performance.now() - started > STABLE_RUN_MS) delay = RESTART_DELAY_MS;
+      if (outcome.kind === "storage") {
         this.log.error(
           "embedded broker cannot store changes; it will restart when the disk is writable again",
-          { folder: this.files.folder, reason: end.reason },
+          { folder: this.files.folder, reason: outcome.reason },
         );
       } else {
         this.log.error("embedded broker exited; restarting", {
-          how: end.how,
-          reason: end.reason === "" ? undefined : end.reason,
+          how: outcome.how,
+          reason: outcome.reason === "" ? undefined : outcome.reason,
         });
       }
       delay = await this.#restart(delay);
@@ -348,22 +348,22 @@ class SupervisedServer implements EmbeddedServer {
 
   /** Retries with backoff until the server runs or `stop` is called. Returns the delay for the next restart. */
   async #restart(firstDelay: number): Promise<number> {
-    const down = performance.now();
+    const downSince = performance.now();
     let delay = firstDelay;
-    while (await pause(delay, this.#stopping.signal)) {
-      delay = Math.min(delay * 2, RESTART_DELAY_MAX_MS);
-      if (!await hasRoom(this.files.folder)) continue;
+    while (await sleepUnlessAborted(delay, this.#stopping.signal)) {
+      delay = Math.min(delay * 2, MAX_RESTART_DELAY_MS);
+      if (!await hasFreeSpace(this.files.folder)) continue;
       try {
-        await endLeftovers(this.files, this.log);
+        await stopOrphanedServers(this.files, this.log);
         await this.#launch();
         this.restarts++;
-        const downMs = Math.round(performance.now() - down);
+        const downMs = Math.round(performance.now() - downSince);
         this.log.info("embedded broker restarted", { url: this.url, pid: this.pid, downMs });
         break;
       } catch (error) {
         if (this.#stopping.signal.aborted) break;
         this.log.warn("cannot restart the embedded broker; retrying", {
-          reason: text(error),
+          reason: describeError(error),
           waitMs: delay,
         });
       }
@@ -372,37 +372,37 @@ class SupervisedServer implements EmbeddedServer {
   }
 
   /** Monitors a process until it exits or its storage fails. Returns undefined if `stop` was called. */
-  async #watch(run: ServerProcess): Promise<RunEnd | undefined> {
-    const lines: ServerLine[] = [];
+  async #watch(run: ServerProcess): Promise<RunOutcome | undefined> {
+    const lines: ServerLogLine[] = [];
     for (;;) {
-      await pause(LOG_POLL_MS, run.gone);
+      await sleepUnlessAborted(LOG_POLL_INTERVAL_MS, run.exitSignal);
       if (this.#stopping.signal.aborted) return undefined;
-      const fresh = await this.#tail?.read().catch(() => []) ?? [];
-      this.#tell(fresh);
-      const failure = fresh.find(isStorageFailure)?.text ?? (await isFull(this.files.folder) ? FULL : undefined);
+      const newLines = await this.#tail?.read().catch(() => []) ?? [];
+      this.#forwardLogLines(newLines);
+      const failure = newLines.find(isStorageFailure)?.text ?? (await isDiskFull(this.files.folder) ? DISK_FULL_REASON : undefined);
       if (failure !== undefined) {
         await run.stop();
         return { kind: "storage", reason: failure };
       }
-      lines.splice(0, lines.length, ...[...lines, ...fresh].slice(-LINES_KEPT));
-      if (!run.running) return { kind: "ended", how: (await run.ended).how, reason: lastError(lines, run.output) };
+      lines.splice(0, lines.length, ...[...lines, ...newLines].slice(-MAX_RECENT_LINES));
+      if (!run.running) return { kind: "ended", how: (await run.exited).how, reason: findExitReason(lines, run.output) };
     }
   }
 
-  #tell(lines: readonly ServerLine[]): void {
+  #forwardLogLines(lines: readonly ServerLogLine[]): void {
     for (const line of lines) {
-      const note = noteworthy(line, this.files);
-      if (note === undefined || !this.#repetitions.isNew(note.message + line.text, performance.now())) continue;
-      this.log[note.level](note.message, { server: line.text });
+      const entry = translateLogLine(line, this.files);
+      if (entry === undefined || !this.#logThrottle.shouldLog(entry.message + line.text, performance.now())) continue;
+      this.log[entry.level](entry.message, { server: line.text });
     }
   }
 }
 
 /** Sleeps and returns true, or returns false as soon as the signal is aborted. */
-async function pause(ms: number, signal: AbortSignal): Promise<boolean> {
+async function sleepUnlessAborted(ms: number, signal: AbortSignal): Promise<boolean> {
   return await sleep(ms, true, { signal }).catch(() => false);
 }
 
-function text(error: unknown): string {
+function describeError(error: unknown): string {
   return errorMessage(error);
 }

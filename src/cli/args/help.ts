@@ -47,7 +47,7 @@ marmot --help --all                  show all options and the exit codes
 marmot COMMAND --help                show help for a command
 `;
 
-export const EXIT_MEANINGS: Readonly<Record<keyof typeof EXIT, string>> = {
+export const EXIT_DESCRIPTIONS: Readonly<Record<keyof typeof EXIT, string>> = {
   ok: "success, or stopped on request",
   failure: "unexpected failure or forced shutdown",
   usage: "invalid flags, environment variables or configuration file",
@@ -59,7 +59,7 @@ export const EXIT_MEANINGS: Readonly<Record<keyof typeof EXIT, string>> = {
 };
 
 const exitCodes = Object.entries(EXIT)
-  .map(([name, code]) => `  ${code}  ${EXIT_MEANINGS[name as keyof typeof EXIT]}`)
+  .map(([name, code]) => `  ${code}  ${EXIT_DESCRIPTIONS[name as keyof typeof EXIT]}`)
   .join("\n");
 
 export const PROGRAM_HELP = `

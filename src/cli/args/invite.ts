@@ -3,7 +3,7 @@ import type { InviteRequest } from "./requests.ts";
 import { usage } from "./usage_errors.ts";
 
 /** @throws MarmotError (usage) */
-export function inviteRequest(options: Partial<InviteRequest>): InviteRequest {
+export function parseInviteRequest(options: Partial<InviteRequest>): InviteRequest {
   const { uses, expires, address, list, revoke } = options;
   const given = Object.entries({ list, revoke, uses, expires, address }).filter(([, value]) => value !== undefined);
   const [first, second] = given.map(([name]) => `--${name}`);

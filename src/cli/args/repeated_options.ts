@@ -3,7 +3,7 @@ import type { Command } from "commander";
 import { usage } from "./usage_errors.ts";
 
 /** For these options the last value wins, because existing command lines may rely on that behavior of version 0.1. */
-const LAST_COUNTS: ReadonlySet<string | undefined> = new Set([
+const LAST_VALUE_WINS: ReadonlySet<string | undefined> = new Set([
   "--db-path",
   "--shards",
   "--replicas",
@@ -29,19 +29,19 @@ const LAST_COUNTS: ReadonlySet<string | undefined> = new Set([
 ]);
 
 /** A Commander argument parser that collects the values of a repeatable option. */
-export function another(value: string, before: string[] | undefined): string[] {
-  return [...before ?? [], value];
+export function collectValues(value: string, previous: string[] | undefined): string[] {
+  return [...previous ?? [], value];
 }
 
 /** Makes all remaining single-value options reject a second value that differs from the first. */
-export function refuseSecondValues(program: Command): void {
+export function rejectConflictingRepeats(program: Command): void {
   for (const command of [program, ...program.commands]) {
-    const isOld = (name: string | undefined) =>
-      command === program ? LAST_COUNTS.has(name) : command.name() === "clone" && name === "--to";
+    const allowsOverride = (name: string | undefined) =>
+      command === program ? LAST_VALUE_WINS.has(name) : command.name() === "clone" && name === "--to";
     for (const option of command.options) {
-      if (!option.required || option.parseArg !== undefined || isOld(option.long)) continue;
-      option.argParser((value: string, before: string | undefined) => {
-        if (before === undefined || before === value) return value;
+      if (!option.required || option.parseArg !== undefined || allowsOverride(option.long)) continue;
+      option.argParser((value: string, previous: string | undefined) => {
+        if (previous === undefined || previous === value) return value;
         throw usage(`Cannot use ${option.long} twice with different values. Specify it once.`);
       });
     }

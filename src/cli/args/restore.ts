@@ -21,10 +21,10 @@ export interface RestoreRequest {
  * Validates the options that Commander parsed.
  * @throws MarmotError (usage)
  */
-export function restoreRequest(own: Record<string, unknown>, force: boolean): RestoreRequest {
-  const [to, at, snapshot, clusterId] = [own.to, own.at, own.snapshot, own.clusterId] as (string | undefined)[];
-  const [list, cluster] = [own.list === true, own.cluster === true];
-  const tables = (own.table ?? []) as readonly string[];
+export function parseRestoreRequest(options: Record<string, unknown>, force: boolean): RestoreRequest {
+  const [to, at, snapshot, clusterId] = [options.to, options.at, options.snapshot, options.clusterId] as (string | undefined)[];
+  const [list, cluster] = [options.list === true, options.cluster === true];
+  const tables = (options.table ?? []) as readonly string[];
   if (at !== undefined && snapshot !== undefined) {
     throw usage("Cannot use --at with --snapshot: these options are mutually exclusive.");
   }
@@ -36,7 +36,7 @@ export function restoreRequest(own: Record<string, unknown>, force: boolean): Re
   if (!list && !cluster && !to) {
     throw usage("Cannot restore: no destination. Use --to FILE, or --cluster to restore the running cluster.");
   }
-  return { list, cluster, tables, to: to ?? "", at, snapshot, clusterId, force, dryRun: own.dryRun === true };
+  return { list, cluster, tables, to: to ?? "", at, snapshot, clusterId, force, dryRun: options.dryRun === true };
 }
 
 function usage(message: string): MarmotError {

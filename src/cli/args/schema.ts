@@ -10,7 +10,7 @@ export interface SchemaRequest {
 }
 
 /** @throws MarmotError (usage) */
-export function schemaRequest(mode: string | undefined, own: Record<string, unknown>): SchemaRequest {
+export function parseSchemaRequest(mode: string | undefined, options: Record<string, unknown>): SchemaRequest {
   if (mode !== undefined && mode !== "local" && mode !== "replicated") {
     throw new MarmotError(
       `Cannot set the schema mode to ${JSON.stringify(mode)}: it must be local or replicated.`,
@@ -19,11 +19,11 @@ export function schemaRequest(mode: string | undefined, own: Record<string, unkn
   }
   const request: SchemaRequest = {
     mode,
-    drop: own.drop as string | undefined,
-    decide: own.decide === true,
-    json: own.json === true,
+    drop: options.drop as string | undefined,
+    decide: options.decide === true,
+    json: options.json === true,
   };
-  if ([request.mode, request.drop, request.decide || undefined].filter((one) => one !== undefined).length > 1) {
+  if ([request.mode, request.drop, request.decide || undefined].filter((action) => action !== undefined).length > 1) {
     throw new MarmotError("Cannot combine a schema mode, --drop and --decide: use only one of them.", EXIT.usage);
   }
   return request;

@@ -5,9 +5,9 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 const TIME = /^(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d)?(?:[.,](\d+))?(?: ?(Z|[+-]\d\d(?::?\d\d)?))?)?$/i;
 const UNITS_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 /** A write reaches the store within seconds, or within half a minute if another node has to take over archiving. */
-const UNDER_WAY_MS = 120_000;
+const MAX_ARCHIVE_DELAY_MS = 120_000;
 /** Marmot prints times from the broker's clock, which may be ahead of the local clock by this much. */
-const CLOCKS_MS = 60_000;
+const MAX_CLOCK_SKEW_MS = 60_000;
 
 /**
  * Parses a time into milliseconds since the Unix epoch.
@@ -15,26 +15,26 @@ const CLOCKS_MS = 60_000;
  * @param text a time such as 2026-01-31T12:00 (UTC unless it has an offset), or an age such as 90s, 15m, 2h or 3d
  * @throws MarmotError (usage)
  */
-export function timeOf(flag: string, text: string, now: number = Date.now()): number {
-  const cannot = (state: string) => new MarmotError(`Cannot use ${flag} ${text}: ${state}.`, EXIT.usage);
+export function parseTimeArgument(flag: string, text: string, now: number = Date.now()): number {
+  const invalid = (reason: string) => new MarmotError(`Cannot use ${flag} ${text}: ${reason}.`, EXIT.usage);
   const [, count, unit] = /^(\d+)([smhd])$/.exec(text) ?? [];
   if (unit !== undefined) return Math.max(0, now - Number(count) * UNITS_MS[unit]!);
   const [, day, minute = "00:00", second = ":00", fraction = "0", zone = "Z"] = TIME.exec(text) ?? [];
-  if (day === undefined) throw cannot("it must be a time such as 2026-01-31T12:00 or an age such as 2h");
+  if (day === undefined) throw invalid("it must be a time such as 2026-01-31T12:00 or an age such as 2h");
   const local = Date.parse(`${day}T${minute}${second}.${fraction.slice(0, 3).padEnd(3, "0")}Z`);
   // Date.parse accepts February 30 and returns a day in March.
-  const isThere = Number.isFinite(local) && new Date(local).toISOString().startsWith(`${day}T${minute}`);
-  const time = local - offsetOf(zone);
-  if (!isThere || !Number.isFinite(time)) throw cannot("the date, time or offset is out of range");
-  if (time <= now + CLOCKS_MS) return Math.max(0, time);
-  const said = new Date(now).toISOString().slice(0, 16);
-  throw cannot(
-    `it is in the future. The current time is ${said} UTC. Times are in UTC unless they have an offset such as +02:00`,
+  const isValidDate = Number.isFinite(local) && new Date(local).toISOString().startsWith(`${day}T${minute}`);
+  const time = local - parseUtcOffset(zone);
+  if (!isValidDate || !Number.isFinite(time)) throw invalid("the date, time or offset is out of range");
+  if (time <= now + MAX_CLOCK_SKEW_MS) return Math.max(0, time);
+  const currentTime = new Date(now).toISOString().slice(0, 16);
+  throw invalid(
+    `it is in the future. The current time is ${currentTime} UTC. Times are in UTC unless they have an offset such as +02:00`,
   );
 }
 
 /** Parses Z, +02, +0200 or +02:00 into milliseconds. Returns NaN if the offset is out of range. */
-function offsetOf(zone: string): number {
+function parseUtcOffset(zone: string): number {
   const [, sign, hours = "0", minutes = "0"] = /^([+-])(\d\d):?(\d\d)?$/.exec(zone) ?? [];
   const size = Number(hours) < 24 && Number(minutes) < 60 ? (Number(hours) * 60 + Number(minutes)) * 60_000 : NaN;
   return sign === "-" ? -size : size;
@@ -45,12 +45,12 @@ function offsetOf(zone: string): number {
  * @param at the requested time, in milliseconds since the Unix epoch
  * @param until the ISO 8601 time up to which the backup is complete, or undefined if it covers the request
  */
-export function missingUntil(at: number, until: string | undefined): string | undefined {
+export function describeMissingPeriod(at: number, until: string | undefined): string | undefined {
   const now = Date.now();
   const wanted = Math.min(at, now);
   if (until === undefined || Date.parse(until) >= wanted) return undefined;
   const time = new Date(wanted).toISOString();
-  const advice = wanted > now - UNDER_WAY_MS
+  const advice = wanted > now - MAX_ARCHIVE_DELAY_MS
     ? "Recent changes may still be uploading; restore again in a minute"
     : "If a node is still running, start it with --store to archive the changes left in the streams, then restore again";
   return `the store has no changes between ${until} and ${time}. Any writes in that period are NOT in the restored ` +

@@ -8,11 +8,11 @@ export function usage(message: string): MarmotError {
   return new MarmotError(message, EXIT.usage);
 }
 
-export function usageError(error: CommanderError, options: readonly Option[]): MarmotError {
+export function translateCommanderError(error: CommanderError, options: readonly Option[]): MarmotError {
   const [, quoted = ""] = /'([^']*)'/.exec(error.message) ?? [];
-  if (error.code === "commander.unknownOption") return unknownFlag(quoted, options);
+  if (error.code === "commander.unknownOption") return unknownFlagError(quoted, options);
   if (error.code === "commander.optionMissingArgument") {
-    return missingValue(quoted);
+    return missingValueError(quoted);
   }
   // Commander reports `help UNKNOWN` with this code.
   if (error.code === "commander.help") {
@@ -22,30 +22,30 @@ export function usageError(error: CommanderError, options: readonly Option[]): M
 }
 
 /** @param flags the option in Commander's notation, such as `--db-path <FILE>` */
-export function missingValue(flags: string, next?: string): MarmotError {
+export function missingValueError(flags: string, next?: string): MarmotError {
   const [name = "", placeholder = ""] = flags.replace(/[<>]/g, "").split(" ");
   const other = next === undefined ? "" : `, or ${name}=${next} if that is the intended value`;
   return usage(`Cannot use ${name}: its value is missing. Use ${name} ${placeholder}${other}.`);
 }
 
-function unknownFlag(word: string, options: readonly Option[]): MarmotError {
+function unknownFlagError(word: string, options: readonly Option[]): MarmotError {
   const name = word.replace(/^-+/, "").replace(/=.*/s, "");
-  const shown = word.replace(/=.*/s, "");
+  const flag = word.replace(/=.*/s, "");
   const secret = OPTIONS.find((option) => option.noFlag && option.flag === name);
   if (secret !== undefined) {
     return usage(
-      `Cannot use ${shown}: other processes can read secrets on a command line. ` +
+      `Cannot use ${flag}: other processes can read secrets on a command line. ` +
         `Use --${secret.flag}-file, the variable ${secret.variable}, or ${secret.tomlKey} in the configuration file.`,
     );
   }
   const names = options.filter((option) => !option.hidden).map((option) => option.name());
-  if (names.includes(name)) return usage(`Cannot use ${shown} here: it belongs to another command. See marmot --help.`);
-  const meant = suggest(name, names);
-  const hint = meant === undefined ? "See marmot --help." : `Did you mean --${meant}?`;
-  return usage(`Cannot use ${shown}: there is no such flag. ${hint}`);
+  if (names.includes(name)) return usage(`Cannot use ${flag} here: it belongs to another command. See marmot --help.`);
+  const suggestion = suggest(name, names);
+  const hint = suggestion === undefined ? "See marmot --help." : `Did you mean --${suggestion}?`;
+  return usage(`Cannot use ${flag}: there is no such flag. ${hint}`);
 }
 
-export function excess(word: string, commands: readonly string[]): MarmotError {
+export function unexpectedArgumentError(word: string, commands: readonly string[]): MarmotError {
   const hint = didYouMean(word, commands) || ` To name a database, use --db-path ${word}.`;
   return usage(`Cannot parse ${JSON.stringify(word)}: it is neither a command nor a flag.${hint}`);
 }

@@ -7,7 +7,7 @@ export interface VerifyOptions {
   readonly from: string | undefined;
 }
 
-export type VerifyRequested =
+export type VerifyInvocation =
   | ({ readonly command: "verify"; readonly json: boolean } & VerifyOptions)
   | { readonly command: "verify-restore"; readonly json: boolean };
 
@@ -15,11 +15,11 @@ export type VerifyRequested =
  * Validates the options that Commander parsed.
  * @throws MarmotError (usage)
  */
-export function verifyRequested(own: Record<string, unknown>): VerifyRequested {
-  const json = own.json === true;
-  const [table, from] = [own.table, own.from] as (string | undefined)[];
-  const isRepair = own.repair === true;
-  if (own.restore === true) {
+export function parseVerifyInvocation(options: Record<string, unknown>): VerifyInvocation {
+  const json = options.json === true;
+  const [table, from] = [options.table, options.from] as (string | undefined)[];
+  const isRepair = options.repair === true;
+  if (options.restore === true) {
     if (table === undefined && from === undefined && !isRepair) return { command: "verify-restore", json };
     throw usage(
       "Cannot use --restore with --table, --repair or --from: it tests the backup and does not compare tables.",

@@ -1,65 +1,65 @@
 /** `marmot cluster`: changes the number of brokers in an automatically formed cluster. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
-import { readMember } from "../../state/membership_file.ts";
-import { type BrokersFact, changeFact, CLUSTER_SIZES, type ClusterSize } from "../../broker/server/cluster_topology.ts";
-import { brokerFiles, readState } from "../../broker/server/files.ts";
+import { readMemberFile } from "../../state/membership_file.ts";
+import { type BrokerTopology, updateTopology, CLUSTER_SIZES, type ClusterSize } from "../../broker/server/cluster_topology.ts";
+import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { type Asking, withBroker } from "./nodes.ts";
+import { type CommandContext, withBroker } from "./nodes.ts";
 import { takeOver } from "./cluster_take_over.ts";
 import type { ClusterRequest } from "../args/requests.ts";
 
-const LOOK_MS = 500;
-const PATIENCE_MS = 60_000;
+const POLL_INTERVAL_MS = 500;
+const REGISTRY_TIMEOUT_MS = 60_000;
 /** How long to keep trying to connect, which must cover a leader election. */
-const ELECTION_MS = 20_000;
+const CONNECT_TIMEOUT_MS = 20_000;
 
 /**
  * Runs `shrink`, `grow` or `take-over` and returns the text to print.
  * @throws MarmotError if the action is not possible for this cluster
  */
 export async function cluster(
-  asking: Asking,
+  context: CommandContext,
   { action, force, brokers }: ClusterRequest,
-  say: (line: string) => void,
+  reportProgress: (line: string) => void,
 ): Promise<string> {
-  if (action === "take-over") return await takeOver(asking.dbPath, force);
-  const size = brokers === undefined ? undefined : sizeOf(brokers);
-  const { folder } = findDatabase(asking.dbPath, false);
-  return await withBroker(asking, async ({ registry }) => {
+  if (action === "take-over") return await takeOver(context.dbPath, force);
+  const size = brokers === undefined ? undefined : parseClusterSize(brokers);
+  const { folder } = findDatabase(context.dbPath, false);
+  return await withBroker(context, async ({ registry }) => {
     // Retry, because the brokers may be electing a leader or restarting.
-    const change = (wanted: Change) => {
-      return retryBroker(() => changeFact(registry, wanted), asking.runtime.clock, asking.signal, PATIENCE_MS);
+    const changeTopology = (wanted: TopologyUpdate) => {
+      return retryBroker(() => updateTopology(registry, wanted), context.runtime.clock, context.signal, REGISTRY_TIMEOUT_MS);
     };
-    const { cluster } = await change(asIs);
-    if (cluster === undefined && (await readState(brokerFiles(folder)))?.mode === "cluster") throw byHand(action);
+    const { cluster } = await changeTopology(keepTopology);
+    if (cluster === undefined && (await readBrokerState(getBrokerFiles(folder)))?.mode === "cluster") throw staticClusterError(action);
     const single = action === "shrink";
-    const { size: wanted } = await change((fact) => ({ ...fact, single, size: size ?? fact.size }));
-    if (!single) return GROWS[wanted];
-    const isFirst = readMember(folder) === undefined;
-    const first = isFirst ? "this node" : cluster?.members[0]?.name ?? "the first node";
-    if (cluster?.ready !== true) return `The cluster will keep a single broker, on ${first}.`;
+    const { size: wanted } = await changeTopology((topology) => ({ ...topology, single, size: size ?? topology.size }));
+    if (!single) return GROW_MESSAGES[wanted];
+    const isSeed = readMemberFile(folder) === undefined;
+    const seedName = isSeed ? "this node" : cluster?.members[0]?.name ?? "the first node";
+    if (cluster?.ready !== true) return `The cluster will keep a single broker, on ${seedName}.`;
     // This node cannot wait for completion, because it is connected to one of the brokers that will stop.
-    if (!isFirst) {
-      return `All streams will move to the broker on ${first} as soon as it is running. The other brokers will then stop.`;
+    if (!isSeed) {
+      return `All streams will move to the broker on ${seedName} as soon as it is running. The other brokers will then stop.`;
     }
-    say("Moving all streams to this node's broker. Applications can keep running.");
-    for (let fact = await change(asIs); fact.cluster !== undefined; fact = await change(asIs)) {
-      if (!fact.single) return "The shrink was canceled by a concurrent `marmot cluster grow`.";
-      await asking.runtime.clock.sleep(LOOK_MS, asking.signal);
+    reportProgress("Moving all streams to this node's broker. Applications can keep running.");
+    for (let topology = await changeTopology(keepTopology); topology.cluster !== undefined; topology = await changeTopology(keepTopology)) {
+      if (!topology.single) return "The shrink was canceled by a concurrent `marmot cluster grow`.";
+      await context.runtime.clock.sleep(POLL_INTERVAL_MS, context.signal);
     }
     return "This node now runs the only broker. To undo this, run `marmot cluster grow`.";
-  }, ELECTION_MS);
+  }, CONNECT_TIMEOUT_MS);
 }
 
-const GROWS: Readonly<Record<ClusterSize, string>> = {
+const GROW_MESSAGES: Readonly<Record<ClusterSize, string>> = {
   3: "A three-broker cluster will form as soon as three nodes can reach each other. It tolerates the loss of any one.",
   5: "A five-broker cluster will form as soon as five nodes can reach each other. Each stores all streams, " +
     "so it tolerates the loss of any two.",
 };
 
 /** Parses the value of --brokers. Throws a usage error for an unsupported size. */
-function sizeOf(brokers: string): ClusterSize {
+function parseClusterSize(brokers: string): ClusterSize {
   const size = CLUSTER_SIZES.find((size) => String(size) === brokers);
   if (size !== undefined) return size;
   const text = JSON.stringify(brokers);
@@ -71,11 +71,11 @@ function sizeOf(brokers: string): ClusterSize {
   );
 }
 
-type Change = (fact: BrokersFact) => BrokersFact;
+type TopologyUpdate = (topology: BrokerTopology) => BrokerTopology;
 
-const asIs: Change = (fact) => fact;
+const keepTopology: TopologyUpdate = (topology) => topology;
 
-function byHand(action: ClusterRequest["action"]): MarmotError {
+function staticClusterError(action: ClusterRequest["action"]): MarmotError {
   return new MarmotError(
     `Cannot ${action} the cluster: its brokers are configured statically with --cluster-peers. ` +
       "To return to a single broker, see docs/guides/topologies.md.",

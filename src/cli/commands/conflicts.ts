@@ -1,8 +1,8 @@
 /** `marmot conflicts`: lists or restores changes that lost a conflict. */
-import { droppedConflicts, formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
-import { STDERR, writeNow } from "../../runtime/stdio.ts";
+import { readDroppedConflictCount, formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
+import { STDERR, writeStdio } from "../../runtime/stdio.ts";
 import { describeDroppedConflicts } from "../../state/status.ts";
-import { timeOf } from "../args/timestamps.ts";
+import { parseTimeArgument } from "../args/timestamps.ts";
 import type { ConflictsRequest } from "../args/requests.ts";
 
 /**
@@ -17,13 +17,13 @@ export async function conflicts(
   if (restore.length > 0) return (await restoreConflicts(dbPath, restore)).join("\n");
   const found = await listConflicts(dbPath, {
     table,
-    since: since === undefined ? undefined : timeOf("--since", since),
+    since: since === undefined ? undefined : parseTimeArgument("--since", since),
   });
-  const dropped = droppedConflicts(dbPath);
+  const dropped = readDroppedConflictCount(dbPath);
   if (dropped === 0) return json ? toJson(found) : formatConflicts(found);
   const warning = `Not listed: ${describeDroppedConflicts(dropped)}.`;
   if (!json) return `${formatConflicts(found)}\n${warning}`;
   // The JSON output is an array, which has no place for the count.
-  writeNow(STDERR, `# ${warning}\n`);
+  writeStdio(STDERR, `# ${warning}\n`);
   return toJson(found);
 }

@@ -3,52 +3,52 @@ import process from "node:process";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { BrokerUnreachableError } from "../../core/errors.ts";
-import { readMember } from "../../state/membership_file.ts";
+import { readMemberFile } from "../../state/membership_file.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { parseStoredFlags } from "../../config/stored_flags.ts";
 import { connectServer } from "../../app/broker_provider.ts";
-import { recallJoin } from "../../app/join_info.ts";
-import { flagsOf } from "../../app/join_by_invitation.ts";
+import { readJoinInfo } from "../../app/join_info.ts";
+import { buildMemberFlags } from "../../app/join_by_invitation.ts";
 import { readConfig } from "../../app/resolve_config.ts";
 
 /** A logger that discards all messages. */
-export const QUIET: Log = { debug() {}, info() {}, warn() {}, error() {} };
+export const SILENT_LOG: Log = { debug() {}, info() {}, warn() {}, error() {} };
 
 /**
  * Connects to the configured NATS server or, by default, to the broker that the node last used.
  * @returns undefined if no server is configured and Marmot has never run on the database
  */
-export async function connectOwnBroker(
+export async function connectNodeBroker(
   given: EffectiveConfig,
   dbPath: string,
   signal: AbortSignal,
 ): Promise<Broker | undefined> {
-  if (given.config.natsUrl.length > 0) return await connectServer(given, QUIET, signal);
-  const effective = await remembered(dbPath);
+  if (given.config.natsUrl.length > 0) return await connectServer(given, SILENT_LOG, signal);
+  const effective = await loadSavedConnection(dbPath);
   if (effective === undefined) return undefined;
   try {
-    return await connectServer(effective, QUIET, signal);
+    return await connectServer(effective, SILENT_LOG, signal);
   } catch (error) {
-    throw error instanceof BrokerUnreachableError ? inOwnWords(error, dbPath) : error;
+    throw error instanceof BrokerUnreachableError ? explainUnreachableBroker(error, dbPath) : error;
   }
 }
 
 /** Rewords the error for an embedded broker, where the operator has configured no address that could be checked. */
-function inOwnWords(error: BrokerUnreachableError, dbPath: string): BrokerUnreachableError {
+function explainUnreachableBroker(error: BrokerUnreachableError, dbPath: string): BrokerUnreachableError {
   const place = findDatabase(dbPath, false);
-  if (readMember(place.folder) !== undefined || recallJoin(dbPath)?.isOwn !== true) return error;
-  const state = isRunning(place)
+  if (readMemberFile(place.folder) !== undefined || readJoinInfo(dbPath)?.isOwn !== true) return error;
+  const reason = isRunning(place)
     ? "this node's broker is not responding. Try again shortly, or check the node's log"
     : `Marmot is not running on ${dbPath}, so its embedded broker is down. Start Marmot first`;
-  return new BrokerUnreachableError(`Cannot query the cluster: ${state}.`, { cause: error.cause });
+  return new BrokerUnreachableError(`Cannot query the cluster: ${reason}.`, { cause: error.cause });
 }
 
 /** Loads the connection settings that the node saved in its data directory, for an embedded or remote broker. */
-async function remembered(dbPath: string): Promise<EffectiveConfig | undefined> {
+async function loadSavedConnection(dbPath: string): Promise<EffectiveConfig | undefined> {
   const { folder } = findDatabase(dbPath, false);
-  const member = readMember(folder);
-  const flags = member === undefined ? recallJoin(dbPath)?.flags : flagsOf(folder, member);
+  const member = readMemberFile(folder);
+  const flags = member === undefined ? readJoinInfo(dbPath)?.flags : buildMemberFlags(folder, member);
   if (flags === undefined || !flags.includes("--nats-url")) return undefined;
   return await readConfig({ ...parseStoredFlags(flags), dbPath }, { variables: process.env, directory: process.cwd() });
 }

@@ -4,21 +4,21 @@ import { arch, availableParallelism, freemem, platform, release, totalmem } from
 import { dirname, resolve } from "node:path";
 import { printConfig } from "../../config/print.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import { brokerFolder } from "../../broker/server/cluster_topology.ts";
-import { brokerFiles } from "../../broker/server/files.ts";
-import { freeBytes } from "../../broker/server/disk_space.ts";
-import { DATABASE_FILES, findDatabase, readIfThere } from "../../state/data_directory.ts";
+import { resolveBrokerDirectory } from "../../broker/server/cluster_topology.ts";
+import { getBrokerFiles } from "../../broker/server/files.ts";
+import { readFreeBytes } from "../../broker/server/disk_space.ts";
+import { DATABASE_FILE_SUFFIXES, findDatabase, readIfExists } from "../../state/data_directory.ts";
 import { listNodes } from "../../cluster/node_directory.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { describeDatabase } from "../../sqlite/catalog/diagnostics.ts";
 import { readStatus } from "../../state/status.ts";
-import { type Asking, withBroker } from "./nodes.ts";
-import { versionText } from "./version.ts";
+import { type CommandContext, withBroker } from "./nodes.ts";
+import { formatVersions } from "./version.ts";
 
-const NAME = "marmot-diagnosis.json";
+const DEFAULT_FILE_NAME = "marmot-diagnosis.json";
 const BUSY_TIMEOUT_MS = 5_000;
 /** The number of lines to include from the end of the embedded broker's log. */
-const LOG_LINES = 200;
+const MAX_LOG_LINES = 200;
 /** Only the owner may read the file, because it contains table and host names. */
 const FILE_MODE = 0o600;
 
@@ -26,30 +26,30 @@ const FILE_MODE = 0o600;
  * Writes the diagnostics file and returns instructions for the operator.
  * @throws MarmotError if the database does not exist or the file cannot be written
  */
-export async function diagnose(asking: Asking, to: string | undefined, toJson: (value: unknown) => string) {
-  const { effective, dbPath } = asking;
+export async function diagnose(context: CommandContext, to: string | undefined, toJson: (value: unknown) => string) {
+  const { effective, dbPath } = context;
   const place = findDatabase(dbPath, false);
-  const path = resolve(to ?? NAME);
+  const path = resolve(to ?? DEFAULT_FILE_NAME);
   const report = {
     time: new Date().toISOString(),
-    versions: versionText().split("\n"),
-    machine: await found(async () => {
+    versions: formatVersions().split("\n"),
+    machine: await collectSection(async () => {
       const memory = { total: totalmem(), free: freemem() };
       return {
         system: `${platform()} ${release()} ${arch()}`,
         cores: availableParallelism(),
         memory,
-        disk: await freeBytes(dirname(place.dbPath)),
+        disk: await readFreeBytes(dirname(place.dbPath)),
       };
     }),
     configuration: printConfig(effective).split("\n").filter((line) => line !== ""),
-    files: DATABASE_FILES.map((suffix) => {
+    files: DATABASE_FILE_SUFFIXES.map((suffix) => {
       const file = statSync(place.dbPath + suffix, { throwIfNoEntry: false });
       return file && { name: `database${suffix}`, bytes: file.size, mode: file.mode.toString(8), changed: file.mtime };
     }).filter((file) => file !== undefined),
-    status: await found(() => readStatus(dbPath)),
-    nodes: await found(() => withBroker(asking, (broker) => listNodes(broker, asking.runtime, asking.signal))),
-    database: await found(() => {
+    status: await collectSection(() => readStatus(dbPath)),
+    nodes: await collectSection(() => withBroker(context, (broker) => listNodes(broker, context.runtime, context.signal))),
+    database: await collectSection(() => {
       const db = openDatabase(place.dbPath, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
       try {
         return describeDatabase(db, effective.config.rowidTables);
@@ -57,8 +57,8 @@ export async function diagnose(asking: Asking, to: string | undefined, toJson: (
         db.close();
       }
     }),
-    broker_log: await found(() =>
-      readIfThere(brokerFiles(brokerFolder(place.folder)).log)?.trimEnd().split("\n").slice(-LOG_LINES)
+    broker_log: await collectSection(() =>
+      readIfExists(getBrokerFiles(resolveBrokerDirectory(place.folder)).log)?.trimEnd().split("\n").slice(-MAX_LOG_LINES)
     ),
   };
   try {
@@ -72,9 +72,9 @@ export async function diagnose(asking: Asking, to: string | undefined, toJson: (
 }
 
 /** Collects one section of the report. A failure is recorded in the section, since it may be the bug being reported. */
-async function found(look: () => unknown): Promise<unknown> {
+async function collectSection(collect: () => unknown): Promise<unknown> {
   try {
-    return await look();
+    return await collect();
   } catch (error) {
     return { error: errorMessage(error) };
   }

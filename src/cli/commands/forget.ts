@@ -1,15 +1,15 @@
 /** `marmot forget`: revokes a node's access and removes the node from the node directory. */
 import { publishRevocation, readAccess } from "../../broker/gateway/access_registry.ts";
-import { revocationProgress } from "../../broker/gateway/revocation_progress.ts";
-import { DoorFolder } from "../../broker/gateway/store.ts";
-import { type BrokersFact, readFact, withdraw } from "../../broker/server/cluster_topology.ts";
-import { type ListedNode, listNodes, removeFromRoll } from "../../cluster/node_directory.ts";
+import { computeRevocationProgress } from "../../broker/gateway/revocation_progress.ts";
+import { GatewayStore } from "../../broker/gateway/store.ts";
+import { type BrokerTopology, readTopology, withdrawCandidate } from "../../broker/server/cluster_topology.ts";
+import { type ListedNode, listNodes, removeFromDirectory } from "../../cluster/node_directory.ts";
 import type { Registry } from "../../core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { readMember } from "../../state/membership_file.ts";
+import { readMemberFile } from "../../state/membership_file.ts";
 import { awaitConfirmation } from "./invitations.ts";
-import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
+import { type CommandContext, findNodeByName, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
 
 const REPLACE_SECRET = "Run `marmot cluster shrink`, forget the node, then run `marmot cluster grow`";
 const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
@@ -19,32 +19,32 @@ const SEE_MANUAL = 'See "Revoking access" in docs/guides/security.md';
  * @param name A prefix of the node's ID, or its host and database path.
  * @throws MarmotError if the node cannot be locked out, or if a gateway does not confirm the revocation
  */
-export async function forget(asking: Asking, name: string, force: boolean): Promise<string> {
-  return await withBroker(asking, async (broker) => {
+export async function forget(context: CommandContext, name: string, force: boolean): Promise<string> {
+  return await withBroker(context, async (broker) => {
     const { registry } = broker;
-    const nodes = await listNodes(broker, asking.runtime, asking.signal);
-    const node = nodeCalled(name, nodes, `forget ${name}`);
-    const { folder } = findDatabase(asking.dbPath, false);
+    const nodes = await listNodes(broker, context.runtime, context.signal);
+    const node = findNodeByName(name, nodes, `forget ${name}`);
+    const { folder } = findDatabase(context.dbPath, false);
     const reject = (reason: string | undefined) => {
       if (reason !== undefined) throw new MarmotError(`Cannot forget ${name}: ${reason}.`, EXIT.refused);
     };
-    reject(brokerObstacle(node, await readFact(registry), force));
-    reject(nodeObstacle(node, nodes, readMember(folder)?.key, force));
+    reject(brokerObstacle(node, await readTopology(registry), force));
+    reject(nodeObstacle(node, nodes, readMemberFile(folder)?.key, force));
     const lines = node.key === undefined
       ? [
         `Forgot ${node.name} in the node list only. No access was revoked: the node did not join by invitation, and can ` +
         "reconnect until you replace the credentials that it uses.",
       ]
-      : [`Forgot ${node.name}.`, ...await revokeKey(asking, registry, node.key, nodes)];
+      : [`Forgot ${node.name}.`, ...await revokeKey(context, registry, node.key, nodes)];
     // The cluster may have selected the node as a broker since the first check.
-    const brokers = await readFact(registry);
+    const brokers = await readTopology(registry);
     reject(brokerObstacle(node, brokers, force));
     if (knowsClusterSecret(node, brokers)) {
       lines.push(
         `Warning: the machine is NOT locked out, because it still has the brokers' shared secret. ${SEE_MANUAL}.`,
       );
     }
-    await removeFromRoll(registry, [node.id]);
+    await removeFromDirectory(registry, [node.id]);
     if (node.pending > 0) {
       lines.push(`${node.pending} changes that existed only on that node at ${node.time} are lost.`);
     }
@@ -55,7 +55,7 @@ export async function forget(asking: Asking, name: string, force: boolean): Prom
 type NodeIdentity = Pick<ListedNode, "key" | "name" | "server">;
 
 /** Returns why a current or former broker node cannot be forgotten. Revoking its key would not block its routes. */
-export function brokerObstacle(node: NodeIdentity, brokers: BrokersFact, force: boolean): string | undefined {
+export function brokerObstacle(node: NodeIdentity, brokers: BrokerTopology, force: boolean): string | undefined {
   if (brokers.cluster?.members.some(({ key }) => key === node.key)) {
     return `it runs one of the cluster's brokers and has their shared secret. ${REPLACE_SECRET}`;
   }
@@ -64,7 +64,7 @@ export function brokerObstacle(node: NodeIdentity, brokers: BrokersFact, force: 
     `${node.key === undefined ? SEE_MANUAL : REPLACE_SECRET}. If its disk was destroyed or erased, use --force instead`;
 }
 
-function knowsClusterSecret({ key, name, server }: NodeIdentity, { cluster, servers }: BrokersFact): boolean {
+function knowsClusterSecret({ key, name, server }: NodeIdentity, { cluster, servers }: BrokerTopology): boolean {
   if (cluster?.ready !== true) return false;
   if (key !== undefined) return key in servers;
   // The seed node reports no key.
@@ -96,25 +96,25 @@ function nodeObstacle(
 
 /** Returns the lines to print, once every running gateway has confirmed the revocation. */
 async function revokeKey(
-  asking: Asking,
+  context: CommandContext,
   registry: Registry,
   key: string,
   nodes: readonly ListedNode[],
 ): Promise<string[]> {
-  const { folder } = findDatabase(asking.dbPath, false);
-  const store = new DoorFolder(folder);
+  const { folder } = findDatabase(context.dbPath, false);
+  const store = new GatewayStore(folder);
   const isInviter = store.admittedKeys().includes(key);
   const reported = Object.values((await readAccess(registry)).gateways).flatMap(({ invitations }) => invitations);
   const voided = [...reported, ...store.activeInvitations(Date.now())].filter(({ used }) => used.includes(key));
   await publishRevocation(registry, key);
   // The local Marmot process may be an older version, which only watches its files.
   if (isInviter) store.revoke([key]);
-  await withdraw(registry, key);
+  await withdrawCandidate(registry, key);
   const running = nodes.filter(({ state }) => state === "runs");
-  const isRemovedAtSeed = isInviter && readMember(folder) === undefined;
-  const { unconfirmed, offline } = await awaitConfirmation(asking, async () => {
-    const [access, brokers] = await Promise.all([readAccess(registry), readFact(registry)]);
-    return revocationProgress(key, { access, brokers, running, isRemovedAtSeed });
+  const isRemovedAtSeed = isInviter && readMemberFile(folder) === undefined;
+  const { unconfirmed, offline } = await awaitConfirmation(context, async () => {
+    const [access, brokers] = await Promise.all([readAccess(registry), readTopology(registry)]);
+    return computeRevocationProgress(key, { access, brokers, running, isRemovedAtSeed });
   }, ({ unconfirmed }) => unconfirmed.length === 0);
   if (unconfirmed.length > 0) {
     throw new MarmotError(
@@ -126,12 +126,12 @@ async function revokeKey(
     );
   }
   // The node may have volunteered as a broker again before it was disconnected.
-  await withdraw(registry, key);
+  await withdrawCandidate(registry, key);
   return [
     "Its key and the invitation that it used are revoked.",
     ...new Set(
       voided.map(({ id }) =>
-        `Invitation ${id.slice(0, SHOWN_ID)} had uses left. New nodes need a new one from \`marmot invite\`.`
+        `Invitation ${id.slice(0, SHORT_ID_LENGTH)} had uses left. New nodes need a new one from \`marmot invite\`.`
       ),
     ),
     ...offline.map((name) => `${name} is offline and will apply the revocation when it returns.`),

@@ -5,44 +5,44 @@ import {
   publishRevocation,
   readAccess,
 } from "../../broker/gateway/access_registry.ts";
-import { DoorFolder } from "../../broker/gateway/store.ts";
-import { readFact } from "../../broker/server/cluster_topology.ts";
-import { nameOfHere } from "../../app/local_addresses.ts";
+import { GatewayStore } from "../../broker/gateway/store.ts";
+import { readTopology } from "../../broker/server/cluster_topology.ts";
+import { formatNodeName } from "../../app/local_addresses.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { readMember } from "../../state/membership_file.ts";
-import { aligned, type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
+import { readMemberFile } from "../../state/membership_file.ts";
+import { alignColumns, type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
 
 const CONFIRMATION_TIMEOUT_MS = 15_000;
 const POLL_INTERVAL_MS = 100;
-const ID_PREFIX = new RegExp(`^[0-9a-f]{${SHOWN_ID},64}$`);
+const ID_PREFIX = new RegExp(`^[0-9a-f]{${SHORT_ID_LENGTH},64}$`);
 
 /** Revokes the invitation with this ID or, without an ID, lists the invitations. */
-export function manageInvitations(asking: Asking, revokeId: string | undefined): Promise<string> {
-  return revokeId === undefined ? listInvitations(asking) : revokeInvitation(asking, revokeId);
+export function manageInvitations(context: CommandContext, revokeId: string | undefined): Promise<string> {
+  return revokeId === undefined ? listInvitations(context) : revokeInvitation(context, revokeId);
 }
 
 /** Returns a table of the invitations that can still be used. */
-async function listInvitations(asking: Asking): Promise<string> {
-  const { folder, dbPath } = findDatabase(asking.dbPath, false);
+async function listInvitations(context: CommandContext): Promise<string> {
+  const { folder, dbPath } = findDatabase(context.dbPath, false);
   const [access, { cluster }] = await withBroker(
-    asking,
-    ({ registry }) => Promise.all([readAccess(registry), readFact(registry)]),
+    context,
+    ({ registry }) => Promise.all([readAccess(registry), readTopology(registry)]),
   );
-  const store = new DoorFolder(folder);
+  const store = new GatewayStore(folder);
   const now = Date.now();
   // The local files are more recent than this gateway's report.
   const localIds = new Set(store.invitations().map(({ id }) => id));
   const rows = [
-    ...store.activeInvitations(now).map((invitation) => ({ ...invitation, issuer: nameOfHere(dbPath) })),
+    ...store.activeInvitations(now).map((invitation) => ({ ...invitation, issuer: formatNodeName(dbPath) })),
     ...reportedInvitations(access).filter(({ id, expires }) => !localIds.has(id) && expires >= now),
   ].filter(({ id, used }) => ![id, ...used].some((entry) => access.revoked.includes(entry)))
     .sort((a, b) => a.expires - b.expires)
     .map((
       { id, issuer, used, uses, expires },
-    ) => [id.slice(0, SHOWN_ID), issuer, `${used.length} of ${uses}`, new Date(expires).toISOString()]);
-  const isSeedListed = readMember(folder) === undefined || Object.values(access.gateways).some(({ isSeed }) => isSeed);
+    ) => [id.slice(0, SHORT_ID_LENGTH), issuer, `${used.length} of ${uses}`, new Date(expires).toISOString()]);
+  const isSeedListed = readMemberFile(folder) === undefined || Object.values(access.gateways).some(({ isSeed }) => isSeed);
   const unlisted = cluster?.ready
     ? cluster.members.filter(({ key }) => !(key in access.gateways)).map(({ name }) => name)
     : isSeedListed
@@ -51,41 +51,41 @@ async function listInvitations(asking: Asking): Promise<string> {
   return [
     ...rows.length === 0
       ? ["No active invitations found."]
-      : aligned([["invitation", "issued by", "used", "expires"], ...rows]),
+      : alignColumns([["invitation", "issued by", "used", "expires"], ...rows]),
     ...unlisted.map((name) => `Invitations issued by ${name} may be missing. Upgrade Marmot there.`),
   ].join("\n");
 }
 
 /** @throws MarmotError (usage) unless the prefix identifies exactly one invitation */
-async function revokeInvitation(asking: Asking, prefix: string): Promise<string> {
+async function revokeInvitation(context: CommandContext, prefix: string): Promise<string> {
   // The argument is not echoed, because it may be the secret invitation itself.
-  if (!ID_PREFIX.test(prefix)) throw usage(`--revoke takes an ID of ${SHOWN_ID} hexadecimal digits`);
+  if (!ID_PREFIX.test(prefix)) throw usageError(`--revoke takes an ID of ${SHORT_ID_LENGTH} hexadecimal digits`);
   const done =
     `Revoked invitation ${prefix}. Nodes that already joined with it remain members; \`marmot forget\` removes them.`;
-  const store = new DoorFolder(findDatabase(asking.dbPath, false).folder);
+  const store = new GatewayStore(findDatabase(context.dbPath, false).folder);
   const local = findByPrefix(store.invitations(), prefix);
   // Only the issuing gateway accepts an invitation, so this needs no broker.
   if (local !== undefined) {
     store.revoke([local.id]);
     return done;
   }
-  return await withBroker(asking, async ({ registry }) => {
+  return await withBroker(context, async ({ registry }) => {
     const access = await readAccess(registry);
     const invitation = findByPrefix(reportedInvitations(access), prefix);
     if (invitation === undefined) {
       if (access.revoked.some((id) => id.startsWith(prefix))) return done;
-      throw usage(`no active invitation has the ID ${prefix}`);
+      throw usageError(`no active invitation has the ID ${prefix}`);
     }
     await publishRevocation(registry, invitation.id);
     const isApplied = (access: Access) => !reportedInvitations(access).some(({ id }) => id === invitation.id);
-    if (isApplied(await awaitConfirmation(asking, () => readAccess(registry), isApplied))) return done;
+    if (isApplied(await awaitConfirmation(context, () => readAccess(registry), isApplied))) return done;
     return `${done}\n${invitation.issuer} did not respond, and will apply the revocation before it admits another node.`;
   });
 }
 
 /** Polls until the state is confirmed or the timeout expires, and returns the last state. */
 export async function awaitConfirmation<T>(
-  { runtime: { clock }, signal }: Asking,
+  { runtime: { clock }, signal }: CommandContext,
   read: () => Promise<T>,
   isConfirmed: (state: T) => boolean,
 ): Promise<T> {
@@ -103,11 +103,11 @@ function reportedInvitations({ gateways }: Access): (IssuedInvitation & { readon
 
 function findByPrefix<T extends IssuedInvitation>(invitations: readonly T[], prefix: string): T | undefined {
   const matches = invitations.filter(({ id }) => id.startsWith(prefix));
-  if (matches.length > 1) throw usage(`${prefix} matches ${matches.map(({ id }) => id).join(" and ")}`);
+  if (matches.length > 1) throw usageError(`${prefix} matches ${matches.map(({ id }) => id).join(" and ")}`);
   return matches[0];
 }
 
-function usage(reason: string): MarmotError {
+function usageError(reason: string): MarmotError {
   return new MarmotError(
     `Cannot revoke the invitation: ${reason}. \`marmot invite --list\` shows the IDs.`,
     EXIT.usage,

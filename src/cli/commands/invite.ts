@@ -2,28 +2,28 @@
 import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { makeCertificates } from "../../broker/gateway/certificate_authority.ts";
-import { DoorFolder, type DoorSettings, invitationId } from "../../broker/gateway/store.ts";
-import { lineOf } from "../../broker/gateway/invitation.ts";
-import { answers } from "../../broker/gateway/client.ts";
-import { PlanFolder } from "../../broker/server/cluster_topology.ts";
-import { type HostPort, hostPort } from "../../broker/server/server_config.ts";
+import { createGatewayCertificates } from "../../broker/gateway/certificate_authority.ts";
+import { GatewayStore, type GatewaySettings, computeInvitationId } from "../../broker/gateway/store.ts";
+import { encodeInvitation } from "../../broker/gateway/invitation.ts";
+import { probeGateway } from "../../broker/gateway/client.ts";
+import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
+import { type HostPort, formatHostPort } from "../../broker/server/server_config.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { addressesOf, doorAddress } from "../../app/local_addresses.ts";
-import { recallJoin } from "../../app/join_info.ts";
+import { listAdvertisedAddresses, getGatewayAddress } from "../../app/local_addresses.ts";
+import { readJoinInfo } from "../../app/join_info.ts";
 import type { InviteRequest } from "../args/requests.ts";
-import { SHOWN_ID } from "./nodes.ts";
+import { SHORT_ID_LENGTH } from "./nodes.ts";
 
 const DEFAULT_EXPIRES = "1h";
 /** How long to wait for the running node to open its gateway. */
 const OPEN_TIMEOUT_MS = 15_000;
-const POLL_MS = 200;
+const POLL_INTERVAL_MS = 200;
 /** A recorded gateway failure may be stale, so it is ignored until the node has had this long to retry. */
-const TRIED_AGAIN_MS = 3_000;
-const IN_USE = /EADDR|address/i;
+const FAILURE_GRACE_MS = 3_000;
+const ADDRESS_ERROR = /EADDR|address/i;
 /** The latest expiry time whose year has four digits. */
-const LATEST = Date.UTC(9999, 0);
+const MAX_EXPIRY_TIME = Date.UTC(9999, 0);
 
 /**
  * Opens the gateway if necessary and creates an invitation.
@@ -37,17 +37,17 @@ export async function invite(
   clock: Clock,
 ): Promise<{ readonly line: string; readonly note: string }> {
   const place = findDatabase(dbPath, false);
-  const uses = numberOf(request.uses ?? "1");
+  const uses = parseUses(request.uses ?? "1");
   const expires = parseDuration(request.expires ?? DEFAULT_EXPIRES);
-  if (expires === undefined) throw usage(`--expires ${request.expires}`, "expected a duration such as 30m or 2h");
+  if (expires === undefined) throw usageError(`--expires ${request.expires}`, "expected a duration such as 30m or 2h");
   const address = request.address === undefined ? undefined : parseHostPort(request.address);
   if (request.address !== undefined && address === undefined) {
-    throw usage(`--address ${request.address}`, "expected HOST:PORT");
+    throw usageError(`--address ${request.address}`, "expected HOST:PORT");
   }
-  const running = recallJoin(place.dbPath);
+  const savedJoinInfo = readJoinInfo(place.dbPath);
   const isClient = config.natsUrl.length > 0 ||
-    running?.flags.some((flag) => flag.startsWith("marmot://")) === true;
-  if (isClient && new PlanFolder(place.folder).read()?.ready !== true) {
+    savedJoinInfo?.flags.some((flag) => flag.startsWith("marmot://")) === true;
+  if (isClient && new ClusterPlanStore(place.folder).read()?.ready !== true) {
     throw new MarmotError(
       "Cannot create an invitation: this node does not run a broker. Run `marmot invite` on a node that does. With " +
         "an external NATS server, use `marmot join-command` instead.",
@@ -60,23 +60,23 @@ export async function invite(
       EXIT.refused,
     );
   }
-  const folder = new DoorFolder(place.folder);
-  const listen = doorAddress({ brokerAddr: config.brokerAddr ?? running?.door });
-  const settings = await openDoor(folder, { ...listen, port: address?.port ?? listen.port }, clock);
-  const until = Date.now() + expires;
-  if (until > LATEST) throw usage(`--expires ${request.expires}`, "the duration is too long");
-  const addresses = address === undefined ? addressesOf(settings.listen) : [hostPort(address)];
-  const secret = folder.invite(uses, until);
-  const line = lineOf({ addresses, authority: settings.authority, secret, expires: until });
+  const folder = new GatewayStore(place.folder);
+  const listen = getGatewayAddress({ brokerAddr: config.brokerAddr ?? savedJoinInfo?.door });
+  const settings = await openGateway(folder, { ...listen, port: address?.port ?? listen.port }, clock);
+  const expiresAt = Date.now() + expires;
+  if (expiresAt > MAX_EXPIRY_TIME) throw usageError(`--expires ${request.expires}`, "the duration is too long");
+  const addresses = address === undefined ? listAdvertisedAddresses(settings.listen) : [formatHostPort(address)];
+  const secret = folder.createInvitation(uses, expiresAt);
+  const line = encodeInvitation({ addresses, authority: settings.authority, secret, expires: expiresAt });
   const forwarded = address !== undefined && address.port !== settings.listen.port;
   const nodes = uses === 1 ? "one node" : `${uses} nodes`;
   const note =
-    `Valid for ${nodes} until ${new Date(until).toISOString()}. Keep it secret. On the other machine, run:\n` +
+    `Valid for ${nodes} until ${new Date(expiresAt).toISOString()}. Keep it secret. On the other machine, run:\n` +
     `marmot --db-path my.db --join INVITATION\nThe new node connects to port ${settings.listen.port} on this machine. ` +
     "Allow that port in the firewall" + (forwarded ? ` and forward ${request.address} to it.` : ".");
   return {
     line,
-    note: `${note}\nIts ID for \`marmot invite --revoke\` is ${invitationId(secret).slice(0, SHOWN_ID)}.`,
+    note: `${note}\nIts ID for \`marmot invite --revoke\` is ${computeInvitationId(secret).slice(0, SHORT_ID_LENGTH)}.`,
   };
 }
 
@@ -84,38 +84,38 @@ export async function invite(
  * Asks the running node to open its gateway and waits until it responds. A gateway that is open or has members keeps
  * its port, because the members depend on it.
  */
-async function openDoor(folder: DoorFolder, listen: HostPort, clock: Clock): Promise<DoorSettings> {
-  const isOpen = ({ listen, authority }: DoorSettings) =>
-    answers(hostPort({ host: "127.0.0.1", port: listen.port }), authority);
-  const known = folder.settings();
-  if (known !== undefined && await isOpen(known)) return known;
-  const stays = known !== undefined && (known.listen.port === listen.port || folder.members().length > 0);
+async function openGateway(folder: GatewayStore, listen: HostPort, clock: Clock): Promise<GatewaySettings> {
+  const isOpen = ({ listen, authority }: GatewaySettings) =>
+    probeGateway(formatHostPort({ host: "127.0.0.1", port: listen.port }), authority);
+  const existing = folder.settings();
+  if (existing !== undefined && await isOpen(existing)) return existing;
+  const keepsSettings = existing !== undefined && (existing.listen.port === listen.port || folder.members().length > 0);
   // Keep the existing settings if possible, because the node may be about to open the gateway with them.
-  const settings = stays ? known : folder.open(listen, known ?? await makeCertificates(Date.now()));
+  const settings = keepsSettings ? existing : folder.saveSettings(listen, existing ?? await createGatewayCertificates(Date.now()));
   let failure: string | undefined;
   for (const start = clock.now(); clock.now() - start < OPEN_TIMEOUT_MS && failure === undefined;) {
     if (await isOpen(settings)) return settings;
-    await clock.sleep(POLL_MS, new AbortController().signal);
-    if (clock.now() - start >= TRIED_AGAIN_MS) failure = folder.failure(settings.listen);
+    await clock.sleep(POLL_INTERVAL_MS, new AbortController().signal);
+    if (clock.now() - start >= FAILURE_GRACE_MS) failure = folder.readListenFailure(settings.listen);
   }
-  throw cannotOpen(settings, failure, folder.members().length > 0);
+  throw gatewayError(settings, failure, folder.members().length > 0);
 }
 
-function cannotOpen({ listen: { port } }: DoorSettings, failure: string | undefined, hasMembers: boolean): MarmotError {
-  const state = `Cannot create an invitation: the gateway could not be opened on port ${port}`;
-  if (failure === undefined) return new MarmotError(`${state}. Check the node's log for the cause.`, EXIT.failure);
+function gatewayError({ listen: { port } }: GatewaySettings, failure: string | undefined, hasMembers: boolean): MarmotError {
+  const summary = `Cannot create an invitation: the gateway could not be opened on port ${port}`;
+  if (failure === undefined) return new MarmotError(`${summary}. Check the node's log for the cause.`, EXIT.failure);
   const advice = hasMembers
     ? "Free that port, because existing members connect to it."
     : "Choose another port with --address HOST:PORT.";
-  return new MarmotError(`${state}: ${failure}.${IN_USE.test(failure) ? ` ${advice}` : ""}`, EXIT.failure);
+  return new MarmotError(`${summary}: ${failure}.${ADDRESS_ERROR.test(failure) ? ` ${advice}` : ""}`, EXIT.failure);
 }
 
-function numberOf(uses: string): number {
+function parseUses(uses: string): number {
   const number = Number(uses);
   if (Number.isInteger(number) && number > 0) return number;
-  throw usage(`--uses ${uses}`, "expected a positive integer");
+  throw usageError(`--uses ${uses}`, "expected a positive integer");
 }
 
-function usage(what: string, state: string): MarmotError {
-  return new MarmotError(`Cannot use ${what}: ${state}.`, EXIT.usage);
+function usageError(option: string, reason: string): MarmotError {
+  return new MarmotError(`Cannot use ${option}: ${reason}.`, EXIT.usage);
 }

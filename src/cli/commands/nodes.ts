@@ -8,18 +8,18 @@ import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts"
 import { type ListedNode, listNodes } from "../../cluster/node_directory.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import { retryBroker } from "../../core/retry.ts";
-import { lastMade, type Made } from "../../backup/snapshot/scheduler.ts";
+import { readLastSnapshot, type SnapshotSummary } from "../../backup/snapshot/scheduler.ts";
 import { readManifests } from "../../backup/snapshot/manifest.ts";
 import { listBrokers, type ListedBroker } from "./nodes_brokers.ts";
-import { connectOwnBroker } from "./connect.ts";
+import { connectNodeBroker } from "./connect.ts";
 
 /** The number of leading digits of an ID that are displayed, which is enough to identify a node. */
-export const SHOWN_ID = 8;
+export const SHORT_ID_LENGTH = 8;
 /** The location reported for snapshots that are kept in the broker. It is part of the JSON output. */
-const KEPT_IN = "the cluster's broker";
+const BROKER_STORE_NAME = "the cluster's broker";
 
 /** The dependencies of a command that operates on a node's cluster. */
-export interface Asking {
+export interface CommandContext {
   readonly effective: EffectiveConfig;
   readonly dbPath: string;
   readonly runtime: Runtime;
@@ -30,19 +30,19 @@ export interface Asking {
  * Returns the nodes, brokers and latest snapshot as text, or the nodes as JSON if `toJson` is given.
  * @throws MarmotError if the broker cannot be queried
  */
-export async function nodes(asking: Asking, toJson: ((value: unknown) => string) | undefined): Promise<string> {
-  const [listed, made] = await withBroker(asking, (broker) =>
+export async function nodes(context: CommandContext, toJson: ((value: unknown) => string) | undefined): Promise<string> {
+  const [listed, snapshots] = await withBroker(context, (broker) =>
     Promise.all([
-      listNodes(broker, asking.runtime, asking.signal),
-      madeSnapshots(broker, asking.signal),
+      listNodes(broker, context.runtime, context.signal),
+      listKnownSnapshots(broker, context.signal),
     ]));
-  const shown = listed.map((node): ShownNode => {
-    const last = made.findLast((one) => one.node === node.id);
+  const shown = listed.map((node): NodeWithSnapshot => {
+    const last = snapshots.findLast((entry) => entry.node === node.id);
     return last === undefined ? node : { ...node, snapshot: last.time, snapshotStore: last.store };
   });
-  const brokers = await listBrokers(asking.dbPath);
+  const brokers = await listBrokers(context.dbPath);
   if (toJson === undefined) {
-    return [nodeTable(shown), ...brokers ? [brokerTable(brokers, shown)] : [], newestIn(made)].join("\n\n");
+    return [formatNodeTable(shown), ...brokers ? [formatBrokerTable(brokers, shown)] : [], describeLatestSnapshot(snapshots)].join("\n\n");
   }
   return toJson(shown.map(({ server, ...node }) => {
     const broker = brokers?.find(({ name }) => name === server);
@@ -50,8 +50,8 @@ export async function nodes(asking: Asking, toJson: ((value: unknown) => string)
   }));
 }
 
-function newestIn(made: readonly Made[]): string {
-  const newest = made.at(-1);
+function describeLatestSnapshot(snapshots: readonly SnapshotSummary[]): string {
+  const newest = snapshots.at(-1);
   if (newest === undefined) return "No snapshot has been taken yet.";
   return `The latest snapshot was taken at ${newest.time} and is stored in ${newest.store}.`;
 }
@@ -62,12 +62,12 @@ function newestIn(made: readonly Made[]): string {
  * @param operation The operation to name in the error message.
  * @throws MarmotError (usage) unless exactly one node matches
  */
-export function nodeCalled(name: string, nodes: readonly ListedNode[], what: string): ListedNode {
-  const found = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
-  const [node] = found;
-  if (node !== undefined && found.length === 1) return node;
-  const state = node === undefined ? "there is no such node" : "more than one node matches";
-  throw new MarmotError(`Cannot ${what}: ${state}. Run \`marmot nodes\` to list the nodes.`, EXIT.usage);
+export function findNodeByName(name: string, nodes: readonly ListedNode[], operation: string): ListedNode {
+  const matches = nodes.filter((node) => node.id.startsWith(name) || node.name === name);
+  const [node] = matches;
+  if (node !== undefined && matches.length === 1) return node;
+  const reason = node === undefined ? "there is no such node" : "more than one node matches";
+  throw new MarmotError(`Cannot ${operation}: ${reason}. Run \`marmot nodes\` to list the nodes.`, EXIT.usage);
 }
 
 /**
@@ -75,13 +75,13 @@ export function nodeCalled(name: string, nodes: readonly ListedNode[], what: str
  * @param connectTimeoutMs How long to retry an unreachable broker, for example during a leader election.
  */
 export async function withBroker<T>(
-  { effective, dbPath, runtime: { clock }, signal }: Asking,
+  { effective, dbPath, runtime: { clock }, signal }: CommandContext,
   action: (broker: Broker) => Promise<T>,
-  patienceMs = 0,
+  connectTimeoutMs = 0,
 ): Promise<T> {
-  const connect = () => connectOwnBroker(effective, dbPath, signal);
+  const connect = () => connectNodeBroker(effective, dbPath, signal);
   // Retry once after a timeout. On a busy machine, a broker that is reloading its configuration responds late.
-  const broker = await retryBroker(connect, clock, signal, patienceMs).catch((error) =>
+  const broker = await retryBroker(connect, clock, signal, connectTimeoutMs).catch((error) =>
     error instanceof BrokerUnreachableError && error.cause instanceof errors.TimeoutError
       ? connect()
       : Promise.reject(error)
@@ -97,56 +97,56 @@ export async function withBroker<T>(
 }
 
 /** Lists the snapshots kept in the broker and the latest one that the registry records for the store, oldest first. */
-async function madeSnapshots({ registry, newest }: Broker, signal: AbortSignal): Promise<readonly Made[]> {
+async function listKnownSnapshots({ registry, newest }: Broker, signal: AbortSignal): Promise<readonly SnapshotSummary[]> {
   const { manifests } = newest === undefined ? { manifests: [] } : await readManifests(newest, signal);
-  const kept = manifests.map(({ node, time }) => ({ node, time, store: KEPT_IN }));
-  const stored = await lastMade(registry);
-  return [...kept, ...stored === undefined ? [] : [stored]].sort((one, other) => one.time < other.time ? -1 : 1);
+  const inBroker = manifests.map(({ node, time }) => ({ node, time, store: BROKER_STORE_NAME }));
+  const stored = await readLastSnapshot(registry);
+  return [...inBroker, ...stored === undefined ? [] : [stored]].sort((entry, other) => entry.time < other.time ? -1 : 1);
 }
 
 /** A node with the time and location of its latest available snapshot. */
-type ShownNode = ListedNode & { readonly snapshot?: string; readonly snapshotStore?: string };
+type NodeWithSnapshot = ListedNode & { readonly snapshot?: string; readonly snapshotStore?: string };
 
-function nodeTable(nodes: readonly ShownNode[]): string {
+function formatNodeTable(nodes: readonly NodeWithSnapshot[]): string {
   if (nodes.length === 0) return "No node has joined the cluster yet.";
-  const most = nodes.map(({ schema }) => schema).toSorted((a, b) => countOf(nodes, b) - countOf(nodes, a))[0];
+  const commonSchema = nodes.map(({ schema }) => schema).toSorted((a, b) => countNodesWithSchema(nodes, b) - countNodesWithSchema(nodes, a))[0];
   const rows = nodes.map((
     { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot },
   ) => [
-    id.slice(0, SHOWN_ID),
+    id.slice(0, SHORT_ID_LENGTH),
     name,
     version,
     state === "runs" ? state : `${state} since ${time}`,
     messages === 0 ? "no" : `${messages} ${messages === 1 ? "message" : "messages"}, ${seconds} s`,
     String(pending),
-    schema === most ? "same" : "differs",
+    schema === commonSchema ? "same" : "differs",
     snapshot ?? "",
   ]);
-  const head = ["node", "location", "version", "state", "behind", "pending", "schema", "snapshot"];
-  const lines = aligned([head, ...rows]);
+  const header = ["node", "location", "version", "state", "behind", "pending", "schema", "snapshot"];
+  const lines = alignColumns([header, ...rows]);
   const stops = nodes.flatMap(({ id, stops }) =>
-    stops.map((reason) => `${id.slice(0, SHOWN_ID)} is stalled: ${reason}`)
+    stops.map((reason) => `${id.slice(0, SHORT_ID_LENGTH)} is stalled: ${reason}`)
   );
   return [...lines, ...stops].join("\n");
 }
 
-function brokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNode[]): string {
+function formatBrokerTable(brokers: readonly ListedBroker[], nodes: readonly ListedNode[]): string {
   const rows = brokers.map(({ name, state, leads, replicas }) => {
     const states = Object.values(replicas);
     const behind = states.filter((replica) => replica === "behind").length;
-    const copies = state === "away" ? "unknown" : behind === 0 ? "complete" : `${behind} behind`;
+    const replicaSummary = state === "away" ? "unknown" : behind === 0 ? "complete" : `${behind} behind`;
     const node = nodes.find(({ server }) => server === name);
-    return [name, node?.id.slice(0, SHOWN_ID) ?? "", state, String(leads.length), String(states.length), copies];
+    return [name, node?.id.slice(0, SHORT_ID_LENGTH) ?? "", state, String(leads.length), String(states.length), replicaSummary];
   });
-  return aligned([["broker", "node", "state", "leads", "streams", "replicas"], ...rows]).join("\n");
+  return alignColumns([["broker", "node", "state", "leads", "streams", "replicas"], ...rows]).join("\n");
 }
 
 /** Pads the cells so that the columns line up, and returns one line per row. */
-export function aligned(rows: readonly (readonly string[])[]): string[] {
+export function alignColumns(rows: readonly (readonly string[])[]): string[] {
   const widths = rows[0]!.map((_, column) => Math.max(...rows.map((row) => row[column]!.length)));
   return rows.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
 }
 
-function countOf(nodes: readonly ListedNode[], schema: string): number {
+function countNodesWithSchema(nodes: readonly ListedNode[], schema: string): number {
   return nodes.filter((node) => node.schema === schema).length;
 }

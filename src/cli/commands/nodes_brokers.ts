@@ -1,11 +1,11 @@
 /** Lists a cluster's embedded brokers for `marmot nodes`, with the streams that each one leads and stores. */
 import { existsSync } from "node:fs";
-import { brokerFolder, PlanFolder } from "../../broker/server/cluster_topology.ts";
-import { hostPort } from "../../broker/server/server_config.ts";
-import { brokerFiles } from "../../broker/server/files.ts";
-import { type Asked, type ClusterView, Overview, type ReplicaState } from "../../broker/server/cluster_view.ts";
+import { resolveBrokerDirectory, ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
+import { formatHostPort } from "../../broker/server/server_config.ts";
+import { getBrokerFiles } from "../../broker/server/files.ts";
+import { type InspectorTarget, type ClusterView, ClusterInspector, type ReplicaState } from "../../broker/server/cluster_view.ts";
 import { findDatabase } from "../../state/data_directory.ts";
-import { recallJoin } from "../../app/join_info.ts";
+import { readJoinInfo } from "../../app/join_info.ts";
 
 /** A broker as it appears in `marmot nodes --json`. The state "away" means that it is unreachable. */
 export interface ListedBroker {
@@ -19,11 +19,11 @@ export interface ListedBroker {
 
 /** Lists the brokers. Returns undefined if this node does not run a clustered broker or the query fails. */
 export async function listBrokers(dbPath: string): Promise<readonly ListedBroker[] | undefined> {
-  const asked = await ownBroker(dbPath);
-  if (asked === undefined || !existsSync(asked.overseerFile)) return undefined;
-  const overview = new Overview(asked);
+  const endpoint = await findLocalBroker(dbPath);
+  if (endpoint === undefined || !existsSync(endpoint.overseerFile)) return undefined;
+  const overview = new ClusterInspector(endpoint);
   try {
-    return brokersIn(await overview.look(true));
+    return summarizeBrokers(await overview.fetchView(true));
   } catch {
     // The node list is still useful without the broker list.
     return undefined;
@@ -33,19 +33,19 @@ export async function listBrokers(dbPath: string): Promise<readonly ListedBroker
 }
 
 /** Returns the settings for querying this node's broker, based on the saved join information. */
-async function ownBroker(dbPath: string): Promise<Asked | undefined> {
+async function findLocalBroker(dbPath: string): Promise<InspectorTarget | undefined> {
   const { folder } = findDatabase(dbPath, false);
-  const flags = recallJoin(dbPath)?.flags ?? [];
+  const flags = readJoinInfo(dbPath)?.flags ?? [];
   const url = flags[flags.indexOf("--nats-url") + 1];
   if (url === undefined || !flags.includes("--nats-url")) return undefined;
-  const overseerFile = brokerFiles(brokerFolder(folder)).overseer;
+  const overseerFile = getBrokerFiles(resolveBrokerDirectory(folder)).systemCredentials;
   const caFile = flags[flags.indexOf("--nats-ca") + 1];
   if (url.startsWith("tls://") && caFile !== undefined) return { url, overseerFile, tls: { caFile } };
   if (!url.startsWith("marmot://")) return { url, overseerFile };
-  return { url: `nats://${hostPort((await new PlanFolder(folder).ports()).clients)}`, overseerFile };
+  return { url: `nats://${formatHostPort((await new ClusterPlanStore(folder).ports()).clients)}`, overseerFile };
 }
 
-function brokersIn({ running, streams }: ClusterView): ListedBroker[] {
+function summarizeBrokers({ running, streams }: ClusterView): ListedBroker[] {
   const names = new Set([...running, ...streams.flatMap(({ replicas }) => Object.keys(replicas))]);
   return [...names].sort().map((name) => ({
     name,

@@ -5,25 +5,25 @@ import type { HttpServer } from "../../http/server.ts";
 import type { Broker } from "../../core/broker_interface.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { pollUntil } from "../../core/retry.ts";
-import { serviceManager } from "../../runtime/systemd.ts";
+import { createServiceManager } from "../../runtime/systemd.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readStatus } from "../../state/status.ts";
 import type { Application } from "./run_child.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
-import { caughtUp, Turns } from "./run_once.ts";
+import { waitUntilCaughtUp, CommandLease } from "./run_once.ts";
 
 /**
  * How long to wait for the final changes to be published after a signal. `docker stop` kills the process after ten
  * seconds.
  */
-const STOPPED_MS = 6_000;
+const SIGNAL_DRAIN_TIMEOUT_MS = 6_000;
 /** How long the application's start is delayed while a new database catches up. */
-const UP_TO_DATE_MS = 60_000;
+const CATCH_UP_TIMEOUT_MS = 60_000;
 /** How long to wait for the final changes to be published after the application exits without a signal. */
-const ENDED_MS = 60_000;
-const LOOK_MS = 100;
+const DRAIN_TIMEOUT_MS = 60_000;
+const POLL_INTERVAL_MS = 100;
 
-interface Run extends Pick<StartRequest, "given" | "reconfigure"> {
+interface RunOptions extends Pick<StartRequest, "given" | "reconfigure"> {
   readonly dbPath: string;
   readonly log: Log;
   readonly stop: AbortSignal;
@@ -40,14 +40,14 @@ interface Run extends Pick<StartRequest, "given" | "reconfigure"> {
  * Starts a node and returns the exit code once it has stopped, whether on request or after a fatal error.
  * @throws MarmotError if the node cannot start
  */
-export async function runNode(run: Run): Promise<number> {
-  const { given, reconfigure, log, stop, once } = run;
+export async function runNode(options: RunOptions): Promise<number> {
+  const { given, reconfigure, log, stop, once } = options;
   if (stop.aborted) return EXIT.ok;
   const runtime = systemRuntime(log);
   // `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes.
   const starting = new AbortController();
-  const cutShort = () => starting.abort(stop.reason);
-  stop.addEventListener("abort", cutShort, { once: true });
+  const abortStartup = () => starting.abort(stop.reason);
+  stop.addEventListener("abort", abortStartup, { once: true });
   let started: StartedNode;
   try {
     started = await startFromConfig({
@@ -62,10 +62,10 @@ export async function runNode(run: Run): Promise<number> {
     if (stop.aborted) return EXIT.ok;
     throw error;
   } finally {
-    stop.removeEventListener("abort", cutShort);
+    stop.removeEventListener("abort", abortStartup);
   }
   try {
-    return await runUntilStopped(started, run, runtime);
+    return await runUntilStopped(started, options, runtime);
   } finally {
     await started.close();
   }
@@ -73,18 +73,18 @@ export async function runNode(run: Run): Promise<number> {
 
 async function runUntilStopped(
   { node, broker, store, wasRestored }: StartedNode,
-  { dbPath, log, stop, application, once, isNew, http }: Run,
+  { dbPath, log, stop, application, once, isNew, http }: RunOptions,
   runtime: Runtime,
 ): Promise<number> {
-  http?.show(node, store);
-  const service = serviceManager(log);
+  http?.attachNode(node, store);
+  const service = createServiceManager(log);
   service.ready(`Capturing ${node.dbPath}`);
   if (once) return await runOnce({ application: application!, node, broker, runtime });
   if (application !== undefined) {
-    if (isNew || wasRestored) await upToDate(node, broker, runtime, stop);
-    if (!stop.aborted) return await runBeside(application, node, log);
+    if (isNew || wasRestored) await waitForInitialSync(node, broker, runtime, stop);
+    if (!stop.aborted) return await runWithApplication(application, node, log);
   }
-  const failure = await Promise.race([aborted(stop), node.failed]);
+  const failure = await Promise.race([waitForAbort(stop), node.failed]);
   service.stopping();
   if (failure !== undefined) log.error(failure.message);
   await node.stop();
@@ -96,11 +96,11 @@ async function runUntilStopped(
  * Waits for a new copy of the database to catch up. Until then, rows that the source node had not yet read back from
  * the stream can briefly revert to older values, which the application must not see.
  */
-async function upToDate(node: Node, broker: () => Broker | undefined, { clock, log }: Runtime, stop: AbortSignal) {
-  const signal = AbortSignal.any([stop, AbortSignal.timeout(UP_TO_DATE_MS)]);
+async function waitForInitialSync(node: Node, broker: () => Broker | undefined, { clock, log }: Runtime, stop: AbortSignal) {
+  const signal = AbortSignal.any([stop, AbortSignal.timeout(CATCH_UP_TIMEOUT_MS)]);
   try {
-    await pollUntil(() => broker() !== undefined, LOOK_MS, clock, signal);
-    await caughtUp(node, broker()!, { clock, signal });
+    await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, signal);
+    await waitUntilCaughtUp(node, broker()!, { clock, signal });
   } catch (error) {
     if (!stop.aborted) {
       log.warn("starting the application before the database has caught up", { reason: String(error) });
@@ -109,16 +109,16 @@ async function upToDate(node: Node, broker: () => Broker | undefined, { clock, l
 }
 
 /** Runs the application and then publishes its final changes. The application keeps running even if the node fails. */
-async function runBeside(application: Application, node: Node, log: Log): Promise<number> {
+async function runWithApplication(application: Application, node: Node, log: Log): Promise<number> {
   void node.failed.then((failure) => log.error(failure.message));
   const code = await application.run();
   log.info("application exited", { code });
-  await publishRest(application, node, log);
+  await publishFinalChanges(application, node, log);
   await node.stop();
   return code;
 }
 
-interface Once {
+interface RunOnceContext {
   readonly application: Application;
   readonly node: Node;
   /** Returns undefined until the node has connected for the first time. */
@@ -127,24 +127,24 @@ interface Once {
 }
 
 /** Runs the application on one node. The other nodes wait until they have applied its changes and then exit with 0. */
-async function runOnce({ application, node, broker, runtime }: Once): Promise<number> {
+async function runOnce({ application, node, broker, runtime }: RunOnceContext): Promise<number> {
   const { stop } = application;
   const { clock, log } = runtime;
   try {
-    await pollUntil(() => broker() !== undefined, LOOK_MS, clock, stop);
-    const turns = new Turns(broker()!.registry, application.title, runtime);
-    if (!await turns.take(stop)) {
-      log.info("another node ran the command", { command: application.title });
-      await caughtUp(node, broker()!, { clock, signal: stop });
+    await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, stop);
+    const lease = new CommandLease(broker()!.registry, application.commandLine, runtime);
+    if (!await lease.acquire(stop)) {
+      log.info("another node ran the command", { command: application.commandLine });
+      await waitUntilCaughtUp(node, broker()!, { clock, signal: stop });
       return EXIT.ok;
     }
     // Catch up first, so that the command does not repeat work that another node has already done.
-    await caughtUp(node, broker()!, { clock, signal: stop });
-    const code = await turns.hold(async () => {
+    await waitUntilCaughtUp(node, broker()!, { clock, signal: stop });
+    const code = await lease.hold(async () => {
       const code = await application.run();
-      await publishRest(application, node, log);
-      const signal = AbortSignal.any([stop, AbortSignal.timeout(ENDED_MS)]);
-      await caughtUp(node, broker()!, { clock, signal });
+      await publishFinalChanges(application, node, log);
+      const signal = AbortSignal.any([stop, AbortSignal.timeout(DRAIN_TIMEOUT_MS)]);
+      await waitUntilCaughtUp(node, broker()!, { clock, signal });
       return code;
     });
     log.info("application exited", { code });
@@ -159,10 +159,10 @@ async function runOnce({ application, node, broker, runtime }: Once): Promise<nu
 }
 
 /** Waits until the application's final changes are published, because the disk may not outlive this process. */
-async function publishRest(application: Application, node: Node, log: Log): Promise<void> {
-  const limit = AbortSignal.timeout(application.isStopped ? STOPPED_MS : ENDED_MS);
+async function publishFinalChanges(application: Application, node: Node, log: Log): Promise<void> {
+  const timeout = AbortSignal.timeout(application.wasSignaled ? SIGNAL_DRAIN_TIMEOUT_MS : DRAIN_TIMEOUT_MS);
   try {
-    await node.settled(AbortSignal.any([limit, application.stop]));
+    await node.settled(AbortSignal.any([timeout, application.stop]));
   } catch {
     const { pending } = await readStatus(node.dbPath);
     const changes = pending.reduce((sum, { entries }) => sum + entries, 0);
@@ -174,7 +174,7 @@ async function publishRest(application: Application, node: Node, log: Log): Prom
   }
 }
 
-function aborted(signal: AbortSignal): Promise<undefined> {
+function waitForAbort(signal: AbortSignal): Promise<undefined> {
   if (signal.aborted) return Promise.resolve(undefined);
   return new Promise((resolve) => signal.addEventListener("abort", () => resolve(undefined), { once: true }));
 }

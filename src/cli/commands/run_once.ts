@@ -13,20 +13,20 @@ import { type Heartbeat, withHeartbeat } from "../../core/heartbeat.ts";
 import { jsonKey, type RegistryKey } from "../../core/registry_client.ts";
 import { readClusterSchema, reportSchema } from "../../schema/admin.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { hex } from "../../wire/bytes.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 
-const LOOK_MS = 500;
-const BEAT_MS = 3_000;
+const POLL_INTERVAL_MS = 500;
+const HEARTBEAT_INTERVAL_MS = 3_000;
 /** Another node may take over the lease after this long without a heartbeat. */
-const SILENT_MS = 15_000;
+const LEASE_TIMEOUT_MS = 15_000;
 
-interface Waiting {
+interface WaitContext {
   readonly clock: Clock;
   readonly signal: AbortSignal;
 }
 
 /** The lease as stored in the registry. */
-interface Turn {
+interface LeaseRecord {
   /** A random ID of the process that holds the lease. */
   readonly holder: string;
   readonly state: "runs" | "done" | "failed";
@@ -35,37 +35,37 @@ interface Turn {
 }
 
 /** The cluster-wide lease for running one command line. */
-export class Turns {
-  private readonly key: RegistryKey<Turn | undefined>;
+export class CommandLease {
+  private readonly key: RegistryKey<LeaseRecord | undefined>;
   private readonly holder: string;
 
   constructor(private readonly registry: Registry, command: string, private readonly runtime: Runtime) {
     const digest = createHash("sha256").update(command).digest("hex").slice(0, 32);
-    this.key = jsonKey<Turn | undefined>(`once.${digest}`, undefined);
-    this.holder = hex(runtime.random.bytes(8));
+    this.key = jsonKey<LeaseRecord | undefined>(`once.${digest}`, undefined);
+    this.holder = bytesToHex(runtime.random.bytes(8));
   }
 
   /**
    * Waits for the lease, taking it over if its holder fails or stops sending heartbeats.
    * @returns true if this process must run the command, or false if another process completed it during the wait
    */
-  async take(signal: AbortSignal): Promise<boolean> {
+  async acquire(signal: AbortSignal): Promise<boolean> {
     const { clock } = this.runtime;
-    let waitedFor: Turn | undefined;
-    let heardAt = clock.now();
+    let lastSeen: LeaseRecord | undefined;
+    let lastHeartbeatAt = clock.now();
     for (;;) {
-      const isSilent = waitedFor !== undefined && clock.now() > heardAt + SILENT_MS;
-      const { holder, state, beat } = await this.change((turn) => {
-        const isOver = turn === undefined ||
-          (turn.state !== "runs" && (waitedFor === undefined || turn.state === "failed"));
-        const isLost = isSilent && turn?.holder === waitedFor?.holder && turn?.beat === waitedFor?.beat;
-        return isOver || isLost ? { holder: this.holder, state: "runs", beat: 0 } : undefined;
+      const hasTimedOut = lastSeen !== undefined && clock.now() > lastHeartbeatAt + LEASE_TIMEOUT_MS;
+      const { holder, state, beat } = await this.update((record) => {
+        const isFree = record === undefined ||
+          (record.state !== "runs" && (lastSeen === undefined || record.state === "failed"));
+        const isExpired = hasTimedOut && record?.holder === lastSeen?.holder && record?.beat === lastSeen?.beat;
+        return isFree || isExpired ? { holder: this.holder, state: "runs", beat: 0 } : undefined;
       });
       if (holder === this.holder) return true;
       if (state === "done") return false;
-      if (waitedFor?.holder !== holder || waitedFor.beat !== beat) heardAt = clock.now();
-      waitedFor = { holder, state, beat };
-      await clock.sleep(LOOK_MS, signal);
+      if (lastSeen?.holder !== holder || lastSeen.beat !== beat) lastHeartbeatAt = clock.now();
+      lastSeen = { holder, state, beat };
+      await clock.sleep(POLL_INTERVAL_MS, signal);
     }
   }
 
@@ -74,42 +74,42 @@ export class Turns {
     const { clock, log } = this.runtime;
     const heartbeat: Heartbeat = {
       clock,
-      intervalMs: BEAT_MS,
-      send: () => this.change((turn) => turn?.holder === this.holder ? { ...turn, beat: turn.beat + 1 } : undefined),
+      intervalMs: HEARTBEAT_INTERVAL_MS,
+      send: () => this.update((record) => record?.holder === this.holder ? { ...record, beat: record.beat + 1 } : undefined),
       onError: (error) => log.debug("cannot renew the command's lease", { error: String(error) }),
     };
-    let state: Turn["state"] = "failed";
+    let state: LeaseRecord["state"] = "failed";
     try {
       const code = await withHeartbeat(heartbeat, command);
       if (code === 0) state = "done";
       return code;
     } finally {
-      await this.change((turn) => turn?.holder === this.holder ? { ...turn, state } : undefined);
+      await this.update((record) => record?.holder === this.holder ? { ...record, state } : undefined);
     }
   }
 
-  private async change(change: (turn: Turn | undefined) => Turn | undefined): Promise<Turn> {
-    const turn = await this.key.update(this.registry, change);
-    if (turn !== undefined) return turn;
+  private async update(update: (record: LeaseRecord | undefined) => LeaseRecord | undefined): Promise<LeaseRecord> {
+    const record = await this.key.update(this.registry, update);
+    if (record !== undefined) return record;
     throw new MarmotError("Cannot use --once: the broker has no cluster registry.", EXIT.refused);
   }
 }
 
 /** Waits until the node has applied everything published before the call, including replicated schema changes. */
-export async function caughtUp(node: Node, { streams, registry }: Broker, waiting: Waiting): Promise<void> {
-  const { clock, signal } = waiting;
-  const ends = await Promise.all(streams.map((stream) => stream.state()));
+export async function waitUntilCaughtUp(node: Node, { streams, registry }: Broker, context: WaitContext): Promise<void> {
+  const { clock, signal } = context;
+  const streamStates = await Promise.all(streams.map((stream) => stream.state()));
   const { mode, agreed } = await readClusterSchema(registry);
-  const db = openDatabase(node.dbPath, { readOnly: true, busyTimeoutMs: LOOK_MS });
+  const db = openDatabase(node.dbPath, { readOnly: true, busyTimeoutMs: POLL_INTERVAL_MS });
   try {
     const isBehind = () => {
-      if (ends.some(({ lastSequence }, shard) => (node.status().shards[shard]?.cursor ?? 0) < lastSequence)) {
+      if (streamStates.some(({ lastSequence }, shard) => (node.status().shards[shard]?.cursor ?? 0) < lastSequence)) {
         return true;
       }
       const { version, differs } = reportSchema(db);
       return mode === "replicated" && (version < agreed.version || differs.length > 0);
     };
-    await pollUntil(() => !isBehind(), LOOK_MS, clock, signal);
+    await pollUntil(() => !isBehind(), POLL_INTERVAL_MS, clock, signal);
   } finally {
     db.close();
   }

@@ -8,10 +8,10 @@ import type { SchemaMode } from "../../schema/cluster_schema.ts";
 import { type ClusterSchema, confirmDrop, decideSchema, readClusterSchema, setSchemaMode } from "../../schema/admin.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { readOrigins } from "../../sqlite/metadata/cursors.ts";
-import { type Asking, SHOWN_ID, withBroker } from "./nodes.ts";
+import { type CommandContext, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
 import type { SchemaRequest } from "../args/schema.ts";
 
-const MODES: Readonly<Record<SchemaMode, string>> = {
+const MODE_DESCRIPTIONS: Readonly<Record<SchemaMode, string>> = {
   replicated: "replicated: a schema change on one node is applied on all nodes",
   local: "local: each node runs its own migrations. To replicate schema changes, run `marmot schema replicated`",
 };
@@ -21,25 +21,25 @@ const MODES: Readonly<Record<SchemaMode, string>> = {
  * @throws MarmotError if the action is not possible in the cluster's current state
  */
 export async function schema(
-  asking: Asking,
+  context: CommandContext,
   { mode, drop, decide }: SchemaRequest,
   toJson: ((value: unknown) => string) | undefined,
 ): Promise<string> {
-  return await withBroker(asking, async (broker) => {
+  return await withBroker(context, async (broker) => {
     const { registry } = broker;
-    if (mode === "replicated") await requireNewNodes(asking, broker);
+    if (mode === "replicated") await requireReplicationSupport(context, broker);
     if (mode !== undefined) await setSchemaMode(registry, mode);
     if (drop !== undefined || decide) await requireReplicated(broker);
     if (drop !== undefined) await confirmDrop(registry, drop);
     if (decide) {
-      await withDatabase(asking, (db) => decideSchema(registry, db, (size) => asking.runtime.random.bytes(size)));
+      await withDatabase(context, (db) => decideSchema(registry, db, (size) => context.runtime.random.bytes(size)));
     }
     if (drop !== undefined) return `All nodes will drop ${drop}.`;
     if (decide) return "All nodes will adopt this node's schema. Run `marmot schema` to see their progress.";
     const state = await readClusterSchema(registry);
-    if (mode !== undefined) return `The schema is ${MODES[mode]}.`;
-    const nodes = await listNodes(broker, asking.runtime, asking.signal);
-    return toJson === undefined ? table(state, nodes) : toJson(report(state, nodes));
+    if (mode !== undefined) return `The schema is ${MODE_DESCRIPTIONS[mode]}.`;
+    const nodes = await listNodes(broker, context.runtime, context.signal);
+    return toJson === undefined ? formatTable(state, nodes) : toJson(buildReport(state, nodes));
   });
 }
 
@@ -52,7 +52,7 @@ async function requireReplicated({ registry }: Broker): Promise<void> {
   );
 }
 
-async function withDatabase<T>({ dbPath }: Asking, action: (db: ReturnType<typeof openDatabase>) => T): Promise<T> {
+async function withDatabase<T>({ dbPath }: CommandContext, action: (db: ReturnType<typeof openDatabase>) => T): Promise<T> {
   const db = openDatabase(findDatabase(dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
   try {
     return await action(db);
@@ -65,8 +65,8 @@ async function withDatabase<T>({ dbPath }: Asking, action: (db: ReturnType<typeo
  * Checks that schema replication can be enabled. A node that runs an older version would keep its schema and park
  * incoming rows. Such a node holds a lease but does not report an agreed schema version.
  */
-async function requireNewNodes(asking: Asking, { registry, ...broker }: Broker): Promise<void> {
-  const nodes = await listNodes({ registry, ...broker }, asking.runtime, asking.signal);
+async function requireReplicationSupport(context: CommandContext, { registry, ...broker }: Broker): Promise<void> {
+  const nodes = await listNodes({ registry, ...broker }, context.runtime, context.signal);
   const isAgreed = (await readClusterSchema(registry)).agreed.version > 0;
   if (!isAgreed && new Set(nodes.map(({ schema }) => schema)).size > 1) {
     // Without a common version, an added column is indistinguishable from one that the other node dropped. Restoring a
@@ -77,13 +77,13 @@ async function requireNewNodes(asking: Asking, { registry, ...broker }: Broker):
       EXIT.refused,
     );
   }
-  const saying = new Set(nodes.filter(({ agreed }) => agreed !== undefined).map(({ id }) => id));
-  const others = (await withDatabase(asking, readOrigins)).filter((id) => !saying.has(id));
+  const reportingIds = new Set(nodes.filter(({ agreed }) => agreed !== undefined).map(({ id }) => id));
+  const others = (await withDatabase(context, readOrigins)).filter((id) => !reportingIds.has(id));
   for (const id of others) {
     const lease = await textKey(`lease.${id}`).get(registry);
     if (lease === undefined) continue;
     throw new MarmotError(
-      `Cannot enable schema replication: node ${id.slice(0, SHOWN_ID)} runs an older version of Marmot that does not ` +
+      `Cannot enable schema replication: node ${id.slice(0, SHORT_ID_LENGTH)} runs an older version of Marmot that does not ` +
         "support it. Upgrade that node first.",
       EXIT.refused,
     );
@@ -91,7 +91,7 @@ async function requireNewNodes(asking: Asking, { registry, ...broker }: Broker):
 }
 
 /** Describes a node's schema relative to the cluster's. These strings are also values in the JSON output. */
-function stateOf({ agreed }: ClusterSchema, node: ListedNode): string {
+function describeReplicatedState({ agreed }: ClusterSchema, node: ListedNode): string {
   if (node.agreed === undefined) return "not known: its Marmot is older";
   const behind = agreed.version - node.agreed.version;
   const states = [
@@ -102,37 +102,37 @@ function stateOf({ agreed }: ClusterSchema, node: ListedNode): string {
 }
 
 /** In local mode there is no agreed schema, so each node is compared with the most common one. */
-function localStates(nodes: readonly ListedNode[]): string[] {
+function describeLocalStates(nodes: readonly ListedNode[]): string[] {
   const count = (schema: string) => nodes.filter((node) => node.schema === schema).length;
-  const most = nodes.map(({ schema }) => schema).toSorted((a, b) => count(b) - count(a))[0];
-  return nodes.map(({ schema }) => schema === most ? "equal" : "different");
+  const commonSchema = nodes.map(({ schema }) => schema).toSorted((a, b) => count(b) - count(a))[0];
+  return nodes.map(({ schema }) => schema === commonSchema ? "equal" : "different");
 }
 
-function statesOf(state: ClusterSchema, nodes: readonly ListedNode[]): string[] {
-  return state.mode === "local" ? localStates(nodes) : nodes.map((node) => stateOf(state, node));
+function describeStates(state: ClusterSchema, nodes: readonly ListedNode[]): string[] {
+  return state.mode === "local" ? describeLocalStates(nodes) : nodes.map((node) => describeReplicatedState(state, node));
 }
 
-function report(state: ClusterSchema, nodes: readonly ListedNode[]) {
-  const states = statesOf(state, nodes);
+function buildReport(state: ClusterSchema, nodes: readonly ListedNode[]) {
+  const states = describeStates(state, nodes);
   return {
     schema: state.mode,
     version: state.agreed.version,
     dropped: state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name),
-    nodes: nodes.map(({ id, name, state, agreed }, place) => {
-      return { id, name, state, schema: states[place], version: agreed?.version, differs: agreed?.differs };
+    nodes: nodes.map(({ id, name, state, agreed }, index) => {
+      return { id, name, state, schema: states[index], version: agreed?.version, differs: agreed?.differs };
     }),
   };
 }
 
-function table(state: ClusterSchema, nodes: readonly ListedNode[]): string {
-  const states = statesOf(state, nodes);
-  const rows = nodes.map(({ id, name, state }, place) => [id.slice(0, SHOWN_ID), name, state, states[place]!]);
+function formatTable(state: ClusterSchema, nodes: readonly ListedNode[]): string {
+  const states = describeStates(state, nodes);
+  const rows = nodes.map(({ id, name, state }, index) => [id.slice(0, SHORT_ID_LENGTH), name, state, states[index]!]);
   const all = [["node", "location", "state", "schema"], ...rows];
   const widths = all[0]!.map((_, column) => Math.max(...all.map((row) => row[column]!.length)));
   const lines = all.map((row) => row.map((text, column) => text.padEnd(widths[column]!)).join("  ").trimEnd());
   const dropped = state.mode === "local" ? [] : state.agreed.dropped.filter(({ isConfirmed }) => !isConfirmed);
-  const waiting = dropped.map(({ name }) =>
+  const dropHints = dropped.map(({ name }) =>
     `${name} was dropped on one node. To drop it on all nodes, run \`marmot schema --drop ${name}\`.`
   );
-  return [`The schema is ${MODES[state.mode]}.`, "", ...lines, ...waiting].join("\n");
+  return [`The schema is ${MODE_DESCRIPTIONS[state.mode]}.`, "", ...lines, ...dropHints].join("\n");
 }

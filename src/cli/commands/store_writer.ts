@@ -8,32 +8,32 @@ import {
 } from "../../backup/stores/writer_record.ts";
 import { MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { hasOwnTables, readFact } from "../../sqlite/catalog/internal_tables.ts";
+import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
-import { commandProblem, findDatabase, holderOf, isRunning } from "../../state/data_directory.ts";
-import { hex } from "../../wire/bytes.ts";
-import { connectOwnBroker } from "./connect.ts";
-import type { Asking } from "./nodes.ts";
+import { toCommandError, findDatabase, formatLeaseHolder, isRunning } from "../../state/data_directory.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+import { connectNodeBroker } from "./connect.ts";
+import type { CommandContext } from "./nodes.ts";
 
 /**
  * Checks that this copy of the cluster may write to the store.
  * @param takeOver Make this copy the writer instead of failing.
  * @throws MarmotError (conflict) if another copy of the cluster is the store's writer
  */
-export async function requireStoreWriter(context: Asking, store: Store, takeOver: boolean): Promise<void> {
+export async function requireStoreWriter(context: CommandContext, store: Store, takeOver: boolean): Promise<void> {
   const { effective, dbPath, runtime, signal } = context;
   const place = findDatabase(dbPath, false);
   const { cluster, node = "" } = await retryDatabase(() => readIdentity(place.dbPath), dbPath, runtime, signal).catch(
     (error) => {
-      throw commandProblem(dbPath, error);
+      throw toCommandError(dbPath, error);
     },
   );
   if (cluster === undefined) return;
   const record = await readWriter(store, cluster, signal);
   if (record === undefined) return;
-  const location = holderOf(place);
-  const broker = !isRunning(place) ? undefined : await connectOwnBroker(effective, dbPath, signal).catch((error) => {
+  const location = formatLeaseHolder(place);
+  const broker = !isRunning(place) ? undefined : await connectNodeBroker(effective, dbPath, signal).catch((error) => {
     if (signal.aborted || !(error instanceof MarmotError)) throw error;
     runtime.log.debug("checking the store's writer without the broker", { reason: error.message });
     return undefined;
@@ -46,7 +46,7 @@ export async function requireStoreWriter(context: Asking, store: Store, takeOver
   }
   try {
     const { registry } = broker;
-    const writer = { session: hex(runtime.random.bytes(8)), counter: 1, node, location };
+    const writer = { session: bytesToHex(runtime.random.bytes(8)), counter: 1, node, location };
     if (takeOver) await recordWriter({ store, cluster, registry }, writer, record, signal);
     else if (!await isKnownWriter(registry, record)) throw otherWriterError(store, record);
   } finally {
@@ -57,7 +57,7 @@ export async function requireStoreWriter(context: Asking, store: Store, takeOver
 function readIdentity(dbPath: string): { readonly cluster?: string; readonly node?: string } {
   const db = openDatabase(dbPath, { readOnly: true });
   try {
-    return hasOwnTables(db) ? { cluster: readFact(db, "cluster"), node: readFact(db, "id") } : {};
+    return hasInternalTables(db) ? { cluster: readMetadata(db, "cluster"), node: readMetadata(db, "id") } : {};
   } finally {
     db.close();
   }

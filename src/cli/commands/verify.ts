@@ -4,20 +4,20 @@ import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import { listNodes } from "../../cluster/node_directory.ts";
 import { readStatus } from "../../state/status.ts";
-import { type DifferingRow, readVerified, type VerifyReport } from "../../state/verify_report.ts";
+import { type DifferingRow, readVerifyFile, type VerifyReport } from "../../state/verify_report.ts";
 import { requestVerify, type VerifyRequest } from "../../node/verify_scheduler.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { hex } from "../../wire/bytes.ts";
-import { type Asking, nodeCalled, SHOWN_ID, withBroker } from "./nodes.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
+import { type CommandContext, findNodeByName, SHORT_ID_LENGTH, withBroker } from "./nodes.ts";
 import type { VerifyOptions } from "../args/verify.ts";
 
-const LOOK_MS = 100;
+const POLL_INTERVAL_MS = 100;
 /** The request is repeated at this interval, because a node that was disconnected may have missed it. */
-const ASK_AGAIN_MS = 2_000;
+const RESEND_INTERVAL_MS = 2_000;
 /** How long the node has to accept the request. */
-const TAKEN_UP_MS = 30_000;
-const PROGRESS_MS = 2_000;
-const SHOWN = 20;
+const ACCEPT_TIMEOUT_MS = 30_000;
+const PROGRESS_INTERVAL_MS = 2_000;
+const MAX_LISTED_ROWS = 20;
 
 /**
  * Requests a verification and waits for its report.
@@ -25,13 +25,13 @@ const SHOWN = 20;
  * @throws MarmotError if the request cannot be made or the verification does not finish
  */
 export async function verify(
-  asking: Asking,
+  context: CommandContext,
   { table, from }: VerifyOptions,
-  tell: (line: string) => void,
+  reportProgress: (line: string) => void,
 ): Promise<VerifyReport> {
-  const { runtime, signal } = asking;
-  const place = findDatabase(asking.dbPath, false);
-  return await withBroker(asking, async (broker) => {
+  const { runtime, signal } = context;
+  const place = findDatabase(context.dbPath, false);
+  return await withBroker(context, async (broker) => {
     const { node, running } = await readStatus(place.dbPath);
     if (!running || node === undefined) {
       throw new MarmotError(
@@ -39,12 +39,12 @@ export async function verify(
         EXIT.usage,
       );
     }
-    const deciding = from === undefined
+    const sourceNode = from === undefined
       ? undefined
-      : nodeCalled(from, await listNodes(broker, runtime, signal), `repair from ${from}`);
-    const request = { id: hex(runtime.random.bytes(8)), node, table, from: deciding?.id };
+      : findNodeByName(from, await listNodes(broker, runtime, signal), `repair from ${from}`);
+    const request = { id: bytesToHex(runtime.random.bytes(8)), node, table, from: sourceNode?.id };
     try {
-      return await follow(asking, broker, place, request, tell);
+      return await waitForReport(context, broker, place, request, reportProgress);
     } finally {
       await requestVerify(broker.registry, undefined);
     }
@@ -52,43 +52,43 @@ export async function verify(
 }
 
 /** Sends the request until the node accepts it, then polls the node's report file until the verification finishes. */
-async function follow(
-  { runtime: { clock }, signal }: Asking,
+async function waitForReport(
+  { runtime: { clock }, signal }: CommandContext,
   { registry }: Broker,
   place: NodePlace,
   request: Omit<VerifyRequest, "time">,
-  tell: (line: string) => void,
+  reportProgress: (line: string) => void,
 ): Promise<VerifyReport> {
-  const cannot = (reason: string) => new MarmotError(`Cannot compare all tables: ${reason}.`, EXIT.failure);
+  const verifyError = (reason: string) => new MarmotError(`Cannot compare all tables: ${reason}.`, EXIT.failure);
   const start = clock.now();
-  let [askedAt, toldAt, lookedAt] = [-Infinity, start, start];
+  let [requestedAt, progressAt, livenessCheckedAt] = [-Infinity, start, start];
   for (;;) {
     const now = clock.now();
-    const { asked } = readVerified(place);
+    const { asked } = readVerifyFile(place);
     const report = asked?.request === request.id ? asked.report : undefined;
     if (report === undefined) {
-      if (now - start > TAKEN_UP_MS) {
-        throw cannot("the local node is not responding. Check that it can reach its broker");
+      if (now - start > ACCEPT_TIMEOUT_MS) {
+        throw verifyError("the local node is not responding. Check that it can reach its broker");
       }
-      if (now - askedAt > ASK_AGAIN_MS) {
+      if (now - requestedAt > RESEND_INTERVAL_MS) {
         await requestVerify(registry, request);
-        askedAt = now;
+        requestedAt = now;
       }
-    } else if (report.failure !== null) throw cannot(report.failure);
+    } else if (report.failure !== null) throw verifyError(report.failure);
     else if (report.finished !== null) return report;
-    else if (now - toldAt > PROGRESS_MS) {
-      tell(`comparing ${report.table ?? "tables"}: ${count(report.rows, "row")} so far`);
-      toldAt = now;
+    else if (now - progressAt > PROGRESS_INTERVAL_MS) {
+      reportProgress(`comparing ${report.table ?? "tables"}: ${formatCount(report.rows, "row")} so far`);
+      progressAt = now;
     }
-    if (now - lookedAt > ASK_AGAIN_MS) {
-      if (!isRunning(place)) throw cannot("the local node has stopped");
-      lookedAt = now;
+    if (now - livenessCheckedAt > RESEND_INTERVAL_MS) {
+      if (!isRunning(place)) throw verifyError("the local node has stopped");
+      livenessCheckedAt = now;
     }
-    await clock.sleep(LOOK_MS, signal);
+    await clock.sleep(POLL_INTERVAL_MS, signal);
   }
 }
 
-export function exitCodeOf(report: VerifyReport): ExitCode {
+export function selectExitCode(report: VerifyReport): ExitCode {
   return report.isEqual ? EXIT.ok : EXIT.failure;
 }
 
@@ -99,29 +99,29 @@ export function exitCodeOf(report: VerifyReport): ExitCode {
 export function formatReport(report: VerifyReport, dbPath: string): string {
   const { nodes, silent, differing, differences, rows, tables, unfinished, published, skipped, settled } = report;
   const names = new Map(nodes.map(({ id, name }) => [id, name]));
-  const nameOf = (id: string) => names.get(id) ?? id;
-  const answered = nodes.length - silent.length;
-  const lines = differing.slice(0, SHOWN).map((row) => lineOf(row, nameOf));
-  if (differences > SHOWN) lines.push(`… and ${differences - SHOWN} more; --json lists up to 1,000`);
+  const getNodeName = (id: string) => names.get(id) ?? id;
+  const respondingCount = nodes.length - silent.length;
+  const lines = differing.slice(0, MAX_LISTED_ROWS).map((row) => formatDifferingRow(row, getNodeName));
+  if (differences > MAX_LISTED_ROWS) lines.push(`… and ${differences - MAX_LISTED_ROWS} more; --json lists up to 1,000`);
   for (const table of unfinished) lines.push(`${table}: too many rows differ; the rest of the table was not compared`);
-  for (const { table, node, reason } of skipped) lines.push(`${table} was not compared on ${nameOf(node)}: ${reason}`);
+  for (const { table, node, reason } of skipped) lines.push(`${table} was not compared on ${getNodeName(node)}: ${reason}`);
   const { notCompared = [] } = report;
   const listed = new Set([...unfinished, ...skipped.map(({ table }) => table)].map(fold));
   for (const { table, reason } of notCompared) {
     if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${reason}`);
   }
-  for (const node of silent) lines.push(`${nameOf(node)} did not respond${adviceOn(node, nameOf(node), dbPath)}`);
-  if (published > 0) lines.push(`Published ${count(published, "row")} from the source node to all nodes.`);
+  for (const node of silent) lines.push(`${getNodeName(node)} did not respond${suggestForget(node, getNodeName(node), dbPath)}`);
+  if (published > 0) lines.push(`Published ${formatCount(published, "row")} from the source node to all nodes.`);
   for (const { table, node } of settled) {
     lines.push(
-      `${table}: only ${nameOf(node)} has different rows. They were written without triggers or corrupted on its disk.`,
+      `${table}: only ${getNodeName(node)} has different rows. They were written without triggers or corrupted on its disk.`,
     );
   }
-  const compared = `${count(rows, "row")} of ${count(tables, "table")} on ${count(answered, "node")}`;
-  const found = differences === 0 ? "no difference" : `${count(differences, "row")} differ`;
-  lines.push(answered < 2 ? "Nothing was compared: no other node responded." : `Compared ${compared}: ${found}.`);
-  if (answered >= 2 && notCompared.length > 0) {
-    lines.push(`Not compared: ${count(notCompared.length, "table")}, listed above.`);
+  const compared = `${formatCount(rows, "row")} of ${formatCount(tables, "table")} on ${formatCount(respondingCount, "node")}`;
+  const found = differences === 0 ? "no difference" : `${formatCount(differences, "row")} differ`;
+  lines.push(respondingCount < 2 ? "Nothing was compared: no other node responded." : `Compared ${compared}: ${found}.`);
+  if (respondingCount >= 2 && notCompared.length > 0) {
+    lines.push(`Not compared: ${formatCount(notCompared.length, "table")}, listed above.`);
   }
   if (differences > 0) {
     lines.push(
@@ -135,21 +135,21 @@ export function formatReport(report: VerifyReport, dbPath: string): string {
 /**
  * Suggests `marmot forget`, except for a version 0.1 node, which is named by its ID and is not in the node directory.
  */
-function adviceOn(node: string, name: string, dbPath: string): string {
+function suggestForget(node: string, name: string, dbPath: string): string {
   if (name.startsWith(node)) return "";
-  return `. If it is permanently lost, run: marmot forget --db-path ${dbPath} ${node.slice(0, SHOWN_ID)}`;
+  return `. If it is permanently lost, run: marmot forget --db-path ${dbPath} ${node.slice(0, SHORT_ID_LENGTH)}`;
 }
 
 /** Formats a differing row, grouping the nodes that have the same version of it. */
-function lineOf({ table, key, nodes }: DifferingRow, nameOf: (id: string) => string): string {
+function formatDifferingRow({ table, key, nodes }: DifferingRow, getNodeName: (id: string) => string): string {
   const groups = Map.groupBy(Object.entries(nodes), ([, row]) => row);
-  const said = [...groups].map(([row, nodes]) => {
-    const names = nodes.map(([id]) => nameOf(id)).join(", ");
+  const versions = [...groups].map(([row, nodes]) => {
+    const names = nodes.map(([id]) => getNodeName(id)).join(", ");
     return row === "missing" ? `missing on ${names}` : `row ${row.slice(0, 8)} on ${names}`;
   });
-  return `${table} ${JSON.stringify(key)}: ${said.join("; ")}`;
+  return `${table} ${JSON.stringify(key)}: ${versions.join("; ")}`;
 }
 
-function count(number: number, of: string): string {
-  return `${number.toLocaleString("en")} ${of}${number === 1 ? "" : "s"}`;
+function formatCount(number: number, noun: string): string {
+  return `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 }

@@ -1,31 +1,31 @@
 /** `marmot verify --restore`: tests the backup by writing a test row and checking that a trial restore contains it. */
 import { join } from "node:path";
-import { clusterOf } from "../../cluster/membership.ts";
+import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { commandProblem, findDatabase, isRunning, removeBesideWriters } from "../../state/data_directory.ts";
+import { toCommandError, findDatabase, isRunning, removeDatabaseGradually } from "../../state/data_directory.ts";
 import { describeUnarchived, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
 import { compareWithSnapshot } from "../../backup/snapshot/table_reports.ts";
 import { cooperativeReads } from "../../backup/snapshot/table_watcher.ts";
 import { scanTableStates } from "../../sqlite/copy/table_states.ts";
-import { replay } from "../../backup/restore/replay.ts";
+import { replayArchive } from "../../backup/restore/replay.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
-import { draftOf, type Restored, restoreMoment } from "../../backup/restore/restore.ts";
-import { untilStored } from "../../backup/restore/wait_for_archive.ts";
-import { readCheck, writeCheck } from "../../sqlite/metadata/conflicts.ts";
+import { restoreTempPath, type RestoreResult, restoreToFile } from "../../backup/restore/restore.ts";
+import { waitForArchive } from "../../backup/restore/wait_for_archive.ts";
+import { readRestoreCheck, writeRestoreCheck } from "../../sqlite/metadata/conflicts.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { readFact, RESTORED, writeFact } from "../../sqlite/catalog/internal_tables.ts";
+import { readMetadata, LAST_RESTORE_TEST_KEY, writeMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { pollUntil } from "../../core/retry.ts";
-import { hex } from "../../wire/bytes.ts";
+import { bytesToHex } from "../../wire/bytes.ts";
 
 const BUSY_TIMEOUT_MS = 10_000;
-const LOOK_MS = 50;
+const POLL_INTERVAL_MS = 50;
 /** How long to wait for the test row to be read back from the stream. */
-const TAKEN_MS = 60_000;
+const READ_BACK_TIMEOUT_MS = 60_000;
 const ID_BYTES = 8;
 
-interface Verifying {
+interface RestoreTestContext {
   readonly dbPath: string;
   readonly store: Store;
   readonly runtime: Runtime;
@@ -50,62 +50,62 @@ export interface VerifiedRestore {
  * Runs the restore test in a temporary file and records the time of a successful test in the database.
  * @throws MarmotError (failure) if nothing can be restored, or the result lacks the test row or has incomplete tables
  */
-export async function verifyRestore({ dbPath, store, runtime, signal }: Verifying): Promise<VerifiedRestore> {
+export async function verifyRestore({ dbPath, store, runtime, signal }: RestoreTestContext): Promise<VerifiedRestore> {
   const place = findDatabase(dbPath, false);
   const { clock } = runtime;
-  if (!isRunning(place)) throw failed(`Marmot is not running on ${place.dbPath}. Start it first`);
-  const id = `check-${hex(runtime.random.bytes(ID_BYTES))}`;
+  if (!isRunning(place)) throw verifyError(`Marmot is not running on ${place.dbPath}. Start it first`);
+  const id = `check-${bytesToHex(runtime.random.bytes(ID_BYTES))}`;
   const to = join(place.folder, `${id}.db`);
   const db = openDatabase(place.dbPath, { busyTimeoutMs: BUSY_TIMEOUT_MS });
   try {
     const [now, started] = [new Date(), clock.now()];
-    writeCheck(db, id, now.getTime());
-    const isReadBack = () => readCheck(db, id) === "came back";
-    if (!await pollUntil(isReadBack, LOOK_MS, clock, signal, started + TAKEN_MS - clock.now())) {
-      throw failed("the test row was not replicated. Run `marmot status` to check for problems");
+    writeRestoreCheck(db, id, now.getTime());
+    const isReadBack = () => readRestoreCheck(db, id) === "came back";
+    if (!await pollUntil(isReadBack, POLL_INTERVAL_MS, clock, signal, started + READ_BACK_TIMEOUT_MS - clock.now())) {
+      throw verifyError("the test row was not replicated. Run `marmot status` to check for problems");
     }
-    const taken = clock.now();
-    if (!await untilStored(store, place.dbPath, clock, signal)) {
-      throw failed(`changes are not being archived in ${store.description}. Start a node with --store`);
+    const replicatedAt = clock.now();
+    if (!await waitForArchive(store, place.dbPath, clock, signal)) {
+      throw verifyError(`changes are not being archived in ${store.description}. Start a node with --store`);
     }
-    const stored = clock.now();
-    let isThere = false;
-    const result = await restoreMoment({
+    const archivedAt = clock.now();
+    let hasTestRow = false;
+    const result = await restoreToFile({
       store,
       to,
-      wanted: { cluster: clusterOf(place.dbPath) },
+      target: { cluster: readDatabaseClusterId(place.dbPath) },
       force: false,
-      replay: (draft, messages) => replay(draft, messages, runtime),
-      inspect: (draft) => isThere = hasRow(draft, id),
+      replay: (tempPath, messages) => replayArchive(tempPath, messages, runtime),
+      inspect: (tempPath) => hasTestRow = hasRow(tempPath, id),
       runtime,
       signal,
     });
-    if (!isThere) {
-      throw failed(
+    if (!hasTestRow) {
+      throw verifyError(
         "the restored database lacks the test row. Keep the other nodes' databases and report this as a bug",
       );
     }
     await requireComplete(result, db, runtime, signal);
     const seconds = (from: number, to: number) => Math.round((to - from) / 100) / 10;
     const time = now.toISOString();
-    writeFact(db, RESTORED, time);
+    writeMetadata(db, LAST_RESTORE_TEST_KEY, time);
     return {
       time,
-      taken: seconds(started, taken),
-      stored: seconds(taken, stored),
-      restored: seconds(stored, clock.now()),
+      taken: seconds(started, replicatedAt),
+      stored: seconds(replicatedAt, archivedAt),
+      restored: seconds(archivedAt, clock.now()),
       notes: describeUnarchived(result.snapshot),
     };
   } catch (error) {
-    throw commandProblem(place.dbPath, error);
+    throw toCommandError(place.dbPath, error);
   } finally {
     db.close();
     // Also remove a partial download. It cannot be resumed, because each test uses a new file name.
-    for (const path of [to, draftOf(to)]) await removeBesideWriters(path, clock, signal);
+    for (const path of [to, restoreTempPath(to)]) await removeDatabaseGradually(path, clock, signal);
   }
 }
 
-export function formatVerified({ taken, stored, restored, notes }: VerifiedRestore, { description }: Store): string {
+export function formatRestoreTest({ taken, stored, restored, notes }: VerifiedRestore, { description }: Store): string {
   return `Restored a test row from ${description}: replicated in ${taken} s, archived after another ` +
     `${stored} s, and restored in ${restored} s.` + notes.map((note) => `\n${note}`).join("");
 }
@@ -115,16 +115,16 @@ export function formatVerified({ taken, stored, restored, notes }: VerifiedResto
  * it.
  */
 async function requireComplete(
-  { snapshot, incomplete }: Restored,
+  { snapshot, incomplete }: RestoreResult,
   db: Database,
   runtime: Runtime,
   signal: AbortSignal,
 ): Promise<void> {
   const tables = await scanTableStates(db, cooperativeReads(db.path, runtime, signal));
-  const live = compareWithSnapshot(snapshot, { node: readFact(db, "id") ?? "", tables, changed: [] });
+  const live = compareWithSnapshot(snapshot, { node: readMetadata(db, "id") ?? "", tables, changed: [] });
   const all = mergeIncomplete([...incomplete, ...live], []);
   if (all.length === 0) return;
-  throw failed(
+  throw verifyError(
     `these tables would be incomplete or stale:\n${formatIncomplete(all)}\nRun \`marmot snapshot\` and verify again. ` +
       "Give an unreplicated table that changes often a primary key, or leave it out with --exclude",
   );
@@ -133,12 +133,12 @@ async function requireComplete(
 function hasRow(path: string, id: string): boolean {
   const db = openDatabase(path);
   try {
-    return readCheck(db, id) !== undefined;
+    return readRestoreCheck(db, id) !== undefined;
   } finally {
     db.close();
   }
 }
 
-function failed(state: string): MarmotError {
-  return new MarmotError(`Cannot verify the backup: ${state}.`, EXIT.failure);
+function verifyError(reason: string): MarmotError {
+  return new MarmotError(`Cannot verify the backup: ${reason}.`, EXIT.failure);
 }

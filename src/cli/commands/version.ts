@@ -1,14 +1,14 @@
 /** Formats the output of `marmot --version`, which `marmot diagnose` also includes in its report. */
 import { versions } from "node:process";
 import { NATS_SERVER_VERSION } from "../../broker/server/find_binary.ts";
-import { embeddedNatsServer } from "../../broker/server/bundled_binary.ts";
+import { findBundledNatsServer } from "../../broker/server/bundled_binary.ts";
 import { sqliteVersion } from "../../sqlite/driver/connection.ts";
 import { VERSION } from "../../core/version.ts";
 
-export function versionText(): string {
+export function formatVersions(): string {
   // Check Node last, because Deno and Bun also report the Node version that they are compatible with.
   const runtime = (["deno", "bun", "node"] as const).find((name) => versions[name] !== undefined) ?? "node";
-  const embedded = embeddedNatsServer();
+  const embedded = findBundledNatsServer();
   return [
     `marmot ${VERSION}`,
     `${runtime} ${versions[runtime]}`,

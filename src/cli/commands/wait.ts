@@ -1,44 +1,44 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { arrived, formatPosition, inVain, parsePosition, published, type Waiting } from "../../state/position.ts";
-import { nodesBehind } from "../../cluster/node_directory.ts";
-import { type Asking, withBroker } from "./nodes.ts";
+import { waitForPosition, formatPosition, waitFailedError, parsePosition, waitUntilPublished, type WaitOptions } from "../../state/position.ts";
+import { describeLaggingNodes } from "../../cluster/node_directory.ts";
+import { type CommandContext, withBroker } from "./nodes.ts";
 import type { WaitRequest } from "../args/requests.ts";
 
-const TIMEOUT_MS = 30_000;
+const DEFAULT_TIMEOUT_MS = 30_000;
 /** Each poll queries every node. */
-const LOOK_MS = 100;
+const POLL_INTERVAL_MS = 100;
 
 /**
  * Waits for the requested position and returns it in printable form.
  * @throws MarmotError if an option is invalid or the wait times out
  */
-export async function wait(asking: Asking, { position, nodes, timeout }: WaitRequest): Promise<string> {
-  const { dbPath, runtime: { clock }, signal } = asking;
+export async function wait(context: CommandContext, { position, nodes, timeout }: WaitRequest): Promise<string> {
+  const { dbPath, runtime: { clock }, signal } = context;
   if (nodes !== undefined && nodes !== "all") {
-    throw usage(
+    throw usageError(
       `--nodes ${nodes}: the only supported value is all. To wait for a single node, run the command with its --db-path`,
     );
   }
-  const timeoutMs = timeout === undefined ? TIMEOUT_MS : parseDuration(timeout);
-  if (timeoutMs === undefined) throw usage(`--timeout ${timeout}: expected a duration such as 30s or 5m`);
-  const end = clock.now() + timeoutMs;
-  const waiting: Waiting = { clock, timeoutMs, signal };
-  const wanted = position === undefined ? await published(dbPath, waiting) : parsePosition(position);
-  if (position !== undefined) await arrived(dbPath, wanted, waiting);
+  const timeoutMs = timeout === undefined ? DEFAULT_TIMEOUT_MS : parseDuration(timeout);
+  if (timeoutMs === undefined) throw usageError(`--timeout ${timeout}: expected a duration such as 30s or 5m`);
+  const deadline = clock.now() + timeoutMs;
+  const waitOptions: WaitOptions = { clock, timeoutMs, signal };
+  const target = position === undefined ? await waitUntilPublished(dbPath, waitOptions) : parsePosition(position);
+  if (position !== undefined) await waitForPosition(dbPath, target, waitOptions);
   if (nodes === "all") {
-    await withBroker(asking, async (broker) => {
-      for (;; await clock.sleep(LOOK_MS, signal)) {
-        const behind = await nodesBehind(broker, wanted.sequences, asking.runtime, signal);
+    await withBroker(context, async (broker) => {
+      for (;; await clock.sleep(POLL_INTERVAL_MS, signal)) {
+        const behind = await describeLaggingNodes(broker, target.sequences, context.runtime, signal);
         if (behind.length === 0) return;
-        if (clock.now() > end) throw inVain(behind.join("; "));
+        if (clock.now() > deadline) throw waitFailedError(behind.join("; "));
       }
     });
   }
-  return formatPosition(wanted);
+  return formatPosition(target);
 }
 
-function usage(reason: string): MarmotError {
+function usageError(reason: string): MarmotError {
   return new MarmotError(`Cannot use ${reason}.`, EXIT.usage);
 }

@@ -1,9 +1,9 @@
 /** Removes Marmot's tables and triggers from a database. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { commandProblem, findDatabase, isRunning } from "../../state/data_directory.ts";
+import { toCommandError, findDatabase, isRunning } from "../../state/data_directory.ts";
 import { countPending } from "../../sqlite/changelog/change_log.ts";
 import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
-import { removeAll } from "../../sqlite/catalog/internal_tables.ts";
+import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";
 
 /** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
@@ -33,14 +33,14 @@ export function cleanUp({ dbPath, force }: CleanUpOptions): Promise<{ removed: s
       const removed = transaction(db, "IMMEDIATE", () => {
         const pending = countPending(db);
         if (pending.length > 0 && !force) throw pendingError(dbPath, pending);
-        return removeAll(db);
+        return dropInternalObjects(db);
       });
       return Promise.resolve({ removed });
     } finally {
       db.close();
     }
   } catch (error) {
-    throw commandProblem(dbPath, error);
+    throw toCommandError(dbPath, error);
   }
 }
 

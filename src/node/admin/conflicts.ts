@@ -1,7 +1,7 @@
 /** Implements `marmot conflicts`, which lists rows that lost a conflict and restores them as ordinary writes. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { commandProblem, findDatabase } from "../../state/data_directory.ts";
+import { toCommandError, findDatabase } from "../../state/data_directory.ts";
 import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import {
   type Conflict,
@@ -9,15 +9,15 @@ import {
   countDroppedConflicts,
   readConflicts,
 } from "../../sqlite/metadata/conflicts.ts";
-import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
-import { hasOwnTables } from "../../sqlite/catalog/internal_tables.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
-import { plainValue, type TableChanges } from "../../wire/change.ts";
+import { toDisplayValue, type TableChanges } from "../../wire/change.ts";
 
 /** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
-const SHOWN_TEXT = 60;
+const MAX_ROW_TEXT_LENGTH = 60;
 
 /** A conflict in the format of `marmot conflicts --json`. */
 export interface ConflictReport {
@@ -43,20 +43,20 @@ export interface ConflictSide {
  */
 export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<readonly ConflictReport[]> {
   return Promise.resolve(withDatabase(dbPath, true, (db) => {
-    const found = readConflicts(db, filter);
+    const conflicts = readConflicts(db, filter);
     // Check the table only if nothing was found, because a dropped table can still have conflicts.
-    if (found.length === 0 && filter.table !== undefined) requireReplicated(db, filter.table);
-    return found.map(reportOf);
+    if (conflicts.length === 0 && filter.table !== undefined) requireReplicated(db, filter.table);
+    return conflicts.map(toConflictReport);
   }));
 }
 
 /** Returns how many conflicts, of all tables, are missing from the log because of its limits. */
-export function droppedConflicts(dbPath: string): number {
+export function readDroppedConflictCount(dbPath: string): number {
   return withDatabase(dbPath, true, countDroppedConflicts);
 }
 
 function requireReplicated(db: Database, table: string): void {
-  if (readCaptured(db).tables.some(({ name }) => fold(name) === fold(table))) return;
+  if (readCapturedTables(db).tables.some(({ name }) => fold(name) === fold(table))) return;
   throw new MarmotError(`Cannot list conflicts: ${table} is not a replicated table.`, EXIT.usage);
 }
 
@@ -74,9 +74,9 @@ export async function restoreConflict(dbPath: string, id: string): Promise<strin
 /** Restores several conflicts in order, in one transaction. If any of them fails, nothing is written. */
 export function restoreConflicts(dbPath: string, ids: readonly string[]): Promise<string[]> {
   // Restoring an ID twice could insert two rows.
-  const each = [...new Set(ids)];
+  const uniqueIds = [...new Set(ids)];
   return Promise.resolve(
-    withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => each.map((id) => restoreOne(db, id)))),
+    withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => uniqueIds.map((id) => restoreOne(db, id)))),
   );
 }
 
@@ -102,7 +102,7 @@ function withDatabase<T>(dbPath: string, readOnly: boolean, action: (db: Databas
   try {
     const db = openDatabase(path, { readOnly, busyTimeoutMs: BUSY_TIMEOUT_MS });
     try {
-      if (!hasOwnTables(db)) {
+      if (!hasInternalTables(db)) {
         throw new MarmotError(`Cannot read ${dbPath}: Marmot has never run on this database.`, EXIT.refused);
       }
       return action(db);
@@ -110,28 +110,28 @@ function withDatabase<T>(dbPath: string, readOnly: boolean, action: (db: Databas
       db.close();
     }
   } catch (error) {
-    throw commandProblem(path, error);
+    throw toCommandError(path, error);
   }
 }
 
-function reportOf({ id, time, table, kind, winnerNode, loserNode, winner, loser }: Conflict): ConflictReport {
+function toConflictReport({ id, time, table, kind, winnerNode, loserNode, winner, loser }: Conflict): ConflictReport {
   return {
     id,
     time: new Date(time).toISOString(),
     table,
     kind,
-    winner: { node: winnerNode, row: rowOf(winner) },
-    loser: { node: loserNode, row: rowOf(loser) },
+    winner: { node: winnerNode, row: toRowRecord(winner) },
+    loser: { node: loserNode, row: toRowRecord(loser) },
   };
 }
 
-function rowOf(changes: TableChanges | undefined): Record<string, unknown> | null {
+function toRowRecord(changes: TableChanges | undefined): Record<string, unknown> | null {
   const values = changes?.changes[0]?.values;
   if (changes === undefined || values === undefined) return null;
-  return Object.fromEntries(changes.columns.map((column, place) => [column, plainValue(values[place]!)]));
+  return Object.fromEntries(changes.columns.map((column, index) => [column, toDisplayValue(values[index]!)]));
 }
 
-const MEANINGS: Readonly<Record<Conflict["kind"], string>> = {
+const KIND_DESCRIPTIONS: Readonly<Record<Conflict["kind"], string>> = {
   "insert/insert": "two nodes inserted rows with the same ID; one row was overwritten",
   "update/update": "two nodes updated the same row",
   "update/delete": "one node updated the row and another deleted it",
@@ -141,16 +141,16 @@ const MEANINGS: Readonly<Record<Conflict["kind"], string>> = {
 /** Formats conflicts as the text that `marmot conflicts` prints. */
 export function formatConflicts(conflicts: readonly ConflictReport[]): string {
   if (conflicts.length === 0) return "No conflicts.";
-  const text = ({ node, row }: ConflictSide) => {
-    const said = row === null
+  const formatSide = ({ node, row }: ConflictSide) => {
+    const rowText = row === null
       ? "deleted"
       : JSON.stringify(row, (_, value) => typeof value === "bigint" ? `${value}` : value);
-    return `${node.slice(0, 8)}  ${said.length > SHOWN_TEXT ? `${said.slice(0, SHOWN_TEXT)}…` : said}`;
+    return `${node.slice(0, 8)}  ${rowText.length > MAX_ROW_TEXT_LENGTH ? `${rowText.slice(0, MAX_ROW_TEXT_LENGTH)}…` : rowText}`;
   };
   const lines = conflicts.flatMap((conflict) => [
-    `${conflict.id}  ${conflict.time}  ${conflict.table}: ${MEANINGS[conflict.kind]}`,
-    `  winner  ${text(conflict.winner)}`,
-    `  loser   ${text(conflict.loser)}`,
+    `${conflict.id}  ${conflict.time}  ${conflict.table}: ${KIND_DESCRIPTIONS[conflict.kind]}`,
+    `  winner  ${formatSide(conflict.winner)}`,
+    `  loser   ${formatSide(conflict.loser)}`,
   ]);
   return [...lines, "", "To restore a losing row, run `marmot conflicts --restore ID`."].join("\n");
 }

@@ -3,29 +3,29 @@
  * transaction (I2, I3). A local change whose number and stamp match a pending entry is already in its table, so the
  * entry is deleted. A local change without a match is applied like a remote change (I8).
  */
-import type { Delivery, Seen } from "../../wire/acceptance.ts";
+import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { TableChanges } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
-import { ConflictNotes } from "./conflict_recorder.ts";
+import { ConflictRecorder } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_events.ts";
 import { decodeItems } from "./frame_items.ts";
-import { Comparisons } from "./repair_messages.ts";
-import type { OwnEntries } from "./acknowledgements.ts";
-import { FULL_PACE, type Pace } from "./throttle.ts";
-import { Preparation, type Prepared, type PreparedFrame, takesEffect } from "./prepare.ts";
-import type { Queues } from "./shard_queues.ts";
+import { RepairMessageHandler } from "./repair_messages.ts";
+import type { LocalEntries } from "./acknowledgements.ts";
+import { IDLE_LIMITS, type ApplyLimits } from "./throttle.ts";
+import { MessagePreparer, type PreparedMessage, type PreparedFrame, completesBatch } from "./prepare.ts";
+import type { ShardQueues } from "./shard_queues.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import type { Arrivals } from "../../sqlite/writer/change_feed_table.ts";
+import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
-import { type Cursor, Cursors, readHalfApplied } from "../../sqlite/metadata/cursors.ts";
-import { TableProblem } from "./row_applier.ts";
+import { type Cursor, CursorStore, readPartiallyAppliedShards } from "../../sqlite/metadata/cursors.ts";
+import { RowRejectedError } from "./row_applier.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import type { Restores } from "../../sqlite/metadata/restore_barriers.ts";
+import type { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import type { TableMapping } from "./table_mapping.ts";
-import { Traffic } from "./row_counters.ts";
-import { ApplyTransaction, Progress } from "./transaction.ts";
-import { type Notice, WaitingTables } from "./parked_tables.ts";
+import { RowCounters } from "./row_counters.ts";
+import { ApplyTransaction, ShardProgress } from "./transaction.ts";
+import { type NotAppliedListener, ParkedTables } from "./parked_tables.ts";
 
 export interface ApplierOptions {
   readonly db: Database;
@@ -37,18 +37,18 @@ export interface ApplierOptions {
   readonly maxLockMs?: number | undefined;
   /** Computes the message digest that is stored with a cursor. */
   readonly digest: (data: Uint8Array) => string;
-  readonly arrivals: Arrivals;
+  readonly changeFeed: ChangeFeedTable;
   /** The cluster restores that were known when the messages were selected. */
-  readonly restores: Restores;
+  readonly restores: RestoreBarrierStore;
   /** Called after a commit that deleted entries of a table. `lowest` is its oldest remaining entry, if any. */
-  readonly acknowledged: (table: string, lowest: number | undefined) => void;
+  readonly onAcknowledged: (table: string, lowest: number | undefined) => void;
   /** Called periodically during long preparations, outside any transaction. */
-  readonly meanwhile: () => void;
-  readonly notice: Notice;
+  readonly betweenSteps: () => void;
+  readonly onNotApplied: NotAppliedListener;
 }
 
 /** Why a transaction changed nothing. */
-type Obstacle =
+type AbortReason =
   /** The schema differs from the installed schema. */
   | "schema changed"
   /** The stored cursors differ from those that this process wrote, so the database file was replaced. */
@@ -56,8 +56,8 @@ type Obstacle =
   /** A cluster restore started after the messages were selected. They must be selected again. */
   | "restore started";
 
-export type Applied =
-  | { readonly kind: Obstacle }
+export type ApplyResult =
+  | { readonly kind: AbortReason }
   | {
     readonly kind: "applied";
     /** The number of messages that the cursor moved past, by shard. This includes dropped messages. */
@@ -65,49 +65,49 @@ export type Applied =
     readonly changes: number;
     readonly ms: number;
     /** True if a batch was split to respect `maxLockMs`. A later transaction applies the rest. */
-    readonly isCut: boolean;
+    readonly isSplit: boolean;
     readonly events: readonly ControlEvent[];
   };
 
-interface Shard {
+interface ShardState {
   cursor: Cursor;
-  readonly seen: Map<string, Seen>;
+  readonly lastAccepted: Map<string, LastAccepted>;
 }
 
 export class Applier {
-  readonly cursors: Cursors;
-  readonly comparisons: Comparisons;
-  readonly notes: ConflictNotes;
-  readonly waiting: WaitingTables;
+  readonly cursors: CursorStore;
+  readonly repairs: RepairMessageHandler;
+  readonly conflictRecorder: ConflictRecorder;
+  readonly parkedTables: ParkedTables;
   /** Rows received and published since this applier was created. */
-  readonly traffic = new Traffic();
-  private readonly shards: Shard[];
+  readonly rowCounters = new RowCounters();
+  private readonly shards: ShardState[];
   /** The shards that have a partially applied batch. */
-  private readonly half: Set<number>;
-  private readonly preparation: Preparation;
+  private readonly partialShards: Set<number>;
+  private readonly preparer: MessagePreparer;
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
-    this.cursors = new Cursors(options.db);
-    this.waiting = new WaitingTables(options.db, mapping, options.nodeId, () => this.time, options.notice);
-    this.notes = new ConflictNotes(options.db, options.nodeId, options.clock);
-    this.comparisons = new Comparisons(options.db, options.nodeId, this.notes);
-    this.preparation = new Preparation(options, mapping, this.cursors, this.waiting, this.comparisons);
-    this.half = new Set(readHalfApplied(options.db));
-    this.shards = Array.from({ length: options.shards }, (_, shard): Shard => {
-      return { cursor: this.cursors.read(shard), seen: this.cursors.readOrigins(shard) };
+    this.cursors = new CursorStore(options.db);
+    this.parkedTables = new ParkedTables(options.db, mapping, options.nodeId, () => this.newestMessageTime, options.onNotApplied);
+    this.conflictRecorder = new ConflictRecorder(options.db, options.nodeId, options.clock);
+    this.repairs = new RepairMessageHandler(options.db, options.nodeId, this.conflictRecorder);
+    this.preparer = new MessagePreparer(options, mapping, this.cursors, this.parkedTables, this.repairs);
+    this.partialShards = new Set(readPartiallyAppliedShards(options.db));
+    this.shards = Array.from({ length: options.shards }, (_, shard): ShardState => {
+      return { cursor: this.cursors.read(shard), lastAccepted: this.cursors.readOrigins(shard) };
     });
   }
 
   useSchema(mapping: TableMapping): void {
     this.mapping = mapping;
-    this.preparation.useSchema(mapping);
-    this.waiting.useSchema(mapping);
-    this.comparisons.questions.load();
+    this.preparer.useSchema(mapping);
+    this.parkedTables.useSchema(mapping);
+    this.repairs.requests.load();
   }
 
   /** True while a batch is partially applied. Reads may see an incomplete transaction. */
-  get isHalfApplied(): boolean {
-    return this.half.size > 0;
+  get isPartiallyApplied(): boolean {
+    return this.partialShards.size > 0;
   }
 
   cursor(shard: number): Cursor {
@@ -115,73 +115,73 @@ export class Applier {
   }
 
   /** Returns the last message accepted from an origin, as of the shard's cursor. */
-  seen(shard: number, origin: string): Seen | undefined {
-    return this.shards[shard]!.seen.get(origin);
+  getLastAccepted(shard: number, origin: string): LastAccepted | undefined {
+    return this.shards[shard]!.lastAccepted.get(origin);
   }
 
-  allSeen(shard: number): ReadonlyMap<string, Seen> {
-    return this.shards[shard]!.seen;
+  getAcceptanceState(shard: number): ReadonlyMap<string, LastAccepted> {
+    return this.shards[shard]!.lastAccepted;
   }
 
   /** The time of the newest applied message, in milliseconds since the Unix epoch. */
-  private get time(): number {
+  private get newestMessageTime(): number {
     return Math.trunc(this.shards.reduce((newest, { cursor }) => Math.max(newest, cursor.time), 0));
   }
 
   /** Returns true if the database still holds the cursors that this process last wrote. */
   isSameFile(): boolean {
-    return this.cursors.standAt(this.shards);
+    return this.cursors.matchesStored(this.shards);
   }
 
   /**
    * Applies as many queued messages as fit in one transaction. If a table rejects a row, the transaction is retried
    * with that table parked. Other errors, such as a lock or a full disk, roll the transaction back and are rethrown.
    */
-  applyMessages(queues: Queues, pace = FULL_PACE): Applied {
+  applyMessages(queues: ShardQueues, limits = IDLE_LIMITS): ApplyResult {
     for (;;) {
       try {
-        return this.tryApplyMessages(queues, pace);
+        return this.tryApplyMessages(queues, limits);
       } catch (error) {
-        if (!(error instanceof TableProblem) || !this.waiting.fail(error)) throw error;
+        if (!(error instanceof RowRejectedError) || !this.parkedTables.markFailed(error)) throw error;
       }
     }
   }
 
-  private tryApplyMessages(queues: Queues, pace: Pace): Applied {
+  private tryApplyMessages(queues: ShardQueues, limits: ApplyLimits): ApplyResult {
     const start = this.options.clock.now();
-    const prepared = this.preparation.prepare(queues, pace);
+    const prepared = this.preparer.prepare(queues, limits);
     // Acknowledgements are not urgent, so they do not compete for the lock.
-    const tries = prepared.some(({ isRead }) => isRead) ? pace.tries : 1;
-    const undoParked = this.waiting.undo();
-    let work: ApplyTransaction | Obstacle;
+    const lockAttempts = prepared.some(({ needsDecoding }) => needsDecoding) ? limits.lockAttempts : 1;
+    const undoParked = this.parkedTables.createRollback();
+    let tx: ApplyTransaction | AbortReason;
     try {
-      work = this.runTransaction(tries, (work) => {
+      tx = this.runTransaction(lockAttempts, (tx) => {
         if (!this.options.restores.isCurrent) return "restore started";
-        this.applyPrepared(prepared, work, pace);
+        this.applyPrepared(prepared, tx, limits);
       });
     } catch (error) {
       undoParked();
-      this.comparisons.questions.load();
+      this.repairs.requests.load();
       throw error;
     }
-    if (typeof work === "string") return { kind: work };
-    const messages = new Map([...work.shards].map(([shard, progress]) => [shard, progress.messages]));
-    this.preparation.took(messages.values().reduce((sum, count) => sum + count, 0), prepared.length);
+    if (typeof tx === "string") return { kind: tx };
+    const messages = new Map([...tx.shards].map(([shard, progress]) => [shard, progress.messages]));
+    this.preparer.adjustLimit(messages.values().reduce((sum, count) => sum + count, 0), prepared.length);
     const ms = this.options.clock.now() - start;
-    return { kind: "applied", messages, changes: work.changes, ms, isCut: work.cut !== undefined, events: work.events };
+    return { kind: "applied", messages, changes: tx.changes, ms, isSplit: tx.split !== undefined, events: tx.events };
   }
 
-  private applyPrepared(prepared: readonly Prepared[], work: ApplyTransaction, pace: Pace): void {
-    const locked = this.options.clock.now();
-    for (const one of prepared) {
-      const progress = work.shards.get(one.shard) ?? new Progress();
-      const isLate = this.options.clock.now() - locked >= pace.ms;
+  private applyPrepared(prepared: readonly PreparedMessage[], tx: ApplyTransaction, limits: ApplyLimits): void {
+    const lockedAt = this.options.clock.now();
+    for (const message of prepared) {
+      const progress = tx.shards.get(message.shard) ?? new ShardProgress();
+      const isOutOfTime = this.options.clock.now() - lockedAt >= limits.maxDurationMs;
       // A table was parked or a repair request opened after this message was prepared, so it must be prepared again.
-      const isUnread = !one.isRead && this.preparation.mustLookInside(one.shard) && takesEffect(one.delivery);
-      if (work.shards.size > 0 && (isLate || isUnread)) return;
-      if (!this.applyMessage(one, work, progress, locked)) return;
-      work.passed(one.shard, progress, one.delivery);
-      if (work.mustCommit) return;
+      const needsPreparation = !message.needsDecoding && this.preparer.mustDecodeAll(message.shard) && completesBatch(message.delivery);
+      if (tx.shards.size > 0 && (isOutOfTime || needsPreparation)) return;
+      if (!this.applyMessage(message, tx, progress, lockedAt)) return;
+      tx.advance(message.shard, progress, message.delivery);
+      if (tx.mustCommit) return;
     }
   }
 
@@ -189,9 +189,9 @@ export class Applier {
    * Returns true if a queued message probably only acknowledges local entries and can therefore be delayed. A marker
    * does not qualify, because the publisher is waiting for it.
    */
-  readonly onlyAcknowledges = (shard: number, { message }: Delivery): boolean => {
+  readonly isLikelyAckOnly = (shard: number, { message }: Delivery): boolean => {
     const isOwn = message.origin === this.options.nodeId && message.nonce === this.options.nonce;
-    return isOwn && message.kind === "changes" && message.number > 1 && !this.preparation.mustLookInside(shard);
+    return isOwn && message.kind === "changes" && message.number > 1 && !this.preparer.mustDecodeAll(shard);
   };
 
   /**
@@ -199,26 +199,26 @@ export class Applier {
    * @returns false if the batch was split and only its first frames were applied
    */
   private applyMessage(
-    { shard, delivery, frames }: Prepared,
-    work: ApplyTransaction,
-    progress: Progress,
-    since: number,
+    { shard, delivery, frames }: PreparedMessage,
+    tx: ApplyTransaction,
+    progress: ShardProgress,
+    lockedAt: number,
   ): boolean {
     const { message, verdict } = delivery;
     if (!verdict.accepted) return true;
-    progress.seen.set(message.origin, verdict.seen!);
+    progress.lastAccepted.set(message.origin, verdict.seen!);
     if (verdict.newEpoch) this.cursors.dropParts(shard, message.origin);
     if (!message.last) {
       this.cursors.storePart(shard, message.origin, message);
       return true;
     }
-    let [taken, part] = [0, undefined as bigint | undefined];
-    for (const frame of this.cursors.frames(shard, message)) {
-      if (part !== undefined && (taken === frames.length || this.isTooLong(since, taken))) {
-        work.cut = { shard, delivery, part };
+    let [appliedFrames, part] = [0, undefined as bigint | undefined];
+    for (const frame of this.cursors.readBatchFrames(shard, message)) {
+      if (part !== undefined && (appliedFrames === frames.length || this.wouldExceedMaxLock(lockedAt, appliedFrames))) {
+        tx.split = { shard, delivery, part };
         return false;
       }
-      this.applyFrame(shard, delivery, frame.payload, frames[taken++]!, work);
+      this.applyFrame(shard, delivery, frame.payload, frames[appliedFrames++]!, tx);
       part = frame.part;
     }
     if (message.part > 1) this.cursors.dropParts(shard, message.origin);
@@ -226,46 +226,46 @@ export class Applier {
   }
 
   /** Returns true if one more frame of average duration would exceed `maxLockMs`. */
-  private isTooLong(since: number, frames: number): boolean {
-    const held = this.options.clock.now() - since;
-    return held + held / frames > (this.options.maxLockMs ?? Infinity);
+  private wouldExceedMaxLock(lockedAt: number, frames: number): boolean {
+    const heldMs = this.options.clock.now() - lockedAt;
+    return heldMs + heldMs / frames > (this.options.maxLockMs ?? Infinity);
   }
 
   private applyFrame(
     shard: number,
     delivery: Delivery,
     payload: Uint8Array,
-    { own, isRead, items: decoded }: PreparedFrame,
-    work: ApplyTransaction,
+    { localEntries, needsDecoding, items: decoded }: PreparedFrame,
+    tx: ApplyTransaction,
   ): void {
-    const { comparisons, mapping } = this;
+    const { repairs, mapping } = this;
     const { message, sequence } = delivery;
-    for (const [log, { seqs }] of own?.logs ?? []) work.delete(log, seqs);
-    if (!isRead && !this.preparation.mustLookInside(shard)) return;
+    for (const [log, { seqs }] of localEntries?.logs ?? []) tx.acknowledge(log, seqs);
+    if (!needsDecoding && !this.preparer.mustDecodeAll(shard)) return;
     const items = decoded ?? decodeItems(message.kind, payload);
     for (const item of items) {
-      if ("changes" in item) comparisons.hear(shard, message.origin, sequence, item.changes, mapping);
+      if ("changes" in item) repairs.trackChanges(shard, message.origin, sequence, item.changes, mapping);
     }
     for (const item of items) {
       switch (item.kind) {
         case "rows":
-          this.applyTable(item.changes, own, delivery, work);
+          this.applyTable(item.changes, localEntries, delivery, tx);
           break;
         case "conflicts":
-          this.notes.take(item.changes, message);
+          this.conflictRecorder.storeReceived(item.changes, message);
           break;
         case "notes":
-          comparisons.applyNotes(shard, delivery, item.notes, work);
+          repairs.applyVerifyMessages(shard, delivery, item.notes, tx);
           break;
         case "repair request":
-          comparisons.openRequest(shard, delivery, item, mapping, work);
+          repairs.openRequest(shard, delivery, item, mapping, tx);
           break;
         case "repair response":
-          work.events.push(item);
+          tx.events.push(item);
           break;
         case "repair range":
-          for (const changes of comparisons.resolveRange(shard, delivery, item, mapping, work)) {
-            this.applyTable(changes, undefined, delivery, work);
+          for (const changes of repairs.resolveRange(shard, delivery, item, mapping, tx)) {
+            this.applyTable(changes, undefined, delivery, tx);
           }
       }
     }
@@ -273,18 +273,18 @@ export class Applier {
 
   private applyTable(
     changes: TableChanges,
-    own: OwnEntries | undefined,
+    localEntries: LocalEntries | undefined,
     { message: { origin }, time }: Delivery,
-    work: ApplyTransaction,
+    tx: ApplyTransaction,
   ): void {
-    this.mapping.installed.ids?.saw(changes);
-    const target = this.mapping.of(changes);
-    if (this.waiting.takes(changes, target, origin, () => own?.hasSomeOf(changes) === true)) return;
-    if (target.kind === "skip") this.waiting.skip(changes.table, target.reason);
+    this.mapping.installed.ids?.observeIds(changes);
+    const target = this.mapping.resolve(changes);
+    if (this.parkedTables.parkIfNeeded(changes, target, origin, () => localEntries?.hasPendingChange(changes) === true)) return;
+    if (target.kind === "skip") this.parkedTables.reportSkipped(changes.table, target.reason);
     else if (target.kind === "write") {
       // A node's changes never conflict with its own later changes.
       const source = origin === this.options.nodeId ? undefined : { origin, time };
-      work.applyChanges(own?.notInTable(changes) ?? changes.changes, target.local, target.mapping, source);
+      tx.applyChanges(localEntries?.getChangesToApply(changes) ?? changes.changes, target.local, target.mapping, source);
     }
   }
 
@@ -294,57 +294,57 @@ export class Applier {
    * @param body may return an obstacle, but only before it has written anything
    */
   private runTransaction(
-    tries: number,
-    body: (work: ApplyTransaction) => Obstacle | void,
-  ): ApplyTransaction | Obstacle {
-    const { db, arrivals } = this.options;
-    const work = new ApplyTransaction(this.shards.length, this.notes);
-    const write = arrivals.noting(() => {
+    lockAttempts: number,
+    body: (tx: ApplyTransaction) => AbortReason | void,
+  ): ApplyTransaction | AbortReason {
+    const { db, changeFeed } = this.options;
+    const tx = new ApplyTransaction(this.shards.length, this.conflictRecorder);
+    const write = changeFeed.withRecording(() => {
       if (schemaVersion(db) !== this.mapping.installed.version) return "schema changed";
       if (!this.isSameFile()) return "replaced";
-      const obstacle = body(work);
-      if (obstacle !== undefined) return obstacle;
-      this.mapping.installed.ids?.steer();
-      this.moveCursors(work);
-      work.finish();
+      const abortReason = body(tx);
+      if (abortReason !== undefined) return abortReason;
+      this.mapping.installed.ids?.adjustCounters();
+      this.writeCursors(tx);
+      tx.finish();
     });
-    const obstacle = transaction(db, "IMMEDIATE", write, tries);
-    if (obstacle !== undefined) return obstacle;
-    this.committed(work);
-    return work;
+    const abortReason = transaction(db, "IMMEDIATE", write, lockAttempts);
+    if (abortReason !== undefined) return abortReason;
+    this.recordCommit(tx);
+    return tx;
   }
 
-  private moveCursors({ shards, cut }: ApplyTransaction): void {
-    if (cut !== undefined) {
-      const { shard, part, delivery } = cut;
-      this.cursors.writeHalf(shard, delivery.message.origin, part, this.cursorAt(delivery));
+  private writeCursors({ shards, split }: ApplyTransaction): void {
+    if (split !== undefined) {
+      const { shard, part, delivery } = split;
+      this.cursors.markPartiallyApplied(shard, delivery.message.origin, part, this.makeCursor(delivery));
     }
     for (const [shard, progress] of shards) {
-      progress.cursor = this.cursorAt(progress.last!);
+      progress.cursor = this.makeCursor(progress.last!);
       this.cursors.write(shard, progress.cursor);
-      if (this.half.has(shard)) this.cursors.dropHalf(shard);
-      for (const [origin, accepted] of progress.seen) this.cursors.writeSeen(shard, origin, accepted);
+      if (this.partialShards.has(shard)) this.cursors.clearPartiallyApplied(shard);
+      for (const [origin, accepted] of progress.lastAccepted) this.cursors.writeLastAccepted(shard, origin, accepted);
     }
   }
 
-  private cursorAt({ sequence, data, time }: Delivery): Cursor {
+  private makeCursor({ sequence, data, time }: Delivery): Cursor {
     return { sequence, digest: this.options.digest(data), time };
   }
 
   /** Updates the in-memory state after a commit. */
-  private committed({ shards, acknowledged, cut, traffic }: ApplyTransaction): void {
-    this.traffic.add(traffic);
-    if (cut !== undefined) this.half.add(cut.shard);
-    for (const [shard, { cursor, seen }] of shards) {
-      this.half.delete(shard);
+  private recordCommit({ shards, acknowledged, split, rowCounters }: ApplyTransaction): void {
+    this.rowCounters.add(rowCounters);
+    if (split !== undefined) this.partialShards.add(split.shard);
+    for (const [shard, { cursor, lastAccepted }] of shards) {
+      this.partialShards.delete(shard);
       const state = this.shards[shard]!;
       state.cursor = cursor!;
-      for (const [origin, accepted] of seen) state.seen.set(origin, accepted);
+      for (const [origin, accepted] of lastAccepted) state.lastAccepted.set(origin, accepted);
     }
     for (const [log, lowest] of acknowledged) {
       const name = fold(log.shape.table);
-      this.options.acknowledged(name, lowest);
-      this.mapping.acknowledged(name, lowest);
+      this.options.onAcknowledged(name, lowest);
+      this.mapping.onAcknowledged(name, lowest);
     }
   }
 
@@ -352,20 +352,20 @@ export class Applier {
    * Runs a write transaction that does not correspond to a stream message.
    * @returns false, with nothing changed, if the schema has changed or the database file was replaced
    */
-  applyOutOfBand(body: (work: ApplyTransaction) => void): boolean {
-    return this.runTransaction(1, (work) => void body(work)) instanceof ApplyTransaction;
+  applyOutOfBand(body: (tx: ApplyTransaction) => void): boolean {
+    return this.runTransaction(1, (tx) => void body(tx)) instanceof ApplyTransaction;
   }
 
   /**
    * Applies parked changes that have become applicable, in at most one transaction.
    * @returns true if the caller should call again because more changes may be ready
    */
-  applyParked(pace = FULL_PACE): boolean {
+  applyParked(limits = IDLE_LIMITS): boolean {
     const { clock } = this.options;
-    return this.waiting.applyReady((body) => {
-      const result = this.runTransaction(pace.tries, (work) => {
-        const locked = clock.now();
-        body(work, () => clock.now() - locked >= pace.ms);
+    return this.parkedTables.applyReady((body) => {
+      const result = this.runTransaction(limits.lockAttempts, (tx) => {
+        const lockedAt = clock.now();
+        body(tx, () => clock.now() - lockedAt >= limits.maxDurationMs);
       });
       return result instanceof ApplyTransaction;
     });

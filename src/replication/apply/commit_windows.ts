@@ -11,48 +11,48 @@ import { BusyError } from "../../sqlite/driver/connection.ts";
  * The delay between checks for a window. It grows to POLL_BACKOFF_RATIO of the time already waited, because each
  * further check is less likely to succeed.
  */
-const LOOK_MS = 1;
-const LOOK_PART = 0.02;
+const MIN_POLL_INTERVAL_MS = 1;
+const POLL_BACKOFF_RATIO = 0.02;
 /** A reader of only a few rows finishes within this many probes, each of which takes about 10 µs. */
-const BRIEF_LOOKS = 15;
+const SHORT_READ_PROBES = 15;
 /** The maximum wait for a single transaction that stays open. */
-const PATIENCE_MS = 1_000;
+const MAX_READER_WAIT_MS = 1_000;
 /**
  * An application that runs transactions back to back leaves no window. Marmot then commits anyway, failing one
  * transaction, after this many application commits or after MAX_TOTAL_WAIT_MS, whichever comes first.
  */
-const COMMITS = 200;
-const WITHOUT_WINDOW_MS = 5_000;
+const MAX_WAIT_COMMITS = 200;
+const MAX_TOTAL_WAIT_MS = 5_000;
 /**
  * After waiting this long across several application transactions, Marmot applies as much as it can at once, and then
  * lets new messages accumulate for the same time.
  */
-const GATHER_MS = 500;
+const ACCUMULATE_MS = 500;
 /** The maximum wait while a backlog exceeds one transaction. With longer waits the backlog would never clear. */
-const BEHIND_MS = 10;
+const MAX_BACKLOG_WAIT_MS = 10;
 /**
  * Some applications always start a transaction right after the previous one, and each interrupted attempt holds the
  * write lock for nothing. After an interruption, a window is therefore used only if it lasts for this many probes. This
  * caution lasts for MIN_CAUTION_MS and doubles with each interruption, up to MAX_CAUTION_MS.
  */
-const LASTING_LOOKS = 50;
-const WARY_MS = 100;
-const WARY_LIMIT_MS = 1_000;
+const CAUTIOUS_PROBES = 50;
+const MIN_CAUTION_MS = 100;
+const MAX_CAUTION_MS = 1_000;
 
 /**
  * A transaction that ran this long commits without checking for readers, because a retry would hold the lock for as
  * long again.
  */
-const LONG_MS = 250;
+const LONG_TRANSACTION_MS = 250;
 
 /** Rolls back a transaction because the application started one before the commit. */
 class InterruptedError extends Error {}
 
 /** The state of an ongoing wait for a window. */
-interface Obstacle {
+interface WindowWait {
   readonly since: number;
   /** The commit that the application was reading when the wait began. */
-  readonly commit: number;
+  readonly firstCommit: number;
   /** The commit that the application was last seen reading. `readingSince` is when that was first observed. */
   reading: number;
   readingSince: number;
@@ -60,24 +60,24 @@ interface Obstacle {
 
 export class CommitWindows {
   /** Undefined if the platform cannot detect other processes' transactions. */
-  private readonly others: OpenTransactions | undefined;
+  private readonly appTransactions: OpenTransactions | undefined;
   private readonly clock: Clock;
-  private obstacle: Obstacle | undefined;
+  private wait: WindowWait | undefined;
   /**
    * True if the wait has reached its limit, so the current transaction proceeds and may fail one of the application's.
    */
-  private isDue = false;
+  private isOverdue = false;
   /** True if the last attempt was told to apply as much as possible. */
-  private tookAll = false;
+  private wasUnthrottled = false;
   /** True from when such an attempt leaves messages queued until the queues are empty. */
-  private isBehind = false;
+  private hasBacklog = false;
   /** No transaction starts before this time. */
-  private after = -Infinity;
-  private waryMs = 0;
-  private waryUntil = -Infinity;
+  private notBefore = -Infinity;
+  private cautionMs = 0;
+  private cautiousUntil = -Infinity;
 
   constructor(private readonly db: Database, { clock, openTransactions }: Runtime) {
-    [this.clock, this.others] = [clock, openTransactions?.(db.path)];
+    [this.clock, this.appTransactions] = [clock, openTransactions?.(db.path)];
   }
 
   /**
@@ -86,25 +86,25 @@ export class CommitWindows {
    * @returns undefined, with nothing changed, if the application is in a transaction or started one before the commit,
    * or if messages are being left to accumulate
    */
-  take<T>(action: (takesAll: boolean) => T): T | undefined {
-    this.isDue = false;
-    if (this.clock.now() < this.after || !this.isWindow()) return undefined;
+  tryRun<T>(action: (isUnthrottled: boolean) => T): T | undefined {
+    this.isOverdue = false;
+    if (this.clock.now() < this.notBefore || !this.mayBegin()) return undefined;
     const start = this.clock.now();
     this.db.beforeCommit = () => {
-      const mayWait = !this.isBehind && this.clock.now() - start < LONG_MS;
-      if (mayWait && !this.isFree()) {
+      const mayWait = !this.hasBacklog && this.clock.now() - start < LONG_TRANSACTION_MS;
+      if (mayWait && !this.mayCommit()) {
         throw new InterruptedError("the application started a transaction");
       }
     };
     // If an application transaction has to fail, get as much done as possible in return. The rest of a backlog is
     // throttled as usual.
-    this.tookAll = this.isDue || (!this.isBehind && this.hasWaited);
+    this.wasUnthrottled = this.isOverdue || (!this.hasBacklog && this.hasWaitedLong);
     try {
-      return action(this.tookAll);
+      return action(this.wasUnthrottled);
     } catch (error) {
       if (!(error instanceof InterruptedError)) throw error;
-      this.waryMs = Math.min(WARY_LIMIT_MS, Math.max(WARY_MS, 2 * this.waryMs));
-      this.waryUntil = this.clock.now() + this.waryMs;
+      this.cautionMs = Math.min(MAX_CAUTION_MS, Math.max(MIN_CAUTION_MS, 2 * this.cautionMs));
+      this.cautiousUntil = this.clock.now() + this.cautionMs;
       return undefined;
     } finally {
       this.db.beforeCommit = undefined;
@@ -115,68 +115,68 @@ export class CommitWindows {
    * Like `tryRun`, for a transaction that does not apply queued messages.
    * @throws BusyError, with nothing changed, if there is no window
    */
-  between<T>(action: () => T): T {
-    const done = this.take(() => [action()] as const);
-    if (done === undefined) throw new BusyError("the application is inside a transaction");
-    this.obstacle = undefined;
-    return done[0];
+  run<T>(action: () => T): T {
+    const result = this.tryRun(() => [action()] as const);
+    if (result === undefined) throw new BusyError("the application is inside a transaction");
+    this.wait = undefined;
+    return result[0];
   }
 
   /** The delay before the next attempt after `tryRun` has returned undefined. */
-  get pauseMs(): number {
+  get retryDelayMs(): number {
     const now = this.clock.now();
-    return Math.max(LOOK_MS, this.after - now, LOOK_PART * (now - (this.obstacle?.since ?? now)));
+    return Math.max(MIN_POLL_INTERVAL_MS, this.notBefore - now, POLL_BACKOFF_RATIO * (now - (this.wait?.since ?? now)));
   }
 
   /**
    * Ends the wait after an apply transaction has committed.
    * @param hasMore true if messages are still queued
    */
-  committed(isMore: boolean): void {
-    const { hasWaited } = this;
-    this.after = hasWaited && !isMore ? this.clock.now() + GATHER_MS : -Infinity;
-    if (!hasWaited) this.waryMs = 0;
-    this.isBehind = isMore && (this.isBehind || this.tookAll);
-    this.obstacle = undefined;
+  recordCommit(hasMore: boolean): void {
+    const { hasWaitedLong } = this;
+    this.notBefore = hasWaitedLong && !hasMore ? this.clock.now() + ACCUMULATE_MS : -Infinity;
+    if (!hasWaitedLong) this.cautionMs = 0;
+    this.hasBacklog = hasMore && (this.hasBacklog || this.wasUnthrottled);
+    this.wait = undefined;
   }
 
   /** True if the wait has lasted at least ACCUMULATE_MS and the application has committed during it. */
-  private get hasWaited(): boolean {
-    const { obstacle } = this;
-    if (obstacle === undefined || obstacle.reading === obstacle.commit) return false;
-    return this.clock.now() - obstacle.since >= GATHER_MS;
+  private get hasWaitedLong(): boolean {
+    const { wait } = this;
+    if (wait === undefined || wait.reading === wait.firstCommit) return false;
+    return this.clock.now() - wait.since >= ACCUMULATE_MS;
   }
 
   /** Like `mayCommit`, but after a recent interruption the window must also last for CAUTIOUS_PROBES. */
-  private isWindow(): boolean {
-    if (!this.isFree()) return false;
-    if (this.others === undefined || this.isDue || this.clock.now() >= this.waryUntil) return true;
-    for (let look = 0; look < LASTING_LOOKS; look++) {
-      if (this.others.writing() || this.others.reading() !== undefined) return false;
+  private mayBegin(): boolean {
+    if (!this.mayCommit()) return false;
+    if (this.appTransactions === undefined || this.isOverdue || this.clock.now() >= this.cautiousUntil) return true;
+    for (let probe = 0; probe < CAUTIOUS_PROBES; probe++) {
+      if (this.appTransactions.writing() || this.appTransactions.reading() !== undefined) return false;
     }
     return true;
   }
 
   /** Returns true if a commit would fail no application transaction, or if the wait has reached its limit. */
-  private isFree(): boolean {
-    if (this.others === undefined) return true;
+  private mayCommit(): boolean {
+    if (this.appTransactions === undefined) return true;
     let reading: number | undefined;
-    for (let look = 0; look < BRIEF_LOOKS; look++) {
-      reading = this.others.reading();
+    for (let probe = 0; probe < SHORT_READ_PROBES; probe++) {
+      reading = this.appTransactions.reading();
       if (reading === undefined) return true;
     }
-    return this.isDue = this.isLongEnough(reading!, this.clock.now());
+    return this.isOverdue = this.hasWaitExpired(reading!, this.clock.now());
   }
 
   /**
    * Updates the wait and returns true if it has reached one of its limits.
    * @param reading the commit that an open application transaction has read
    */
-  private isLongEnough(reading: number, now: number): boolean {
-    const obstacle = this.obstacle ??= { since: now, commit: reading, reading, readingSince: now };
-    if (obstacle.reading !== reading) [obstacle.reading, obstacle.readingSince] = [reading, now];
-    if (this.isBehind) return now - obstacle.since >= BEHIND_MS;
-    const isStream = reading - obstacle.commit >= COMMITS || now - obstacle.since >= WITHOUT_WINDOW_MS;
-    return isStream || now - obstacle.readingSince >= PATIENCE_MS;
+  private hasWaitExpired(reading: number, now: number): boolean {
+    const wait = this.wait ??= { since: now, firstCommit: reading, reading, readingSince: now };
+    if (wait.reading !== reading) [wait.reading, wait.readingSince] = [reading, now];
+    if (this.hasBacklog) return now - wait.since >= MAX_BACKLOG_WAIT_MS;
+    const isContinuous = reading - wait.firstCommit >= MAX_WAIT_COMMITS || now - wait.since >= MAX_TOTAL_WAIT_MS;
+    return isContinuous || now - wait.readingSince >= MAX_READER_WAIT_MS;
   }
 }

@@ -4,8 +4,8 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { CONFLICT_SHAPE, type ConflictKind, Conflicts, hasDisplaced } from "../../sqlite/metadata/conflicts.ts";
-import { same } from "../../sqlite/writer/row_writer.ts";
+import { CONFLICT_SHAPE, type ConflictKind, ConflictStore, containsDisplacement } from "../../sqlite/metadata/conflicts.ts";
+import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import {
   type Change,
   type Op,
@@ -17,16 +17,16 @@ import {
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import { hashKey } from "../../wire/row_key.ts";
-import type { LocalTable, Mapping } from "./table_mapping.ts";
-import type { Source, Winner } from "./parked_conflicts.ts";
+import type { LocalTable, ColumnMapping } from "./table_mapping.ts";
+import type { ChangeSource, Winner } from "./parked_conflicts.ts";
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
-const LOOK_MS = 1_000;
+const POLL_INTERVAL_MS = 1_000;
 /** The length of the node ID prefix in a conflict ID. */
-const DIGITS = 8;
+const NODE_ID_PREFIX_LENGTH = 8;
 /** The maximum number of conflict records in one message. */
-const SENT_AT_ONCE = 100;
-const FRAME_BYTES = 512 * 1024;
+const MAX_RECORDS_PER_MESSAGE = 100;
+const DEFAULT_FRAME_BYTES = 512 * 1024;
 
 interface MessageIdentity {
   readonly origin: string;
@@ -35,9 +35,9 @@ interface MessageIdentity {
 }
 
 /** The two rows of a conflict, in table column order. A row is undefined if it was deleted. */
-interface Lost {
+interface ConflictRows {
   readonly id: string;
-  readonly source: Source;
+  readonly source: ChangeSource;
   readonly winner: readonly SqlValue[] | undefined;
   readonly loser: readonly SqlValue[] | undefined;
 }
@@ -50,27 +50,27 @@ interface Budget {
   readonly recorded: Map<string, number>;
 }
 
-export class ConflictNotes {
-  readonly conflicts: Conflicts;
+export class ConflictRecorder {
+  readonly store: ConflictStore;
   /** Conflicts by kind since the last call of `takeCounts`, including dropped conflicts. */
-  private met = new Map<ConflictKind, number>();
+  private counts = new Map<ConflictKind, number>();
   private budget: Budget | undefined;
   /** Conflicts of the current transaction that did not fit, and the time of the last one. */
   private dropped = { count: 0, time: 0 };
   /** False only if all records are known to have been published and read back. */
-  private isUnsent = true;
-  private lookAfter = 0;
-  private isLookedAt = false;
+  private mayHaveUnsent = true;
+  private nextPollAt = 0;
+  private hasPolledSinceCommit = false;
   /** Incremented whenever displaced rows are recorded or received, so that foreign key repair can detect new ones. */
-  displaced = 0;
+  displacementVersion = 0;
   /**
    * Identifies the message of records that is in flight. Older local messages must not count as its acknowledgement:
    * after a database rollback they are all read again, and each would cause another message.
    */
-  private sent: Pick<MessageIdentity, "epoch" | "base"> | undefined;
+  private inFlight: Pick<MessageIdentity, "epoch" | "base"> | undefined;
 
   constructor(db: Database, private readonly nodeId: string, private readonly clock: Clock) {
-    this.conflicts = new Conflicts(db);
+    this.store = new ConflictStore(db);
   }
 
   /** Starts an apply transaction. The previous one may have been rolled back. */
@@ -83,15 +83,15 @@ export class ConflictNotes {
   finish(): void {
     const { count, time } = this.dropped;
     if (count > 0) {
-      this.conflicts.addDropped(this.nodeId, count, time);
-      this.isUnsent = true;
+      this.store.addDropped(this.nodeId, count, time);
+      this.mayHaveUnsent = true;
     }
     this.begin();
   }
 
   /** Schedules a check for unpublished records after a commit by another process, which may be a Marmot command. */
-  lookAgain(): void {
-    this.isLookedAt = false;
+  requestPoll(): void {
+    this.hasPolledSinceCommit = false;
   }
 
   /**
@@ -101,153 +101,153 @@ export class ConflictNotes {
    * @param base the shard's cursor
    * @param maxBytes no further record is added once the frame reaches this size
    */
-  due(epoch: number, base: number, bytes = FRAME_BYTES): Uint8Array | undefined {
+  nextFrame(epoch: number, base: number, maxBytes = DEFAULT_FRAME_BYTES): Uint8Array | undefined {
     const now = this.clock.now();
-    if (!this.isLookedAt && now >= this.lookAfter) {
-      this.isUnsent ||= this.conflicts.hasCheck();
-      this.lookAfter = now + LOOK_MS;
-      this.isLookedAt = true;
+    if (!this.hasPolledSinceCommit && now >= this.nextPollAt) {
+      this.mayHaveUnsent ||= this.store.hasUnsentRestoreCheck();
+      this.nextPollAt = now + POLL_INTERVAL_MS;
+      this.hasPolledSinceCommit = true;
     }
-    if (!this.isUnsent || this.sent?.epoch === epoch) return undefined;
-    const changes = this.conflicts.unsent(SENT_AT_ONCE);
-    this.isUnsent = changes.length > 0;
-    this.sent = this.isUnsent ? { epoch, base } : undefined;
-    if (!this.isUnsent) return undefined;
+    if (!this.mayHaveUnsent || this.inFlight?.epoch === epoch) return undefined;
+    const changes = this.store.unsent(MAX_RECORDS_PER_MESSAGE);
+    this.mayHaveUnsent = changes.length > 0;
+    this.inFlight = this.mayHaveUnsent ? { epoch, base } : undefined;
+    if (!this.mayHaveUnsent) return undefined;
     const encoder = new FrameEncoder();
     encoder.begin(CONFLICT_SHAPE);
     for (const { op, seq, stamp, values } of changes) {
       encoder.add(op, seq, stamp, values);
-      if (encoder.size >= bytes) break;
+      if (encoder.size >= maxBytes) break;
     }
     return encoder.finish(false);
   }
 
   /** Stores records that arrived in the stream, from this node or another. */
-  take(changes: TableChanges, message?: MessageIdentity): void {
-    this.conflicts.take(changes);
-    if (hasDisplaced(changes)) this.displaced++;
-    const isBack = message?.origin === this.nodeId && message.epoch === this.sent?.epoch &&
-      message.base === this.sent.base;
-    if (isBack) this.sent = undefined;
+  storeReceived(changes: TableChanges, message?: MessageIdentity): void {
+    this.store.storeReplicated(changes);
+    if (containsDisplacement(changes)) this.displacementVersion++;
+    const isReadBack = message?.origin === this.nodeId && message.epoch === this.inFlight?.epoch &&
+      message.base === this.inFlight.base;
+    if (isReadBack) this.inFlight = undefined;
   }
 
   /** Returns the number of conflicts by kind since the previous call. */
-  takeMet(): ReadonlyMap<ConflictKind, number> {
-    const met = this.met;
-    this.met = new Map();
-    return met;
+  takeCounts(): ReadonlyMap<ConflictKind, number> {
+    const counts = this.counts;
+    this.counts = new Map();
+    return counts;
   }
 
   /**
    * Records a remote change that a pending entry supersedes.
    * @param seq the row's newest pending entry, or undefined if another row holds one of the change's UNIQUE values
    */
-  note(
+  recordSuperseded(
     change: Change,
     key: readonly SqlValue[],
     seq: number | undefined,
-    source: Source,
+    source: ChangeSource,
     local: LocalTable,
-    mapping: Mapping,
+    mapping: ColumnMapping,
   ): void {
-    const ours = seq === undefined ? undefined : local.log.opOf(seq);
-    const winner = ours === undefined ? this.holder(change, local, mapping) : local.writer.read(key);
-    this.noteLost(change, key, { theirs: change.op, ours, seq, row: winner }, source, local, mapping);
+    const localOp = seq === undefined ? undefined : local.log.readOp(seq);
+    const winner = localOp === undefined ? this.findConflictingRow(change, local, mapping) : local.writer.read(key);
+    this.recordConflict(change, key, { remoteOp: change.op, localOp, seq, row: winner }, source, local, mapping);
   }
 
   /**
    * Records a remote change that lost to a local change to the same row or to a row with the same UNIQUE value. It is
    * not a conflict if both nodes deleted the row or wrote the same values. If the log is full, it is only counted.
    */
-  noteLost(
+  recordConflict(
     change: Change,
     key: readonly SqlValue[],
-    { theirs, ours, seq, row: winner, isRowOmitted }: Winner,
-    source: Source,
+    { remoteOp, localOp, seq, row: winner, isRowOmitted }: Winner,
+    source: ChangeSource,
     local: LocalTable,
-    mapping: Mapping,
+    mapping: ColumnMapping,
   ): void {
-    let kind = kindOf(theirs, ours);
-    if (kind === undefined || winner !== undefined && isSaid(change, winner, mapping)) return;
-    const budget = this.budget ??= { ...this.conflicts.capacity(), recorded: new Map<string, number>() };
-    const id = this.idOf(key, ours === undefined ? undefined : seq, local);
-    const isNoted = !isRowOmitted && (budget.recorded.size < budget.entries || budget.recorded.has(id));
+    let kind = classifyConflict(remoteOp, localOp);
+    if (kind === undefined || winner !== undefined && matchesRow(change, winner, mapping)) return;
+    const budget = this.budget ??= { ...this.store.getRemainingCapacity(), recorded: new Map<string, number>() };
+    const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local);
+    const hasRoom = !isRowOmitted && (budget.recorded.size < budget.entries || budget.recorded.has(id));
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
-    if (isNoted && theirs === OP_INSERT && ours === OP_UPDATE && local.log.hasInserted(seq!)) kind = "insert/insert";
-    this.met.set(kind, (this.met.get(kind) ?? 0) + 1);
-    if (!isNoted) return this.drop(source);
-    const lost = change.op === OP_DELETE ? undefined : local.writer.laidOn(undefined, mapping.carried, change.values);
-    const loser = lost?.map((value) => value ?? null);
+    if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) kind = "insert/insert";
+    this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
+    if (!hasRoom) return this.countDropped(source);
+    const mergedRow = change.op === OP_DELETE ? undefined : local.writer.mergeRow(undefined, mapping.carried, change.values);
+    const loser = mergedRow?.map((value) => value ?? null);
     const maxBytes = budget.bytes + (budget.recorded.get(id) ?? 0);
-    const bytes = this.put(kind, { id, source, winner, loser }, local, maxBytes);
-    if (bytes === undefined) return this.drop(source);
+    const bytes = this.writeRecord(kind, { id, source, winner, loser }, local, maxBytes);
+    if (bytes === undefined) return this.countDropped(source);
     budget.recorded.set(id, bytes);
     budget.bytes = maxBytes - bytes;
   }
 
   /** Records that this node deleted a row because foreign key repair made it a duplicate of another row. */
-  joined(
+  recordDuplicate(
     { gone, stayed }: { gone: readonly SqlValue[]; stayed: readonly SqlValue[] },
     time: number,
     local: LocalTable,
   ) {
     const source = { origin: this.nodeId, time };
-    this.put(
+    this.writeRecord(
       "displaced",
-      { id: this.idOf(local.writer.keyOf(gone), undefined, local), source, winner: stayed, loser: gone },
+      { id: this.makeConflictId(local.writer.extractKey(gone), undefined, local), source, winner: stayed, loser: gone },
       local,
     );
   }
 
   /** Writes a record. Returns its size in bytes, or undefined if it exceeds `maxBytes` and was not written. */
-  private put(
+  private writeRecord(
     kind: ConflictKind,
-    { id, source, winner, loser }: Lost,
+    { id, source, winner, loser }: ConflictRows,
     { table, log }: LocalTable,
     maxBytes?: number,
   ): number | undefined {
-    const { columns, key: places, fingerprint, affinities } = log.shape;
-    const shape = { table: table.name, columns, key: places, fingerprint, affinities };
-    const row = (values: readonly SqlValue[] | undefined): TableChanges | undefined =>
+    const { columns, key: keyIndexes, fingerprint, affinities } = log.shape;
+    const shape = { table: table.name, columns, key: keyIndexes, fingerprint, affinities };
+    const toChanges = (values: readonly SqlValue[] | undefined): TableChanges | undefined =>
       values && { ...shape, changes: [{ op: OP_UPDATE, seq: 0, stamp: 0n, values }] };
-    this.isUnsent = true;
-    if (kind === "displaced") this.displaced++;
-    return this.conflicts.note({
+    this.mayHaveUnsent = true;
+    if (kind === "displaced") this.displacementVersion++;
+    return this.store.record({
       id,
       time: source.time,
       table: table.name,
       kind,
       winnerNode: this.nodeId,
       loserNode: source.origin,
-      winner: row(winner),
-      loser: row(loser),
+      winner: toChanges(winner),
+      loser: toChanges(loser),
     }, maxBytes);
   }
 
-  private holder(change: Change, { writer }: LocalTable, { carried }: Mapping): SqlValue[] | undefined {
-    return writer.firstHolderOf(writer.laidOn(undefined, carried, change.values));
+  private findConflictingRow(change: Change, { writer }: LocalTable, { carried }: ColumnMapping): SqlValue[] | undefined {
+    return writer.findConflictingRow(writer.mergeRow(undefined, carried, change.values));
   }
 
-  private idOf(key: readonly SqlValue[], seq: number | undefined, { table, log }: LocalTable): string {
+  private makeConflictId(key: readonly SqlValue[], seq: number | undefined, { table, log }: LocalTable): string {
     // A displacement has no entry number. The key hash distinguishes rows that are displaced at the same time.
     const suffix = seq ?? `${log.highest()}u${hashKey(table.name, key, table.collations).toString(16)}`;
-    return `${this.nodeId.slice(0, DIGITS)}-${table.name}-${suffix}`;
+    return `${this.nodeId.slice(0, NODE_ID_PREFIX_LENGTH)}-${table.name}-${suffix}`;
   }
 
-  private drop({ time }: Source): void {
+  private countDropped({ time }: ChangeSource): void {
     this.dropped = { count: this.dropped.count + 1, time };
   }
 }
 
 /** Returns the kind of a conflict, or undefined if both nodes deleted the row. */
-function kindOf(theirs: Op, ours: Op | undefined): ConflictKind | undefined {
-  if (ours === undefined) return "displaced";
-  const deletes = [theirs, ours].filter((op) => op === OP_DELETE).length;
+function classifyConflict(remoteOp: Op, localOp: Op | undefined): ConflictKind | undefined {
+  if (localOp === undefined) return "displaced";
+  const deletes = [remoteOp, localOp].filter((op) => op === OP_DELETE).length;
   if (deletes > 0) return deletes === 1 ? "update/delete" : undefined;
-  return theirs === OP_INSERT && ours === OP_INSERT ? "insert/insert" : "update/update";
+  return remoteOp === OP_INSERT && localOp === OP_INSERT ? "insert/insert" : "update/update";
 }
 
 /** Returns true if the row already has every value that the change would write. */
-function isSaid({ op, values }: Change, row: readonly SqlValue[], { carried }: Mapping): boolean {
-  return op !== OP_DELETE && carried.columns.every((column, i) => same(row[column]!, values[carried.places[i]!]!));
+function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried }: ColumnMapping): boolean {
+  return op !== OP_DELETE && carried.columns.every((column, i) => isIdenticalValue(row[column]!, values[carried.valueIndexes[i]!]!));
 }

@@ -1,7 +1,7 @@
 /** Events that an apply transaction produces for the repair and verification protocols. */
-import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
-import type { Answer, Question } from "../../wire/gap_repair_codec.ts";
-import type { PieceNote } from "../../wire/verify_codec.ts";
+import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
+import type { RepairResponse, RepairRequestHeader } from "../../wire/gap_repair_codec.ts";
+import type { VerifyMessage } from "../../wire/verify_codec.ts";
 
 /**
  * An event must be handled after the commit and before the next transaction, because its handler reads the tables at
@@ -10,11 +10,11 @@ import type { PieceNote } from "../../wire/verify_codec.ts";
 export type ControlEvent =
   | {
     readonly kind: "repair request";
-    readonly question: OpenQuestion;
-    readonly content: Question;
+    readonly request: OpenRepairRequest;
+    readonly header: RepairRequestHeader;
     readonly digests: BigUint64Array;
   }
-  | { readonly kind: "repair response"; readonly answer: Answer; readonly frame: Uint8Array }
+  | { readonly kind: "repair response"; readonly response: RepairResponse; readonly frame: Uint8Array }
   /** This node or another node has finished repairing the table. */
   | { readonly kind: "repair finished"; readonly table: string }
-  | { readonly kind: "verification"; readonly shard: number; readonly origin: string; readonly note: PieceNote };
+  | { readonly kind: "verification"; readonly shard: number; readonly origin: string; readonly message: VerifyMessage };

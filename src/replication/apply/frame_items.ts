@@ -5,17 +5,17 @@
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
 import type { MessageKind, TableChanges } from "../../wire/change.ts";
 import {
-  type Answer,
-  isAnswer,
-  isQuestion,
-  isRange,
-  type Question,
-  type Range,
+  type RepairResponse,
+  isRepairResponse,
+  isRepairRequest,
+  isRepairRange,
+  type RepairRequestHeader,
+  type RepairRangeHeader,
   readDigests,
-  unpack,
+  decodePayload,
 } from "../../wire/gap_repair_codec.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
-import { decodePieceNote, type PieceNote, PIECES_SHAPE, type RestoreNote } from "../../wire/verify_codec.ts";
+import { decodeVerifyMessage, type VerifyMessage, VERIFY_SHAPE, type RestoreBarrierMessage } from "../../wire/verify_codec.ts";
 
 export type FrameItem =
   /** Changes to an application table. */
@@ -23,22 +23,22 @@ export type FrameItem =
   /** Conflicts that a node has recorded. */
   | { readonly kind: "conflicts"; readonly changes: TableChanges }
   /** Verification messages and restore barriers. */
-  | { readonly kind: "notes"; readonly changes: TableChanges; readonly notes: readonly (PieceNote | RestoreNote)[] }
-  | RepairRequest
+  | { readonly kind: "notes"; readonly changes: TableChanges; readonly notes: readonly (VerifyMessage | RestoreBarrierMessage)[] }
+  | RepairRequestItem
   /** The frame can be large, so only the requesting node decodes it. */
-  | { readonly kind: "repair response"; readonly answer: Answer; readonly frame: Uint8Array }
-  | RepairRange;
+  | { readonly kind: "repair response"; readonly response: RepairResponse; readonly frame: Uint8Array }
+  | RepairRangeItem;
 
-export interface RepairRequest {
+export interface RepairRequestItem {
   readonly kind: "repair request";
-  readonly head: Question;
+  readonly header: RepairRequestHeader;
   readonly digests: BigUint64Array;
 }
 
 /** Rows that a node publishes to complete its repair request. */
-export interface RepairRange {
+export interface RepairRangeItem {
   readonly kind: "repair range";
-  readonly head: Range;
+  readonly header: RepairRangeHeader;
   readonly tables: readonly TableChanges[];
 }
 
@@ -47,28 +47,28 @@ export function decodeItems(kind: MessageKind, payload: Uint8Array): FrameItem[]
     case "changes":
       return decodeFrame(payload).map(classifyTable);
     case "question": {
-      const { head, body } = unpack(payload, isQuestion);
-      return [{ kind: "repair request", head, digests: readDigests(body) }];
+      const { head: header, body } = decodePayload(payload, isRepairRequest);
+      return [{ kind: "repair request", header, digests: readDigests(body) }];
     }
     case "answer": {
-      const { head, body } = unpack(payload, isAnswer);
-      return [{ kind: "repair response", answer: head, frame: body }];
+      const { head: header, body } = decodePayload(payload, isRepairResponse);
+      return [{ kind: "repair response", response: header, frame: body }];
     }
     case "range": {
-      const { head, body } = unpack(payload, isRange);
-      return [{ kind: "repair range", head, tables: decodeFrame(body) }];
+      const { head: header, body } = decodePayload(payload, isRepairRange);
+      return [{ kind: "repair range", header, tables: decodeFrame(body) }];
     }
   }
 }
 
 /** Returns the tables and pseudo-tables that an item contains. */
-export function tablesIn(item: FrameItem): readonly TableChanges[] {
+export function listTables(item: FrameItem): readonly TableChanges[] {
   if (item.kind === "repair range") return item.tables;
   return "changes" in item ? [item.changes] : [];
 }
 
 function classifyTable(changes: TableChanges): FrameItem {
   if (changes.table === CONFLICT_SHAPE.table) return { kind: "conflicts", changes };
-  if (changes.table !== PIECES_SHAPE.table) return { kind: "rows", changes };
-  return { kind: "notes", changes, notes: changes.changes.flatMap((change) => decodePieceNote(change) ?? []) };
+  if (changes.table !== VERIFY_SHAPE.table) return { kind: "rows", changes };
+  return { kind: "notes", changes, notes: changes.changes.flatMap((change) => decodeVerifyMessage(change) ?? []) };
 }

@@ -3,34 +3,34 @@
  * after the row that blocked the table was corrected.
  */
 import type { Applier } from "./applier.ts";
-import { nextTransaction, paceFor } from "./throttle.ts";
-import { NO_TABLE } from "./table_mapping.ts";
+import { computeNextStart, chooseLimits } from "./throttle.ts";
+import { MISSING_TABLE_REASON } from "./table_mapping.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 
 /** The interval between retries when the schema has not changed. */
-const RETRY_MS = 30_000;
+const RETRY_INTERVAL_MS = 30_000;
 /** The maximum delay before a retry after more changes were parked. */
-const GROWN_RETRY_MS = 1_000;
+const NEW_CHANGES_RETRY_MS = 1_000;
 
-const PARKED = { says: "table is parked; its changes cannot be applied yet", level: "warn" } as const;
-const MAKE_IT = `${NO_TABLE}; run the migration on this node too ` +
+const PARKED_PROBLEM = { message: "table is parked; its changes cannot be applied yet", level: "warn" } as const;
+const MISSING_TABLE_ADVICE = `${MISSING_TABLE_REASON}; run the migration on this node too ` +
   "(to replicate future schema changes, run `marmot schema --db-path FILE replicated`)";
 
-export class ParkedTables {
-  private isWanted = true;
-  private after = 0;
-  private nextAfter = 0;
+export class ParkedRetry {
+  private isRetryRequested = true;
+  private nextRetryAt = 0;
+  private nextTransactionAt = 0;
 
   constructor(
     private readonly problems: Problems,
     private readonly clock: Clock,
-    private readonly travels: () => boolean,
+    private readonly isSchemaReplicated: () => boolean,
   ) {}
 
   /** Requests an immediate retry of all tables after a schema change. */
-  tryAll(): void {
-    this.isWanted = true;
+  requestRetry(): void {
+    this.isRetryRequested = true;
   }
 
   /**
@@ -39,25 +39,25 @@ export class ParkedTables {
    * @returns the time until the next call is due, in milliseconds
    */
   step(applier: Applier, now: number, isWriting: boolean): number {
-    const { waiting } = applier;
-    const isLocal = !this.travels();
-    const tables = waiting.all.map(({ table, reason }) => {
-      const code = waiting.codeOf(table);
-      return { table, code, reason: isLocal && code === "missing_table" ? MAKE_IT : reason };
+    const { parkedTables } = applier;
+    const isSchemaLocal = !this.isSchemaReplicated();
+    const tables = parkedTables.all.map(({ table, reason }) => {
+      const code = parkedTables.getProblemCode(table);
+      return { table, code, reason: isSchemaLocal && code === "missing_table" ? MISSING_TABLE_ADVICE : reason };
     });
-    this.problems.tablesAre(PARKED, tables);
-    if (waiting.isEmpty) return Infinity;
-    if (waiting.hasGrown) this.after = Math.min(this.after, now + GROWN_RETRY_MS);
-    if (now >= this.after) {
-      this.after = now + RETRY_MS;
-      waiting.retry();
-      this.isWanted = true;
+    this.problems.setTableProblems(PARKED_PROBLEM, tables);
+    if (parkedTables.isEmpty) return Infinity;
+    if (parkedTables.hasNewChanges) this.nextRetryAt = Math.min(this.nextRetryAt, now + NEW_CHANGES_RETRY_MS);
+    if (now >= this.nextRetryAt) {
+      this.nextRetryAt = now + RETRY_INTERVAL_MS;
+      parkedTables.clearFailures();
+      this.isRetryRequested = true;
     }
-    if (!this.isWanted) return Infinity;
-    if (now < this.nextAfter) return this.nextAfter - now;
-    const pace = paceFor(isWriting, Infinity);
-    this.isWanted = applier.applyParked(pace);
-    this.nextAfter = nextTransaction(pace, now, this.clock.now());
-    return this.isWanted ? 0 : Infinity;
+    if (!this.isRetryRequested) return Infinity;
+    if (now < this.nextTransactionAt) return this.nextTransactionAt - now;
+    const limits = chooseLimits(isWriting, Infinity);
+    this.isRetryRequested = applier.applyParked(limits);
+    this.nextTransactionAt = computeNextStart(limits, now, this.clock.now());
+    return this.isRetryRequested ? 0 : Infinity;
   }
 }

@@ -5,51 +5,51 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
-import { Parked, type ParkedPiece, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
+import { ParkedChangeStore, type ParkedBatch, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { TableChanges } from "../../wire/change.ts";
-import { LaterChanges, placeOf, type SpokenRow } from "./parked_lookahead.ts";
-import { both, TableProblem } from "./row_applier.ts";
-import type { TableMapping, Target } from "./table_mapping.ts";
+import { ParkedLookahead, computePosition, type ParkedRow } from "./parked_lookahead.ts";
+import { combineNewer, RowRejectedError } from "./row_applier.ts";
+import type { TableMapping, ApplyTarget } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
-import { UnseenChanges } from "./parked_conflicts.ts";
+import { ParkedConflicts } from "./parked_conflicts.ts";
 
 /** The maximum number of parked batches applied in one transaction. */
-const PIECES = 16;
+const MAX_BATCHES_PER_TRANSACTION = 16;
 
-const NOTHING: ReadonlyMap<string, SpokenRow> = new Map();
+const NO_ROWS: ReadonlyMap<string, ParkedRow> = new Map();
 
 /**
  * Runs `body` in a write transaction. `isOutOfTime` returns true once the lock has been held for long enough.
  * @returns false, with nothing changed, if the schema has changed or the database file was replaced
  */
-export type InTransaction = (body: (work: ApplyTransaction, isLate: () => boolean) => void) => boolean;
+export type TransactionRunner = (body: (tx: ApplyTransaction, isOutOfTime: () => boolean) => void) => boolean;
 
 /** Reports that changes were skipped or parked. It is called once per table and reason until the schema changes. */
-export type Notice = (table: string, reason: string, parked: boolean) => void;
+export type NotAppliedListener = (table: string, reason: string, isParked: boolean) => void;
 
 /** The indexes over a table's parked changes that are consulted while a batch is applied. */
-interface Behind {
+interface ParkedIndexes {
   /** This node's own parked changes. Undefined for a table with UNIQUE constraints. */
-  readonly own: LaterChanges | undefined;
-  readonly unseen: UnseenChanges;
+  readonly localLookahead: ParkedLookahead | undefined;
+  readonly conflicts: ParkedConflicts;
   /** All parked changes. This index is used only after the table has rejected a row. */
-  readonly later?: LaterChanges;
+  readonly lookahead?: ParkedLookahead;
 }
 
-export class WaitingTables {
-  private readonly parked: Parked;
+export class ParkedTables {
+  private readonly store: ParkedChangeStore;
   /** The reason for each table that has rejected a row since the last retry, by folded name. */
   private readonly failing = new Map<string, string>();
   /** The code of each parked table's reason, by folded name. A table has no entry until its code is known. */
   private readonly codes = new Map<string, ProblemCode | undefined>();
-  private readonly said = new Set<string>();
+  private readonly reported = new Set<string>();
   /** This index and the next two are keyed by folded table name. See `ParkedIndexes`. */
-  private readonly own = new Map<string, LaterChanges>();
-  private readonly later = new Map<string, LaterChanges>();
-  private readonly unseen = new Map<string, UnseenChanges>();
+  private readonly localLookahead = new Map<string, ParkedLookahead>();
+  private readonly lookahead = new Map<string, ParkedLookahead>();
+  private readonly conflicts = new Map<string, ParkedConflicts>();
   /** True if changes were parked since the last retry. They may correct a row that blocks their table. */
-  hasGrown = false;
+  hasNewChanges = false;
 
   /**
    * Loads the parked tables from the database.
@@ -59,75 +59,75 @@ export class WaitingTables {
     db: Database,
     private mapping: TableMapping,
     private readonly nodeId: string,
-    private readonly time: () => number,
-    private readonly notice: Notice,
+    private readonly getStreamTime: () => number,
+    private readonly onNotApplied: NotAppliedListener,
   ) {
-    this.parked = new Parked(db);
+    this.store = new ParkedChangeStore(db);
   }
 
   useSchema(mapping: TableMapping): void {
     this.mapping = mapping;
-    this.parked.load();
-    this.own.clear();
-    this.later.clear();
-    this.unseen.clear();
+    this.store.load();
+    this.localLookahead.clear();
+    this.lookahead.clear();
+    this.conflicts.clear();
     this.failing.clear();
     this.codes.clear();
-    this.said.clear();
+    this.reported.clear();
   }
 
   get all(): ParkedTable[] {
-    return [...this.parked.tables.values()];
+    return [...this.store.tables.values()];
   }
 
   /**
    * Returns the code for the reason that a table is parked. Only the reason's text is stored, so after a restart or a schema
    * change the code is derived from the table's oldest parked changes. Must be called outside a transaction.
    */
-  codeOf(table: string): ProblemCode | undefined {
+  getProblemCode(table: string): ProblemCode | undefined {
     const name = fold(table);
     if (!this.codes.has(name)) {
-      const [oldest] = this.parked.oldest(name, 1);
-      const target = oldest && this.mapping.of(oldest.tables[0]!, oldest.outlived);
+      const [oldest] = this.store.readOldest(name, 1);
+      const target = oldest && this.mapping.resolve(oldest.tables[0]!, oldest.originSchemaKnown);
       this.codes.set(name, target?.kind === "park" ? target.code : undefined);
     }
     return this.codes.get(name);
   }
 
   get isEmpty(): boolean {
-    return this.parked.tables.size === 0 && this.failing.size === 0;
+    return this.store.tables.size === 0 && this.failing.size === 0;
   }
 
   has(table: string): boolean {
-    return this.parked.tables.has(fold(table)) || this.failing.has(fold(table));
+    return this.store.tables.has(fold(table)) || this.failing.has(fold(table));
   }
 
   /**
    * Returns the rows that a table's parked changes affect. Returns undefined while the index is still being built, or
    * if some of the changes do not match the local schema.
    */
-  spokenIn(table: string): ReadonlyMap<string, SpokenRow> | undefined {
-    if (!this.parked.tables.has(fold(table))) return NOTHING;
-    const later = this.laterOf(fold(table));
-    return later.step() && later.isWhole ? later.spoken : undefined;
+  getAffectedRows(table: string): ReadonlyMap<string, ParkedRow> | undefined {
+    if (!this.store.tables.has(fold(table))) return NO_ROWS;
+    const lookahead = this.getLookahead(fold(table));
+    return lookahead.step() && lookahead.isComplete ? lookahead.affectedRows : undefined;
   }
 
   /** Marks a table as having rejected a row, so that its changes are parked. Returns false if it was already marked. */
-  fail({ table, reason }: TableProblem): boolean {
+  markFailed({ table, reason }: RowRejectedError): boolean {
     if (this.failing.has(fold(table))) return false;
     this.failing.set(fold(table), reason);
     return true;
   }
 
   /** Allows tables that rejected a row to be tried again. */
-  retry(): void {
+  clearFailures(): void {
     this.failing.clear();
-    this.hasGrown = false;
+    this.hasNewChanges = false;
   }
 
   /** Returns a function that restores the current list of parked tables after a rollback. */
-  undo(): () => void {
-    return this.parked.undo();
+  createRollback(): () => void {
+    return this.store.createRollback();
   }
 
   /**
@@ -135,34 +135,34 @@ export class WaitingTables {
    * @param wasPending returns true for local changes whose entries were pending until this message
    * @returns true if the changes were parked
    */
-  takes(changes: TableChanges, target: Target, origin: string, wasPending: () => boolean): boolean {
-    const waiting = this.waiting(target);
-    if (waiting === undefined) return false;
-    this.say(waiting.table, waiting.reason, true);
+  parkIfNeeded(changes: TableChanges, target: ApplyTarget, origin: string, wasPending: () => boolean): boolean {
+    const parking = this.findParkReason(target);
+    if (parking === undefined) return false;
+    this.reportOnce(parking.table, parking.reason, true);
     const fits = target.kind === "write";
-    const skipped = this.unseen.get(fold(waiting.table))?.skipped.get(origin);
+    const skipped = this.conflicts.get(fold(parking.table))?.skipped.get(origin);
     // The origin now uses a known schema, so its skipped batches may have become applicable. Rebuild the index.
-    if (fits && skipped !== undefined && skipped > this.parked.lastFitting(waiting.table, origin)) {
-      this.unseen.delete(fold(waiting.table));
+    if (fits && skipped !== undefined && skipped > this.store.getLastKnownSchemaId(parking.table, origin)) {
+      this.conflicts.delete(fold(parking.table));
     }
-    if (!this.parked.tables.has(fold(waiting.table))) {
-      this.codes.set(fold(waiting.table), target.kind === "park" ? target.code : undefined);
+    if (!this.store.tables.has(fold(parking.table))) {
+      this.codes.set(fold(parking.table), target.kind === "park" ? target.code : undefined);
     }
-    this.parked.add(waiting.table, waiting.reason, changes, origin, { fits, wasPending: wasPending() });
-    this.hasGrown = true;
+    this.store.add(parking.table, parking.reason, changes, origin, { fits, wasPending: wasPending() });
+    this.hasNewChanges = true;
     return true;
   }
 
-  skip(table: string, reason: string): void {
-    this.say(table, reason, false);
+  reportSkipped(table: string, reason: string): void {
+    this.reportOnce(table, reason, false);
   }
 
   /** Returns the table name and reason to park changes under, or undefined if they need not be parked. */
-  private waiting(target: Target): { table: string; reason: string } | undefined {
+  private findParkReason(target: ApplyTarget): { table: string; reason: string } | undefined {
     if (target.kind === "skip") return undefined;
     if (target.kind === "park") return target;
     const { name } = target.local.table;
-    const reason = this.failing.get(fold(name)) ?? this.parked.tables.get(fold(name))?.reason;
+    const reason = this.failing.get(fold(name)) ?? this.store.tables.get(fold(name))?.reason;
     return reason === undefined ? undefined : { table: name, reason };
   }
 
@@ -170,52 +170,52 @@ export class WaitingTables {
    * Applies a few parked batches of the first table that can make progress.
    * @returns true if the caller should call again because more changes may be ready
    */
-  applyReady(inTransaction: InTransaction): boolean {
-    for (const name of this.parked.tables.keys()) {
-      const pieces = this.parked.oldest(name, PIECES);
-      if (pieces.length === 0) {
-        this.parked.tables.delete(name);
+  applyReady(runTransaction: TransactionRunner): boolean {
+    for (const name of this.store.tables.keys()) {
+      const batches = this.store.readOldest(name, MAX_BATCHES_PER_TRANSACTION);
+      if (batches.length === 0) {
+        this.store.tables.delete(name);
         return true;
       }
       // An older version parked conflict records as changes to an unknown table.
       if (name === fold(CONFLICT_SHAPE.table)) {
-        return inTransaction(({ notes }) => {
-          for (const changes of pieces.flatMap(({ tables }) => tables)) notes.take(changes);
-          this.parked.removeFirst(name, pieces);
+        return runTransaction(({ conflictRecorder }) => {
+          for (const changes of batches.flatMap(({ tables }) => tables)) conflictRecorder.storeReceived(changes);
+          this.store.removeOldest(name, batches);
         });
       }
-      const ready: ParkedPiece[] = [];
-      for (const piece of pieces) {
-        const target = this.mapping.of(piece.tables[0]!, piece.outlived);
+      const ready: ParkedBatch[] = [];
+      for (const batch of batches) {
+        const target = this.mapping.resolve(batch.tables[0]!, batch.originSchemaKnown);
         if (target.kind === "park") this.setReason(name, target.reason, target.code);
         if (target.kind === "park" || this.failing.has(name)) break;
-        ready.push(piece);
+        ready.push(batch);
       }
-      if (ready.length > 0 && this.applyPieces(name, ready, inTransaction)) return true;
+      if (ready.length > 0 && this.applyBatches(name, ready, runTransaction)) return true;
     }
     return false;
   }
 
-  private applyPieces(name: string, pieces: readonly ParkedPiece[], inTransaction: InTransaction): boolean {
-    const own = this.ownOf(name, pieces[0]!);
-    const unseen = this.unseen.get(name) ?? new UnseenChanges(this.parked, name, this.mapping);
-    this.unseen.set(name, unseen);
-    if (own?.step() === false || !unseen.step()) return true;
+  private applyBatches(name: string, batches: readonly ParkedBatch[], runTransaction: TransactionRunner): boolean {
+    const localLookahead = this.getLocalLookahead(name, batches[0]!);
+    const conflicts = this.conflicts.get(name) ?? new ParkedConflicts(this.store, name, this.mapping);
+    this.conflicts.set(name, conflicts);
+    if (localLookahead?.step() === false || !conflicts.step()) return true;
     try {
-      return this.tryPieces(name, pieces, inTransaction, { own, unseen });
+      return this.tryApplyBatches(name, batches, runTransaction, { localLookahead, conflicts });
     } catch (error) {
-      if (!(error instanceof TableProblem)) throw error;
+      if (!(error instanceof RowRejectedError)) throw error;
     }
     // A later change may have corrected the rejected row, so retry with later changes taking precedence.
-    const later = this.laterOf(name);
-    if (!later.step()) return true;
+    const lookahead = this.getLookahead(name);
+    if (!lookahead.step()) return true;
     try {
-      return this.tryPieces(name, pieces, inTransaction, { own, unseen, later });
+      return this.tryApplyBatches(name, batches, runTransaction, { localLookahead, conflicts, lookahead });
     } catch (error) {
-      if (!(error instanceof TableProblem)) throw error;
+      if (!(error instanceof RowRejectedError)) throw error;
       this.failing.set(name, error.reason);
       this.setReason(name, error.reason, undefined);
-      this.say(error.table, error.reason, true);
+      this.reportOnce(error.table, error.reason, true);
       return true;
     }
   }
@@ -225,88 +225,88 @@ export class WaitingTables {
    * application would see its writes disappear and the next migration would miss them. Returns undefined for a table
    * with UNIQUE constraints, whose changes must follow stream order because an intermediate change may displace a row.
    */
-  private ownOf(name: string, { tables, outlived }: ParkedPiece): LaterChanges | undefined {
-    const target = this.mapping.of(tables[0]!, outlived);
+  private getLocalLookahead(name: string, { tables, originSchemaKnown }: ParkedBatch): ParkedLookahead | undefined {
+    const target = this.mapping.resolve(tables[0]!, originSchemaKnown);
     if (target.kind !== "write" || target.local.table.uniques.length > 0) return undefined;
-    const own = this.own.get(name) ?? new LaterChanges(this.parked, name, this.mapping, this.nodeId);
-    this.own.set(name, own);
-    return own;
+    const localLookahead = this.localLookahead.get(name) ?? new ParkedLookahead(this.store, name, this.mapping, this.nodeId);
+    this.localLookahead.set(name, localLookahead);
+    return localLookahead;
   }
 
-  private laterOf(name: string): LaterChanges {
-    const later = this.later.get(name) ?? new LaterChanges(this.parked, name, this.mapping);
-    this.later.set(name, later);
-    return later;
+  private getLookahead(name: string): ParkedLookahead {
+    const lookahead = this.lookahead.get(name) ?? new ParkedLookahead(this.store, name, this.mapping);
+    this.lookahead.set(name, lookahead);
+    return lookahead;
   }
 
-  private tryPieces(
+  private tryApplyBatches(
     name: string,
-    pieces: readonly ParkedPiece[],
-    inTransaction: InTransaction,
-    behind: Behind,
+    batches: readonly ParkedBatch[],
+    runTransaction: TransactionRunner,
+    indexes: ParkedIndexes,
   ): boolean {
-    const undo = this.undo();
+    const rollback = this.createRollback();
     try {
-      const isDone = inTransaction((work, isLate) => {
-        const laid: ParkedPiece[] = [];
-        for (const piece of pieces) {
-          if (laid.length > 0 && isLate()) break;
-          this.applyPiece(piece, work, behind);
-          laid.push(piece);
+      const isDone = runTransaction((tx, isOutOfTime) => {
+        const applied: ParkedBatch[] = [];
+        for (const batch of batches) {
+          if (applied.length > 0 && isOutOfTime()) break;
+          this.applyBatch(batch, tx, indexes);
+          applied.push(batch);
         }
-        work.noteLost();
-        this.parked.removeFirst(name, laid);
+        tx.recordParkedConflicts();
+        this.store.removeOldest(name, applied);
       });
       // Unpark the table immediately. Otherwise, under steady remote writes, a new change could be parked before every
       // step and the table would never leave this state.
-      if (this.parked.tables.get(name)?.changes === 0) this.forgetPieces(name);
+      if (this.store.tables.get(name)?.changes === 0) this.unpark(name);
       return isDone;
     } catch (error) {
-      undo();
+      rollback();
       throw error;
     }
   }
 
-  private applyPiece(piece: ParkedPiece, work: ApplyTransaction, { own, unseen, later }: Behind): void {
-    const { origin } = piece;
-    const source = origin === this.nodeId ? undefined : { origin, time: this.time() };
-    for (const { changes, ...shape } of piece.tables) {
+  private applyBatch(batch: ParkedBatch, tx: ApplyTransaction, { localLookahead, conflicts, lookahead }: ParkedIndexes): void {
+    const { origin } = batch;
+    const source = origin === this.nodeId ? undefined : { origin, time: this.getStreamTime() };
+    for (const { changes, ...shape } of batch.tables) {
       // The table may not have existed when these changes arrived, so their IDs may not have been recorded.
-      this.mapping.installed.ids?.saw({ ...shape, changes });
-      const target = this.mapping.of(shape, piece.outlived);
+      this.mapping.installed.ids?.observeIds({ ...shape, changes });
+      const target = this.mapping.resolve(shape, batch.originSchemaKnown);
       if (target.kind !== "write") continue;
-      const lost = unseen.lostOf(piece, changes);
-      let laid = 0;
-      for (const some of later === undefined ? [changes] : changes.map((change) => [change])) {
-        const rest = placeOf(piece, laid += some.length, changes.length);
-        work.applyParkedChanges(
-          some,
+      const superseded = conflicts.findSuperseded(batch, changes);
+      let applied = 0;
+      for (const group of lookahead === undefined ? [changes] : changes.map((change) => [change])) {
+        const nextPosition = computePosition(batch, applied += group.length, changes.length);
+        tx.applyParkedChanges(
+          group,
           target.local,
           target.mapping,
-          { source, lost },
-          both(own?.from(rest), later?.from(rest)),
+          { source, superseded },
+          combineNewer(localLookahead?.changesFrom(nextPosition), lookahead?.changesFrom(nextPosition)),
         );
       }
     }
   }
 
   private setReason(name: string, reason: string, code: ProblemCode | undefined): void {
-    this.parked.tables.get(name)!.reason = reason;
+    this.store.tables.get(name)!.reason = reason;
     this.codes.set(name, code);
   }
 
   /** Removes a table that has no parked changes left. Its indexes are discarded because batch IDs may be reused. */
-  private forgetPieces(name: string): void {
-    this.parked.tables.delete(name);
-    this.own.delete(name);
-    this.later.delete(name);
-    this.unseen.delete(name);
+  private unpark(name: string): void {
+    this.store.tables.delete(name);
+    this.localLookahead.delete(name);
+    this.lookahead.delete(name);
+    this.conflicts.delete(name);
   }
 
-  private say(table: string, reason: string, parked: boolean): void {
+  private reportOnce(table: string, reason: string, store: boolean): void {
     const key = `${table}\n${reason}`;
-    if (this.said.has(key)) return;
-    this.said.add(key);
-    this.notice(table, reason, parked);
+    if (this.reported.has(key)) return;
+    this.reported.add(key);
+    this.onNotApplied(table, reason, store);
   }
 }

@@ -4,45 +4,45 @@
  * depends only on earlier messages, so it is the same on every node.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { forgetGap, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
+import { deleteGap, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { type OpenQuestion, Questions, type Word } from "../../sqlite/metadata/repair_requests.ts";
-import { Restores } from "../../sqlite/metadata/restore_barriers.ts";
+import { type OpenRepairRequest, RepairRequestStore, type LatestRowChange } from "../../sqlite/metadata/repair_requests.ts";
+import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, type TableChanges } from "../../wire/change.ts";
-import { NO_GAP, OF_NO_GAP } from "../../wire/gap_repair_codec.ts";
-import type { PieceNote, RestoreNote } from "../../wire/verify_codec.ts";
-import { rowName } from "../../wire/row_key.ts";
-import type { ConflictNotes } from "./conflict_recorder.ts";
-import type { RepairRange, RepairRequest } from "./frame_items.ts";
+import { NO_GAP, NO_GAP_REQUEST_PREFIX } from "../../wire/gap_repair_codec.ts";
+import type { VerifyMessage, RestoreBarrierMessage } from "../../wire/verify_codec.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import type { ConflictRecorder } from "./conflict_recorder.ts";
+import type { RepairRangeItem, RepairRequestItem } from "./frame_items.ts";
 import type { TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 
 /** A request expires after this many messages. Its later ranges are ignored, and the requester starts over. */
-const LATEST_RANGE = 1_000_000;
+const MAX_REQUEST_AGE_MESSAGES = 1_000_000;
 
-export class Comparisons {
-  readonly questions: Questions;
-  private readonly restores: Restores;
+export class RepairMessageHandler {
+  readonly requests: RepairRequestStore;
+  private readonly restores: RestoreBarrierStore;
 
   constructor(
     private readonly db: Database,
     private readonly nodeId: string,
-    private readonly notes: ConflictNotes,
+    private readonly conflictRecorder: ConflictRecorder,
   ) {
-    this.questions = new Questions(db);
-    this.restores = new Restores(db);
+    this.requests = new RepairRequestStore(db);
+    this.restores = new RestoreBarrierStore(db);
   }
 
   /** Returns true if a repair request is open on the shard, in which case every change must be tracked. */
-  listens(shard: number): boolean {
-    return this.questions.onShard(shard).length > 0;
+  hasOpenRequest(shard: number): boolean {
+    return this.requests.listForShard(shard).length > 0;
   }
 
   /** Returns true if some node has an open request to repair a capture gap in the table. */
-  isCompared(shard: number, table: string): boolean {
-    return this.questions.onShard(shard).some((question) =>
-      question.table === table && !question.id.startsWith(OF_NO_GAP)
+  isGapUnderRepair(shard: number, table: string): boolean {
+    return this.requests.listForShard(shard).some((request) =>
+      request.table === table && !request.id.startsWith(NO_GAP_REQUEST_PREFIX)
     );
   }
 
@@ -51,50 +51,50 @@ export class Comparisons {
    * @param rangeRequest for the changes of a range, their own request. They are not recorded for it, because no row
    * occurs in two of its ranges.
    */
-  hear(
+  trackChanges(
     shard: number,
     origin: string,
     sequence: number,
     changes: TableChanges,
     mapping: TableMapping,
-    settling?: OpenQuestion,
+    rangeRequest?: OpenRepairRequest,
   ): void {
-    const open = this.questions.onShard(shard);
+    const open = this.requests.listForShard(shard);
     if (open.length === 0) return;
-    for (const question of open) {
-      if (sequence - question.sequence > LATEST_RANGE) this.questions.close(question);
+    for (const request of open) {
+      if (sequence - request.sequence > MAX_REQUEST_AGE_MESSAGES) this.requests.close(request);
     }
-    const asked = this.questions.about(shard, tableOf(changes, mapping)).filter(({ id }) => id !== settling?.id);
-    if (asked.length === 0) return;
-    const words = wordsOf(this.asCalledHere(changes, shard, mapping), origin, mapping);
-    for (const question of asked) for (const word of words) this.questions.say(question, word);
+    const tableRequests = this.requests.listForTable(shard, resolveTableName(changes, mapping)).filter(({ id }) => id !== rangeRequest?.id);
+    if (tableRequests.length === 0) return;
+    const rowChanges = describeRows(this.useLocalTableName(changes, shard, mapping), origin, mapping);
+    for (const request of tableRequests) for (const rowChange of rowChanges) this.requests.recordChange(request, rowChange);
   }
 
   /**
    * If the changes use a table name that this node does not have yet, returns them under the local name, which is known
    * from an open request. Otherwise returns them unchanged.
    */
-  private asCalledHere(changes: TableChanges, shard: number, mapping: TableMapping): TableChanges {
-    const [table, { captured }] = [tableOf(changes, mapping), mapping.installed];
+  private useLocalTableName(changes: TableChanges, shard: number, mapping: TableMapping): TableChanges {
+    const [table, { captured }] = [resolveTableName(changes, mapping), mapping.installed];
     if (captured.has(table)) return changes;
-    const here = this.questions.about(shard, table).find((question) => captured.has(question.table));
-    return here === undefined ? changes : { ...changes, table: here.table };
+    const localRequest = this.requests.listForTable(shard, table).find((request) => captured.has(request.table));
+    return localRequest === undefined ? changes : { ...changes, table: localRequest.table };
   }
 
   /** Records restore barriers and emits an event for each verification message. */
-  applyNotes(
+  applyVerifyMessages(
     shard: number,
     { message: { origin }, sequence }: Delivery,
-    notes: readonly (PieceNote | RestoreNote)[],
-    work: ApplyTransaction,
+    messages: readonly (VerifyMessage | RestoreBarrierMessage)[],
+    tx: ApplyTransaction,
   ): void {
-    for (const note of notes) {
-      if (note.kind === "restored") {
-        this.restores.pass(shard, sequence, note.id, origin === this.nodeId);
+    for (const message of messages) {
+      if (message.kind === "restored") {
+        this.restores.recordBarrier(shard, sequence, message.id, origin === this.nodeId);
         continue;
       }
-      work.mustCommit ||= note.kind !== "answer";
-      work.events.push({ kind: "verification", shard, origin, note });
+      tx.mustCommit ||= message.kind !== "answer";
+      tx.events.push({ kind: "verification", shard, origin, message });
     }
   }
 
@@ -102,64 +102,64 @@ export class Comparisons {
   openRequest(
     shard: number,
     { message: { origin }, sequence }: Delivery,
-    { head, digests }: RepairRequest,
+    { header, digests }: RepairRequestItem,
     mapping: TableMapping,
-    work: ApplyTransaction,
+    tx: ApplyTransaction,
   ): void {
-    const question = { shard, origin, table: tableOf(head.shape, mapping), id: head.id, sequence };
+    const request = { shard, origin, table: resolveTableName(header.shape, mapping), id: header.id, sequence };
     const { captured } = mapping.installed;
-    const isRenamedHere = captured.has(question.table);
-    this.questions.ask(
-      question,
-      isRenamedHere ? undefined : head.formerly?.map(fold).find((name) => captured.has(name)),
+    const hasNameLocally = captured.has(request.table);
+    this.requests.add(
+      request,
+      hasNameLocally ? undefined : header.formerly?.map(fold).find((name) => captured.has(name)),
     );
-    if (head.gap !== NO_GAP) work.events.push({ kind: "repair request", question, content: head, digests });
+    if (header.gap !== NO_GAP) tx.events.push({ kind: "repair request", request, header, digests });
   }
 
   /** Returns the changes of a range that this node must apply. The last range closes its request. */
   resolveRange(
     shard: number,
     { message, sequence, time }: Delivery,
-    { head, tables: received }: RepairRange,
+    { header, tables: received }: RepairRangeItem,
     mapping: TableMapping,
-    work: ApplyTransaction,
+    tx: ApplyTransaction,
   ): TableChanges[] {
-    const question = this.questions.onShard(shard).find(({ origin, id }) =>
-      origin === message.origin && id === head.id
+    const request = this.requests.listForShard(shard).find(({ origin, id }) =>
+      origin === message.origin && id === header.id
     );
-    if (question === undefined) return [];
-    const words = this.questions.wordsOfOthers(question);
-    const isOwn = message.origin === this.nodeId;
+    if (request === undefined) return [];
+    const remoteChanges = this.requests.getRemoteChanges(request);
+    const isLocal = message.origin === this.nodeId;
     const tables = received.map((changes) => {
-      const said = wordsOf(this.asCalledHere(changes, shard, mapping), "", mapping);
-      return underNewer(changes, said, words, (change) => {
-        const target = mapping.of(changes);
-        if (!isOwn || head.gap !== NO_GAP || target.kind !== "write") return;
+      const rangeRows = describeRows(this.useLocalTableName(changes, shard, mapping), "", mapping);
+      return filterSuperseded(changes, rangeRows, remoteChanges, (change) => {
+        const target = mapping.resolve(changes);
+        if (!isLocal || header.gap !== NO_GAP || target.kind !== "write") return;
         const key = changes.key.map((column) => change.values[column]!);
-        this.notes.note(change, key, undefined, { origin: message.origin, time }, target.local, target.mapping);
+        this.conflictRecorder.recordSuperseded(change, key, undefined, { origin: message.origin, time }, target.local, target.mapping);
       });
     });
-    if (head.isLast) {
-      this.questions.close(question);
-      work.events.push({ kind: "repair finished", table: question.table });
+    if (header.isLast) {
+      this.requests.close(request);
+      tx.events.push({ kind: "repair finished", table: request.table });
     }
     // A range without a gap holds no application writes, so the uncaptured writes of a gap take precedence over it. Its
     // origin sends the range again later.
-    if (head.gap === NO_GAP && this.isCompared(shard, question.table)) return [];
-    for (const changes of tables) this.hear(shard, message.origin, sequence, changes, mapping, question);
-    if (!isOwn && head.gap !== NO_GAP) return tables;
+    if (header.gap === NO_GAP && this.isGapUnderRepair(shard, request.table)) return [];
+    for (const changes of tables) this.trackChanges(shard, message.origin, sequence, changes, mapping, request);
+    if (!isLocal && header.gap !== NO_GAP) return tables;
     const gaps = readGaps(this.db).filter((gap) => gap.shard === shard);
-    if (head.gap === NO_GAP) return gaps.some(({ table }) => table === question.table) ? [] : tables;
+    if (header.gap === NO_GAP) return gaps.some(({ table }) => table === request.table) ? [] : tables;
     // If the table has had another gap since, this node's own range is stale. A later range covers the newer writes.
-    const isCurrent = gaps.some(({ id }) => id === head.gap);
-    if (isCurrent && head.isLast) forgetGap(this.db, shard, head.gap);
+    const isCurrent = gaps.some(({ id }) => id === header.gap);
+    if (isCurrent && header.isLast) deleteGap(this.db, shard, header.gap);
     return isCurrent ? tables : [];
   }
 }
 
 /** Returns the folded current name of a table, following any renames. */
-function tableOf({ table }: { readonly table: string }, { installed: { names } }: TableMapping): string {
-  return fold(names.current(table)?.name ?? table);
+function resolveTableName({ table }: { readonly table: string }, { installed: { names } }: TableMapping): string {
+  return fold(names.resolveTable(table)?.name ?? table);
 }
 
 /**
@@ -168,37 +168,37 @@ function tableOf({ table }: { readonly table: string }, { installed: { names } }
  * @param rangeRows the key and UNIQUE values of each change, in the same order
  * @param onDisplaced called for each upsert that becomes a delete
  */
-function underNewer(
+function filterSuperseded(
   changes: TableChanges,
-  said: readonly Word[],
-  words: ReadonlyMap<string, Word>,
-  gone: (change: Change) => void,
+  rangeRows: readonly LatestRowChange[],
+  remoteChanges: ReadonlyMap<string, LatestRowChange>,
+  onDisplaced: (change: Change) => void,
 ): TableChanges {
-  const hasUniques = said.some((word) => word.uniques.length > 0);
-  const uniques = new Set(hasUniques ? words.values().flatMap((word) => word.uniques) : []);
-  const left = changes.changes.flatMap((change, place): Change[] => {
-    const word = said[place]!;
-    if (words.has(word.row)) return [];
-    if (change.op === OP_DELETE || !word.uniques.some((value) => uniques.has(value))) return [change];
-    gone(change);
+  const hasUniques = rangeRows.some((rowChange) => rowChange.uniques.length > 0);
+  const uniques = new Set(hasUniques ? remoteChanges.values().flatMap((rowChange) => rowChange.uniques) : []);
+  const remaining = changes.changes.flatMap((change, index): Change[] => {
+    const rowChange = rangeRows[index]!;
+    if (remoteChanges.has(rowChange.row)) return [];
+    if (change.op === OP_DELETE || !rowChange.uniques.some((value) => uniques.has(value))) return [change];
+    onDisplaced(change);
     return [{ ...change, op: OP_DELETE, values: changes.key.map((column) => change.values[column]!) }];
   });
-  return { ...changes, changes: left };
+  return { ...changes, changes: remaining };
 }
 
 /** Returns the canonical key and UNIQUE values of each change. */
-function wordsOf({ changes, ...shape }: TableChanges, origin: string, mapping: TableMapping): Word[] {
-  const target = mapping.of(shape);
+function describeRows({ changes, ...shape }: TableChanges, origin: string, mapping: TableMapping): LatestRowChange[] {
+  const target = mapping.resolve(shape);
   const local = target.kind === "write" ? target.local : undefined;
   const collations = local?.table.collations ?? [];
   return changes.map(({ op, values }) => {
     const isDeleted = op === OP_DELETE;
-    const row = rowName(isDeleted ? values : shape.key.map((column) => values[column]!), collations);
+    const row = serializeKey(isDeleted ? values : shape.key.map((column) => values[column]!), collations);
     // UNIQUE values are not computed for a partial row, which may lack a value for a NOT NULL column.
-    const isWhole = target.kind === "write" &&
+    const hasAllColumns = target.kind === "write" &&
       target.mapping.carried.columns.length === target.local.table.columns.length;
-    if (isDeleted || !isWhole) return { row, origin, uniques: [] };
-    const laid = target.local.writer.laidOn(undefined, target.mapping.carried, values);
-    return { row, origin, uniques: target.local.pending.uniqueNames(laid) };
+    if (isDeleted || !hasAllColumns) return { row, origin, uniques: [] };
+    const fullRow = target.local.writer.mergeRow(undefined, target.mapping.carried, values);
+    return { row, origin, uniques: target.local.pending.encodeUniqueValues(fullRow) };
   });
 }

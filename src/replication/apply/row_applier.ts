@@ -4,51 +4,51 @@
  * entries on top (I1). No row is written twice to achieve this.
  */
 import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
-import { refusalOf, sqliteProblem } from "../../sqlite/driver/connection.ts";
-import { type Carried, type Displacing, isUniqueViolation, type OpenColumns } from "../../sqlite/writer/row_writer.ts";
-import { keyOf, type LocalTable, type Mapping } from "./table_mapping.ts";
+import { describeWriteError, sqliteProblem } from "../../sqlite/driver/connection.ts";
+import { type CarriedColumns, type DisplacementRules, isUniqueViolation, type OpenColumns } from "../../sqlite/writer/row_writer.ts";
+import { extractKey, type LocalTable, type ColumnMapping } from "./table_mapping.ts";
 
 /** Thrown when a table rejects a change. The transaction is rolled back and retried with the table parked. */
-export class TableProblem extends Error {
+export class RowRejectedError extends Error {
   constructor(readonly table: string, readonly reason: string) {
     super(`${table}: ${reason}`);
   }
 }
 
 /** Newer changes that take precedence over the changes being applied: pending entries or later parked changes. */
-export interface Newer {
+export interface NewerChanges {
   /** Returns the columns that the newest change to a row does not set, or undefined if the row has no newer change. */
   readonly openColumns: OpenColumns;
   /** Returns true if a newer upsert has one of the UNIQUE values of `row`, which is in table column order. */
-  holdsUniqueOf(row: readonly (SqlValue | undefined)[]): boolean;
+  hasUniqueValueOf(row: readonly (SqlValue | undefined)[]): boolean;
   /**
    * Applies a row's last parked change ahead of its position, so that the row may free a UNIQUE value for another row.
    * Only parked changes support this.
    * @returns the new row if it conflicts with other rows. It has been deleted, and the caller must write it once they
    * have moved.
    */
-  settle?(key: readonly SqlValue[]): Moved | undefined;
+  applyEarly?(key: readonly SqlValue[]): DeferredRow | undefined;
 }
 
 /** A row that is written only after the rows that hold its UNIQUE values have moved. */
-export interface Moved {
+export interface DeferredRow {
   /** The values in table column order. */
   readonly row: readonly (SqlValue | undefined)[];
   /** For each UNIQUE constraint, true if the row may displace others through it. */
-  readonly by: readonly boolean[];
+  readonly byConstraint: readonly boolean[];
 }
 
 /** Combines two sets of newer changes, consulting `first` before `second`. A combination has no `applyEarly`. */
-export function both(one: Newer | undefined, other: Newer | undefined): Newer | undefined {
-  if (one === undefined || other === undefined) return one ?? other;
+export function combineNewer(first: NewerChanges | undefined, second: NewerChanges | undefined): NewerChanges | undefined {
+  if (first === undefined || second === undefined) return first ?? second;
   return {
-    openColumns: (key) => one.openColumns(key) ?? other.openColumns(key),
-    holdsUniqueOf: (row) => one.holdsUniqueOf(row) || other.holdsUniqueOf(row),
+    openColumns: (key) => first.openColumns(key) ?? second.openColumns(key),
+    hasUniqueValueOf: (row) => first.hasUniqueValueOf(row) || second.hasUniqueValueOf(row),
   };
 }
 
 /** Called for each change that a newer change supersedes. */
-export type Lost = (change: Change, key: readonly SqlValue[]) => void;
+export type SupersededListener = (change: Change, key: readonly SqlValue[]) => void;
 
 /**
  * Applies changes in order, giving precedence to `pending` and `laterParked`.
@@ -58,54 +58,54 @@ export type Lost = (change: Change, key: readonly SqlValue[]) => void;
 export function applyChanges(
   changes: readonly Change[],
   local: LocalTable,
-  mapping: Mapping,
-  pending: Newer | undefined,
-  lost: Lost,
-  waiting?: Newer,
+  mapping: ColumnMapping,
+  pending: NewerChanges | undefined,
+  onSuperseded: SupersededListener,
+  laterParked?: NewerChanges,
 ): void {
   try {
-    new RowChanges(local, mapping, pending, lost, waiting).applyRows(changes);
+    new RowApplier(local, mapping, pending, onSuperseded, laterParked).applyRows(changes);
   } catch (error) {
-    if (!isRowProblem(error)) throw error;
-    throw new TableProblem(local.table.name, refusalOf(error as Error));
+    if (!isRowError(error)) throw error;
+    throw new RowRejectedError(local.table.name, describeWriteError(error as Error));
   }
 }
 
-class RowChanges {
-  private readonly newer: Newer | undefined;
+class RowApplier {
+  private readonly newer: NewerChanges | undefined;
   private readonly openColumns: OpenColumns;
-  private readonly displacing: Displacing;
+  private readonly displacing: DisplacementRules;
 
   constructor(
     private readonly local: LocalTable,
-    private readonly mapping: Mapping,
-    private readonly pending: Newer | undefined,
-    private readonly lost: Lost,
-    private readonly waiting: Newer | undefined,
+    private readonly mapping: ColumnMapping,
+    private readonly pending: NewerChanges | undefined,
+    private readonly onSuperseded: SupersededListener,
+    private readonly laterParked: NewerChanges | undefined,
   ) {
-    this.newer = both(pending, waiting);
+    this.newer = combineNewer(pending, laterParked);
     this.openColumns = this.newer?.openColumns ?? (() => undefined);
-    this.displacing = { newer: pending?.openColumns ?? (() => undefined), by: mapping.displaces };
+    this.displacing = { newer: pending?.openColumns ?? (() => undefined), byConstraint: mapping.displaces };
   }
 
   /** Writes each run of upserts or deletes with one statement where possible, and all other changes one at a time. */
   applyRows(changes: readonly Change[]): void {
     const { writer, hasTriggers } = this.local;
-    let oneByOne = !hasTriggers && writer.takesRuns ? 0 : changes.length;
-    for (let at = 0; at < changes.length;) {
-      const length = at < oneByOne ? 0 : writer.runLength(this.mapping.carried, changes, at);
-      if (length < 2) this.applyRow(changes[at++]!);
-      else if (this.applyRun(changes.slice(at, at + length))) at += length;
-      else oneByOne = at + length;
+    let applySinglyUntil = !hasTriggers && writer.supportsRuns ? 0 : changes.length;
+    for (let offset = 0; offset < changes.length;) {
+      const length = offset < applySinglyUntil ? 0 : writer.getRunLength(this.mapping.carried, changes, offset);
+      if (length < 2) this.applyRow(changes[offset++]!);
+      else if (this.applyRun(changes.slice(offset, offset + length))) offset += length;
+      else applySinglyUntil = offset + length;
     }
   }
 
   /** Writes a run. Returns false, with nothing changed, if any of its changes needs individual handling. */
   private applyRun(run: readonly Change[]): boolean {
     const { writer, table } = this.local;
-    const keys = run.map((change) => this.keyOf(change));
+    const keys = run.map((change) => this.extractKey(change));
     if (table.nullableKey && keys.some((key) => key.includes(null))) return false;
-    if (run.some((change, place) => this.isUnder(change, keys[place]!))) return false;
+    if (run.some((change, index) => this.isSuperseded(change, keys[index]!))) return false;
     try {
       if (run[0]!.op === OP_DELETE) writer.removeRun(keys);
       else writer.insertRun(this.mapping.carried, run, keys);
@@ -117,20 +117,20 @@ class RowChanges {
   }
 
   private applyRow(change: Change): void {
-    const key = this.keyOf(change);
-    if (this.isUnder(change, key)) {
-      this.lost(change, key);
+    const key = this.extractKey(change);
+    if (this.isSuperseded(change, key)) {
+      this.onSuperseded(change, key);
       this.applySupersededRow(change, key);
     } else if (change.op === OP_DELETE) this.remove(key);
     else this.write(change, key);
   }
 
   /** Returns true if a newer change affects the same row or has one of the upsert's UNIQUE values. */
-  private isUnder(change: Change, key: readonly SqlValue[]): boolean {
+  private isSuperseded(change: Change, key: readonly SqlValue[]): boolean {
     if (this.newer === undefined) return false;
     if (this.openColumns(key) !== undefined) return true;
     return change.op !== OP_DELETE && this.local.table.uniques.length > 0 &&
-      this.newer.holdsUniqueOf(this.rowOf(change, key));
+      this.newer.hasUniqueValueOf(this.computeRow(change, key));
   }
 
   /**
@@ -141,15 +141,15 @@ class RowChanges {
    */
   private applySupersededRow(change: Change, key: readonly SqlValue[]): void {
     const { writer, table } = this.local;
-    const open = this.openColumns(key);
+    const unsetColumns = this.openColumns(key);
     if (change.op === OP_DELETE) {
-      if (open!.length > 0) writer.forget(key, open!);
+      if (unsetColumns!.length > 0) writer.resetColumns(key, unsetColumns!);
       return;
     }
-    if (table.uniques.length > 0) writer.displaceOthers(this.rowOf(change, key), this.displacing);
-    if (open === undefined) writer.remove(key);
-    else if (open.length > 0 && writer.read(key) !== undefined) {
-      const carried = only(this.mapping.carried, open);
+    if (table.uniques.length > 0) writer.displaceOthers(this.computeRow(change, key), this.displacing);
+    if (unsetColumns === undefined) writer.remove(key);
+    else if (unsetColumns.length > 0 && writer.read(key) !== undefined) {
+      const carried = restrictColumns(this.mapping.carried, unsetColumns);
       if (carried.columns.length > 0) writer.upsert(carried, change.values, key, this.displacing);
     }
   }
@@ -172,7 +172,7 @@ class RowChanges {
       return;
     }
     try {
-      if (change.op === OP_INSERT || !writer.updateBlind(carried, change.values, key)) {
+      if (change.op === OP_INSERT || !writer.updateExisting(carried, change.values, key)) {
         writer.insertOrUpdate(carried, change.values, key);
       }
     } catch (error) {
@@ -188,48 +188,48 @@ class RowChanges {
    */
   private upsert(change: Change, key: readonly SqlValue[]): void {
     const { writer, table } = this.local;
-    const settle = this.waiting?.settle;
-    if (settle === undefined || table.uniques.length === 0) {
+    const applyEarly = this.laterParked?.applyEarly;
+    if (applyEarly === undefined || table.uniques.length === 0) {
       writer.upsert(this.mapping.carried, change.values, key, this.displacing);
       return;
     }
-    const own = writer.canonical(key);
-    const first: Moved = { row: this.rowOf(change, key), by: this.mapping.displaces };
-    const moved = [first];
-    for (const one of moved) {
-      for (const holder of writer.holdersOf(one.row)) {
-        if (writer.canonical(holder) !== own) {
-          const next = this.pending?.openColumns(holder) === undefined ? settle(holder) : undefined;
-          if (next !== undefined) moved.push(next);
-        } else if (one !== first) writer.remove(key);
+    const ownKey = writer.canonicalizeKey(key);
+    const first: DeferredRow = { row: this.computeRow(change, key), byConstraint: this.mapping.displaces };
+    const deferred = [first];
+    for (const entry of deferred) {
+      for (const holder of writer.findConflictingKeys(entry.row)) {
+        if (writer.canonicalizeKey(holder) !== ownKey) {
+          const next = this.pending?.openColumns(holder) === undefined ? applyEarly(holder) : undefined;
+          if (next !== undefined) deferred.push(next);
+        } else if (entry !== first) writer.remove(key);
       }
     }
-    for (const { row, by } of moved) {
+    for (const { row, byConstraint } of deferred) {
       const columns = row.map((_, column) => column).filter((column) => row[column] !== undefined);
       const values = row.map((value) => value ?? null);
-      writer.upsert({ columns, places: columns }, values, writer.keyOf(row), { ...this.displacing, by });
+      writer.upsert({ columns, valueIndexes: columns }, values, writer.extractKey(row), { ...this.displacing, byConstraint });
     }
   }
 
-  private keyOf(change: Change): SqlValue[] {
-    return keyOf(change, this.mapping);
+  private extractKey(change: Change): SqlValue[] {
+    return extractKey(change, this.mapping);
   }
 
   /** Returns the row that an upsert produces. Columns that the change lacks keep their current values. */
-  private rowOf({ values }: Change, key: readonly SqlValue[]): (SqlValue | undefined)[] {
+  private computeRow({ values }: Change, key: readonly SqlValue[]): (SqlValue | undefined)[] {
     const { writer, table } = this.local;
     const { carried } = this.mapping;
     const before = carried.columns.length < table.columns.length ? writer.read(key) : undefined;
-    return writer.laidOn(before, carried, values);
+    return writer.mergeRow(before, carried, values);
   }
 }
 
-function only({ columns, places }: Carried, some: readonly number[]): Carried {
-  const kept = columns.map((_, place) => place).filter((place) => some.includes(columns[place]!));
-  return { columns: kept.map((place) => columns[place]!), places: kept.map((place) => places[place]!) };
+function restrictColumns({ columns, valueIndexes }: CarriedColumns, wanted: readonly number[]): CarriedColumns {
+  const kept = columns.map((_, index) => index).filter((index) => wanted.includes(columns[index]!));
+  return { columns: kept.map((index) => columns[index]!), valueIndexes: kept.map((index) => valueIndexes[index]!) };
 }
 
 /** Returns true if an error is caused by the row or its table, and not by the database file or a lock. */
-function isRowProblem(error: unknown): boolean {
-  return error instanceof Error && !(error instanceof TableProblem) && sqliteProblem(error) === "other";
+function isRowError(error: unknown): boolean {
+  return error instanceof Error && !(error instanceof RowRejectedError) && sqliteProblem(error) === "other";
 }

@@ -5,21 +5,21 @@ import { errorMessage } from "../../core/errors.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
-import { type TablePatterns, whyExcluded } from "../../core/table_filter.ts";
-import { hasFollowed, typeOf } from "../../sqlite/catalog/affinity.ts";
+import { type TablePatterns, getExclusionReason } from "../../core/table_filter.ts";
+import { hasReachedAffinity, typeForAffinity } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
-import type { Installed } from "../../sqlite/install/installed_state.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { PendingIndex } from "../../sqlite/changelog/pending_index.ts";
 import { StreamedBlobs } from "../../sqlite/changelog/streamed_blobs.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import type { Arrivals } from "../../sqlite/writer/change_feed_table.ts";
-import { NotingWriter } from "../../sqlite/writer/change_feed_writer.ts";
-import type { Carried, RowWriter } from "../../sqlite/writer/row_writer.ts";
+import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
+import { ChangeFeedWriter } from "../../sqlite/writer/change_feed_writer.ts";
+import type { CarriedColumns, RowWriter } from "../../sqlite/writer/row_writer.ts";
 import { constraintName, type Table } from "../../sqlite/catalog/introspect.ts";
 import { TriggerPolicy } from "../../sqlite/writer/trigger_policy.ts";
 
-export const NO_TABLE = "the table does not exist on this node";
+export const MISSING_TABLE_REASON = "the table does not exist on this node";
 
 /** The objects needed to apply changes to one captured table. */
 export interface LocalTable {
@@ -32,8 +32,8 @@ export interface LocalTable {
 }
 
 /** Maps the values in an origin's changes to the columns of the local table. */
-export interface Mapping {
-  readonly carried: Carried;
+export interface ColumnMapping {
+  readonly carried: CarriedColumns;
   /** For each local key column, the index of its value in an upsert. */
   readonly upsertKey: readonly number[];
   /** For each local key column, the index of its value in a delete. */
@@ -43,52 +43,52 @@ export interface Mapping {
 }
 
 /** Returns the primary key of the changed row, in local key column order. */
-export function keyOf({ op, values }: Change, { deleteKey, upsertKey }: Mapping): SqlValue[] {
-  return (op === OP_DELETE ? deleteKey : upsertKey).map((place) => values[place]!);
+export function extractKey({ op, values }: Change, { deleteKey, upsertKey }: ColumnMapping): SqlValue[] {
+  return (op === OP_DELETE ? deleteKey : upsertKey).map((index) => values[index]!);
 }
 
-export type Target =
-  | { readonly kind: "write"; readonly local: LocalTable; readonly mapping: Mapping }
+export type ApplyTarget =
+  | { readonly kind: "write"; readonly local: LocalTable; readonly mapping: ColumnMapping }
   | { readonly kind: "skip"; readonly reason: string }
   /** The changes cannot be applied under the local schema. They are parked under the name `table`. */
   | { readonly kind: "park"; readonly table: string; readonly reason: string; readonly code: ProblemCode | undefined };
 
 /** The mapping for one installed schema. It is replaced after every schema change. */
 export class TableMapping {
-  private readonly mapping = new Map<string, Target>();
-  private readonly locals = new Map<string, LocalTable | string>();
-  private readonly named = new Map<string, readonly ChangeLog[]>();
+  private readonly targets = new Map<string, ApplyTarget>();
+  private readonly localTables = new Map<string, LocalTable | string>();
+  private readonly logsByName = new Map<string, readonly ChangeLog[]>();
   private readonly policy: TriggerPolicy;
   /** The change logs by folded table name, including those of dropped or excluded tables that still hold entries. */
   readonly logs = new Map<string, ChangeLog>();
 
   constructor(
     private readonly db: Database,
-    readonly installed: Installed,
+    readonly installed: InstalledState,
     private readonly patterns: TablePatterns,
-    private readonly arrivals: Arrivals,
+    private readonly changeFeed: ChangeFeedTable,
   ) {
     this.policy = new TriggerPolicy(db, installed.schema, installed.captured);
     const { encoding } = installed.schema;
     const { names } = installed;
     for (const [name, table] of installed.captured) {
-      const filledOf = names.filledOf(name);
-      const filled = new Map(table.columns.flatMap((column, place) => {
-        const to = filledOf.get(fold(column));
-        return to === undefined || table.keyIndexes.includes(place) ? [] : [[place, to]];
+      const filledByColumn = names.getBackfillLimits(name);
+      const filled = new Map(table.columns.flatMap((column, index) => {
+        const lastSeq = filledByColumn.get(fold(column));
+        return lastSeq === undefined || table.keyIndexes.includes(index) ? [] : [[index, lastSeq]];
       }));
       const shape = {
         table: table.name,
         columns: table.columns,
         key: table.keyIndexes,
         fingerprint: table.fingerprint,
-        affinities: this.affinitiesOf(name, table.columns),
+        affinities: this.getAffinityHistories(name, table.columns),
       };
       this.logs.set(
         name,
         new ChangeLog(
           db,
-          { ...shape, collations: table.collations, filled, nullableKey: table.nullableKey },
+          { ...shape, collations: table.collations, backfilledThrough: filled, nullableKey: table.nullableKey },
           encoding,
           new StreamedBlobs(db, table, encoding, () => installed.version),
         ),
@@ -96,10 +96,10 @@ export class TableMapping {
     }
     for (const [name, known] of names.tables) {
       if (this.logs.has(name) || known.shape === null || !installed.logs.has(name)) continue;
-      const affinities = this.affinitiesOf(name, known.shape.columns);
+      const affinities = this.getAffinityHistories(name, known.shape.columns);
       this.logs.set(
         name,
-        new ChangeLog(db, { ...known.shape, affinities, filled: new Map(), nullableKey: false }, encoding),
+        new ChangeLog(db, { ...known.shape, affinities, backfilledThrough: new Map(), nullableKey: false }, encoding),
       );
     }
   }
@@ -108,9 +108,9 @@ export class TableMapping {
    * Updates a table's index of pending rows after entries were deleted.
    * @param lowest the oldest remaining entry, or undefined if the log is empty
    */
-  acknowledged(name: string, lowest: number | undefined): void {
-    const local = this.locals.get(name);
-    if (local !== undefined && typeof local !== "string") local.pending.acknowledged(lowest);
+  onAcknowledged(name: string, lowest: number | undefined): void {
+    const local = this.localTables.get(name);
+    if (local !== undefined && typeof local !== "string") local.pending.discardBefore(lowest);
   }
 
   /**
@@ -118,13 +118,13 @@ export class TableMapping {
    * their table through renames, so these are the log of the table that the name resolves to now and the logs of tables
    * that originally had the name.
    */
-  logsNamed(table: string): readonly ChangeLog[] {
-    let logs = this.named.get(table);
+  findLogs(table: string): readonly ChangeLog[] {
+    let logs = this.logsByName.get(table);
     if (logs === undefined) {
       const { names } = this.installed;
-      const now = this.logs.get(fold(names.current(table)?.name ?? table));
-      const first = [...this.logs].filter(([name, log]) => log !== now && fold(names.homeOf(name)) === fold(table));
-      this.named.set(table, logs = [now, ...first.map(([, log]) => log)].filter((log) => log !== undefined));
+      const current = this.logs.get(fold(names.resolveTable(table)?.name ?? table));
+      const renamed = [...this.logs].filter(([name, log]) => log !== current && fold(names.getHomeName(name)) === fold(table));
+      this.logsByName.set(table, logs = [current, ...renamed.map(([, log]) => log)].filter((log) => log !== undefined));
     }
     return logs;
   }
@@ -135,82 +135,82 @@ export class TableMapping {
    * @param originSchemaKnown true if the origin has since used a schema that this node knows. An unknown fingerprint
    * then belongs to an intermediate schema and does not park the changes.
    */
-  of(shape: TableShape, outlived = false): Target {
-    const key = `${outlived}\n${shape.table}\n${shape.fingerprint}\n${shape.affinities.join()}\n${
+  resolve(shape: TableShape, originSchemaKnown = false): ApplyTarget {
+    const key = `${originSchemaKnown}\n${shape.table}\n${shape.fingerprint}\n${shape.affinities.join()}\n${
       shape.columns.join("\n")
     }`;
-    let target = this.mapping.get(key);
-    if (target === undefined) this.mapping.set(key, target = this.find(shape, outlived));
+    let target = this.targets.get(key);
+    if (target === undefined) this.targets.set(key, target = this.computeTarget(shape, originSchemaKnown));
     return target;
   }
 
-  private find(shape: TableShape, outlived: boolean): Target {
-    const excluded = whyExcluded(shape.table, this.patterns);
+  private computeTarget(shape: TableShape, originSchemaKnown: boolean): ApplyTarget {
+    const excluded = getExclusionReason(shape.table, this.patterns);
     if (excluded !== undefined) return { kind: "skip", reason: excluded };
     const { names, captured, schema } = this.installed;
-    const known = names.current(shape.table);
-    const park = (reason: string, code?: ProblemCode): Target => {
+    const known = names.resolveTable(shape.table);
+    const park = (reason: string, code?: ProblemCode): ApplyTarget => {
       return { kind: "park", table: known?.name ?? shape.table, reason, code };
     };
-    if (known === undefined) return park(NO_TABLE, "missing_table");
+    if (known === undefined) return park(MISSING_TABLE_REASON, "missing_table");
     if (known.state === "dropped") return { kind: "skip", reason: "the table was dropped on this node" };
     if (known.state === "excluded") return { kind: "skip", reason: "the table is excluded on this node" };
     const table = captured.get(fold(known.name));
     if (table === undefined) {
       const skipped = schema.skipped.find(({ name }) => fold(name) === fold(known.name));
-      if (skipped === undefined) return park(NO_TABLE, "missing_table");
+      if (skipped === undefined) return park(MISSING_TABLE_REASON, "missing_table");
       return park(`the table is not captured on this node: ${skipped.reason}`);
     }
     const differs = shape.fingerprint !== table.fingerprint && !names.hadFingerprint(table.name, shape.fingerprint);
-    if (differs && !outlived) {
+    if (differs && !originSchemaKnown) {
       return park("the primary key or UNIQUE constraints differ from those on the origin node", "schema_mismatch");
     }
-    const mapping = this.map(shape, table);
+    const mapping = this.mapColumns(shape, table);
     if (typeof mapping === "string") return park(mapping, "schema_mismatch");
-    const local = this.local(table);
+    const local = this.getLocalTable(table);
     return typeof local === "string" ? park(local) : { kind: "write", local, mapping };
   }
 
-  private affinitiesOf(table: string, columns: readonly string[]): string[] {
+  private getAffinityHistories(table: string, columns: readonly string[]): string[] {
     return columns.map((column) => this.installed.names.affinities(table, column));
   }
 
   /** Returns the column mapping, or the reason why the changes must be parked. */
-  private map(shape: TableShape, table: Table): Mapping | string {
-    const byName = new Map(table.columns.map((column, place) => [fold(column), place]));
+  private mapColumns(shape: TableShape, table: Table): ColumnMapping | string {
+    const byName = new Map(table.columns.map((column, index) => [fold(column), index]));
     const present = new Set(byName.keys());
     const columns: number[] = [];
-    const places: number[] = [];
-    const placeOf = new Map<number, number>();
-    for (const [place, name] of shape.columns.entries()) {
-      const now = this.installed.names.currentColumn(table.name, name, present);
-      if (now === undefined) return `column ${name} does not exist on this node`;
-      const origin = shape.affinities[place]!;
-      const follows = hasFollowed(origin, this.installed.names.affinities(table.name, now ?? name));
-      if (now === null && !follows) {
+    const valueIndexes: number[] = [];
+    const valueIndexByColumn = new Map<number, number>();
+    for (const [index, name] of shape.columns.entries()) {
+      const localName = this.installed.names.resolveColumn(table.name, name, present);
+      if (localName === undefined) return `column ${name} does not exist on this node`;
+      const originHistory = shape.affinities[index]!;
+      const follows = hasReachedAffinity(originHistory, this.installed.names.affinities(table.name, localName ?? name));
+      if (localName === null && !follows) {
         return `column ${name} was dropped on this node but has a different type on the origin node`;
       }
-      if (now === null) continue;
-      const column = byName.get(now)!;
-      const here = table.affinities[column]!;
-      if (!follows && here !== NO_AFFINITY) {
-        return `column ${name} is ${typeOf(origin.at(-1)!)} on the origin node but ${typeOf(here)} on this node`;
+      if (localName === null) continue;
+      const column = byName.get(localName)!;
+      const localAffinity = table.affinities[column]!;
+      if (!follows && localAffinity !== NO_AFFINITY) {
+        return `column ${name} is ${typeForAffinity(originHistory.at(-1)!)} on the origin node but ${typeForAffinity(localAffinity)} on this node`;
       }
       columns.push(column);
-      places.push(place);
-      placeOf.set(column, place);
+      valueIndexes.push(index);
+      valueIndexByColumn.set(column, index);
     }
-    const upsertKey = table.keyIndexes.map((column) => placeOf.get(column) ?? -1);
-    const deleteKey = upsertKey.map((place) => shape.key.indexOf(place));
+    const upsertKey = table.keyIndexes.map((column) => valueIndexByColumn.get(column) ?? -1);
+    const deleteKey = upsertKey.map((index) => shape.key.indexOf(index));
     if (upsertKey.includes(-1) || deleteKey.includes(-1)) {
       return "the primary key has different columns on the origin node";
     }
-    return { carried: { columns, places }, upsertKey, deleteKey, displaces: this.displaces(shape, table) };
+    return { carried: { columns, valueIndexes }, upsertKey, deleteKey, displaces: this.findSharedConstraints(shape, table) };
   }
 
-  private displaces({ fingerprint }: TableShape, table: Table): boolean[] {
+  private findSharedConstraints({ fingerprint }: TableShape, table: Table): boolean[] {
     const { names } = this.installed;
-    const known = fingerprint === table.fingerprint ? undefined : names.constraintsAt(table.name, fingerprint);
+    const known = fingerprint === table.fingerprint ? undefined : names.getUniqueConstraints(table.name, fingerprint);
     return table.uniques.map((unique) => known === undefined || known.includes(constraintName(unique)));
   }
 
@@ -218,19 +218,19 @@ export class TableMapping {
    * Returns the objects for applying changes to a table, or the reason why that is impossible. Transient errors, such
    * as a lock or a full disk, are thrown and not cached.
    */
-  private local(table: Table): LocalTable | string {
-    let local = this.locals.get(fold(table.name));
-    if (local === undefined) this.locals.set(fold(table.name), local = this.build(table));
-    return local;
+  private getLocalTable(table: Table): LocalTable | string {
+    let getLocalTable = this.localTables.get(fold(table.name));
+    if (getLocalTable === undefined) this.localTables.set(fold(table.name), getLocalTable = this.createLocalTable(table));
+    return getLocalTable;
   }
 
-  private build(table: Table): LocalTable | string {
-    const policy = this.policy.of(table);
+  private createLocalTable(table: Table): LocalTable | string {
+    const policy = this.policy.getTablePolicy(table);
     if (policy.problem !== undefined) return policy.problem;
     const { encoding } = this.installed.schema;
     try {
       const log = this.logs.get(fold(table.name))!;
-      const writer = new NotingWriter(this.db, table, this.policy, encoding, this.arrivals);
+      const writer = new ChangeFeedWriter(this.db, table, this.policy, encoding, this.changeFeed);
       const pending = new PendingIndex(this.db, table, encoding, writer.uniqueValues);
       return { table, writer, log, pending, hasTriggers: policy.hasTriggers };
     } catch (error) {

@@ -1,23 +1,23 @@
 /** Limits the length and frequency of apply transactions, so that the application keeps priority (I6). */
 import type { Delivery } from "../../wire/acceptance.ts";
-import type { Queues } from "./shard_queues.ts";
+import type { ShardQueues } from "./shard_queues.ts";
 
 /** The limits for one apply transaction and the pause after it. */
-export interface Pace {
+export interface ApplyLimits {
   /** The transaction applies whole batches until it has held the lock for this long. */
-  readonly ms: number;
+  readonly maxDurationMs: number;
   /** No further message is prepared once this many changes are ready. */
-  readonly changes: number;
+  readonly maxChanges: number;
   /** How many times to try the lock without sleeping. See `transaction`. */
-  readonly tries: number;
+  readonly lockAttempts: number;
   /** The minimum time from the start of this transaction to the start of the next. */
-  readonly apartMs: number;
+  readonly minIntervalMs: number;
   /** The pause after the transaction as a multiple of its duration, so that pauses grow on a loaded machine. */
-  readonly rests: number;
+  readonly pauseFactor: number;
 }
 
 /** The limits while the application is not writing. */
-export const FULL_PACE: Pace = { ms: 10, changes: 5_000, tries: 1, apartMs: 0, rests: 0 };
+export const IDLE_LIMITS: ApplyLimits = { maxDurationMs: 10, maxChanges: 5_000, lockAttempts: 1, minIntervalMs: 0, pauseFactor: 0 };
 
 /**
  * The limits while the application is writing. They leave the lock free about 90% of the time, because a blocked
@@ -25,74 +25,74 @@ export const FULL_PACE: Pace = { ms: 10, changes: 5_000, tries: 1, apartMs: 0, r
  * fails. This allows about 30,000 rows per second; any excess waits in the stream. A continuous writer releases the
  * lock for only microseconds at a time, and 100 attempts take about 2 ms.
  */
-const GENTLE_PACE: Pace = { ms: 1, changes: 250, tries: 100, apartMs: 5, rests: 8 };
+const SHARED_LIMITS: ApplyLimits = { maxDurationMs: 1, maxChanges: 250, lockAttempts: 100, minIntervalMs: 5, pauseFactor: 8 };
 
 /**
  * The limits after the application has left no commit window for too long. It may be failed or blocked regardless, so
  * the transaction applies as much as possible.
  */
-export const DUE_PACE: Pace = { ...FULL_PACE, tries: GENTLE_PACE.tries };
+export const OVERDUE_LIMITS: ApplyLimits = { ...IDLE_LIMITS, lockAttempts: SHARED_LIMITS.lockAttempts };
 
 /**
  * The limits under lag, longest lag first. On an overloaded machine every transaction is slow, whatever it contains. A
  * lagging node overwrites changes that it has not seen, which causes conflicts, so its share of the lock grows with the
  * lag.
  */
-const HURRIED_PACES: readonly (readonly [waitedMs: number, pace: Pace])[] = [
-  [15_000, { ms: 10, changes: 5_000, tries: 100, apartMs: 5, rests: 1 }],
-  [3_000, { ms: 3, changes: 1_000, tries: 100, apartMs: 5, rests: 4 }],
+const CATCH_UP_LIMITS: readonly (readonly [waitedMs: number, pace: ApplyLimits])[] = [
+  [15_000, { maxDurationMs: 10, maxChanges: 5_000, lockAttempts: 100, minIntervalMs: 5, pauseFactor: 1 }],
+  [3_000, { maxDurationMs: 3, maxChanges: 1_000, lockAttempts: 100, minIntervalMs: 5, pauseFactor: 4 }],
 ];
 
 /** Caps the pause. Otherwise a node whose pending entries make every transaction slow would never catch up. */
-const REST_LIMIT_MS = 100;
+const MAX_PAUSE_MS = 100;
 
 /**
  * After a long wait, SQLite's busy handler tries the lock only every 100 ms. A transaction that took at least this
  * long, or that split a batch, is therefore followed by a pause of BUSY_HANDLER_PAUSE_MS.
  */
-const LONG_MS = 1_000;
-const LET_IN_MS = 150;
+const LONG_TRANSACTION_MS = 1_000;
+const BUSY_HANDLER_PAUSE_MS = 150;
 
 /** Returns the earliest start of the next transaction, after one that ran from `start` to `end`. */
-export function nextTransaction(pace: Pace, start: number, end: number, isCut = false): number {
-  const letIn = isCut || end - start >= LONG_MS ? LET_IN_MS : 0;
-  return Math.max(start + pace.apartMs, end + Math.max(letIn, Math.min(REST_LIMIT_MS, pace.rests * (end - start))));
+export function computeNextStart(limits: ApplyLimits, start: number, end: number, isSplit = false): number {
+  const minPauseMs = isSplit || end - start >= LONG_TRANSACTION_MS ? BUSY_HANDLER_PAUSE_MS : 0;
+  return Math.max(start + limits.minIntervalMs, end + Math.max(minPauseMs, Math.min(MAX_PAUSE_MS, limits.pauseFactor * (end - start))));
 }
 
 /**
  * Returns the limits for the next transaction.
  * @param lagMs how long the oldest queued message has waited
  */
-export function paceFor(isWriting: boolean, waitedMs: number): Pace {
-  if (!isWriting) return FULL_PACE;
-  return HURRIED_PACES.find(([after]) => waitedMs >= after)?.[1] ?? GENTLE_PACE;
+export function chooseLimits(isWriting: boolean, lagMs: number): ApplyLimits {
+  if (!isWriting) return IDLE_LIMITS;
+  return CATCH_UP_LIMITS.find(([minLagMs]) => lagMs >= minLagMs)?.[1] ?? SHARED_LIMITS;
 }
 
 /** The interval at which the end of each queue is sampled. */
-const NOTED_MS = 500;
+const SAMPLE_INTERVAL_MS = 500;
 
 /** The sequence of a queue's last message at the time `since`. */
-interface Mark {
+interface QueueSample {
   readonly sequence: number;
   readonly since: number;
 }
 
 /** Estimates how long messages stay queued. Under load the queues are never empty, so it follows sampled messages. */
-export class Backlog {
+export class LagEstimator {
   /** The samples whose messages are still queued, by shard and oldest first. */
-  private readonly marks = new Map<number, Mark[]>();
+  private readonly samples = new Map<number, QueueSample[]>();
 
   /** Samples the queues and returns a lower bound for the wait of the oldest queued message, in milliseconds. */
-  waited(now: number, queues: Queues): number {
+  measureLagMs(now: number, queues: ShardQueues): number {
     let since = now;
     for (const [shard, deliveries] of queues) {
       const [first, last] = [deliveries[0], deliveries.at(-1)];
-      const marks = this.marks.get(shard) ?? [];
-      this.marks.set(shard, marks);
-      while (marks.length > 0 && (first === undefined || marks[0]!.sequence < first.sequence)) marks.shift();
-      const noted = marks.at(-1)?.since ?? -Infinity;
-      if (last !== undefined && now - noted >= NOTED_MS) marks.push({ sequence: last.sequence, since: now });
-      since = Math.min(since, marks[0]?.since ?? now);
+      const samples = this.samples.get(shard) ?? [];
+      this.samples.set(shard, samples);
+      while (samples.length > 0 && (first === undefined || samples[0]!.sequence < first.sequence)) samples.shift();
+      const lastSampledAt = samples.at(-1)?.since ?? -Infinity;
+      if (last !== undefined && now - lastSampledAt >= SAMPLE_INTERVAL_MS) samples.push({ sequence: last.sequence, since: now });
+      since = Math.min(since, samples[0]?.since ?? now);
     }
     return now - since;
   }
@@ -102,36 +102,36 @@ export class Backlog {
  * Messages that only acknowledge local entries are delayed and applied together, up to these limits. Every transaction
  * takes the lock from the application and fails its read transactions that are about to write.
  */
-const ACKNOWLEDGE_MS = 50;
-const ACKNOWLEDGE_MESSAGES = 64;
-const ACKNOWLEDGE_BYTES = 128 * 1024;
+const MAX_ACK_DELAY_MS = 50;
+const MAX_DELAYED_ACK_MESSAGES = 64;
+const MAX_DELAYED_ACK_BYTES = 128 * 1024;
 
 /** Delays transactions that would only acknowledge entries. */
-export class AcknowledgingPace {
+export class AckBatcher {
   private since: number | undefined;
 
   /**
    * Returns how much longer the queued messages may wait, in milliseconds, or 0 if they must be applied now.
    * @param isAckOnly returns true if a message is expected only to acknowledge entries
    */
-  wait(now: number, queues: Queues, onlyAcknowledges: (shard: number, delivery: Delivery) => boolean): number {
+  getDelayMs(now: number, queues: ShardQueues, isAckOnly: (shard: number, delivery: Delivery) => boolean): number {
     this.since ??= now;
-    const left = this.since + ACKNOWLEDGE_MS - now;
-    return left > 0 && this.isLittle(queues, onlyAcknowledges) ? left : 0;
+    const remainingMs = this.since + MAX_ACK_DELAY_MS - now;
+    return remainingMs > 0 && this.canDelay(queues, isAckOnly) ? remainingMs : 0;
   }
 
   /** Ends the current delay. Call this after each commit. */
-  applied(): void {
+  reset(): void {
     this.since = undefined;
   }
 
-  private isLittle(queues: Queues, onlyAcknowledges: (shard: number, delivery: Delivery) => boolean): boolean {
+  private canDelay(queues: ShardQueues, isAckOnly: (shard: number, delivery: Delivery) => boolean): boolean {
     let [messages, bytes] = [0, 0];
     for (const [shard, deliveries] of queues) {
       for (const delivery of deliveries) {
         bytes += delivery.data.length;
-        if (++messages > ACKNOWLEDGE_MESSAGES || bytes > ACKNOWLEDGE_BYTES) return false;
-        if (!onlyAcknowledges(shard, delivery)) return false;
+        if (++messages > MAX_DELAYED_ACK_MESSAGES || bytes > MAX_DELAYED_ACK_BYTES) return false;
+        if (!isAckOnly(shard, delivery)) return false;
       }
     }
     return true;

@@ -7,16 +7,16 @@
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
-import { ReadPace } from "./read_throttle.ts";
+import { ReadThrottle } from "./read_throttle.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { hashKey, shardOf } from "../../wire/row_key.ts";
-import type { Agreement } from "../../core/broker_interface.ts";
+import { hashKey, shardForHash } from "../../wire/row_key.ts";
+import type { TablePlacement } from "../../core/broker_interface.ts";
 import { EntryCache } from "./entry_cache.ts";
-import { type ChangeLog, headQueries, loggedTables } from "../../sqlite/changelog/change_log.ts";
+import { type ChangeLog, prepareHeadQueries, listLoggedTables } from "../../sqlite/changelog/change_log.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
-import type { Installed } from "../../sqlite/install/installed_state.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { Restores } from "../../sqlite/metadata/restore_barriers.ts";
+import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
 /**
@@ -24,15 +24,15 @@ import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
  * each gets only a share of the changes, so the limit is higher to avoid tiny messages. Single-shard tables keep the
  * lower limit.
  */
-const BATCH_CHANGES = 500;
-const SHARDED_BATCH_CHANGES = 4_000;
+const MAX_BATCH_CHANGES = 500;
+const MAX_SHARDED_BATCH_CHANGES = 4_000;
 /** Consecutive marks are merged up to this many changes, so that a long outage needs few marks. */
-const MARK_CHANGES = 250;
+const MAX_MERGED_MARK_CHANGES = 250;
 /** The scan interval during long operations, and the number of entries read between checks of the clock. */
-const SCAN_WHILE_WORKING_MS = 5;
-const SCAN_LOOK_CHANGES = 64;
+const BUSY_SCAN_INTERVAL_MS = 5;
+const ENTRIES_PER_CLOCK_CHECK = 64;
 /** The backlog written while Marmot was stopped forms one batch, unless it has more changes than this. */
-const BACKLOG_LIMIT = 100_000;
+const MAX_BACKLOG_CHANGES = 100_000;
 /** The default frame size before compression. */
 const FRAME_BYTES = 512 * 1024;
 
@@ -43,7 +43,7 @@ interface Mark {
 }
 
 /** One part of a batch for one shard. */
-export interface Part {
+export interface BatchPart {
   readonly frame: Uint8Array;
   readonly base: number;
   readonly last: boolean;
@@ -51,37 +51,37 @@ export interface Part {
 }
 
 /** A shard's progress: the last `seq` read from each change log, and the batch that is partially read. */
-interface Reader {
+interface ShardReader {
   readonly position: Map<string, number>;
   batch: { readonly ends: Map<string, number>; readonly base: number; sent: boolean } | undefined;
 }
 
-interface Source {
+interface LogSource {
   /** The case-folded table name. */
   readonly name: string;
   readonly log: ChangeLog;
 }
 
-export type Scan = { readonly kind: "schema changed" } | { readonly kind: "scanned"; readonly changes: number };
+export type ScanResult = { readonly kind: "schema changed" } | { readonly kind: "scanned"; readonly changes: number };
 
 export class Capture {
-  private readonly sources = new Map<string, Source>();
-  private placements: ReadonlyMap<string, Agreement> = new Map();
-  private readonly readers: Reader[];
+  private readonly sources = new Map<string, LogSource>();
+  private placements: ReadonlyMap<string, TablePlacement> = new Map();
+  private readonly readers: ShardReader[];
   private marks: Mark[] = [];
   private readonly scannedTo = new Map<string, number>();
   /** The newest entry read for publishing from each change log. Its stamp reveals a rollback of the database. */
   private readonly lastRead = new Map<string, { readonly seq: number; readonly stamp: bigint }>();
   private heads: { readonly query: Statement; readonly names: readonly string[] }[] = [];
   private version = -1;
-  private readonly shared = new EntryCache();
+  private readonly entryCache = new EntryCache();
   private readonly encoder = new FrameEncoder();
-  private readonly restores: Restores;
-  readonly reading: ReadPace;
-  private first = true;
-  private cutBacklog = 0;
+  private readonly restores: RestoreBarrierStore;
+  readonly readThrottle: ReadThrottle;
+  private isFirstScan = true;
+  private splitBacklogChanges = 0;
   private scannedAt = 0;
-  private readonly batchChanges: number;
+  private readonly maxBatchChanges: number;
 
   constructor(
     private readonly db: Database,
@@ -90,9 +90,9 @@ export class Capture {
     /** The frame size before compression. The last row of a frame may exceed it. */
     private readonly frameBytes = FRAME_BYTES,
   ) {
-    this.restores = new Restores(db);
-    this.reading = new ReadPace(() => clock.now());
-    this.batchChanges = Math.min(SHARDED_BATCH_CHANGES, BATCH_CHANGES * shards);
+    this.restores = new RestoreBarrierStore(db);
+    this.readThrottle = new ReadThrottle(() => clock.now());
+    this.maxBatchChanges = Math.min(MAX_SHARDED_BATCH_CHANGES, MAX_BATCH_CHANGES * shards);
     this.readers = Array.from({ length: shards }, () => ({ position: new Map(), batch: undefined }));
   }
 
@@ -104,10 +104,10 @@ export class Capture {
    * scan positions under the new names. Restart the publishers before reading again, because reading resumes at the
    * oldest pending entry.
    */
-  follow({ moved, renames }: Pick<Installed, "moved" | "renames">): void {
+  applyLogMoves({ moved, renames }: Pick<InstalledState, "moved" | "renames">): void {
     if (moved.size === 0) return;
-    for (const name of moved) if (!renames.has(name)) this.forget(name);
-    for (const held of [this.scannedTo, this.lastRead, ...this.marks.map(({ ends }) => ends)]) rename(held, renames);
+    for (const name of moved) if (!renames.has(name)) this.forgetTable(name);
+    for (const byTable of [this.scannedTo, this.lastRead, ...this.marks.map(({ ends }) => ends)]) renameKeys(byTable, renames);
     for (const shard of this.readers.keys()) this.restart(shard);
   }
 
@@ -115,28 +115,28 @@ export class Capture {
    * Loads a newly installed schema. Positions in change logs that still exist are kept.
    * @param placements Consulted when entries are read. With several shards, a table's placement must be agreed by then.
    */
-  useSchema(
+  loadSchema(
     tables: ReadonlyMap<string, ChangeLog>,
-    placements: ReadonlyMap<string, Agreement>,
+    placements: ReadonlyMap<string, TablePlacement>,
     version: number,
   ): void {
     // This can fail on a lock, so do it before changing any state. The caller can then retry.
-    this.heads = headQueries(this.db, [...tables.entries()].map(([name, log]) => [name, log.shape.table]));
+    this.heads = prepareHeadQueries(this.db, [...tables.entries()].map(([name, log]) => [name, log.shape.table]));
     this.sources.clear();
-    this.shared.clear();
+    this.entryCache.clear();
     for (const [name, log] of tables) this.sources.set(name, { name, log });
     this.placements = placements;
-    for (const name of [...this.scannedTo.keys()]) if (!tables.has(name)) this.forget(name);
+    for (const name of [...this.scannedTo.keys()]) if (!tables.has(name)) this.forgetTable(name);
     this.version = version;
   }
 
   /** Accepts a new schema version that does not affect capture. */
-  useVersion(version: number): void {
+  setSchemaVersion(version: number): void {
     this.version = version;
   }
 
   /** Returns the highest `seq` that a scan has seen in the table's change log. */
-  scanned(table: string): number {
+  getScannedSeq(table: string): number {
     return this.scannedTo.get(table) ?? 0;
   }
 
@@ -147,14 +147,14 @@ export class Capture {
    * An older copy can have the same cursor. It would reuse the numbers of entries that are in flight, and its new
    * entries below the scan position would never be read.
    */
-  holdsWhatWasSeen(): boolean {
-    const logged = new Set(loggedTables(this.db).map(fold));
+  areLogsIntact(): boolean {
+    const logged = new Set(listLoggedTables(this.db).map(fold));
     for (const [table, { log }] of this.sources) {
-      const scanned = this.scanned(table);
-      if (scanned === 0) continue;
-      if (!logged.has(fold(log.shape.table)) || log.highest() < scanned) return false;
+      const scannedSeq = this.getScannedSeq(table);
+      if (scannedSeq === 0) continue;
+      if (!logged.has(fold(log.shape.table)) || log.highest() < scannedSeq) return false;
       const read = this.lastRead.get(table);
-      if (read !== undefined && (log.stampOf(read.seq) ?? read.stamp) !== read.stamp) return false;
+      if (read !== undefined && (log.readStamp(read.seq) ?? read.stamp) !== read.stamp) return false;
     }
     return true;
   }
@@ -162,15 +162,15 @@ export class Capture {
   /**
    * Marks the changes committed since the last scan, in one read snapshot. Throws SQLite errors such as SQLITE_BUSY.
    */
-  scan(): Scan {
+  scan(): ScanResult {
     this.scannedAt = this.clock.now();
     const heads = () => schemaVersion(this.db) === this.version ? this.readHeads() : undefined;
-    const mark = this.reading.read(() => transaction(this.db, "DEFERRED", heads));
+    const mark = this.readThrottle.read(() => transaction(this.db, "DEFERRED", heads));
     if (mark === undefined) return { kind: "schema changed" };
     // This can fail on a lock, so do it before advancing the scan positions.
     if (mark.changes > 0) this.addMark(mark);
     for (const [table, end] of mark.ends) this.scannedTo.set(table, end);
-    this.first = false;
+    this.isFirstScan = false;
     return { kind: "scanned", changes: mark.changes };
   }
 
@@ -179,19 +179,19 @@ export class Capture {
    * receivers must apply everything between two scans in one transaction.
    */
   scanIfDue(): void {
-    if (this.clock.now() - this.scannedAt >= SCAN_WHILE_WORKING_MS) this.scan();
+    if (this.clock.now() - this.scannedAt >= BUSY_SCAN_INTERVAL_MS) this.scan();
   }
 
   private readHeads(): Mark {
     const mark: Mark = { ends: new Map(), changes: 0 };
     for (const { query, names } of this.heads) {
-      for (const [place, head] of query.all()) {
-        const name = names[Number(place)]!;
-        const before = this.scanned(name);
-        if (head === null || Number(head) <= before) continue;
+      for (const [index, head] of query.all()) {
+        const name = names[Number(index)]!;
+        const scannedSeq = this.getScannedSeq(name);
+        if (head === null || Number(head) <= scannedSeq) continue;
         mark.ends.set(name, Number(head));
         // On the first scan, everything before the oldest pending entry has already been published.
-        const published = this.first ? (this.sources.get(name)!.log.lowest() ?? Number(head) + 1) - 1 : before;
+        const published = this.isFirstScan ? (this.sources.get(name)!.log.lowest() ?? Number(head) + 1) - 1 : scannedSeq;
         mark.changes += Number(head) - published;
       }
     }
@@ -201,9 +201,9 @@ export class Capture {
   /**
    * Returns the size of the startup backlog if it was split, possibly within transactions, or 0. Later calls return 0.
    */
-  takeCutBacklog(): number {
-    const changes = this.cutBacklog;
-    this.cutBacklog = 0;
+  takeSplitBacklogSize(): number {
+    const changes = this.splitBacklogChanges;
+    this.splitBacklogChanges = 0;
     return changes;
   }
 
@@ -211,13 +211,13 @@ export class Capture {
    * Returns the next part of a batch for the shard, or undefined if there is nothing to send yet.
    * @param isCongested If true, a new batch starts only when it would be at least half full.
    */
-  read(shard: number, cursor: number, crowded = false): Part | undefined {
+  read(shard: number, cursor: number, isCongested = false): BatchPart | undefined {
     const reader = this.readers[shard]!;
     for (;;) {
       if (reader.batch === undefined) {
-        const ends = this.nextEnds(reader, crowded ? this.batchChanges / 2 : 1);
+        const ends = this.planNextBatch(reader, isCongested ? this.maxBatchChanges / 2 : 1);
         if (ends === undefined) return undefined;
-        reader.batch = { ends, base: cursor, sent: false, ...this.restores.olderIn(shard, ends, reader.position) };
+        reader.batch = { ends, base: cursor, sent: false, ...this.restores.splitBatchAtBarrier(shard, ends, reader.position) };
       }
       const part = this.readPart(reader, reader.batch, shard);
       if (part.last) reader.batch = undefined;
@@ -240,7 +240,7 @@ export class Capture {
 
   /** Rewinds the shard to its oldest pending entry. */
   restart(shard: number): void {
-    this.shared.clear();
+    this.entryCache.clear();
     this.readers[shard]!.position.clear();
     this.readers[shard]!.batch = undefined;
   }
@@ -249,7 +249,7 @@ export class Capture {
    * Discards marks for entries that have been acknowledged and deleted.
    * @param lowest The table's oldest remaining entry, or undefined if there is none.
    */
-  acknowledged(table: string, lowest: number | undefined): void {
+  discardAcknowledgedMarks(table: string, lowest: number | undefined): void {
     this.marks = this.marks.filter(({ ends }) => {
       const end = ends.get(table);
       if (end === undefined) return true;
@@ -258,8 +258,8 @@ export class Capture {
     });
   }
 
-  private forget(table: string): void {
-    this.acknowledged(table, undefined);
+  private forgetTable(table: string): void {
+    this.discardAcknowledgedMarks(table, undefined);
     this.scannedTo.delete(table);
     this.lastRead.delete(table);
     for (const reader of this.readers) {
@@ -269,78 +269,78 @@ export class Capture {
   }
 
   private addMark(mark: Mark): void {
-    if (this.first && mark.changes > BACKLOG_LIMIT && this.isLarge(mark)) {
-      const pieces: Mark[] = [];
+    if (this.isFirstScan && mark.changes > MAX_BACKLOG_CHANGES && this.exceedsBacklogLimit(mark)) {
+      const splitMarks: Mark[] = [];
       for (const [table, end] of mark.ends) {
         const lowest = this.sources.get(table)!.log.lowest() ?? end;
-        for (let to = lowest + BATCH_CHANGES - 1; to < end; to += BATCH_CHANGES) {
-          pieces.push({ ends: new Map([[table, to]]), changes: BATCH_CHANGES });
+        for (let to = lowest + MAX_BATCH_CHANGES - 1; to < end; to += MAX_BATCH_CHANGES) {
+          splitMarks.push({ ends: new Map([[table, to]]), changes: MAX_BATCH_CHANGES });
         }
-        pieces.push({ ends: new Map([[table, end]]), changes: BATCH_CHANGES });
+        splitMarks.push({ ends: new Map([[table, end]]), changes: MAX_BATCH_CHANGES });
       }
-      this.marks = pieces;
-      this.cutBacklog = mark.changes;
+      this.marks = splitMarks;
+      this.splitBacklogChanges = mark.changes;
       return;
     }
-    const before = this.marks.at(-1);
-    if (before !== undefined && before.changes + mark.changes <= MARK_CHANGES) {
-      for (const [table, end] of mark.ends) before.ends.set(table, end);
-      before.changes += mark.changes;
+    const previous = this.marks.at(-1);
+    if (previous !== undefined && previous.changes + mark.changes <= MAX_MERGED_MARK_CHANGES) {
+      for (const [table, end] of mark.ends) previous.ends.set(table, end);
+      previous.changes += mark.changes;
     } else {
       this.marks.push(mark);
     }
   }
 
   /** Counts the actual backlog. Sequence numbers overstate it if other shards have already acknowledged entries. */
-  private isLarge({ ends }: Mark): boolean {
-    let left = BACKLOG_LIMIT;
-    for (const table of ends.keys()) left -= this.sources.get(table)!.log.count(left + 1);
-    return left < 0;
+  private exceedsBacklogLimit({ ends }: Mark): boolean {
+    let remaining = MAX_BACKLOG_CHANGES;
+    for (const table of ends.keys()) remaining -= this.sources.get(table)!.log.count(remaining + 1);
+    return remaining < 0;
   }
 
   /**
    * Combines the reader's next marks into a batch and returns its last `seq` for each table. Returns undefined if the
    * batch would be empty, or is not full and has fewer than `minChanges` changes.
    */
-  private nextEnds(reader: Reader, least: number): Map<string, number> | undefined {
+  private planNextBatch(reader: ShardReader, minChanges: number): Map<string, number> | undefined {
     const ends = new Map<string, number>();
-    let [changes, undivided, isFull] = [0, 0, false];
-    for (let place = this.firstAhead(reader); place < this.marks.length; place++) {
-      const mark = this.marks[place]!;
-      let ahead = 0;
+    let [changes, singleShardChanges, isFull] = [0, 0, false];
+    for (let index = this.findFirstUnreadMark(reader); index < this.marks.length; index++) {
+      const mark = this.marks[index]!;
+      let unread = 0;
       for (const [table, end] of mark.ends) {
-        const more = Math.max(0, end - (ends.get(table) ?? reader.position.get(table) ?? 0));
-        ahead += more;
-        if (this.placements.get(table)?.placement === "whole") undivided += more;
+        const unreadInTable = Math.max(0, end - (ends.get(table) ?? reader.position.get(table) ?? 0));
+        unread += unreadInTable;
+        if (this.placements.get(table)?.placement === "whole") singleShardChanges += unreadInTable;
       }
-      if (ahead === 0) continue;
-      isFull = changes + mark.changes > this.batchChanges || undivided > BATCH_CHANGES;
+      if (unread === 0) continue;
+      isFull = changes + mark.changes > this.maxBatchChanges || singleShardChanges > MAX_BATCH_CHANGES;
       if (ends.size > 0 && isFull) break;
       for (const [table, end] of mark.ends) ends.set(table, end);
       changes += mark.changes;
     }
-    return ends.size > 0 && (isFull || changes >= least) ? ends : undefined;
+    return ends.size > 0 && (isFull || changes >= minChanges) ? ends : undefined;
   }
 
   /**
    * Returns the index of the first unread mark. This is a binary search because read marks accumulate while
    * acknowledgements lag.
    */
-  private firstAhead({ position }: Reader): number {
+  private findFirstUnreadMark({ position }: ShardReader): number {
     let [low, high] = [0, this.marks.length];
     while (low < high) {
       const middle = (low + high) >> 1;
-      let isAhead = false;
-      for (const [table, end] of this.marks[middle]!.ends) isAhead ||= end > (position.get(table) ?? 0);
-      if (isAhead) high = middle;
+      let isUnread = false;
+      for (const [table, end] of this.marks[middle]!.ends) isUnread ||= end > (position.get(table) ?? 0);
+      if (isUnread) high = middle;
       else low = middle + 1;
     }
     return low;
   }
 
   /** Encodes entries until the frame is full or the batch ends. The reader's positions advance only on success. */
-  private readPart(reader: Reader, batch: NonNullable<Reader["batch"]>, shard: number): Part & { sent: boolean } {
-    const moved = new Map<string, number>();
+  private readPart(reader: ShardReader, batch: NonNullable<ShardReader["batch"]>, shard: number): BatchPart & { sent: boolean } {
+    const newPositions = new Map<string, number>();
     let changes = 0;
     let full = false;
     this.encoder.reset();
@@ -350,10 +350,10 @@ export class Capture {
       if (source === undefined || after >= end) continue;
       let begun = false;
       let newest: Change | undefined;
-      moved.set(table, end);
-      for (const change of this.changesOf(shard, table, source, after, end)) {
+      newPositions.set(table, end);
+      for (const change of this.readShardChanges(shard, table, source, after, end)) {
         if (full) {
-          moved.set(table, change.seq - 1);
+          newPositions.set(table, change.seq - 1);
           break;
         }
         if (!begun) this.encoder.begin(source.log.shape);
@@ -369,53 +369,53 @@ export class Capture {
       if (full) break;
     }
     const frame = changes > 0 ? this.encoder.finish() : new Uint8Array(0);
-    for (const [table, to] of moved) reader.position.set(table, to);
+    for (const [table, to] of newPositions) reader.position.set(table, to);
     const last = [...batch.ends].every(([table, end]) =>
       (reader.position.get(table) ?? 0) >= end || !this.sources.has(table)
     );
     return { frame, base: batch.base, last, changes, sent: batch.sent };
   }
 
-  private changesOf(shard: number, table: string, source: Source, after: number, to: number): Iterable<Change> {
-    const read = () => this.entriesOf(source, after, to);
+  private readShardChanges(shard: number, table: string, source: LogSource, after: number, to: number): Iterable<Change> {
+    const read = () => this.readEntries(source, after, to);
     if (this.shards === 1) return read();
-    const shardOfChange = (change: Change) => this.shardOf(source, change);
-    return this.shared.of(shard, table, after, to, read, shardOfChange) ?? this.ownOf(shard, read(), shardOfChange);
+    const shardOfChange = (change: Change) => this.getChangeShard(source, change);
+    return this.entryCache.getChanges(shard, table, after, to, read, shardOfChange) ?? this.filterByShard(shard, read(), shardOfChange);
   }
 
-  private *ownOf(shard: number, changes: Iterable<Change>, shardOf: (change: Change) => number): Generator<Change> {
-    for (const change of changes) if (shardOf(change) === shard) yield change;
+  private *filterByShard(shard: number, changes: Iterable<Change>, getChangeShard: (change: Change) => number): Generator<Change> {
+    for (const change of changes) if (getChangeShard(change) === shard) yield change;
   }
 
-  private *entriesOf(source: Source, after: number, to: number): Generator<Change> {
+  private *readEntries(source: LogSource, after: number, to: number): Generator<Change> {
     let read = 0;
-    const around = <T>(snapshot: () => T) => this.reading.read(snapshot);
-    for (const change of source.log.read(after, to, Number.MAX_SAFE_INTEGER, around)) {
-      if (++read % SCAN_LOOK_CHANGES === 0) this.scanIfDue();
+    const throttled = <T>(snapshot: () => T) => this.readThrottle.read(snapshot);
+    for (const change of source.log.read(after, to, Number.MAX_SAFE_INTEGER, throttled)) {
+      if (++read % ENTRIES_PER_CLOCK_CHECK === 0) this.scanIfDue();
       yield change;
     }
   }
 
-  private shardOf({ name, log: { shape } }: Source, change: Change): number {
-    return this.shardOfRow(name, () => keyOf(change, shape.key), shape.collations);
+  private getChangeShard({ name, log: { shape } }: LogSource, change: Change): number {
+    return this.getRowShard(name, () => extractKey(change, shape.key), shape.collations);
   }
 
   /** Returns the shard of a row. With several shards, the table's placement must already be agreed. */
-  shardOfRow(table: string, key: () => readonly SqlValue[], collations: readonly string[]): number {
+  getRowShard(table: string, key: () => readonly SqlValue[], collations: readonly string[]): number {
     if (this.shards === 1) return 0;
     const { placement, home } = this.placements.get(table)!;
     const hashed = placement === "whole" ? hashKey(home, [], []) : hashKey(home, key(), collations);
-    return shardOf(hashed, this.shards);
+    return shardForHash(hashed, this.shards);
   }
 }
 
 /** Renames the keys of a map in one pass, because tables may have swapped names. */
-function rename(held: Map<string, unknown>, renames: ReadonlyMap<string, string>): void {
-  const entries = [...held].map(([name, value]) => [renames.get(name) ?? name, value] as const);
-  held.clear();
-  for (const [name, value] of entries) held.set(name, value);
+function renameKeys(byTable: Map<string, unknown>, renames: ReadonlyMap<string, string>): void {
+  const entries = [...byTable].map(([name, value]) => [renames.get(name) ?? name, value] as const);
+  byTable.clear();
+  for (const [name, value] of entries) byTable.set(name, value);
 }
 
-function keyOf(change: Change, key: readonly number[]): readonly SqlValue[] {
-  return change.op === OP_DELETE ? change.values : key.map((place) => change.values[place]!);
+function extractKey(change: Change, key: readonly number[]): readonly SqlValue[] {
+  return change.op === OP_DELETE ? change.values : key.map((index) => change.values[index]!);
 }

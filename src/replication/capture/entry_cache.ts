@@ -2,17 +2,17 @@
  * Caches ranges of change log entries, partitioned by shard. All shards read the same ranges, so without the cache each
  * row would be read and hashed once per shard.
  */
-import { bytesOf, type Change } from "../../wire/change.ts";
+import { estimateBytes, type Change } from "../../wire/change.ts";
 
 /** A range that is longer than this, or would exceed the total cache size, is read separately by each shard. */
-const RANGE_ENTRIES = 20_000;
-const HELD_BYTES = 8 * 1024 * 1024;
+const MAX_RANGE_ENTRIES = 20_000;
+const MAX_CACHE_BYTES = 8 * 1024 * 1024;
 /** The approximate size of an entry without its values. */
-const ENTRY_BYTES = 200;
+const ENTRY_OVERHEAD_BYTES = 200;
 /** Shards whose acknowledgements arrive later read one range behind the others. */
-const TABLE_RANGES = 2;
+const MAX_RANGES_PER_TABLE = 2;
 
-interface Range {
+interface CachedRange {
   readonly after: number;
   readonly to: number;
   /** The changes by shard, or undefined if the range is too large to cache. */
@@ -21,11 +21,11 @@ interface Range {
 }
 
 const NONE: readonly Change[] = [];
-const TOO_MUCH = { changes: undefined, bytes: 0 } as const;
+const UNCACHED = { changes: undefined, bytes: 0 } as const;
 
 export class EntryCache {
   /** The cached ranges of each table, oldest first. */
-  private readonly ranges = new Map<string, Range[]>();
+  private readonly ranges = new Map<string, CachedRange[]>();
   private bytes = 0;
 
   /** Empties the cache. Call this when a shard rewinds or entries have changed. */
@@ -39,43 +39,43 @@ export class EntryCache {
    * @param read Reads the range from the change log on a cache miss.
    * @returns undefined if the range is too large to cache, in which case the caller must read it.
    */
-  of(
+  getChanges(
     shard: number,
     table: string,
     after: number,
     to: number,
     read: () => Iterable<Change>,
-    shardOf: (change: Change) => number,
+    getShard: (change: Change) => number,
   ): readonly Change[] | undefined {
     const ranges = this.ranges.get(table) ?? [];
-    let range = ranges.find((one) => one.after <= after && one.to === to);
+    let range = ranges.find((cached) => cached.after <= after && cached.to === to);
     if (range === undefined) {
-      this.keep(table, ranges.slice(1 - TABLE_RANGES));
-      range = { after, to, ...to - after > RANGE_ENTRIES ? TOO_MUCH : this.divide(read(), shardOf) };
-      this.keep(table, [...this.ranges.get(table)!, range]);
+      this.setRanges(table, ranges.slice(1 - MAX_RANGES_PER_TABLE));
+      range = { after, to, ...to - after > MAX_RANGE_ENTRIES ? UNCACHED : this.partitionByShard(read(), getShard) };
+      this.setRanges(table, [...this.ranges.get(table)!, range]);
     }
     const changes = range.changes && (range.changes.get(shard) ?? NONE);
     // A shard that stopped at a full frame resumes inside the range.
     return range.after === after ? changes : changes?.filter(({ seq }) => seq > after);
   }
 
-  private keep(table: string, ranges: Range[]): void {
-    const bytesOfAll = (some: readonly Range[]) => some.reduce((sum, { bytes }) => sum + bytes, 0);
-    this.bytes += bytesOfAll(ranges) - bytesOfAll(this.ranges.get(table) ?? []);
+  private setRanges(table: string, ranges: CachedRange[]): void {
+    const sumBytes = (list: readonly CachedRange[]) => list.reduce((sum, { bytes }) => sum + bytes, 0);
+    this.bytes += sumBytes(ranges) - sumBytes(this.ranges.get(table) ?? []);
     this.ranges.set(table, ranges);
   }
 
-  private divide(changes: Iterable<Change>, shardOf: (change: Change) => number): Pick<Range, "changes" | "bytes"> {
-    const divided = new Map<number, Change[]>();
+  private partitionByShard(changes: Iterable<Change>, getShard: (change: Change) => number): Pick<CachedRange, "changes" | "bytes"> {
+    const byShard = new Map<number, Change[]>();
     let bytes = 0;
     for (const change of changes) {
-      bytes += ENTRY_BYTES + bytesOf(change.values);
-      if (this.bytes + bytes > HELD_BYTES) return TOO_MUCH;
-      const shard = shardOf(change);
-      const some = divided.get(shard);
-      if (some === undefined) divided.set(shard, [change]);
-      else some.push(change);
+      bytes += ENTRY_OVERHEAD_BYTES + estimateBytes(change.values);
+      if (this.bytes + bytes > MAX_CACHE_BYTES) return UNCACHED;
+      const shard = getShard(change);
+      const shardChanges = byShard.get(shard);
+      if (shardChanges === undefined) byShard.set(shard, [change]);
+      else shardChanges.push(change);
     }
-    return { changes: divided, bytes };
+    return { changes: byShard, bytes };
   }
 }

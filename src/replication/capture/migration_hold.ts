@@ -4,9 +4,9 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
-import { dataVersion } from "../../sqlite/driver/pragmas.ts";
+import { prepareDataVersion } from "../../sqlite/driver/pragmas.ts";
 import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
-import type { Installed } from "../../sqlite/install/installed_state.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { type MigrationState, readMigrationState } from "../../sqlite/install/migration_state.ts";
 
 /** The quiet period that ends the hold after a single step and after a series of steps, and the limit for a series. */
@@ -34,11 +34,11 @@ export class MigrationHold {
   private lastCopyPhaseAt = -Infinity;
   private nextBatchAt = -Infinity;
 
-  constructor(private readonly db: Database, private readonly installed: Installed, private readonly since: number) {}
+  constructor(private readonly db: Database, private readonly installed: InstalledState, private readonly since: number) {}
 
   /** True if the application is writing while a table lacks triggers. Installing cannot wait for a commit window. */
   get isUrgent(): boolean {
-    return this.otherCommits > 0 && this.state?.missesCapture === true;
+    return this.otherCommits > 0 && this.state?.needsReinstall === true;
   }
 
   /**
@@ -67,7 +67,7 @@ export class MigrationHold {
   }
 
   private readDataVersion(): number {
-    return Number(dataVersion(this.db).get()![0]);
+    return Number(prepareDataVersion(this.db).get()![0]);
   }
 
   private observe(now: number): MigrationState {

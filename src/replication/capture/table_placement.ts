@@ -2,31 +2,31 @@
  * Agrees with the cluster, once per table, whether its rows are spread across shards and which name they are hashed
  * under.
  */
-import type { Agreement, Placement, Registry } from "../../core/broker_interface.ts";
+import type { TablePlacement, Placement, Registry } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
-import type { Cause, Problems } from "../../core/problems.ts";
-import type { Installed } from "../../sqlite/install/installed_state.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
+import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 
 /** An unreachable registry is reported as a problem after this many consecutive failures. */
-const FAILURES_SAID = 8;
+const REPORT_AFTER_FAILURES = 8;
 
-export class ShardAgreement {
-  private readonly agreed = new Map<string, Agreement>();
-  private asking = false;
+export class TablePlacements {
+  private readonly agreed = new Map<string, TablePlacement>();
+  private isRequesting = false;
   private failures = 0;
   /** The last installed schema that was found compatible with the agreed placements. */
-  private fitting: Installed | undefined;
+  private validatedSchema: InstalledState | undefined;
   /** Raised while publishing is blocked because a placement cannot be agreed or conflicts with a table's schema. */
-  readonly trouble: Cause;
+  readonly blocked: Condition;
 
   constructor(private readonly shards: number, problems: Problems) {
-    this.trouble = problems.cause({ subject: "node", says: "publishing blocked by shard placement" });
+    this.blocked = problems.condition({ subject: "node", message: "publishing blocked by shard placement" });
   }
 
   /** The agreed placements by case-folded table name. */
-  get all(): ReadonlyMap<string, Agreement> {
+  get all(): ReadonlyMap<string, TablePlacement> {
     return this.agreed;
   }
 
@@ -34,53 +34,53 @@ export class ShardAgreement {
    * Returns true if rows may be published: every table has an agreed placement that suits its current schema. With one
    * shard, no agreement is needed.
    */
-  fits(installed: Installed): boolean {
-    if (this.shards === 1 || this.fitting === installed) return true;
-    const spread = [...installed.captured].find(([name, table]) =>
-      this.agreed.get(name)?.placement === "rows" && placementOf(table) === "whole"
+  canPublish(installed: InstalledState): boolean {
+    if (this.shards === 1 || this.validatedSchema === installed) return true;
+    const misplaced = [...installed.captured].find(([name, table]) =>
+      this.agreed.get(name)?.placement === "rows" && choosePlacement(table) === "whole"
     );
-    if (spread !== undefined) {
-      this.trouble.met(
+    if (misplaced !== undefined) {
+      this.blocked.raise(
         `Cannot publish changes: table ${
-          spread[1].name
+          misplaced[1].name
         } has a UNIQUE constraint or a collation that requires a single shard, ` +
           `but the cluster spreads its rows across ${this.shards} shards. Drop the constraint, or exclude the table on every node.`,
       );
       return false;
     }
     if ([...installed.logs].some((name) => !this.agreed.has(name))) return false;
-    this.fitting = installed;
-    this.trouble.over();
+    this.validatedSchema = installed;
+    this.blocked.clear();
     return true;
   }
 
   /** Agrees on the missing placements through the registry. Returns true if any placement was added. */
-  async ask(registry: Registry, installed: Installed): Promise<boolean> {
-    if (this.asking) return false;
-    this.asking = true;
-    const known = this.agreed.size;
+  async agreeMissing(registry: Registry, installed: InstalledState): Promise<boolean> {
+    if (this.isRequesting) return false;
+    this.isRequesting = true;
+    const previousCount = this.agreed.size;
     try {
       for (const name of installed.logs) {
         if (!this.agreed.has(name)) await this.agree(registry, name, installed);
       }
       this.failures = 0;
-      return this.agreed.size > known;
+      return this.agreed.size > previousCount;
     } catch (error) {
-      const passes = error instanceof BrokerUnreachableError && ++this.failures < FAILURES_SAID;
-      if (!passes) {
-        this.trouble.met(`${errorMessage(error)} No changes are published until this is resolved.`);
+      const isTransient = error instanceof BrokerUnreachableError && ++this.failures < REPORT_AFTER_FAILURES;
+      if (!isTransient) {
+        this.blocked.raise(`${errorMessage(error)} No changes are published until this is resolved.`);
       }
       throw error;
     } finally {
-      this.asking = false;
+      this.isRequesting = false;
     }
   }
 
-  private async agree(registry: Registry, name: string, { captured, names }: Installed): Promise<void> {
+  private async agree(registry: Registry, name: string, { captured, names }: InstalledState): Promise<void> {
     const table = captured.get(name);
     // A dropped table may still have pending entries. A single shard is correct for them whatever its schema was.
-    const placement = table === undefined ? "whole" : placementOf(table);
-    const home = fold(names.homeOf(name));
+    const placement = table === undefined ? "whole" : choosePlacement(table);
+    const home = fold(names.getHomeName(name));
     const first = await registry.agreePlacement(home, { placement, home });
     // Also register the current name, so that a node that missed the rename hashes under the original name too.
     this.agreed.set(name, name === home ? first : await registry.agreePlacement(name, first));
@@ -88,7 +88,7 @@ export class ShardAgreement {
 }
 
 /** Requires a single shard if rows can displace each other, or if keys with different bytes can compare equal. */
-function placementOf(table: Table): Placement {
+function choosePlacement(table: Table): Placement {
   const binary = table.collations.every((collation) => fold(collation) === "binary");
   return table.uniques.length === 0 && binary ? "rows" : "whole";
 }

@@ -1,29 +1,29 @@
 /** Sums row digests into buckets by key hash, so that nodes can locate differences without exchanging rows. */
 import type { SqlValue } from "../../wire/change.ts";
 import { hashKey } from "../../wire/row_key.ts";
-import { rowDigest } from "../../wire/row_digest.ts";
+import { computeRowDigest } from "../../wire/row_digest.ts";
 import type { RowSource } from "./context.ts";
 
 /** The number of rows read in one step. */
 export const STEP_ROWS = 500;
 /** A repair request has at most this many buckets. The number is halved while they average too few rows. */
-const MOST_BUCKETS = 4096;
-const LEAST_ROWS = 16;
+const MAX_BUCKETS = 4096;
+const MIN_ROWS_PER_BUCKET = 16;
 /** A response lists whole buckets, and the responding node may have many more rows than this node. */
-const LEAST_BUCKETS = 256;
+const MIN_BUCKETS = 256;
 
 /** Describes how to compare local rows with a table shape on one shard. */
-export interface RowPlace {
+export interface RowProjection {
   /** These extract the key and the values of a local row, in the column order of the shape. */
-  readonly keyOf: (row: readonly SqlValue[]) => SqlValue[];
-  readonly valuesOf: (row: readonly SqlValue[]) => SqlValue[];
+  readonly extractKey: (row: readonly SqlValue[]) => SqlValue[];
+  readonly extractValues: (row: readonly SqlValue[]) => SqlValue[];
   readonly collations: readonly string[];
   /** Returns true if the row takes part in the comparison. Rows of other shards do not. */
-  readonly isHere: (key: readonly SqlValue[]) => boolean;
+  readonly includesKey: (key: readonly SqlValue[]) => boolean;
 }
 
 /** Returns the bucket for a key. `buckets` must be a power of two. */
-export function bucketOf(key: readonly SqlValue[], collations: readonly string[], buckets: number): number {
+export function computeBucket(key: readonly SqlValue[], collations: readonly string[], buckets: number): number {
   return hashKey("bucket", key, collations) & (buckets - 1);
 }
 
@@ -46,7 +46,7 @@ export class BucketSums {
   }
 
   add(key: readonly SqlValue[], digest: bigint): void {
-    const bucket = bucketOf(key, this.collations, this.buckets);
+    const bucket = computeBucket(key, this.collations, this.buckets);
     this.sums[bucket]! += digest;
     this.rows[bucket]!++;
     this.count++;
@@ -55,33 +55,33 @@ export class BucketSums {
   /** Merges the sums into fewer buckets. */
   foldTo(buckets: number): void {
     const [sums, rows] = [new BigUint64Array(buckets), new Uint32Array(buckets)];
-    this.sums.forEach((sum, at) => sums[at & (buckets - 1)]! += sum);
-    this.rows.forEach((count, at) => rows[at & (buckets - 1)]! += count);
+    this.sums.forEach((sum, index) => sums[index & (buckets - 1)]! += sum);
+    this.rows.forEach((count, index) => rows[index & (buckets - 1)]! += count);
     [this.sums, this.rows] = [sums, rows];
   }
 }
 
 /** Computes the bucket sums of a whole table incrementally. */
 export class BucketDigests extends BucketSums {
-  constructor(private readonly reader: RowSource, private readonly place: RowPlace) {
-    super(MOST_BUCKETS, place.collations);
+  constructor(private readonly reader: RowSource, private readonly projection: RowProjection) {
+    super(MAX_BUCKETS, projection.collations);
   }
 
   /** Adds the next rows. Returns true at the end of the table. */
   step(): boolean {
     const rows = this.reader.next(STEP_ROWS);
-    const { keyOf, valuesOf, isHere } = this.place;
+    const { extractKey, extractValues, includesKey } = this.projection;
     for (const row of rows) {
-      const key = keyOf(row);
-      if (isHere(key)) this.add(key, rowDigest(valuesOf(row)));
+      const key = extractKey(row);
+      if (includesKey(key)) this.add(key, computeRowDigest(extractValues(row)));
     }
     return rows.length === 0;
   }
 
   /** Reduces the number of buckets to suit the row count. */
-  fold(): void {
-    let buckets = MOST_BUCKETS;
-    while (buckets > LEAST_BUCKETS && this.count < buckets * LEAST_ROWS) buckets /= 2;
+  shrinkToFit(): void {
+    let buckets = MAX_BUCKETS;
+    while (buckets > MIN_BUCKETS && this.count < buckets * MIN_ROWS_PER_BUCKET) buckets /= 2;
     this.foldTo(buckets);
   }
 }

@@ -2,106 +2,106 @@
 import { errorMessage } from "../../core/errors.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { bytesOf, type SqlValue } from "../../wire/change.ts";
-import { MISSING, PENDING, type PieceAnswer, type PieceQuestion, type RowKey } from "../../wire/verify_codec.ts";
-import { rowDigest } from "../../wire/row_digest.ts";
-import { rowName } from "../../wire/row_key.ts";
-import { bucketOf, BucketSums, STEP_ROWS } from "./bucket_digests.ts";
-import { type ComparedTable, SchemaChangedError, type Surroundings } from "./context.ts";
+import { estimateBytes, type SqlValue } from "../../wire/change.ts";
+import { ROW_MISSING, ROW_PENDING, type ChunkResponse, type ChunkRequest, type KeyDigest } from "../../wire/verify_codec.ts";
+import { computeRowDigest } from "../../wire/row_digest.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import { computeBucket, BucketSums, STEP_ROWS } from "./bucket_digests.ts";
+import { type ComparedTable, SchemaChangedError, type RepairContext } from "./context.ts";
 
 /** The number of buckets per chunk. Each holds few enough rows to list individually if its sums differ. */
-export const PIECE_BUCKETS = 32;
+export const CHUNK_BUCKETS = 32;
 /**
  * Reading a chunk blocks apply, so the response is truncated at these time and row limits. The time limit applies only
  * after a minimum of rows or bytes, because on a busy machine time passes without progress.
  */
-const READ_MS = 25;
-const READ_ROWS = 4_000;
-const LEAST_ROWS = 500;
-const LEAST_BYTES = 1024 * 1024;
-const DIGITS = 16;
+const MAX_READ_MS = 25;
+const MAX_READ_ROWS = 4_000;
+const MIN_READ_ROWS = 500;
+const MIN_READ_BYTES = 1024 * 1024;
+const DIGEST_HEX_DIGITS = 16;
 
-type Found = Omit<PieceAnswer, "kind" | "id" | "cannot">;
+type ResponseBody = Omit<ChunkResponse, "kind" | "id" | "cannot">;
 
-const NOTHING: Found = { rows: [], sums: [], count: 0, states: [], owed: [0, 0], isCut: false };
+const EMPTY_BODY: ResponseBody = { rows: [], sums: [], count: 0, states: [], owed: [0, 0], isCut: false };
 
 /** Builds the response to a request. Returns undefined after a transient error; the requester will retry. */
-export function answerPiece(shard: number, question: PieceQuestion, node: Surroundings): PieceAnswer | undefined {
-  const head = { kind: "answer", id: question.id } as const;
+export function buildChunkResponse(shard: number, request: ChunkRequest, node: RepairContext): ChunkResponse | undefined {
+  const header = { kind: "answer", id: request.id } as const;
   try {
-    const table = comparable(shard, question, node);
-    if (typeof table === "string") return { ...head, ...NOTHING, cannot: table };
-    const found = question.kind === "rows" ? statesOf(question, table, node) : readPiece(shard, question, table, node);
-    return { ...head, ...found, cannot: null };
+    const table = resolveComparableTable(shard, request, node);
+    if (typeof table === "string") return { ...header, ...EMPTY_BODY, cannot: table };
+    const body = request.kind === "rows" ? readRowStates(request, table, node) : digestChunk(shard, request, table, node);
+    return { ...header, ...body, cannot: null };
   } catch (error) {
     if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
-    return { ...head, ...NOTHING, cannot: errorMessage(error) };
+    return { ...header, ...EMPTY_BODY, cannot: errorMessage(error) };
   }
 }
 
 /** Returns the local table to compare, or the reason why this node cannot compare it. */
-function comparable(shard: number, { shape }: PieceQuestion, node: Surroundings): ComparedTable | string {
-  const found = node.tableOf(shape);
-  if (found === undefined) return "the table has parked changes or different columns";
-  const { table, columns } = found;
-  const isSame = shape.key.every((column, place) => columns[column] === table.keyIndexes[place]) &&
+function resolveComparableTable(shard: number, { shape }: ChunkRequest, node: RepairContext): ComparedTable | string {
+  const resolved = node.resolveTable(shape);
+  if (resolved === undefined) return "the table has parked changes or different columns";
+  const { table, columns } = resolved;
+  const isCompatible = shape.key.every((column, index) => columns[column] === table.keyIndexes[index]) &&
     shape.affinities.every((affinities, column) => affinities.at(-1) === table.affinities[columns[column]!]);
-  if (!isSame) return "the table has a different primary key or column type";
-  const isOwed = node.gaps().some((gap) => gap.table === fold(table.name) && gap.shard === shard);
-  return isOwed ? "the table was written without triggers and is being repaired" : found;
+  if (!isCompatible) return "the table has a different primary key or column type";
+  const hasGap = node.listGaps().some((gap) => gap.table === fold(table.name) && gap.shard === shard);
+  return hasGap ? "the table was written without triggers and is being repaired" : resolved;
 }
 
 /** Reports the state of each requested row, and which pending entries could have displaced a missing row. */
-function statesOf({ rows }: PieceQuestion, { table, columns }: ComparedTable, node: Surroundings): Found {
+function readRowStates({ rows }: ChunkRequest, { table, columns }: ComparedTable, node: RepairContext): ResponseBody {
   const name = fold(table.name);
-  const oldest = table.uniques.length === 0 ? 0 : node.oldestPending(name);
-  const states = node.rowsOf(table.name, rows.map(({ key }) => key)).map((row) => {
-    if (row === "pending") return PENDING;
-    return row === undefined ? MISSING : digits(rowDigest(columns.map((column) => row[column]!)));
+  const oldest = table.uniques.length === 0 ? 0 : node.oldestPendingSeq(name);
+  const states = node.readRows(table.name, rows.map(({ key }) => key)).map((row) => {
+    if (row === "pending") return ROW_PENDING;
+    return row === undefined ? ROW_MISSING : formatDigest(computeRowDigest(columns.map((column) => row[column]!)));
   });
-  return { ...NOTHING, states, owed: [oldest, node.newest(name)] };
+  return { ...EMPTY_BODY, states, owed: [oldest, node.newestSeq(name)] };
 }
 
 /** Returns the chunk's bucket sums, or the keys and digests in the requested buckets. */
-function readPiece(
+function digestChunk(
   shard: number,
-  { kind, shape, rows, before, buckets }: PieceQuestion,
+  { kind, shape, rows, before, buckets }: ChunkRequest,
   { table, columns }: ComparedTable,
-  node: Surroundings,
-): Found {
+  node: RepairContext,
+): ResponseBody {
   const wanted = new Set(buckets);
-  const totals = new BucketSums(PIECE_BUCKETS, table.collations);
-  const found: RowKey[] = [];
-  let [count, read, bytes, isCut] = [0, 0, 0, false];
-  let last: readonly SqlValue[] = [];
+  const totals = new BucketSums(CHUNK_BUCKETS, table.collations);
+  const keyDigests: KeyDigest[] = [];
+  let [count, rowsRead, bytes, isCut] = [0, 0, 0, false];
+  let lastKey: readonly SqlValue[] = [];
   const start = node.now();
   const range = { after: before > 0 ? rows[0]!.key : undefined, upTo: rows[before]?.key };
-  const end = range.upTo && rowName(range.upTo, table.collations);
-  node.readPiece(table, range, (next) => {
-    for (let some = next(STEP_ROWS); some.length > 0; some = next(STEP_ROWS)) {
-      read += some.length;
-      for (const row of some) {
-        bytes += bytesOf(row);
-        last = shape.key.map((column) => row[columns[column]!]!);
-        if (node.shardOf(table.name, last) !== shard) continue;
+  const end = range.upTo && serializeKey(range.upTo, table.collations);
+  node.readChunk(table, range, (next) => {
+    for (let batch = next(STEP_ROWS); batch.length > 0; batch = next(STEP_ROWS)) {
+      rowsRead += batch.length;
+      for (const row of batch) {
+        bytes += estimateBytes(row);
+        lastKey = shape.key.map((column) => row[columns[column]!]!);
+        if (node.getShard(table.name, lastKey) !== shard) continue;
         count++;
-        if (kind === "keys" && !wanted.has(bucketOf(last, table.collations, PIECE_BUCKETS))) continue;
-        const digest = rowDigest(columns.map((column) => row[column]!));
-        if (kind === "keys") found.push({ key: last, digest });
-        else totals.add(last, digest);
+        if (kind === "keys" && !wanted.has(computeBucket(lastKey, table.collations, CHUNK_BUCKETS))) continue;
+        const digest = computeRowDigest(columns.map((column) => row[column]!));
+        if (kind === "keys") keyDigests.push({ key: lastKey, digest });
+        else totals.add(lastKey, digest);
       }
-      const mayEnd = (read >= LEAST_ROWS || bytes >= LEAST_BYTES) && node.now() - start >= READ_MS;
-      if (read < READ_ROWS && !mayEnd) continue;
+      const isOverTime = (rowsRead >= MIN_READ_ROWS || bytes >= MIN_READ_BYTES) && node.now() - start >= MAX_READ_MS;
+      if (rowsRead < MAX_READ_ROWS && !isOverTime) continue;
       // Do not read ahead to check for more rows, because the next row may be large.
-      isCut = rowName(last, table.collations) !== end;
+      isCut = serializeKey(lastKey, table.collations) !== end;
       return;
     }
   });
   // The last key of a truncated response marks where reading stopped.
-  if (isCut) found.push({ key: last, digest: 0n });
-  return { ...NOTHING, rows: found, count, isCut, sums: kind === "keys" ? [] : [...totals.sums].map(digits) };
+  if (isCut) keyDigests.push({ key: lastKey, digest: 0n });
+  return { ...EMPTY_BODY, rows: keyDigests, count, isCut, sums: kind === "keys" ? [] : [...totals.sums].map(formatDigest) };
 }
 
-function digits(digest: bigint): string {
-  return BigInt.asUintN(64, digest).toString(16).padStart(DIGITS, "0");
+function formatDigest(digest: bigint): string {
+  return BigInt.asUintN(64, digest).toString(16).padStart(DIGEST_HEX_DIGITS, "0");
 }

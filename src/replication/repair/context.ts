@@ -1,6 +1,6 @@
 /** Defines the operations that gap repair and verification need from the local node. */
-import type { Gap } from "../../sqlite/metadata/capture_gaps.ts";
-import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
+import type { CaptureGap } from "../../sqlite/metadata/capture_gaps.ts";
+import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
 import type { KeyRange } from "../../sqlite/catalog/table_reader.ts";
 import type { MessageKind, SqlValue, TableShape } from "../../wire/change.ts";
@@ -9,7 +9,7 @@ import type { MessageKind, SqlValue, TableShape } from "../../wire/change.ts";
 export class SchemaChangedError extends Error {}
 
 /** Runs one write transaction between the application's transactions. Throws BusyError if it cannot run yet. */
-export type Between = <T>(action: () => T) => T;
+export type CommitWindowRunner = <T>(action: () => T) => T;
 
 /** A local table that is compatible with a table shape from another node. */
 export interface ComparedTable {
@@ -19,12 +19,12 @@ export interface ComparedTable {
 }
 
 /** A compared table and the rows that its parked changes affect, indexed by serialized key. */
-export interface KnownTable extends ComparedTable {
-  readonly waiting: ReadonlyMap<string, { readonly key: readonly SqlValue[]; readonly isDeleted: boolean }>;
+export interface TableWithParkedRows extends ComparedTable {
+  readonly parkedRows: ReadonlyMap<string, { readonly key: readonly SqlValue[]; readonly isDeleted: boolean }>;
 }
 
 /** A gap repair request, response or range that is ready to be published. */
-export interface ComparisonMessage {
+export interface RepairMessage {
   readonly kind: Exclude<MessageKind, "changes">;
   readonly frame: Uint8Array;
   readonly base: number;
@@ -38,31 +38,31 @@ export interface RowSource {
 }
 
 /** The local node as seen by repair and verification. Table names are case-folded unless they come from a shape. */
-export interface Surroundings {
+export interface RepairContext {
   now(): number;
   /** Returns a random ID of 16 hex digits. */
   newId(): string;
   readonly nodeId: string;
   /** Returns the unrepaired capture gaps of all captured tables. */
-  gaps(): readonly Gap[];
+  listGaps(): readonly CaptureGap[];
   /** Returns the IDs of the other nodes that have ever published on the shard. */
-  others(shard: number): readonly string[];
+  listPeers(shard: number): readonly string[];
   /** Returns true if every peer has an open repair request for the table, so that none can respond authoritatively. */
-  isAskedByOthers(shard: number, table: string): boolean;
+  haveAllPeersRequested(shard: number, table: string): boolean;
   /** Returns the table's shape, or undefined if the table is not captured or is parked. */
-  shapeOf(table: string): TableShape | undefined;
+  getShape(table: string): TableShape | undefined;
   /** Returns the table's former names, newest first. */
   formerNames(table: string): readonly string[];
   /** Returns the local table for a shape, or undefined if the shape does not fit it or the table is parked. */
-  tableOf(shape: TableShape): ComparedTable | undefined;
+  resolveTable(shape: TableShape): ComparedTable | undefined;
   /** Like `resolveTable`, but also returns a parked table once the rows that its parked changes affect are known. */
-  knownTable(shape: TableShape): KnownTable | undefined;
-  reader(table: Table): RowSource;
-  shardOf(table: string, key: readonly SqlValue[]): number;
+  resolveTableWithParkedRows(shape: TableShape): TableWithParkedRows | undefined;
+  openReader(table: Table): RowSource;
+  getShard(table: string, key: readonly SqlValue[]): number;
   /** Returns the highest sequence number assigned in the table's change log. */
-  newest(table: string): number;
+  newestSeq(table: string): number;
   /** Returns the sequence number of the table's oldest pending entry, or 0 if there is none. */
-  oldestPending(table: string): number;
+  oldestPendingSeq(table: string): number;
   /**
    * Returns true if a message can be sent on the shard now and would follow the table's entries up to `seq`. This
    * requires that no batch is partially sent. With a `seq` of 0, the table is irrelevant.
@@ -71,31 +71,31 @@ export interface Surroundings {
   /**
    * Reads rows by key in one snapshot. Yields "pending" for a row with a pending entry and undefined for a missing row.
    */
-  rowsOf(
+  readRows(
     table: string,
     keys: readonly (readonly SqlValue[])[],
   ): readonly (readonly SqlValue[] | undefined | "pending")[];
   /** Returns a repair request that has been applied from the stream and is still open. */
-  question(shard: number, id: string): OpenQuestion | undefined;
+  findRequest(shard: number, id: string): OpenRepairRequest | undefined;
   /** Returns true if any node has changed the row since the request. `row` is a serialized key. */
-  isSpoken(question: OpenQuestion, row: string): boolean;
+  hasRowChanged(request: OpenRepairRequest, row: string): boolean;
   /**
    * Returns the publisher's epoch, or undefined if it is not ready. Once the epoch changes, a message that has not been
    * read back is lost.
    */
   epoch(shard: number): number | undefined;
-  send(shard: number, message: ComparisonMessage): void;
+  send(shard: number, message: RepairMessage): void;
 
   /** Returns the case-folded names of all captured tables. */
-  tables(): readonly string[];
+  listTables(): readonly string[];
   /** Returns the shards that carry the table's rows. */
-  shardsOf(table: string): readonly number[];
+  listShards(table: string): readonly number[];
   /** Reads a key range in one snapshot. `next` returns up to `limit` rows in key order, or none at the end. */
-  readPiece(table: Table, range: KeyRange, read: (next: (limit: number) => SqlValue[][]) => void): void;
+  readChunk(table: Table, range: KeyRange, read: (next: (limit: number) => SqlValue[][]) => void): void;
   /** Returns the key `count` rows past `after` or the start of the table, or undefined if fewer rows remain. */
-  keyBehind(table: Table, from: { after: readonly SqlValue[] | undefined; count: number }): SqlValue[] | undefined;
+  findKeyAtOffset(table: Table, from: { after: readonly SqlValue[] | undefined; count: number }): SqlValue[] | undefined;
   /** Publishes a verification message. Check `hasSent` first. */
-  sendNote(shard: number, frame: Uint8Array): void;
+  sendVerifyMessage(shard: number, frame: Uint8Array): void;
   /** Publishes the current state of the rows as ordinary changes. Missing rows are published as deletes. */
-  publishRows(table: Table, keys: readonly (readonly SqlValue[])[], between: Between): void;
+  publishRows(table: Table, keys: readonly (readonly SqlValue[])[], inCommitWindow: CommitWindowRunner): void;
 }

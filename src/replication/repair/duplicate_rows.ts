@@ -2,15 +2,15 @@
  * Plans foreign key repairs. It identifies rows that were displaced by the same record under another ID, finds the rows
  * that reference them and computes their new values. It does not write to the database.
  */
-import type { LocalTable, Target } from "../apply/table_mapping.ts";
-import type { ComparedNode, NodeParts } from "./engine_context.ts";
+import type { LocalTable, ApplyTarget } from "../apply/table_mapping.ts";
+import type { EngineRepairContext, EngineComponents } from "./engine_context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { type ForeignKey, hasIndexOver, readForeignKeys, rowsWith } from "../../sqlite/catalog/foreign_keys.ts";
-import { same } from "../../sqlite/writer/row_writer.ts";
+import { type ForeignKey, hasIndexOn, readForeignKeys, findRowsByValues } from "../../sqlite/catalog/foreign_keys.ts";
+import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import {
-  bytesOf,
+  estimateBytes,
   type Change,
   OP_DELETE,
   OP_UPDATE,
@@ -21,10 +21,10 @@ import {
 import { canonicalKey } from "../../wire/row_key.ts";
 
 /** The limits for one check: rows per foreign key, and the approximate size of all updates. */
-const ROWS_AT_ONCE = 500;
-const BYTES_AT_ONCE = 512 * 1024;
+const MAX_CHECK_ROWS = 500;
+const MAX_CHECK_BYTES = 512 * 1024;
 /** Only this many of the newest displaced rows are tracked, because conflicts may arrive continuously. */
-const MOST_GONE = 10_000;
+const MAX_TRACKED_ROWS = 10_000;
 
 type Row = readonly SqlValue[];
 
@@ -32,11 +32,11 @@ type Row = readonly SqlValue[];
 interface Reference {
   readonly columns: readonly number[];
   readonly parent: LocalTable;
-  readonly parents: readonly number[];
+  readonly parentColumns: readonly number[];
   readonly isIndexed: boolean;
 }
 
-interface ReferringTable {
+interface ChildTable {
   /** The case-folded table name. */
   readonly name: string;
   readonly local: LocalTable;
@@ -44,76 +44,76 @@ interface ReferringTable {
 }
 
 /** A row that was or will be deleted, and the duplicate that replaces it. */
-interface Succession {
+interface Replacement {
   /** The case-folded table name. */
   readonly table: string;
-  readonly gone: Row;
-  readonly stayed: Row;
+  readonly removed: Row;
+  readonly survivor: Row;
 }
 
 /** The update or delete that repairs one row. */
-export interface Mend {
+export interface RowRepair {
   readonly key: Row;
   readonly change: Change;
   /** Set if the row is deleted because it has become a duplicate of another row. */
-  readonly joined?: { readonly gone: Row; readonly stayed: Row; readonly local: LocalTable };
+  readonly merged?: { readonly gone: Row; readonly stayed: Row; readonly local: LocalTable };
 }
 
 /** Indexes one table's replacements by the removed rows' values in `columns`. */
-interface Known {
+interface ReplacementIndex {
   readonly table: string;
   readonly columns: readonly number[];
-  readonly byValues: Map<string, Succession>;
+  readonly byValues: Map<string, Replacement>;
 }
 
 /** A set of replacements, with indexes that are built on first use. */
-class Successions {
-  private readonly byColumns = new Map<string, Known>();
-  private readonly names = new Set<string>();
-  readonly all: Succession[] = [];
+class ReplacementSet {
+  private readonly byColumns = new Map<string, ReplacementIndex>();
+  private readonly ids = new Set<string>();
+  readonly all: Replacement[] = [];
 
   /** Adds a replacement. Returns false if it was already present. */
-  add(succession: Succession): boolean {
-    const { table, gone, stayed } = succession;
-    const name = `${table}\n${canonicalKey([...gone, ...stayed], [])}`;
-    if (this.names.has(name)) return false;
-    this.names.add(name);
-    this.all.push(succession);
-    for (const some of this.byColumns.values()) {
-      if (some.table === table) some.byValues.set(valuesIn(gone, some.columns), succession);
+  add(replacement: Replacement): boolean {
+    const { table, removed, survivor } = replacement;
+    const name = `${table}\n${canonicalKey([...removed, ...survivor], [])}`;
+    if (this.ids.has(name)) return false;
+    this.ids.add(name);
+    this.all.push(replacement);
+    for (const index of this.byColumns.values()) {
+      if (index.table === table) index.byValues.set(serializeColumns(removed, index.columns), replacement);
     }
     return true;
   }
 
   /** Returns the replacement whose removed row has `values` in `columns`. */
-  of(table: string, columns: readonly number[], values: Row): Succession | undefined {
+  find(table: string, columns: readonly number[], values: Row): Replacement | undefined {
     const name = `${table}\n${columns.join()}`;
-    let some = this.byColumns.get(name);
-    if (some === undefined) {
-      const those = this.all.filter((succession) => succession.table === table);
-      const byValues = new Map(those.map((one) => [valuesIn(one.gone, columns), one]));
-      this.byColumns.set(name, some = { table, columns, byValues });
+    let index = this.byColumns.get(name);
+    if (index === undefined) {
+      const inTable = this.all.filter((replacement) => replacement.table === table);
+      const byValues = new Map(inTable.map((replacement) => [serializeColumns(replacement.removed, columns), replacement]));
+      this.byColumns.set(name, index = { table, columns, byValues });
     }
-    return some.byValues.get(canonicalKey(values, []));
+    return index.byValues.get(canonicalKey(values, []));
   }
 }
 
 /** The findings of one check. Rows are identified by `formatRowId`. */
-class Found {
-  readonly mends = new Map<string, Mend & { readonly table: string }>();
+class CheckResult {
+  readonly repairs = new Map<string, RowRepair & { readonly table: string }>();
   bytes = 0;
   /** The rows that redirection would turn into duplicates of other rows. */
-  readonly leaving = new Map<string, Succession>();
+  readonly merges = new Map<string, Replacement>();
   /** The references to those rows. */
-  readonly referring: { readonly from: string; readonly to: string }[] = [];
+  readonly mergeReferences: { readonly from: string; readonly to: string }[] = [];
   /** The merges whose removed row may have more references than the check has read. */
-  readonly unsure = new Set<Succession>();
-  private readonly holders = new Map<string, string>();
+  readonly incomplete = new Set<Replacement>();
+  private readonly reservations = new Map<string, string>();
 
   /** Reserves UNIQUE values for a row. Returns false if another row in this check has reserved one of them. */
-  takes(row: string, values: readonly string[]): boolean {
-    if (values.some((value) => (this.holders.get(value) ?? row) !== row)) return false;
-    for (const value of values) this.holders.set(value, row);
+  reserve(row: string, values: readonly string[]): boolean {
+    if (values.some((value) => (this.reservations.get(value) ?? row) !== row)) return false;
+    for (const value of values) this.reservations.set(value, row);
     return true;
   }
 
@@ -121,183 +121,183 @@ class Found {
    * The merges whose removed row is unreferenced and can be deleted. If there is no other work, references from rows
    * that are also being merged are ignored, which breaks cycles.
    */
-  get unneeded(): Succession[] {
-    const left = [...this.leaving].filter(([, succession]) => !this.unsure.has(succession));
-    const needed = new Set(this.referring.map(({ to }) => to));
-    const free = left.filter(([row]) => !needed.has(row));
-    if (free.length > 0 || this.mends.size > 0) return free.map(([, succession]) => succession);
-    const others = new Set(this.referring.filter(({ from }) => !this.leaving.has(from)).map(({ to }) => to));
-    return left.filter(([row]) => !others.has(row)).map(([, succession]) => succession);
+  get deletableMerges(): Replacement[] {
+    const complete = [...this.merges].filter(([, replacement]) => !this.incomplete.has(replacement));
+    const referenced = new Set(this.mergeReferences.map(({ to }) => to));
+    const unreferenced = complete.filter(([row]) => !referenced.has(row));
+    if (unreferenced.length > 0 || this.repairs.size > 0) return unreferenced.map(([, replacement]) => replacement);
+    const referencedByKeptRows = new Set(this.mergeReferences.filter(({ from }) => !this.merges.has(from)).map(({ to }) => to));
+    return complete.filter(([row]) => !referencedByKeptRows.has(row)).map(([, replacement]) => replacement);
   }
 }
 
-export class SameRecords {
+export class DuplicateRows {
   /** Displaced rows that are confirmed duplicates of their survivors. */
-  private gone = new Successions();
+  private displaced = new ReplacementSet();
   /** Pairs of existing rows that have become the same record. One row of each is deleted once it is unreferenced. */
-  private leaving = new Successions();
+  private merges = new ReplacementSet();
   /** Displacements that are not confirmed as duplicates yet. They may be confirmed once their parent rows are. */
-  private alike: Succession[] = [];
+  private candidates: Replacement[] = [];
   /** The rows that cannot be repaired, because redirecting them would collide with a different record. */
-  private readonly left = new Set<string>();
+  private readonly unrepairable = new Set<string>();
   /** Caches the results of `findSuccessor`. */
   private readonly successors = new Map<string, Row | undefined>();
-  private known: { readonly mapping: NodeParts["mapping"]; readonly tables: readonly ReferringTable[] } | undefined;
+  private tableCache: { readonly mapping: EngineComponents["mapping"]; readonly tables: readonly ChildTable[] } | undefined;
 
   /** @param onUnrepairable Called with the table name when a row cannot be repaired. */
   constructor(
     private readonly db: Database,
-    private readonly node: NodeParts,
-    private readonly compared: ComparedNode,
-    private readonly refused: (table: string) => void,
+    private readonly node: EngineComponents,
+    private readonly context: EngineRepairContext,
+    private readonly onUnrepairable: (table: string) => void,
   ) {}
 
   /** Tracks the rows that these conflicts displaced. Returns true if a foreign key could reference any of them. */
-  learn(conflicts: readonly Conflict[]): boolean {
-    const some = conflicts.flatMap((conflict) => this.successionOf(conflict) ?? []);
-    this.alike = [...this.alike, ...some].slice(-MOST_GONE);
-    if (this.gone.all.length > MOST_GONE) {
-      const newest = this.gone.all.slice(-MOST_GONE / 2);
-      this.gone = new Successions();
-      for (const succession of newest) this.gone.add(succession);
+  trackConflicts(conflicts: readonly Conflict[]): boolean {
+    const added = conflicts.flatMap((conflict) => this.toReplacement(conflict) ?? []);
+    this.candidates = [...this.candidates, ...added].slice(-MAX_TRACKED_ROWS);
+    if (this.displaced.all.length > MAX_TRACKED_ROWS) {
+      const newest = this.displaced.all.slice(-MAX_TRACKED_ROWS / 2);
+      this.displaced = new ReplacementSet();
+      for (const replacement of newest) this.displaced.add(replacement);
     }
-    return some.length > 0;
+    return added.length > 0;
   }
 
   /** Forgets all tracked rows. */
-  forget(): void {
-    [this.gone, this.leaving, this.alike] = [new Successions(), new Successions(), []];
-    this.left.clear();
+  clear(): void {
+    [this.displaced, this.merges, this.candidates] = [new ReplacementSet(), new ReplacementSet(), []];
+    this.unrepairable.clear();
   }
 
   /** Returns repairs by case-folded table name. The result is limited in size, so more may remain. */
-  mends(): ReadonlyMap<string, readonly Mend[]> {
-    if (this.alike.length + this.gone.all.length === 0) return new Map();
-    const { compared, tables } = this;
+  planRepairs(): ReadonlyMap<string, readonly RowRepair[]> {
+    if (this.candidates.length + this.displaced.all.length === 0) return new Map();
+    const { context, tables } = this;
     // Skip tables that have a capture gap or are parked.
-    const gaps = new Set(compared.gaps().map(({ table }) => table));
-    const some = tables.filter(({ name }) => !gaps.has(name) && compared.shapeOf(name) !== undefined);
-    return compared.atPresent(() => {
-      for (const { local } of some) while (!local.pending.step());
+    const gaps = new Set(context.listGaps().map(({ table }) => table));
+    const repairable = tables.filter(({ name }) => !gaps.has(name) && context.getShape(name) !== undefined);
+    return context.withCurrentSchema(() => {
+      for (const { local } of repairable) while (!local.pending.indexNextBatch());
       this.successors.clear();
-      this.compareAlike();
-      return this.look(some);
+      this.confirmCandidates();
+      return this.checkTables(repairable);
     });
   }
 
   /**
    * Plans repairs for the children of displaced rows, then for the children of each row that this causes to be merged.
    */
-  private look(tables: readonly ReferringTable[]): Map<string, Mend[]> {
-    const found = new Found();
-    this.leaving = new Successions();
-    let some: readonly Succession[] = this.gone.all;
-    for (let seen = 0; some.length > 0; some = this.leaving.all.slice(seen)) {
-      seen = this.leaving.all.length;
+  private checkTables(tables: readonly ChildTable[]): Map<string, RowRepair[]> {
+    const result = new CheckResult();
+    this.merges = new ReplacementSet();
+    let replacements: readonly Replacement[] = this.displaced.all;
+    for (let seen = 0; replacements.length > 0; replacements = this.merges.all.slice(seen)) {
+      seen = this.merges.all.length;
       for (const table of tables) {
-        for (const reference of table.references) this.lookAt(table, reference, some, found);
+        for (const reference of table.references) this.checkReference(table, reference, replacements, result);
       }
     }
-    const mends = [...found.mends.values()];
-    for (const { table, gone, stayed } of found.unneeded) {
+    const repairs = [...result.repairs.values()];
+    for (const { table, removed, survivor } of result.deletableMerges) {
       const { local } = tables.find(({ name }) => name === table)!;
-      const key = local.writer.keyOf(gone);
+      const key = local.writer.extractKey(removed);
       const change: Change = { op: OP_DELETE, seq: 0, stamp: 0n, values: key };
-      mends.push({ table, key, change, joined: { gone, stayed, local } });
+      repairs.push({ table, key, change, merged: { gone: removed, stayed: survivor, local } });
     }
-    return Map.groupBy(mends, ({ table }) => table);
+    return Map.groupBy(repairs, ({ table }) => table);
   }
 
   /** Examines the rows that reference the removed rows of `replacements` through one foreign key. */
-  private lookAt(table: ReferringTable, reference: Reference, some: readonly Succession[], found: Found): void {
-    const { parent, parents } = reference;
-    const [name, areGone] = [fold(parent.table.name), some === this.gone.all];
-    const those = some.filter((succession) => succession.table === name);
-    const limit = ROWS_AT_ONCE + this.left.size;
-    const rows = rowsWith(this.db, {
+  private checkReference(table: ChildTable, reference: Reference, replacements: readonly Replacement[], result: CheckResult): void {
+    const { parent, parentColumns } = reference;
+    const [name, areDisplaced] = [fold(parent.table.name), replacements === this.displaced.all];
+    const inTable = replacements.filter((replacement) => replacement.table === name);
+    const limit = MAX_CHECK_ROWS + this.unrepairable.size;
+    const rows = findRowsByValues(this.db, {
       table: table.local.table,
       columns: reference.columns,
-      values: those.map(({ gone }): Row => parents.map((place) => gone[place]!)).filter((row) => !row.includes(null)),
-      missing: areGone ? { table: parent.table, columns: parents } : undefined,
+      values: inTable.map(({ removed }): Row => parentColumns.map((column) => removed[column]!)).filter((row) => !row.includes(null)),
+      missing: areDisplaced ? { table: parent.table, columns: parentColumns } : undefined,
       isIndexed: reference.isIndexed,
       limit,
     }, this.node.installed.schema.encoding);
-    if (!areGone && rows.length >= limit) { for (const succession of those) found.unsure.add(succession); }
+    if (!areDisplaced && rows.length >= limit) { for (const replacement of inTable) result.incomplete.add(replacement); }
     for (const { key, values } of rows) {
-      const from = nameOf(table, key);
-      const leaving = this.leaving.of(name, parents, values);
-      if (leaving !== undefined) {
-        found.referring.push({ from, to: nameOf({ name, local: parent }, parent.writer.keyOf(leaving.gone)) });
+      const from = formatRowId(table, key);
+      const merge = this.merges.find(name, parentColumns, values);
+      if (merge !== undefined) {
+        result.mergeReferences.push({ from, to: formatRowId({ name, local: parent }, parent.writer.extractKey(merge.removed)) });
       }
-      if (found.bytes < BYTES_AT_ONCE) this.mend(table, key, from, found);
+      if (result.bytes < MAX_CHECK_BYTES) this.planRowRepair(table, key, from, result);
     }
   }
 
   /** Plans the redirection of one row. If its new values collide with the same record, plans a merge instead. */
-  private mend(table: ReferringTable, key: Row, name: string, found: Found): void {
+  private planRowRepair(table: ChildTable, key: Row, name: string, result: CheckResult): void {
     const { local, local: { writer, pending } } = table;
     // Discard any earlier plan for this row, because more replacements may be known now.
-    found.mends.delete(name);
+    result.repairs.delete(name);
     const row = readRow(local, key);
-    const values = row && !this.left.has(name) ? this.mended(table.references, row) : undefined;
-    if (row === undefined || values === undefined || !found.takes(name, pending.uniqueNames(values))) return;
-    const own = writer.canonical(key);
-    const holder = writer.holdersOf(values).find((other) => writer.canonical(other) !== own);
+    const values = row && !this.unrepairable.has(name) ? this.redirectReferences(table.references, row) : undefined;
+    if (row === undefined || values === undefined || !result.reserve(name, pending.encodeUniqueValues(values))) return;
+    const own = writer.canonicalizeKey(key);
+    const holder = writer.findConflictingKeys(values).find((other) => writer.canonicalizeKey(other) !== own);
     if (holder === undefined) {
-      found.bytes += bytesOf(values);
-      found.mends.set(name, { table: table.name, key, change: { op: OP_UPDATE, seq: 0, stamp: 0n, values } });
+      result.bytes += estimateBytes(values);
+      result.repairs.set(name, { table: table.name, key, change: { op: OP_UPDATE, seq: 0, stamp: 0n, values } });
       return;
     }
     const other = readRow(local, holder);
     if (other === undefined) return;
-    const likeness = this.likeness(values, other, table);
-    if (likeness === "same") {
+    const verdict = this.compareRecords(values, other, table);
+    if (verdict === "same") {
       // Choose by key order. If several nodes found the same pair and chose differently, both rows would be deleted.
-      const [gone, stayed] = own < writer.canonical(holder) ? [other, row] : [row, other];
-      const succession: Succession = { table: table.name, gone, stayed };
-      if (this.leaving.add(succession)) this.successors.clear();
-      found.leaving.set(nameOf(table, writer.keyOf(gone)), succession);
-    } else if (likeness === "different") {
-      this.left.add(name);
-      this.refused(local.table.name);
+      const [removed, survivor] = own < writer.canonicalizeKey(holder) ? [other, row] : [row, other];
+      const replacement: Replacement = { table: table.name, removed, survivor };
+      if (this.merges.add(replacement)) this.successors.clear();
+      result.merges.set(formatRowId(table, writer.extractKey(removed)), replacement);
+    } else if (verdict === "different") {
+      this.unrepairable.add(name);
+      this.onUnrepairable(local.table.name);
     }
   }
 
   /** Returns the losing and winning rows of a conflict, or undefined if no foreign key references their table. */
-  private successionOf({ table, loser, winner }: Conflict): Succession | undefined {
-    const name = fold(this.node.installed.names.current(table)?.name ?? table);
+  private toReplacement({ table, loser, winner }: Conflict): Replacement | undefined {
+    const name = fold(this.node.installed.names.resolveTable(table)?.name ?? table);
     const isParent = this.tables.some(({ references }) =>
       references.some(({ parent }) => fold(parent.table.name) === name)
     );
-    const [gone, stayed] = isParent ? [this.rowOf(loser), this.rowOf(winner)] : [];
-    return gone === undefined || stayed === undefined ? undefined : { table: name, gone, stayed };
+    const [removed, survivor] = isParent ? [this.convertLoggedRow(loser), this.convertLoggedRow(winner)] : [];
+    return removed === undefined || survivor === undefined ? undefined : { table: name, removed, survivor };
   }
 
   /** Classifies the candidates until nothing changes, because confirming parent rows can confirm their children. */
-  private compareAlike(): void {
-    for (let before = Infinity; this.alike.length < before;) {
-      before = this.alike.length;
-      this.alike = this.alike.filter((succession) => {
-        const { table, gone, stayed } = succession;
-        const local = this.localOf(table);
-        const likeness = local === undefined ? "different" : this.likeness(gone, stayed, this.tableOf(local));
-        if (likeness === "same" && this.gone.add(succession)) this.successors.clear();
-        return likeness === "undecided";
+  private confirmCandidates(): void {
+    for (let before = Infinity; this.candidates.length < before;) {
+      before = this.candidates.length;
+      this.candidates = this.candidates.filter((replacement) => {
+        const { table, removed, survivor } = replacement;
+        const local = this.findLocalTable(table);
+        const verdict = local === undefined ? "different" : this.compareRecords(removed, survivor, this.getChildTable(local));
+        if (verdict === "same" && this.displaced.add(replacement)) this.successors.clear();
+        return verdict === "undecided";
       });
     }
   }
 
   /** Returns the row with its foreign keys redirected to surviving rows, or undefined if none of them changes. */
-  private mended(references: readonly Reference[], row: Row): SqlValue[] | undefined {
-    const mended = [...row];
-    for (const { columns, parent, parents } of references) {
-      const successor = this.successorOf(parent, parents, columns.map((column) => row[column]!));
-      if (successor !== undefined) columns.forEach((column, i) => mended[column] = successor[i]!);
+  private redirectReferences(references: readonly Reference[], row: Row): SqlValue[] | undefined {
+    const redirected = [...row];
+    for (const { columns, parent, parentColumns } of references) {
+      const successor = this.getSuccessor(parent, parentColumns, columns.map((column) => row[column]!));
+      if (successor !== undefined) columns.forEach((column, i) => redirected[column] = successor[i]!);
     }
-    return mended.every((value, column) => same(value, row[column]!)) ? undefined : mended;
+    return redirected.every((value, column) => isIdenticalValue(value, row[column]!)) ? undefined : redirected;
   }
 
-  private successorOf(parent: LocalTable, columns: readonly number[], values: Row): Row | undefined {
+  private getSuccessor(parent: LocalTable, columns: readonly number[], values: Row): Row | undefined {
     const name = `${parent.table.name}\n${columns.join()}\n${canonicalKey(values, [])}`;
     if (!this.successors.has(name)) this.successors.set(name, this.findSuccessor(parent, columns, values));
     return this.successors.get(name);
@@ -307,17 +307,17 @@ export class SameRecords {
   private findSuccessor({ table, writer }: LocalTable, columns: readonly number[], values: Row): Row | undefined {
     if (values.includes(null)) return undefined;
     const name = fold(table.name);
-    const passed = new Set<Succession>();
-    for (let at = values;;) {
-      const leaving = this.leaving.of(name, columns, at);
-      const next = leaving ?? this.gone.of(name, columns, at);
-      if (next === undefined || passed.has(next)) return undefined;
-      passed.add(next);
+    const visited = new Set<Replacement>();
+    for (let currentValues = values;;) {
+      const merge = this.merges.find(name, columns, currentValues);
+      const next = merge ?? this.displaced.find(name, columns, currentValues);
+      if (next === undefined || visited.has(next)) return undefined;
+      visited.add(next);
       // The displaced row may have been written again.
-      if (leaving === undefined && writer.read(writer.keyOf(next.gone)) !== undefined) return undefined;
-      const now = writer.read(writer.keyOf(next.stayed));
-      at = columns.map((column) => (now ?? next.stayed)[column]!);
-      if (now !== undefined) return at;
+      if (merge === undefined && writer.read(writer.extractKey(next.removed)) !== undefined) return undefined;
+      const survivorRow = writer.read(writer.extractKey(next.survivor));
+      currentValues = columns.map((column) => (survivorRow ?? next.survivor)[column]!);
+      if (survivorRow !== undefined) return currentValues;
     }
   }
 
@@ -326,37 +326,37 @@ export class SameRecords {
    * name. The values must also include text or a reference, because two orders can receive the same number.
    * @returns "undecided" if the rows differ only in references, whose parent rows may yet prove to be the same record.
    */
-  private likeness(
-    some: Row,
+  private compareRecords(
+    row: Row,
     other: Row,
-    { local: { table }, references }: ReferringTable,
+    { local: { table }, references }: ChildTable,
   ): "same" | "undecided" | "different" {
-    const referring = new Set(references.flatMap(({ columns }) => columns));
-    const [one, two] = [this.mended(references, some) ?? some, this.mended(references, other) ?? other];
-    const said = table.columns.map((_, column) => column).filter((column) => !table.keyIndexes.includes(column));
-    const differing = said.filter((column) => !same(one[column]!, two[column]!));
-    const isOther = differing.some((column) => !referring.has(column) || one[column] === null || two[column] === null);
-    const isSaid = said.some((column) =>
-      one[column] instanceof SqlText || (referring.has(column) && one[column] !== null)
+    const referenceColumns = new Set(references.flatMap(({ columns }) => columns));
+    const [first, second] = [this.redirectReferences(references, row) ?? row, this.redirectReferences(references, other) ?? other];
+    const valueColumns = table.columns.map((_, column) => column).filter((column) => !table.keyIndexes.includes(column));
+    const differing = valueColumns.filter((column) => !isIdenticalValue(first[column]!, second[column]!));
+    const isDifferent = differing.some((column) => !referenceColumns.has(column) || first[column] === null || second[column] === null);
+    const isIdentifying = valueColumns.some((column) =>
+      first[column] instanceof SqlText || (referenceColumns.has(column) && first[column] !== null)
     );
-    return isOther || !isSaid ? "different" : differing.length > 0 ? "undecided" : "same";
+    return isDifferent || !isIdentifying ? "different" : differing.length > 0 ? "undecided" : "same";
   }
 
   /** The tables that have a repairable foreign key. */
-  private get tables(): readonly ReferringTable[] {
+  private get tables(): readonly ChildTable[] {
     const { mapping } = this.node;
-    if (this.known?.mapping === mapping) return this.known.tables;
+    if (this.tableCache?.mapping === mapping) return this.tableCache.tables;
     const keys = Map.groupBy(readForeignKeys(this.db), ({ from }) => from);
-    const tables = [...keys].flatMap(([name, keys]): ReferringTable[] => {
-      const local = this.localOf(name);
-      const references = local === undefined ? [] : keys.flatMap((key) => this.referenceOf(local, key) ?? []);
+    const tables = [...keys].flatMap(([name, keys]): ChildTable[] => {
+      const local = this.findLocalTable(name);
+      const references = local === undefined ? [] : keys.flatMap((key) => this.resolveReference(local, key) ?? []);
       return local === undefined || references.length === 0 ? [] : [{ name, local, references }];
     });
-    this.known = { mapping, tables };
+    this.tableCache = { mapping, tables };
     return tables;
   }
 
-  private tableOf(local: LocalTable): ReferringTable {
+  private getChildTable(local: LocalTable): ChildTable {
     const name = fold(local.table.name);
     return this.tables.find((table) => table.name === name) ?? { name, local, references: [] };
   }
@@ -365,50 +365,50 @@ export class SameRecords {
    * Resolves a foreign key. Returns undefined if it does not match the parent's columns, or if it is part of the
    * child's primary key, because a different key would make it a different row.
    */
-  private referenceOf(
+  private resolveReference(
     { table }: LocalTable,
-    { to, columns: names, parents: named }: ForeignKey,
+    { to, columns: names, parents: parentNames }: ForeignKey,
   ): Reference | undefined {
-    const parent = this.localOf(to);
+    const parent = this.findLocalTable(to);
     if (parent === undefined) return undefined;
-    const columns = placesOf(names, table.columns);
-    const parents = placesOf(named.length > 0 ? named : parent.table.key.map(fold), parent.table.columns);
-    const isOdd = [...columns, ...parents].includes(-1) || columns.length !== parents.length;
-    if (isOdd || columns.some((column) => table.keyIndexes.includes(column))) return undefined;
-    return { columns, parent, parents, isIndexed: hasIndexOver(this.db, table, columns) };
+    const columns = findColumnIndexes(names, table.columns);
+    const parentColumns = findColumnIndexes(parentNames.length > 0 ? parentNames : parent.table.key.map(fold), parent.table.columns);
+    const isInvalid = [...columns, ...parentColumns].includes(-1) || columns.length !== parentColumns.length;
+    if (isInvalid || columns.some((column) => table.keyIndexes.includes(column))) return undefined;
+    return { columns, parent, parentColumns, isIndexed: hasIndexOn(this.db, table, columns) };
   }
 
-  private localOf(name: string): LocalTable | undefined {
-    return this.targetOf(this.node.mapping.logs.get(name)?.shape)?.local;
+  private findLocalTable(name: string): LocalTable | undefined {
+    return this.findWriteTarget(this.node.mapping.logs.get(name)?.shape)?.local;
   }
 
-  private targetOf(shape: Parameters<NodeParts["mapping"]["of"]>[0] | undefined) {
-    const target: Target | undefined = shape && this.node.mapping.of(shape);
+  private findWriteTarget(shape: Parameters<EngineComponents["mapping"]["resolve"]>[0] | undefined) {
+    const target: ApplyTarget | undefined = shape && this.node.mapping.resolve(shape);
     return target?.kind === "write" ? target : undefined;
   }
 
   /** Converts a row from the conflict log to the table's current columns. */
-  private rowOf(noted: TableChanges | undefined): Row | undefined {
-    const target = this.targetOf(noted);
-    if (noted === undefined || target === undefined) return undefined;
+  private convertLoggedRow(logged: TableChanges | undefined): Row | undefined {
+    const target = this.findWriteTarget(logged);
+    if (logged === undefined || target === undefined) return undefined;
     const { local: { writer }, mapping } = target;
-    return writer.laidOn(undefined, mapping.carried, noted.changes[0]!.values).map((value) => value ?? null);
+    return writer.mergeRow(undefined, mapping.carried, logged.changes[0]!.values).map((value) => value ?? null);
   }
 }
 
-function valuesIn(row: Row, columns: readonly number[]): string {
+function serializeColumns(row: Row, columns: readonly number[]): string {
   return canonicalKey(columns.map((column) => row[column]!), []);
 }
 
 /** Reads a row. Returns undefined if it is missing or has a pending entry. */
 function readRow({ pending, writer }: LocalTable, key: Row): Row | undefined {
-  return pending.newestAbout(key) === undefined ? writer.read(key) : undefined;
+  return pending.findNewestEntry(key) === undefined ? writer.read(key) : undefined;
 }
 
-function nameOf({ name, local }: Pick<ReferringTable, "name" | "local">, key: Row): string {
-  return `${name}\n${local.writer.canonical(key)}`;
+function formatRowId({ name, local }: Pick<ChildTable, "name" | "local">, key: Row): string {
+  return `${name}\n${local.writer.canonicalizeKey(key)}`;
 }
 
-function placesOf(names: readonly string[], columns: readonly string[]): number[] {
+function findColumnIndexes(names: readonly string[], columns: readonly string[]): number[] {
   return names.map((name) => columns.findIndex((column) => fold(column) === name));
 }

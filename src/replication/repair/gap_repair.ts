@@ -4,8 +4,8 @@
  * The request's stream position is the point of comparison. Differing rows are sent as ranges, after the entries that
  * were captured before the gap ended. On every node, changes made after the request take precedence over a range.
  */
-import type { Gap } from "../../sqlite/metadata/capture_gaps.ts";
-import type { OpenQuestion } from "../../sqlite/metadata/repair_requests.ts";
+import type { CaptureGap } from "../../sqlite/metadata/capture_gaps.ts";
+import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
 import {
   type Change,
   OP_DELETE,
@@ -14,68 +14,68 @@ import {
   type TableChanges,
   type TableShape,
 } from "../../wire/change.ts";
-import { type Answer, pack, type Range, WAITS, writeDigests } from "../../wire/gap_repair_codec.ts";
+import { type RepairResponse, encodePayload, type RepairRangeHeader, PARKED_ROW_DIGEST, writeDigests } from "../../wire/gap_repair_codec.ts";
 import { decodeFrame, encodeFrame, unpackedSize } from "../../wire/message_codec.ts";
-import { rowName } from "../../wire/row_key.ts";
-import { rowDigest } from "../../wire/row_digest.ts";
-import { BucketDigests, bucketOf, type RowPlace, STEP_ROWS } from "./bucket_digests.ts";
-import type { RowSource, Surroundings } from "./context.ts";
+import { serializeKey } from "../../wire/row_key.ts";
+import { computeRowDigest } from "../../wire/row_digest.ts";
+import { BucketDigests, computeBucket, type RowProjection, STEP_ROWS } from "./bucket_digests.ts";
+import type { RowSource, RepairContext } from "./context.ts";
 
 /** The initial time to wait for a response. It doubles with each attempt. */
-const ASK_AGAIN_MS = 3_000;
+const INITIAL_TIMEOUT_MS = 3_000;
 /** The timeout is at least this multiple of the time that the local table scan took. */
-const ANSWER_TIMES = 4;
+const SCAN_TIME_FACTOR = 4;
 /** Requests can be infrequent, because a node that starts later finds the request in the stream. */
-const PATIENCE_LIMIT_MS = 600_000;
+const MAX_TIMEOUT_MS = 600_000;
 /** The maximum delay before a new request, such as while another node must first publish its own rows. */
-const ASK_AGAIN_LIMIT_MS = 60_000;
+const MAX_RETRY_DELAY_MS = 60_000;
 /** Nodes with a gap of their own may respond after this many attempts, or after this delay if every node has a gap. */
-const SURE_TRIES = 3;
-const SURE_MS = 1_000;
+const AUTHORITATIVE_ATTEMPTS = 3;
+const AUTHORITATIVE_WAIT_MS = 1_000;
 /** The polling interval while waiting for the publisher, a parked table or a message to be read back. */
-const LOOK_MS = 100;
+const POLL_INTERVAL_MS = 100;
 /** The polling interval for waits that may be long, such as for the first peer to join. */
-const ALONE_MS = 1_000;
+const SLOW_POLL_INTERVAL_MS = 1_000;
 /** Size limits for a range. Applying one range takes the write lock once on every node. */
 const FIRST_RANGE_ROWS = 20;
-const RANGE_ROWS = 500;
-const RANGE_BYTES = 512 * 1024;
+const MAX_RANGE_ROWS = 500;
+const TARGET_RANGE_BYTES = 512 * 1024;
 
 type State =
   | { readonly kind: "idle"; readonly after: number }
   | { readonly kind: "reading"; readonly digests: BucketDigests; readonly since: number }
-  | { readonly kind: "requested"; readonly id: string; readonly epoch: number | undefined; readonly patience: number }
+  | { readonly kind: "requested"; readonly id: string; readonly epoch: number | undefined; readonly timeoutMs: number }
   /** The request has been read back from the stream, so peers can respond. */
   | { readonly kind: "awaiting response"; readonly id: string; readonly since: number; readonly until: number }
-  | { readonly kind: "comparing"; readonly comparing: Comparing }
+  | { readonly kind: "comparing"; readonly comparison: ResponseComparison }
   /**
    * Only the responding node has these rows. The comparison is repeated when all of them have changed, or at `until`.
    */
-  | { readonly kind: "unresolved"; readonly question: OpenQuestion; readonly rows: string[]; readonly until: number }
+  | { readonly kind: "unresolved"; readonly request: OpenRepairRequest; readonly rows: string[]; readonly until: number }
   /** The final range has been sent and must be read back. */
   | { readonly kind: "sent"; readonly epoch: number | undefined };
 
 /** Compares local rows with one response and yields the keys to publish. */
-class Comparing {
+class ResponseComparison {
   /** The rows in the response that the local scan has not found, by serialized key. */
-  private readonly missing = new Map<string, { readonly key: readonly SqlValue[]; readonly digest: bigint }>();
+  private readonly remoteOnly = new Map<string, { readonly key: readonly SqlValue[]; readonly digest: bigint }>();
   private readonly differing: (readonly SqlValue[])[] = [];
   private readonly wanted: ReadonlySet<number>;
-  private isRead = false;
+  private isScanned = false;
   private rangeRows = FIRST_RANGE_ROWS;
 
   constructor(
-    readonly question: OpenQuestion,
-    readonly answer: Answer,
+    readonly request: OpenRepairRequest,
+    readonly response: RepairResponse,
     tables: readonly TableChanges[],
     private readonly buckets: number,
     private readonly reader: RowSource,
-    private readonly place: RowPlace,
+    private readonly projection: RowProjection,
     private readonly isEmptied: boolean,
   ) {
-    this.wanted = new Set(answer.buckets);
+    this.wanted = new Set(response.buckets);
     for (const { values, stamp } of tables.flatMap(({ changes }) => changes)) {
-      this.missing.set(rowName(values, place.collations), { key: values, digest: stamp });
+      this.remoteOnly.set(serializeKey(values, projection.collations), { key: values, digest: stamp });
     }
   }
 
@@ -84,101 +84,101 @@ class Comparing {
    * next range, or an empty array if none remain.
    */
   step(): readonly (readonly SqlValue[])[] | undefined {
-    if (!this.isRead) {
-      this.isRead = this.wanted.size === 0 || this.read();
-      if (!this.isRead) return undefined;
-      for (const [name, { key, digest }] of this.missing) {
+    if (!this.isScanned) {
+      this.isScanned = this.wanted.size === 0 || this.scanRows();
+      if (!this.isScanned) return undefined;
+      for (const [name, { key, digest }] of this.remoteOnly) {
         // A response that is not authoritative may include rows that the peer wrote without triggers. Only its parked
         // rows are known to come from the stream, so only those are deleted. An emptied table deletes nothing.
-        if (this.isEmptied || !this.answer.isSure && digest !== WAITS) continue;
+        if (this.isEmptied || !this.response.isSure && digest !== PARKED_ROW_DIGEST) continue;
         this.differing.push(key);
-        this.missing.delete(name);
+        this.remoteOnly.delete(name);
       }
     }
     return this.differing.splice(0, this.rangeRows);
   }
 
   /** Adapts the size of the next range to the row count and uncompressed size of the last one. */
-  made(rows: number, bytes: number): void {
-    const fitting = Math.floor(rows * RANGE_BYTES / (bytes + 1));
-    this.rangeRows = Math.max(1, Math.min(fitting, 2 * rows, RANGE_ROWS));
+  recordRangeSize(rows: number, bytes: number): void {
+    const rowsWithinTarget = Math.floor(rows * TARGET_RANGE_BYTES / (bytes + 1));
+    this.rangeRows = Math.max(1, Math.min(rowsWithinTarget, 2 * rows, MAX_RANGE_ROWS));
   }
 
-  get isOver(): boolean {
-    return this.isRead && this.differing.length === 0;
+  get isDone(): boolean {
+    return this.isScanned && this.differing.length === 0;
   }
 
   /** The serialized keys of the rows that only the responding node has. */
-  get left(): string[] {
-    return [...this.missing.keys()];
+  get unresolvedRows(): string[] {
+    return [...this.remoteOnly.keys()];
   }
 
   /**
    * True if rows that only the responding node has were not deleted. That node publishes them if it has a gap of its
    * own. If the local table was recreated empty, an operator must decide.
    */
-  get isOpen(): boolean {
-    return this.missing.size > 0;
+  get hasUnresolvedRows(): boolean {
+    return this.remoteOnly.size > 0;
   }
 
   /** Compares the next local rows with the response. Returns true at the end of the table. */
-  private read(): boolean {
-    const { keyOf, valuesOf, collations, isHere } = this.place;
+  private scanRows(): boolean {
+    const { extractKey, extractValues, collations, includesKey } = this.projection;
     const rows = this.reader.next(STEP_ROWS);
     for (const row of rows) {
-      const key = keyOf(row);
-      if (!this.wanted.has(bucketOf(key, collations, this.buckets)) || !isHere(key)) continue;
-      const name = rowName(key, collations);
-      if (this.missing.get(name)?.digest !== rowDigest(valuesOf(row))) this.differing.push(key);
-      this.missing.delete(name);
+      const key = extractKey(row);
+      if (!this.wanted.has(computeBucket(key, collations, this.buckets)) || !includesKey(key)) continue;
+      const name = serializeKey(key, collations);
+      if (this.remoteOnly.get(name)?.digest !== computeRowDigest(extractValues(row))) this.differing.push(key);
+      this.remoteOnly.delete(name);
     }
     return rows.length === 0;
   }
 }
 
 /** The state machine that repairs one table's capture gap on one shard. */
-export class GapFiller {
+export class GapRepair {
   private state: State = { kind: "idle", after: 0 };
-  private tries = 0;
+  private attempts = 0;
   /** True if every node has a gap, so that no response can be authoritative. */
-  private isForAll = false;
+  private allNodesHaveGap = false;
   private buckets = 1;
   /** The first bucket of the next request. Earlier buckets have already been compared. */
-  private from = 0;
+  private firstBucket = 0;
   /** True if any bucket compared in this attempt had unresolved rows. */
-  private isOpen = false;
+  private hasUnresolvedRows = false;
   /** True if the table was recreated empty while another node still has rows in it. */
-  isUndecided = false;
+  needsOperatorDecision = false;
 
-  constructor(readonly gap: Gap, private readonly node: Surroundings) {}
+  constructor(readonly gap: CaptureGap, private readonly node: RepairContext) {}
 
   /** Starts comparing rows if the response belongs to the outstanding request. */
-  answered(answer: Answer, frame: Uint8Array): void {
-    if ((this.state.kind !== "requested" && this.state.kind !== "awaiting response") || this.state.id !== answer.id) {
+  handleResponse(response: RepairResponse, frame: Uint8Array): void {
+    if ((this.state.kind !== "requested" && this.state.kind !== "awaiting response") || this.state.id !== response.id) {
       return;
     }
     const { shard, table } = this.gap;
-    const question = this.node.question(shard, answer.id);
-    const shape = this.node.shapeOf(table);
-    if (question === undefined || shape === undefined) return this.pause();
-    const { reader, place } = this.compared(shape);
-    const comparing = new Comparing(
-      question,
-      answer,
+    const request = this.node.findRequest(shard, response.id);
+    const shape = this.node.getShape(table);
+    if (request === undefined || shape === undefined) return this.scheduleRetry();
+    const { reader, projection } = this.openScan(shape);
+    const comparison = new ResponseComparison(
+      request,
+      response,
       decodeFrame(frame),
       this.buckets,
       reader,
-      place,
+      projection,
       this.gap.isEmptied,
     );
-    this.state = { kind: "comparing", comparing };
+    this.state = { kind: "comparing", comparison };
   }
 
   /**
    * Repeats an unresolved comparison. Call this when another node has repaired the table, which it may also have
    * emptied.
    */
-  reconsider(): void {
+  retryIfUnresolved(): void {
     if (this.state.kind === "unresolved") this.state = { kind: "idle", after: 0 };
   }
 
@@ -186,37 +186,37 @@ export class GapFiller {
   step(now: number): number {
     const { state, node, gap } = this;
     if (state.kind === "requested" || state.kind === "sent") {
-      if (state.epoch !== node.epoch(gap.shard)) this.pause();
-      else if (state.kind === "requested" && node.question(gap.shard, state.id) !== undefined) {
-        this.state = { kind: "awaiting response", id: state.id, since: now, until: now + state.patience };
+      if (state.epoch !== node.epoch(gap.shard)) this.scheduleRetry();
+      else if (state.kind === "requested" && node.findRequest(gap.shard, state.id) !== undefined) {
+        this.state = { kind: "awaiting response", id: state.id, since: now, until: now + state.timeoutMs };
       }
-      return LOOK_MS;
+      return POLL_INTERVAL_MS;
     }
     if (state.kind === "awaiting response") {
-      const isLate = now >= state.since + SURE_MS;
-      if (isLate && !this.isForAll && node.isAskedByOthers(gap.shard, gap.table)) {
-        this.isForAll = true;
+      const isLate = now >= state.since + AUTHORITATIVE_WAIT_MS;
+      if (isLate && !this.allNodesHaveGap && node.haveAllPeersRequested(gap.shard, gap.table)) {
+        this.allNodesHaveGap = true;
         this.state = { kind: "idle", after: 0 };
-      } else if (now >= state.until) this.pause(0);
-      return Math.max(0, Math.min(isLate ? ALONE_MS : SURE_MS, state.until - now));
+      } else if (now >= state.until) this.scheduleRetry(0);
+      return Math.max(0, Math.min(isLate ? SLOW_POLL_INTERVAL_MS : AUTHORITATIVE_WAIT_MS, state.until - now));
     }
     if (state.kind === "unresolved") {
-      if (now < state.until && this.isLeft(state)) return state.until === Infinity ? ALONE_MS : LOOK_MS;
+      if (now < state.until && this.isStillUnresolved(state)) return state.until === Infinity ? SLOW_POLL_INTERVAL_MS : POLL_INTERVAL_MS;
       this.state = { kind: "idle", after: 0 };
       return 0;
     }
-    const shape = node.shapeOf(gap.table);
+    const shape = node.getShape(gap.table);
     // Send nothing while the table is parked or entries from before the end of the gap are unsent.
-    if (shape === undefined || !node.hasSent(gap.shard, gap.table, gap.logged)) return LOOK_MS;
+    if (shape === undefined || !node.hasSent(gap.shard, gap.table, gap.logged)) return POLL_INTERVAL_MS;
     if (state.kind === "idle") {
       if (now < state.after) return state.after - now;
       // Keep the gap open, because a node may still join with the table's old contents.
-      if (node.others(gap.shard).length === 0) return ALONE_MS;
-      const { reader, place } = this.compared(shape);
-      this.state = { kind: "reading", digests: new BucketDigests(reader, place), since: now };
+      if (node.listPeers(gap.shard).length === 0) return SLOW_POLL_INTERVAL_MS;
+      const { reader, projection } = this.openScan(shape);
+      this.state = { kind: "reading", digests: new BucketDigests(reader, projection), since: now };
     } else if (state.kind === "reading") {
-      if (state.digests.step()) this.ask(shape, state.digests, ANSWER_TIMES * (now - state.since));
-    } else this.bring(shape, state.comparing);
+      if (state.digests.step()) this.sendRequest(shape, state.digests, SCAN_TIME_FACTOR * (now - state.since));
+    } else this.publishNextRange(shape, state.comparison);
     return 0;
   }
 
@@ -224,9 +224,9 @@ export class GapFiller {
    * Returns true while some of the rows have not changed since the request. Changes are not tracked for a closed
    * request, so this then returns false to force a new one.
    */
-  private isLeft({ question, rows }: Extract<State, { kind: "unresolved" }>): boolean {
-    if (this.node.question(this.gap.shard, question.id) === undefined) return false;
-    while (rows.length > 0 && this.node.isSpoken(question, rows.at(-1)!)) rows.pop();
+  private isStillUnresolved({ request, rows }: Extract<State, { kind: "unresolved" }>): boolean {
+    if (this.node.findRequest(this.gap.shard, request.id) === undefined) return false;
+    while (rows.length > 0 && this.node.hasRowChanged(request, rows.at(-1)!)) rows.pop();
     return rows.length > 0;
   }
 
@@ -234,75 +234,75 @@ export class GapFiller {
    * Schedules a new attempt from the first bucket, with exponential backoff by default.
    * @param unresolved Rows that another node may publish. The wait ends early once all of them have changed.
    */
-  private pause(
-    ms = Math.min(ASK_AGAIN_LIMIT_MS, this.patience) - ASK_AGAIN_MS,
-    left?: { readonly question: OpenQuestion; readonly rows: string[] },
+  private scheduleRetry(
+    delayMs = Math.min(MAX_RETRY_DELAY_MS, this.timeoutMs) - INITIAL_TIMEOUT_MS,
+    unresolved?: { readonly request: OpenRepairRequest; readonly rows: string[] },
   ): void {
-    this.tries++;
-    const after = this.node.now() + ms;
-    this.state = left && left.rows.length > 0 ? { kind: "unresolved", ...left, until: after } : { kind: "idle", after };
-    [this.from, this.isOpen] = [0, false];
+    this.attempts++;
+    const after = this.node.now() + delayMs;
+    this.state = unresolved && unresolved.rows.length > 0 ? { kind: "unresolved", ...unresolved, until: after } : { kind: "idle", after };
+    [this.firstBucket, this.hasUnresolvedRows] = [0, false];
   }
 
-  private get patience(): number {
-    return Math.min(PATIENCE_LIMIT_MS, ASK_AGAIN_MS * 2 ** this.tries);
+  private get timeoutMs(): number {
+    return Math.min(MAX_TIMEOUT_MS, INITIAL_TIMEOUT_MS * 2 ** this.attempts);
   }
 
-  private compared(shape: TableShape): { reader: RowSource; place: RowPlace } {
-    const { table } = this.node.tableOf(shape)!;
+  private openScan(shape: TableShape): { reader: RowSource; projection: RowProjection } {
+    const { table } = this.node.resolveTable(shape)!;
     const { shard } = this.gap;
-    const place: RowPlace = {
-      keyOf: (row: readonly SqlValue[]) => table.keyIndexes.map((column) => row[column]!),
-      valuesOf: (row: readonly SqlValue[]) => [...row],
+    const projection: RowProjection = {
+      extractKey: (row: readonly SqlValue[]) => table.keyIndexes.map((column) => row[column]!),
+      extractValues: (row: readonly SqlValue[]) => [...row],
       collations: table.collations,
-      isHere: (key: readonly SqlValue[]) => this.node.shardOf(table.name, key) === shard,
+      includesKey: (key: readonly SqlValue[]) => this.node.getShard(table.name, key) === shard,
     };
-    return { reader: this.node.reader(table), place };
+    return { reader: this.node.openReader(table), projection };
   }
 
-  private ask(shape: TableShape, digests: BucketDigests, patience: number): void {
-    if (this.from === 0) digests.fold();
+  private sendRequest(shape: TableShape, digests: BucketDigests, minTimeoutMs: number): void {
+    if (this.firstBucket === 0) digests.shrinkToFit();
     else digests.foldTo(this.buckets);
     this.buckets = digests.buckets;
     const { table, columns, key, fingerprint, affinities } = shape;
     const id = this.node.newId();
-    const head = {
+    const header = {
       id,
       gap: this.gap.id,
       shape: { table, columns, key, fingerprint, affinities },
       formerly: this.node.formerNames(table),
       buckets: digests.buckets,
-      from: this.from,
-      isForAll: this.isForAll || this.tries >= SURE_TRIES,
+      from: this.firstBucket,
+      isForAll: this.allNodesHaveGap || this.attempts >= AUTHORITATIVE_ATTEMPTS,
     };
-    const frame = pack(head, writeDigests(digests.sums.subarray(this.from)));
+    const frame = encodePayload(header, writeDigests(digests.sums.subarray(this.firstBucket)));
     this.node.send(this.gap.shard, { kind: "question", frame, base: 0 });
     const epoch = this.node.epoch(this.gap.shard);
-    this.state = { kind: "requested", id, epoch, patience: Math.max(this.patience, patience) };
+    this.state = { kind: "requested", id, epoch, timeoutMs: Math.max(this.timeoutMs, minTimeoutMs) };
   }
 
   /** Advances the comparison, publishes the next range if there is one, and selects the next state. */
-  private bring(shape: TableShape, comparing: Comparing): void {
-    const keys = comparing.step();
+  private publishNextRange(shape: TableShape, comparison: ResponseComparison): void {
+    const keys = comparison.step();
     if (keys === undefined) return;
-    const { question, answer } = comparing;
-    const isWhole = comparing.isOver && answer.until >= this.buckets;
-    this.isOpen ||= comparing.isOver && comparing.isOpen;
-    const isLast = isWhole && !this.isOpen;
-    if (comparing.isOver) this.isUndecided = this.gap.isEmptied && comparing.isOpen;
-    const head: Range = { id: answer.id, gap: this.gap.id, isLast };
-    const changes = this.changesOf(shape, question, keys);
+    const { request, response } = comparison;
+    const isTableDone = comparison.isDone && response.until >= this.buckets;
+    this.hasUnresolvedRows ||= comparison.isDone && comparison.hasUnresolvedRows;
+    const isLast = isTableDone && !this.hasUnresolvedRows;
+    if (comparison.isDone) this.needsOperatorDecision = this.gap.isEmptied && comparison.hasUnresolvedRows;
+    const header: RepairRangeHeader = { id: response.id, gap: this.gap.id, isLast };
+    const changes = this.buildChanges(shape, request, keys);
     if (changes.length > 0 || isLast) {
       const frame = encodeFrame([{ ...shape, changes }]);
-      comparing.made(changes.length, unpackedSize(frame));
-      this.node.send(this.gap.shard, { kind: "range", frame: pack(head, frame), base: question.sequence });
+      comparison.recordRangeSize(changes.length, unpackedSize(frame));
+      this.node.send(this.gap.shard, { kind: "range", frame: encodePayload(header, frame), base: request.sequence });
     }
     if (isLast) this.state = { kind: "sent", epoch: this.node.epoch(this.gap.shard) };
-    else if (comparing.isOver && this.isUndecided) {
-      this.state = { kind: "unresolved", question, rows: comparing.left, until: Infinity };
-    } else if (isWhole) this.pause(undefined, { question, rows: comparing.left });
-    else if (comparing.isOver) {
-      this.from = answer.until;
+    else if (comparison.isDone && this.needsOperatorDecision) {
+      this.state = { kind: "unresolved", request, rows: comparison.unresolvedRows, until: Infinity };
+    } else if (isTableDone) this.scheduleRetry(undefined, { request, rows: comparison.unresolvedRows });
+    else if (comparison.isDone) {
+      this.firstBucket = response.until;
       this.state = { kind: "idle", after: 0 };
     }
   }
@@ -311,12 +311,12 @@ export class GapFiller {
    * Builds the changes for a range. Rows that are pending or have changed since the request are skipped, because that
    * change carries the whole row.
    */
-  private changesOf(shape: TableShape, question: OpenQuestion, keys: readonly (readonly SqlValue[])[]): Change[] {
-    const { collations } = this.node.tableOf(shape)!.table;
-    const rows = this.node.rowsOf(this.gap.table, keys);
-    return keys.flatMap((key, place): Change[] => {
-      const row = rows[place];
-      if (row === "pending" || this.node.isSpoken(question, rowName(key, collations))) return [];
+  private buildChanges(shape: TableShape, request: OpenRepairRequest, keys: readonly (readonly SqlValue[])[]): Change[] {
+    const { collations } = this.node.resolveTable(shape)!.table;
+    const rows = this.node.readRows(this.gap.table, keys);
+    return keys.flatMap((key, index): Change[] => {
+      const row = rows[index];
+      if (row === "pending" || this.node.hasRowChanged(request, serializeKey(key, collations))) return [];
       if (row === undefined) return [{ op: OP_DELETE, seq: 0, stamp: 0n, values: key }];
       return [{ op: OP_UPDATE, seq: 0, stamp: 0n, values: row }];
     });

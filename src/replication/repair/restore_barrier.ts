@@ -5,63 +5,63 @@
  * entries supersede the change as usual and record a conflict. Their publication then restores the rows on all other
  * nodes.
  */
-import type { Queues } from "../apply/shard_queues.ts";
-import { keyOf, type LocalTable } from "../apply/table_mapping.ts";
-import type { NodeParts } from "./engine_context.ts";
+import type { ShardQueues } from "../apply/shard_queues.ts";
+import { extractKey, type LocalTable } from "../apply/table_mapping.ts";
+import type { EngineComponents } from "./engine_context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
-import { logRowsOf } from "../../sqlite/changelog/recapture_rows.ts";
+import { recaptureRows } from "../../sqlite/changelog/recapture_rows.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { type Restore, Restores } from "../../sqlite/metadata/restore_barriers.ts";
+import { type LocalRestore, RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { OP_DELETE, type SqlValue, type TableChanges } from "../../wire/change.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
-import { encodePieceNote } from "../../wire/verify_codec.ts";
-import { rowName } from "../../wire/row_key.ts";
+import { encodeVerifyMessage } from "../../wire/verify_codec.ts";
+import { serializeKey } from "../../wire/row_key.ts";
 
 /** The limits per shard for one apply transaction: messages examined, and late messages selected. */
-const MOST_MESSAGES = 2_000;
-const MOST_LATE = 100;
+const MAX_MESSAGES = 2_000;
+const MAX_LATE_MESSAGES = 100;
 /** The interval between checks for a new restore. Each check reads the database. */
-const LOOK_MS = 100;
+const POLL_INTERVAL_MS = 100;
 
 /** A message that its origin sent before it received a restore that started on this node. */
 export interface LateMessage {
   readonly shard: number;
   readonly message: Delivery["message"];
   /** The restores that the message predates. */
-  readonly restores: readonly Restore[];
+  readonly restores: readonly LocalRestore[];
 }
 
-export class LateChanges {
-  readonly restores: Restores;
-  private lookAfter = 0;
+export class RestoreBarrier {
+  readonly restores: RestoreBarrierStore;
+  private nextPollAt = 0;
   /** The publisher's epoch in which each barrier was sent, keyed by restore ID and shard. */
-  private readonly told = new Map<string, number | undefined>();
+  private readonly sentEpochs = new Map<string, number | undefined>();
 
-  constructor(private readonly db: Database, private readonly node: NodeParts) {
-    this.restores = new Restores(db);
+  constructor(private readonly db: Database, private readonly node: EngineComponents) {
+    this.restores = new RestoreBarrierStore(db);
   }
 
   /**
    * Selects the messages for one transaction, without writing. A shard contributes either late messages or other messages,
    * never both. The caller must pass each late message to `preserveRows` before it applies the queues.
    */
-  select(queues: Queues): { readonly queues: Queues; readonly late: readonly LateMessage[] } {
-    const { own } = this.restores;
+  select(queues: ShardQueues): { readonly queues: ShardQueues; readonly late: readonly LateMessage[] } {
+    const { localRestores } = this.restores;
     const late: LateMessage[] = [];
-    if (own.length === 0) return { queues, late };
-    const selected = new Map([...queues].map(([shard, waiting]) => {
-      const deliveries = waiting.slice(0, MOST_MESSAGES);
-      const first = deliveries.findIndex((delivery) => isLate(own, shard, delivery, this.node));
+    if (localRestores.length === 0) return { queues, late };
+    const selected = new Map([...queues].map(([shard, queue]) => {
+      const deliveries = queue.slice(0, MAX_MESSAGES);
+      const first = deliveries.findIndex((delivery) => isLate(localRestores, shard, delivery, this.node));
       if (first !== 0) return [shard, first < 0 ? deliveries : deliveries.slice(0, first)];
-      const end = deliveries.findIndex((delivery, place) =>
-        place > 0 && (place >= MOST_LATE || delivery.message.part > 1 || !isLate(own, shard, delivery, this.node))
+      const end = deliveries.findIndex((delivery, index) =>
+        index > 0 && (index >= MAX_LATE_MESSAGES || delivery.message.part > 1 || !isLate(localRestores, shard, delivery, this.node))
       );
       const run = end < 0 ? deliveries : deliveries.slice(0, end);
       for (const { message } of run) {
-        late.push({ shard, message, restores: own.filter((restore) => isBefore(restore, shard, message)) });
+        late.push({ shard, message, restores: localRestores.filter((restore) => predatesRestore(restore, shard, message)) });
       }
       return [shard, run];
     }));
@@ -69,19 +69,19 @@ export class LateChanges {
   }
 
   /** Publishes the barrier of each local restore on each shard, once the restored rows have been sent. */
-  tell(now: number, receives: (shard: number) => boolean): void {
-    if (now < this.lookAfter) return;
-    this.lookAfter = now + LOOK_MS;
+  publishBarriers(now: number, isReceiving: (shard: number) => boolean): void {
+    if (now < this.nextPollAt) return;
+    this.nextPollAt = now + POLL_INTERVAL_MS;
     const { publishers, capture, applier } = this.node;
-    for (const { id, tables, places } of this.restores.own) {
+    for (const { id, tables, places } of this.restores.localRestores) {
       for (const [shard, publisher] of publishers.entries()) {
         const name = `${id} ${shard}`;
-        const isTold = typeof places[shard] === "number" || this.told.get(name) === publisher.epoch;
-        if (isTold || !publisher.open || !receives(shard)) continue;
-        if (!Object.entries(tables).every(([table, to]) => capture.hasRead(shard, table, to))) continue;
-        const frame = encodePieceNote({ kind: "restored", id, rows: [] });
+        const isSent = typeof places[shard] === "number" || this.sentEpochs.get(name) === publisher.epoch;
+        if (isSent || !publisher.canSend || !isReceiving(shard)) continue;
+        if (!Object.entries(tables).every(([table, lastSeq]) => capture.hasRead(shard, table, lastSeq))) continue;
+        const frame = encodeVerifyMessage({ kind: "restored", id, rows: [] });
         publisher.send({ frame, base: applier.cursor(shard).sequence, last: true });
-        this.told.set(name, publisher.epoch);
+        this.sentEpochs.set(name, publisher.epoch);
       }
     }
   }
@@ -91,9 +91,9 @@ export class LateChanges {
    */
   preserveRows({ shard, message, restores }: LateMessage): void {
     const { applier, mapping, installed, capture } = this.node;
-    const changed = [...applier.cursors.frames(shard, message)].flatMap(({ payload }) => decodeFrame(payload));
+    const changed = [...applier.cursors.readBatchFrames(shard, message)].flatMap(({ payload }) => decodeFrame(payload));
     // Resolve the tables outside the transaction, because this may compile statements.
-    const targets = changed.map((changes) => [changes, mapping.of(changes)] as const);
+    const targets = changed.map((changes) => [changes, mapping.resolve(changes)] as const);
     transaction(this.db, "IMMEDIATE", () => {
       if (schemaVersion(this.db) !== installed.version) return;
       const touched = new Map<LocalTable, Map<string, readonly SqlValue[]>>();
@@ -103,13 +103,13 @@ export class LateChanges {
         if (!restores.some(({ tables }) => fold(table.name) in tables)) continue;
         const keys = touched.get(target.local) ?? new Map<string, readonly SqlValue[]>();
         touched.set(target.local, keys);
-        for (const key of keysOf(changes, target)) keys.set(rowName(key, table.collations), key);
+        for (const key of listAffectedKeys(changes, target)) keys.set(serializeKey(key, table.collations), key);
       }
       for (const [{ table, pending }, keys] of touched) {
         // Update the pending index before logging. Otherwise it would retain the new entries after a rollback.
-        while (!pending.step());
-        const left = [...keys.values()].filter((key) => pending.newestAbout(key) === undefined);
-        logRowsOf(this.db, table, left, installed.schema.encoding);
+        while (!pending.indexNextBatch());
+        const unprotected = [...keys.values()].filter((key) => pending.findNewestEntry(key) === undefined);
+        recaptureRows(this.db, table, unprotected, installed.schema.encoding);
       }
     });
     // The commit watcher ignores this connection's commits, so scan explicitly.
@@ -118,26 +118,26 @@ export class LateChanges {
 }
 
 /** Returns true if the delivery completes another node's batch that predates one of the restores. */
-function isLate(own: readonly Restore[], shard: number, delivery: Delivery, { installed }: NodeParts): boolean {
+function isLate(localRestores: readonly LocalRestore[], shard: number, delivery: Delivery, { installed }: EngineComponents): boolean {
   const { message, verdict } = delivery;
   if (!verdict.accepted || !message.last || message.kind !== "changes") return false;
-  return message.origin !== installed.nodeId && own.some((restore) => isBefore(restore, shard, message));
+  return message.origin !== installed.nodeId && localRestores.some((restore) => predatesRestore(restore, shard, message));
 }
 
 /** Returns true if the origin had not reached the restore's barrier when it read the message's changes. */
-function isBefore({ places }: Restore, shard: number, { base }: Delivery["message"]): boolean {
+function predatesRestore({ places }: LocalRestore, shard: number, { base }: Delivery["message"]): boolean {
   return base < (places[shard] ?? Infinity);
 }
 
 /** Returns the keys of the changed rows and of the rows that they would displace through a UNIQUE constraint. */
-function keysOf(
+function listAffectedKeys(
   { changes }: TableChanges,
-  { local: { writer, table }, mapping }: Extract<ReturnType<NodeParts["mapping"]["of"]>, { kind: "write" }>,
+  { local: { writer, table }, mapping }: Extract<ReturnType<EngineComponents["mapping"]["resolve"]>, { kind: "write" }>,
 ): (readonly SqlValue[])[] {
   return changes.flatMap((change) => {
     const { op, values } = change;
-    const key = keyOf(change, mapping);
+    const key = extractKey(change, mapping);
     if (op === OP_DELETE || table.uniques.length === 0) return [key];
-    return [key, ...writer.holdersOf(writer.laidOn(writer.read(key), mapping.carried, values))];
+    return [key, ...writer.findConflictingKeys(writer.mergeRow(writer.read(key), mapping.carried, values))];
   });
 }

@@ -4,9 +4,9 @@
  * The comparison takes no write lock. Concurrent application writes are pending entries, so apply preserves them.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { readCaptured } from "../../sqlite/metadata/id_partitions.ts";
+import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { same } from "../../sqlite/writer/row_writer.ts";
+import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
 import type { TextEncoding } from "../../sqlite/driver/values.ts";
 import { RowFinder, TableReader } from "../../sqlite/catalog/table_reader.ts";
@@ -15,59 +15,59 @@ import type { TableMapping } from "../apply/table_mapping.ts";
 import type { ApplyTransaction } from "../apply/transaction.ts";
 
 /** The number of rows compared at a time. */
-const PIECE_ROWS = 500;
+const CHUNK_ROWS = 500;
 
 /** Applies the differences of one chunk in a transaction. It is undefined if the chunk has none. */
-export type Difference = ((work: ApplyTransaction) => void) | undefined;
+export type ChunkUpdate = ((work: ApplyTransaction) => void) | undefined;
 
 /** A local table and its counterpart in the snapshot. */
-interface Pair {
+interface TablePair {
   readonly own: Table;
   readonly other: Table;
 }
 
-export class RowsOfCopy {
-  private readonly pairs: readonly Pair[];
+export class TableDiff {
+  private readonly pairs: readonly TablePair[];
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
-  readonly misfit: string | undefined;
+  readonly schemaMismatch: string | undefined;
 
-  constructor(private readonly db: Database, private readonly copy: Database, private readonly mapping: TableMapping) {
-    const others = new Map(readCaptured(copy).tables.map((table) => [fold(table.name), table]));
+  constructor(private readonly db: Database, private readonly snapshot: Database, private readonly mapping: TableMapping) {
+    const snapshotTables = new Map(readCapturedTables(snapshot).tables.map((table) => [fold(table.name), table]));
     const own = mapping.installed.captured;
-    const odd = [...new Set([...own.keys(), ...others.keys()])].find((name) =>
-      !isSame(own.get(name), others.get(name))
+    const mismatched = [...new Set([...own.keys(), ...snapshotTables.keys()])].find((name) =>
+      !haveSameSchema(own.get(name), snapshotTables.get(name))
     );
-    this.misfit = odd === undefined
+    this.schemaMismatch = mismatched === undefined
       ? undefined
-      : `table ${odd} has a different schema on the source node, or exists on only one of the two nodes`;
-    this.pairs = odd === undefined ? [...own].map(([name, table]) => ({ own: table, other: others.get(name)! })) : [];
+      : `table ${mismatched} has a different schema on the source node, or exists on only one of the two nodes`;
+    this.pairs = mismatched === undefined ? [...own].map(([name, table]) => ({ own: table, other: snapshotTables.get(name)! })) : [];
   }
 
   /** Yields the differences of all tables, chunk by chunk. Throws on SQLite errors and if a table cannot be written. */
-  *differences(): Generator<Difference> {
-    const here = this.mapping.installed.schema.encoding;
-    const there = readSchema(this.copy, true).encoding;
+  *differences(): Generator<ChunkUpdate> {
+    const localEncoding = this.mapping.installed.schema.encoding;
+    const snapshotEncoding = readSchema(this.snapshot, true).encoding;
     for (const { own, other } of this.pairs) {
-      const local = new DiffSource(this.db, own, here);
-      const remote = new DiffSource(this.copy, other, there);
+      const local = new DiffSource(this.db, own, localEncoding);
+      const remote = new DiffSource(this.snapshot, other, snapshotEncoding);
       // Delete first, to free the UNIQUE values of the deleted rows.
       for (const rows of diffTable(local, remote, "missing")) {
-        yield this.laying(
+        yield this.prepareUpdate(
           own,
-          rows.map(({ key }) => deleteOf(key)),
+          rows.map(({ key }) => createDelete(key)),
         );
       }
       for (const rows of diffTable(remote, local, "missing or changed")) {
-        yield this.laying(own, rows.map(({ values }) => upsertOf(values)));
+        yield this.prepareUpdate(own, rows.map(({ values }) => createUpsert(values)));
       }
     }
   }
 
-  private laying(table: Table, changes: readonly Change[]): Difference {
+  private prepareUpdate(table: Table, changes: readonly Change[]): ChunkUpdate {
     if (changes.length === 0) return undefined;
-    const target = this.mapping.of(this.mapping.logs.get(fold(table.name))!.shape);
+    const target = this.mapping.resolve(this.mapping.logs.get(fold(table.name))!.shape);
     if (target.kind !== "write") throw new Error(`Cannot write to table ${table.name}: ${target.reason}`);
-    while (!target.local.pending.step()) { /* Index all pending entries. */ }
+    while (!target.local.pending.indexNextBatch()) { /* Index all pending entries. */ }
     return (work) => work.applyChanges(changes, target.local, target.mapping);
   }
 }
@@ -82,7 +82,7 @@ export class DiffSource {
 
   *chunks(): Generator<SqlValue[][]> {
     const reader = new TableReader(this.db, this.table, this.encoding);
-    for (let rows = reader.next(PIECE_ROWS); rows.length > 0; rows = reader.next(PIECE_ROWS)) yield rows;
+    for (let rows = reader.next(CHUNK_ROWS); rows.length > 0; rows = reader.next(CHUNK_ROWS)) yield rows;
   }
 }
 
@@ -122,21 +122,21 @@ export function columnIndexes(source: Table, target: Table): number[] {
 }
 
 export function isEqual(row: readonly SqlValue[], other: readonly SqlValue[] | undefined): boolean {
-  return other !== undefined && row.every((value, index) => same(value, other[index]!));
+  return other !== undefined && row.every((value, index) => isIdenticalValue(value, other[index]!));
 }
 
 /** Returns true if both tables exist and have the same key, constraints and columns, in any column order. */
-export function isSame(own: Table | undefined, other: Table | undefined): boolean {
+export function haveSameSchema(own: Table | undefined, other: Table | undefined): boolean {
   if (own === undefined || other === undefined) return false;
   const columns = ({ columns, affinities }: Table) =>
-    columns.map((name, place) => fold(name) + affinities[place]).sort();
+    columns.map((name, index) => fold(name) + affinities[index]).sort();
   return own.fingerprint === other.fingerprint && columns(own).join() === columns(other).join();
 }
 
-function deleteOf(values: readonly SqlValue[]): Change {
+function createDelete(values: readonly SqlValue[]): Change {
   return { op: OP_DELETE, seq: 0, stamp: 0n, values };
 }
 
-function upsertOf(values: readonly SqlValue[]): Change {
+function createUpsert(values: readonly SqlValue[]): Change {
   return { op: OP_INSERT, seq: 0, stamp: 0n, values };
 }

@@ -10,33 +10,33 @@
  * A delayed message from an earlier attempt either precedes the marker and is acknowledged before step 3, or follows
  * the marker and is rejected by every node.
  */
-import type { Delivery, Seen } from "../../wire/acceptance.ts";
+import type { Delivery, LastAccepted } from "../../wire/acceptance.ts";
 import type { MessageHeader, MessageKind } from "../../wire/change.ts";
 import { encodeMessage, MAX_HEADER_BYTES } from "../../wire/message_codec.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
-import type { Cause, Problems } from "../../core/problems.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 
 /** The limits for messages that await the broker's acknowledgement. */
-const WINDOW_MESSAGES = 128;
-const WINDOW_BYTES = 8 * 1024 * 1024;
+const MAX_WINDOW_MESSAGES = 128;
+const MAX_WINDOW_BYTES = 8 * 1024 * 1024;
 /** The byte window adapts to acknowledgement latency, starting from this size. */
-const FIRST_WINDOW_BYTES = 256 * 1024;
-const LEAST_WINDOW_BYTES = 16 * 1024;
+const INITIAL_WINDOW_BYTES = 256 * 1024;
+const MIN_WINDOW_BYTES = 16 * 1024;
 /**
  * Faster acknowledgements grow the window and slower ones shrink it. A link that is silent for 3 seconds counts as
  * dead.
  */
-const SOON_MS = 1_000;
-const LATE_MS = 2_000;
+const FAST_ACK_MS = 1_000;
+const SLOW_ACK_MS = 2_000;
 /** With this many messages in flight, a batch must be half full to start, because each costs the broker a disk sync. */
-const CROWDED_MESSAGES = 4;
+const CONGESTED_MESSAGES = 4;
 /** The size limit for retained frames that have not been read back. The oldest are dropped first. */
-const REMEMBERED_BYTES = 16 * 1024 * 1024;
+const MAX_RETAINED_BYTES = 16 * 1024 * 1024;
 /** The delay after a failed publish or a restart. */
 const RETRY_MS = 250;
 /** This many consecutive failures are reported as a problem. */
-const FAILURES_SAID = 8;
+const REPORT_AFTER_FAILURES = 8;
 /** A marker that has not been read back is resent after this time. */
 const MARKER_RESEND_MS = 2_000;
 
@@ -58,9 +58,9 @@ export interface PublisherOptions {
   /** Called when capture must read again from the oldest pending entry. */
   readonly rewind: () => void;
   /** Called with the nonce of another running process that publishes under this node's ID. */
-  readonly conflict: (other: string) => void;
+  readonly onDuplicateNode: (nonce: string) => void;
   /** Called before a part of a batch is sent. `number` is the number of the part's last message. */
-  readonly sends?: (part: { nonce: string; epoch: number; number: number; last: boolean }, frame: Uint8Array) => void;
+  readonly beforeSend?: (part: { nonce: string; epoch: number; number: number; last: boolean }, frame: Uint8Array) => void;
 }
 
 /** A part of a batch, or a message of another kind, to be published. */
@@ -82,11 +82,11 @@ export class Publisher {
   private readonly sent: SentFrame[] = [];
   private sentBytes = 0;
   private state: PublisherState = { kind: "starting", end: undefined };
-  private asking = false;
+  private isFetchingEnd = false;
   private part = 0;
   private inFlight = 0;
   private inFlightBytes = 0;
-  private windowBytes = FIRST_WINDOW_BYTES;
+  private windowBytes = INITIAL_WINDOW_BYTES;
   /** Numbered messages that are waiting for room in the window. */
   private unsent: [MessageHeader, Uint8Array][] = [];
   private notBefore = 0;
@@ -94,14 +94,14 @@ export class Publisher {
   private attempt = 0;
   private failures = 0;
   /** The nonce of another process that has published a higher epoch under this node's ID. */
-  private outdoneBy: string | undefined;
-  private failedAt: PublisherState["kind"] | undefined;
+  private rivalNonce: string | undefined;
+  private failedInState: PublisherState["kind"] | undefined;
   /** Raised while publishing fails persistently. */
-  readonly failing: Cause;
+  readonly failing: Condition;
 
   constructor(private readonly options: PublisherOptions) {
     const { stream, problems } = options;
-    this.failing = problems.cause({ subject: "shard", name: stream.name, says: "publish failed", level: "warn" });
+    this.failing = problems.condition({ subject: "shard", name: stream.name, message: "publish failed", level: "warn" });
   }
 
   get kind(): PublisherState["kind"] {
@@ -117,25 +117,25 @@ export class Publisher {
   }
 
   /** True if `send` may be called. */
-  get open(): boolean {
-    return this.state.kind === "ready" && this.options.stream.connected && this.inFlight < WINDOW_MESSAGES &&
+  get canSend(): boolean {
+    return this.state.kind === "ready" && this.options.stream.connected && this.inFlight < MAX_WINDOW_MESSAGES &&
       this.inFlightBytes < this.windowBytes && this.unsent.length === 0;
   }
 
   /** True if so many messages are in flight that small batches should wait. */
-  get crowded(): boolean {
-    return this.inFlight >= CROWDED_MESSAGES;
+  get isCongested(): boolean {
+    return this.inFlight >= CONGESTED_MESSAGES;
   }
 
   /** Abandons the current epoch and returns to step 1. */
-  restart(why: string): void {
+  restart(reason: string): void {
     if (this.state.kind === "starting" && this.state.end === undefined) return;
-    this.options.log.debug("restarting publisher", { stream: this.options.stream.name, why });
+    this.options.log.debug("restarting publisher", { stream: this.options.stream.name, why: reason });
     this.state = { kind: "starting", end: undefined };
     this.attempt++;
     this.unsent = [];
     // The messages in flight may have overloaded the link. Fast acknowledgements will grow the window again.
-    if (this.inFlight > 0) this.windowBytes = Math.max(LEAST_WINDOW_BYTES, this.windowBytes / 4);
+    if (this.inFlight > 0) this.windowBytes = Math.max(MIN_WINDOW_BYTES, this.windowBytes / 4);
     this.notBefore = this.options.clock.now() + RETRY_MS;
   }
 
@@ -144,23 +144,23 @@ export class Publisher {
    * @param cursor The last stream sequence that was applied.
    * @param seen The last accepted message from this node.
    */
-  step(cursor: number, seen: Seen | undefined): void {
+  step(cursor: number, seen: LastAccepted | undefined): void {
     if (!this.options.stream.connected || this.options.clock.now() < this.notBefore) return;
-    if (this.state.kind === "starting" && this.state.end === undefined) this.askEnd();
+    if (this.state.kind === "starting" && this.state.end === undefined) this.fetchStreamEnd();
     if (this.state.kind === "starting" && this.state.end !== undefined && cursor >= this.state.end) {
       this.state = { kind: "marking", epoch: (seen?.epoch ?? 0) + 1, sentAt: undefined };
     }
-    if (this.state.kind === "marking") this.mark(this.state, cursor, seen);
+    if (this.state.kind === "marking") this.advanceMarker(this.state, cursor, seen);
   }
 
   /** Sends a part, splitting it into several messages if it exceeds the broker's payload limit or half the window. */
   send(part: PublishPart): void {
     if (this.state.kind !== "ready") throw new Error("Cannot publish: the publisher has not started");
     const allowed = Math.min(this.options.stream.maxPayload, this.windowBytes / 2) - MAX_HEADER_BYTES;
-    const room = Math.max(1, Math.floor(allowed));
-    for (let from = 0; from === 0 || from < part.frame.length; from += room) {
-      const frame = part.frame.subarray(from, from + room);
-      const continues = from + room < part.frame.length;
+    const maxFragmentBytes = Math.max(1, Math.floor(allowed));
+    for (let offset = 0; offset === 0 || offset < part.frame.length; offset += maxFragmentBytes) {
+      const frame = part.frame.subarray(offset, offset + maxFragmentBytes);
+      const continues = offset + maxFragmentBytes < part.frame.length;
       this.state.number++;
       this.part++;
       const last = part.last && !continues;
@@ -172,20 +172,20 @@ export class Publisher {
     }
     const { epoch, number } = this.state;
     if (part.kind === undefined) {
-      this.remember({ epoch, number, frame: part.frame });
-      this.options.sends?.({ nonce: this.options.nonce, epoch, number, last: part.last }, part.frame);
+      this.retainFrame({ epoch, number, frame: part.frame });
+      this.options.beforeSend?.({ nonce: this.options.nonce, epoch, number, last: part.last }, part.frame);
     }
     this.transmitUnsent();
   }
 
-  private remember(sent: SentFrame): void {
+  private retainFrame(sent: SentFrame): void {
     this.sent.push(sent);
     this.sentBytes += sent.frame.length;
-    while (this.sentBytes > REMEMBERED_BYTES) this.sentBytes -= this.sent.shift()!.frame.length;
+    while (this.sentBytes > MAX_RETAINED_BYTES) this.sentBytes -= this.sent.shift()!.frame.length;
   }
 
   /** Releases the retained frames up to a message that has been read back. */
-  private returned({ epoch, number }: MessageHeader): void {
+  private releaseFrames({ epoch, number }: MessageHeader): void {
     for (let [first] = this.sent; first !== undefined; [first] = this.sent) {
       if (first.epoch > epoch || (first.epoch === epoch && first.number > number)) return;
       this.sentBytes -= this.sent.shift()!.frame.length;
@@ -193,7 +193,7 @@ export class Publisher {
   }
 
   /** The frames that were sent and may still be read back, in order. A resent part appears more than once. */
-  get onTheirWay(): readonly Uint8Array[] {
+  get unconfirmedFrames(): readonly Uint8Array[] {
     return this.sent.map(({ frame }) => frame);
   }
 
@@ -210,13 +210,13 @@ export class Publisher {
     const own = message.origin === this.options.origin;
     // The marker (number 1) does not prove that publishing works, because it may get through when larger messages fail.
     if (own && verdict.accepted && message.nonce === this.options.nonce) {
-      if (message.number > 1) this.worked();
-      this.returned(message);
+      if (message.number > 1) this.clearFailures();
+      this.releaseFrames(message);
     }
     if (!own || this.state.kind !== "ready") return;
     const { epoch } = this.state;
     if (message.nonce !== this.options.nonce) {
-      if (verdict.accepted && message.epoch > epoch) this.outdone(message.nonce);
+      if (verdict.accepted && message.epoch > epoch) this.handleRival(message.nonce);
       return;
     }
     if (verdict.accepted || message.epoch !== epoch) return;
@@ -229,9 +229,9 @@ export class Publisher {
    * process, if the stream lost messages that it had seen, so the publisher restarts. A process that raises the epoch
    * again is alive.
    */
-  private outdone(other: string): void {
-    if (this.outdoneBy === other) return this.options.conflict(other);
-    this.outdoneBy = other;
+  private handleRival(nonce: string): void {
+    if (this.rivalNonce === nonce) return this.options.onDuplicateNode(nonce);
+    this.rivalNonce = nonce;
     this.restart("another process has a higher epoch");
   }
 
@@ -240,26 +240,26 @@ export class Publisher {
     return { origin: this.options.origin, nonce: this.options.nonce };
   }
 
-  private askEnd(): void {
-    if (this.asking) return;
-    this.asking = true;
+  private fetchStreamEnd(): void {
+    if (this.isFetchingEnd) return;
+    this.isFetchingEnd = true;
     const attempt = this.attempt;
     this.options.stream.state().then(
       (state) => this.attempt === attempt && this.state.kind === "starting" && (this.state.end = state.lastSequence),
-      (error) => this.fail(attempt, error),
+      (error) => this.handleFailure(attempt, error),
     ).finally(() => {
-      this.asking = false;
+      this.isFetchingEnd = false;
       this.options.wake();
     });
   }
 
   /** Becomes ready if the marker was accepted. Otherwise sends it, raising its epoch if that epoch is already taken. */
-  private mark(state: Extract<PublisherState, { kind: "marking" }>, cursor: number, seen: Seen | undefined): void {
+  private advanceMarker(state: Extract<PublisherState, { kind: "marking" }>, cursor: number, seen: LastAccepted | undefined): void {
     if (seen !== undefined && seen.epoch >= state.epoch) {
       if (seen.epoch === state.epoch && seen.number === 1 && seen.nonce === this.options.nonce) {
         this.part = 0;
         this.state = { kind: "ready", epoch: state.epoch, number: 1 };
-        if (this.failedAt !== "ready") this.worked();
+        if (this.failedInState !== "ready") this.clearFailures();
         this.options.rewind();
         return;
       }
@@ -269,8 +269,8 @@ export class Publisher {
     const now = this.options.clock.now();
     if (state.sentAt !== undefined && now - state.sentAt < MARKER_RESEND_MS) return;
     state.sentAt = now;
-    const place = { epoch: state.epoch, number: 1, base: cursor, part: 1, last: true, continues: false };
-    const header = { ...this.sender, kind: "changes" as const, ...place };
+    const position = { epoch: state.epoch, number: 1, base: cursor, part: 1, last: true, continues: false };
+    const header = { ...this.sender, kind: "changes" as const, ...position };
     this.transmit(header, encodeMessage({ ...header, frame: new Uint8Array(0) }));
   }
 
@@ -281,8 +281,8 @@ export class Publisher {
     const sentAt = this.options.clock.now();
     const id = `${header.origin}-${header.nonce}-${header.epoch}-${header.number}`;
     this.options.stream.publish(data, id).then(
-      () => this.answered(data.length, this.options.clock.now() - sentAt),
-      (error) => this.fail(attempt, error),
+      () => this.adjustWindow(data.length, this.options.clock.now() - sentAt),
+      (error) => this.handleFailure(attempt, error),
     ).finally(() => {
       this.inFlight--;
       this.inFlightBytes -= data.length;
@@ -292,25 +292,25 @@ export class Publisher {
   }
 
   /** Adapts the window. A full window of fast acknowledgements doubles it, and a full window of slow ones halves it. */
-  private answered(bytes: number, ms: number): void {
-    if (ms < SOON_MS) this.windowBytes = Math.min(WINDOW_BYTES, this.windowBytes + bytes);
-    else if (ms > LATE_MS) this.windowBytes = Math.max(LEAST_WINDOW_BYTES, this.windowBytes - bytes / 2);
+  private adjustWindow(bytes: number, latencyMs: number): void {
+    if (latencyMs < FAST_ACK_MS) this.windowBytes = Math.min(MAX_WINDOW_BYTES, this.windowBytes + bytes);
+    else if (latencyMs > SLOW_ACK_MS) this.windowBytes = Math.max(MIN_WINDOW_BYTES, this.windowBytes - bytes / 2);
   }
 
-  private worked(): void {
+  private clearFailures(): void {
     this.failures = 0;
-    this.failing.over();
+    this.failing.clear();
   }
 
   /**
    * Handles a failed broker request. A failed publish may still have been stored, which only reading the stream can
    * reveal.
    */
-  private fail(attempt: number, error: unknown): void {
+  private handleFailure(attempt: number, error: unknown): void {
     if (attempt !== this.attempt) return;
-    if (++this.failures >= FAILURES_SAID) this.failing.met(`Cannot publish to the stream (retrying): ${String(error)}`);
+    if (++this.failures >= REPORT_AFTER_FAILURES) this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`);
     else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
-    this.failedAt = this.state.kind;
+    this.failedInState = this.state.kind;
     this.notBefore = this.options.clock.now() + RETRY_MS;
     if (this.state.kind === "marking") this.state.sentAt = undefined;
     else this.restart("a publish failed");

@@ -3,16 +3,16 @@ import type { ChangeStream, StreamState } from "../../core/change_stream_interfa
 import type { Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 
-const CHECK_MS = 60_000;
-const WARNING_SHARE = 0.8;
-const NEARLY_FULL =
+const POLL_INTERVAL_MS = 60_000;
+const WARNING_FRACTION = 0.8;
+const NEARLY_FULL_REASON =
   "The stream will drop its oldest messages, and nodes that have not read them will need a resync. Check --retention-bytes and the free disk space.";
 
 /**
  * Monitors the streams until the signal is aborted.
  * @param states Updated with the latest state of each stream.
  */
-export async function watchSizes(
+export async function monitorStreamSizes(
   streams: readonly ChangeStream[],
   states: Map<ChangeStream, StreamState>,
   { clock, log }: Runtime,
@@ -22,17 +22,17 @@ export async function watchSizes(
   while (!signal.aborted) {
     for (const stream of streams) {
       const says = "stream is nearly full";
-      const cause = problems.cause({ subject: "shard", name: stream.name, says, level: "warn", warnsOnly: true });
+      const condition = problems.condition({ subject: "shard", name: stream.name, message: says, level: "warn", warnsOnly: true });
       try {
         const state = await stream.state();
         const { bytes, maxBytes } = state;
         states.set(stream, state);
-        if (maxBytes > 0 && bytes > maxBytes * WARNING_SHARE) cause.met(NEARLY_FULL, { bytes, maxBytes });
-        else cause.over();
+        if (maxBytes > 0 && bytes > maxBytes * WARNING_FRACTION) condition.raise(NEARLY_FULL_REASON, { bytes, maxBytes });
+        else condition.clear();
       } catch (error) {
         log.debug("cannot read stream size", { stream: stream.name, error: String(error) });
       }
     }
-    await clock.sleep(CHECK_MS, signal).catch(() => {});
+    await clock.sleep(POLL_INTERVAL_MS, signal).catch(() => {});
   }
 }

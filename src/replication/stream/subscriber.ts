@@ -1,6 +1,6 @@
 /** Receives one shard's messages in order, evaluates the acceptance rule for each and queues them for apply. */
 import { createHash } from "node:crypto";
-import { Acceptance, type Delivery, type Seen } from "../../wire/acceptance.ts";
+import { Acceptance, type Delivery, type LastAccepted } from "../../wire/acceptance.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
 import type { ChangeStream, Subscription } from "../../core/change_stream_interface.ts";
 import {
@@ -10,21 +10,21 @@ import {
   StreamGapError,
   SubscriptionLostError,
 } from "../../core/errors.ts";
-import type { Cause, Problems } from "../../core/problems.ts";
+import type { Condition, Problems } from "../../core/problems.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import { untilAborted } from "../../core/async.ts";
 
 /** The size limits for the apply queue and for one fetch from the subscription. */
-const QUEUE_BYTES = 4 * 1024 * 1024;
-const TAKE_BYTES = 1024 * 1024;
+const MAX_QUEUE_BYTES = 4 * 1024 * 1024;
+const MAX_FETCH_BYTES = 1024 * 1024;
 /** The retry delays after a transient failure and after a failure that stops the shard. */
 const RETRY_MS = 250;
 const STOPPED_RETRY_MS = 10_000;
 /** This many consecutive failures while the broker is reachable are reported as a problem. */
-const FAILURES_SAID = 20;
+const REPORT_AFTER_FAILURES = 20;
 
-const WAITS = "The application can still write; its changes are queued locally.";
+const WRITES_QUEUED_NOTICE = "The application can still write; its changes are queued locally.";
 
 export interface SubscriberOptions {
   readonly stream: ChangeStream;
@@ -38,9 +38,9 @@ export interface SubscriberOptions {
    * applied (`isTruncated`).
    * @returns The reason why recovery cannot start yet, if one is known.
    */
-  readonly leftBehind?: (reason: string, hasLostEnd: boolean) => string | undefined;
+  readonly onStreamGap?: (reason: string, isTruncated: boolean) => string | undefined;
   /** Called after resubscribing. The stream may have lost its tail in the interval, including acknowledged messages. */
-  readonly again: () => void;
+  readonly onResubscribed: () => void;
   /**
    * In a clone, the source's cursor. The file may already contain rows up to this message, which it has not applied
    * yet.
@@ -54,42 +54,42 @@ export class Subscriber {
   private queueBytes = 0;
   private acceptance: Acceptance;
   /** The position of the last message received. */
-  private at: Cursor;
-  private room = Promise.withResolvers<void>();
+  private position: Cursor;
+  private queueDrained = Promise.withResolvers<void>();
   /** Raised while the shard is stopped and needs recovery or an operator. The subscriber keeps retrying. */
-  readonly stopped: Cause;
+  readonly stopped: Condition;
   private subscribed = false;
   private failures = 0;
   /** Raised while subscribing fails persistently. */
-  readonly failing: Cause;
+  readonly failing: Condition;
   /**
    * True if the next message is corrupt or has an unsupported version. Resubscribing alone does not clear that problem.
    */
-  private unreadable = false;
+  private isNextUnreadable = false;
   /**
    * True while subscribed to a stream that has all applied messages. Nothing may be published to a stream that lost
    * them.
    */
   isReceiving = false;
 
-  constructor(private readonly options: SubscriberOptions, cursor: Cursor, seen: ReadonlyMap<string, Seen>) {
+  constructor(private readonly options: SubscriberOptions, cursor: Cursor, seen: ReadonlyMap<string, LastAccepted>) {
     this.acceptance = new Acceptance(seen);
-    this.at = cursor;
+    this.position = cursor;
     const shard = { subject: "shard", name: options.stream.name } as const;
-    this.stopped = options.problems.cause({ ...shard, says: "shard stopped" });
-    this.failing = options.problems.cause({ ...shard, says: "subscription lost", level: "warn" });
+    this.stopped = options.problems.condition({ ...shard, message: "shard stopped" });
+    this.failing = options.problems.condition({ ...shard, message: "subscription lost", level: "warn" });
   }
 
   /** The last sequence received. */
   get received(): number {
-    return this.at.sequence;
+    return this.position.sequence;
   }
 
   /** Removes the first `count` messages from the queue after they have been applied. */
-  passed(count: number): void {
+  dequeue(count: number): void {
     for (const { data } of this.queue.splice(0, count)) this.queueBytes -= data.length;
-    this.room.resolve();
-    this.room = Promise.withResolvers();
+    this.queueDrained.resolve();
+    this.queueDrained = Promise.withResolvers();
   }
 
   /** Receives messages until the signal is aborted. Stream errors are reported and retried, never thrown. */
@@ -99,27 +99,27 @@ export class Subscriber {
         await this.receive(signal);
       } catch (error) {
         if (signal.aborted) return;
-        await this.pause(error, signal);
+        await this.handleFailure(error, signal);
       }
     }
   }
 
   private async receive(signal: AbortSignal): Promise<void> {
-    const subscription = await this.options.stream.subscribe(this.at.sequence + 1);
+    const subscription = await this.options.stream.subscribe(this.position.sequence + 1);
     try {
       // Check only after subscribing. A later truncation ends the subscription, so none can be missed.
-      await this.compareIdentity(this.at);
+      await this.verifyCursor(this.position);
       const { ahead } = this.options;
-      if (ahead !== undefined && ahead.sequence > this.at.sequence) await this.compareIdentity(ahead);
-      if (!this.unreadable) this.stopped.over();
+      if (ahead !== undefined && ahead.sequence > this.position.sequence) await this.verifyCursor(ahead);
+      if (!this.isNextUnreadable) this.stopped.clear();
       this.failures = 0;
-      this.failing.over();
-      if (this.subscribed) this.options.again();
+      this.failing.clear();
+      if (this.subscribed) this.options.onResubscribed();
       this.subscribed = this.isReceiving = true;
       this.options.wake();
       while (!signal.aborted) {
-        await this.takeSome(subscription, signal);
-        while (this.queueBytes > QUEUE_BYTES && !signal.aborted) await untilAborted(this.room.promise, signal);
+        await this.fetchMessages(subscription, signal);
+        while (this.queueBytes > MAX_QUEUE_BYTES && !signal.aborted) await untilAborted(this.queueDrained.promise, signal);
       }
     } finally {
       this.isReceiving = false;
@@ -127,22 +127,22 @@ export class Subscriber {
     }
   }
 
-  private async takeSome(subscription: Subscription, signal: AbortSignal): Promise<void> {
-    const messages = await subscription.take(TAKE_BYTES, signal);
+  private async fetchMessages(subscription: Subscription, signal: AbortSignal): Promise<void> {
+    const messages = await subscription.take(MAX_FETCH_BYTES, signal);
     for (const { sequence, time, data } of messages) {
-      if (sequence !== this.at.sequence + 1) {
-        throw new StreamGapError(this.options.stream.name, this.at.sequence + 1, sequence, sequence);
+      if (sequence !== this.position.sequence + 1) {
+        throw new StreamGapError(this.options.stream.name, this.position.sequence + 1, sequence, sequence);
       }
       const message = decodeMessage(data);
       this.queue.push({ sequence, time, data, message, verdict: this.acceptance.accept(message) });
       this.queueBytes += data.length;
-      this.at = { sequence, digest: null, time };
+      this.position = { sequence, digest: null, time };
     }
     const last = this.queue.at(-1);
     if (last !== undefined && messages.length > 0) {
-      this.at = { ...this.at, digest: digestOf(last.data) };
-      this.unreadable = false;
-      this.stopped.over();
+      this.position = { ...this.position, digest: computeMessageDigest(last.data) };
+      this.isNextUnreadable = false;
+      this.stopped.clear();
     }
     this.options.wake();
   }
@@ -151,7 +151,7 @@ export class Subscriber {
    * Throws unless the message at the cursor is the one that was applied, or has expired without leaving a gap. A
    * truncated stream may have grown past the cursor again.
    */
-  private async compareIdentity(cursor: Cursor): Promise<void> {
+  private async verifyCursor(cursor: Cursor): Promise<void> {
     if (cursor.sequence === 0 || cursor.digest === null) return;
     const { stream } = this.options;
     const identity = await stream.identity(cursor.sequence);
@@ -169,26 +169,26 @@ export class Subscriber {
   }
 
   /** Reports a failure and waits until the next attempt is due. */
-  private async pause(error: unknown, signal: AbortSignal): Promise<void> {
-    let reason = stopReason(error, this.options.stream.name);
-    this.unreadable = error instanceof MessageFormatError;
+  private async handleFailure(error: unknown, signal: AbortSignal): Promise<void> {
+    let reason = getStopReason(error, this.options.stream.name);
+    this.isNextUnreadable = error instanceof MessageFormatError;
     if (reason === undefined) {
-      this.lost(String(error));
+      this.recordTransientFailure(String(error));
     } else {
-      const isBehind = error instanceof StreamGapError || error instanceof StreamReplacedError;
-      const obstacle = isBehind ? this.options.leftBehind?.(reason, hasLostEnd(error)) : undefined;
-      if (isBehind && obstacle !== undefined) reason = `${error.message}. ${obstacle}. ${WAITS}`;
+      const needsRecovery = error instanceof StreamGapError || error instanceof StreamReplacedError;
+      const obstacle = needsRecovery ? this.options.onStreamGap?.(reason, isTruncated(error)) : undefined;
+      if (needsRecovery && obstacle !== undefined) reason = `${error.message}. ${obstacle}. ${WRITES_QUEUED_NOTICE}`;
       const isNew = this.stopped.reason !== reason;
-      this.stopped.met(reason);
+      this.stopped.raise(reason);
       if (isNew) this.options.wake();
     }
     await this.options.clock.sleep(reason === undefined ? RETRY_MS : STOPPED_RETRY_MS, signal).catch(() => {});
   }
 
-  private lost(error: string): void {
+  private recordTransientFailure(error: string): void {
     const { stream, log } = this.options;
     if (stream.connected) this.failures++;
-    if (this.failures >= FAILURES_SAID) this.failing.met(`Cannot receive from the stream (retrying): ${error}`);
+    if (this.failures >= REPORT_AFTER_FAILURES) this.failing.raise(`Cannot receive from the stream (retrying): ${error}`);
     else log.debug("subscription lost", { stream: stream.name, error });
   }
 }
@@ -197,20 +197,20 @@ export class Subscriber {
 class StreamReplacedError extends Error {}
 
 /** Returns true if the stream has lost its tail, and false if its oldest messages have expired. */
-function hasLostEnd(error: StreamGapError | StreamReplacedError): boolean {
+function isTruncated(error: StreamGapError | StreamReplacedError): boolean {
   return error instanceof StreamReplacedError || error.first <= error.wanted;
 }
 
 /** Returns the reason for stopping the shard, or undefined if the error is transient. */
-function stopReason(error: unknown, stream: string): string | undefined {
+function getStopReason(error: unknown, stream: string): string | undefined {
   if (error instanceof StreamGapError || error instanceof StreamReplacedError) {
     const isReplaced = error instanceof StreamReplacedError;
-    const what = isReplaced ? "the stream lost data or was recreated" : "messages that this node needs are missing";
+    const cause = isReplaced ? "the stream lost data or was recreated" : "messages that this node needs are missing";
     // After a truncation, a clone would lack the changes that only this node has.
-    const help = hasLostEnd(error)
+    const remedy = isTruncated(error)
       ? "restart this node without that option."
       : "create a new copy with `marmot clone` on a healthy node.";
-    return `${error.message}: ${what}. ${WAITS} Running nodes recover from each other automatically. If this node runs with --no-heal, ${help}`;
+    return `${error.message}: ${cause}. ${WRITES_QUEUED_NOTICE} Running nodes recover from each other automatically. If this node runs with --no-heal, ${remedy}`;
   }
   if (error instanceof MessageFormatError) return `${stream}: ${error.message}`;
   if (error instanceof SubscriptionLostError || error instanceof BrokerUnreachableError) return undefined;
@@ -219,6 +219,6 @@ function stopReason(error: unknown, stream: string): string | undefined {
 }
 
 /** Computes the digest used in MessageIdentity: the first 16 bytes of the SHA-256 hash, in hex. */
-export function digestOf(data: Uint8Array): string {
+export function computeMessageDigest(data: Uint8Array): string {
   return createHash("sha256").update(data).digest("hex").slice(0, 32);
 }

@@ -1,14 +1,14 @@
 /** Determines and compares column affinities. See section 3.1 of https://www.sqlite.org/datatype3.html. */
 import { NO_AFFINITY } from "../../wire/change.ts";
 
-const TYPES: Readonly<Record<string, string>> = { [NO_AFFINITY]: "BLOB", T: "TEXT", N: "NUMERIC", R: "REAL" };
+const TYPE_BY_AFFINITY: Readonly<Record<string, string>> = { [NO_AFFINITY]: "BLOB", T: "TEXT", N: "NUMERIC", R: "REAL" };
 
 /**
  * Returns the affinity of a declared type as a letter from AFFINITIES. INTEGER is treated as NUMERIC, because they
  * differ only in CAST expressions.
  * @param strict True for a STRICT table, where ANY stores values unchanged. In other tables ANY is NUMERIC.
  */
-export function affinityOf(type: string, strict: boolean): string {
+export function determineAffinity(type: string, strict: boolean): string {
   if (/INT/i.test(type)) return "N";
   if (/CHAR|CLOB|TEXT/i.test(type)) return "T";
   if (/BLOB/i.test(type) || type === "" || (strict && /^ANY$/i.test(type))) return NO_AFFINITY;
@@ -16,8 +16,8 @@ export function affinityOf(type: string, strict: boolean): string {
 }
 
 /** Returns a column type that has the given affinity. */
-export function typeOf(affinity: string): string {
-  return TYPES[affinity]!;
+export function typeForAffinity(affinity: string): string {
+  return TYPE_BY_AFFINITY[affinity]!;
 }
 
 /**
@@ -30,8 +30,8 @@ export function typeOf(affinity: string): string {
  * @param origin The column's affinities at the origin in chronological order, or an empty string if they are unknown.
  * @param local The column's affinities on this node in chronological order.
  */
-export function hasFollowed(origin: string, here: string): boolean {
-  if (here.startsWith(origin)) return true;
-  if (origin.startsWith(here) && origin.length === here.length + 1) return false;
-  return here.includes(origin.at(-1)!);
+export function hasReachedAffinity(origin: string, local: string): boolean {
+  if (local.startsWith(origin)) return true;
+  if (origin.startsWith(local) && origin.length === local.length + 1) return false;
+  return local.includes(origin.at(-1)!);
 }

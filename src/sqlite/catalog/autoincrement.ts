@@ -9,40 +9,40 @@ import { skipQuoted } from "./sql_scanner.ts";
 import { id } from "../driver/quote.ts";
 import { PREFIX, schemaVersion } from "./introspect.ts";
 
-const WORD = " AUTOINCREMENT";
+const KEYWORD = " AUTOINCREMENT";
 
 /** Inserts AUTOINCREMENT into a CREATE TABLE statement. Returns undefined if no valid position is found. */
 export function withAutoincrement(sql: string): string | undefined {
-  const at = placeOf(sql);
-  return at === undefined ? undefined : sql.slice(0, at) + WORD + sql.slice(at);
+  const at = findKeywordPosition(sql);
+  return at === undefined ? undefined : sql.slice(0, at) + KEYWORD + sql.slice(at);
 }
 
-function placeOf(sql: string): number | undefined {
-  const words: { readonly text: string; readonly end: number }[] = [];
+function findKeywordPosition(sql: string): number | undefined {
+  const tokens: { readonly text: string; readonly end: number }[] = [];
   for (let i = 0; i < sql.length;) {
     const quoted = skipQuoted(sql, i);
     const isComment = sql.startsWith("--", i) || sql.startsWith("/*", i);
     const end = quoted > i ? quoted : i + (/^(\w+|\s+|.)/s.exec(sql.slice(i, i + 256))?.[0].length ?? 1);
     const text = quoted > i ? '"' : sql.slice(i, end).toUpperCase();
-    if (!isComment && text.trim() !== "") words.push({ text, end });
+    if (!isComment && text.trim() !== "") tokens.push({ text, end });
     i = end;
   }
-  const key = words.findIndex(({ text }, place) => text === "PRIMARY" && words[place + 1]?.text === "KEY");
+  const key = tokens.findIndex(({ text }, index) => text === "PRIMARY" && tokens[index + 1]?.text === "KEY");
   if (key < 0) return undefined;
-  const after = (place: number) => words[place]?.text;
+  const tokenAt = (index: number) => tokens[index]?.text;
   let last = key + 1;
   // In a table constraint such as PRIMARY KEY (id), the keyword goes inside the parentheses.
-  if (after(last + 1) === "(") return after(last + 3) === ")" ? words[last + 2]!.end : undefined;
-  if (after(last + 1) === "ASC") last++;
-  if (after(last + 1) === "ON" && after(last + 2) === "CONFLICT") last += 3;
-  return words[last]!.end;
+  if (tokenAt(last + 1) === "(") return tokenAt(last + 3) === ")" ? tokens[last + 2]!.end : undefined;
+  if (tokenAt(last + 1) === "ASC") last++;
+  if (tokenAt(last + 1) === "ON" && tokenAt(last + 2) === "CONFLICT") last += 3;
+  return tokens[last]!.end;
 }
 
 /**
  * Creates the table in an in-memory database and returns SQLite's description of it. Throws if the statement cannot run
  * in an empty database.
  */
-function describe(sql: string): { readonly columns: Row[]; readonly counts: boolean } {
+function describeTable(sql: string): { readonly columns: Row[]; readonly hasAutoincrement: boolean } {
   const db = openDatabase(":memory:");
   try {
     db.exec(sql);
@@ -50,8 +50,8 @@ function describe(sql: string): { readonly columns: Row[]; readonly counts: bool
       `SELECT l.name, l.wr, l.strict, c.* FROM pragma_table_list AS l, pragma_table_xinfo(l.name) AS c
         WHERE l.schema = 'main' AND l.name NOT LIKE 'sqlite_%' ORDER BY c.cid`,
     ).all();
-    const counts = db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
-    return { columns, counts };
+    const hasAutoincrement = db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+    return { columns, hasAutoincrement };
   } finally {
     db.close();
   }
@@ -63,12 +63,12 @@ function describe(sql: string): { readonly columns: Row[]; readonly counts: bool
  * @param beforeCommit Runs at the end of the same transaction.
  * @returns False if the table's SQL cannot be edited safely. In that case the database is unchanged.
  */
-export function addAutoincrement(db: Database, table: string, sql: string, also: () => void): boolean {
+export function addAutoincrement(db: Database, table: string, sql: string, beforeCommit: () => void): boolean {
   const edited = withAutoincrement(sql);
-  if (edited === undefined || !isSameBut(sql, edited)) return false;
+  if (edited === undefined || !differsOnlyInAutoincrement(sql, edited)) return false;
   transaction(db, "IMMEDIATE", () => {
-    const now = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)?.[0];
-    if (now !== sql) {
+    const currentSql = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)?.[0];
+    if (currentSql !== sql) {
       throw new Error(
         `Cannot add AUTOINCREMENT to table ${table}: its definition was changed concurrently. Try again.`,
       );
@@ -84,22 +84,22 @@ export function addAutoincrement(db: Database, table: string, sql: string, also:
     db.prepare("DELETE FROM main.sqlite_sequence WHERE name = ?").run(table);
     db.prepare(`INSERT INTO main.sqlite_sequence(name, seq) SELECT ?, coalesce(max(rowid), 0) FROM main.${id(table)}`)
       .run(table);
-    also();
+    beforeCommit();
   });
   return true;
 }
 
-function isSameBut(sql: string, edited: string): boolean {
+function differsOnlyInAutoincrement(sql: string, edited: string): boolean {
   try {
-    const [before, after] = [describe(sql), describe(edited)];
+    const [before, after] = [describeTable(sql), describeTable(edited)];
     const text = (rows: Row[]) => JSON.stringify(rows, (_, value) => typeof value === "bigint" ? String(value) : value);
-    return !before.counts && after.counts && text(before.columns) === text(after.columns);
+    return !before.hasAutoincrement && after.hasAutoincrement && text(before.columns) === text(after.columns);
   } catch {
     return false;
   }
 }
 
 /** Returns the first problem that an integrity check finds, or "ok". */
-export function integrityOf(db: Database): string {
+export function runIntegrityCheck(db: Database): string {
   return String(db.prepare("PRAGMA main.integrity_check(1)").get()![0]);
 }

@@ -5,15 +5,15 @@ import { id } from "../driver/quote.ts";
 import { PREFIX, readSchema } from "./introspect.ts";
 
 /** Counting stops at this many rows to keep the report fast. */
-const COUNTED = 1_000_000;
+const MAX_COUNTED_ROWS = 1_000_000;
 
 export function describeDatabase(db: Database, rowidTables: boolean) {
   const setting = (name: string) => String(db.prepare(`PRAGMA main.${name}`).get()?.[0]);
   const count = (name: string) => {
-    const rows = Number(db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(name)} LIMIT ${COUNTED})`).get()![0]);
-    return rows === COUNTED ? `${rows} or more` : rows;
+    const rows = Number(db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(name)} LIMIT ${MAX_COUNTED_ROWS})`).get()![0]);
+    return rows === MAX_COUNTED_ROWS ? `${rows} or more` : rows;
   };
-  const { tables, triggers, skipped, own } = readSchema(db, rowidTables);
+  const { tables, triggers, skipped, internalTables } = readSchema(db, rowidTables);
   return {
     journal: journalMode(db),
     encoding: setting("encoding"),
@@ -25,7 +25,7 @@ export function describeDatabase(db: Database, rowidTables: boolean) {
     tables: [...tables.values()].map((table) => ({
       name: table.name,
       rows: count(table.name),
-      columns: table.columns.map((column, place) => `${column} ${table.affinities[place]}`),
+      columns: table.columns.map((column, index) => `${column} ${table.affinities[index]}`),
       generated: table.generated,
       key: table.key,
       unique: table.uniques.map(({ name }) => name),
@@ -34,6 +34,6 @@ export function describeDatabase(db: Database, rowidTables: boolean) {
         .map(({ name }) => name),
     })),
     not_captured: skipped,
-    marmot: Object.fromEntries([...own.keys()].map((name) => [name, count(name)])),
+    marmot: Object.fromEntries([...internalTables.keys()].map((name) => [name, count(name)])),
   };
 }

@@ -6,9 +6,9 @@ import type { Table } from "./introspect.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
 /** The maximum number of values bound in one query. SQLite's limit is 32,766. */
-const LISTED = 30_000;
+const MAX_BOUND_VALUES = 30_000;
 /** If no index covers the search, only this many of the table's newest rows are scanned. */
-const UNINDEXED_ROWS = 200_000;
+const MAX_UNINDEXED_SCAN_ROWS = 200_000;
 
 export interface ForeignKey {
   /** The case-folded names of the child table (`from`) and the parent table (`to`). */
@@ -37,14 +37,14 @@ export function readForeignKeys(db: Database): ForeignKey[] {
 }
 
 /** Returns true if SQLite can use an index to search the table by these columns. */
-export function hasIndexOver(db: Database, { name, columns }: Table, places: readonly number[]): boolean {
-  const terms = places.map((place) => `t.${id(columns[place]!)}`).join(", ");
-  const nothing = places.map(() => "0").join(", ");
-  const sql = `EXPLAIN QUERY PLAN SELECT 1 FROM main.${id(name)} AS t WHERE (${terms}) IN (VALUES (${nothing}))`;
+export function hasIndexOn(db: Database, { name, columns }: Table, columnIndexes: readonly number[]): boolean {
+  const terms = columnIndexes.map((index) => `t.${id(columns[index]!)}`).join(", ");
+  const dummyValues = columnIndexes.map(() => "0").join(", ");
+  const sql = `EXPLAIN QUERY PLAN SELECT 1 FROM main.${id(name)} AS t WHERE (${terms}) IN (VALUES (${dummyValues}))`;
   return db.prepare(sql).all().some((row) => String(row[3]).startsWith("SEARCH t "));
 }
 
-interface Wanted {
+interface RowSearch {
   readonly table: Table;
   readonly columns: readonly number[];
   /** The tuples to search for. They must not contain NULL. */
@@ -57,32 +57,32 @@ interface Wanted {
 }
 
 /** Finds rows whose `columns` match one of the tuples in `values`. Returns each row's key and the matching tuple. */
-export function rowsWith(
+export function findRowsByValues(
   db: Database,
-  { table, columns, values, missing, isIndexed, limit }: Wanted,
+  { table, columns, values, missing, isIndexed, limit }: RowSearch,
   encoding: TextEncoding,
 ): { readonly key: SqlValue[]; readonly values: SqlValue[] }[] {
-  const named = ({ columns }: Table, places: readonly number[], as: string) =>
-    places.map((at) => `${as}.${id(columns[at]!)}`);
-  const terms = named(table, columns, "t");
-  const exact = exactColumns([...named(table, table.keyIndexes, "t"), ...terms]);
+  const qualifyColumns = ({ columns }: Table, columnIndexes: readonly number[], as: string) =>
+    columnIndexes.map((at) => `${as}.${id(columns[at]!)}`);
+  const terms = qualifyColumns(table, columns, "t");
+  const exact = exactColumns([...qualifyColumns(table, table.keyIndexes, "t"), ...terms]);
   const order = table.rowid === undefined
     ? table.key.map((column) => `${id(column)} DESC`).join(", ")
     : `${id(table.rowid)} DESC`;
   const rows = isIndexed
     ? `main.${id(table.name)}`
-    : `(SELECT * FROM main.${id(table.name)} ORDER BY ${order} LIMIT ${UNINDEXED_ROWS})`;
+    : `(SELECT * FROM main.${id(table.name)} ORDER BY ${order} LIMIT ${MAX_UNINDEXED_SCAN_ROWS})`;
   const isMissing = missing === undefined ? "" : `AND NOT EXISTS (SELECT 1 FROM main.${id(missing.table.name)} AS p
-      WHERE (${named(missing.table, missing.columns, "p").join(", ")}) = (${terms.join(", ")}))`;
+      WHERE (${qualifyColumns(missing.table, missing.columns, "p").join(", ")}) = (${terms.join(", ")}))`;
   const found: { key: SqlValue[]; values: SqlValue[] }[] = [];
-  const count = Math.floor(LISTED / columns.length);
-  for (let at = 0; at < values.length && found.length < limit; at += count) {
-    const some = values.slice(at, at + count);
-    const listed = some.map((row) => `(${row.map((value) => placeholder(value, encoding)).join(", ")})`);
+  const batchSize = Math.floor(MAX_BOUND_VALUES / columns.length);
+  for (let at = 0; at < values.length && found.length < limit; at += batchSize) {
+    const batch = values.slice(at, at + batchSize);
+    const listed = batch.map((row) => `(${row.map((value) => placeholder(value, encoding)).join(", ")})`);
     const sql = `SELECT ${exact} FROM ${rows} AS t WHERE (${terms.join(", ")}) IN (VALUES ${
       listed.join(", ")
     }) ${isMissing} ${LIMIT}`;
-    const bound = some.flat().map((value) => toDriver(value, encoding));
+    const bound = batch.flat().map((value) => toDriver(value, encoding));
     for (const row of db.prepare(sql).all(...bound, BigInt(limit - found.length))) {
       const read = readExact(row, 0, table.key.length + columns.length, encoding);
       found.push({ key: read.slice(0, table.key.length), values: read.slice(table.key.length) });

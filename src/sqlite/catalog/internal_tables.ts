@@ -7,9 +7,9 @@ import { PREFIX } from "./introspect.ts";
  * The version of the internal storage format. Increase it when an older Marmot could not read what this version writes.
  * Since version 3, the newest row of a change log may be a bookmark, and triggers log a marker for dropped columns.
  */
-export const FORMAT = 3;
+export const FORMAT_VERSION = 3;
 
-const TABLES: Record<string, string> = {
+const TABLE_DEFINITIONS: Record<string, string> = {
   /** Key-value metadata about this node, such as the format version, node ID and shard count. */
   node: "(name TEXT PRIMARY KEY, value) WITHOUT ROWID",
   /** Each shard's cursor, and the identity of the message at that position. */
@@ -63,28 +63,28 @@ const TABLES: Record<string, string> = {
     "(shard INTEGER, asker TEXT, table_name TEXT, row TEXT, origin TEXT, uniques TEXT, PRIMARY KEY (shard, asker, table_name, row)) WITHOUT ROWID",
 };
 
-export const OWN_TABLES: readonly string[] = Object.keys(TABLES).map((name) => PREFIX + name);
+export const INTERNAL_TABLES: readonly string[] = Object.keys(TABLE_DEFINITIONS).map((name) => PREFIX + name);
 /** The tables that exist in every supported format version. */
 export const CORE_TABLES = ["node", "cursors", "origins", "parts", "parked", "tables"].map((name) => PREFIX + name);
 
 export const NODE_TABLE = `"${PREFIX}node"`;
-export const CURSORS = `"${PREFIX}cursors"`;
-export const ORIGINS = `"${PREFIX}origins"`;
-export const PARTS = `"${PREFIX}parts"`;
-export const PARKED = `"${PREFIX}parked"`;
+export const CURSORS_TABLE = `"${PREFIX}cursors"`;
+export const ORIGINS_TABLE = `"${PREFIX}origins"`;
+export const PARTS_TABLE = `"${PREFIX}parts"`;
+export const PARKED_TABLE = `"${PREFIX}parked"`;
 export const TABLES_TABLE = `"${PREFIX}tables"`;
-export const COLUMNS = `"${PREFIX}columns"`;
-export const IDS = `"${PREFIX}ids"`;
-export const FINGERPRINTS = `"${PREFIX}fingerprints"`;
-export const CONFLICTS = `"${PREFIX}conflicts"`;
-export const ARRIVED = `"${PREFIX}arrived"`;
-export const SAMPLES = `"${PREFIX}samples"`;
-export const GAPS = `"${PREFIX}gaps"`;
-export const QUESTIONS = `"${PREFIX}questions"`;
-export const WORDS = `"${PREFIX}words"`;
+export const COLUMNS_TABLE = `"${PREFIX}columns"`;
+export const IDS_TABLE = `"${PREFIX}ids"`;
+export const FINGERPRINTS_TABLE = `"${PREFIX}fingerprints"`;
+export const CONFLICTS_TABLE = `"${PREFIX}conflicts"`;
+export const CHANGE_FEED_TABLE = `"${PREFIX}arrived"`;
+export const SAMPLES_TABLE = `"${PREFIX}samples"`;
+export const GAPS_TABLE = `"${PREFIX}gaps"`;
+export const REPAIR_REQUESTS_TABLE = `"${PREFIX}questions"`;
+export const LAST_WRITES_TABLE = `"${PREFIX}words"`;
 
 /** Columns that are missing from tables created by older Marmot versions. */
-const ADDED: readonly (readonly [table: string, column: string, type: string])[] = [
+const ADDED_COLUMNS: readonly (readonly [table: string, column: string, type: string])[] = [
   ["parked", "pending", "INTEGER"],
   ["tables", "home", "TEXT"],
   ["columns", "filled_to", "INTEGER"],
@@ -93,8 +93,8 @@ const ADDED: readonly (readonly [table: string, column: string, type: string])[]
 ];
 
 /** Upgrades the existing internal tables by adding any missing columns. */
-export function addOwnColumns(db: Database): void {
-  for (const [name, column, type] of ADDED) {
+export function upgradeInternalTables(db: Database): void {
+  for (const [name, column, type] of ADDED_COLUMNS) {
     const columns = db.prepare(`SELECT name FROM pragma_table_info('${PREFIX}${name}', 'main')`).all().flat();
     if (columns.length === 0 || columns.includes(column)) continue;
     db.exec(`ALTER TABLE main."${PREFIX}${name}" ADD COLUMN ${column} ${type}`);
@@ -102,10 +102,10 @@ export function addOwnColumns(db: Database): void {
 }
 
 /** Creates missing internal tables and columns. `existing` is keyed by the case-folded names of the existing tables. */
-export function createOwnTables(db: Database, own: ReadonlyMap<string, unknown>): void {
-  addOwnColumns(db);
-  for (const [name, columns] of Object.entries(TABLES)) {
-    if (own.has(fold(PREFIX + name))) continue;
+export function createInternalTables(db: Database, existing: ReadonlyMap<string, unknown>): void {
+  upgradeInternalTables(db);
+  for (const [name, columns] of Object.entries(TABLE_DEFINITIONS)) {
+    if (existing.has(fold(PREFIX + name))) continue;
     db.exec(`CREATE TABLE "${PREFIX}${name}"${columns}`);
     if (name !== "parked") continue;
     db.exec(`CREATE INDEX "${PREFIX}parked_order" ON "${PREFIX}parked"(table_name)`);
@@ -113,12 +113,12 @@ export function createOwnTables(db: Database, own: ReadonlyMap<string, unknown>)
   }
 }
 
-export function readFact(db: Database, name: string): string | undefined {
+export function readMetadata(db: Database, name: string): string | undefined {
   const row = db.prepare(`SELECT value FROM ${NODE_TABLE} WHERE name = ?`).get(name);
   return row === undefined ? undefined : String(row[0]);
 }
 
-export function writeFact(db: Database, name: string, value: string): void {
+export function writeMetadata(db: Database, name: string, value: string): void {
   // Some callers write outside a transaction, which would otherwise provide this protection.
   const release = db.walGuard?.protect();
   try {
@@ -130,39 +130,39 @@ export function writeFact(db: Database, name: string, value: string): void {
 }
 
 /** Returns true if the database belongs to a node or did in the past. */
-export function hasOwnTables(db: Database): boolean {
+export function hasInternalTables(db: Database): boolean {
   return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}node`) !== undefined;
 }
 
 /** Returns the SQL of the application's schema objects as one string, for detecting schema changes. */
-export function textOfSchema(db: Database): string {
+export function readSchemaText(db: Database): string {
   const objects = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE name NOT GLOB ? ORDER BY name");
   return objects.all(`${PREFIX}*`).join("\n");
 }
 
 /** Metadata key for the time of the last successful restore test. */
-export const RESTORED = "restored";
+export const LAST_RESTORE_TEST_KEY = "restored";
 /** Metadata key for the cluster restores that started on this node. See metadata/restore_barriers.ts. */
-export const RESTORES = "restores";
+export const LOCAL_RESTORES_KEY = "restores";
 /** Metadata key for the local entries that predate cluster restores started on other nodes. */
-export const BEFORE_RESTORES = "before restores";
+export const BEFORE_RESTORES_KEY = "before restores";
 /** Metadata key for the stream positions of all cluster restores applied here. Clones keep this value. */
-export const PASSED_RESTORES = "passed restores";
+export const PASSED_RESTORES_KEY = "passed restores";
 
 /** Removes node-specific state from a clone so that it can become a new node. The cluster's layout is kept. */
-export function forgetIdentity(db: Database): void {
-  const own = ["id", "lane", RESTORED, RESTORES, BEFORE_RESTORES].map((name) => `'${name}'`);
-  db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${own.join(", ")})`);
+export function clearNodeIdentity(db: Database): void {
+  const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY].map((name) => `'${name}'`);
+  db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${identityKeys.join(", ")})`);
   // The new node has no change feed consumers yet. Databases from older Marmot versions lack this table.
-  const isThere = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}arrived`) !== undefined;
-  if (isThere) db.exec(`DELETE FROM ${ARRIVED}`);
+  const hasChangeFeed = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}arrived`) !== undefined;
+  if (hasChangeFeed) db.exec(`DELETE FROM ${CHANGE_FEED_TABLE}`);
 }
 
 /** Drops all of Marmot's triggers and tables, and returns their names. */
-export function removeAll(db: Database): string[] {
-  const mine = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
+export function dropInternalObjects(db: Database): string[] {
+  const isInternal = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
   const objects = db.prepare(
-    `SELECT type, name FROM main.sqlite_schema WHERE type IN ('trigger', 'table') AND ${mine} ORDER BY type DESC, name`,
+    `SELECT type, name FROM main.sqlite_schema WHERE type IN ('trigger', 'table') AND ${isInternal} ORDER BY type DESC, name`,
   ).all();
   for (const [type, name] of objects) db.exec(`DROP ${type === "trigger" ? "TRIGGER" : "TABLE"} ${id(String(name))}`);
   return objects.map(([, name]) => String(name));

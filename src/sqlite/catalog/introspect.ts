@@ -2,10 +2,10 @@
 import { createHash } from "node:crypto";
 import { NO_AFFINITY } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
-import { affinityOf } from "./affinity.ts";
+import { determineAffinity } from "./affinity.ts";
 import { sqliteProblem } from "../driver/connection.ts";
-import { generatedExpressions, readIndexSql, withoutComments } from "./sql_scanner.ts";
-import { fold, id, text } from "../driver/quote.ts";
+import { parseGeneratedExpressions, parseIndexSql, stripComments } from "./sql_scanner.ts";
+import { fold, id, quoteString } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
 
 /** The name prefix of every object that Marmot adds to a database. */
@@ -21,7 +21,7 @@ export interface UniqueTerm {
 }
 
 /** A UNIQUE constraint or index other than the primary key. */
-export interface Unique {
+export interface UniqueConstraint {
   readonly name: string;
   readonly terms: readonly UniqueTerm[];
   /** The condition of a partial index. */
@@ -39,7 +39,7 @@ export interface Table {
   /** SQL for each column's default. It is "NULL" if there is no default or it calls an application-defined function. */
   readonly defaults: readonly string[];
   /** SQL for each column's substitute value, or null if the column must not be given one. See `zeroValueSql`. */
-  readonly zeros: readonly (string | null)[];
+  readonly zeroValues: readonly (string | null)[];
   /** The primary key columns in key order, or the rowid for a table without a primary key (--rowid-tables). */
   readonly key: readonly string[];
   /**
@@ -54,9 +54,9 @@ export interface Table {
   readonly rowid: string | undefined;
   /** True if the key can contain NULL. SQLite allows this except for WITHOUT ROWID tables and INTEGER PRIMARY KEY. */
   readonly nullableKey: boolean;
-  readonly uniques: readonly Unique[];
+  readonly uniques: readonly UniqueConstraint[];
   /** The columns of UNIQUE constraints, which cannot be dropped. Columns of separately created indexes are omitted. */
-  readonly constrained: readonly string[];
+  readonly uniqueConstraintColumns: readonly string[];
   /** True for an INTEGER PRIMARY KEY, whose values SQLite can assign. */
   readonly assignedKey: boolean;
   /**
@@ -99,18 +99,18 @@ export interface Schema {
   /** Case-folded view names. */
   readonly views: ReadonlySet<string>;
   /** The columns of Marmot's internal tables, by case-folded table name. */
-  readonly own: ReadonlyMap<string, readonly string[]>;
+  readonly internalTables: ReadonlyMap<string, readonly string[]>;
 }
 
-const versions = new WeakMap<Database, Statement>();
+const versionStatements = new WeakMap<Database, Statement>();
 
 /**
  * Returns `PRAGMA schema_version`, which increases with every schema change by any connection. The statement is cached
  * because it runs in every transaction.
  */
 export function schemaVersion(db: Database): number {
-  let statement = versions.get(db);
-  if (statement === undefined) versions.set(db, statement = db.prepare("PRAGMA main.schema_version"));
+  let statement = versionStatements.get(db);
+  if (statement === undefined) versionStatements.set(db, statement = db.prepare("PRAGMA main.schema_version"));
   return Number(statement.get()![0]);
 }
 
@@ -119,7 +119,7 @@ interface ColumnRow {
   type: string;
   notNull: boolean;
   defaultSql: string | null;
-  keyPlace: number;
+  keyPosition: number;
   hidden: number;
 }
 
@@ -143,7 +143,7 @@ interface IndexRow {
 
 /** Reads the whole schema with a few queries that each cover all tables. */
 export function readSchema(db: Database, rowidTables: boolean): Schema {
-  const sqlOf = new Map<string, string>();
+  const definitions = new Map<string, string>();
   const triggers: Trigger[] = [];
   const views = new Set<string>();
   const objects = db.prepare("SELECT type, name, tbl_name, sql, rowid FROM main.sqlite_schema ORDER BY rowid").all();
@@ -153,39 +153,39 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
     } else if (type === "view") {
       views.add(fold(String(name)));
     } else if (sql !== null) {
-      sqlOf.set(`${type} ${fold(String(name))}`, String(sql));
+      definitions.set(`${type} ${fold(String(name))}`, String(sql));
     }
   }
   const tables = new Map<string, Table>();
   const skipped: SkippedTable[] = [];
-  const own = new Map<string, string[]>();
+  const internalTables = new Map<string, string[]>();
   const rows = readTables(db);
-  const strange = strangeTables(db, rows, sqlOf);
+  const unknownModuleTables = findUnknownModuleTables(db, rows, definitions);
   for (const row of rows) {
     if (fold(row.name).startsWith(PREFIX)) {
-      own.set(fold(row.name), row.columns.map((column) => column.name));
+      internalTables.set(fold(row.name), row.columns.map((column) => column.name));
       continue;
     }
-    const reason = whyNotCaptured(row, rowidTables, strange);
+    const reason = findSkipReason(row, rowidTables, unknownModuleTables);
     if (reason !== undefined) {
       skipped.push({ name: row.name, reason, ...(row.type === "shadow" ? { isShadow: true } : {}) });
-    } else tables.set(fold(row.name), describe(db, row, sqlOf));
+    } else tables.set(fold(row.name), describeTable(db, row, definitions));
   }
   const encoding = String(db.prepare("PRAGMA main.encoding").get()![0]) as TextEncoding;
-  return { encoding, tables, skipped, triggers, views, own };
+  return { encoding, tables, skipped, triggers, views, internalTables };
 }
 
-function whyNotCaptured(row: TableRow, rowidTables: boolean, strange: readonly TableRow[]): string | undefined {
+function findSkipReason(row: TableRow, rowidTables: boolean, unknownModuleTables: readonly TableRow[]): string | undefined {
   if (row.type === "virtual") {
     return "it is a virtual table; triggers or the application must maintain its content on each node";
   }
   if (row.type === "shadow") return "it is a shadow table of a virtual table";
-  const owner = strange.find(({ name }) => fold(row.name).startsWith(`${fold(name)}_`));
+  const owner = unknownModuleTables.find(({ name }) => fold(row.name).startsWith(`${fold(name)}_`));
   if (owner !== undefined) return `it may be a shadow table of ${owner.name}, a virtual table with an unknown module`;
   const key = row.indexes.find(({ origin }) => origin === "pk")?.terms.map(({ cid }) => cid) ?? [];
   if (new Set(key).size < key.length) return "its primary key contains the same column twice";
   if (row.columns.length > MAX_COLUMNS) return `it has more than ${MAX_COLUMNS} columns`;
-  if (row.columns.some((column) => column.keyPlace > 0)) return undefined;
+  if (row.columns.some((column) => column.keyPosition > 0)) return undefined;
   if (rowidTables && rowidName(row) === undefined) {
     return "it has no primary key, and its column names hide all rowid aliases";
   }
@@ -194,16 +194,16 @@ function whyNotCaptured(row: TableRow, rowidTables: boolean, strange: readonly T
     "can then overwrite each other)";
 }
 
-const MODULE =
+const MODULE_PATTERN =
   /^CREATE\s+VIRTUAL\s+TABLE\s+(?:(["'`])(?:(?!\1).|\1\1)*\1|\[[^\]]*\]|[^\s"'`[]+)\s+USING\s+["'`[]?([^\s"'`\](,;]+)/is;
 
 /** Finds virtual tables whose module only the application has. SQLite cannot identify their shadow tables. */
-function strangeTables(db: Database, rows: readonly TableRow[], sqlOf: Map<string, string>): TableRow[] {
+function findUnknownModuleTables(db: Database, rows: readonly TableRow[], definitions: Map<string, string>): TableRow[] {
   const virtual = rows.filter(({ type }) => type === "virtual");
   if (virtual.length === 0) return [];
   const modules = new Set(db.prepare("SELECT name FROM pragma_module_list").all().map(([name]) => fold(String(name))));
   return virtual.filter(({ name }) => {
-    const module = MODULE.exec(withoutComments(sqlOf.get(`table ${fold(name)}`) ?? ""))?.[2];
+    const module = MODULE_PATTERN.exec(stripComments(definitions.get(`table ${fold(name)}`) ?? ""))?.[2];
     return module === undefined || !modules.has(fold(module));
   });
 }
@@ -233,7 +233,7 @@ function readTables(db: Database): TableRow[] {
       type: String(type),
       notNull: Number(notNull) === 1,
       defaultSql: dflt === null ? null : String(dflt),
-      keyPlace: Number(pk),
+      keyPosition: Number(pk),
       hidden: Number(hidden),
     });
   }
@@ -259,7 +259,7 @@ function readTables(db: Database): TableRow[] {
     if (known === undefined) children.set(parent!, [child!]);
     else known.push(child!);
   }
-  for (const row of rows.values()) row.cascadesToItself = isInCircle(fold(row.name), children);
+  for (const row of rows.values()) row.cascadesToItself = isInCascadeCycle(fold(row.name), children);
   return [...rows.values()];
 }
 
@@ -267,7 +267,7 @@ function readTables(db: Database): TableRow[] {
  * Returns true if deleting a row of `table` can cascade back to the same table.
  * @param children Maps each table to the tables that reference it with ON DELETE CASCADE.
  */
-function isInCircle(table: string, children: ReadonlyMap<string, readonly string[]>): boolean {
+function isInCascadeCycle(table: string, children: ReadonlyMap<string, readonly string[]>): boolean {
   // Iteration over a Set also visits the elements that are added during the iteration.
   const reached = new Set(children.get(table));
   for (const from of reached) for (const to of children.get(from) ?? []) reached.add(to);
@@ -277,31 +277,31 @@ function isInCircle(table: string, children: ReadonlyMap<string, readonly string
 /** Matches a COLLATE inside a PRIMARY KEY clause, which can differ from the column's own collation. */
 const KEY_COLLATION = /\bPRIMARY\s+KEY\s*\((?:"(?:[^"]|"")*"|[^()])*\bCOLLATE\b/i;
 
-function describe(db: Database, row: TableRow, sqlOf: Map<string, string>): Table {
-  const travelling = row.columns.filter((column) => column.hidden === 0);
-  const keyColumns = travelling.filter((column) => column.keyPlace > 0).sort((a, b) => a.keyPlace - b.keyPlace);
+function describeTable(db: Database, row: TableRow, definitions: Map<string, string>): Table {
+  const replicated = row.columns.filter((column) => column.hidden === 0);
+  const keyColumns = replicated.filter((column) => column.keyPosition > 0).sort((a, b) => a.keyPosition - b.keyPosition);
   const byRowid = keyColumns.length === 0;
   const rowid = row.withoutRowid ? undefined : rowidName(row);
   const key = byRowid ? [rowid!] : keyColumns.map((column) => column.name);
-  const columns = byRowid ? [key[0]!, ...travelling.map((c) => c.name)] : travelling.map((c) => c.name);
-  const defaults = travelling.map((column) => knownHere(db, defaultOf(column.defaultSql)));
+  const columns = byRowid ? [key[0]!, ...replicated.map((c) => c.name)] : replicated.map((c) => c.name);
+  const defaults = replicated.map((column) => compilableOrNull(db, defaultExpression(column.defaultSql)));
   const keyIndex = row.indexes.find((index) => index.origin === "pk");
   const assignedKey = !byRowid && keyIndex === undefined && !row.withoutRowid;
-  const collations = key.map((_, place) => keyIndex?.terms[place]?.collation ?? "BINARY");
-  const all = row.indexes.filter((index) => index.origin !== "pk").map((index) => describeUnique(index, sqlOf));
-  const uniques = all.filter((unique) => !holdsKey(unique, key, collations));
-  const sql = sqlOf.get(`table ${fold(row.name)}`) ?? "";
-  const plain = withoutComments(sql);
-  const isUnique = uniqueColumns(uniques, new Set(columns.map(id)), plain);
-  const affinities = travelling.map(({ type }) => affinityOf(type, row.strict)).join("");
-  const zeros = travelling.map((column, place) => isUnique(column.name) ? null : zeroOf(column, affinities[place]!));
+  const collations = key.map((_, i) => keyIndex?.terms[i]?.collation ?? "BINARY");
+  const allUniques = row.indexes.filter((index) => index.origin !== "pk").map((index) => describeUnique(index, definitions));
+  const uniques = allUniques.filter((unique) => !includesPrimaryKey(unique, key, collations));
+  const sql = definitions.get(`table ${fold(row.name)}`) ?? "";
+  const plain = stripComments(sql);
+  const isUnique = createUniqueColumnTest(uniques, new Set(columns.map(id)), plain);
+  const affinities = replicated.map(({ type }) => determineAffinity(type, row.strict)).join("");
+  const zeroValues = replicated.map((column, i) => isUnique(column.name) ? null : zeroValueSql(column, affinities[i]!));
   return {
     name: row.name,
     columns,
     affinities: byRowid ? `N${affinities}` : affinities,
     generated: row.columns.filter((column) => column.hidden !== 0).map((column) => column.name),
     defaults: byRowid ? ["NULL", ...defaults] : defaults,
-    zeros: byRowid ? [null, ...zeros] : zeros,
+    zeroValues: byRowid ? [null, ...zeroValues] : zeroValues,
     key,
     keyCollates: collations.map((collation) => KEY_COLLATION.test(plain) ? ` COLLATE ${id(collation)}` : ""),
     keyIndexes: key.map((name) => columns.indexOf(name)),
@@ -309,7 +309,7 @@ function describe(db: Database, row: TableRow, sqlOf: Map<string, string>): Tabl
     rowid,
     nullableKey: !byRowid && !assignedKey && !row.withoutRowid && keyColumns.some((column) => !column.notNull),
     uniques,
-    constrained: row.indexes.filter(({ origin }) => origin === "u").flatMap(({ terms }) =>
+    uniqueConstraintColumns: row.indexes.filter(({ origin }) => origin === "u").flatMap(({ terms }) =>
       terms.flatMap(({ column }) => column ?? [])
     ),
     assignedKey,
@@ -317,30 +317,30 @@ function describe(db: Database, row: TableRow, sqlOf: Map<string, string>): Tabl
     cascadesToItself: row.cascadesToItself,
     conflictClause: /\bON\s+CONFLICT\b/i.test(plain),
     sql,
-    fingerprint: fingerprint(key, collations, all),
+    fingerprint: fingerprint(key, collations, allUniques),
   };
 }
 
 function cascadesOnUpdate({ cascades }: TableRow, key: readonly string[], sql: string): Table["cascadesOnUpdate"] {
   if (cascades.length === 0) return "none";
   const columns = key.map(fold);
-  const isOfKey = cascades.every((to) => to === null || columns.includes(to)) && !KEY_COLLATION.test(sql);
-  return isOfKey ? "of the key" : "any";
+  const referencesOnlyKey = cascades.every((to) => to === null || columns.includes(to)) && !KEY_COLLATION.test(sql);
+  return referencesOnlyKey ? "of the key" : "any";
 }
 
 /**
  * Converts a DEFAULT clause to an expression. In a DEFAULT, a lone identifier is a string whether or not it is quoted.
  * Anywhere else it would refer to a column.
  */
-function defaultOf(sql: string | null): string {
+function defaultExpression(sql: string | null): string {
   if (sql === null) return "NULL";
   const name = /^(?:"((?:[^"]|"")*)"|`((?:[^`]|``)*)`|\[([^\]]*)\]|([A-Za-z_]\w*))$/.exec(sql);
-  if (name === null || (name[4] !== undefined && DEFAULT_WORDS.test(name[4]))) return sql;
-  return text(name[1]?.replaceAll('""', '"') ?? name[2]?.replaceAll("``", "`") ?? name[3] ?? name[4]!);
+  if (name === null || (name[4] !== undefined && DEFAULT_KEYWORDS.test(name[4]))) return sql;
+  return quoteString(name[1]?.replaceAll('""', '"') ?? name[2]?.replaceAll("``", "`") ?? name[3] ?? name[4]!);
 }
 
 /** Returns the expression, or "NULL" if it does not compile because it calls an application-defined function. */
-function knownHere(db: Database, sql: string): string {
+function compilableOrNull(db: Database, sql: string): string {
   if (!sql.includes("(")) return sql;
   try {
     db.prepare(`SELECT (${sql})`);
@@ -351,20 +351,20 @@ function knownHere(db: Database, sql: string): string {
   }
 }
 
-const DEFAULT_WORDS = /^(NULL|TRUE|FALSE|CURRENT_TIME|CURRENT_DATE|CURRENT_TIMESTAMP)$/i;
+const DEFAULT_KEYWORDS = /^(NULL|TRUE|FALSE|CURRENT_TIME|CURRENT_DATE|CURRENT_TIMESTAMP)$/i;
 
 /**
  * Returns a predicate that tests whether a UNIQUE value depends on a column, directly or through an expression.
  * Expressions are searched by substring, so the predicate can return false positives.
  */
-function uniqueColumns(
-  uniques: readonly Unique[],
+function createUniqueColumnTest(
+  uniques: readonly UniqueConstraint[],
   stored: ReadonlySet<string>,
   sql: string,
 ): (column: string) => boolean {
   const terms = uniques.flatMap((unique) => unique.terms.map((term) => term.sql));
   const computed = terms.filter((term) => !stored.has(term));
-  if (computed.length > 0) computed.push(...generatedExpressions(sql));
+  if (computed.length > 0) computed.push(...parseGeneratedExpressions(sql));
   const text = fold(computed.join("\n"));
   return (column) =>
     terms.includes(id(column)) || [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)));
@@ -375,8 +375,8 @@ function uniqueColumns(
  * null if the column has a default or is part of the primary key. Key and UNIQUE columns get no substitute because rows
  * with the same value would displace each other.
  */
-function zeroOf({ notNull, defaultSql, keyPlace }: ColumnRow, affinity: string): string | null {
-  if (defaultSql !== null || keyPlace > 0) return null;
+function zeroValueSql({ notNull, defaultSql, keyPosition }: ColumnRow, affinity: string): string | null {
+  if (defaultSql !== null || keyPosition > 0) return null;
   if (!notNull) return "NULL";
   if (affinity === "T") return "''";
   return affinity === NO_AFFINITY ? "x''" : "0";
@@ -388,21 +388,21 @@ function rowidName(row: TableRow): string | undefined {
   return ["rowid", "_rowid_", "oid"].find((name) => !taken.has(name));
 }
 
-function describeUnique(index: IndexRow, sqlOf: Map<string, string>): Unique {
-  const sql = sqlOf.get(`index ${fold(index.name)}`);
-  const parts = sql === undefined ? { terms: [], where: null } : readIndexSql(sql);
-  const terms = index.terms.map((term, place) => ({
-    sql: term.column === null ? (term.cid === -1 ? "rowid" : `(${parts.terms[place]})`) : id(term.column),
+function describeUnique(index: IndexRow, definitions: Map<string, string>): UniqueConstraint {
+  const sql = definitions.get(`index ${fold(index.name)}`);
+  const parts = sql === undefined ? { terms: [], where: null } : parseIndexSql(sql);
+  const terms = index.terms.map((term, i) => ({
+    sql: term.column === null ? (term.cid === -1 ? "rowid" : `(${parts.terms[i]})`) : id(term.column),
     collation: term.collation,
   }));
   return { name: index.name, terms, where: parts.where };
 }
 
 /** Returns true if a UNIQUE constraint includes the whole primary key, so it can never displace a different row. */
-function holdsKey({ terms }: Unique, key: readonly string[], collations: readonly string[]): boolean {
-  return key.every((column, place) =>
+function includesPrimaryKey({ terms }: UniqueConstraint, key: readonly string[], collations: readonly string[]): boolean {
+  return key.every((column, i) =>
     terms.some(({ sql, collation }) =>
-      sql === id(column) && [fold(collations[place]!), "binary"].includes(fold(collation))
+      sql === id(column) && [fold(collations[i]!), "binary"].includes(fold(collation))
     )
   );
 }
@@ -411,14 +411,14 @@ function holdsKey({ terms }: Unique, key: readonly string[], collations: readonl
  * Hashes the primary key and UNIQUE constraints to 16 hexadecimal digits of SHA-256. Nodes with the same fingerprint
  * agree on which rows are identical and which rows displace each other.
  */
-function fingerprint(key: readonly string[], collations: readonly string[], uniques: readonly Unique[]): string {
+function fingerprint(key: readonly string[], collations: readonly string[], uniques: readonly UniqueConstraint[]): string {
   const ordered = uniques.map(constraintName).sort();
   const all = JSON.stringify([key.map(fold), collations.map(fold), [...new Set(ordered)]]);
   return createHash("sha256").update(all).digest("hex").slice(0, 16);
 }
 
 /** Returns a canonical form of a UNIQUE constraint that does not depend on its name and is the same on every node. */
-export function constraintName({ terms, where }: Unique): string {
+export function constraintName({ terms, where }: UniqueConstraint): string {
   const plain = (sql: string) => fold(sql).replace(/\s+/g, " ");
   const set = terms.map((term) => [plain(term.sql), fold(term.collation)]);
   return JSON.stringify([set, where === null ? null : plain(where)]);

@@ -7,34 +7,34 @@ export interface IndexParts {
 }
 
 /** The number of characters searched for AS and its opening parenthesis. */
-const AS_CHARS = 40;
+const AS_LOOKAHEAD_CHARS = 40;
 
 /**
  * Extracts the terms and the WHERE clause of an index.
  * @param text A CREATE INDEX statement from sqlite_schema, which is known to be valid.
  */
-export function readIndexSql(text: string): IndexParts {
-  const sql = withoutComments(text);
-  const open = scan(sql, 0, (char) => char === "(");
+export function parseIndexSql(text: string): IndexParts {
+  const sql = stripComments(text);
+  const open = findTopLevel(sql, 0, (char) => char === "(");
   const terms: string[] = [];
   let from = open + 1;
   for (;;) {
-    const end = scan(sql, from, (char) => char === "," || char === ")");
+    const end = findTopLevel(sql, from, (char) => char === "," || char === ")");
     terms.push(sql.slice(from, end).trim().replace(/\s+(ASC|DESC)$/i, ""));
-    if (sql[end] === ")") return { terms, where: readWhere(sql.slice(end + 1)) };
+    if (sql[end] === ")") return { terms, where: parseWhere(sql.slice(end + 1)) };
     from = end + 1;
   }
 }
 
 /** Returns the expressions of a table's generated columns, as written in its CREATE TABLE statement. */
-export function generatedExpressions(sql: string): string[] {
+export function parseGeneratedExpressions(sql: string): string[] {
   const found: string[] = [];
   for (let i = 0; i < sql.length;) {
     const skipped = skipQuoted(sql, i);
-    const as = skipped > i ? null : /^AS\s*\(/i.exec(sql.slice(i, i + AS_CHARS));
+    const as = skipped > i ? null : /^AS\s*\(/i.exec(sql.slice(i, i + AS_LOOKAHEAD_CHARS));
     if (as !== null && !/\w/.test(sql[i - 1] ?? "")) {
       const open = i + as[0].length;
-      found.push(sql.slice(open, scan(sql, open, (char) => char === ")")));
+      found.push(sql.slice(open, findTopLevel(sql, open, (char) => char === ")")));
     }
     i = Math.max(skipped, i + 1);
   }
@@ -42,7 +42,7 @@ export function generatedExpressions(sql: string): string[] {
 }
 
 /** Replaces each comment with a space. A trailing comment would otherwise swallow any SQL that is appended. */
-export function withoutComments(sql: string): string {
+export function stripComments(sql: string): string {
   let plain = "";
   for (let i = 0; i < sql.length;) {
     const end = Math.max(i + 1, skipQuoted(sql, i));
@@ -52,7 +52,7 @@ export function withoutComments(sql: string): string {
   return plain;
 }
 
-function readWhere(rest: string): string | null {
+function parseWhere(rest: string): string | null {
   const match = /^\s*WHERE([\s\S]*)$/i.exec(rest);
   return match ? match[1]!.trim().replace(/;$/, "") : null;
 }
@@ -61,14 +61,14 @@ function readWhere(rest: string): string | null {
  * Returns the position of the first character at or after `start` that satisfies `matches` and is outside quotes,
  * comments and parentheses. Throws if there is none.
  */
-export function scan(sql: string, start: number, wanted: (char: string) => boolean): number {
+export function findTopLevel(sql: string, start: number, matches: (char: string) => boolean): number {
   let depth = 0;
   for (let i = start; i < sql.length; i++) {
     const char = sql[i]!;
     const skipped = skipQuoted(sql, i);
     if (skipped > i) {
       i = skipped - 1;
-    } else if (depth === 0 && wanted(char)) {
+    } else if (depth === 0 && matches(char)) {
       return i;
     } else if (char === "(") {
       depth++;
@@ -79,20 +79,20 @@ export function scan(sql: string, start: number, wanted: (char: string) => boole
   throw new Error(`Cannot parse SQL: unexpected end of input in ${sql}`);
 }
 
-const CLOSING: Record<string, string> = { "'": "'", '"': '"', "`": "`", "[": "]" };
+const CLOSING_QUOTES: Record<string, string> = { "'": "'", '"': '"', "`": "`", "[": "]" };
 
 /** Returns the position after the quoted token or comment that starts at `i`, or `i` if none starts there. */
 export function skipQuoted(sql: string, i: number): number {
-  if (sql.startsWith("--", i)) return endOf(sql, "\n", i);
-  if (sql.startsWith("/*", i)) return endOf(sql, "*/", i + 2);
-  const closing = CLOSING[sql[i]!];
+  if (sql.startsWith("--", i)) return skipPast(sql, "\n", i);
+  if (sql.startsWith("/*", i)) return skipPast(sql, "*/", i + 2);
+  const closing = CLOSING_QUOTES[sql[i]!];
   if (closing === undefined) return i;
-  let end = endOf(sql, closing, i + 1);
-  while (closing !== "]" && sql[end] === closing) end = endOf(sql, closing, end + 1);
+  let end = skipPast(sql, closing, i + 1);
+  while (closing !== "]" && sql[end] === closing) end = skipPast(sql, closing, end + 1);
   return end;
 }
 
-function endOf(sql: string, closing: string, from: number): number {
+function skipPast(sql: string, closing: string, from: number): number {
   const at = sql.indexOf(closing, from);
   return at < 0 ? sql.length : at + closing.length;
 }

@@ -1,14 +1,14 @@
 /** Reads a table's change log and deletes its entries once they are acknowledged. */
-import { bytesOf, type Change, type Op, OP_DELETE, OP_INSERT, type TableShape } from "../../wire/change.ts";
+import { estimateBytes, type Change, type Op, OP_DELETE, OP_INSERT, type TableShape } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
-import { type AroundSnapshot, EntryReader, type StoredEntry } from "./entry_reader.ts";
+import { type ReadRunner, EntryReader, type StoredEntry } from "./entry_reader.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { COLUMNS } from "../catalog/internal_tables.ts";
+import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import type { StreamedBlobs } from "./streamed_blobs.ts";
-import { logName, tableOfLog, valueColumn } from "./triggers.ts";
+import { logName, parseLogName, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
 
 /**
@@ -16,24 +16,24 @@ import type { TextEncoding } from "../driver/values.ts";
  * chunks grow until they reach MAX_CHUNK_ROWS or about TARGET_CHUNK_BYTES.
  */
 const FIRST_CHUNK_ROWS = 16;
-const CHUNK_ROWS = 512;
-const CHUNK_BYTES = 512 * 1024;
+const MAX_CHUNK_ROWS = 512;
+const TARGET_CHUNK_BYTES = 512 * 1024;
 /**
  * If runs of consecutive entries are shorter than this on average, one list is deleted instead of one range per run.
  */
-const LEAST_RUN = 4;
+const MIN_AVERAGE_RUN_LENGTH = 4;
 /** Stamps are compared by their sum. Discarding this many low bits lets MAX_SUMMED_STAMPS add up without overflow. */
-const STAMP_SHIFT = 20n;
-const SUMMED = 2 ** 19;
+const STAMP_SHIFT_BITS = 20n;
+const MAX_SUMMED_STAMPS = 2 ** 19;
 /** The number of preceding entries that are searched for a row's insert. */
-const INSERTED_BEFORE = 1_000;
+const INSERT_LOOKBACK_ENTRIES = 1_000;
 /** Entries whose sequence numbers are at most this far apart are fetched with one range query. */
-const NEAR = 16;
+const MAX_LOOKUP_GAP = 16;
 
 export interface LogShape extends TableShape {
   readonly collations: readonly string[];
   /** Maps the index of an added column to the last entry that was logged before the column existed. */
-  readonly filled: ReadonlyMap<number, number>;
+  readonly backfilledThrough: ReadonlyMap<number, number>;
   /** True if the key can contain NULL. Rows that share such a key are replicated as a single row. */
   readonly nullableKey: boolean;
 }
@@ -50,46 +50,46 @@ export const IS_ENTRY = "op > 0";
 /** The change log of one table. Each entry has a sequence number (`seq`) and a random `stamp` that identifies it. */
 export class ChangeLog {
   private readonly entries: EntryReader;
-  private readonly highestSeq: Statement;
-  private readonly oldest: Statement;
-  private readonly some: Statement;
+  private readonly selectHighestSeq: Statement;
+  private readonly selectOldestSeq: Statement;
+  private readonly selectCount: Statement;
   private readonly stamp: Statement;
   private readonly stamps: Statement;
-  private readonly stampSum: Statement;
-  private readonly nullKeys: Statement;
+  private readonly selectStampSum: Statement;
+  private readonly selectNullKey: Statement;
   private readonly op: Statement;
-  private readonly inserted: Statement;
+  private readonly selectRecentInsert: Statement;
   private readonly deleteRange: Statement;
   private readonly deleteListed: Statement;
   private readonly addBookmark: Statement;
   private readonly removeBookmark: Statement;
   /** Entries up to this sequence number were logged before the table had all of its current columns. */
-  private readonly filledTo: number;
-  private firstChunk = FIRST_CHUNK_ROWS;
+  private readonly lastBackfilledSeq: number;
+  private firstChunkRows = FIRST_CHUNK_ROWS;
   /** The highest sequence number that this instance has deleted. */
   private bookmark = 0;
 
   constructor(db: Database, readonly shape: LogShape, encoding: TextEncoding, private readonly blobs?: StreamedBlobs) {
-    this.filledTo = Math.max(0, ...shape.filled.values());
+    this.lastBackfilledSeq = Math.max(0, ...shape.backfilledThrough.values());
     const log = id(logName(shape.table));
     const prepare = (sql: string) => new LazyStatement(db, () => sql);
     this.entries = new EntryReader(db, log, shape.columns.map((column) => `l.${id(valueColumn(column))}`), encoding);
-    this.highestSeq = prepare(`SELECT max(seq) FROM ${log}`);
-    this.oldest = prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq LIMIT 1`);
-    this.some = prepare(`SELECT count(*) FROM (SELECT 1 FROM ${log} WHERE ${IS_ENTRY} ${LIMIT})`);
+    this.selectHighestSeq = prepare(`SELECT max(seq) FROM ${log}`);
+    this.selectOldestSeq = prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq LIMIT 1`);
+    this.selectCount = prepare(`SELECT count(*) FROM (SELECT 1 FROM ${log} WHERE ${IS_ENTRY} ${LIMIT})`);
     this.stamp = prepare(`SELECT stamp FROM ${log} WHERE seq = ? AND ${IS_ENTRY}`);
     this.stamps = prepare(`SELECT seq, stamp FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`);
-    this.stampSum = prepare(
-      `SELECT count(*), sum(stamp >> ${STAMP_SHIFT}) FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`,
+    this.selectStampSum = prepare(
+      `SELECT count(*), sum(stamp >> ${STAMP_SHIFT_BITS}) FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`,
     );
-    const isNull = shape.key.map((place) => `${id(valueColumn(shape.columns[place]!))} IS NULL`).join(" OR ");
-    this.nullKeys = prepare(`SELECT 1 FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY} AND (${isNull}) LIMIT 1`);
-    const isSameRow = shape.key.map((place) => id(valueColumn(shape.columns[place]!))).map((key) =>
+    const isNull = shape.key.map((index) => `${id(valueColumn(shape.columns[index]!))} IS NULL`).join(" OR ");
+    this.selectNullKey = prepare(`SELECT 1 FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY} AND (${isNull}) LIMIT 1`);
+    const isSameRow = shape.key.map((index) => id(valueColumn(shape.columns[index]!))).map((key) =>
       `i.${key} IS l.${key}`
     );
     this.op = prepare(`SELECT op FROM ${log} WHERE seq = ? AND ${IS_ENTRY}`);
-    this.inserted = prepare(
-      `SELECT 1 FROM ${log} AS l, ${log} AS i WHERE l.seq = ?1 AND i.seq BETWEEN ?1 - ${INSERTED_BEFORE} AND ?1
+    this.selectRecentInsert = prepare(
+      `SELECT 1 FROM ${log} AS l, ${log} AS i WHERE l.seq = ?1 AND i.seq BETWEEN ?1 - ${INSERT_LOOKBACK_ENTRIES} AND ?1
       AND i.op = ${OP_INSERT} AND ${isSameRow.join(" AND ")} LIMIT 1`,
     );
     this.deleteRange = prepare(`DELETE FROM ${log} WHERE seq BETWEEN ? AND ?`);
@@ -107,26 +107,26 @@ export class ChangeLog {
     after: number,
     to: number,
     limit: number,
-    around: AroundSnapshot = (snapshot) => snapshot(),
+    runRead: ReadRunner = (snapshot) => snapshot(),
   ): Generator<Change> {
-    let chunk = this.firstChunk;
-    for (let at = after, left = limit; left > 0;) {
-      const wanted = Math.min(chunk, left);
-      const entries = this.entries.read(at, to, wanted, around);
+    let chunkRows = this.firstChunkRows;
+    for (let position = after, remaining = limit; remaining > 0;) {
+      const wanted = Math.min(chunkRows, remaining);
+      const entries = this.entries.read(position, to, wanted, runRead);
       if (entries.length === 0) return;
       let bytes = 0;
-      for (const { values } of entries) bytes += bytesOf(values);
-      const fitting = Math.max(1, Math.floor(CHUNK_BYTES * entries.length / (bytes + 1)));
+      for (const { values } of entries) bytes += estimateBytes(values);
+      const rowsWithinTarget = Math.max(1, Math.floor(TARGET_CHUNK_BYTES * entries.length / (bytes + 1)));
       // With large rows, the caller fills a frame with one entry and calls again, so reading ahead would be wasted.
-      this.firstChunk = Math.min(FIRST_CHUNK_ROWS, fitting);
+      this.firstChunkRows = Math.min(FIRST_CHUNK_ROWS, rowsWithinTarget);
       for (const entry of entries) {
-        this.blobs?.fill(entry, this, around);
-        yield this.change(entry);
+        this.blobs?.fill(entry, this, runRead);
+        yield this.toChange(entry);
       }
       if (entries.length < wanted) return;
-      at = entries.at(-1)!.seq;
-      left -= entries.length;
-      chunk = Math.min(CHUNK_ROWS, 4 * chunk, fitting);
+      position = entries.at(-1)!.seq;
+      remaining -= entries.length;
+      chunkRows = Math.min(MAX_CHUNK_ROWS, 4 * chunkRows, rowsWithinTarget);
     }
   }
 
@@ -135,16 +135,16 @@ export class ChangeLog {
    * in two cases. An entry that predates a column was backfilled, and another node may have written a different value.
    * Rows that share a key containing NULL are merged into one.
    */
-  mayDiffer(seqs: readonly number[]): boolean {
+  mayDifferFromRows(seqs: readonly number[]): boolean {
     const lowest = seqs.reduce((a, b) => Math.min(a, b), Infinity);
-    if (lowest <= this.filledTo) return true;
+    if (lowest <= this.lastBackfilledSeq) return true;
     if (!this.shape.nullableKey || seqs.length === 0) return false;
     const highest = seqs.reduce((a, b) => Math.max(a, b), 0);
-    return this.nullKeys.get(BigInt(lowest), BigInt(highest)) !== undefined;
+    return this.selectNullKey.get(BigInt(lowest), BigInt(highest)) !== undefined;
   }
 
   /** Returns the entry's operation, or undefined if the entry does not exist. */
-  opOf(seq: number): Op | undefined {
+  readOp(seq: number): Op | undefined {
     const row = this.op.get(BigInt(seq));
     return row === undefined ? undefined : Number(row[0]) as Op;
   }
@@ -152,33 +152,33 @@ export class ChangeLog {
   /**
    * Returns true if the entry's row was inserted shortly before it. Applications often update a new row immediately.
    */
-  hasInserted(seq: number): boolean {
-    return this.inserted.get(BigInt(seq)) !== undefined;
+  hasRecentInsert(seq: number): boolean {
+    return this.selectRecentInsert.get(BigInt(seq)) !== undefined;
   }
 
   /** Returns the indexes of the columns that were added after the entry was logged. */
-  madeWithout(seq: number): number[] {
-    return [...this.shape.filled].filter(([, to]) => seq <= to).map(([column]) => column);
+  columnsAddedAfter(seq: number): number[] {
+    return [...this.shape.backfilledThrough].filter(([, to]) => seq <= to).map(([column]) => column);
   }
 
   /** Returns the highest sequence number assigned so far, or 0 if the log has never had an entry. */
   highest(): number {
-    return Number(this.highestSeq.get()![0] ?? 0);
+    return Number(this.selectHighestSeq.get()![0] ?? 0);
   }
 
   /** Returns the sequence number of the oldest pending entry, or undefined if there is none. */
   lowest(): number | undefined {
-    const row = this.oldest.get();
+    const row = this.selectOldestSeq.get();
     return row === undefined ? undefined : Number(row[0]);
   }
 
   /** Counts the pending entries, stopping at `limit`. */
   count(limit: number): number {
-    return Number(this.some.get(BigInt(limit))![0]);
+    return Number(this.selectCount.get(BigInt(limit))![0]);
   }
 
   /** Returns the entry's stamp, or undefined if the entry does not exist. */
-  stampOf(seq: number): bigint | undefined {
+  readStamp(seq: number): bigint | undefined {
     return this.stamp.get(BigInt(seq))?.[0] as bigint | undefined;
   }
 
@@ -186,27 +186,27 @@ export class ChangeLog {
    * Returns the sequence numbers in `seqs` whose entries are still pending. The stamp must match too, because a
    * database file that was restored from an older copy reuses sequence numbers.
    */
-  find(seqs: readonly number[], stamps: readonly bigint[]): readonly number[] {
-    if (this.hasAll(seqs, stamps)) return seqs;
-    const there = new Map<number, bigint>();
-    for (const [from, to] of runsOf(seqs.toSorted((a, b) => a - b), NEAR)) {
-      for (const [seq, stamp] of this.stamps.all(BigInt(from), BigInt(to))) there.set(Number(seq), stamp as bigint);
+  filterPending(seqs: readonly number[], stamps: readonly bigint[]): readonly number[] {
+    if (this.isRunPending(seqs, stamps)) return seqs;
+    const storedStamps = new Map<number, bigint>();
+    for (const [from, to] of groupIntoRuns(seqs.toSorted((a, b) => a - b), MAX_LOOKUP_GAP)) {
+      for (const [seq, stamp] of this.stamps.all(BigInt(from), BigInt(to))) storedStamps.set(Number(seq), stamp as bigint);
     }
-    return seqs.filter((seq, place) => there.get(seq) === stamps[place]);
+    return seqs.filter((seq, index) => storedStamps.get(seq) === stamps[index]);
   }
 
   /**
    * Returns true if `seqs` is a consecutive ascending run and all of its entries are pending. Comparing the sum of the
    * stamps takes a fifth of the time of reading them. Stamps are random, so the chance of a false match is 1 in 10^13.
    */
-  private hasAll(seqs: readonly number[], stamps: readonly bigint[]): boolean {
+  private isRunPending(seqs: readonly number[], stamps: readonly bigint[]): boolean {
     const [first, last] = [seqs[0], seqs.at(-1)];
-    if (first === undefined || last === undefined || seqs.length > SUMMED) return false;
-    if (last - first !== seqs.length - 1 || seqs.some((seq, place) => seq !== first + place)) return false;
-    const [count, sum] = this.stampSum.get(BigInt(first), BigInt(last))!;
+    if (first === undefined || last === undefined || seqs.length > MAX_SUMMED_STAMPS) return false;
+    if (last - first !== seqs.length - 1 || seqs.some((seq, index) => seq !== first + index)) return false;
+    const [count, sum] = this.selectStampSum.get(BigInt(first), BigInt(last))!;
     if (Number(count) !== seqs.length) return false;
     let expected = 0n;
-    for (const stamp of stamps) expected += stamp >> STAMP_SHIFT;
+    for (const stamp of stamps) expected += stamp >> STAMP_SHIFT_BITS;
     return sum === expected;
   }
 
@@ -215,8 +215,8 @@ export class ChangeLog {
     const sorted = seqs.toSorted((a, b) => a - b);
     const newest = sorted.at(-1);
     if (newest === undefined) return;
-    const runs = runsOf(sorted);
-    if (runs.length > 1 && runs.length * LEAST_RUN > seqs.length) this.deleteListed.run(JSON.stringify(seqs));
+    const runs = groupIntoRuns(sorted);
+    if (runs.length > 1 && runs.length * MIN_AVERAGE_RUN_LENGTH > seqs.length) this.deleteListed.run(JSON.stringify(seqs));
     else for (const [from, to] of runs) this.deleteRange.run(BigInt(from), BigInt(to));
     if (this.highest() < newest) this.addBookmark.run(BigInt(newest));
     if (newest <= this.bookmark) return;
@@ -224,57 +224,57 @@ export class ChangeLog {
     this.bookmark = newest;
   }
 
-  private change(entry: StoredEntry): Change {
+  private toChange(entry: StoredEntry): Change {
     if (entry.op !== OP_DELETE) return entry;
-    return { ...entry, values: this.shape.key.map((place) => entry.values[place]!) };
+    return { ...entry, values: this.shape.key.map((index) => entry.values[index]!) };
   }
 }
 
 /** Groups sorted numbers into [first, last] ranges in which adjacent numbers differ by at most `maxGap`. */
-function runsOf(seqs: readonly number[], apart = 1): [number, number][] {
+function groupIntoRuns(seqs: readonly number[], maxGap = 1): [number, number][] {
   const runs: [number, number][] = [];
   for (const seq of seqs) {
     const run = runs.at(-1);
-    if (run !== undefined && run[1] >= seq - apart) run[1] = seq;
+    if (run !== undefined && run[1] >= seq - maxGap) run[1] = seq;
     else runs.push([seq, seq]);
   }
   return runs;
 }
 
 /** The maximum number of terms in one compound SELECT. SQLite's limit is 500. */
-const COMPOUND_TERMS = 200;
+const MAX_COMPOUND_TERMS = 200;
 
 /**
  * Prepares queries that read the highest sequence number of many change logs at once. Each result row is [index into
  * `names`, seq or NULL].
  * @param tables Pairs of the name to return in `names` and the table name.
  */
-export function headQueries(
+export function prepareHeadQueries(
   db: Database,
   tables: readonly [string, string][],
 ): { query: Statement; names: string[] }[] {
   const queries: { query: Statement; names: string[] }[] = [];
-  for (let from = 0; from < tables.length; from += COMPOUND_TERMS) {
-    const some = tables.slice(from, from + COMPOUND_TERMS);
-    const sql = some.map(([, table], place) => `SELECT ${place}, max(seq) FROM ${id(logName(table))}`).join(
+  for (let from = 0; from < tables.length; from += MAX_COMPOUND_TERMS) {
+    const group = tables.slice(from, from + MAX_COMPOUND_TERMS);
+    const sql = group.map(([, table], index) => `SELECT ${index}, max(seq) FROM ${id(logName(table))}`).join(
       " UNION ALL ",
     );
-    queries.push({ query: db.prepare(sql), names: some.map(([name]) => name) });
+    queries.push({ query: db.prepare(sql), names: group.map(([name]) => name) });
   }
   return queries;
 }
 
 /** Lists the tables that have a change log, including tables that have been dropped. */
-export function loggedTables(db: Database): string[] {
+export function listLoggedTables(db: Database): string[] {
   const names = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(([name]) =>
     String(name)
   );
-  return names.map(tableOfLog).filter((table) => table !== undefined);
+  return names.map(parseLogName).filter((table) => table !== undefined);
 }
 
 /** Counts the entries that have not yet been read back from the stream. Tables without such entries are omitted. */
 export function countPending(db: Database): { table: string; entries: number }[] {
-  return loggedTables(db).map((table) => {
+  return listLoggedTables(db).map((table) => {
     const count = db.prepare(`SELECT count(*) FROM ${id(logName(table))} WHERE ${IS_ENTRY}`);
     return { table, entries: Number(count.get()![0]) };
   }).filter(({ entries }) => entries > 0);
@@ -293,9 +293,9 @@ export interface PendingMarks {
  * @param version The schema version of the database that `countTablesStillPending` will check, if that is a different
  * file.
  */
-export function pendingMarks(db: Database, version: number = schemaVersion(db)): PendingMarks {
+export function readPendingMarks(db: Database, version: number = schemaVersion(db)): PendingMarks {
   const ends = new Map<string, bigint>();
-  for (const table of loggedTables(db)) {
+  for (const table of listLoggedTables(db)) {
     const log = id(logName(table));
     const newest = db.prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq DESC LIMIT 1`).get();
     if (newest !== undefined) ends.set(table, newest[0] as bigint);
@@ -311,10 +311,10 @@ export function pendingMarks(db: Database, version: number = schemaVersion(db)):
  * names, and after the file was restored from an older copy, because sequence numbers are then reused. A moved mark may
  * include a few newer entries, but it never misses one.
  */
-export function stillPending(db: Database, marks: PendingMarks): number {
+export function countTablesStillPending(db: Database, marks: PendingMarks): number {
   return transaction(db, "DEFERRED", () => {
     const version = schemaVersion(db);
-    if (version !== marks.version) Object.assign(marks, pendingMarks(db, version));
+    if (version !== marks.version) Object.assign(marks, readPendingMarks(db, version));
     const ends = new Map<string, bigint>();
     let tables = 0;
     for (const [table, marked] of marks.ends) {
@@ -331,7 +331,7 @@ export function stillPending(db: Database, marks: PendingMarks): number {
 }
 
 /** Empties every change log and clears the record of which entries were backfilled. */
-export function dropEntries(db: Database): void {
-  for (const table of loggedTables(db)) db.exec(`DELETE FROM ${id(logName(table))}`);
-  db.exec(`UPDATE ${COLUMNS} SET filled_to = NULL`);
+export function clearChangeLogs(db: Database): void {
+  for (const table of listLoggedTables(db)) db.exec(`DELETE FROM ${id(logName(table))}`);
+  db.exec(`UPDATE ${COLUMNS_TABLE} SET filled_to = NULL`);
 }

@@ -14,14 +14,14 @@ export class EntryWriter {
   /** Appends one entry. `values` holds the key for a delete, and all columns otherwise. */
   add({ op, values }: Pick<Change, "op" | "values">): void {
     const { columns, key } = this.table;
-    const marks = values.map((value: SqlValue) => placeholder(value, this.encoding));
-    const kind = `${op === OP_DELETE}${marks.join()}`;
-    let statement = this.statements.get(kind);
+    const placeholders = values.map((value: SqlValue) => placeholder(value, this.encoding));
+    const cacheKey = `${op === OP_DELETE}${placeholders.join()}`;
+    let statement = this.statements.get(cacheKey);
     if (statement === undefined) {
       const names = (op === OP_DELETE ? key : columns).map((column) => id(valueColumn(column)));
       const log = id(logName(this.table.name));
-      statement = this.db.prepare(`INSERT INTO ${log}(op, ${names.join(", ")}) VALUES (?, ${marks.join(", ")})`);
-      this.statements.set(kind, statement);
+      statement = this.db.prepare(`INSERT INTO ${log}(op, ${names.join(", ")}) VALUES (?, ${placeholders.join(", ")})`);
+      this.statements.set(cacheKey, statement);
     }
     statement.run(BigInt(op), ...values.map((value) => toDriver(value, this.encoding)));
   }

@@ -4,17 +4,17 @@ import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, PREFIX, type Table } from "../catalog/introspect.ts";
-import { GONE, logName, valueColumn } from "./triggers.ts";
+import { DROPPED_COLUMN_MARKER, logName, valueColumn } from "./triggers.ts";
 
 /** The old and new name of a column or table. */
 export type ColumnRename = readonly [oldName: string, newName: string];
 
 /** Temporary names that cannot collide with a change log or one of its columns. */
-const MOVING = `${PREFIX}moving_`;
-const COPY = "marmot_log_copy";
+const TEMP_NAME_PREFIX = `${PREFIX}moving_`;
+const TEMP_COPY_TABLE = "marmot_log_copy";
 
 /** Returns SQL for a key column of the row aliased `t`, with the primary key's collation. */
-function keyTerm({ key, collations }: Table, column: string): string {
+function keyColumnSql({ key, collations }: Table, column: string): string {
   return `t.${id(column)}${knownCollate(collations[key.indexOf(column)] ?? "BINARY")}`;
 }
 
@@ -23,19 +23,19 @@ function keyTerm({ key, collations }: Table, column: string): string {
  * the other existing columns has changed must have been recreated.
  * @param previous The earlier columns in their earlier order, under their current names.
  */
-export function renewedColumns(had: readonly string[], columns: readonly string[]): string[] {
-  const places = had.map(fold);
+export function findRecreatedColumns(previous: readonly string[], columns: readonly string[]): string[] {
+  const previousNames = previous.map(fold);
   let last = -1;
   return columns.filter((column) => {
-    const place = places.lastIndexOf(fold(column));
-    if (place > last) last = place;
-    else if (place >= 0) return true;
+    const index = previousNames.lastIndexOf(fold(column));
+    if (index > last) last = index;
+    else if (index >= 0) return true;
     return false;
   });
 }
 
 /** Renames, alters and repairs change logs. Methods take the name of the logged table, not the name of its log. */
-export class LogUpkeep {
+export class ChangeLogMigrator {
   constructor(private readonly db: Database) {}
 
   has(table: string): boolean {
@@ -58,14 +58,14 @@ export class LogUpkeep {
 
   /** Renames change logs through temporary names, because tables may have swapped names. */
   rename(tables: readonly ColumnRename[]): void {
-    tables.forEach(([then], i) => this.renameTo(logName(then), `${MOVING}${i}`));
-    tables.forEach(([, now], i) => this.renameTo(`${MOVING}${i}`, logName(now)));
+    tables.forEach(([oldName], i) => this.renameTable(logName(oldName), `${TEMP_NAME_PREFIX}${i}`));
+    tables.forEach(([, newName], i) => this.renameTable(`${TEMP_NAME_PREFIX}${i}`, logName(newName)));
   }
 
   /** Renames the columns of one change log through temporary names, because columns may have swapped names. */
   renameColumns(table: string, columns: readonly ColumnRename[]): void {
-    columns.forEach(([then], i) => this.renameColumn(table, valueColumn(then), `${MOVING}${i}`));
-    columns.forEach(([, now], i) => this.renameColumn(table, `${MOVING}${i}`, valueColumn(now)));
+    columns.forEach(([oldName], i) => this.renameColumn(table, valueColumn(oldName), `${TEMP_NAME_PREFIX}${i}`));
+    columns.forEach(([, newName], i) => this.renameColumn(table, `${TEMP_NAME_PREFIX}${i}`, valueColumn(newName)));
   }
 
   /**
@@ -75,46 +75,46 @@ export class LogUpkeep {
    * @param loggedTable The table whose change log is altered.
    * @returns The columns that were added.
    */
-  fitColumns(table: Table, keyThen: readonly string[], of: string = table.name): string[] {
-    const log = id(logName(of));
-    const have = this.columns(of);
-    const present = new Set(have.map(fold));
+  syncColumns(table: Table, previousKey: readonly string[], loggedTable: string = table.name): string[] {
+    const log = id(logName(loggedTable));
+    const logColumns = this.columns(loggedTable);
+    const present = new Set(logColumns.map(fold));
     const wanted = new Set(table.columns.map((column) => fold(valueColumn(column))));
-    const places = table.columns.map((_, place) => place).filter((place) =>
-      !present.has(fold(valueColumn(table.columns[place]!)))
+    const addedIndexes = table.columns.map((_, index) => index).filter((index) =>
+      !present.has(fold(valueColumn(table.columns[index]!)))
     );
-    for (const place of places) {
-      this.db.exec(`ALTER TABLE ${log} ADD COLUMN ${id(valueColumn(table.columns[place]!))}`);
+    for (const index of addedIndexes) {
+      this.db.exec(`ALTER TABLE ${log} ADD COLUMN ${id(valueColumn(table.columns[index]!))}`);
     }
     const columns = new Set(table.columns.map(fold));
-    const known = keyThen.length > 0 && keyThen.every((column) => columns.has(fold(column)));
-    const key = known ? keyThen : table.key;
-    const same = key.map((column) => `${keyTerm(table, column)} IS ${log}.${id(valueColumn(column))}`).join(" AND ");
-    const rows = `FROM main.${id(table.name)} AS t WHERE ${same} LIMIT 1`;
-    const values = places.map((place) => {
-      const column = table.columns[place]!;
-      const ofRow = `(SELECT t.${id(column)} ${rows})`;
-      return `${id(valueColumn(column))} = CASE WHEN EXISTS (SELECT 1 ${rows}) THEN ${ofRow} ELSE (${
-        table.defaults[place]
+    const hasPreviousKey = previousKey.length > 0 && previousKey.every((column) => columns.has(fold(column)));
+    const key = hasPreviousKey ? previousKey : table.key;
+    const sameKey = key.map((column) => `${keyColumnSql(table, column)} IS ${log}.${id(valueColumn(column))}`).join(" AND ");
+    const rows = `FROM main.${id(table.name)} AS t WHERE ${sameKey} LIMIT 1`;
+    const values = addedIndexes.map((index) => {
+      const column = table.columns[index]!;
+      const currentValue = `(SELECT t.${id(column)} ${rows})`;
+      return `${id(valueColumn(column))} = CASE WHEN EXISTS (SELECT 1 ${rows}) THEN ${currentValue} ELSE (${
+        table.defaults[index]
       }) END`;
     });
     if (values.length > 0) {
       this.db.exec(`UPDATE ${log} SET ${values.join(", ")} WHERE op IN (${OP_INSERT}, ${OP_UPDATE})`);
     }
-    for (const column of have) {
-      if (column.startsWith("val_") && !wanted.has(fold(column))) this.dropColumn(of, column);
+    for (const column of logColumns) {
+      if (column.startsWith("val_") && !wanted.has(fold(column))) this.dropColumn(loggedTable, column);
     }
-    return places.map((place) => table.columns[place]!);
+    return addedIndexes.map((index) => table.columns[index]!);
   }
 
   /** Returns the columns that did not exist when some entry after `since` was logged. See DROPPED_COLUMN_MARKER. */
-  columnsGone(table: string, columns: readonly string[], since: number): string[] {
+  findDroppedColumns(table: string, columns: readonly string[], since: number): string[] {
     if (this.isEmpty(table)) return [];
     const logged = new Set(this.columns(table).map(fold));
-    const held = columns.filter((column) => logged.has(fold(valueColumn(column))));
-    const isGone = held.map((column) => `max(${id(valueColumn(column))} IS ${GONE})`).join(", ");
-    const found = this.db.prepare(`SELECT ${isGone} FROM ${id(logName(table))} WHERE seq > ${since}`).get()!;
-    return held.filter((_, place) => Number(found[place]) === 1);
+    const loggedColumns = columns.filter((column) => logged.has(fold(valueColumn(column))));
+    const markerTests = loggedColumns.map((column) => `max(${id(valueColumn(column))} IS ${DROPPED_COLUMN_MARKER})`).join(", ");
+    const found = this.db.prepare(`SELECT ${markerTests} FROM ${id(logName(table))} WHERE seq > ${since}`).get()!;
+    return loggedColumns.filter((_, index) => Number(found[index]) === 1);
   }
 
   dropColumns(table: string, columns: readonly string[]): void {
@@ -125,7 +125,7 @@ export class LogUpkeep {
    * Deletes entries that no longer identify a row because the primary key has changed.
    * @returns The number of deleted entries.
    */
-  dropKeyless(table: Table, added: readonly string[]): number {
+  deleteKeylessEntries(table: Table, added: readonly string[]): number {
     const missing = table.key.filter((column) => added.includes(column));
     if (missing.length === 0) return 0;
     const isNull = missing.map((column) => `${id(valueColumn(column))} IS NULL`).join(" OR ");
@@ -133,9 +133,9 @@ export class LogUpkeep {
   }
 
   /** Appends the entries after `since` in the change log of `from` to the log of `table`, and drops the old log. */
-  takeOver(table: Table, from: string, since: number): void {
-    this.dropColumns(from, this.columnsGone(from, table.columns, since));
-    this.fitColumns(table, table.key, from);
+  mergeLog(table: Table, from: string, since: number): void {
+    this.dropColumns(from, this.findDroppedColumns(from, table.columns, since));
+    this.syncColumns(table, table.key, from);
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     this.db.exec(
       `INSERT INTO ${id(logName(table.name))}(op, stamp, ${names}) SELECT op, stamp, ${names} FROM ${
@@ -155,22 +155,22 @@ export class LogUpkeep {
    * If the table has UNIQUE constraints, an earlier stale image may have displaced a row on a replica. In that case all
    * affected rows are logged, along with the rows that now hold one of the logged UNIQUE values.
    */
-  refresh(table: Table, since: number): void {
+  recaptureStaleRows(table: Table, since: number): void {
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column)));
     const images = table.columns.map((column) => `${id(valueColumn(column))} AS ${id(column)}`).join(", ");
-    const entries = table.uniques.length > 0 ? `op > 0 AND seq > ${since}` : this.untrueSql(table, since);
+    const entries = table.uniques.length > 0 ? `op > 0 AND seq > ${since}` : this.staleEntriesSql(table, since);
     this.db.exec(`CREATE TEMP TABLE marmot_refresh AS SELECT ${images} FROM ${log} AS e WHERE ${entries}`);
-    const same = table.key.map((key) => `${keyTerm(table, key)} IS r.${id(key)}`).join(" AND ");
+    const sameKey = table.key.map((key) => `${keyColumnSql(table, key)} IS r.${id(key)}`).join(" AND ");
     const keyNames = table.key.map((key) => `r.${id(key)}`).join(", ");
     this.db.exec(
       `INSERT INTO ${log}(op, ${
         keys.join(", ")
       }) SELECT DISTINCT ${OP_DELETE}, ${keyNames} FROM temp.marmot_refresh AS r ` +
-        `WHERE NOT EXISTS (SELECT 1 FROM main.${id(table.name)} AS t WHERE ${same})`,
+        `WHERE NOT EXISTS (SELECT 1 FROM main.${id(table.name)} AS t WHERE ${sameKey})`,
     );
     const row = (names: readonly string[]) => names.length === 1 ? names[0] : `(${names.join(", ")})`;
-    const keyRow = row(table.key.map((key) => keyTerm(table, key)));
+    const keyRow = row(table.key.map((key) => keyColumnSql(table, key)));
     // Entries do not contain generated columns, and an expression may call application-defined functions.
     const stored = new Set(table.columns.map(id));
     const plain = table.uniques.filter(({ terms }) => terms.every(({ sql }) => stored.has(sql)));
@@ -179,7 +179,7 @@ export class LogUpkeep {
       return `${sql} IN (SELECT ${terms.map((term) => term.sql).join(", ")} FROM temp.marmot_refresh)`;
     });
     const direct = table.nullableKey
-      ? `EXISTS (SELECT 1 FROM temp.marmot_refresh AS r WHERE ${same})`
+      ? `EXISTS (SELECT 1 FROM temp.marmot_refresh AS r WHERE ${sameKey})`
       : `${keyRow} IN (SELECT ${table.key.map((key) => id(key)).join(", ")} FROM temp.marmot_refresh)`;
     this.logRows(table, `AS t WHERE ${[direct, ...touched].join(" OR ")}`);
     this.db.exec("DROP TABLE temp.marmot_refresh");
@@ -189,9 +189,9 @@ export class LogUpkeep {
    * Logs rows again that have a pending entry and were written while the table had no triggers. Otherwise the stale entry
    * would overwrite the row when it is read back. An emptied table is skipped, because it must not delete rows elsewhere.
    */
-  refreshAfterGap(table: Table): void {
+  recaptureAfterGap(table: Table): void {
     if (this.isEmpty(table.name)) return;
-    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) this.refresh(table, 0);
+    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) this.recaptureStaleRows(table, 0);
   }
 
   /**
@@ -201,19 +201,19 @@ export class LogUpkeep {
    * Expression indexes and partial indexes are skipped because they may call application-defined functions.
    * @param previousConstraints The constraints in effect when the entries were logged, as returned by `constraintName`.
    */
-  keepDisplaced(table: Table, before: readonly string[]): void {
+  recaptureDisplacedRows(table: Table, previousConstraints: readonly string[]): void {
     const stored = new Set(table.columns.map(id));
     // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
     const values = table.columns.map((column) => `t.${id(column)} COLLATE BINARY`).join(", ");
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
-    const sameRow = table.key.map((key) => `${keyTerm(table, key)} IS e.${id(valueColumn(key))}`).join(" AND ");
+    const sameRow = table.key.map((key) => `${keyColumnSql(table, key)} IS e.${id(valueColumn(key))}`).join(" AND ");
     for (const unique of table.uniques) {
       const isPlain = unique.where === null && unique.terms.every(({ sql }) => stored.has(sql));
-      if (!isPlain || before.includes(constraintName(unique))) continue;
+      if (!isPlain || previousConstraints.includes(constraintName(unique))) continue;
       const columns = table.columns.filter((column) => unique.terms.some(({ sql }) => sql === id(column)));
-      const collateOf = (column: string) => unique.terms.find(({ sql }) => sql === id(column))!.collation;
+      const findCollation = (column: string) => unique.terms.find(({ sql }) => sql === id(column))!.collation;
       const sameValue = columns.map((column) =>
-        `t.${id(column)}${knownCollate(collateOf(column))} = e.${id(valueColumn(column))}`
+        `t.${id(column)}${knownCollate(findCollation(column))} = e.${id(valueColumn(column))}`
       );
       const log = id(logName(table.name));
       // CROSS JOIN makes SQLite scan the entries and find the rows through the constraint's index.
@@ -226,18 +226,18 @@ export class LogUpkeep {
   }
 
   /** Returns an SQL condition that selects the last entry of each key if it does not match the current row. */
-  private untrueSql(table: Table, since: number): string {
+  private staleEntriesSql(table: Table, since: number): string {
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column))).join(", ");
     const last = `SELECT max(seq) FROM ${log} WHERE op > 0 AND seq > ${since} GROUP BY ${keys}`;
-    const same = table.key.map((column) => `${keyTerm(table, column)} IS e.${id(valueColumn(column))}`).join(" AND ");
-    const row = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${same}`;
+    const sameKey = table.key.map((column) => `${keyColumnSql(table, column)} IS e.${id(valueColumn(column))}`).join(" AND ");
+    const row = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${sameKey}`;
     // A column's collation or affinity can make different values compare as equal.
     const exact = (value: string) => [`${value} COLLATE BINARY`, `typeof(${value})`];
-    const now = table.columns.flatMap((column) => exact(`t.${id(column)}`)).join(", ");
-    const said = table.columns.flatMap((column) => exact(`e.${id(valueColumn(column))}`)).join(", ");
+    const currentValues = table.columns.flatMap((column) => exact(`t.${id(column)}`)).join(", ");
+    const loggedValues = table.columns.flatMap((column) => exact(`e.${id(valueColumn(column))}`)).join(", ");
     return `seq IN (${last}) AND ` +
-      `CASE op WHEN ${OP_DELETE} THEN EXISTS (${row}) ELSE NOT EXISTS (${row} AND (${now}) IS (${said})) END`;
+      `CASE op WHEN ${OP_DELETE} THEN EXISTS (${row}) ELSE NOT EXISTS (${row} AND (${currentValues}) IS (${loggedValues})) END`;
   }
 
   /**
@@ -245,36 +245,36 @@ export class LogUpkeep {
    * @param clause SQL that follows the table name and selects the rows. By default all rows are logged.
    * @returns The number of logged rows.
    */
-  logRows(table: Table, which = ""): number {
+  logRows(table: Table, clause = ""): number {
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     const values = table.columns.map(id).join(", ");
     const into = `INSERT INTO ${id(logName(table.name))}(op, ${names})`;
-    return this.db.prepare(`${into} SELECT ${OP_UPDATE}, ${values} FROM main.${id(table.name)} ${which}`).run();
+    return this.db.prepare(`${into} SELECT ${OP_UPDATE}, ${values} FROM main.${id(table.name)} ${clause}`).run();
   }
 
   private columns(table: string): string[] {
-    return this.columnsOf(logName(table));
+    return this.readColumnNames(logName(table));
   }
 
-  private columnsOf(log: string): string[] {
+  private readColumnNames(log: string): string[] {
     return this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => String(name));
   }
 
-  private renameTo(then: string, now: string): void {
-    this.alter(`ALTER TABLE ${id(then)} RENAME TO ${id(now)}`, then, now, (column) => column);
+  private renameTable(oldName: string, newName: string): void {
+    this.alterOrCopy(`ALTER TABLE ${id(oldName)} RENAME TO ${id(newName)}`, oldName, newName, (column) => column);
   }
 
-  private renameColumn(table: string, then: string, now: string): void {
+  private renameColumn(table: string, oldName: string, newName: string): void {
     const log = logName(table);
-    if (this.columns(table).some((column) => fold(column) === fold(now))) this.dropColumn(table, now);
-    const named = (column: string) => fold(column) === fold(then) ? now : column;
-    this.alter(`ALTER TABLE ${id(log)} RENAME COLUMN ${id(then)} TO ${id(now)}`, log, log, named);
+    if (this.columns(table).some((column) => fold(column) === fold(newName))) this.dropColumn(table, newName);
+    const mapColumn = (column: string) => fold(column) === fold(oldName) ? newName : column;
+    this.alterOrCopy(`ALTER TABLE ${id(log)} RENAME COLUMN ${id(oldName)} TO ${id(newName)}`, log, log, mapColumn);
   }
 
-  private dropColumn(table: string, gone: string): void {
+  private dropColumn(table: string, droppedColumn: string): void {
     const log = logName(table);
-    const named = (column: string) => fold(column) === fold(gone) ? undefined : column;
-    this.alter(`ALTER TABLE ${id(log)} DROP COLUMN ${id(gone)}`, log, log, named);
+    const mapColumn = (column: string) => fold(column) === fold(droppedColumn) ? undefined : column;
+    this.alterOrCopy(`ALTER TABLE ${id(log)} DROP COLUMN ${id(droppedColumn)}`, log, log, mapColumn);
   }
 
   /**
@@ -282,25 +282,25 @@ export class LogUpkeep {
    * schema, so it fails if a view is broken or a trigger calls an unknown function.
    * @param mapColumn Returns a column's new name, or undefined to drop the column.
    */
-  private alter(sql: string, then: string, now: string, named: (column: string) => string | undefined): void {
+  private alterOrCopy(sql: string, oldName: string, newName: string, mapColumn: (column: string) => string | undefined): void {
     try {
       this.db.exec(sql);
       return;
     } catch (error) {
       // After a disk-full or I/O error, SQLite may have rolled back the transaction. Do not write outside it.
       if (sqliteProblem(error) !== "other") throw error;
-      this.db.exec(`CREATE TEMP TABLE ${COPY} AS SELECT * FROM main.${id(then)}`);
+      this.db.exec(`CREATE TEMP TABLE ${TEMP_COPY_TABLE} AS SELECT * FROM main.${id(oldName)}`);
     }
-    const kept = this.columnsOf(then).slice(3).flatMap((column) => {
-      const name = named(column);
+    const kept = this.readColumnNames(oldName).slice(3).flatMap((column) => {
+      const name = mapColumn(column);
       return name === undefined ? [] : [[id(column), id(name)] as const];
     });
     const names = ["seq", "op", "stamp", ...kept.map(([, name]) => name)].join(", ");
     const values = ["seq", "op", "stamp", ...kept.map(([column]) => column)].join(", ");
-    this.db.exec(`DROP TABLE main.${id(then)}`);
+    this.db.exec(`DROP TABLE main.${id(oldName)}`);
     const columns = kept.map(([, name]) => `, ${name}`).join("");
-    this.db.exec(`CREATE TABLE main.${id(now)}(seq INTEGER PRIMARY KEY, op, stamp DEFAULT (random())${columns})`);
-    this.db.exec(`INSERT INTO main.${id(now)}(${names}) SELECT ${values} FROM temp.${COPY}`);
-    this.db.exec(`DROP TABLE temp.${COPY}`);
+    this.db.exec(`CREATE TABLE main.${id(newName)}(seq INTEGER PRIMARY KEY, op, stamp DEFAULT (random())${columns})`);
+    this.db.exec(`INSERT INTO main.${id(newName)}(${names}) SELECT ${values} FROM temp.${TEMP_COPY_TABLE}`);
+    this.db.exec(`DROP TABLE temp.${TEMP_COPY_TABLE}`);
   }
 }

@@ -3,16 +3,16 @@
  * the process that deletes acknowledged entries can use this cache.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { IS_ENTRY, loggedTables } from "./change_log.ts";
+import { IS_ENTRY, listLoggedTables } from "./change_log.ts";
 import { transaction } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { schemaVersion } from "../catalog/introspect.ts";
 import { logName } from "./triggers.ts";
 
 /** A log with fewer entries is recounted in full every time. */
-const LONG = 1_000;
+const MIN_CACHED_ENTRIES = 1_000;
 
-interface Counted {
+interface CachedCount {
   readonly entries: number;
   /**
    * The first and last counted entry, and the stamp of the last. The stamp detects a file restored from an older copy.
@@ -27,7 +27,7 @@ interface Counted {
 }
 
 export class PendingCounts {
-  private readonly counted = new Map<string, Counted>();
+  private readonly cache = new Map<string, CachedCount>();
 
   /**
    * Returns the same result as `countPending`.
@@ -37,34 +37,34 @@ export class PendingCounts {
     // The counts and the log boundaries must come from the same snapshot.
     return transaction(db, "DEFERRED", () => {
       const version = schemaVersion(db);
-      return loggedTables(db).map((table) => {
-        const at = { version, sent: sent.get(fold(table)) ?? 0 };
-        return { table, entries: this.count(db, table, at) };
+      return listLoggedTables(db).map((table) => {
+        const state = { version, sent: sent.get(fold(table)) ?? 0 };
+        return { table, entries: this.count(db, table, state) };
       }).filter(({ entries }) => entries > 0);
     });
   }
 
-  private count(db: Database, table: string, at: Pick<Counted, "version" | "sent">): number {
+  private count(db: Database, table: string, state: Pick<CachedCount, "version" | "sent">): number {
     const log = id(logName(table));
-    const known = this.counted.get(table);
-    const before = known && isSame(db, log, known, at) ? known : undefined;
-    const [found] = db.prepare(`SELECT count(*) FROM ${log} WHERE seq > ? AND ${IS_ENTRY}`).get(before?.last ?? 0n)!;
-    const entries = Number(found) + (before?.entries ?? 0);
-    if (entries < LONG) this.counted.delete(table);
-    else if (found !== 0n) this.counted.set(table, { ...at, entries, ...endsOf(db, log) });
+    const cached = this.cache.get(table);
+    const validCached = cached && isCacheValid(db, log, cached, state) ? cached : undefined;
+    const [found] = db.prepare(`SELECT count(*) FROM ${log} WHERE seq > ? AND ${IS_ENTRY}`).get(validCached?.last ?? 0n)!;
+    const entries = Number(found) + (validCached?.entries ?? 0);
+    if (entries < MIN_CACHED_ENTRIES) this.cache.delete(table);
+    else if (found !== 0n) this.cache.set(table, { ...state, entries, ...readBoundaries(db, log) });
     return entries;
   }
 }
 
 /** Returns true if all entries of the cached count still exist. */
-function isSame(db: Database, log: string, known: Counted, { version, sent }: Pick<Counted, "version" | "sent">) {
-  if (known.version !== version || known.sent !== sent) return false;
+function isCacheValid(db: Database, log: string, cached: CachedCount, { version, sent }: Pick<CachedCount, "version" | "sent">) {
+  if (cached.version !== version || cached.sent !== sent) return false;
   const [first] = db.prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq LIMIT 1`).get() ?? [];
-  const [stamp] = db.prepare(`SELECT stamp FROM ${log} WHERE seq = ? AND ${IS_ENTRY}`).get(known.last) ?? [];
-  return first === known.first && stamp === known.stamp;
+  const [stamp] = db.prepare(`SELECT stamp FROM ${log} WHERE seq = ? AND ${IS_ENTRY}`).get(cached.last) ?? [];
+  return first === cached.first && stamp === cached.stamp;
 }
 
-function endsOf(db: Database, log: string): Pick<Counted, "first" | "last" | "stamp"> {
+function readBoundaries(db: Database, log: string): Pick<CachedCount, "first" | "last" | "stamp"> {
   const end = (order: string) =>
     db.prepare(`SELECT seq, stamp FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq ${order} LIMIT 1`).get() as [
       bigint,

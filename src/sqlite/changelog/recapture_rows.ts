@@ -7,23 +7,23 @@ import { logName, valueColumn } from "./triggers.ts";
 import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
 
 /** Logs an update for each key that has a row, and a delete for each key that does not. */
-export function logRowsOf(
+export function recaptureRows(
   db: Database,
   table: Table,
   keys: readonly (readonly SqlValue[])[],
   encoding: TextEncoding,
 ): void {
   const log = id(logName(table.name));
-  const named = (columns: readonly string[]) => columns.map((column) => id(valueColumn(column))).join(", ");
+  const logColumnList = (columns: readonly string[]) => columns.map((column) => id(valueColumn(column))).join(", ");
   for (const key of keys) {
-    const marks = key.map((value) => placeholder(value, encoding));
+    const placeholders = key.map((value) => placeholder(value, encoding));
     const bound = key.map((value) => toDriver(value, encoding));
-    const same = table.key.map((column, i) => `t.${id(column)}${table.keyCollates[i]!} IS ${marks[i]}`).join(" AND ");
+    const sameKey = table.key.map((column, i) => `t.${id(column)}${table.keyCollates[i]!} IS ${placeholders[i]}`).join(" AND ");
     const row = `SELECT ${OP_UPDATE}, ${table.columns.map((column) => `t.${id(column)}`).join(", ")}`;
     const logged = db.prepare(
-      `INSERT INTO ${log}(op, ${named(table.columns)}) ${row} FROM main.${id(table.name)} AS t WHERE ${same}`,
+      `INSERT INTO ${log}(op, ${logColumnList(table.columns)}) ${row} FROM main.${id(table.name)} AS t WHERE ${sameKey}`,
     ).run(...bound);
     if (logged > 0) continue;
-    db.prepare(`INSERT INTO ${log}(op, ${named(table.key)}) VALUES (${OP_DELETE}, ${marks.join(", ")})`).run(...bound);
+    db.prepare(`INSERT INTO ${log}(op, ${logColumnList(table.key)}) VALUES (${OP_DELETE}, ${placeholders.join(", ")})`).run(...bound);
   }
 }

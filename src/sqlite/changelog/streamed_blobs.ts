@@ -9,7 +9,7 @@ import { BusyError } from "../driver/connection.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { id, knownCollate } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
-import type { AroundSnapshot, StoredEntry } from "./entry_reader.ts";
+import type { ReadRunner, StoredEntry } from "./entry_reader.ts";
 import { PendingIndex } from "./pending_index.ts";
 import { logName, valueColumn } from "./triggers.ts";
 
@@ -19,7 +19,7 @@ const ZERO_TAIL_BYTES = 16;
 /** The methods of ChangeLog that are needed here. */
 interface Log {
   lowest(): number | undefined;
-  madeWithout(seq: number): readonly number[];
+  columnsAddedAfter(seq: number): readonly number[];
 }
 
 export class StreamedBlobs {
@@ -39,19 +39,19 @@ export class StreamedBlobs {
    * table may hold the value of a later transaction, which must not be published early.
    * @throws BusyError if the table must be read and a schema change has not been loaded yet
    */
-  fill({ seq, values }: StoredEntry, log: Log, around: AroundSnapshot): void {
+  fill({ seq, values }: StoredEntry, log: Log, runRead: ReadRunner): void {
     const { rowid, keyIndexes } = this.table;
     // SQLite allows incremental writes neither to WITHOUT ROWID tables nor to key columns.
     if (rowid === undefined) return;
     for (let column = 0; column < values.length; column++) {
       if (!endsInZeros(values[column]!) || keyIndexes.includes(column)) continue;
       // Another node may have set a column that was added after the entry was logged.
-      if (log.madeWithout(seq).includes(column)) continue;
-      const contents = around(() => this.readContents(seq, column));
+      if (log.columnsAddedAfter(seq).includes(column)) continue;
+      const contents = runRead(() => this.readContents(seq, column));
       if (contents === undefined) continue;
       // This check follows the read, so that it detects a concurrent update of the row.
       const key = keyIndexes.map((index) => values[index]!);
-      if (this.newestEntry(key, log, around) === seq) values[column] = contents;
+      if (this.newestEntry(key, log, runRead) === seq) values[column] = contents;
     }
   }
 
@@ -70,11 +70,11 @@ export class StreamedBlobs {
     if (schemaVersion(this.db) !== this.installedVersion()) throw new BusyError("the schema is changing");
   }
 
-  private newestEntry(key: readonly SqlValue[], log: Log, around: AroundSnapshot): number | undefined {
+  private newestEntry(key: readonly SqlValue[], log: Log, runRead: ReadRunner): number | undefined {
     const pending = this.pending ??= new PendingIndex(this.db, { ...this.table, uniques: [] }, this.encoding, () => []);
-    pending.acknowledged(log.lowest());
-    while (!around(() => pending.step()));
-    return pending.newestAbout(key);
+    pending.discardBefore(log.lowest());
+    while (!runRead(() => pending.indexNextBatch()));
+    return pending.findNewestEntry(key);
   }
 }
 

@@ -9,14 +9,14 @@
  * The application's SQLite library compiles these triggers, so they must work in SQLite 3.9.2.
  */
 import { OP_DELETE, OP_INSERT, OP_UPDATE } from "../../wire/change.ts";
-import { scan } from "../catalog/sql_scanner.ts";
+import { findTopLevel } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
-import { PREFIX, type Table, type Unique } from "../catalog/introspect.ts";
+import { PREFIX, type Table, type UniqueConstraint } from "../catalog/introspect.ts";
 
 const LOG_SUFFIX = "_change_log";
-const MARKS_SUFFIX = "_displaced";
+const DISPLACEMENT_SUFFIX = "_displaced";
 /** The SQL literal that is logged for a dropped column. NULL or text could be mistaken for an application value. */
-export const GONE = "x'afadb9e1064db269023f604c98e6278d'";
+export const DROPPED_COLUMN_MARKER = "x'afadb9e1064db269023f604c98e6278d'";
 /** An UPDATE can also set an INTEGER PRIMARY KEY through these aliases. */
 const ROWID_NAMES = ["rowid", "oid", "_rowid_"];
 
@@ -25,7 +25,7 @@ export function logName(table: string): string {
 }
 
 /** Returns the table that a change log belongs to, or undefined if `name` is not a change log. */
-export function tableOfLog(name: string): string | undefined {
+export function parseLogName(name: string): string | undefined {
   if (!name.startsWith(PREFIX) || !name.endsWith(LOG_SUFFIX)) return undefined;
   return name.slice(PREFIX.length, -LOG_SUFFIX.length);
 }
@@ -39,7 +39,7 @@ export function valueColumn(column: string): string {
  * Returns the CREATE TABLE statement for a change log. It omits AUTOINCREMENT, which would halve the speed of the
  * application's updates. The random stamp distinguishes entries that reuse a sequence number.
  */
-export function logSql({ name, columns }: Pick<Table, "name" | "columns">): string {
+export function createLogSql({ name, columns }: Pick<Table, "name" | "columns">): string {
   const values = columns.map((column) => `, ${id(valueColumn(column))}`).join("");
   return `CREATE TABLE ${id(logName(name))}(seq INTEGER PRIMARY KEY, op, stamp DEFAULT (random())${values})`;
 }
@@ -48,42 +48,42 @@ export function logSql({ name, columns }: Pick<Table, "name" | "columns">): stri
  * Returns the name of a table's displacement table, which pairs the rows that an UPDATE may displace with the updated
  * row. It is only used while such a statement runs.
  */
-function marksName(table: string): string {
-  return `${PREFIX}${table}${MARKS_SUFFIX}`;
+function displacementTableName(table: string): string {
+  return `${PREFIX}${table}${DISPLACEMENT_SUFFIX}`;
 }
 
 /** Returns the table that a displacement table belongs to, or undefined for any other name. */
-export function tableOfMarks(name: string): string | undefined {
-  if (!name.startsWith(PREFIX) || !name.endsWith(MARKS_SUFFIX)) return undefined;
-  return name.slice(PREFIX.length, -MARKS_SUFFIX.length);
+export function parseDisplacementTableName(name: string): string | undefined {
+  if (!name.startsWith(PREFIX) || !name.endsWith(DISPLACEMENT_SUFFIX)) return undefined;
+  return name.slice(PREFIX.length, -DISPLACEMENT_SUFFIX.length);
 }
 
-export function dropMarksSql(table: string): string {
-  return `DROP TABLE IF EXISTS main.${id(marksName(table))}`;
+export function dropDisplacementTableSql(table: string): string {
+  return `DROP TABLE IF EXISTS main.${id(displacementTableName(table))}`;
 }
 
 /**
  * Returns statements that recreate the displacement table. Only tables whose deletes cascade to themselves need one.
  */
-export function marksSql(table: Table): string[] {
+export function createDisplacementTableSql(table: Table): string[] {
   if (!table.cascadesToItself) return [];
-  const name = marksName(table.name);
-  const [displaced, by] = [table.key.map(valueColumn), table.key.map(byColumn)].map((names) =>
+  const name = displacementTableName(table.name);
+  const [displaced, by] = [table.key.map(valueColumn), table.key.map(displacerColumn)].map((names) =>
     names.map(id).join(", ")
   );
   return [
-    dropMarksSql(table.name),
+    dropDisplacementTableSql(table.name),
     `CREATE TABLE ${id(name)}(${displaced}, ${by})`,
     `CREATE INDEX ${id(`${name}_row`)} ON ${id(name)}(${displaced})`,
     `CREATE INDEX ${id(`${name}_by`)} ON ${id(name)}(${by})`,
   ];
 }
 
-function byColumn(column: string): string {
+function displacerColumn(column: string): string {
   return `by_${column}`;
 }
 
-export interface TriggerText {
+export interface TriggerDefinition {
   readonly name: string;
   readonly sql: string;
 }
@@ -93,17 +93,17 @@ export interface TriggerText {
  * delete before its upsert.
  * @param droppable The columns, including generated columns, that the triggers must not prevent from being dropped.
  */
-export function triggerTexts(table: Table, droppable: ReadonlySet<string>): TriggerText[] {
-  const outlive = table.columns.filter((column) => droppable.has(column));
+export function buildCaptureTriggers(table: Table, droppable: ReadonlySet<string>): TriggerDefinition[] {
+  const fallbackColumns = table.columns.filter((column) => droppable.has(column));
   const upsert = (op: number) => {
     const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
     const into = `INSERT INTO ${id(logName(table.name))}(op${names})`;
     // Before SQLite 3.35, the row aliased as `new` hides all columns of NEW, so each column needs its own subquery.
-    const value = (column: string) => outlive.length > 0 ? `, (SELECT NEW.${id(column)})` : `, NEW.${id(column)}`;
+    const value = (column: string) => fallbackColumns.length > 0 ? `, (SELECT NEW.${id(column)})` : `, NEW.${id(column)}`;
     const values = `${op}${table.columns.map(value).join("")}`;
-    return outlive.length === 0
+    return fallbackColumns.length === 0
       ? `${into} VALUES (${values});`
-      : `${into} SELECT ${values} FROM ${inPlace(outlive, GONE, "new")};`;
+      : `${into} SELECT ${values} FROM ${fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "new")};`;
   };
   const trigger = (suffix: string, event: string, body: string, when = "", time = "AFTER") => {
     const name = `${PREFIX}${table.name}_${suffix}`;
@@ -117,34 +117,34 @@ export function triggerTexts(table: Table, droppable: ReadonlySet<string>): Trig
   const texts = [
     trigger("insert", "INSERT", upsert(OP_INSERT)),
     table.cascadesOnUpdate === "any"
-      ? trigger("update", "UPDATE", upsertFromRow(table, outlive))
+      ? trigger("update", "UPDATE", logStoredRowSql(table, fallbackColumns))
       : trigger("update", "UPDATE", upsert(OP_UPDATE), cascadesWithKey ? ` WHEN NOT (${keyChanged})` : ""),
     trigger(
       "key",
       setsKey,
-      cascadesWithKey ? `${deleteOld(table)} ${upsertFromRow(table, outlive)}` : deleteOld(table),
+      cascadesWithKey ? `${logDeleteSql(table)} ${logStoredRowSql(table, fallbackColumns)}` : logDeleteSql(table),
       ` WHEN ${keyChanged}`,
     ),
-    trigger("delete", "DELETE", deleteOld(table)),
+    trigger("delete", "DELETE", logDeleteSql(table)),
   ];
   if (!table.cascadesToItself) return texts;
-  const { inTheWay, mark, marked, settle, settleDeleted } = displacement(table, droppable);
-  const setsUnique = updateOfUnique(table, setsKey);
+  const { conflicting, mark, marked, afterUpdate, afterDelete } = buildDisplacementSql(table, droppable);
+  const setsUnique = displacingUpdateEvent(table, setsKey);
   return [
     ...texts,
-    trigger("displace", setsUnique, mark, ` WHEN ${inTheWay}`, "BEFORE"),
-    trigger("displaced", setsUnique, settle, ` WHEN ${marked}`),
-    trigger("gone", "DELETE", settleDeleted, ` WHEN ${marked}`),
+    trigger("displace", setsUnique, mark, ` WHEN ${conflicting}`, "BEFORE"),
+    trigger("displaced", setsUnique, afterUpdate, ` WHEN ${marked}`),
+    trigger("gone", "DELETE", afterDelete, ` WHEN ${marked}`),
   ];
 }
 
 /** Returns a one-row subquery that supplies `value` for each of the columns once it has been dropped. */
-function inPlace(columns: readonly string[], value: string, name: string): string {
+function fallbackRowSql(columns: readonly string[], value: string, name: string): string {
   return `(SELECT ${columns.map((column) => `${value} AS ${id(column)}`).join(", ")}) AS ${name}`;
 }
 
 /** Returns the trigger event that matches every UPDATE that can displace a row. */
-function updateOfUnique(table: Table, setsKey: string): string {
+function displacingUpdateEvent(table: Table, setsKey: string): string {
   const terms = table.uniques.flatMap((unique) => unique.terms.map((term) => term.sql));
   const stored = new Set(table.columns.map(id));
   const plain = terms.every((sql) => stored.has(sql)) && table.uniques.every(({ where }) => where === null);
@@ -162,68 +162,68 @@ function updateOfUnique(table: Table, setsKey: string): string {
  * UPDATE finishes or its row is deleted. The outcome is not known in advance, because it depends on the statement's OR
  * clause and the constraint's ON CONFLICT clause.
  */
-function displacement(table: Table, droppable: ReadonlySet<string>): {
-  readonly inTheWay: string;
+function buildDisplacementSql(table: Table, droppable: ReadonlySet<string>): {
+  readonly conflicting: string;
   readonly mark: string;
   readonly marked: string;
-  readonly settle: string;
-  readonly settleDeleted: string;
+  readonly afterUpdate: string;
+  readonly afterDelete: string;
 } {
   const { key, keyCollates } = table;
-  const marks = id(marksName(table.name));
+  const marks = id(displacementTableName(table.name));
   const list = (name: (column: string) => string) => key.map((column) => id(name(column))).join(", ");
   const same = (a: (column: string) => string, b: (column: string) => string) =>
     key.map((column, i) => `${a(id(column))}${keyCollates[i]!} IS ${b(column)}`).join(" AND ");
   const mark = (column: string) => `${marks}.${id(valueColumn(column))}`;
-  const byOld = key.map((column) => `${id(byColumn(column))} IS OLD.${id(column)}`).join(" AND ");
-  const there = `EXISTS (SELECT 1 FROM ${id(table.name)} WHERE ${same((column) => column, mark)})`;
-  const own = same((column) => column, (column) => `OLD.${id(column)}`);
-  const olds = key.map((column) => `OLD.${id(column)}`).join(", ");
-  const inTheWay = conflicts(table).map((conflict) => `FROM ${id(table.name)} WHERE ${conflict} AND NOT (${own})`);
+  const byOld = key.map((column) => `${id(displacerColumn(column))} IS OLD.${id(column)}`).join(" AND ");
+  const markedRowExists = `EXISTS (SELECT 1 FROM ${id(table.name)} WHERE ${same((column) => column, mark)})`;
+  const isUpdatedRow = same((column) => column, (column) => `OLD.${id(column)}`);
+  const oldKey = key.map((column) => `OLD.${id(column)}`).join(", ");
+  const conflicting = conflictConditions(table).map((conflict) => `FROM ${id(table.name)} WHERE ${conflict} AND NOT (${isUpdatedRow})`);
   // An index and then its columns can be dropped. The fallback value is NULL, which matches no row.
-  const text = fold(inTheWay.join("\n"));
-  const outlive = [...droppable].filter((column) =>
+  const text = fold(conflicting.join("\n"));
+  const fallbackColumns = [...droppable].filter((column) =>
     [column, id(column).slice(1, -1)].some((name) => text.includes(fold(name)))
   );
-  const without = outlive.length === 0 ? "" : ` FROM ${inPlace(outlive, "NULL", "new")}`;
-  const isInTheWay = inTheWay.map((rows) => `EXISTS (SELECT 1 ${rows})`);
-  const marking = inTheWay.map((rows) => {
-    const into = `INSERT INTO ${marks}(${list(valueColumn)}, ${list(byColumn)})`;
-    if (without === "") return `${into} SELECT ${key.map(id).join(", ")}, ${olds} ${rows};`;
+  const fallbackFrom = fallbackColumns.length === 0 ? "" : ` FROM ${fallbackRowSql(fallbackColumns, "NULL", "new")}`;
+  const conflictTests = conflicting.map((rows) => `EXISTS (SELECT 1 ${rows})`);
+  const marking = conflicting.map((rows) => {
+    const into = `INSERT INTO ${marks}(${list(valueColumn)}, ${list(displacerColumn)})`;
+    if (fallbackFrom === "") return `${into} SELECT ${key.map(id).join(", ")}, ${oldKey} ${rows};`;
     // The constraint is UNIQUE, so at most one row conflicts.
     const displaced = key.map((column) => `(SELECT ${id(column)} ${rows})`).join(", ");
-    return `${into} SELECT ${displaced}, ${olds}${without} WHERE EXISTS (SELECT 1 ${rows});`;
+    return `${into} SELECT ${displaced}, ${oldKey}${fallbackFrom} WHERE EXISTS (SELECT 1 ${rows});`;
   });
   const log = `INSERT INTO ${id(logName(table.name))}(op, ${list(valueColumn)}) ` +
-    `SELECT ${OP_DELETE}, ${list(valueColumn)} FROM ${marks} WHERE ${byOld} AND NOT ${there};`;
-  const taken = same((column) => `NEW.${column}`, mark);
+    `SELECT ${OP_DELETE}, ${list(valueColumn)} FROM ${marks} WHERE ${byOld} AND NOT ${markedRowExists};`;
+  const isReplacedByNew = same((column) => `NEW.${column}`, mark);
   const old = key.map((column) => `${id(valueColumn(column))} IS OLD.${id(column)}`).join(" AND ");
   return {
-    inTheWay: `(SELECT ${isInTheWay.join(" OR ")}${without})`,
-    mark: [`DELETE FROM ${marks} WHERE ${byOld} AND ${there};`, ...marking].join(" "),
+    conflicting: `(SELECT ${conflictTests.join(" OR ")}${fallbackFrom})`,
+    mark: [`DELETE FROM ${marks} WHERE ${byOld} AND ${markedRowExists};`, ...marking].join(" "),
     marked: `EXISTS (SELECT 1 FROM ${marks})`,
     // A foreign key action may update the row before all conflicting rows have been deleted.
-    settle: `${log} DELETE FROM ${marks} WHERE ${byOld} AND (NOT ${there} OR ${taken});`,
-    settleDeleted: `${log} DELETE FROM ${marks} WHERE ${byOld}; DELETE FROM ${marks} WHERE ${old};`,
+    afterUpdate: `${log} DELETE FROM ${marks} WHERE ${byOld} AND (NOT ${markedRowExists} OR ${isReplacedByNew});`,
+    afterDelete: `${log} DELETE FROM ${marks} WHERE ${byOld}; DELETE FROM ${marks} WHERE ${old};`,
   };
 }
 
 /** Returns SQL conditions that match the rows conflicting with NEW: one for the key and one per UNIQUE constraint. */
-function conflicts(table: Table): string[] {
+function conflictConditions(table: Table): string[] {
   const key = table.key.map((column, i) => `${id(column)}${table.keyCollates[i]!} = NEW.${id(column)}`).join(" AND ");
   const all = [...table.columns, ...table.generated];
   const row = all.map((column) => `NEW.${id(column)} AS ${id(column)}`).join(", ");
   const columns = new Set(all.map(id));
-  const ofNew = (sql: string) => columns.has(sql) ? `NEW.${sql}` : `(SELECT ${sql} FROM (SELECT ${row}))`;
-  const conflict = ({ terms, where }: Unique) => {
-    const equal = terms.map(({ sql, collation }) => `${sql} COLLATE ${id(collation)} = ${ofNew(sql)}`);
+  const evaluateForNew = (sql: string) => columns.has(sql) ? `NEW.${sql}` : `(SELECT ${sql} FROM (SELECT ${row}))`;
+  const conflict = ({ terms, where }: UniqueConstraint) => {
+    const equal = terms.map(({ sql, collation }) => `${sql} COLLATE ${id(collation)} = ${evaluateForNew(sql)}`);
     // NEW is not tested against a partial index's condition. A row that is marked unnecessarily is not deleted.
     return [...equal, ...(where === null ? [] : [`(${where})`])].join(" AND ");
   };
   return [key, ...table.uniques.map(conflict)];
 }
 
-function deleteOld(table: Table): string {
+function logDeleteSql(table: Table): string {
   const names = table.key.map((column) => `, ${id(valueColumn(column))}`).join("");
   const values = table.key.map((column) => `, OLD.${id(column)}`).join("");
   return `INSERT INTO ${id(logName(table.name))}(op${names}) VALUES (${OP_DELETE}${values});`;
@@ -233,16 +233,16 @@ function deleteOld(table: Table): string {
  * Returns SQL that logs an update from the stored row. Foreign key actions run before AFTER triggers, so NEW may be
  * stale.
  */
-function upsertFromRow(table: Table, outlive: readonly string[]): string {
+function logStoredRowSql(table: Table, fallbackColumns: readonly string[]): string {
   const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
   const is = (row: string) =>
     table.key.map((column, i) => `${row}.${id(column)}${table.keyCollates[i]!} IS NEW.${id(column)}`).join(" AND ");
   const values = table.columns.map((column) =>
-    outlive.includes(column)
+    fallbackColumns.includes(column)
       ? `, (SELECT now.${id(column)} FROM ${id(table.name)} AS now WHERE ${is("now")})`
       : `, t.${id(column)}`
   ).join("");
-  const rows = [`${id(table.name)} AS t`, ...outlive.length === 0 ? [] : [inPlace(outlive, GONE, "now")]].join(", ");
+  const rows = [`${id(table.name)} AS t`, ...fallbackColumns.length === 0 ? [] : [fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "now")]].join(", ");
   return `INSERT INTO ${id(logName(table.name))}(op${names}) SELECT ${OP_UPDATE}${values} FROM ${rows} WHERE ${
     is("t")
   };`;
@@ -257,10 +257,10 @@ const NEW_COLUMN = /\bNEW\.("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[^\s,()]+)/
  *
  * After dropping b and renaming c to b, two references are named b. Only the renamed column is returned.
  */
-export function columnsOfTrigger(sql: string): [oldName: string, newName: string][] {
-  const open = scan(sql, 0, (char) => char === "(");
+export function parseTriggerColumns(sql: string): [oldName: string, newName: string][] {
+  const open = findTopLevel(sql, 0, (char) => char === "(");
   const names = list(sql, open).slice(1).map((name) => name.slice("val_".length));
-  const close = scan(sql, open + 1, (char) => char === ")");
+  const close = findTopLevel(sql, open + 1, (char) => char === ")");
   const values = [...sql.slice(close).matchAll(NEW_COLUMN)].map(([, name]) => unquote(name!));
   const isRenamed = names.map((name, i) => fold(name) !== fold(values[i]!));
   const taken = new Set(values.filter((_, i) => isRenamed[i]).map(fold));
@@ -273,7 +273,7 @@ export function columnsOfTrigger(sql: string): [oldName: string, newName: string
 function list(sql: string, open: number): string[] {
   const items: string[] = [];
   for (let from = open + 1;;) {
-    const end = scan(sql, from, (char) => char === "," || char === ")");
+    const end = findTopLevel(sql, from, (char) => char === "," || char === ")");
     items.push(unquote(sql.slice(from, end).trim()));
     if (sql[end] === ")") return items;
     from = end + 1;
@@ -281,7 +281,7 @@ function list(sql: string, open: number): string[] {
 }
 
 /** Splits a capture trigger's name into its original table and its suffix. Returns undefined for any other name. */
-export function tableOfTrigger(name: string): { table: string; suffix: string } | undefined {
+export function parseTriggerName(name: string): { table: string; suffix: string } | undefined {
   const match = /^__marmot__(.*)_(insert|update|key|delete|displace|displaced|gone)$/s.exec(name);
   return match ? { table: match[1]!, suffix: match[2]! } : undefined;
 }

@@ -3,15 +3,15 @@
  * copy would upload both to the snapshot store.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { isExcludedByUser, isLedger } from "../../core/table_filter.ts";
+import { isExcludedByUser, isMigrationHistoryTable } from "../../core/table_filter.ts";
 import { readTableFilter } from "../metadata/backup_metadata.ts";
-import { readCaptured } from "../metadata/id_partitions.ts";
+import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema } from "../catalog/introspect.ts";
-import { inThread } from "../driver/worker_thread.ts";
+import { runInThread } from "../driver/worker_thread.ts";
 
 /** A table to empty, and the objects that depend on its rows. */
-interface Emptied {
+interface TableToEmpty {
   readonly table: string;
   /** The table's triggers. They must not fire, so they are dropped and then recreated in the same order. */
   readonly triggers: readonly { readonly name: string; readonly sql: string }[];
@@ -20,10 +20,10 @@ interface Emptied {
 }
 
 /** A snapshot with a larger fraction of free pages is rebuilt again, even if those pages have been erased. */
-const FREE_SHARE = 0.02;
+const MAX_FREE_PAGE_RATIO = 0.02;
 const BUSY_TIMEOUT_MS = 5_000;
 
-export interface Compacted {
+export interface CompactionResult {
   /** The path of the result, which is either the clone or `to`. */
   readonly path: string;
   /**
@@ -33,7 +33,7 @@ export interface Compacted {
   readonly reason?: string;
 }
 
-const SEARCH =
+const FTS_CONTENT_PATTERN =
   /^CREATE\s+VIRTUAL\s+TABLE\b.*\bUSING\s+["'`[]?fts[345]\b.*\bcontent\s*=\s*(?:'([^']+)'|"([^"]+)"|(\w+))/is;
 
 /**
@@ -41,12 +41,12 @@ const SEARCH =
  * @param excluded the unreplicated tables from the node's status. Used while the node runs an older version, which does not
  * record its table filter
  */
-export function localTables(clone: Database, excluded: readonly { readonly name: string }[]): string[] {
-  const captured = new Set(readCaptured(clone).tables.map(({ name }) => fold(name)));
+export function listExcludedTables(clone: Database, excluded: readonly { readonly name: string }[]): string[] {
+  const captured = new Set(readCapturedTables(clone).tables.map(({ name }) => fold(name)));
   const filter = readTableFilter(clone);
-  const left = new Set(excluded.map(({ name }) => fold(name)));
+  const excludedNames = new Set(excluded.map(({ name }) => fold(name)));
   return [...readSchema(clone, true).tables.values()].map(({ name }) => name)
-    .filter((name) => filter === undefined ? left.has(fold(name)) && !isLedger(name) : isExcludedByUser(name, filter))
+    .filter((name) => filter === undefined ? excludedNames.has(fold(name)) && !isMigrationHistoryTable(name) : isExcludedByUser(name, filter))
     .filter((name) => !captured.has(fold(name)));
 }
 
@@ -60,16 +60,16 @@ export async function compact(
   tables: readonly string[],
   isRebuilt: boolean,
   signal: AbortSignal,
-): Promise<Compacted> {
+): Promise<CompactionResult> {
   const schema = readSchema(clone, true);
-  const searches = searchIndexes(clone);
+  const searches = listFullTextIndexes(clone);
   const emptied = tables.map((table) => ({
     table,
-    triggers: triggersOf(schema, table),
+    triggers: listTriggers(schema, table),
     searches: searches.filter(({ content }) => fold(content) === fold(table)).map(({ name }) => name),
   }));
-  const freeShare = await inThread(emptyTables, { path: clone.path, emptied }, signal);
-  if (isRebuilt && freeShare <= FREE_SHARE) return { path: clone.path };
+  const freePageRatio = await runInThread(emptyTables, { path: clone.path, emptied }, signal);
+  if (isRebuilt && freePageRatio <= MAX_FREE_PAGE_RATIO) return { path: clone.path };
   const reason = await rebuildDatabase(clone, to, signal);
   return reason === undefined ? { path: to } : { path: clone.path, reason };
 }
@@ -79,19 +79,19 @@ export async function compact(
  * @returns An error message if a function, collation or module is unavailable. The file at `to` is then unusable.
  */
 export async function rebuildDatabase(from: Database, to: string, signal: AbortSignal): Promise<string | undefined> {
-  const rebuilding = { from: from.path, to, busyTimeoutMs: BUSY_TIMEOUT_MS };
-  return await inThread(rebuildPages, rebuilding, signal) ?? undefined;
+  const job = { from: from.path, to, busyTimeoutMs: BUSY_TIMEOUT_MS };
+  return await runInThread(rebuildPages, job, signal) ?? undefined;
 }
 
-function triggersOf({ triggers }: Schema, table: string): Emptied["triggers"] {
+function listTriggers({ triggers }: Schema, table: string): TableToEmpty["triggers"] {
   const own = triggers.filter((trigger) => fold(trigger.table) === fold(table));
   return own.sort((a, b) => a.order - b.order).map(({ name, sql }) => ({ name, sql }));
 }
 
-function searchIndexes(db: Database): { readonly name: string; readonly content: string }[] {
+function listFullTextIndexes(db: Database): { readonly name: string; readonly content: string }[] {
   const virtual = db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE sql LIKE 'create virtual table%'").all();
   return virtual.flatMap(([name, sql]) => {
-    const [, single, double, plain] = SEARCH.exec(String(sql)) ?? [];
+    const [, single, double, plain] = FTS_CONTENT_PATTERN.exec(String(sql)) ?? [];
     const content = single ?? double ?? plain;
     return content === undefined ? [] : [{ name: String(name), content }];
   });
@@ -101,7 +101,7 @@ function searchIndexes(db: Database): { readonly name: string; readonly content:
  * Runs in a worker thread, so it must not refer to anything outside its body.
  * @returns The fraction of pages that are free afterward.
  */
-function emptyTables({ path, emptied }: { path: string; emptied: readonly Emptied[] }): number {
+function emptyTables({ path, emptied }: { path: string; emptied: readonly TableToEmpty[] }): number {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const db = new DatabaseSync(path, { enableForeignKeyConstraints: false, enableDoubleQuotedStringLiterals: true });
   const quoted = (name: string) => `"${name.replaceAll('"', '""')}"`;

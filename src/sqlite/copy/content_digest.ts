@@ -2,42 +2,42 @@
 import { createHash } from "node:crypto";
 import { crc32 } from "node:zlib";
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
-import { isLedger, isOfBackup, type TablePatterns, whyExcluded } from "../../core/table_filter.ts";
+import { isMigrationHistoryTable, isBackupToolTable, type TablePatterns, getExclusionReason } from "../../core/table_filter.ts";
 import { SqlText, type SqlValue } from "../../wire/change.ts";
 import { sqliteProblem } from "../driver/connection.ts";
-import { readCaptured } from "../metadata/id_partitions.ts";
+import { readCapturedTables } from "../metadata/id_partitions.ts";
 import { TABLES_TABLE } from "../catalog/internal_tables.ts";
-import { dataVersion } from "../driver/pragmas.ts";
+import { prepareDataVersion } from "../driver/pragmas.ts";
 import { fold, id } from "../driver/quote.ts";
-import { ledgerChanges, namesOfMigrations, readLedgers } from "../ddl/migration_tables.ts";
+import { diffMigrationHistories, listMigrations, readMigrationHistories } from "../ddl/migration_tables.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
 
 /** The number of rows read per statement. No snapshot is held between statements. */
-const PIECE_ROWS = 2_000;
+const BATCH_ROWS = 2_000;
 const BEFORE_ALL_ROWIDS = -(2n ** 63n);
 
 /** A table's row count and an order-independent digest of its rows. */
-export type TableContents = readonly [rows: number, digest: number];
+export type TableDigest = readonly [rows: number, digest: number];
 
 /** The digests of all non-empty replicated tables, by case-folded name. */
-export type Contents = Readonly<Record<string, TableContents>>;
+export type TableDigests = Readonly<Record<string, TableDigest>>;
 
-export class ContentsReader {
+export class ContentDigestReader {
   private readonly version: Statement;
-  private seen: DriverValue | undefined;
+  private initialDataVersion: DriverValue | undefined;
 
   constructor(
     readonly db: Database,
     private readonly patterns: TablePatterns,
     private readonly rowidTables: boolean,
   ) {
-    this.version = dataVersion(db);
+    this.version = prepareDataVersion(db);
   }
 
   /** True if another connection has committed since `read` started. The result may then be inconsistent. */
   get isOutdated(): boolean {
-    return this.version.get()![0] !== this.seen;
+    return this.version.get()![0] !== this.initialDataVersion;
   }
 
   /**
@@ -45,18 +45,18 @@ export class ContentsReader {
    * @param runRead Runs one short read, retrying while the database is locked.
    * @param pause Called between batches. If it throws, reading stops.
    */
-  async read(possible: <T>(read: () => T) => Promise<T>, pause: () => Promise<void>): Promise<Contents> {
-    this.seen = await possible(() => this.version.get()![0]);
-    const { tables, encoding } = await possible(() => readSchema(this.db, this.rowidTables));
-    const contents: Record<string, TableContents> = {};
+  async read(runRead: <T>(read: () => T) => Promise<T>, pause: () => Promise<void>): Promise<TableDigests> {
+    this.initialDataVersion = await runRead(() => this.version.get()![0]);
+    const { tables, encoding } = await runRead(() => readSchema(this.db, this.rowidTables));
+    const contents: Record<string, TableDigest> = {};
     for (const [name, table] of tables) {
-      if (whyExcluded(table.name, this.patterns) !== undefined) continue;
+      if (getExclusionReason(table.name, this.patterns) !== undefined) continue;
       const columns = [...table.columns].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
-      const next = this.pieces(table, exactColumns(columns));
+      const next = this.createBatchReader(table, exactColumns(columns));
       let [rows, digest] = [0, 0];
-      for (let piece: Row[]; (piece = await possible(next)).length > 0;) {
-        for (const row of piece) digest = (digest + mixed(row, columns.length, encoding)) % Number.MAX_SAFE_INTEGER;
-        rows += piece.length;
+      for (let batch: Row[]; (batch = await runRead(next)).length > 0;) {
+        for (const row of batch) digest = (digest + hashRow(row, columns.length, encoding)) % Number.MAX_SAFE_INTEGER;
+        rows += batch.length;
         await pause();
       }
       if (rows > 0) contents[name] = [rows, digest];
@@ -65,16 +65,16 @@ export class ContentsReader {
   }
 
   /** Returns a function that reads the next batch, which is empty at the end. A table without a rowid is one batch. */
-  private pieces(table: Table, values: string): () => Row[] {
+  private createBatchReader(table: Table, values: string): () => Row[] {
     const [from, rowid] = [`FROM main.${id(table.name)}`, table.rowid];
     const sql = rowid === undefined
       ? `SELECT 0, ${values} ${from} WHERE ? IS NOT NULL`
-      : `SELECT ${rowid}, ${values} ${from} WHERE ${rowid} > ? ORDER BY ${rowid} LIMIT ${PIECE_ROWS}`;
+      : `SELECT ${rowid}, ${values} ${from} WHERE ${rowid} > ? ORDER BY ${rowid} LIMIT ${BATCH_ROWS}`;
     let last: DriverValue = BEFORE_ALL_ROWIDS;
     return () => {
-      const piece = this.db.prepare(sql).all(last);
-      last = rowid === undefined ? null : piece.at(-1)?.[0] ?? last;
-      return piece;
+      const batch = this.db.prepare(sql).all(last);
+      last = rowid === undefined ? null : batch.at(-1)?.[0] ?? last;
+      return batch;
     };
   }
 }
@@ -85,45 +85,45 @@ export class ContentsReader {
  * @param runRead See `ContentDigestReader.read`.
  * @param pause See `ContentDigestReader.read`.
  */
-export async function findLost(
-  here: Database,
-  there: Database,
-  possible: <T>(read: () => T) => Promise<T>,
+export async function findTablesLosingData(
+  current: Database,
+  replacement: Database,
+  runRead: <T>(read: () => T) => Promise<T>,
   pause: () => Promise<void>,
 ): Promise<string[]> {
-  const [own, others] = await possible(() => [readSchema(here, true), readSchema(there, true)] as const);
-  const names = [...own.tables.values()].map(({ name }) => name).filter((name) => !isOfBackup(name));
+  const [currentSchema, replacementSchema] = await runRead(() => [readSchema(current, true), readSchema(replacement, true)] as const);
+  const names = [...currentSchema.tables.values()].map(({ name }) => name).filter((name) => !isBackupToolTable(name));
   const lost = new Set(names.filter((name) => {
-    const [mine, other] = [own.tables, others.tables].map((tables) => tables.get(fold(name)));
-    const columns = new Set([...other?.columns ?? [], ...other?.generated ?? []].map(fold));
-    return [...mine!.columns, ...mine!.generated].some((column) => !columns.has(fold(column)));
+    const [currentTable, replacementTable] = [currentSchema.tables, replacementSchema.tables].map((tables) => tables.get(fold(name)));
+    const columns = new Set([...replacementTable?.columns ?? [], ...replacementTable?.generated ?? []].map(fold));
+    return [...currentTable!.columns, ...currentTable!.generated].some((column) => !columns.has(fold(column)));
   }));
-  const ledgersOf = (db: Database) => possible(() => readLedgers(db, tablesOf(db, "table"), () => false));
-  for (const { table, added } of ledgerChanges({}, await ledgersOf(here), await ledgersOf(there))) {
+  const readHistories = (db: Database) => runRead(() => readMigrationHistories(db, listTables(db, "table"), () => false));
+  for (const { table, added } of diffMigrationHistories({}, await readHistories(current), await readHistories(replacement))) {
     if (added.length > 0) lost.add(table);
   }
   const read = (db: Database, include: readonly string[]) =>
-    new ContentsReader(db, { include, exclude: [] }, true).read(possible, pause);
-  const rows = await read(here, names.filter((name) => !isLedger(name)));
-  const filled = Object.keys(rows);
+    new ContentDigestReader(db, { include, exclude: [] }, true).read(runRead, pause);
+  const rows = await read(current, names.filter((name) => !isMigrationHistoryTable(name)));
+  const nonEmpty = Object.keys(rows);
   // The replacement may be large, so read only the tables that have rows in the current database.
-  const theirs = filled.length === 0 ? {} : await read(there, filled);
-  for (const table of filled) if (String(rows[table]) !== String(theirs[table])) lost.add(table);
-  const virtual = await possible(() => tablesOf(here, "virtual").filter((name) => hasOtherCount(name, here, there)));
+  const replacementRows = nonEmpty.length === 0 ? {} : await read(replacement, nonEmpty);
+  for (const table of nonEmpty) if (String(rows[table]) !== String(replacementRows[table])) lost.add(table);
+  const virtual = await runRead(() => listTables(current, "virtual").filter((name) => rowCountDiffers(name, current, replacement)));
   return [...new Set([...lost, ...virtual].map(fold))];
 }
 
-function tablesOf(db: Database, type: "table" | "virtual"): string[] {
+function listTables(db: Database, type: "table" | "virtual"): string[] {
   return db.prepare("SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = ?").all(type).map(String);
 }
 
 /** Compares a virtual table by row count only, because virtual tables are usually indexes over other tables. */
-function hasOtherCount(table: string, here: Database, there: Database): boolean {
+function rowCountDiffers(table: string, current: Database, replacement: Database): boolean {
   const count = (db: Database) => Number(db.prepare(`SELECT count(*) FROM main.${id(table)}`).get()![0]);
   try {
-    const rows = count(here);
+    const rows = count(current);
     return rows > 0 &&
-      (!tablesOf(there, "virtual").some((name) => fold(name) === fold(table)) || rows !== count(there));
+      (!listTables(replacement, "virtual").some((name) => fold(name) === fold(table)) || rows !== count(replacement));
   } catch (error) {
     // The table's module is available only to the application.
     if (sqliteProblem(error) === "other") return false;
@@ -132,21 +132,21 @@ function hasOtherCount(table: string, here: Database, there: Database): boolean 
 }
 
 /** Returns a digest that is equal for databases whose replicated tables have the same columns and keys. */
-export function digestOfSchema(db: Database): string {
-  const tables = readCaptured(db).tables.map(({ name, columns, affinities, fingerprint }) =>
+export function computeSchemaDigest(db: Database): string {
+  const tables = readCapturedTables(db).tables.map(({ name, columns, affinities, fingerprint }) =>
     [fold(name), columns.map(fold), affinities, fingerprint].join()
   );
   return createHash("sha256").update(tables.sort().join("\n")).digest("hex").slice(0, 16);
 }
 
 /** Caches `computeSchemaDigest`, which takes almost a millisecond per table although the schema rarely changes. */
-export class SchemaDigest {
-  private known: { readonly source: string; readonly digest: string } | undefined;
+export class SchemaDigestCache {
+  private cached: { readonly source: string; readonly digest: string } | undefined;
 
   read(db: Database): string {
-    const source = createHash("sha256").update(JSON.stringify(sourceOfSchema(db))).digest("hex");
-    if (this.known?.source !== source) this.known = { source, digest: digestOfSchema(db) };
-    return this.known.digest;
+    const source = createHash("sha256").update(JSON.stringify(readSchemaDigestInputs(db))).digest("hex");
+    if (this.cached?.source !== source) this.cached = { source, digest: computeSchemaDigest(db) };
+    return this.cached.digest;
   }
 }
 
@@ -154,7 +154,7 @@ export class SchemaDigest {
  * Reads everything that the schema digest depends on. `PRAGMA schema_version` is not a safe cache key, because a file
  * restored from an older copy can reach the same version with a different schema.
  */
-function sourceOfSchema(db: Database): unknown[] {
+function readSchemaDigestInputs(db: Database): unknown[] {
   const objects = db.prepare(
     `SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE type IN ('table', 'index') AND tbl_name NOT GLOB '${PREFIX}*'`,
   ).all();
@@ -162,26 +162,26 @@ function sourceOfSchema(db: Database): unknown[] {
 }
 
 /** Returns a digest that is equal for databases with identical schema SQL and the same applied migrations. */
-export function digestOfMigrations(db: Database): string {
+export function computeMigrationDigest(db: Database): string {
   const objects = db.prepare(
     `SELECT type, name, sql FROM main.sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND name NOT GLOB '${PREFIX}*' ORDER BY name`,
   ).all();
-  const captured = new Set(readCaptured(db).tables.map(({ name }) => fold(name)));
+  const captured = new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)));
   const tables = objects.filter(([type]) => type === "table").map(([, name]) => String(name));
-  const migrations = namesOfMigrations(readLedgers(db, tables, (table) => captured.has(fold(table))));
+  const migrations = listMigrations(readMigrationHistories(db, tables, (table) => captured.has(fold(table))));
   return createHash("sha256").update(JSON.stringify([objects, migrations])).digest("hex").slice(0, 16);
 }
 
 /** Hashes a row. The CRC is mixed further, because a sum of plain CRCs stays the same when two rows swap a value. */
-export function mixed(row: Row, count: number, encoding: TextEncoding): number {
+export function hashRow(row: Row, count: number, encoding: TextEncoding): number {
   let hash = 0;
-  for (const value of readExact(row, 1, count, encoding)) hash = withValue(hash, value);
+  for (const value of readExact(row, 1, count, encoding)) hash = hashValue(hash, value);
   hash = Math.imul(hash ^ (hash >>> 16), 0x85ebca6b);
   hash = Math.imul(hash ^ (hash >>> 13), 0xc2b2ae35);
   return (hash ^ (hash >>> 16)) >>> 0;
 }
 
-function withValue(hash: number, value: SqlValue): number {
+function hashValue(hash: number, value: SqlValue): number {
   if (value instanceof SqlText) return crc32(value.bytes, crc32(`text ${value.bytes.length} `, hash));
   if (value instanceof Uint8Array) return crc32(value, crc32(`blob ${value.length} `, hash));
   return crc32(`${typeof value} ${value} `, hash);

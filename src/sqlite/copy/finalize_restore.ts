@@ -1,8 +1,8 @@
 /** Checks and cleans a restored database, and prepares the existing database to be replaced by it. */
 import type { Database } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
-import { removeAll } from "../catalog/internal_tables.ts";
-import { inThread } from "../driver/worker_thread.ts";
+import { dropInternalObjects } from "../catalog/internal_tables.ts";
+import { runInThread } from "../driver/worker_thread.ts";
 
 /**
  * Runs an integrity check, which reads the whole file. Rejects with the SQLite error if the check cannot run, for
@@ -10,7 +10,7 @@ import { inThread } from "../driver/worker_thread.ts";
  * @returns Up to 100 problems, or an empty array if the database is intact.
  */
 export function checkIntegrity(path: string, signal: AbortSignal): Promise<string[]> {
-  return inThread(integrityOfFile, path, signal);
+  return runInThread(integrityOfFile, path, signal);
 }
 
 /** Runs in a worker thread, so it must not refer to anything outside its body. */
@@ -26,16 +26,16 @@ function integrityOfFile(path: string): string[] {
 }
 
 /** Drops Marmot's tables and triggers with secure_delete, because the tables may contain values of deleted rows. */
-export function eraseOwnTables(db: Database): void {
+export function eraseInternalTables(db: Database): void {
   db.exec("PRAGMA secure_delete = ON");
-  transaction(db, "IMMEDIATE", () => removeAll(db));
+  transaction(db, "IMMEDIATE", () => dropInternalObjects(db));
 }
 
 /**
  * Checkpoints and removes the WAL, so that the database is a single file. Throws a busy error if another connection is
  * using the database or, in WAL mode, has it open.
  */
-export function leaveWal(db: Database): void {
+export function disableWal(db: Database): void {
   db.prepare("PRAGMA main.journal_mode = DELETE").get();
   db.exec("BEGIN EXCLUSIVE; ROLLBACK");
 }

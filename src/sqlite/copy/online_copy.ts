@@ -6,41 +6,41 @@ import { promisify } from "node:util";
 import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { journalMode } from "../driver/pragmas.ts";
-import { inThread, Thread } from "../driver/worker_thread.ts";
+import { runInThread, WorkerThread } from "../driver/worker_thread.ts";
 
 const MEGABYTE = 1024 * 1024;
 /**
  * Databases up to this size are copied on the main thread, which is faster than starting a worker. Larger ones need a
  * worker because signals are not handled while SQLite copies.
  */
-const AT_ONCE_BYTES = 4 * MEGABYTE;
+const MAX_INLINE_COPY_BYTES = 4 * MEGABYTE;
 /**
  * The largest rollback-journal database that is copied in one read transaction. The transaction blocks all commits, for
  * 1 to 2 seconds per 100 MB.
  */
-const HELD_JOURNAL_BYTES = 128 * MEGABYTE;
+const MAX_LOCKED_COPY_BYTES = 128 * MEGABYTE;
 /**
  * The time limit for a file copy, which blocks commits but is ten times as fast as SQLite's backup. Most applications
  * wait 5 seconds for a lock, so they tolerate this delay.
  */
-const MOMENT_MS = 2_000;
+const FILE_COPY_TIMEOUT_MS = 2_000;
 /** A file copy is retried because its duration depends on the machine's current load. */
-const MOMENT_TRIES = 3;
+const MAX_FILE_COPY_ATTEMPTS = 3;
 /** No system can copy a larger file within FILE_COPY_TIMEOUT_MS. */
-const MOMENT_BYTES = 4_096 * MEGABYTE;
+const MAX_FILE_COPY_BYTES = 4_096 * MEGABYTE;
 const BUSY_TIMEOUT_MS = 5_000;
-const MOMENT_BUSY_TIMEOUT_MS = 60_000;
+const FILE_COPY_BUSY_TIMEOUT_MS = 60_000;
 /**
  * The copy is synced to disk after this many bytes. Otherwise the operating system could buffer gigabytes, and the
  * application's next commit would wait until all of it was written.
  */
-const SYNCED_BYTES = 32 * MEGABYTE;
+const SYNC_INTERVAL_BYTES = 32 * MEGABYTE;
 /** The delay before retrying when an application is reading the database that is being overwritten. */
 const LOCKED_RETRY_MS = 50;
 /** When the target is locked, Bun's backup fails with SQLite's error code for success. */
-const NO_ERROR = 0;
+const SQLITE_OK = 0;
 
-interface Copying {
+interface PageCopyJob {
   readonly from: string;
   readonly to: string;
   /**
@@ -53,15 +53,15 @@ interface Copying {
   readonly syncedBytes: number;
 }
 
-interface Moment extends Pick<Copying, "from" | "to" | "busyTimeoutMs"> {
+interface FileCopyJob extends Pick<PageCopyJob, "from" | "to" | "busyTimeoutMs"> {
   readonly limitMs: number;
 }
 
 /** The modification times of a database file and its WAL, in nanoseconds. The time is 0 for a missing or empty file. */
-type Written = readonly (readonly [file: string, time: bigint])[];
+type ModificationTimes = readonly (readonly [file: string, time: bigint])[];
 
-interface Filling extends Pick<Copying, "from" | "to" | "busyTimeoutMs"> {
-  readonly seen: Written;
+interface OverwriteJob extends Pick<PageCopyJob, "from" | "to" | "busyTimeoutMs"> {
+  readonly seen: ModificationTimes;
 }
 
 /**
@@ -73,34 +73,34 @@ export async function copyDatabase(
   source: Database,
   to: string,
   signal: AbortSignal,
-  endless: () => void,
-  heldJournalBytes: number = HELD_JOURNAL_BYTES,
+  onMayStall: () => void,
+  maxLockedCopyBytes: number = MAX_LOCKED_COPY_BYTES,
 ): Promise<void> {
   signal.throwIfAborted();
   const size = statSync(source.path).size + (statSync(`${source.path}-wal`, { throwIfNoEntry: false })?.size ?? 0);
-  const copying = { from: source.path, to, held: true, busyTimeoutMs: BUSY_TIMEOUT_MS, syncedBytes: SYNCED_BYTES };
-  if (size <= AT_ONCE_BYTES) return await copyPages(copying);
-  if (journalMode(source) === "wal") return await inThread(copyPages, copying, signal);
-  const moment = `${to}-moment`;
+  const job = { from: source.path, to, held: true, busyTimeoutMs: BUSY_TIMEOUT_MS, syncedBytes: SYNC_INTERVAL_BYTES };
+  if (size <= MAX_INLINE_COPY_BYTES) return await copyPages(job);
+  if (journalMode(source) === "wal") return await runInThread(copyPages, job, signal);
+  const fileCopyPath = `${to}-moment`;
   try {
-    for (let tries = 0; size <= MOMENT_BYTES && tries < MOMENT_TRIES; tries++) {
-      if (!await copyMoment(source.path, moment, signal)) continue;
-      return await inThread(copyPages, { ...copying, from: moment }, signal);
+    for (let attempts = 0; size <= MAX_FILE_COPY_BYTES && attempts < MAX_FILE_COPY_ATTEMPTS; attempts++) {
+      if (!await tryFileCopy(source.path, fileCopyPath, signal)) continue;
+      return await runInThread(copyPages, { ...job, from: fileCopyPath }, signal);
     }
   } finally {
-    rmSync(moment, { force: true });
+    rmSync(fileCopyPath, { force: true });
   }
-  const held = size <= heldJournalBytes;
-  if (!held) endless();
-  await inThread(copyPages, { ...copying, held }, signal);
+  const held = size <= maxLockedCopyBytes;
+  if (!held) onMayStall();
+  await runInThread(copyPages, { ...job, held }, signal);
 }
 
 /**
  * Returns true if copying the database would noticeably block commits. The database must be open, because the existence
  * of a WAL file is used to detect WAL mode.
  */
-export function isCopyNoticed(path: string): boolean {
-  return statSync(path).size > AT_ONCE_BYTES && !existsSync(`${path}-wal`);
+export function copyBlocksWriters(path: string): boolean {
+  return statSync(path).size > MAX_INLINE_COPY_BYTES && !existsSync(`${path}-wal`);
 }
 
 /**
@@ -108,7 +108,7 @@ export function isCopyNoticed(path: string): boolean {
  * because closing the file in this process would release SQLite's locks on it.
  * @returns False if the copy takes too long or `cp` is unavailable.
  */
-async function copyMoment(from: string, to: string, signal: AbortSignal): Promise<boolean> {
+async function tryFileCopy(from: string, to: string, signal: AbortSignal): Promise<boolean> {
   try {
     // Load the file into the page cache before blocking any writers.
     await promisify(execFile)("cp", ["--", from, "/dev/null"], { signal });
@@ -119,12 +119,12 @@ async function copyMoment(from: string, to: string, signal: AbortSignal): Promis
   // Other users must not be able to read the copy.
   writeFileSync(to, "", { mode: 0o600 });
   // Applications wait for this thread, so it runs at normal priority.
-  await using thread = new Thread(copyFile, 0);
-  return await thread.run({ from, to, busyTimeoutMs: MOMENT_BUSY_TIMEOUT_MS, limitMs: MOMENT_MS }, signal);
+  await using thread = new WorkerThread(copyFile, 0);
+  return await thread.run({ from, to, busyTimeoutMs: FILE_COPY_BUSY_TIMEOUT_MS, limitMs: FILE_COPY_TIMEOUT_MS }, signal);
 }
 
 /** Returns the modification times of a database's files. If they are unchanged, nothing has been committed. */
-export function lastWritten(path: string): Written {
+export function readModificationTimes(path: string): ModificationTimes {
   return [path, `${path}-wal`].map((file) => {
     const found = statSync(file, { bigint: true, throwIfNoEntry: false });
     // Opening a database creates an empty WAL, which does not count as a write.
@@ -137,20 +137,20 @@ export function lastWritten(path: string): Written {
  * file, so other processes may have it open. It ends up in WAL mode if the source is in WAL mode.
  * @returns False if the target was modified after the times in `seen`. In that case it is left unchanged.
  */
-export async function fillDatabase(from: string, to: string, seen: Written, signal: AbortSignal): Promise<boolean> {
-  const filling: Filling = { from, to, seen, busyTimeoutMs: BUSY_TIMEOUT_MS };
+export async function overwriteDatabase(from: string, to: string, seen: ModificationTimes, signal: AbortSignal): Promise<boolean> {
+  const job: OverwriteJob = { from, to, seen, busyTimeoutMs: BUSY_TIMEOUT_MS };
   for (;; await sleep(LOCKED_RETRY_MS, undefined, { signal })) {
     try {
-      return await inThread(fillPages, filling, signal);
+      return await runInThread(fillPages, job, signal);
     } catch (error) {
-      const isLocked = error instanceof Error && "errcode" in error && error.errcode === NO_ERROR;
+      const isLocked = error instanceof Error && "errcode" in error && error.errcode === SQLITE_OK;
       if (!isLocked && sqliteProblem(error) !== "busy") throw error;
     }
   }
 }
 
 /** Runs in a worker thread, so it must not refer to anything outside its body. */
-async function fillPages({ from, to, seen, busyTimeoutMs }: Filling): Promise<boolean> {
+async function fillPages({ from, to, seen, busyTimeoutMs }: OverwriteJob): Promise<boolean> {
   const { backup, DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { renameSync, statSync } = globalThis.process.getBuiltinModule("node:fs");
   let source = new DatabaseSync(from, { timeout: busyTimeoutMs });
@@ -187,7 +187,7 @@ async function fillPages({ from, to, seen, busyTimeoutMs }: Filling): Promise<bo
 }
 
 /** Runs in a worker thread, so it must not refer to anything outside its body. */
-function copyFile({ from, to, busyTimeoutMs, limitMs }: Moment): boolean {
+function copyFile({ from, to, busyTimeoutMs, limitMs }: FileCopyJob): boolean {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { spawnSync } = globalThis.process.getBuiltinModule("node:child_process");
   const source = new DatabaseSync(from);
@@ -212,7 +212,7 @@ function copyFile({ from, to, busyTimeoutMs, limitMs }: Moment): boolean {
 }
 
 /** Runs in a worker thread, so it must not refer to anything outside its body. */
-async function copyPages({ from, to, held, busyTimeoutMs, syncedBytes }: Copying): Promise<void> {
+async function copyPages({ from, to, held, busyTimeoutMs, syncedBytes }: PageCopyJob): Promise<void> {
   const { backup, DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { closeSync, fdatasyncSync, fstatSync, openSync } = globalThis.process.getBuiltinModule("node:fs");
   const source = new DatabaseSync(from, { timeout: busyTimeoutMs });

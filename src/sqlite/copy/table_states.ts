@@ -1,15 +1,15 @@
 /** Summarizes the parts of a database that the change archive does not contain: the schema and uncaptured rows. */
 import { createHash } from "node:crypto";
 import type { Database, DriverValue, Row } from "../../core/database_interface.ts";
-import { isExcludedByUser, isOfBackup } from "../../core/table_filter.ts";
+import { isExcludedByUser, isBackupToolTable } from "../../core/table_filter.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
-import { tableOfTrigger } from "../changelog/triggers.ts";
+import { parseTriggerName } from "../changelog/triggers.ts";
 import { transaction } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { exactColumns, type TextEncoding } from "../driver/values.ts";
 import { readCaptureGeneration, readTableFilter } from "../metadata/backup_metadata.ts";
 import { readGaps } from "../metadata/capture_gaps.ts";
-import { mixed, type TableContents } from "./content_digest.ts";
+import { hashRow, type TableDigest } from "./content_digest.ts";
 
 const BATCH_ROWS = 250;
 /** Keeps the select list within SQLite's limit on result columns. */
@@ -32,7 +32,7 @@ export interface TableState {
   /** The table has a capture gap whose rows have not been published. */
   readonly hasGap?: true;
   /** Set for uncaptured tables once they have been scanned. */
-  readonly contents?: TableContents | undefined;
+  readonly contents?: TableDigest | undefined;
 }
 
 /** Runs one short read, retrying while the database is locked. */
@@ -54,7 +54,7 @@ export function readTableStates(db: Database): TableState[] {
     const gaps = new Set(readGaps(db).map(({ table }) => table));
     const { definitions, captured, filledByTriggers } = readObjects(db);
     const tables = listTables(db).filter(({ name, type }) =>
-      type !== "shadow" && !isOfBackup(name) && !isExcludedByUser(name, filter)
+      type !== "shadow" && !isBackupToolTable(name) && !isExcludedByUser(name, filter)
     );
     const states = tables.map(({ name, type }): TableState => {
       const key = fold(name);
@@ -79,7 +79,7 @@ function readObjects(db: Database) {
       sql: String(sql),
     }));
   const captured = new Set(
-    objects.filter(({ name }) => tableOfTrigger(name)?.suffix === "insert").map(({ table }) => table),
+    objects.filter(({ name }) => parseTriggerName(name)?.suffix === "insert").map(({ table }) => table),
   );
   const application = objects.filter(({ name }) => !name.startsWith(PREFIX));
   const targets = application.filter(({ type, table }) => type === "trigger" && captured.has(table))
@@ -129,7 +129,7 @@ async function* hashRows(db: Database, table: string, hasRowid: boolean, run: Ru
     const statement = await run(() => db.prepare(sql));
     for (let next = MIN_ROWID; next <= MAX_ROWID;) {
       const rows: Row[] = await run(() => statement.all(next));
-      yield rows.map((row) => mixed(row, group.length, encoding));
+      yield rows.map((row) => hashRow(row, group.length, encoding));
       const last: DriverValue | undefined = rows.at(-1)?.[0];
       if (typeof last !== "bigint" || rows.length < BATCH_ROWS) break;
       next = last + 1n;

@@ -5,14 +5,14 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { ColumnRename } from "../changelog/log_migration.ts";
-import { fold, id, text } from "../driver/quote.ts";
+import { fold, id, quoteString } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
-import { differences, meaningsOf, nameOf, type SchemaObject } from "./schema_objects.ts";
-import { type Part, readTable } from "./normalize.ts";
-import { renameColumns, Trial } from "./scratch_database.ts";
+import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "./schema_objects.ts";
+import { type TableClause, parseTable } from "./normalize.ts";
+import { renameColumnsSql, ScratchDatabase } from "./scratch_database.ts";
 
 /** Describes how a table in the new schema derives from a table in the old schema. */
-export interface Origin {
+export interface TableOrigin {
   /** The table's name in the old schema. */
   readonly table: string;
   /** Maps each retained column's new name to its old name. Both are case-folded. */
@@ -24,10 +24,10 @@ export interface Origin {
   readonly fills: ReadonlyMap<string, string>;
 }
 
-export interface SchemaPlan {
+export interface MigrationPlan {
   readonly statements: readonly string[];
   /** The rebuilt tables by case-folded name, with their old name and column mapping. A rebuild drops their triggers. */
-  readonly rebuilt: ReadonlyMap<string, { readonly then: string; readonly columns: readonly ColumnRename[] }>;
+  readonly rebuilt: ReadonlyMap<string, { readonly oldName: string; readonly columns: readonly ColumnRename[] }>;
 }
 
 /**
@@ -35,17 +35,17 @@ export interface SchemaPlan {
  * @param origins The retained tables, by case-folded name in the new schema.
  * @throws Error if no plan is found, or if the schema needs an application-defined function or collation.
  */
-export function planSchema(
+export function planMigration(
   from: readonly SchemaObject[],
   to: readonly SchemaObject[],
-  origins: ReadonlyMap<string, Origin>,
-): SchemaPlan {
-  using trial = new Trial(from);
-  return new Planning(trial, to, origins).run();
+  origins: ReadonlyMap<string, TableOrigin>,
+): MigrationPlan {
+  using scratch = new ScratchDatabase(from);
+  return new MigrationPlanner(scratch, to, origins).run();
 }
 
 /** Runs the statements of a plan. The caller must have started a transaction. */
-export function changeSchema(db: Database, statements: readonly string[]): void {
+export function runMigration(db: Database, statements: readonly string[]): void {
   try {
     for (const sql of statements) db.exec(sql);
   } finally {
@@ -54,76 +54,76 @@ export function changeSchema(db: Database, statements: readonly string[]): void 
   }
 }
 
-class Planning {
+class MigrationPlanner {
   private readonly wanted: ReadonlyMap<string, string>;
-  private readonly rebuilt = new Map<string, { then: string; columns: ColumnRename[] }>();
+  private readonly rebuilt = new Map<string, { oldName: string; columns: ColumnRename[] }>();
 
   constructor(
-    private readonly trial: Trial,
+    private readonly scratch: ScratchDatabase,
     private readonly to: readonly SchemaObject[],
-    private readonly origins: ReadonlyMap<string, Origin>,
+    private readonly origins: ReadonlyMap<string, TableOrigin>,
   ) {
-    this.wanted = meaningsOf(to);
+    this.wanted = normalizeObjects(to);
   }
 
-  run(): SchemaPlan {
-    const { trial, to } = this;
+  run(): MigrationPlan {
+    const { scratch, to } = this;
     const tables = to.filter(({ type }) => type === "table");
     // Changed views and triggers may refer to tables that are about to change. They are recreated at the end.
-    this.dropOthers(["view", "trigger"]);
-    const going = new Set([...this.origins.values()].map(({ table }) => fold(table)));
-    for (const { name } of trial.objects.filter(({ type }) => type === "table")) {
-      if (!going.has(fold(name))) trial.do(`DROP TABLE ${id(name)}`);
+    this.dropChangedObjects(["view", "trigger"]);
+    const retained = new Set([...this.origins.values()].map(({ table }) => fold(table)));
+    for (const { name } of scratch.objects.filter(({ type }) => type === "table")) {
+      if (!retained.has(fold(name))) scratch.execute(`DROP TABLE ${id(name)}`);
     }
-    trial.renameTables(tables.flatMap(({ name }) => {
+    scratch.renameTables(tables.flatMap(({ name }) => {
       const origin = this.origins.get(fold(name));
       return origin === undefined ? [] : [[origin.table, name]];
     }));
-    this.dropOthers(["index"]);
+    this.dropChangedObjects(["index"]);
     for (const table of tables) {
       const origin = this.origins.get(fold(table.name));
-      if (origin !== undefined && trial.meaningOfTable(table.name) !== this.wanted.get(nameOf(table))) {
-        this.change(table, origin);
+      if (origin !== undefined && scratch.normalizeTable(table.name) !== this.wanted.get(objectKey(table))) {
+        this.migrateTable(table, origin);
       }
     }
-    this.makeMissing();
-    const left = differences(trial.meanings, this.wanted);
-    if (left.length > 0) {
-      throw new Error(`Cannot plan the schema migration: no sequence of statements was found for ${left.join(", ")}.`);
+    this.createMissingObjects();
+    const unresolved = diffObjects(scratch.normalizedObjects, this.wanted);
+    if (unresolved.length > 0) {
+      throw new Error(`Cannot plan the schema migration: no sequence of statements was found for ${unresolved.join(", ")}.`);
     }
-    return { statements: trial.statements, rebuilt: this.rebuilt };
+    return { statements: scratch.statements, rebuilt: this.rebuilt };
   }
 
-  private dropOthers(types: readonly string[]): void {
-    const { trial } = this;
-    const meanings = trial.meanings;
-    for (const object of trial.objects.filter(({ type }) => types.includes(type))) {
-      if (meanings.get(nameOf(object)) === this.wanted.get(nameOf(object))) continue;
-      trial.do(`DROP ${object.type.toUpperCase()} ${id(object.name)}`);
+  private dropChangedObjects(types: readonly string[]): void {
+    const { scratch } = this;
+    const normalizedObjects = scratch.normalizedObjects;
+    for (const object of scratch.objects.filter(({ type }) => types.includes(type))) {
+      if (normalizedObjects.get(objectKey(object)) === this.wanted.get(objectKey(object))) continue;
+      scratch.execute(`DROP ${object.type.toUpperCase()} ${id(object.name)}`);
     }
   }
 
-  private change(table: SchemaObject, given: Origin): void {
-    const { trial } = this;
+  private migrateTable(table: SchemaObject, given: TableOrigin): void {
+    const { scratch } = this;
     // A single backfill value cannot be used for a UNIQUE column. The source rows have since received distinct values.
     const fills = new Map([...given.fills].filter(([column]) => !this.isUnique(table, column)));
     const origin = { ...given, fills };
-    const [now, then] = [readTable(table.sql), trial.table(table.name)];
-    if (now.isVirtual || then.isVirtual) {
-      trial.do(`DROP TABLE ${id(table.name)}`);
+    const [target, current] = [parseTable(table.sql), scratch.table(table.name)];
+    if (target.isVirtual || current.isVirtual) {
+      scratch.execute(`DROP TABLE ${id(table.name)}`);
       return;
     }
-    const steps = alterations(table, origin, trial);
-    const isRight = () =>
-      trial.meaningOfTable(table.name) === this.wanted.get(nameOf(table)) && areFilled(trial.db, table.name, origin);
-    if (steps === undefined || !trial.attempt(steps, isRight)) this.rebuild(table, origin);
+    const steps = planAlterations(table, origin, scratch);
+    const matchesTarget = () =>
+      scratch.normalizeTable(table.name) === this.wanted.get(objectKey(table)) && defaultsMatchBackfills(scratch.db, table.name, origin);
+    if (steps === undefined || !scratch.attempt(steps, matchesTarget)) this.rebuild(table, origin);
   }
 
   /** Returns true if the column is declared UNIQUE or appears in a UNIQUE index, possibly with other columns. */
   private isUnique(table: SchemaObject, column: string): boolean {
-    return readTable(table.sql).columns.get(column)?.words.includes("unique") === true ||
-      this.to.some(({ type, table: of, sql }) =>
-        type === "index" && fold(of) === fold(table.name) && /^\s*CREATE\s+UNIQUE\s/i.test(sql) &&
+    return parseTable(table.sql).columns.get(column)?.tokens.includes("unique") === true ||
+      this.to.some(({ type, table: indexedTable, sql }) =>
+        type === "index" && fold(indexedTable) === fold(table.name) && /^\s*CREATE\s+UNIQUE\s/i.test(sql) &&
         fold(sql.slice(sql.indexOf("("))).includes(column)
       );
   }
@@ -131,59 +131,59 @@ class Planning {
   /**
    * Follows SQLite's rebuild procedure: creates a new table, copies the rows, drops the old table and takes its name.
    */
-  private rebuild({ name, sql }: SchemaObject, origin: Origin): void {
-    const { trial } = this;
+  private rebuild({ name, sql }: SchemaObject, origin: TableOrigin): void {
+    const { scratch } = this;
     const copy = `${PREFIX}new_${name}`;
-    const open = sql.slice(headOf(sql));
-    trial.do(`CREATE TABLE ${id(copy)}${open}`);
+    const definition = sql.slice(findTableNameEnd(sql));
+    scratch.execute(`CREATE TABLE ${id(copy)}${definition}`);
     const [into, values]: string[][] = [[], []];
     const columns: ColumnRename[] = [];
-    const info = trial.db.prepare(`SELECT name, type, "notnull", dflt_value, pk, hidden FROM pragma_table_xinfo(?)`);
-    for (const [column, type, required, standard, key, hidden] of info.all(copy)) {
+    const info = scratch.db.prepare(`SELECT name, type, "notnull", dflt_value, pk, hidden FROM pragma_table_xinfo(?)`);
+    for (const [column, type, required, defaultSql, key, hidden] of info.all(copy)) {
       if (Number(hidden) > 0) continue;
-      const [folded, mustBe] = [fold(String(column)), Number(required) === 1 && Number(key) === 0];
-      const before = origin.columns.get(folded);
+      const [folded, needsValue] = [fold(String(column)), Number(required) === 1 && Number(key) === 0];
+      const oldColumn = origin.columns.get(folded);
       const given = origin.fills.get(folded);
-      const fill = given ?? (standard === null ? zeroOf(String(type)) : `(${standard})`);
-      if (before !== undefined) {
-        columns.push([before, String(column)]);
-        values.push(mustBe ? `coalesce(${id(before)}, ${fill})` : id(before));
-      } else if (mustBe || given !== undefined) values.push(fill);
+      const fill = given ?? (defaultSql === null ? zeroValueSql(String(type)) : `(${defaultSql})`);
+      if (oldColumn !== undefined) {
+        columns.push([oldColumn, String(column)]);
+        values.push(needsValue ? `coalesce(${id(oldColumn)}, ${fill})` : id(oldColumn));
+      } else if (needsValue || given !== undefined) values.push(fill);
       else continue;
       into.push(id(String(column)));
     }
-    const rowid = rowidOf(trial, name, copy);
+    const rowid = findRowidAlias(scratch, name, copy);
     if (rowid !== undefined) {
       into.unshift(rowid);
       values.unshift(rowid);
     }
-    trial.do(`INSERT INTO ${id(copy)}(${into.join(", ")}) SELECT ${values.join(", ")} FROM ${id(name)}`);
-    if (readTable(sql).columns.values().some(({ words }) => words.includes("autoincrement"))) {
+    scratch.execute(`INSERT INTO ${id(copy)}(${into.join(", ")}) SELECT ${values.join(", ")} FROM ${id(name)}`);
+    if (parseTable(sql).columns.values().some(({ tokens }) => tokens.includes("autoincrement"))) {
       // Keep the AUTOINCREMENT counter so that no ID is reused.
-      trial.do(
-        `DELETE FROM sqlite_sequence WHERE name = ${text(copy)}`,
-        `UPDATE sqlite_sequence SET name = ${text(copy)} WHERE name = ${text(name)}`,
+      scratch.execute(
+        `DELETE FROM sqlite_sequence WHERE name = ${quoteString(copy)}`,
+        `UPDATE sqlite_sequence SET name = ${quoteString(copy)} WHERE name = ${quoteString(name)}`,
       );
     }
     // Without this pragma, the rename fails if a view refers to the table, and foreign keys follow the old table.
-    trial.do("PRAGMA legacy_alter_table = ON");
-    trial.do(`DROP TABLE ${id(name)}`, `ALTER TABLE ${id(copy)} RENAME TO ${id(name)}`);
-    trial.do("PRAGMA legacy_alter_table = OFF");
-    this.rebuilt.set(fold(name), { then: origin.table, columns });
+    scratch.execute("PRAGMA legacy_alter_table = ON");
+    scratch.execute(`DROP TABLE ${id(name)}`, `ALTER TABLE ${id(copy)} RENAME TO ${id(name)}`);
+    scratch.execute("PRAGMA legacy_alter_table = OFF");
+    this.rebuilt.set(fold(name), { oldName: origin.table, columns });
   }
 
-  private makeMissing(): void {
-    const { trial } = this;
+  private createMissingObjects(): void {
+    const { scratch } = this;
     for (const type of ["table", "index", "view", "trigger"]) {
-      const meanings = trial.meanings;
+      const normalizedObjects = scratch.normalizedObjects;
       for (const object of this.to.filter((object) => object.type === type)) {
-        const now = meanings.get(nameOf(object));
-        if (now === this.wanted.get(nameOf(object))) continue;
-        if (now !== undefined) trial.do(`DROP ${type.toUpperCase()} ${id(object.name)}`);
-        trial.do(object.sql);
+        const current = normalizedObjects.get(objectKey(object));
+        if (current === this.wanted.get(objectKey(object))) continue;
+        if (current !== undefined) scratch.execute(`DROP ${type.toUpperCase()} ${id(object.name)}`);
+        scratch.execute(object.sql);
         // An external-content FTS5 index must be built from the existing rows of its content table.
-        if (type === "table" && hasOtherContent(object.sql)) {
-          trial.do(`INSERT INTO ${id(object.name)}(${id(object.name)}) VALUES ('rebuild')`);
+        if (type === "table" && hasExternalContent(object.sql)) {
+          scratch.execute(`INSERT INTO ${id(object.name)}(${id(object.name)}) VALUES ('rebuild')`);
         }
       }
     }
@@ -191,16 +191,16 @@ class Planning {
 }
 
 /** Returns ALTER TABLE statements for the change, or undefined if SQLite would allow them only on an empty table. */
-function alterations(table: SchemaObject, origin: Origin, trial: Trial): string[] | undefined {
-  const [now, then] = [readTable(table.sql), trial.table(table.name)];
+function planAlterations(table: SchemaObject, origin: TableOrigin, scratch: ScratchDatabase): string[] | undefined {
+  const [target, current] = [parseTable(table.sql), scratch.table(table.name)];
   const kept = new Set(origin.columns.values());
-  const gone = [...then.columns.keys()].filter((column) => !kept.has(column));
-  const renames = [...origin.columns].map(([column, before]) => [before, now.columns.get(column)!.name] as const);
-  const added = [...now.columns].filter(([column]) => !origin.columns.has(column));
-  if (added.some(([, part]) => !mayBeAdded(part))) return undefined;
+  const dropped = [...current.columns.keys()].filter((column) => !kept.has(column));
+  const renames = [...origin.columns].map(([column, oldColumn]) => [oldColumn, target.columns.get(column)!.name] as const);
+  const added = [...target.columns].filter(([column]) => !origin.columns.has(column));
+  if (added.some(([, part]) => !canAddColumn(part))) return undefined;
   return [
-    ...gone.map((column) => `ALTER TABLE ${id(table.name)} DROP COLUMN ${id(column)}`),
-    ...renameColumns(table.name, renames, then),
+    ...dropped.map((column) => `ALTER TABLE ${id(table.name)} DROP COLUMN ${id(column)}`),
+    ...renameColumnsSql(table.name, renames, current),
     ...added.map(([, { text }]) => `ALTER TABLE ${id(table.name)} ADD COLUMN ${text}`),
   ];
 }
@@ -209,14 +209,14 @@ function alterations(table: SchemaObject, origin: Origin, trial: Trial): string[
  * Returns true if each new column's DEFAULT equals the value that was backfilled on the source node. The DEFAULT may
  * have changed since that backfill.
  */
-function areFilled(db: Database, table: string, { columns, fills }: Origin): boolean {
+function defaultsMatchBackfills(db: Database, table: string, { columns, fills }: TableOrigin): boolean {
   const info = db.prepare("SELECT type, dflt_value FROM pragma_table_info(?) WHERE name = ? COLLATE NOCASE");
   return [...fills].every(([column, fill]) => {
     const found = columns.has(column) ? undefined : info.get(table, column);
     if (found === undefined) return true;
-    const [type, standard] = found;
+    const [type, defaultSql] = found;
     db.exec(`CREATE TEMP TABLE filled(here ${type}, there ${type});
-      INSERT INTO filled VALUES ((${standard ?? "NULL"}), (${fill}))`);
+      INSERT INTO filled VALUES ((${defaultSql ?? "NULL"}), (${fill}))`);
     const [isSame] = db.prepare("SELECT here IS there FROM filled").get()!;
     db.exec("DROP TABLE temp.filled");
     return Number(isSame) === 1;
@@ -224,20 +224,20 @@ function areFilled(db: Database, table: string, { columns, fills }: Origin): boo
 }
 
 /** Returns true if ADD COLUMN accepts this definition on a table that has rows. */
-function mayBeAdded({ words }: Part): boolean {
-  const place = words.indexOf("default");
-  const standard = place < 0 ? "null" : words[place + 1]!;
-  const isComputed = words.includes("as");
-  if (words.includes("stored") || /^(\(|current_(time|date|timestamp))$/.test(standard)) return false;
-  if (standard === "null" && words.includes("not") && !isComputed) return false;
-  return standard === "null" || !words.includes("references");
+function canAddColumn({ tokens }: TableClause): boolean {
+  const index = tokens.indexOf("default");
+  const defaultSql = index < 0 ? "null" : tokens[index + 1]!;
+  const isComputed = tokens.includes("as");
+  if (tokens.includes("stored") || /^(\(|current_(time|date|timestamp))$/.test(defaultSql)) return false;
+  if (defaultSql === "null" && tokens.includes("not") && !isComputed) return false;
+  return defaultSql === "null" || !tokens.includes("references");
 }
 
 /**
  * Returns a rowid alias that is valid in all the tables, or undefined if the rowid cannot or need not be copied. A
  * rebuild must preserve rowids because FTS5 indexes refer to rows by them.
  */
-function rowidOf({ db }: Trial, ...tables: readonly string[]): string | undefined {
+function findRowidAlias({ db }: ScratchDatabase, ...tables: readonly string[]): string | undefined {
   const isKey = db.prepare(
     "SELECT count(*) = 1 AND max(type = 'INTEGER' COLLATE NOCASE) FROM pragma_table_info(?) WHERE pk > 0",
   );
@@ -253,19 +253,19 @@ function rowidOf({ db }: Trial, ...tables: readonly string[]): string | undefine
 }
 
 /** Returns the position after the table name in a CREATE TABLE statement. */
-function headOf(sql: string): number {
+function findTableNameEnd(sql: string): number {
   const head = /^\s*CREATE\s+TABLE\s+("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|'(?:[^']|'')*'|[^\s(]+)/i.exec(sql);
   if (head === null) throw new Error(`Cannot parse SQL: no table name in ${sql}`);
   return head[0].length;
 }
 
-function zeroOf(type: string): string {
+function zeroValueSql(type: string): string {
   if (/INT|REAL|FLOA|DOUB|NUM|DEC|BOOL/i.test(type)) return "0";
   return /^(BLOB)?$/i.test(type) ? "x''" : "''";
 }
 
 /** Returns true if the statement creates an FTS5 table with external content. */
-function hasOtherContent(sql: string): boolean {
+function hasExternalContent(sql: string): boolean {
   return /^\s*CREATE\s+VIRTUAL\s[^(]*\bUSING\s+fts5\b/i.test(sql) &&
     /[(,]\s*content\s*=\s*(?!''|"")['"\w]/i.test(sql);
 }

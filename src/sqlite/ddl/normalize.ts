@@ -1,69 +1,69 @@
 /** Parses and normalizes schema SQL, so that comparisons ignore quoting, case, comments and whitespace. */
-import { scan, skipQuoted, withoutComments } from "../catalog/sql_scanner.ts";
+import { findTopLevel, skipQuoted, stripComments } from "../catalog/sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 
 /** Keywords that start a table constraint. A column can have one of these names only if it is quoted. */
-const CONSTRAINTS: readonly string[] = ["constraint", "primary", "unique", "check", "foreign"];
-const NAME = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
-const WORD = /[\w$\u0080-\uffff]+|\|\||[<>=!]=|<>|->>?|<<|>>|./suy;
+const CONSTRAINT_KEYWORDS: readonly string[] = ["constraint", "primary", "unique", "check", "foreign"];
+const LEADING_NAME_PATTERN = /^\s*("(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\]|[\w$\u0080-\uffff]+)/u;
+const TOKEN_PATTERN = /[\w$\u0080-\uffff]+|\|\||[<>=!]=|<>|->>?|<<|>>|./suy;
 
 /** Splits SQL into case-folded tokens, with identifiers unquoted and comments removed. */
-export function wordsOf(sql: string): string[] {
-  const words: string[] = [];
+export function tokenize(sql: string): string[] {
+  const tokens: string[] = [];
   for (let i = 0; i < sql.length;) {
     const end = skipQuoted(sql, i);
     if (end > i) {
       const quoted = sql.slice(i, end);
-      if (quoted.startsWith("'")) words.push(quoted);
+      if (quoted.startsWith("'")) tokens.push(quoted);
       else if (!quoted.startsWith("--") && !quoted.startsWith("/*")) {
         const name = fold(unquote(quoted));
-        words.push(CONSTRAINTS.includes(name) ? id(name) : name);
+        tokens.push(CONSTRAINT_KEYWORDS.includes(name) ? id(name) : name);
       }
       i = end;
       continue;
     }
-    WORD.lastIndex = i;
-    const [word] = WORD.exec(sql)!;
-    if (word.trim() !== "") words.push(fold(word));
-    i += word.length;
+    TOKEN_PATTERN.lastIndex = i;
+    const [token] = TOKEN_PATTERN.exec(sql)!;
+    if (token.trim() !== "") tokens.push(fold(token));
+    i += token.length;
   }
-  return words;
+  return tokens;
 }
 
 /** A column definition, a table constraint or the table options in a CREATE TABLE statement. */
-export interface Part {
+export interface TableClause {
   /** For a column, its name in the original case. */
   readonly name: string;
-  readonly words: readonly string[];
+  readonly tokens: readonly string[];
   readonly text: string;
 }
 
-export interface TableText {
+export interface ParsedTable {
   readonly isVirtual: boolean;
   /** The columns by case-folded name, in declared order. */
-  readonly columns: ReadonlyMap<string, Part>;
+  readonly columns: ReadonlyMap<string, TableClause>;
   /** The table constraints, keyed by their normalized tokens. */
-  readonly constraints: ReadonlyMap<string, Part>;
+  readonly constraints: ReadonlyMap<string, TableClause>;
   /** The text after the closing parenthesis, such as STRICT or WITHOUT ROWID. */
-  readonly options: Part;
+  readonly options: TableClause;
 }
 
 /** Splits a CREATE TABLE statement from sqlite_schema into columns, constraints and options. */
-export function readTable(sql: string): TableText {
-  const plain = withoutComments(sql);
-  const columns = new Map<string, Part>();
-  const constraints = new Map<string, Part>();
+export function parseTable(sql: string): ParsedTable {
+  const plain = stripComments(sql);
+  const columns = new Map<string, TableClause>();
+  const constraints = new Map<string, TableClause>();
   const isVirtual = isVirtualTable(sql);
-  const partOf = (text: string): Part => {
-    return { name: unquote(NAME.exec(text)?.[1] ?? ""), text: text.trim(), words: wordsOf(text) };
+  const parseClause = (text: string): TableClause => {
+    return { name: unquote(LEADING_NAME_PATTERN.exec(text)?.[1] ?? ""), text: text.trim(), tokens: tokenize(text) };
   };
-  if (isVirtual) return { isVirtual, columns, constraints, options: partOf(plain) };
-  for (let from = scan(plain, 0, (char) => char === "(") + 1;;) {
-    const end = scan(plain, from, (char) => char === "," || char === ")");
-    const part = partOf(plain.slice(from, end));
-    if (CONSTRAINTS.includes(part.words[0]!)) constraints.set(JSON.stringify(part.words), part);
+  if (isVirtual) return { isVirtual, columns, constraints, options: parseClause(plain) };
+  for (let from = findTopLevel(plain, 0, (char) => char === "(") + 1;;) {
+    const end = findTopLevel(plain, from, (char) => char === "," || char === ")");
+    const part = parseClause(plain.slice(from, end));
+    if (CONSTRAINT_KEYWORDS.includes(part.tokens[0]!)) constraints.set(JSON.stringify(part.tokens), part);
     else columns.set(fold(part.name), part);
-    if (plain[end] === ")") return { isVirtual, columns, constraints, options: partOf(plain.slice(end + 1)) };
+    if (plain[end] === ")") return { isVirtual, columns, constraints, options: parseClause(plain.slice(end + 1)) };
     from = end + 1;
   }
 }
@@ -76,9 +76,9 @@ export function isVirtualTable(sql: string): boolean {
  * Returns a string that is equal for equivalent definitions. Column order is significant, because an INSERT without a
  * column list depends on it.
  */
-export function meaningOf(type: string, sql: string): string {
-  if (type !== "table" || isVirtualTable(sql)) return JSON.stringify(wordsOf(sql));
-  const { columns, constraints, options } = readTable(sql);
-  const parts = [...columns].map(([name, { words }]) => [name, ...words.slice(1)]);
-  return JSON.stringify([parts, [...constraints.keys()].sort(), options.words]);
+export function normalizeSql(type: string, sql: string): string {
+  if (type !== "table" || isVirtualTable(sql)) return JSON.stringify(tokenize(sql));
+  const { columns, constraints, options } = parseTable(sql);
+  const parts = [...columns].map(([name, { tokens }]) => [name, ...tokens.slice(1)]);
+  return JSON.stringify([parts, [...constraints.keys()].sort(), options.tokens]);
 }

@@ -3,10 +3,10 @@
  * objects of SQLite, Marmot and other tools.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { isOfOneNode } from "../../core/table_filter.ts";
+import { isNodeLocalTable } from "../../core/table_filter.ts";
 import { fold } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
-import { isVirtualTable, meaningOf, wordsOf } from "./normalize.ts";
+import { isVirtualTable, normalizeSql, tokenize } from "./normalize.ts";
 
 export const OBJECT_TYPES = ["table", "index", "view", "trigger"] as const;
 export type ObjectType = typeof OBJECT_TYPES[number];
@@ -21,19 +21,19 @@ export interface SchemaObject {
 }
 
 /** Returns a case-insensitive key that identifies an object, such as "table users". */
-export function nameOf({ type, name }: Pick<SchemaObject, "type" | "name">): string {
+export function objectKey({ type, name }: Pick<SchemaObject, "type" | "name">): string {
   return `${type} ${fold(name)}`;
 }
 
 /** Reads the replicated schema objects in creation order. */
-export function readObjects(db: Database): SchemaObject[] {
+export function readSchemaObjects(db: Database): SchemaObject[] {
   const rows = db.prepare("SELECT type, name, tbl_name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL").all();
   const objects = rows.map((row) => {
     const [type, name, table, sql] = row.map(String) as [ObjectType, string, string, string];
     return { type, name, table, sql };
   });
-  const left = leftOut(db, objects);
-  return objects.filter(({ name, table }) => ![name, table].some((one) => left(fold(one)) || isOfOneNode(one)));
+  const isExcluded = createExclusionFilter(db, objects);
+  return objects.filter(({ name, table }) => ![name, table].some((one) => isExcluded(fold(one)) || isNodeLocalTable(one)));
 }
 
 /**
@@ -41,28 +41,28 @@ export function readObjects(db: Database): SchemaObject[] {
  * virtual table creates them. Virtual tables whose module is unavailable are excluded because Marmot cannot create
  * them.
  */
-function leftOut(db: Database, objects: readonly SchemaObject[]): (folded: string) => boolean {
+function createExclusionFilter(db: Database, objects: readonly SchemaObject[]): (folded: string) => boolean {
   const virtual = objects.filter(({ type, sql }) => type === "table" && isVirtualTable(sql));
-  const own = (name: string) => name.startsWith(PREFIX) || name.startsWith("sqlite_");
-  if (virtual.length === 0) return own;
+  const isInternal = (name: string) => name.startsWith(PREFIX) || name.startsWith("sqlite_");
+  if (virtual.length === 0) return isInternal;
   const list = db.prepare("SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'shadow'").all();
   const shadows = new Set(list.map(([name]) => fold(String(name))));
   const modules = new Set(db.prepare("SELECT name FROM pragma_module_list").all().map(([name]) => fold(String(name))));
-  const strange = virtual.filter(({ sql }) => {
-    const words = wordsOf(sql);
+  const unsupported = virtual.filter(({ sql }) => {
+    const words = tokenize(sql);
     return !modules.has(words[words.indexOf("using") + 1] ?? "");
   }).map(({ name }) => fold(name));
   return (name) =>
-    own(name) || shadows.has(name) || strange.some((table) => name === table || name.startsWith(`${table}_`));
+    isInternal(name) || shadows.has(name) || unsupported.some((table) => name === table || name.startsWith(`${table}_`));
 }
 
 /** Maps each object's key to its normalized definition. Equivalent schemas produce equal maps. */
-export function meaningsOf(objects: readonly SchemaObject[]): Map<string, string> {
-  return new Map(objects.map((object) => [nameOf(object), meaningOf(object.type, object.sql)]));
+export function normalizeObjects(objects: readonly SchemaObject[]): Map<string, string> {
+  return new Map(objects.map((object) => [objectKey(object), normalizeSql(object.type, object.sql)]));
 }
 
 /** Returns the keys whose definitions differ or exist on only one side. */
-export function differences(some: ReadonlyMap<string, string>, others: ReadonlyMap<string, string>): string[] {
-  const names = new Set([...some.keys(), ...others.keys()]);
-  return [...names].filter((name) => some.get(name) !== others.get(name));
+export function diffObjects(left: ReadonlyMap<string, string>, right: ReadonlyMap<string, string>): string[] {
+  const names = new Set([...left.keys(), ...right.keys()]);
+  return [...names].filter((name) => left.get(name) !== right.get(name));
 }

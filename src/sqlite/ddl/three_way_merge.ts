@@ -3,20 +3,20 @@
  * separately. A change made by only one node is kept. If both nodes changed the same item, the first node wins.
  */
 import { fold, id } from "../driver/quote.ts";
-import type { Names } from "./stable_ids.ts";
-import { meaningsOf, nameOf, type SchemaObject } from "./schema_objects.ts";
-import { isVirtualTable, type Part, readTable } from "./normalize.ts";
-import { renameColumns, Trial } from "./scratch_database.ts";
+import type { StableIds } from "./stable_ids.ts";
+import { normalizeObjects, objectKey, type SchemaObject } from "./schema_objects.ts";
+import { isVirtualTable, type TableClause, parseTable } from "./normalize.ts";
+import { renameColumnsSql, ScratchDatabase } from "./scratch_database.ts";
 
 /** A schema and the stable IDs of its tables and columns. */
 export interface SchemaState {
   readonly objects: readonly SchemaObject[];
-  readonly names: Names;
+  readonly names: StableIds;
 }
 
 /** The definition of an object, column or constraint, in normalized form and as written. */
-interface Piece {
-  readonly meaning: string;
+interface Definition {
+  readonly normalized: string;
   readonly text: string;
 }
 
@@ -25,37 +25,37 @@ interface Piece {
  * @throws Error if SQLite rejects the combined renames, for example because both sides chose the same name.
  */
 export function mergeSchemas(base: SchemaState, first: SchemaState, second: SchemaState): SchemaState {
-  const final = finalNames(base, first, second);
-  const [was, one, other] = [base, first, second].map((state) => called(state, final)) as [
+  const mergedNames = mergeNames(base, first, second);
+  const [renamedBase, renamedFirst, renamedSecond] = [base, first, second].map((state) => applyNames(state, mergedNames)) as [
     SchemaState,
     SchemaState,
     SchemaState,
   ];
-  const [before, there, here] = [was, one, other].map(({ objects }) => {
-    const meanings = meaningsOf(objects);
-    return new Map(objects.map((object): [string, Piece] => {
-      return [nameOf(object), { meaning: meanings.get(nameOf(object))!, text: object.sql }];
+  const [baseDefinitions, firstDefinitions, secondDefinitions] = [renamedBase, renamedFirst, renamedSecond].map(({ objects }) => {
+    const normalizedObjects = normalizeObjects(objects);
+    return new Map(objects.map((object): [string, Definition] => {
+      return [objectKey(object), { normalized: normalizedObjects.get(objectKey(object))!, text: object.sql }];
     }));
-  }) as [Map<string, Piece>, Map<string, Piece>, Map<string, Piece>];
-  const all = new Map([...other.objects, ...one.objects].map((object) => [nameOf(object), object]));
-  const objects = [...merged(before, there, here)].map(([name, { text }]): SchemaObject => {
-    const [f, s, b] = [there.get(name), here.get(name), before.get(name)];
+  }) as [Map<string, Definition>, Map<string, Definition>, Map<string, Definition>];
+  const all = new Map([...renamedSecond.objects, ...renamedFirst.objects].map((object) => [objectKey(object), object]));
+  const objects = [...mergeDefinitions(baseDefinitions, firstDefinitions, secondDefinitions)].map(([name, { text }]): SchemaObject => {
+    const [inFirst, inSecond, inBase] = [firstDefinitions.get(name), secondDefinitions.get(name), baseDefinitions.get(name)];
     const object = all.get(name)!;
-    const isBoth = f !== undefined && s !== undefined && f.meaning !== s.meaning && f.meaning !== b?.meaning &&
-      s.meaning !== b?.meaning;
-    if (!isBoth || object.type !== "table" || isVirtualTable(f.text) || isVirtualTable(s.text)) {
+    const isConflict = inFirst !== undefined && inSecond !== undefined && inFirst.normalized !== inSecond.normalized && inFirst.normalized !== inBase?.normalized &&
+      inSecond.normalized !== inBase?.normalized;
+    if (!isConflict || object.type !== "table" || isVirtualTable(inFirst.text) || isVirtualTable(inSecond.text)) {
       return { ...object, sql: text };
     }
-    return { ...object, sql: mergeTable(object.name, b?.text, f.text, s.text) };
+    return { ...object, sql: mergeTable(object.name, inBase?.text, inFirst.text, inSecond.text) };
   });
   const names = Object.fromEntries(
     objects.filter(({ type }) => type === "table").map(({ name, sql }) => {
-      const [f, s] = [one.names[fold(name)], other.names[fold(name)]];
-      const columns = [...readTable(sql).columns.keys()].map((column) => [
+      const [inFirst, inSecond] = [renamedFirst.names[fold(name)], renamedSecond.names[fold(name)]];
+      const columns = [...parseTable(sql).columns.keys()].map((column) => [
         column,
-        f?.columns[column] ?? s!.columns[column]!,
+        inFirst?.columns[column] ?? inSecond!.columns[column]!,
       ]);
-      return [fold(name), { id: (f ?? s)!.id, columns: Object.fromEntries(columns) }];
+      return [fold(name), { id: (inFirst ?? inSecond)!.id, columns: Object.fromEntries(columns) }];
     }),
   );
   return { objects, names };
@@ -65,53 +65,53 @@ export function mergeSchemas(base: SchemaState, first: SchemaState, second: Sche
  * Merges definitions by name. A change on one side is kept, and `first` wins if both sides changed a definition. If one
  * side dropped a definition and the other changed it, the changed definition is kept.
  */
-function merged(
-  base: ReadonlyMap<string, Piece>,
-  first: ReadonlyMap<string, Piece>,
-  second: ReadonlyMap<string, Piece>,
-): Map<string, Piece> {
-  const result = new Map<string, Piece>();
+function mergeDefinitions(
+  base: ReadonlyMap<string, Definition>,
+  first: ReadonlyMap<string, Definition>,
+  second: ReadonlyMap<string, Definition>,
+): Map<string, Definition> {
+  const result = new Map<string, Definition>();
   for (const name of new Set([...first.keys(), ...second.keys()])) {
-    const [b, f, s] = [base.get(name), first.get(name), second.get(name)];
-    const dropped = s?.meaning === b?.meaning ? undefined : s;
-    const chosen = f?.meaning === b?.meaning ? s : f ?? dropped;
+    const [inBase, inFirst, inSecond] = [base.get(name), first.get(name), second.get(name)];
+    const changedInSecond = inSecond?.normalized === inBase?.normalized ? undefined : inSecond;
+    const chosen = inFirst?.normalized === inBase?.normalized ? inSecond : inFirst ?? changedInSecond;
     if (chosen !== undefined) result.set(name, chosen);
   }
   return result;
 }
 
 function mergeTable(name: string, base: string | undefined, first: string, second: string): string {
-  const texts = [base, first, second].map((sql) => sql === undefined ? undefined : readTable(sql));
-  const part = (of: "columns" | "constraints") => {
-    const [b, f, s] = texts.map((text) => pieces(text?.[of] ?? new Map())) as [
-      Map<string, Piece>,
-      Map<string, Piece>,
-      Map<string, Piece>,
+  const texts = [base, first, second].map((sql) => sql === undefined ? undefined : parseTable(sql));
+  const mergeParts = (kind: "columns" | "constraints") => {
+    const [inBase, inFirst, inSecond] = texts.map((text) => toDefinitions(text?.[kind] ?? new Map())) as [
+      Map<string, Definition>,
+      Map<string, Definition>,
+      Map<string, Definition>,
     ];
-    return [...merged(b, f, s).values()].map(({ text }) => text);
+    return [...mergeDefinitions(inBase, inFirst, inSecond).values()].map(({ text }) => text);
   };
-  const [was, one, other] = texts.map((text) => text?.options);
-  const options = one!.words.join() === was?.words.join() ? other! : one!;
-  return `CREATE TABLE ${id(name)} (${[...part("columns"), ...part("constraints")].join(", ")}) ${options.text}`.trim();
+  const [baseOptions, firstOptions, secondOptions] = texts.map((text) => text?.options);
+  const options = firstOptions!.tokens.join() === baseOptions?.tokens.join() ? secondOptions! : firstOptions!;
+  return `CREATE TABLE ${id(name)} (${[...mergeParts("columns"), ...mergeParts("constraints")].join(", ")}) ${options.text}`.trim();
 }
 
-function pieces(parts: ReadonlyMap<string, Part>): Map<string, Piece> {
-  return new Map([...parts].map(([name, { words, text }]): [string, Piece] => {
-    return [name, { meaning: words.slice(1).join("\n"), text }];
+function toDefinitions(parts: ReadonlyMap<string, TableClause>): Map<string, Definition> {
+  return new Map([...parts].map(([name, { tokens, text }]): [string, Definition] => {
+    return [name, { normalized: tokens.slice(1).join("\n"), text }];
   }));
 }
 
 /** Maps each stable ID to its table or column name after the merge. A rename in `first` overrides one in `second`. */
-function finalNames(base: SchemaState, first: SchemaState, second: SchemaState): ReadonlyMap<string, string> {
-  const [was, one, other] = [base, first, second].map(namesById) as [
+function mergeNames(base: SchemaState, first: SchemaState, second: SchemaState): ReadonlyMap<string, string> {
+  const [baseNames, firstNames, secondNames] = [base, first, second].map(namesById) as [
     Map<string, string>,
     Map<string, string>,
     Map<string, string>,
   ];
-  return new Map([...was.keys(), ...one.keys(), ...other.keys()].map((key) => {
-    const [b, f, s] = [was.get(key), one.get(key), other.get(key)];
-    const isKept = f === undefined || (b !== undefined && fold(f) === fold(b));
-    return [key, (isKept ? s ?? f ?? b : f)!];
+  return new Map([...baseNames.keys(), ...firstNames.keys(), ...secondNames.keys()].map((key) => {
+    const [inBase, inFirst, inSecond] = [baseNames.get(key), firstNames.get(key), secondNames.get(key)];
+    const isUnchangedInFirst = inFirst === undefined || (inBase !== undefined && fold(inFirst) === fold(inBase));
+    return [key, (isUnchangedInFirst ? inSecond ?? inFirst ?? inBase : inFirst)!];
   }));
 }
 
@@ -119,31 +119,31 @@ function namesById({ objects, names }: SchemaState): Map<string, string> {
   return new Map(
     objects.filter(({ type }) => type === "table").flatMap(({ name, sql }) => {
       const { id, columns } = names[fold(name)]!;
-      const parts = readTable(sql).columns;
+      const parts = parseTable(sql).columns;
       return [
         [id, name] as const,
-        ...Object.entries(columns).map(([column, of]) => [of, parts.get(column)!.name] as const),
+        ...Object.entries(columns).map(([column, columnId]) => [columnId, parts.get(column)!.name] as const),
       ];
     }),
   );
 }
 
 /** Renames a schema's tables and columns to their merged names. SQLite rewrites the references to them. */
-function called({ objects, names }: SchemaState, final: ReadonlyMap<string, string>): SchemaState {
+function applyNames({ objects, names }: SchemaState, mergedNames: ReadonlyMap<string, string>): SchemaState {
   const isSame = Object.entries(names).every(([name, { id, columns }]) =>
-    fold(final.get(id)!) === name &&
-    Object.entries(columns).every(([column, columnId]) => fold(final.get(columnId)!) === column)
+    fold(mergedNames.get(id)!) === name &&
+    Object.entries(columns).every(([column, columnId]) => fold(mergedNames.get(columnId)!) === column)
   );
   if (isSame) return { objects, names };
-  using trial = new Trial(objects);
+  using scratch = new ScratchDatabase(objects);
   for (const [name, { columns }] of Object.entries(names)) {
-    const renames = Object.entries(columns).map(([column, columnId]) => [column, final.get(columnId)!] as const);
-    trial.do(...renameColumns(name, renames, trial.table(name)));
+    const renames = Object.entries(columns).map(([column, columnId]) => [column, mergedNames.get(columnId)!] as const);
+    scratch.execute(...renameColumnsSql(name, renames, scratch.table(name)));
   }
-  trial.renameTables(Object.entries(names).map(([name, table]) => [name, final.get(table.id)!]));
+  scratch.renameTables(Object.entries(names).map(([name, table]) => [name, mergedNames.get(table.id)!]));
   const renamed = Object.values(names).map(({ id, columns }) => {
-    const ids = Object.values(columns).map((columnId) => [fold(final.get(columnId)!), columnId]);
-    return [fold(final.get(id)!), { id, columns: Object.fromEntries(ids) }];
+    const ids = Object.values(columns).map((columnId) => [fold(mergedNames.get(columnId)!), columnId]);
+    return [fold(mergedNames.get(id)!), { id, columns: Object.fromEntries(ids) }];
   });
-  return { objects: trial.objects, names: Object.fromEntries(renamed) };
+  return { objects: scratch.objects, names: Object.fromEntries(renamed) };
 }

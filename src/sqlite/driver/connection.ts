@@ -43,7 +43,7 @@ export interface ConnectionOptions {
  */
 export function openDatabase(path: string, options: ConnectionOptions = {}): Database {
   // Read the inode before opening. If the file is replaced in between, the stale inode reveals the replacement.
-  const inode = inodeOf(path);
+  const inode = readInode(path);
   const db = new DatabaseSync(path, {
     enableForeignKeyConstraints: false,
     // The application's triggers and CHECK constraints may rely on this default of standard SQLite builds.
@@ -52,7 +52,7 @@ export function openDatabase(path: string, options: ConnectionOptions = {}): Dat
     ...(options.editsSchema ? { defensive: false } : {}),
   });
   if (options.readOnly) db.exec("PRAGMA query_only = ON");
-  return new NodeSqlite(path, inode, db);
+  return new NodeSqliteDatabase(path, inode, db);
 }
 
 /** A transient condition that callers should retry in the same way as a locked database. */
@@ -65,11 +65,11 @@ export class ReplacedError extends Error {}
 
 /** Returns true if the path no longer refers to the open file, or if its WAL was deleted. */
 export function isReplaced(db: Database): boolean {
-  return inodeOf(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;
+  return readInode(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;
 }
 
 /** Returns the inode of a path, or 0 if it does not exist. */
-function inodeOf(path: string): bigint {
+function readInode(path: string): bigint {
   return statSync(path, { bigint: true, throwIfNoEntry: false })?.ino ?? 0n;
 }
 
@@ -89,14 +89,14 @@ type Implementation = (...args: DriverValue[]) => DriverValue;
  * Returns a callback that looks up its implementation in a map. Deno never frees a function registered with SQLite or
  * anything it references, so the callback references only the map, which is cleared on close.
  */
-function calling(
+function createDispatcher(
   implementations: ReadonlyMap<string, Implementation>,
   name: string,
 ): (...args: unknown[]) => DriverValue {
   return (...args) => implementations.get(name)!(...args as DriverValue[]);
 }
 
-class NodeSqlite implements Database {
+class NodeSqliteDatabase implements Database {
   beforeCommit: (() => void) | undefined;
   private readonly functions = new Map<string, Implementation>();
   readonly walGuard: ReaderWalGuard;
@@ -125,9 +125,9 @@ class NodeSqlite implements Database {
   }
 
   function(name: string, options: FunctionOptions, implementation: Implementation): void {
-    const known = this.functions.has(name);
+    const isRegistered = this.functions.has(name);
     this.functions.set(name, implementation);
-    if (!known) this.db.function(name, { ...options, useBigIntArguments: true }, calling(this.functions, name));
+    if (!isRegistered) this.db.function(name, { ...options, useBigIntArguments: true }, createDispatcher(this.functions, name));
   }
 
   close(): void {
@@ -169,7 +169,7 @@ export type SqliteProblem =
   | "other";
 
 /** Fallback for older Deno versions, whose errors have no result code. */
-const BY_MESSAGE: readonly [RegExp, SqliteProblem][] = [
+const PROBLEMS_BY_MESSAGE: readonly [RegExp, SqliteProblem][] = [
   [/database (table )?is locked|database schema is locked/, "busy"],
   [/database or disk is full/, "full"],
   [/malformed(?! JSON)/, "corrupt"],
@@ -181,7 +181,7 @@ const BY_MESSAGE: readonly [RegExp, SqliteProblem][] = [
   [/out of memory/, "out of memory"],
 ];
 
-const BY_CODE = new Map<number, SqliteProblem>([
+const PROBLEMS_BY_CODE = new Map<number, SqliteProblem>([
   [SQLITE_BUSY, "busy"],
   [SQLITE_LOCKED, "busy"],
   [SQLITE_NOMEM, "out of memory"],
@@ -199,12 +199,12 @@ export function sqliteProblem(error: unknown): SqliteProblem {
   if (!(error instanceof Error)) return "other";
   const code = (error as { errcode?: unknown }).errcode;
   if (code === SQLITE_CORRUPT_VTAB) return "other";
-  if (typeof code === "number") return BY_CODE.get(code & 0xff) ?? "other";
-  return BY_MESSAGE.find(([pattern]) => pattern.test(error.message))?.[1] ?? "other";
+  if (typeof code === "number") return PROBLEMS_BY_CODE.get(code & 0xff) ?? "other";
+  return PROBLEMS_BY_MESSAGE.find(([pattern]) => pattern.test(error.message))?.[1] ?? "other";
 }
 
 /** Returns a user-facing explanation of why a row could not be written. */
-export function refusalOf(error: Error): string {
+export function describeWriteError(error: Error): string {
   if ((error as { errcode?: unknown }).errcode !== SQLITE_CORRUPT_VTAB) return error.message;
   return "a trigger writes to a full-text index that is missing rows; rebuild the index " +
     "(for FTS5: INSERT INTO <index>(<index>) VALUES ('rebuild'))";
@@ -216,8 +216,8 @@ export function refusalOf(error: Error): string {
  * @param attempts How many times to try BEGIN while another connection holds the lock. There is no pause between
  * attempts, because a continuous writer releases the lock for only microseconds.
  */
-export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, tries = 1): T {
-  begin(db, kind, tries);
+export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", body: () => T, attempts = 1): T {
+  begin(db, kind, attempts);
   let release: (() => void) | undefined;
   try {
     if (kind === "IMMEDIATE") release = db.walGuard?.protect();
@@ -238,7 +238,7 @@ export function transaction<T>(db: Database, kind: "DEFERRED" | "IMMEDIATE", bod
 }
 
 /** Like an IMMEDIATE `transaction`, but with an asynchronous body. The body must be brief because it blocks writers. */
-export async function holdingLock<T>(db: Database, body: () => Promise<T>): Promise<T> {
+export async function asyncTransaction<T>(db: Database, body: () => Promise<T>): Promise<T> {
   begin(db, "IMMEDIATE", 1);
   let release: (() => void) | undefined;
   try {
@@ -260,13 +260,13 @@ export async function holdingLock<T>(db: Database, body: () => Promise<T>): Prom
  * @returns The error if SQLite rejected a statement, after rolling back the savepoint. All other errors, such as lock
  * conflicts and I/O errors, are thrown.
  */
-export function refusal(db: Database, body: () => void): Error | undefined {
+export function tryInSavepoint(db: Database, body: () => void): Error | undefined {
   db.exec("SAVEPOINT refusal");
   try {
     body();
   } catch (error) {
-    const isOfSqlite = error instanceof Error && (error as { code?: unknown }).code === "ERR_SQLITE_ERROR";
-    if (!isOfSqlite || sqliteProblem(error) !== "other") throw error;
+    const isSqliteError = error instanceof Error && (error as { code?: unknown }).code === "ERR_SQLITE_ERROR";
+    if (!isSqliteError || sqliteProblem(error) !== "other") throw error;
     db.exec("ROLLBACK TO refusal");
     db.exec("RELEASE refusal");
     return error;
@@ -275,12 +275,12 @@ export function refusal(db: Database, body: () => void): Error | undefined {
   return undefined;
 }
 
-function begin(db: Database, kind: string, tries: number): void {
-  for (let left = tries;; left--) {
+function begin(db: Database, kind: string, attempts: number): void {
+  for (let remaining = attempts;; remaining--) {
     try {
       return db.exec(`BEGIN ${kind}`);
     } catch (error) {
-      if (left <= 1 || sqliteProblem(error) !== "busy") throw error;
+      if (remaining <= 1 || sqliteProblem(error) !== "busy") throw error;
     }
   }
 }

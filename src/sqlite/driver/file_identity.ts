@@ -4,7 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase } from "./connection.ts";
-import { forgetPages, journalMode } from "./pragmas.ts";
+import { clearPageCache, journalMode } from "./pragmas.ts";
 
 export class DatabaseFile {
   private writtenAt: bigint | undefined;
@@ -22,8 +22,8 @@ export class DatabaseFile {
     const writtenAt = this.db.writtenAt?.();
     if (writtenAt === this.writtenAt) return false;
     this.writtenAt = writtenAt;
-    if (!this.hadWal()) return false;
-    forgetPages(this.db);
+    if (!this.isInWalMode()) return false;
+    clearPageCache(this.db);
     return true;
   }
 
@@ -32,14 +32,14 @@ export class DatabaseFile {
    * incomplete, or may use a rollback journal like the output of VACUUM INTO. It cannot be written until this
    * connection is closed.
    */
-  isOtherwise(): boolean {
-    if (!this.hadWal()) return false;
+  isNoLongerWal(): boolean {
+    if (!this.isInWalMode()) return false;
     try {
-      const another = openDatabase(this.db.path);
+      const probe = openDatabase(this.db.path);
       try {
-        return journalMode(another) !== "wal";
+        return journalMode(probe) !== "wal";
       } finally {
-        another.close();
+        probe.close();
       }
     } catch {
       // The file is incomplete, or this connection's lock blocked the read, which cannot happen in WAL mode.
@@ -48,7 +48,7 @@ export class DatabaseFile {
   }
 
   /** Returns true if this connection is in WAL mode, or if the check fails because the file is incomplete. */
-  private hadWal(): boolean {
+  private isInWalMode(): boolean {
     try {
       return journalMode(this.db) === "wal";
     } catch {

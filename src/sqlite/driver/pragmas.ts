@@ -22,17 +22,17 @@ export function syncAtCheckpoints(db: Database): void {
  * Configures a temporary copy to overwrite deleted content and never sync. The copy may be lost in a power failure, but
  * syncing it would make the application's next commit wait until the whole copy is on disk.
  */
-export function overwriteDeleted(db: Database): void {
+export function configureTemporaryCopy(db: Database): void {
   db.exec("PRAGMA secure_delete = ON; PRAGMA synchronous = OFF");
 }
 
 /** Disables CHECK constraints. The origin of a change enforced them, possibly with application-defined functions. */
-export function skipChecks(db: Database): void {
+export function disableCheckConstraints(db: Database): void {
   db.exec("PRAGMA ignore_check_constraints = ON");
 }
 
 /** Prepares a statement that returns a number that changes whenever another connection commits. */
-export function dataVersion(db: Database): Statement {
+export function prepareDataVersion(db: Database): Statement {
   return db.prepare("PRAGMA main.data_version");
 }
 
@@ -51,16 +51,16 @@ export function lockFile(db: Database): void {
  * The result row contains a busy flag, the number of pages in the WAL (-1 without a WAL) and the number of checkpointed
  * pages.
  */
-export function checkpoint(db: Database, kind: "NOOP" | "PASSIVE" | "TRUNCATE"): Statement {
+export function prepareCheckpoint(db: Database, kind: "NOOP" | "PASSIVE" | "TRUNCATE"): Statement {
   return db.prepare(`PRAGMA main.wal_checkpoint(${kind})`);
 }
 
 /** Disables automatic checkpoints on this connection. See `WalCheckpointer`. */
-export function checkpointByHand(db: Database): void {
+export function disableAutoCheckpoint(db: Database): void {
   db.exec("PRAGMA wal_autocheckpoint = 0");
 }
 
 /** Clears the page cache, so that the next read comes from the file. */
-export function forgetPages(db: Database): void {
+export function clearPageCache(db: Database): void {
   db.exec("PRAGMA shrink_memory");
 }

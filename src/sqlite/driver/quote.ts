@@ -14,7 +14,7 @@ export function unquote(name: string): string {
 }
 
 /** Quotes a string literal. */
-export function text(value: string): string {
+export function quoteString(value: string): string {
   return `'${value.replaceAll("'", "''")}'`;
 }
 

@@ -38,13 +38,13 @@ export function readExact(row: Row, offset: number, count: number, encoding: Tex
     const end = Math.min(count, (m + 1) * MASK_BITS);
     for (let i = m * MASK_BITS; i < end; i++) {
       const value = row[start + i];
-      values[i] = mask & (1 << (i - m * MASK_BITS)) ? fromStored(value as Uint8Array, encoding) : value as SqlValue;
+      values[i] = mask & (1 << (i - m * MASK_BITS)) ? decodeStoredText(value as Uint8Array, encoding) : value as SqlValue;
     }
   }
   return values;
 }
 
-function fromStored(bytes: Uint8Array, encoding: TextEncoding): SqlText {
+function decodeStoredText(bytes: Uint8Array, encoding: TextEncoding): SqlText {
   return new SqlText(encoding === "UTF-8" ? bytes : utf16ToUtf8(bytes, encoding === "UTF-16be"));
 }
 
@@ -80,12 +80,12 @@ export function utf16ToUtf8(bytes: Uint8Array, bigEndian: boolean): Uint8Array {
         i += 2;
       }
     }
-    end = putUtf8(out, end, point);
+    end = writeUtf8(out, end, point);
   }
   return out.subarray(0, end);
 }
 
-function putUtf8(out: Uint8Array, end: number, point: number): number {
+function writeUtf8(out: Uint8Array, end: number, point: number): number {
   if (point < 0x80) {
     out[end++] = point;
   } else if (point < 0x800) {
@@ -123,18 +123,18 @@ export function utf8ToUtf16(bytes: Uint8Array, bigEndian: boolean): Uint8Array {
   return new Uint8Array(out.buffer, 0, end);
 }
 
-const REPLACEMENT = 0xfffd;
+const REPLACEMENT_CHARACTER = 0xfffd;
 
 /** Decodes the code point at `i`, which may be a surrogate, and returns it with its length in bytes. */
 function readUtf8(bytes: Uint8Array, i: number): [point: number, length: number] {
   const first = bytes[i]!;
   if (first < 0x80) return [first, 1];
   const length = first >= 0xf0 && first < 0xf5 ? 4 : first >= 0xe0 && first < 0xf0 ? 3 : first >= 0xc2 ? 2 : 0;
-  if (length === 0 || first >= 0xf5 || i + length > bytes.length) return [REPLACEMENT, 1];
+  if (length === 0 || first >= 0xf5 || i + length > bytes.length) return [REPLACEMENT_CHARACTER, 1];
   let point = first & (0x7f >> length);
   for (let k = 1; k < length; k++) {
     const next = bytes[i + k]!;
-    if ((next & 0xc0) !== 0x80) return [REPLACEMENT, 1];
+    if ((next & 0xc0) !== 0x80) return [REPLACEMENT_CHARACTER, 1];
     point = (point << 6) | (next & 0x3f);
   }
   return [point, length];

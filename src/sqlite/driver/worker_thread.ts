@@ -8,7 +8,7 @@ import { Worker } from "node:worker_threads";
 const NICENESS = 10;
 
 /** A worker's response. Errors are sent as plain objects because cloning an Error loses its codes. */
-type Answer<Result> =
+type WorkerResponse<Result> =
   | { readonly result: Result }
   | { readonly failure: { readonly message: string; readonly errcode: unknown; readonly code: unknown } };
 
@@ -16,9 +16,9 @@ type Answer<Result> =
  * A worker thread that runs one function on a sequence of inputs. The source text of `work` becomes the worker's
  * program, so that a compiled executable needs no second file. The function must not reference anything outside itself.
  */
-export class Thread<Data, Result> implements AsyncDisposable {
+export class WorkerThread<Data, Result> implements AsyncDisposable {
   private readonly worker: Worker;
-  private readonly waiting: PromiseWithResolvers<Result>[] = [];
+  private readonly pending: PromiseWithResolvers<Result>[] = [];
 
   constructor(work: (data: Data) => Result | Promise<Result>, niceness: number = NICENESS) {
     const program = `
@@ -34,14 +34,14 @@ export class Thread<Data, Result> implements AsyncDisposable {
       let turn = Promise.resolve();
       parentPort.on("message", (data) => turn = turn.then(() => work(data)).then(answer, failed));`;
     this.worker = new Worker(program, { eval: true });
-    this.worker.on("message", (answer: Answer<Result>) => {
-      const { resolve, reject } = this.waiting.shift()!;
-      if ("result" in answer) return resolve(answer.result);
-      const { message, ...codes } = answer.failure;
+    this.worker.on("message", (response: WorkerResponse<Result>) => {
+      const { resolve, reject } = this.pending.shift()!;
+      if ("result" in response) return resolve(response.result);
+      const { message, ...codes } = response.failure;
       reject(Object.assign(new Error(message), codes));
     });
     this.worker.on("error", (error) => {
-      for (const { reject } of this.waiting.splice(0)) reject(error);
+      for (const { reject } of this.pending.splice(0)) reject(error);
     });
   }
 
@@ -56,9 +56,9 @@ export class Thread<Data, Result> implements AsyncDisposable {
   async run(data: Data, signal?: AbortSignal): Promise<Result> {
     signal?.throwIfAborted();
     const done = Promise.withResolvers<Result>();
-    this.waiting.push(done);
-    const moved = (data as { data?: unknown } | null)?.data;
-    this.worker.postMessage(data, moved instanceof ArrayBuffer ? [moved] : []);
+    this.pending.push(done);
+    const buffer = (data as { data?: unknown } | null)?.data;
+    this.worker.postMessage(data, buffer instanceof ArrayBuffer ? [buffer] : []);
     const abort = () => done.reject(signal?.reason);
     signal?.addEventListener("abort", abort, { once: true });
     try {
@@ -74,12 +74,12 @@ export class Thread<Data, Result> implements AsyncDisposable {
 }
 
 /** Runs `work` on `data` in a new `WorkerThread`, and then terminates the thread. */
-export async function inThread<Data, Result>(
+export async function runInThread<Data, Result>(
   work: (data: Data) => Result | Promise<Result>,
   data: Data,
   signal: AbortSignal,
 ): Promise<Result> {
   signal.throwIfAborted();
-  await using thread = new Thread(work);
+  await using thread = new WorkerThread(work);
   return await thread.run(data, signal);
 }

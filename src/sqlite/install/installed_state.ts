@@ -1,18 +1,18 @@
 /** Describes the result of an installation, and checks whether the database still matches it. */
 import type { Database } from "../../core/database_interface.ts";
 import type { EventCode } from "../../core/events.ts";
-import { type IdLanes, readCaptured } from "../metadata/id_partitions.ts";
-import type { Names } from "../metadata/schema_history.ts";
-import { hasOwnTables, readFact } from "../catalog/internal_tables.ts";
+import { type IdSequences, readCapturedTables } from "../metadata/id_partitions.ts";
+import type { SchemaHistory } from "../metadata/schema_history.ts";
+import { hasInternalTables, readMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 import { readSchema, type Schema, schemaVersion, type Table } from "../catalog/introspect.ts";
-import { columnsOfTrigger, tableOfTrigger } from "../changelog/triggers.ts";
+import { parseTriggerColumns, parseTriggerName } from "../changelog/triggers.ts";
 
 /** Conditions that every installation reports for as long as they hold. */
 export type InstallCondition = "notReplicated" | "captureRejected" | "idsMayCollide";
 
 /** An event or condition that an installation reports to its caller. */
-export interface Note {
+export interface InstallNote {
   readonly code: EventCode | InstallCondition;
   readonly table: string;
   /** Free text for the operator. */
@@ -20,7 +20,7 @@ export interface Note {
 }
 
 /** The schema and capture state after a completed installation. */
-export interface Installed {
+export interface InstalledState {
   readonly nodeId: string;
   readonly schema: Schema;
   /** `PRAGMA schema_version` after the installation. Updated when triggers are recreated for a new ID partition. */
@@ -28,23 +28,23 @@ export interface Installed {
   /** Captured tables by case-folded name. */
   readonly captured: ReadonlyMap<string, Table>;
   readonly excluded: readonly { name: string; reason: string }[];
-  readonly names: Names;
+  readonly names: SchemaHistory;
   /** Case-folded names of the tables that have a change log, including dropped tables with pending entries. */
   readonly logs: ReadonlySet<string>;
   /** Case-folded old and new names of the tables whose logs this installation renamed or removed entries from. */
   readonly moved: ReadonlySet<string>;
   /** Maps the case-folded old name to the new name for the logs in `moved` whose entries are unchanged. */
   readonly renames: ReadonlyMap<string, string>;
-  readonly notes: readonly Note[];
+  readonly notes: readonly InstallNote[];
   /** The ID allocator from the installation request. */
-  readonly ids?: IdLanes;
+  readonly ids?: IdSequences;
 }
 
 /** Reads the state installed by a running node, for commands that write to its tables concurrently. */
-export function readInstalled(db: Database): Installed {
-  const { names, tables } = readCaptured(db);
+export function readInstalledState(db: Database): InstalledState {
+  const { names, tables } = readCapturedTables(db);
   return {
-    nodeId: readFact(db, "id") ?? "",
+    nodeId: readMetadata(db, "id") ?? "",
     schema: readSchema(db, true),
     version: schemaVersion(db),
     captured: new Map(tables.map((table) => [fold(table.name), table])),
@@ -61,17 +61,17 @@ export function readInstalled(db: Database): Installed {
 export function hasRenamedColumn(db: Database): boolean {
   const sql = "SELECT name, sql FROM main.sqlite_schema WHERE type = 'trigger' AND name LIKE '%insert'";
   return db.prepare(sql).all().some(([name, text]) =>
-    tableOfTrigger(String(name))?.suffix === "insert" &&
-    columnsOfTrigger(String(text)).some(([then, now]) => fold(then) !== fold(now))
+    parseTriggerName(String(name))?.suffix === "insert" &&
+    parseTriggerColumns(String(text)).some(([oldName, newName]) => fold(oldName) !== fold(newName))
   );
 }
 
 /** Metadata key that exists from the first to the last batch of a database's first installation. */
-export const FIRST_INSTALL = "first install";
+export const FIRST_INSTALL_KEY = "first install";
 
 /** Returns true if the first installation has committed some of its batches, but not all. */
 export function isPartlyInstalled(db: Database): boolean {
-  return hasOwnTables(db) && readFact(db, FIRST_INSTALL) !== undefined;
+  return hasInternalTables(db) && readMetadata(db, FIRST_INSTALL_KEY) !== undefined;
 }
 
 /**
@@ -80,14 +80,14 @@ export function isPartlyInstalled(db: Database): boolean {
  * - A trigger still uses a column's old name. SQLite rejects dropping that column until the trigger is recreated, and
  *   the next migration may try to drop it.
  */
-export function missesCapture(db: Database, { names, schema }: Installed): boolean {
+export function needsReinstall(db: Database, { names, schema }: InstalledState): boolean {
   if (hasRenamedColumn(db)) return true;
   const skipped = new Set(schema.skipped.map(({ name }) => fold(name)));
   const objects = db.prepare("SELECT type, name, tbl_name FROM main.sqlite_schema").all();
   const captured = new Set<string>();
   for (const [type, name, table] of objects) {
-    const ours = type === "trigger" ? tableOfTrigger(String(name)) : undefined;
-    if (ours === undefined) continue;
+    const captureTrigger = type === "trigger" ? parseTriggerName(String(name)) : undefined;
+    if (captureTrigger === undefined) continue;
     captured.add(fold(String(table)));
   }
   return objects.some(([type, name]) => {

@@ -1,11 +1,11 @@
 /** Reads the progress of an application's migration, relative to the schema that was installed last. */
 import type { Database } from "../../core/database_interface.ts";
-import { isOfOneNode } from "../../core/table_filter.ts";
+import { isNodeLocalTable } from "../../core/table_filter.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
-import { tableOfTrigger } from "../changelog/triggers.ts";
-import { readLedgers } from "../ddl/migration_tables.ts";
+import { parseTriggerName } from "../changelog/triggers.ts";
+import { readMigrationHistories } from "../ddl/migration_tables.ts";
 import { fold, id } from "../driver/quote.ts";
-import { hasRenamedColumn, type Installed, missesCapture } from "./installed_state.ts";
+import { hasRenamedColumn, type InstalledState, needsReinstall } from "./installed_state.ts";
 
 /** Matches the prefix or suffix that marks a table name as the name of a copy. */
 const COPY_AFFIX = /^[_\d]*(backup|bak|copy|new|old|temp|tmp)[_\d]*$/;
@@ -19,33 +19,33 @@ export interface TableCopy {
 export interface MigrationState {
   /** Changes with each migration step: DDL, a write to a migration history table, or a new phase of a copy. */
   readonly step: string;
-  readonly missesCapture: boolean;
+  readonly needsReinstall: boolean;
   readonly hasRenamedColumn: boolean;
   readonly copies: readonly TableCopy[];
 }
 
 /** Must be called inside a transaction, so that all fields describe the same snapshot. */
-export function readMigrationState(db: Database, installed: Installed): MigrationState {
+export function readMigrationState(db: Database, installed: InstalledState): MigrationState {
   // Virtual tables have no root page. Reading one may need a module that only the application has.
   const tables = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table' AND rootpage > 0").all()
     .map(([name]) => fold(String(name))).filter((name) => !name.startsWith(PREFIX) && !name.startsWith("sqlite_"));
   const copies = findCopies(db, installed, new Set(tables));
-  const history = readLedgers(db, tables, (table) => installed.captured.has(table));
+  const history = readMigrationHistories(db, tables, (table) => installed.captured.has(table));
   return {
     step: JSON.stringify([schemaVersion(db), history, copies]),
-    missesCapture: missesCapture(db, installed),
+    needsReinstall: needsReinstall(db, installed),
     hasRenamedColumn: hasRenamedColumn(db),
     copies,
   };
 }
 
-function findCopies(db: Database, { schema, captured }: Installed, tables: ReadonlySet<string>): TableCopy[] {
+function findCopies(db: Database, { schema, captured }: InstalledState, tables: ReadonlySet<string>): TableCopy[] {
   const skipped = new Set(schema.skipped.map(({ name }) => fold(name)));
   const created = [...tables].filter((name) => !schema.tables.has(name) && !skipped.has(name));
   if (created.length === 0) return [];
   const triggered = new Set(
     db.prepare("SELECT name, tbl_name FROM main.sqlite_schema WHERE type = 'trigger'").all()
-      .filter(([name]) => tableOfTrigger(String(name)) !== undefined).map(([, table]) => fold(String(table))),
+      .filter(([name]) => parseTriggerName(String(name)) !== undefined).map(([, table]) => fold(String(table))),
   );
   const hasRows = (table: string) => db.prepare(`SELECT 1 FROM main.${id(table)} LIMIT 1`).get() !== undefined;
   return [...captured.keys()].flatMap((table): TableCopy[] => {
@@ -61,5 +61,5 @@ function findCopies(db: Database, { schema, captured }: Installed, tables: Reado
 
 function isNamedAsCopy(name: string, table: string): boolean {
   if (name.startsWith(table) && COPY_AFFIX.test(name.slice(table.length))) return true;
-  return name.endsWith(table) && (isOfOneNode(name) || COPY_AFFIX.test(name.slice(0, -table.length)));
+  return name.endsWith(table) && (isNodeLocalTable(name) || COPY_AFFIX.test(name.slice(0, -table.length)));
 }

@@ -2,44 +2,44 @@
  * Restores Marmot's internal tables from their backup and from the node's more recent state.
  * Schema tools drop every table that is not in the application's model, including Marmot's.
  */
-import type { Seen } from "../../wire/acceptance.ts";
+import type { LastAccepted } from "../../wire/acceptance.ts";
 import { OP_DELETE, type TableChanges } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase, transaction } from "../driver/connection.ts";
-import { type Cursor, Cursors } from "../metadata/cursors.ts";
-import { rememberGap } from "../metadata/capture_gaps.ts";
-import { LogUpkeep } from "../changelog/log_migration.ts";
-import { type KnownTable, Names } from "../metadata/schema_history.ts";
+import { type Cursor, CursorStore } from "../metadata/cursors.ts";
+import { recordGap } from "../metadata/capture_gaps.ts";
+import { ChangeLogMigrator } from "../changelog/log_migration.ts";
+import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
 import {
   CORE_TABLES,
-  createOwnTables,
-  CURSORS,
-  ORIGINS,
-  PARKED,
-  PARTS,
-  QUESTIONS,
-  readFact,
-  WORDS,
+  createInternalTables,
+  CURSORS_TABLE,
+  ORIGINS_TABLE,
+  PARKED_TABLE,
+  PARTS_TABLE,
+  REPAIR_REQUESTS_TABLE,
+  readMetadata,
+  LAST_WRITES_TABLE,
 } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import { readSchema, type Schema } from "../catalog/introspect.ts";
-import { copyRows, ownTables } from "./copy_internal_tables.ts";
-import { logName, logSql, tableOfTrigger, valueColumn } from "../changelog/triggers.ts";
+import { copyRows, listInternalTables } from "./copy_internal_tables.ts";
+import { logName, createLogSql, parseTriggerName, valueColumn } from "../changelog/triggers.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
 
 /** A shard's cursor and the last accepted message of each origin. */
-export interface Position {
+export interface ShardPosition {
   readonly cursor: Cursor;
-  readonly seen: ReadonlyMap<string, Seen>;
+  readonly seen: ReadonlyMap<string, LastAccepted>;
 }
 
 /** Replication state that is newer than the backup. */
-export interface Remembered {
+export interface RecentState {
   /**
    * Positions by shard. Undefined if they are unknown or depend on other rows, such as parked changes. All state is
    * then taken from the backup.
    */
-  readonly shards: readonly Position[] | undefined;
+  readonly shards: readonly ShardPosition[] | undefined;
   /** Entries that were published but have not been read back. */
   readonly sent: readonly TableChanges[];
 }
@@ -53,11 +53,11 @@ export function hasLostTables(db: Database): boolean {
   const objects = db.prepare(sql).all().map(([type, name]) => [String(type), fold(String(name))] as const);
   const tables = new Set(objects.filter(([type]) => type === "table").map(([, name]) => name));
   const isMissing = CORE_TABLES.some((name) => !tables.has(name));
-  return isMissing && (tables.size > 0 || objects.some(([, name]) => tableOfTrigger(name) !== undefined));
+  return isMissing && (tables.size > 0 || objects.some(([, name]) => parseTriggerName(name) !== undefined));
 }
 
 /** Returns true if a statement failed because an internal table does not exist. */
-export function namesLostTable(error: unknown): boolean {
+export function isLostTableError(error: unknown): boolean {
   return error instanceof Error && /no such table: (main\.)?__marmot__/.test(error.message);
 }
 
@@ -69,23 +69,23 @@ export function namesLostTable(error: unknown): boolean {
  * @returns False if the file contains no backup.
  * @throws SQLite's error if the backup is damaged.
  */
-export function restoreOwnTables(
+export function restoreInternalTables(
   db: Database,
   path: string,
   newId: (digits: number) => string,
-  known: (nodeId: string) => Remembered,
+  getRecentState: (nodeId: string) => RecentState,
 ): boolean {
   const copy = openDatabase(path, { readOnly: true });
   try {
-    const nodeId = ownTables(copy).length < CORE_TABLES.length ? undefined : readFact(copy, "id");
+    const nodeId = listInternalTables(copy).length < CORE_TABLES.length ? undefined : readMetadata(copy, "id");
     if (nodeId === undefined) return false;
-    const { shards, sent } = known(nodeId);
+    const { shards, sent } = getRecentState(nodeId);
     transaction(db, "IMMEDIATE", () => {
-      for (const name of ownTables(db)) db.exec(`DROP TABLE main.${id(name)}`);
-      createOwnTables(db, new Map());
+      for (const name of listInternalTables(db)) db.exec(`DROP TABLE main.${id(name)}`);
+      createInternalTables(db, new Map());
       copyRows(copy, db);
-      if (shards !== undefined) putShards(db, shards);
-      new Logs(db, newId).make(sent);
+      if (shards !== undefined) writeShardPositions(db, shards);
+      new ChangeLogRestorer(db, newId).restore(sent);
     });
     return true;
   } finally {
@@ -93,37 +93,37 @@ export function restoreOwnTables(
   }
 }
 
-function putShards(db: Database, shards: readonly Position[]): void {
+function writeShardPositions(db: Database, shards: readonly ShardPosition[]): void {
   // Messages and requests that were outstanding at the time of the backup have since been processed.
-  for (const table of [CURSORS, ORIGINS, PARTS, PARKED, QUESTIONS, WORDS]) db.exec(`DELETE FROM ${table}`);
-  const cursors = new Cursors(db);
+  for (const table of [CURSORS_TABLE, ORIGINS_TABLE, PARTS_TABLE, PARKED_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE]) db.exec(`DELETE FROM ${table}`);
+  const cursors = new CursorStore(db);
   for (const [shard, { cursor, seen }] of shards.entries()) {
     cursors.write(shard, cursor);
-    for (const [origin, accepted] of seen) cursors.writeSeen(shard, origin, accepted);
+    for (const [origin, accepted] of seen) cursors.writeLastAccepted(shard, origin, accepted);
   }
 }
 
-class Logs {
-  private readonly names: Names;
+class ChangeLogRestorer {
+  private readonly names: SchemaHistory;
   private readonly schema: Schema;
-  private readonly upkeep: LogUpkeep;
+  private readonly migrator: ChangeLogMigrator;
 
   constructor(private readonly db: Database, private readonly newId: (digits: number) => string) {
-    this.names = Names.read(db);
+    this.names = SchemaHistory.read(db);
     this.schema = readSchema(db, true);
-    this.upkeep = new LogUpkeep(db);
+    this.migrator = new ChangeLogMigrator(db);
   }
 
   /** Recreates the logs for the most recently installed schema, which is what the next installation expects to find. */
-  make(sent: readonly TableChanges[]): void {
-    const shards = Number(readFact(this.db, "shards") ?? 1);
+  restore(sent: readonly TableChanges[]): void {
+    const shards = Number(readMetadata(this.db, "shards") ?? 1);
     for (const { name, state, shape } of this.names.tables.values()) {
       if (state !== "captured" || shape === null) continue;
-      if (!this.upkeep.has(name)) this.db.exec(logSql({ name, columns: shape.columns }));
+      if (!this.migrator.has(name)) this.db.exec(createLogSql({ name, columns: shape.columns }));
       const entries = sent.filter(({ table }) => fold(table) === fold(name));
-      for (const changes of entries) this.put(name, changes);
-      if (entries.length > 0) this.refresh(name, shape);
-      rememberGap(this.db, { table: name, id: this.newId(16), logged: this.upkeep.highest(name) }, shards);
+      for (const changes of entries) this.insertEntries(name, changes);
+      if (entries.length > 0) this.recaptureStaleRows(name, shape);
+      recordGap(this.db, { table: name, id: this.newId(16), logged: this.migrator.highest(name) }, shards);
     }
   }
 
@@ -131,18 +131,18 @@ class Logs {
    * Reinserts published entries with their original sequence numbers and stamps, so that they are recognized when read
    * back. Until then they take precedence over changes from other nodes.
    */
-  private put(table: string, { columns, key, changes }: TableChanges): void {
+  private insertEntries(table: string, { columns, key, changes }: TableChanges): void {
     const log = logName(table);
-    const there = new Set(this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => name));
+    const logColumns = new Set(this.db.prepare("SELECT name FROM pragma_table_info(?)").all(log).map(([name]) => name));
     for (const { op, seq, stamp, values } of changes) {
-      const places = op === OP_DELETE ? key : columns.map((_, place) => place);
-      const kept = places.map((place, i) => [valueColumn(columns[place]!), values[i]!] as const)
-        .filter(([column]) => there.has(column));
+      const indexes = op === OP_DELETE ? key : columns.map((_, index) => index);
+      const cells = indexes.map((index, i) => [valueColumn(columns[index]!), values[i]!] as const)
+        .filter(([column]) => logColumns.has(column));
       const { encoding } = this.schema;
-      const names = kept.map(([column]) => `, ${id(column)}`).join("");
-      const marks = kept.map(([, value]) => `, ${placeholder(value, encoding)}`).join("");
-      this.db.prepare(`INSERT OR IGNORE INTO ${id(log)}(seq, op, stamp${names}) VALUES (?, ?, ?${marks})`)
-        .run(BigInt(seq), BigInt(op), stamp, ...kept.map(([, value]) => toDriver(value, encoding)));
+      const names = cells.map(([column]) => `, ${id(column)}`).join("");
+      const placeholders = cells.map(([, value]) => `, ${placeholder(value, encoding)}`).join("");
+      this.db.prepare(`INSERT OR IGNORE INTO ${id(log)}(seq, op, stamp${names}) VALUES (?, ?, ?${placeholders})`)
+        .run(BigInt(seq), BigInt(op), stamp, ...cells.map(([, value]) => toDriver(value, encoding)));
     }
   }
 
@@ -150,10 +150,10 @@ class Logs {
    * Logs the current values of rows that were modified again after publishing, because the entries for those
    * modifications were lost.
    */
-  private refresh(name: string, shape: NonNullable<KnownTable["shape"]>): void {
+  private recaptureStaleRows(name: string, shape: NonNullable<KnownTable["shape"]>): void {
     const table = this.schema.tables.get(fold(name));
     // If the table's columns have changed, capture gap repair recovers these rows instead.
     if (table === undefined || table.columns.join("\n") !== shape.columns.join("\n")) return;
-    this.upkeep.refresh(table, 0);
+    this.migrator.recaptureStaleRows(table, 0);
   }
 }

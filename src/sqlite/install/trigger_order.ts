@@ -1,23 +1,23 @@
 /** Separates capture triggers from application triggers and checks the order in which SQLite fires them. */
-import { isLaneTrigger } from "../metadata/id_partitions.ts";
+import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold } from "../driver/quote.ts";
 import type { Schema, Trigger } from "../catalog/introspect.ts";
-import { tableOfTrigger } from "../changelog/triggers.ts";
+import { parseTriggerName } from "../changelog/triggers.ts";
 
 /** The triggers of one table. */
 export interface TableTriggers {
-  readonly ours: Trigger[];
-  readonly theirs: Trigger[];
+  readonly captureTriggers: Trigger[];
+  readonly applicationTriggers: Trigger[];
 }
 
 /** Groups triggers by case-folded table name, in the order of sqlite_schema. ID partition triggers are omitted. */
-export function triggersByTable({ triggers }: Schema): Map<string, TableTriggers> {
+export function groupTriggersByTable({ triggers }: Schema): Map<string, TableTriggers> {
   const tables = new Map<string, TableTriggers>();
   for (const trigger of triggers) {
-    if (isLaneTrigger(trigger.name)) continue;
+    if (isPartitionTrigger(trigger.name)) continue;
     let table = tables.get(fold(trigger.table));
-    if (table === undefined) tables.set(fold(trigger.table), table = { ours: [], theirs: [] });
-    (tableOfTrigger(trigger.name) === undefined ? table.theirs : table.ours).push(trigger);
+    if (table === undefined) tables.set(fold(trigger.table), table = { captureTriggers: [], applicationTriggers: [] });
+    (parseTriggerName(trigger.name) === undefined ? table.applicationTriggers : table.captureTriggers).push(trigger);
   }
   return tables;
 }
@@ -26,7 +26,7 @@ export function triggersByTable({ triggers }: Schema): Map<string, TableTriggers
  * Returns true if an application trigger is newer than a capture trigger. SQLite fires the newest trigger first, and a
  * row must be captured before another trigger modifies it.
  */
-export function isOvertaken({ ours, theirs }: TableTriggers): boolean {
-  const oldest = Math.min(...ours.map(({ order }) => order));
-  return theirs.some(({ order }) => order > oldest);
+export function hasNewerApplicationTrigger({ captureTriggers, applicationTriggers }: TableTriggers): boolean {
+  const oldest = Math.min(...captureTriggers.map(({ order }) => order));
+  return applicationTriggers.some(({ order }) => order > oldest);
 }

@@ -4,7 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { TablePatterns } from "../../core/table_filter.ts";
-import { readFact, writeFact } from "../catalog/internal_tables.ts";
+import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 
 const FILTER_KEY = "table filter";
@@ -12,20 +12,20 @@ const FILTER_KEY = "table filter";
 /** Saves --include and --exclude, which `marmot snapshot` needs in another process. */
 export function writeTableFilter(db: Database, { include, exclude }: TablePatterns): void {
   const text = JSON.stringify({ include, exclude });
-  if (readFact(db, FILTER_KEY) !== text) writeFact(db, FILTER_KEY, text);
+  if (readMetadata(db, FILTER_KEY) !== text) writeMetadata(db, FILTER_KEY, text);
 }
 
 /** Returns the saved table filter, or undefined if only older versions of Marmot have run on the database. */
 export function readTableFilter(db: Database): TablePatterns | undefined {
-  const text = readFact(db, FILTER_KEY);
+  const text = readMetadata(db, FILTER_KEY);
   return text === undefined ? undefined : JSON.parse(text);
 }
 
 /** Returns how many times the table's triggers have been created. Within one generation, every write was captured. */
 export function readCaptureGeneration(db: Database, table: string): number {
-  return Number(readFact(db, `generation of ${fold(table)}`) ?? 0);
+  return Number(readMetadata(db, `generation of ${fold(table)}`) ?? 0);
 }
 
 export function advanceCaptureGeneration(db: Database, table: string): void {
-  writeFact(db, `generation of ${fold(table)}`, String(readCaptureGeneration(db, table) + 1));
+  writeMetadata(db, `generation of ${fold(table)}`, String(readCaptureGeneration(db, table) + 1));
 }

@@ -4,10 +4,10 @@
  * table with another node's copy.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { GAPS, QUESTIONS, WORDS } from "../catalog/internal_tables.ts";
+import { GAPS_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 
-export interface Gap {
+export interface CaptureGap {
   /** The case-folded table name. */
   readonly table: string;
   readonly shard: number;
@@ -23,14 +23,14 @@ export interface Gap {
 }
 
 /** Records on every shard that a table's capture gap has ended. An unrepaired earlier gap is merged into it. */
-export function rememberGap(db: Database, gap: Omit<Gap, "shard" | "isEmptied">, shards: number): void {
+export function recordGap(db: Database, gap: Omit<CaptureGap, "shard" | "isEmptied">, shards: number): void {
   const isEmptied = db.prepare(`SELECT 1 FROM main.${id(gap.table)} LIMIT 1`).get() === undefined;
-  const find = db.prepare(`SELECT id FROM ${GAPS} WHERE table_name = ? AND shard = ?`);
-  const insert = db.prepare(`INSERT OR REPLACE INTO ${GAPS} VALUES (?, ?, ?, ?, ?)`);
+  const find = db.prepare(`SELECT id FROM ${GAPS_TABLE} WHERE table_name = ? AND shard = ?`);
+  const insert = db.prepare(`INSERT OR REPLACE INTO ${GAPS_TABLE} VALUES (?, ?, ?, ?, ?)`);
   for (let shard = 0; shard < shards; shard++) {
-    const [before] = find.get(fold(gap.table), BigInt(shard)) ?? [];
-    const whole = before === undefined ? gap.id : `${originOf(String(before))}.${gap.id}`;
-    insert.run(fold(gap.table), BigInt(shard), whole, BigInt(gap.logged), BigInt(isEmptied));
+    const [previousId] = find.get(fold(gap.table), BigInt(shard)) ?? [];
+    const mergedId = previousId === undefined ? gap.id : `${getRootGapId(String(previousId))}.${gap.id}`;
+    insert.run(fold(gap.table), BigInt(shard), mergedId, BigInt(gap.logged), BigInt(isEmptied));
   }
 }
 
@@ -38,17 +38,17 @@ export function rememberGap(db: Database, gap: Omit<Gap, "shard" | "isEmptied">,
  * Returns the ID of the first of a series of merged gaps. A node shares it with any copy of its database that was made
  * before the gap was repaired.
  */
-export function originOf(gap: string): string {
+export function getRootGapId(gap: string): string {
   return gap.split(".", 1)[0]!;
 }
 
 /** Deletes a repaired gap. Returns false if it no longer exists, for example because a newer gap replaced it. */
-export function forgetGap(db: Database, shard: number, id: string): boolean {
-  return db.prepare(`DELETE FROM ${GAPS} WHERE shard = ? AND id = ?`).run(BigInt(shard), id) > 0;
+export function deleteGap(db: Database, shard: number, id: string): boolean {
+  return db.prepare(`DELETE FROM ${GAPS_TABLE} WHERE shard = ? AND id = ?`).run(BigInt(shard), id) > 0;
 }
 
-export function readGaps(db: Database): Gap[] {
-  const rows = db.prepare(`SELECT table_name, shard, id, logged, emptied FROM ${GAPS} ORDER BY table_name, shard`)
+export function readGaps(db: Database): CaptureGap[] {
+  const rows = db.prepare(`SELECT table_name, shard, id, logged, emptied FROM ${GAPS_TABLE} ORDER BY table_name, shard`)
     .all();
   return rows.map(([table, shard, id, logged, emptied]) => {
     return {
@@ -62,16 +62,16 @@ export function readGaps(db: Database): Gap[] {
 }
 
 /** Deletes the gaps of a dropped table, so that a new table with the same name does not inherit them. */
-export function forgetGapsOf(db: Database, table: string): void {
-  db.prepare(`DELETE FROM ${GAPS} WHERE table_name = ?`).run(fold(table));
+export function deleteTableGaps(db: Database, table: string): void {
+  db.prepare(`DELETE FROM ${GAPS_TABLE} WHERE table_name = ?`).run(fold(table));
 }
 
 /** Moves gaps and repair requests to the new names of renamed tables. The tables may have swapped names. */
-export function renameCompared(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
-  for (const compared of [GAPS, QUESTIONS, WORDS]) {
+export function renameRepairState(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
+  for (const internalTable of [GAPS_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE]) {
     // OR REPLACE discards rows left over from an earlier table with the new name.
-    const update = db.prepare(`UPDATE OR REPLACE ${compared} SET table_name = ? WHERE table_name = ?`);
-    tables.forEach(([then], place) => update.run(`${place}`, fold(then)));
-    tables.forEach(([, now], place) => update.run(fold(now), `${place}`));
+    const update = db.prepare(`UPDATE OR REPLACE ${internalTable} SET table_name = ? WHERE table_name = ?`);
+    tables.forEach(([oldName], index) => update.run(`${index}`, fold(oldName)));
+    tables.forEach(([, newName], index) => update.run(fold(newName), `${index}`));
   }
 }

@@ -1,7 +1,7 @@
 /** Stores the size limits of the conflict log in the database, so that a restore applies the same limits. */
 import type { Database } from "../../core/database_interface.ts";
 import { DEFAULT_CONFLICT_BYTES, DEFAULT_CONFLICT_LIMIT } from "../../core/defaults.ts";
-import { readFact, writeFact } from "../catalog/internal_tables.ts";
+import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 
 const LIMITS_KEY = "conflict limits";
 
@@ -12,10 +12,10 @@ export interface ConflictLogSize {
 }
 
 export function readConflictLimits(db: Database): ConflictLogSize {
-  const stored = readFact(db, LIMITS_KEY);
+  const stored = readMetadata(db, LIMITS_KEY);
   return stored === undefined ? { entries: DEFAULT_CONFLICT_LIMIT, bytes: DEFAULT_CONFLICT_BYTES } : JSON.parse(stored);
 }
 
 export function writeConflictLimits(db: Database, { entries, bytes }: ConflictLogSize): void {
-  writeFact(db, LIMITS_KEY, JSON.stringify({ entries, bytes }));
+  writeMetadata(db, LIMITS_KEY, JSON.stringify({ entries, bytes }));
 }

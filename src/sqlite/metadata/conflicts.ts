@@ -5,7 +5,7 @@
  */
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import {
-  bytesOf,
+  estimateBytes,
   type Change,
   NO_AFFINITY,
   SqlText,
@@ -16,23 +16,23 @@ import {
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { type ConflictLogSize, readConflictLimits } from "./conflict_limits.ts";
-import { CONFLICTS, readFact, writeFact } from "../catalog/internal_tables.ts";
+import { CONFLICTS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { LIMIT } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 
 /** Entries expire when they are this much older than the newest entry. */
-const OLDEST_MS = 30 * 24 * 3_600_000;
+const RETENTION_MS = 30 * 24 * 3_600_000;
 /** The log is trimmed each time it has received this share of a limit. */
 const TRIM_SHARE = 1 / 50;
-const ENTRY_BYTES = "coalesce(length(winner), 0) + coalesce(length(loser), 0)";
+const ENTRY_BYTES_SQL = "coalesce(length(winner), 0) + coalesce(length(loser), 0)";
 /** Metadata key: the number of entries that were trimmed from this database's log. */
 const TRIMMED_KEY = "conflicts trimmed";
 /**
  * Each node counts the conflicts that it could not record in the `winner` column of a row with this ID prefix. The row is
  * replicated like an entry. It has the kind CHECK, which older versions store without listing it.
  */
-const COUNTER = "dropped";
-const IS_COUNTER = `(id >= '${COUNTER}-' AND id < '${COUNTER}.')`;
+const COUNTER_PREFIX = "dropped";
+const IS_COUNTER = `(id >= '${COUNTER_PREFIX}-' AND id < '${COUNTER_PREFIX}.')`;
 
 /** The kind and ID prefix of a restore check row, which is not a conflict. See writeRestoreCheck. */
 const CHECK = "check";
@@ -64,95 +64,95 @@ export const CONFLICT_SHAPE: TableShape = {
   affinities: COLUMNS.map(() => NO_AFFINITY),
 };
 
-const text = (value: string) => new SqlText(new TextEncoder().encode(value));
-const textOf = (value: SqlValue | undefined) => value instanceof SqlText ? new TextDecoder().decode(value.bytes) : "";
-const packed = (row: TableChanges | undefined) => row === undefined ? null : encodeFrame([row]);
-const unpacked = (row: unknown) => row instanceof Uint8Array ? decodeFrame(row)[0] : undefined;
+const toSqlText = (value: string) => new SqlText(new TextEncoder().encode(value));
+const fromSqlText = (value: SqlValue | undefined) => value instanceof SqlText ? new TextDecoder().decode(value.bytes) : "";
+const encodeRow = (row: TableChanges | undefined) => row === undefined ? null : encodeFrame([row]);
+const decodeRow = (row: unknown) => row instanceof Uint8Array ? decodeFrame(row)[0] : undefined;
 
 /** Records conflicts, supplies unpublished entries to the publisher and stores entries received from the stream. */
-export class Conflicts {
-  private readonly put: Statement;
-  private readonly putSent: Statement;
-  private readonly waiting: Statement;
-  private readonly checks: Statement;
+export class ConflictStore {
+  private readonly insertLocal: Statement;
+  private readonly upsertPublished: Statement;
+  private readonly selectUnsent: Statement;
+  private readonly selectUnsentCheck: Statement;
   /** The volume received since the log was last trimmed. */
   private received = { entries: 0, bytes: 0 };
 
   constructor(private readonly db: Database) {
-    const places = COLUMNS.map(() => "?").join(", ");
+    const placeholders = COLUMNS.map(() => "?").join(", ");
     // An insert is often followed by an update that loses to the same change. The entry must remain insert/insert,
     // because the losing row is still a separate record.
     const kind =
-      `iif(?4 = 'update/update' AND (SELECT kind FROM ${CONFLICTS} WHERE id = ?1) = 'insert/insert', 'insert/insert', ?4)`;
-    this.put = new LazyStatement(
+      `iif(?4 = 'update/update' AND (SELECT kind FROM ${CONFLICTS_TABLE} WHERE id = ?1) = 'insert/insert', 'insert/insert', ?4)`;
+    this.insertLocal = new LazyStatement(
       db,
-      () => `INSERT OR REPLACE INTO ${CONFLICTS} VALUES (?1, ?2, ?3, ${kind}, ?5, ?6, ?7, ?8, ?9)`,
+      () => `INSERT OR REPLACE INTO ${CONFLICTS_TABLE} VALUES (?1, ?2, ?3, ${kind}, ?5, ?6, ?7, ?8, ?9)`,
     );
     const [all, excluded] = [COLUMNS.join(", "), COLUMNS.map((column) => `excluded.${column}`).join(", ")];
     // Another change may since have lost to the same winner. Keep that newer entry, which is still unpublished.
     const isNewer = "NOT sent AND (winner, loser) IS NOT (excluded.winner, excluded.loser)";
-    this.putSent = new LazyStatement(
+    this.upsertPublished = new LazyStatement(
       db,
       () =>
-        `INSERT INTO ${CONFLICTS} VALUES (${places}, 1) ` +
+        `INSERT INTO ${CONFLICTS_TABLE} VALUES (${placeholders}, 1) ` +
         `ON CONFLICT (id) DO UPDATE SET (${all}, sent) = (${excluded}, 1) WHERE NOT (${isNewer})`,
     );
-    this.waiting = new LazyStatement(
+    this.selectUnsent = new LazyStatement(
       db,
-      () => `SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS} WHERE NOT sent ORDER BY time ${LIMIT}`,
+      () => `SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS_TABLE} WHERE NOT sent ORDER BY time ${LIMIT}`,
     );
     // Filter by ID to use the index and avoid scanning conflict rows, which can be large.
     const isCheck = `id >= '${CHECK}-' AND id < '${CHECK}.'`;
-    this.checks = new LazyStatement(db, () => `SELECT 1 FROM ${CONFLICTS} WHERE ${isCheck} AND NOT sent LIMIT 1`);
+    this.selectUnsentCheck = new LazyStatement(db, () => `SELECT 1 FROM ${CONFLICTS_TABLE} WHERE ${isCheck} AND NOT sent LIMIT 1`);
   }
 
   /** Returns true if a command has written a restore check row that has not been published yet. */
-  hasCheck(): boolean {
-    return this.checks.get() !== undefined;
+  hasUnsentRestoreCheck(): boolean {
+    return this.selectUnsentCheck.get() !== undefined;
   }
 
   /**
    * Records a conflict that this node detected.
    * @returns The entry's size in bytes, or undefined if it exceeds `maxBytes` and was not recorded.
    */
-  note(conflict: Conflict, maxBytes: number = Infinity): number | undefined {
+  record(conflict: Conflict, maxBytes: number = Infinity): number | undefined {
     const { id, time, table, kind, winnerNode, loserNode } = conflict;
-    const [winner, loser] = [packed(conflict.winner), packed(conflict.loser)];
+    const [winner, loser] = [encodeRow(conflict.winner), encodeRow(conflict.loser)];
     const bytes = (winner?.length ?? 0) + (loser?.length ?? 0);
     if (bytes > maxBytes) return undefined;
-    this.put.run(id, BigInt(time), table, kind, winnerNode, loserNode, winner, loser, 0n);
+    this.insertLocal.run(id, BigInt(time), table, kind, winnerNode, loserNode, winner, loser, 0n);
     return bytes;
   }
 
   /** Returns how much this node can record before its unpublished entries alone fill the log. */
-  capacity(): ConflictLogSize {
-    const [limits, unsent] = [readConflictLimits(this.db), this.sizeOf(`kind <> '${CHECK}' AND NOT sent`)];
+  getRemainingCapacity(): ConflictLogSize {
+    const [limits, unsent] = [readConflictLimits(this.db), this.measure(`kind <> '${CHECK}' AND NOT sent`)];
     return { entries: limits.entries - unsent.entries, bytes: limits.bytes - unsent.bytes };
   }
 
   /** Adds to a node's count of conflicts that it could not record. */
   addDropped(nodeId: string, count: number, time: number): void {
     this.db.prepare(
-      `INSERT INTO ${CONFLICTS} VALUES (?1, ?2, '', '${CHECK}', '', '', ?3, NULL, 0)
+      `INSERT INTO ${CONFLICTS_TABLE} VALUES (?1, ?2, '', '${CHECK}', '', '', ?3, NULL, 0)
       ON CONFLICT (id) DO UPDATE SET time = max(time + 1, ?2), winner = winner + ?3, sent = 0`,
-    ).run(`${COUNTER}-${nodeId}`, BigInt(time), BigInt(count));
+    ).run(`${COUNTER_PREFIX}-${nodeId}`, BigInt(time), BigInt(count));
   }
 
   /** Returns entries that have not been read back from the stream, oldest first. */
   unsent(limit: number): Change[] {
-    return this.waiting.all(BigInt(limit)).map((row): Change => {
-      const values = row.map((value) => typeof value === "string" ? text(value) : value as SqlValue);
+    return this.selectUnsent.all(BigInt(limit)).map((row): Change => {
+      const values = row.map((value) => typeof value === "string" ? toSqlText(value) : value as SqlValue);
       return { op: 1, seq: 0, stamp: 0n, values };
     });
   }
 
   /** Stores entries received from the stream, including this node's own, and trims the log periodically. */
-  take({ changes }: TableChanges): void {
+  storeReplicated({ changes }: TableChanges): void {
     for (const { values } of changes) {
-      const bound = values.map((value) => value instanceof SqlText ? textOf(value) : value);
-      this.putSent.run(...bound);
+      const bound = values.map((value) => value instanceof SqlText ? fromSqlText(value) : value);
+      this.upsertPublished.run(...bound);
       this.received.entries++;
-      this.received.bytes += bytesOf(values);
+      this.received.bytes += estimateBytes(values);
     }
     const [limits, { entries, bytes }] = [readConflictLimits(this.db), this.received];
     if (entries < limits.entries * TRIM_SHARE && bytes < limits.bytes * TRIM_SHARE) return;
@@ -165,25 +165,25 @@ export class Conflicts {
     const { db } = this;
     const isPublished = `kind <> '${CHECK}' AND sent`;
     const remove = (where: string) =>
-      db.prepare(`DELETE FROM ${CONFLICTS} WHERE ${where} RETURNING kind`).all().filter(([kind]) => kind !== CHECK)
+      db.prepare(`DELETE FROM ${CONFLICTS_TABLE} WHERE ${where} RETURNING kind`).all().filter(([kind]) => kind !== CHECK)
         .length;
-    let trimmed = remove(`time < (SELECT max(time) FROM ${CONFLICTS}) - ${OLDEST_MS} AND sent AND NOT ${IS_COUNTER}`);
-    const size = this.sizeOf(isPublished);
+    let trimmed = remove(`time < (SELECT max(time) FROM ${CONFLICTS_TABLE}) - ${RETENTION_MS} AND sent AND NOT ${IS_COUNTER}`);
+    const size = this.measure(isPublished);
     if (size.entries > limits.entries) {
-      const oldest = `SELECT rowid FROM ${CONFLICTS} WHERE ${isPublished} ORDER BY time, id DESC`;
+      const oldest = `SELECT rowid FROM ${CONFLICTS_TABLE} WHERE ${isPublished} ORDER BY time, id DESC`;
       trimmed += remove(`rowid IN (${oldest} LIMIT ${size.entries - limits.entries})`);
     }
     if (size.bytes > limits.bytes) {
-      const totals = `SELECT id, sum(${ENTRY_BYTES}) OVER (ORDER BY time DESC, id) AS bytes FROM ${CONFLICTS}`;
+      const totals = `SELECT id, sum(${ENTRY_BYTES_SQL}) OVER (ORDER BY time DESC, id) AS bytes FROM ${CONFLICTS_TABLE}`;
       trimmed += remove(
         `id IN (SELECT id FROM (${totals} WHERE ${isPublished}) WHERE bytes > ${Number(limits.bytes)})`,
       );
     }
-    if (trimmed > 0) writeFact(db, TRIMMED_KEY, String(Number(readFact(db, TRIMMED_KEY) ?? 0) + trimmed));
+    if (trimmed > 0) writeMetadata(db, TRIMMED_KEY, String(Number(readMetadata(db, TRIMMED_KEY) ?? 0) + trimmed));
   }
 
-  private sizeOf(where: string): ConflictLogSize {
-    const [entries, bytes] = this.db.prepare(`SELECT count(*), total(${ENTRY_BYTES}) FROM ${CONFLICTS} WHERE ${where}`)
+  private measure(where: string): ConflictLogSize {
+    const [entries, bytes] = this.db.prepare(`SELECT count(*), total(${ENTRY_BYTES_SQL}) FROM ${CONFLICTS_TABLE} WHERE ${where}`)
       .get()!;
     return { entries: Number(entries), bytes: Number(bytes) };
   }
@@ -191,25 +191,25 @@ export class Conflicts {
 
 /** Returns how many conflicts are missing from the log because of its limits. */
 export function countDroppedConflicts(db: Database): number {
-  if (!isThere(db)) return 0;
-  const [unrecorded] = db.prepare(`SELECT total(winner) FROM ${CONFLICTS} WHERE ${IS_COUNTER}`).get()!;
-  return Number(unrecorded) + Number(readFact(db, TRIMMED_KEY) ?? 0);
+  if (!hasConflictLog(db)) return 0;
+  const [unrecorded] = db.prepare(`SELECT total(winner) FROM ${CONFLICTS_TABLE} WHERE ${IS_COUNTER}`).get()!;
+  return Number(unrecorded) + Number(readMetadata(db, TRIMMED_KEY) ?? 0);
 }
 
 /**
  * Writes a marker row for testing a restore. It is replicated and backed up like a conflict entry, so a restored
  * database must contain it. The row is hidden from conflict listings and expires like other entries.
  */
-export function writeCheck(db: Database, id: string, time: number): void {
-  db.prepare(`INSERT INTO ${CONFLICTS} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`).run(id, BigInt(time));
+export function writeRestoreCheck(db: Database, id: string, time: number): void {
+  db.prepare(`INSERT INTO ${CONFLICTS_TABLE} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`).run(id, BigInt(time));
 }
 
 /**
  * Returns "came back" if a restore check row has been read back from the stream, "waits" if it has not, or undefined if
  * the row does not exist.
  */
-export function readCheck(db: Database, id: string): "waits" | "came back" | undefined {
-  const row = db.prepare(`SELECT sent FROM ${CONFLICTS} WHERE id = ? AND kind = '${CHECK}'`).get(id);
+export function readRestoreCheck(db: Database, id: string): "waits" | "came back" | undefined {
+  const row = db.prepare(`SELECT sent FROM ${CONFLICTS_TABLE} WHERE id = ? AND kind = '${CHECK}'`).get(id);
   return row === undefined ? undefined : Number(row[0]) === 1 ? "came back" : "waits";
 }
 
@@ -222,15 +222,15 @@ export interface ConflictFilter {
 
 /** Returns the conflicts that match the filter, oldest first. */
 export function readConflicts(db: Database, { table, since, id }: ConflictFilter): Conflict[] {
-  if (!isThere(db)) return [];
+  if (!hasConflictLog(db)) return [];
   const where =
     `kind <> '${CHECK}' AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND (?3 IS NULL OR id = ?3)`;
-  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS} WHERE ${where} ORDER BY time, id`)
+  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS_TABLE} WHERE ${where} ORDER BY time, id`)
     .all(table ?? null, BigInt(since ?? 0), id ?? null);
-  return rows.map(conflictOf);
+  return rows.map(parseConflict);
 }
 
-function conflictOf([id, time, table, kind, winnerNode, loserNode, winner, loser]: Row): Conflict {
+function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, loser]: Row): Conflict {
   return {
     id: String(id),
     time: Number(time),
@@ -238,8 +238,8 @@ function conflictOf([id, time, table, kind, winnerNode, loserNode, winner, loser
     kind: String(kind) as ConflictKind,
     winnerNode: String(winnerNode),
     loserNode: String(loserNode),
-    winner: unpacked(winner),
-    loser: unpacked(loser),
+    winner: decodeRow(winner),
+    loser: decodeRow(loser),
   };
 }
 
@@ -247,36 +247,36 @@ function conflictOf([id, time, table, kind, winnerNode, loserNode, winner, loser
  * Returns the conflicts in which a row was displaced through a UNIQUE constraint, in the order this node stored them.
  * @param from The `end` of the previous call. That rowid is read again, because another entry may have reused it.
  */
-export function readDisplaced(db: Database, from: number): { readonly conflicts: Conflict[]; readonly end: number } {
+export function readDisplacements(db: Database, from: number): { readonly conflicts: Conflict[]; readonly end: number } {
   const where = "kind = 'displaced' AND rowid >= ? ORDER BY rowid";
-  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")}, rowid FROM ${CONFLICTS} WHERE ${where}`).all(BigInt(from));
-  return { conflicts: rows.map(conflictOf), end: Number(rows.at(-1)?.at(-1) ?? from) };
+  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")}, rowid FROM ${CONFLICTS_TABLE} WHERE ${where}`).all(BigInt(from));
+  return { conflicts: rows.map(parseConflict), end: Number(rows.at(-1)?.at(-1) ?? from) };
 }
 
 /**
  * Returns the rowid from which `readDisplacements` finds all entries that are unpublished or no older than `since`.
  * @param since A time in Unix milliseconds.
  */
-export function endOfOldNotes(db: Database, since: number): number {
+export function findFirstRecentRowid(db: Database, since: number): number {
   const [first, last] = db.prepare(
-    `SELECT (SELECT min(rowid) FROM ${CONFLICTS} WHERE time >= ? OR NOT sent), (SELECT max(rowid) FROM ${CONFLICTS})`,
+    `SELECT (SELECT min(rowid) FROM ${CONFLICTS_TABLE} WHERE time >= ? OR NOT sent), (SELECT max(rowid) FROM ${CONFLICTS_TABLE})`,
   ).get(BigInt(since))!;
   return Number(first ?? last ?? 0);
 }
 
 /** Returns true if any of the replicated entries describes a displaced row. */
-export function hasDisplaced({ changes }: TableChanges): boolean {
-  const place = COLUMNS.indexOf("kind");
-  return changes.some(({ values }) => textOf(values[place]) === "displaced");
+export function containsDisplacement({ changes }: TableChanges): boolean {
+  const kindIndex = COLUMNS.indexOf("kind");
+  return changes.some(({ values }) => fromSqlText(values[kindIndex]) === "displaced");
 }
 
 /** Returns true if the conflict log exists. Databases used only by older versions do not have one. */
-function isThere(db: Database): boolean {
+function hasConflictLog(db: Database): boolean {
   return db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}conflicts`) !== undefined;
 }
 
 /** Counts the conflicts of one kind, or all conflicts if `kind` is omitted. */
 export function countConflicts(db: Database, kind?: ConflictKind): number {
-  const sql = `SELECT count(*) FROM ${CONFLICTS} WHERE kind <> '${CHECK}' AND (?1 IS NULL OR kind = ?1)`;
-  return !isThere(db) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);
+  const sql = `SELECT count(*) FROM ${CONFLICTS_TABLE} WHERE kind <> '${CHECK}' AND (?1 IS NULL OR kind = ?1)`;
+  return !hasConflictLog(db) ? 0 : Number(db.prepare(sql).get(kind ?? null)![0]);
 }

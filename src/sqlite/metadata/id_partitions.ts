@@ -11,20 +11,20 @@
 import type { Database } from "../../core/database_interface.ts";
 import { OP_DELETE, type TableChanges } from "../../wire/change.ts";
 import { sqliteProblem, transaction } from "../driver/connection.ts";
-import { skipQuoted, withoutComments } from "../catalog/sql_scanner.ts";
+import { skipQuoted, stripComments } from "../catalog/sql_scanner.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { Names } from "./schema_history.ts";
-import { IDS, readFact, writeFact } from "../catalog/internal_tables.ts";
-import { fold, id, text } from "../driver/quote.ts";
+import { SchemaHistory } from "./schema_history.ts";
+import { IDS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { fold, id, quoteString } from "../driver/quote.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 
 /** IDs from this value up are close to the end of the 64-bit range and are not managed. */
-const LARGEST = 1n << 62n;
-const FACT = "lane";
+const MANAGED_ID_LIMIT = 1n << 62n;
+const PARTITION_KEY = "lane";
 
 /** An ID partition. It owns the blocks whose number modulo `of`, a power of two, equals `place`. Stored as JSON. */
-export interface Lane {
+export interface IdPartition {
   readonly place: number;
   readonly of: number;
   /** The number of IDs in a block. It is always even. */
@@ -33,84 +33,84 @@ export interface Lane {
   readonly holder: string;
 }
 
-export function sameLane(a: Lane, b: Lane): boolean {
+export function isSamePartition(a: IdPartition, b: IdPartition): boolean {
   return a.place === b.place && a.of === b.of && a.block === b.block && a.holder === b.holder;
 }
 
 /** Maps a case-folded table name to the highest ID ever assigned or observed in that table, in decimal. */
-export type Highest = Readonly<Record<string, string>>;
+export type HighestIds = Readonly<Record<string, string>>;
 
 /** Returns true if the table's key is declared AUTOINCREMENT, so that SQLite never reuses an ID. */
 export function isAutoincrement({ assignedKey, sql }: Table): boolean {
   if (!assignedKey || !/AUTOINCREMENT/i.test(sql)) return false;
-  const plain = withoutComments(sql);
-  for (let i = 0; i < plain.length; i = Math.max(i + 1, skipQuoted(plain, i))) {
-    if (/^AUTOINCREMENT\b/i.test(plain.slice(i, i + 14))) return true;
+  const uncommented = stripComments(sql);
+  for (let i = 0; i < uncommented.length; i = Math.max(i + 1, skipQuoted(uncommented, i))) {
+    if (/^AUTOINCREMENT\b/i.test(uncommented.slice(i, i + 14))) return true;
   }
   return false;
 }
 
 /** Reads the captured tables, for callers that do not install triggers themselves. */
-export function readCaptured(db: Database): { readonly names: Names; readonly tables: readonly Table[] } {
-  const names = Names.read(db);
+export function readCapturedTables(db: Database): { readonly names: SchemaHistory; readonly tables: readonly Table[] } {
+  const names = SchemaHistory.read(db);
   const tables = [...readSchema(db, true).tables].filter(([name]) => names.tables.get(name)?.state === "captured");
   return { names, tables: tables.map(([, table]) => table) };
 }
 
 /** Returns the next ID of each AUTOINCREMENT table that has had a row, keyed by its name in `sqlite_sequence`. */
-export function nextIds(db: Database): Map<string, bigint> {
-  const counts = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
-  if (!counts) return new Map();
+export function readNextIds(db: Database): Map<string, bigint> {
+  const hasSequenceTable = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+  if (!hasSequenceTable) return new Map();
   const rows = db.prepare("SELECT name, seq FROM main.sqlite_sequence ORDER BY rowid DESC").all();
   // SQLite uses a table's first row. In descending order that row comes last and overwrites the others.
   return new Map(rows.map(([name, seq]) => [String(name), typeof seq === "bigint" ? seq + 1n : 1n]));
 }
 
 /** Returns the names of the tables in which two nodes may assign the same ID. */
-export function collidingIds(captured: Iterable<Table>): string[] {
+export function findIdCollisionTables(captured: Iterable<Table>): string[] {
   return [...captured].filter((table) => table.assignedKey && !isAutoincrement(table)).map(({ name }) => name);
 }
 
-function raise(db: Database, table: string, highest: bigint): void {
+function raiseHighestId(db: Database, table: string, highest: bigint): void {
   db.prepare(
-    `INSERT INTO ${IDS} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`,
+    `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = excluded.highest WHERE excluded.highest > highest`,
   ).run(table, highest);
 }
 
 /** Returns the number of blocks from the block of `n` to the partition's next block, or 0 if the partition owns `n`. */
-function blocksAway(n: bigint, { place, of, block }: Lane): bigint {
+function blocksUntilOwned(n: bigint, { place, of, block }: IdPartition): bigint {
   return (BigInt(place) - n / BigInt(block)) & BigInt(of - 1);
 }
 
 /** Returns the partition's first ID at or above `n` that leaves at least half of its block unused. */
-export function nextOfLane(n: bigint, lane: Lane): bigint {
-  const size = BigInt(lane.block);
+export function nextIdInPartition(n: bigint, partition: IdPartition): bigint {
+  const size = BigInt(partition.block);
   const half = size / 2n;
-  if (blocksAway(n, lane) === 0n && n % size <= half) return n;
-  return ((n + half) / size + blocksAway(n + half, lane)) * size;
+  if (blocksUntilOwned(n, partition) === 0n && n % size <= half) return n;
+  return ((n + half) / size + blocksUntilOwned(n + half, partition)) * size;
 }
 
 /** Returns true if the name belongs to a trigger that keeps IDs within the partition. */
-export function isLaneTrigger(name: string): boolean {
+export function isPartitionTrigger(name: string): boolean {
   return fold(name).startsWith(PREFIX) && /_(ids|moved)$/.test(name);
 }
 
-function laneTriggers(table: Table, lane: Lane): { readonly name: string; readonly sql: string }[] {
-  const { place, of, block } = lane;
+function buildPartitionTriggers(table: Table, partition: IdPartition): { readonly name: string; readonly sql: string }[] {
+  const { place, of, block } = partition;
   const key = `NEW.${id(table.key[0]!)}`;
-  const away = (n: string) => `((${place} - (${n}) / ${block}) & ${of - 1})`;
+  const distance = (n: string) => `((${place} - (${n}) / ${block}) & ${of - 1})`;
   const next = `${key} + 1`;
-  const end = `((${next}) / ${block} + 1 + ${away(`${next} + ${block}`)}) * ${block} - 1`;
-  const own = `FROM sqlite_sequence WHERE name = ${text(table.name)}`;
+  const end = `((${next}) / ${block} + 1 + ${distance(`${next} + ${block}`)}) * ${block} - 1`;
+  const fromCounters = `FROM sqlite_sequence WHERE name = ${quoteString(table.name)}`;
   // This is evaluated for every row. Counting in half blocks lets one comparison detect that the next ID is outside the
   // first half of a block that the partition owns.
   const when = `((${next}) / ${block / 2} & ${2 * of - 1}) <> ${
     2 * place
-  } AND ${key} > (SELECT max(seq) ${own}) AND ${key} < ${LARGEST}`;
+  } AND ${key} > (SELECT max(seq) ${fromCounters}) AND ${key} < ${MANAGED_ID_LIMIT}`;
   // Keep the first row, which the current statement may be using. Later rows are obsolete.
-  const forget = `DELETE ${own} AND rowid > (SELECT min(rowid) ${own})`;
-  const front = `SELECT min(rowid) - 1, ${text(table.name)}, ${end} FROM sqlite_sequence`;
-  const body = `BEGIN ${forget}; INSERT INTO sqlite_sequence(rowid, name, seq) ${front}; END`;
+  const deleteObsolete = `DELETE ${fromCounters} AND rowid > (SELECT min(rowid) ${fromCounters})`;
+  const newFirstRow = `SELECT min(rowid) - 1, ${quoteString(table.name)}, ${end} FROM sqlite_sequence`;
+  const body = `BEGIN ${deleteObsolete}; INSERT INTO sqlite_sequence(rowid, name, seq) ${newFirstRow}; END`;
   const trigger = (suffix: string, event: string) => {
     const name = `${PREFIX}${table.name}_${suffix}`;
     return { name, sql: `CREATE TRIGGER ${id(name)} AFTER ${event} ON ${id(table.name)} WHEN ${when} ${body}` };
@@ -119,46 +119,46 @@ function laneTriggers(table: Table, lane: Lane): { readonly name: string; readon
 }
 
 /** A table's rows in `sqlite_sequence`, in rowid order. SQLite continues from the first. */
-type Sequence = readonly { readonly rowid: bigint; readonly seq: bigint }[];
+type SequenceRows = readonly { readonly rowid: bigint; readonly seq: bigint }[];
 
-interface Steered {
+interface ManagedTable {
   readonly table: Table;
   readonly largest: LazyStatement;
   /** The highest ID that this process has observed, including IDs of deleted rows. */
-  seen: bigint;
+  highestSeen: bigint;
 }
 
 /** Maintains the ID triggers and `sqlite_sequence` counters of the captured AUTOINCREMENT tables. */
-export class IdLanes {
-  lane: Lane | undefined;
+export class IdSequences {
+  partition: IdPartition | undefined;
   /** The partition whose triggers are being installed in batches. It is adopted with the last batch. */
-  nextLane: Lane | undefined;
-  private names: Names | undefined;
+  nextPartition: IdPartition | undefined;
+  private names: SchemaHistory | undefined;
   /** Keyed by case-folded table name. */
-  private tables = new Map<string, Steered>();
+  private tables = new Map<string, ManagedTable>();
   private readonly sequences: LazyStatement;
   private readonly highest: LazyStatement;
 
   constructor(private readonly db: Database) {
     this.sequences = new LazyStatement(db, () => "SELECT rowid, name, seq FROM main.sqlite_sequence ORDER BY rowid");
-    this.highest = new LazyStatement(db, () => `SELECT name, highest FROM ${IDS}`);
+    this.highest = new LazyStatement(db, () => `SELECT name, highest FROM ${IDS_TABLE}`);
   }
 
   /**
    * Stores a partition, which takes effect at the next `install`.
    * @param floor The highest IDs that other nodes previously assigned in this partition.
    */
-  adopt(lane: Lane, floor: Highest): void {
-    for (const [table, highest] of Object.entries(floor)) raise(this.db, table, BigInt(highest));
-    writeFact(this.db, FACT, JSON.stringify(lane));
+  adopt(partition: IdPartition, floor: HighestIds): void {
+    for (const [table, highest] of Object.entries(floor)) raiseHighestId(this.db, table, BigInt(highest));
+    writeMetadata(this.db, PARTITION_KEY, JSON.stringify(partition));
   }
 
   /**
    * Loads the partition and tables, and reconciles their triggers and counters. Must be called inside a transaction.
    */
-  install(captured: Iterable<Table>, names: Names): void {
+  install(captured: Iterable<Table>, names: SchemaHistory): void {
     this.names = names;
-    this.lane = this.readLane();
+    this.partition = this.readPartition();
     const before = this.tables;
     this.tables = new Map(
       [...captured].filter(isAutoincrement).map((table) => {
@@ -166,11 +166,11 @@ export class IdLanes {
           this.db,
           () => `SELECT max(${id(table.key[0]!)}) FROM main.${id(table.name)}`,
         );
-        return [fold(table.name), { table, largest, seen: before.get(fold(table.name))?.seen ?? 0n }];
+        return [fold(table.name), { table, largest, highestSeen: before.get(fold(table.name))?.highestSeen ?? 0n }];
       }),
     );
     this.installTriggers([...this.tables.values()].map(({ table }) => table), Infinity);
-    this.steerAll(true);
+    this.adjustAllCounters(true);
   }
 
   /**
@@ -178,13 +178,13 @@ export class IdLanes {
    * transaction. Returns false if triggers are left for another call.
    */
   installTriggers(captured: Iterable<Table>, maxStatements: number): boolean {
-    const lane = this.nextLane ?? this.readLane();
-    const wanted = lane === undefined
+    const partition = this.nextPartition ?? this.readPartition();
+    const wanted = partition === undefined
       ? []
-      : [...captured].filter(isAutoincrement).flatMap((table) => laneTriggers(table, lane));
+      : [...captured].filter(isAutoincrement).flatMap((table) => buildPartitionTriggers(table, partition));
     const rows = this.db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE type = 'trigger'").all();
     const existing = new Map(
-      rows.filter(([name]) => isLaneTrigger(String(name))).map(([name, sql]) => [fold(String(name)), sql]),
+      rows.filter(([name]) => isPartitionTrigger(String(name))).map(([name, sql]) => [fold(String(name)), sql]),
     );
     const texts = new Map(wanted.map(({ name, sql }) => [fold(name), sql]));
     let statements = 0;
@@ -199,19 +199,19 @@ export class IdLanes {
     return true;
   }
 
-  private readLane(): Lane | undefined {
-    const known = readFact(this.db, FACT);
-    return known === undefined ? undefined : JSON.parse(known) as Lane;
+  private readPartition(): IdPartition | undefined {
+    const known = readMetadata(this.db, PARTITION_KEY);
+    return known === undefined ? undefined : JSON.parse(known) as IdPartition;
   }
 
   /** Tracks the highest ID in incoming changes, including deletes and parked changes. */
-  saw({ table, key, changes }: TableChanges): void {
+  observeIds({ table, key, changes }: TableChanges): void {
     if (this.tables.size === 0) return;
-    const steered = this.tables.get(fold(this.names?.current(table)?.name ?? table));
-    if (steered === undefined) return;
+    const managed = this.tables.get(fold(this.names?.resolveTable(table)?.name ?? table));
+    if (managed === undefined) return;
     for (const { op, values } of changes) {
-      const given = values[op === OP_DELETE ? 0 : key[0]!];
-      if (typeof given === "bigint" && given > steered.seen && given < LARGEST) steered.seen = given;
+      const rowId = values[op === OP_DELETE ? 0 : key[0]!];
+      if (typeof rowId === "bigint" && rowId > managed.highestSeen && rowId < MANAGED_ID_LIMIT) managed.highestSeen = rowId;
     }
   }
 
@@ -219,8 +219,8 @@ export class IdLanes {
    * Moves each counter so that the next ID is in the partition and above all known IDs. Call this at the end of every
    * transaction that writes rows from other nodes.
    */
-  steer(): void {
-    this.steerAll(false);
+  adjustCounters(): void {
+    this.adjustAllCounters(false);
   }
 
   /**
@@ -229,17 +229,17 @@ export class IdLanes {
    * @param runWrite Runs the adjusting write when it would not conflict with another writer.
    * @returns false if the database is locked. The caller must then retry.
    */
-  look(between: (write: () => void) => void = (write) => write()): boolean {
-    if (this.lane === undefined || this.tables.size === 0) return true;
+  checkCounters(runWrite: (write: () => void) => void = (write) => write()): boolean {
+    if (this.partition === undefined || this.tables.size === 0) return true;
     const sequences = this.readSequences();
-    const isRight = [...this.tables.values()].every((steered) => {
-      const own = sequences.get(steered.table.name) ?? [];
-      steered.seen = highestOf(own, steered.seen);
-      return own.length > 0 && this.fits(own[0]!.seq, steered.seen);
+    const allValid = [...this.tables.values()].every((managed) => {
+      const counters = sequences.get(managed.table.name) ?? [];
+      managed.highestSeen = maxCounter(counters, managed.highestSeen);
+      return counters.length > 0 && this.isCounterValid(counters[0]!.seq, managed.highestSeen);
     });
-    if (isRight) return true;
+    if (allValid) return true;
     try {
-      between(() => transaction(this.db, "IMMEDIATE", () => this.steer()));
+      runWrite(() => transaction(this.db, "IMMEDIATE", () => this.adjustCounters()));
       return true;
     } catch (error) {
       if (sqliteProblem(error) !== "busy") throw error;
@@ -248,31 +248,31 @@ export class IdLanes {
   }
 
   /** Returns the highest known IDs. A node that receives half of this partition must assign IDs above them. */
-  floor(): Highest {
+  floor(): HighestIds {
     return Object.fromEntries(
-      [...this.tables].map(([name, { seen }]) => [name, String(seen)]),
+      [...this.tables].map(([name, { highestSeen }]) => [name, String(highestSeen)]),
     );
   }
 
-  private fits(seq: bigint, seen: bigint): boolean {
-    return seq >= seen && nextOfLane(seq + 1n, this.lane!) === seq + 1n;
+  private isCounterValid(seq: bigint, seen: bigint): boolean {
+    return seq >= seen && nextIdInPartition(seq + 1n, this.partition!) === seq + 1n;
   }
 
   /**
    * Adjusts the counter of every table.
    * @param rescan True if triggers may have been missing, in which case rows can have any ID.
    */
-  private steerAll(anew: boolean): void {
-    if (this.lane === undefined || this.tables.size === 0) return;
+  private adjustAllCounters(rescan: boolean): void {
+    if (this.partition === undefined || this.tables.size === 0) return;
     const sequences = this.readSequences();
     const known = new Map(this.highest.all().map(([name, highest]) => [String(name), highest as bigint]));
-    for (const [name, steered] of this.tables) {
-      const own = sequences.get(steered.table.name) ?? [];
+    for (const [name, managed] of this.tables) {
+      const counters = sequences.get(managed.table.name) ?? [];
       const before = known.get(name) ?? 0n;
-      const wentBack = highestOf(own, 0n) < steered.seen;
-      steered.seen = highestOf(own, steered.seen > before ? steered.seen : before);
-      if (anew || own.length !== 1 || !this.fits(own[0]!.seq, steered.seen)) this.move(steered, own, anew || wentBack);
-      if (steered.seen > before) raise(this.db, name, steered.seen);
+      const hasDecreased = maxCounter(counters, 0n) < managed.highestSeen;
+      managed.highestSeen = maxCounter(counters, managed.highestSeen > before ? managed.highestSeen : before);
+      if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed.highestSeen)) this.advanceCounter(managed, counters, rescan || hasDecreased);
+      if (managed.highestSeen > before) raiseHighestId(this.db, name, managed.highestSeen);
     }
   }
 
@@ -280,18 +280,18 @@ export class IdLanes {
    * Sets a table's counter so that the next ID is in the partition and above all known IDs.
    * @param scanChangeLog True if the counter may have decreased, so IDs in pending changes must be considered too.
    */
-  private move(steered: Steered, own: Sequence, looksEverywhere: boolean): void {
-    const { table, largest } = steered;
+  private advanceCounter(managed: ManagedTable, counters: SequenceRows, scanChangeLog: boolean): void {
+    const { table, largest } = managed;
     const ids = [largest.get()![0]];
-    if (looksEverywhere) {
+    if (scanChangeLog) {
       ids.push(
         this.db.prepare(`SELECT max(${id(valueColumn(table.key[0]!))}) FROM ${id(logName(table.name))}`).get()![0],
       );
     }
-    for (const given of ids) if (typeof given === "bigint" && given > steered.seen) steered.seen = given;
-    if (steered.seen >= LARGEST) return;
-    const seq = nextOfLane(steered.seen + 1n, this.lane!) - 1n;
-    const [first, ...others] = own;
+    for (const rowId of ids) if (typeof rowId === "bigint" && rowId > managed.highestSeen) managed.highestSeen = rowId;
+    if (managed.highestSeen >= MANAGED_ID_LIMIT) return;
+    const seq = nextIdInPartition(managed.highestSeen + 1n, this.partition!) - 1n;
+    const [first, ...others] = counters;
     if (first === undefined) {
       this.db.prepare("INSERT INTO main.sqlite_sequence(name, seq) VALUES (?, ?)").run(table.name, seq);
       return;
@@ -315,6 +315,6 @@ export class IdLanes {
   }
 }
 
-function highestOf(sequence: Sequence, least: bigint): bigint {
-  return sequence.reduce((highest, { seq }) => seq > highest && seq < LARGEST ? seq : highest, least);
+function maxCounter(sequence: SequenceRows, minimum: bigint): bigint {
+  return sequence.reduce((highest, { seq }) => seq > highest && seq < MANAGED_ID_LIMIT ? seq : highest, minimum);
 }

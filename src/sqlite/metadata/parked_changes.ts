@@ -2,7 +2,7 @@
 import type { TableChanges } from "../../wire/change.ts";
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
-import { PARKED } from "../catalog/internal_tables.ts";
+import { PARKED_TABLE } from "../catalog/internal_tables.ts";
 import { fold, LIMIT } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 
@@ -13,65 +13,65 @@ export interface ParkedTable {
 }
 
 /** The parked changes to one table from one batch. */
-export interface ParkedPiece {
+export interface ParkedBatch {
   readonly id: bigint;
   readonly origin: string;
   /** True if the origin sent this batch or a later one under a schema that this node knows. */
-  readonly outlived: boolean;
+  readonly originSchemaKnown: boolean;
   /** True for this node's own changes if the application made them without having seen the earlier parked changes. */
   readonly wasPending: boolean;
   readonly tables: readonly TableChanges[];
 }
 
-export class Parked {
+export class ParkedChangeStore {
   /** The tables that have parked changes, keyed by case-folded name. */
   readonly tables = new Map<string, ParkedTable>();
   private readonly insert: Statement;
-  private readonly first: Statement;
-  private readonly behind: Statement;
+  private readonly selectOldest: Statement;
+  private readonly selectAfter: Statement;
   private readonly last: Statement;
-  private readonly one: Statement;
-  private readonly remove: Statement;
+  private readonly selectById: Statement;
+  private readonly deleteThrough: Statement;
   /** Maps table and origin to the ID of the last batch that was sent under a schema that this node knows. */
-  private readonly fitting = new Map<string, bigint>();
+  private readonly knownSchemaIds = new Map<string, bigint>();
 
   constructor(private readonly db: Database) {
     this.insert = db.prepare(
-      `INSERT INTO ${PARKED}(table_name, origin, outlived, changes, reason, frame, pending) VALUES (?, ?, ?, ?, ?, ?, ?)`,
+      `INSERT INTO ${PARKED_TABLE}(table_name, origin, outlived, changes, reason, frame, pending) VALUES (?, ?, ?, ?, ?, ?, ?)`,
     );
-    const select = `SELECT id, origin, outlived, frame, pending FROM ${PARKED}`;
-    this.behind = db.prepare(`${select} WHERE table_name = ? AND id > ? AND origin = ifnull(?, origin) ORDER BY id`);
-    this.last = db.prepare(`SELECT max(id) FROM ${PARKED} WHERE table_name = ?`);
-    this.one = db.prepare(`${select} WHERE id = ?`);
-    this.first = db.prepare(`${select} WHERE table_name = ? ORDER BY id ${LIMIT}`);
-    this.remove = db.prepare(`DELETE FROM ${PARKED} WHERE table_name = ? AND id <= ?`);
+    const select = `SELECT id, origin, outlived, frame, pending FROM ${PARKED_TABLE}`;
+    this.selectAfter = db.prepare(`${select} WHERE table_name = ? AND id > ? AND origin = ifnull(?, origin) ORDER BY id`);
+    this.last = db.prepare(`SELECT max(id) FROM ${PARKED_TABLE} WHERE table_name = ?`);
+    this.selectById = db.prepare(`${select} WHERE id = ?`);
+    this.selectOldest = db.prepare(`${select} WHERE table_name = ? ORDER BY id ${LIMIT}`);
+    this.deleteThrough = db.prepare(`DELETE FROM ${PARKED_TABLE} WHERE table_name = ? AND id <= ?`);
     this.load();
   }
 
   /** Reloads the in-memory state from the database. */
   load(): void {
     // Query before clearing anything, because a query can fail on a lock.
-    const found = readParked(this.db);
-    const fitting = this.db.prepare(
-      `SELECT table_name, origin, max(id) FROM ${PARKED} WHERE outlived GROUP BY table_name, origin`,
+    const found = readParkedTables(this.db);
+    const knownSchemaIds = this.db.prepare(
+      `SELECT table_name, origin, max(id) FROM ${PARKED_TABLE} WHERE outlived GROUP BY table_name, origin`,
     ).all();
     this.tables.clear();
     for (const parked of found) this.tables.set(fold(parked.table), parked);
-    this.fitting.clear();
-    for (const [table, origin, id] of fitting) {
-      this.fitting.set(fittingName(String(table), String(origin)), id as bigint);
+    this.knownSchemaIds.clear();
+    for (const [table, origin, id] of knownSchemaIds) {
+      this.knownSchemaIds.set(makeOriginKey(String(table), String(origin)), id as bigint);
     }
   }
 
   /** Returns a function that restores the current in-memory state after a rollback, without querying the database. */
-  undo(): () => void {
+  createRollback(): () => void {
     const before = [...this.tables].map(([name, parked]) => [name, { ...parked }] as const);
-    const fitting = [...this.fitting];
+    const knownSchemaIds = [...this.knownSchemaIds];
     return () => {
       this.tables.clear();
       for (const [name, parked] of before) this.tables.set(name, parked);
-      this.fitting.clear();
-      for (const [name, id] of fitting) this.fitting.set(name, id);
+      this.knownSchemaIds.clear();
+      for (const [name, id] of knownSchemaIds) this.knownSchemaIds.set(name, id);
     };
   }
 
@@ -86,74 +86,74 @@ export class Parked {
     const count = BigInt(changes.changes.length);
     const frame = encodeFrame([changes]);
     this.insert.run(fold(table), origin, fits ? 1n : 0n, count, reason, frame, wasPending ? 1n : 0n);
-    if (fits) this.fitting.set(fittingName(table, origin), this.newest(table));
+    if (fits) this.knownSchemaIds.set(makeOriginKey(table, origin), this.getNewestId(table));
     const parked = this.tables.get(fold(table));
     if (parked === undefined) this.tables.set(fold(table), { table, changes: changes.changes.length, reason });
     else parked.changes += changes.changes.length;
   }
 
   /** Returns up to `limit` of a table's oldest batches. */
-  oldest(table: string, limit: number): ParkedPiece[] {
-    return this.first.all(fold(table), BigInt(limit)).map((row) => this.pieceOf(table, row));
+  readOldest(table: string, limit: number): ParkedBatch[] {
+    return this.selectOldest.all(fold(table), BigInt(limit)).map((row) => this.decodeBatch(table, row));
   }
 
   /** Yields a table's batches after the given ID, one at a time, optionally from only one origin. */
-  *after(id: bigint, table: string, origin?: string): Iterable<ParkedPiece> {
-    for (const row of this.behind.iterate(fold(table), id, origin ?? null)) yield this.pieceOf(table, row);
+  *iterateAfter(id: bigint, table: string, origin?: string): Iterable<ParkedBatch> {
+    for (const row of this.selectAfter.iterate(fold(table), id, origin ?? null)) yield this.decodeBatch(table, row);
   }
 
   /** Returns the ID of a table's newest batch, or 0 if it has none. */
-  newest(table: string): bigint {
+  getNewestId(table: string): bigint {
     return (this.last.get(fold(table))![0] ?? 0n) as bigint;
   }
 
   /** Returns a batch, or undefined if it has already been applied. */
-  read(id: bigint, table: string): ParkedPiece | undefined {
-    const row = this.one.get(id);
-    return row && this.pieceOf(table, row);
+  read(id: bigint, table: string): ParkedBatch | undefined {
+    const row = this.selectById.get(id);
+    return row && this.decodeBatch(table, row);
   }
 
   /** Returns the ID of the origin's last parked batch for the table under a schema that this node knows, or 0. */
-  lastFitting(table: string, origin: string): bigint {
-    return this.fitting.get(fittingName(table, origin)) ?? 0n;
+  getLastKnownSchemaId(table: string, origin: string): bigint {
+    return this.knownSchemaIds.get(makeOriginKey(table, origin)) ?? 0n;
   }
 
   /**
    * Decodes a stored batch. Once an origin uses a schema that this node knows, its earlier batches stop waiting for a
    * schema that this node never had.
    */
-  private pieceOf(table: string, [id, origin, outlived, frame, pending]: Row): ParkedPiece {
-    const fitting = this.fitting.get(fittingName(table, String(origin)));
+  private decodeBatch(table: string, [id, origin, outlived, frame, pending]: Row): ParkedBatch {
+    const knownSchemaIds = this.knownSchemaIds.get(makeOriginKey(table, String(origin)));
     return {
       id: id as bigint,
       origin: String(origin),
-      outlived: outlived === 1n || fitting !== undefined && fitting >= (id as bigint),
+      originSchemaKnown: outlived === 1n || knownSchemaIds !== undefined && knownSchemaIds >= (id as bigint),
       wasPending: pending === 1n,
       tables: decodeFrame(frame as Uint8Array),
     };
   }
 
   /** Deletes batches returned by `readOldest`. */
-  removeFirst(table: string, pieces: readonly ParkedPiece[]): void {
-    const last = pieces.at(-1)!.id;
-    this.remove.run(fold(table), last);
-    for (const { origin } of pieces) {
-      const name = fittingName(table, origin);
+  removeOldest(table: string, batches: readonly ParkedBatch[]): void {
+    const last = batches.at(-1)!.id;
+    this.deleteThrough.run(fold(table), last);
+    for (const { origin } of batches) {
+      const name = makeOriginKey(table, origin);
       // SQLite reuses IDs once the table is empty, so a stale ID must not be kept.
-      if ((this.fitting.get(name) ?? Infinity) <= last) this.fitting.delete(name);
+      if ((this.knownSchemaIds.get(name) ?? Infinity) <= last) this.knownSchemaIds.delete(name);
     }
     const parked = this.tables.get(fold(table));
-    const changes = pieces.flatMap(({ tables }) => tables.map((of) => of.changes.length));
+    const changes = batches.flatMap(({ tables }) => tables.map((tableChanges) => tableChanges.changes.length));
     if (parked !== undefined) parked.changes -= changes.reduce((sum, count) => sum + count, 0);
   }
 }
 
-const fittingName = (table: string, origin: string) => `${fold(table)}\n${origin}`;
+const makeOriginKey = (table: string, origin: string) => `${fold(table)}\n${origin}`;
 
 /** Returns the number of parked changes for each table and the reason why its oldest batch was parked. */
-export function readParked(db: Database): ParkedTable[] {
+export function readParkedTables(db: Database): ParkedTable[] {
   const sql =
-    `SELECT table_name, sum(changes), (SELECT reason FROM ${PARKED} AS f WHERE f.table_name = p.table_name ORDER BY id LIMIT 1) FROM ${PARKED} AS p GROUP BY table_name`;
+    `SELECT table_name, sum(changes), (SELECT reason FROM ${PARKED_TABLE} AS f WHERE f.table_name = p.table_name ORDER BY id LIMIT 1) FROM ${PARKED_TABLE} AS p GROUP BY table_name`;
   return db.prepare(sql).all().map(([table, changes, reason]) => ({
     table: String(table),
     changes: Number(changes),
@@ -162,8 +162,8 @@ export function readParked(db: Database): ParkedTable[] {
 }
 
 /** Moves parked changes to the new names of renamed tables. The tables may have swapped names. */
-export function renameParked(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
-  const update = db.prepare(`UPDATE ${PARKED} SET table_name = ? WHERE table_name = ?`);
-  tables.forEach(([then], place) => update.run(`${PREFIX}${place}`, fold(then)));
-  tables.forEach(([, now], place) => update.run(fold(now), `${PREFIX}${place}`));
+export function renameParkedTables(db: Database, tables: readonly (readonly [then: string, now: string])[]): void {
+  const update = db.prepare(`UPDATE ${PARKED_TABLE} SET table_name = ? WHERE table_name = ?`);
+  tables.forEach(([oldName], index) => update.run(`${PREFIX}${index}`, fold(oldName)));
+  tables.forEach(([, newName], index) => update.run(fold(newName), `${PREFIX}${index}`));
 }

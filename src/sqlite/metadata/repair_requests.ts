@@ -5,9 +5,9 @@
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { QUESTIONS, WORDS } from "../catalog/internal_tables.ts";
+import { REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE } from "../catalog/internal_tables.ts";
 
-export interface OpenQuestion {
+export interface OpenRepairRequest {
   readonly shard: number;
   /** The ID of the requesting node. */
   readonly origin: string;
@@ -18,7 +18,7 @@ export interface OpenQuestion {
 }
 
 /** The most recent change to a row since a repair request. */
-export interface Word {
+export interface LatestRowChange {
   /** The row's key in canonical form (see canonicalKey). */
   readonly row: string;
   readonly origin: string;
@@ -26,35 +26,35 @@ export interface Word {
   readonly uniques: readonly string[];
 }
 
-export class Questions {
-  private open: OpenQuestion[] = [];
+export class RepairRequestStore {
+  private open: OpenRepairRequest[] = [];
   /**
    * Caches, by request ID, the changes from nodes other than the requester. Ranges can arrive every few milliseconds.
    */
-  private readonly heard = new Map<string, Map<string, Word>>();
-  private readonly addQuestion: Statement;
-  private readonly removeQuestion: Statement;
-  private readonly addWord: Statement;
-  private readonly removeWords: Statement;
-  private readonly otherWords: Statement;
-  private readonly wordOn: Statement;
+  private readonly remoteChanges = new Map<string, Map<string, LatestRowChange>>();
+  private readonly insertRequest: Statement;
+  private readonly deleteRequest: Statement;
+  private readonly insertChange: Statement;
+  private readonly deleteChanges: Statement;
+  private readonly selectRemoteChanges: Statement;
+  private readonly selectChange: Statement;
 
   constructor(private readonly db: Database) {
     const lazy = (sql: string) => new LazyStatement(db, () => sql);
-    const ofQuestion = "shard = ? AND asker = ? AND table_name = ?";
-    this.addQuestion = lazy(`INSERT OR REPLACE INTO ${QUESTIONS} VALUES (?, ?, ?, ?, ?)`);
-    this.removeQuestion = lazy(`DELETE FROM ${QUESTIONS} WHERE shard = ? AND origin = ? AND table_name = ?`);
-    this.addWord = lazy(`INSERT OR REPLACE INTO ${WORDS} VALUES (?, ?, ?, ?, ?, ?)`);
-    this.removeWords = lazy(`DELETE FROM ${WORDS} WHERE ${ofQuestion}`);
-    this.otherWords = lazy(`SELECT row, origin, uniques FROM ${WORDS} WHERE ${ofQuestion} AND origin <> asker`);
-    this.wordOn = lazy(`SELECT 1 FROM ${WORDS} WHERE ${ofQuestion} AND row = ?`);
+    const whereRequest = "shard = ? AND asker = ? AND table_name = ?";
+    this.insertRequest = lazy(`INSERT OR REPLACE INTO ${REPAIR_REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?)`);
+    this.deleteRequest = lazy(`DELETE FROM ${REPAIR_REQUESTS_TABLE} WHERE shard = ? AND origin = ? AND table_name = ?`);
+    this.insertChange = lazy(`INSERT OR REPLACE INTO ${LAST_WRITES_TABLE} VALUES (?, ?, ?, ?, ?, ?)`);
+    this.deleteChanges = lazy(`DELETE FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest}`);
+    this.selectRemoteChanges = lazy(`SELECT row, origin, uniques FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND origin <> asker`);
+    this.selectChange = lazy(`SELECT 1 FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND row = ?`);
     this.load();
   }
 
   /** Reloads the open requests from the database. Call this after a rollback or a table rename. */
   load(): void {
-    this.heard.clear();
-    const rows = this.db.prepare(`SELECT shard, origin, table_name, id, sequence FROM ${QUESTIONS}`).all();
+    this.remoteChanges.clear();
+    const rows = this.db.prepare(`SELECT shard, origin, table_name, id, sequence FROM ${REPAIR_REQUESTS_TABLE}`).all();
     this.open = rows.map(([shard, origin, table, id, sequence]) => ({
       shard: Number(shard),
       origin: String(origin),
@@ -65,14 +65,14 @@ export class Questions {
   }
 
   /** Returns the open requests on a shard. */
-  onShard(shard: number): OpenQuestion[] {
-    return this.open.filter((question) => question.shard === shard);
+  listForShard(shard: number): OpenRepairRequest[] {
+    return this.open.filter((request) => request.shard === shard);
   }
 
   /** Returns the open requests for a table. A request stored under two table names is returned under both. */
-  about(shard: number, table: string): OpenQuestion[] {
-    const open = this.onShard(shard);
-    const ids = open.filter((question) => question.table === table).map(({ id }) => id);
+  listForTable(shard: number, table: string): OpenRepairRequest[] {
+    const open = this.listForShard(shard);
+    const ids = open.filter((request) => request.table === table).map(({ id }) => id);
     return open.filter(({ id }) => ids.includes(id));
   }
 
@@ -81,50 +81,50 @@ export class Questions {
    * @param localName The table's name on this node, if it has not been renamed here yet. The request is stored under
    * both names until then, because other nodes may use either.
    */
-  ask(question: OpenQuestion, here = question.table): void {
-    for (const table of new Set([question.table, here])) {
-      const { shard, origin, id, sequence } = question;
-      const before = this.open.find((one) => one.shard === shard && one.origin === origin && one.table === table);
+  add(request: OpenRepairRequest, localName = request.table): void {
+    for (const table of new Set([request.table, localName])) {
+      const { shard, origin, id, sequence } = request;
+      const before = this.open.find((existing) => existing.shard === shard && existing.origin === origin && existing.table === table);
       if (before !== undefined) this.close(before);
-      this.addQuestion.run(BigInt(shard), origin, table, id, BigInt(sequence));
-      this.open.push({ ...question, table });
+      this.insertRequest.run(BigInt(shard), origin, table, id, BigInt(sequence));
+      this.open.push({ ...request, table });
     }
   }
 
-  close({ id }: OpenQuestion): void {
-    for (const { shard, origin, table } of this.open.filter((one) => one.id === id)) {
-      this.removeQuestion.run(BigInt(shard), origin, table);
-      this.removeWords.run(BigInt(shard), origin, table);
+  close({ id }: OpenRepairRequest): void {
+    for (const { shard, origin, table } of this.open.filter((existing) => existing.id === id)) {
+      this.deleteRequest.run(BigInt(shard), origin, table);
+      this.deleteChanges.run(BigInt(shard), origin, table);
     }
-    this.open = this.open.filter((one) => one.id !== id);
-    this.heard.delete(id);
+    this.open = this.open.filter((existing) => existing.id !== id);
+    this.remoteChanges.delete(id);
   }
 
   /** Records the latest change to a row of the request's table. */
-  say(question: OpenQuestion, word: Word): void {
-    const { row, origin, uniques } = word;
-    this.addWord.run(BigInt(question.shard), question.origin, question.table, row, origin, JSON.stringify(uniques));
-    const heard = this.heard.get(question.id);
-    if (origin === question.origin) heard?.delete(row);
-    else heard?.set(row, word);
+  recordChange(request: OpenRepairRequest, change: LatestRowChange): void {
+    const { row, origin, uniques } = change;
+    this.insertChange.run(BigInt(request.shard), request.origin, request.table, row, origin, JSON.stringify(uniques));
+    const remoteChanges = this.remoteChanges.get(request.id);
+    if (origin === request.origin) remoteChanges?.delete(row);
+    else remoteChanges?.set(row, change);
   }
 
   /** Returns true if any node has changed the row since the request. */
-  isSpoken({ shard, origin, table }: OpenQuestion, row: string): boolean {
-    return this.wordOn.get(BigInt(shard), origin, table, row) !== undefined;
+  hasRowChanged({ shard, origin, table }: OpenRepairRequest, row: string): boolean {
+    return this.selectChange.get(BigInt(shard), origin, table, row) !== undefined;
   }
 
   /** Returns the latest changes from nodes other than the requester, keyed by row. */
-  wordsOfOthers({ id, shard, origin, table }: OpenQuestion): ReadonlyMap<string, Word> {
-    let heard = this.heard.get(id);
-    if (heard === undefined) {
-      heard = new Map(
-        this.otherWords.all(BigInt(shard), origin, table).map(([row, speaker, uniques]) => {
-          return [String(row), { row: String(row), origin: String(speaker), uniques: JSON.parse(String(uniques)) }];
+  getRemoteChanges({ id, shard, origin, table }: OpenRepairRequest): ReadonlyMap<string, LatestRowChange> {
+    let remoteChanges = this.remoteChanges.get(id);
+    if (remoteChanges === undefined) {
+      remoteChanges = new Map(
+        this.selectRemoteChanges.all(BigInt(shard), origin, table).map(([row, changeOrigin, uniques]) => {
+          return [String(row), { row: String(row), origin: String(changeOrigin), uniques: JSON.parse(String(uniques)) }];
         }),
       );
-      this.heard.set(id, heard);
+      this.remoteChanges.set(id, remoteChanges);
     }
-    return heard;
+    return remoteChanges;
   }
 }

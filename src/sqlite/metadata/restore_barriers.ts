@@ -8,15 +8,15 @@
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { countPending } from "../changelog/change_log.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { BEFORE_RESTORES, NODE_TABLE, PASSED_RESTORES, RESTORES, writeFact } from "../catalog/internal_tables.ts";
+import { BEFORE_RESTORES_KEY, NODE_TABLE, PASSED_RESTORES_KEY, LOCAL_RESTORES_KEY, writeMetadata } from "../catalog/internal_tables.ts";
 import { fold, id as quoted } from "../driver/quote.ts";
 import { logName } from "../changelog/triggers.ts";
 
 /** The number of restores to retain. A node with unpublished changes is not expected to miss more than this. */
-const KEPT = 20;
+const MAX_RETAINED_RESTORES = 20;
 
 /** A restore that this node started. */
-export interface Restore {
+export interface LocalRestore {
   readonly id: string;
   /** Maps each restored table's case-folded name to the last `seq` that the restore wrote, or to 0 if it wrote none. */
   readonly tables: Readonly<Record<string, number>>;
@@ -25,7 +25,7 @@ export interface Restore {
 }
 
 /** Another node's barrier, at stream sequence `place`, which this node reached while it had pending changes. */
-interface Passed {
+interface RemoteBarrier {
   readonly shard: number;
   readonly place: number;
   /** Maps each case-folded table name to the last `seq` in its change log at that time. */
@@ -33,46 +33,46 @@ interface Passed {
 }
 
 /** The stream sequence (`place`) of a barrier from any node. */
-interface Place {
+interface BarrierPosition {
   readonly id: string;
   readonly shard: number;
   readonly place: number;
 }
 
-export class Restores {
-  private readonly fact: Statement;
+export class RestoreBarrierStore {
+  private readonly selectMetadata: Statement;
   private text: string | undefined;
-  private restores: readonly Restore[] = [];
+  private cachedRestores: readonly LocalRestore[] = [];
 
   constructor(private readonly db: Database) {
-    this.fact = new LazyStatement(db, () => `SELECT value FROM ${NODE_TABLE} WHERE name = ?`);
+    this.selectMetadata = new LazyStatement(db, () => `SELECT value FROM ${NODE_TABLE} WHERE name = ?`);
   }
 
   /** The restores that this node started. */
-  get own(): readonly Restore[] {
-    const text = this.read(RESTORES);
-    if (text !== this.text) [this.text, this.restores] = [text, text === undefined ? [] : JSON.parse(text)];
-    return this.restores;
+  get localRestores(): readonly LocalRestore[] {
+    const text = this.readValue(LOCAL_RESTORES_KEY);
+    if (text !== this.text) [this.text, this.cachedRestores] = [text, text === undefined ? [] : JSON.parse(text)];
+    return this.cachedRestores;
   }
 
   /** True if the stored list of this node's restores has not changed since `localRestores` was last read. */
   get isCurrent(): boolean {
-    return this.read(RESTORES) === this.text;
+    return this.readValue(LOCAL_RESTORES_KEY) === this.text;
   }
 
   /** Records a restore that this node starts. Call this in the transaction that restores the rows. */
-  begin(restore: Restore): void {
-    writeFact(this.db, RESTORES, JSON.stringify([...this.own, restore].slice(-KEPT)));
+  recordRestore(restore: LocalRestore): void {
+    writeMetadata(this.db, LOCAL_RESTORES_KEY, JSON.stringify([...this.localRestores, restore].slice(-MAX_RETAINED_RESTORES)));
   }
 
   /** Records that this node has reached a barrier. Call this in the transaction that advances the cursor. */
-  pass(shard: number, place: number, id: string, isOwn: boolean): void {
-    this.remember({ id, shard, place });
+  recordBarrier(shard: number, place: number, id: string, isOwn: boolean): void {
+    this.savePosition({ id, shard, place });
     if (isOwn) {
-      const placed = (places: Restore["places"]) => places.map((known, at) => at === shard ? known ?? place : known);
-      const own = this.own.map((one) => one.id === id ? { ...one, places: placed(one.places) } : one);
+      const withSequence = (places: LocalRestore["places"]) => places.map((known, index) => index === shard ? known ?? place : known);
+      const localRestores = this.localRestores.map((restore) => restore.id === id ? { ...restore, places: withSequence(restore.places) } : restore);
       // An older copy of the database file may have no record of the restore.
-      if (own.length > 0) writeFact(this.db, RESTORES, JSON.stringify(own));
+      if (localRestores.length > 0) writeMetadata(this.db, LOCAL_RESTORES_KEY, JSON.stringify(localRestores));
       return;
     }
     const ends = countPending(this.db).map(({ table }) => {
@@ -80,8 +80,8 @@ export class Restores {
       return [fold(table), Number(highest)] as const;
     });
     if (ends.length === 0) return;
-    const passed: Passed = { shard, place, ends: Object.fromEntries(ends) };
-    writeFact(this.db, BEFORE_RESTORES, JSON.stringify([...this.passed, passed].slice(-KEPT)));
+    const passed: RemoteBarrier = { shard, place, ends: Object.fromEntries(ends) };
+    writeMetadata(this.db, BEFORE_RESTORES_KEY, JSON.stringify([...this.passed, passed].slice(-MAX_RETAINED_RESTORES)));
   }
 
   /**
@@ -91,7 +91,7 @@ export class Restores {
    * @param position The last `seq` already read for each table.
    * @returns undefined if the batch has no such entries.
    */
-  olderIn(
+  splitBatchAtBarrier(
     shard: number,
     ends: ReadonlyMap<string, number>,
     position: ReadonlyMap<string, number>,
@@ -109,29 +109,29 @@ export class Restores {
    * Records the barriers that another node's snapshot has reached and this node has not. A resync skips those messages.
    * @param cursor Returns this node's stream sequence on a shard before the resync.
    */
-  passAll(copy: Database, cursor: (shard: number) => number): void {
-    const own = new Set(this.own.map(({ id }) => id));
-    for (const { id, shard, place } of new Restores(copy).places) {
-      if (place > cursor(shard)) this.pass(shard, place, id, own.has(id));
+  recordSkippedBarriers(snapshot: Database, cursor: (shard: number) => number): void {
+    const localRestores = new Set(this.localRestores.map(({ id }) => id));
+    for (const { id, shard, place } of new RestoreBarrierStore(snapshot).places) {
+      if (place > cursor(shard)) this.recordBarrier(shard, place, id, localRestores.has(id));
     }
   }
 
-  private remember(one: Place): void {
-    const others = this.places.filter(({ id, shard }) => id !== one.id || shard !== one.shard);
-    const kept = new Set([...new Set([...others, one].map(({ id }) => id))].slice(-KEPT));
-    writeFact(this.db, PASSED_RESTORES, JSON.stringify([...others, one].filter(({ id }) => kept.has(id))));
+  private savePosition(barrier: BarrierPosition): void {
+    const others = this.places.filter(({ id, shard }) => id !== barrier.id || shard !== barrier.shard);
+    const kept = new Set([...new Set([...others, barrier].map(({ id }) => id))].slice(-MAX_RETAINED_RESTORES));
+    writeMetadata(this.db, PASSED_RESTORES_KEY, JSON.stringify([...others, barrier].filter(({ id }) => kept.has(id))));
   }
 
-  private get places(): readonly Place[] {
-    return JSON.parse(this.read(PASSED_RESTORES) ?? "[]");
+  private get places(): readonly BarrierPosition[] {
+    return JSON.parse(this.readValue(PASSED_RESTORES_KEY) ?? "[]");
   }
 
-  private get passed(): readonly Passed[] {
-    return JSON.parse(this.read(BEFORE_RESTORES) ?? "[]");
+  private get passed(): readonly RemoteBarrier[] {
+    return JSON.parse(this.readValue(BEFORE_RESTORES_KEY) ?? "[]");
   }
 
-  private read(name: string): string | undefined {
-    const row = this.fact.get(name);
+  private readValue(name: string): string | undefined {
+    const row = this.selectMetadata.get(name);
     return row === undefined ? undefined : String(row[0]);
   }
 }

@@ -1,74 +1,74 @@
 /** Tracks a resync in progress and copies replication metadata, such as cursors, from another node's snapshot. */
 import type { Database } from "../../core/database_interface.ts";
-import { readHalfApplied, readPositions } from "./cursors.ts";
+import { readPartiallyAppliedShards, readPositions } from "./cursors.ts";
 import { readGaps } from "./capture_gaps.ts";
 import {
-  CONFLICTS,
-  CURSORS,
-  GAPS,
-  IDS,
+  CONFLICTS_TABLE,
+  CURSORS_TABLE,
+  GAPS_TABLE,
+  IDS_TABLE,
   NODE_TABLE,
-  ORIGINS,
-  PARKED,
-  PARTS,
-  QUESTIONS,
-  WORDS,
+  ORIGINS_TABLE,
+  PARKED_TABLE,
+  PARTS_TABLE,
+  REPAIR_REQUESTS_TABLE,
+  LAST_WRITES_TABLE,
 } from "../catalog/internal_tables.ts";
-import { readParked } from "./parked_changes.ts";
-import { Restores } from "./restore_barriers.ts";
+import { readParkedTables } from "./parked_changes.ts";
+import { RestoreBarrierStore } from "./restore_barriers.ts";
 
 /** The internal tables whose content is derived from the stream messages up to the cursors. */
-const OF_THE_STREAMS = [CURSORS, ORIGINS, PARTS, QUESTIONS, WORDS];
+const STREAM_STATE_TABLES = [CURSORS_TABLE, ORIGINS_TABLE, PARTS_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE];
 /**
  * A pseudo-shard that is marked as partially applied during a resync. The mark prevents the tables from being copied or
  * compared.
  */
 const ALL_SHARDS = -1;
-const HALF = `half ${ALL_SHARDS}`;
+const RESYNC_KEY = `half ${ALL_SHARDS}`;
 
 /** Returns true if a resync is incomplete, so the tables hold a mix of local rows and snapshot rows. */
-export function isHealing(db: Database): boolean {
-  return readHalfApplied(db).includes(ALL_SHARDS);
+export function isResyncInProgress(db: Database): boolean {
+  return readPartiallyAppliedShards(db).includes(ALL_SHARDS);
 }
 
-export function beginHealing(db: Database): void {
-  db.prepare(`INSERT OR REPLACE INTO ${NODE_TABLE} VALUES (?, 1)`).run(HALF);
+export function markResyncStarted(db: Database): void {
+  db.prepare(`INSERT OR REPLACE INTO ${NODE_TABLE} VALUES (?, 1)`).run(RESYNC_KEY);
 }
 
 /** Returns the reason why a snapshot may not match the streams at its cursors, or undefined if it matches. */
-export function whyUnsettled(copy: Database): string | undefined {
-  const [parked] = readParked(copy);
+export function findInconsistency(snapshot: Database): string | undefined {
+  const [parked] = readParkedTables(snapshot);
   if (parked !== undefined) return `the source node has parked changes for table ${parked.table}: ${parked.reason}`;
-  if (readGaps(copy).length > 0) return "the source node is repairing tables that were written without triggers";
-  return readHalfApplied(copy).length > 0 ? "the source node is resyncing or has a partially applied batch" : undefined;
+  if (readGaps(snapshot).length > 0) return "the source node is repairing tables that were written without triggers";
+  return readPartiallyAppliedShards(snapshot).length > 0 ? "the source node is resyncing or has a partially applied batch" : undefined;
 }
 
 /** Completes a resync by adopting the snapshot's replication metadata. The rows must already have been copied. */
-export function takeOver(db: Database, copy: Database): void {
+export function adoptSnapshotMetadata(db: Database, snapshot: Database): void {
   const before = readPositions(db);
   // Local pending changes predate any cluster restore that the resync skips over.
-  new Restores(db).passAll(copy, (shard) => before.get(shard)?.sequence ?? 0);
-  for (const table of OF_THE_STREAMS) {
+  new RestoreBarrierStore(db).recordSkippedBarriers(snapshot, (shard) => before.get(shard)?.sequence ?? 0);
+  for (const table of STREAM_STATE_TABLES) {
     db.exec(`DELETE FROM ${table}`);
-    insertAll(db, copy, table, "");
+    copyRows(db, snapshot, table, "");
   }
-  db.exec(`DELETE FROM ${PARKED}; DELETE FROM ${GAPS}`);
+  db.exec(`DELETE FROM ${PARKED_TABLE}; DELETE FROM ${GAPS_TABLE}`);
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name GLOB 'half *' OR name GLOB 'ahead *'`);
-  insertAll(db, copy, NODE_TABLE, "WHERE name GLOB 'ahead *'");
-  insertAll(db, copy, CONFLICTS, "");
-  for (const [name, highest] of copy.prepare(`SELECT name, highest FROM ${IDS}`).all()) {
+  copyRows(db, snapshot, NODE_TABLE, "WHERE name GLOB 'ahead *'");
+  copyRows(db, snapshot, CONFLICTS_TABLE, "");
+  for (const [name, highest] of snapshot.prepare(`SELECT name, highest FROM ${IDS_TABLE}`).all()) {
     db.prepare(
-      `INSERT INTO ${IDS} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = max(highest, excluded.highest)`,
+      `INSERT INTO ${IDS_TABLE} VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET highest = max(highest, excluded.highest)`,
     ).run(name!, highest!);
   }
 }
 
 /** Copies the rows of an internal table from the snapshot. Existing rows are kept. */
-function insertAll(db: Database, copy: Database, table: string, where: string): void {
+function copyRows(db: Database, snapshot: Database, table: string, where: string): void {
   const columns = db.prepare(`SELECT name FROM pragma_table_info(${table.replaceAll('"', "'")})`).all().flat().join(
     ", ",
   );
-  const marks = columns.replace(/\w+/g, "?");
-  const insert = db.prepare(`INSERT OR IGNORE INTO ${table}(${columns}) VALUES (${marks})`);
-  for (const row of copy.prepare(`SELECT ${columns} FROM ${table} ${where}`).all()) insert.run(...row);
+  const placeholders = columns.replace(/\w+/g, "?");
+  const insert = db.prepare(`INSERT OR IGNORE INTO ${table}(${columns}) VALUES (${placeholders})`);
+  for (const row of snapshot.prepare(`SELECT ${columns} FROM ${table} ${where}`).all()) insert.run(...row);
 }

@@ -7,27 +7,27 @@ import { OP_UPDATE, SqlText, type SqlValue, type TableChanges, type TableShape }
 import { decodeFrame, encodeFrame } from "../../wire/message_codec.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import type { ColumnRename } from "../changelog/log_migration.ts";
-import { SAMPLES } from "../catalog/internal_tables.ts";
+import { SAMPLES_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { TableReader } from "../catalog/table_reader.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
-const ROWS = 20;
+const SAMPLE_ROWS = 20;
 /** Larger non-key values are sampled as NULL. They would enlarge the file, and the other columns are sufficient. */
-const LARGEST_VALUE = 16 * 1024;
+const MAX_SAMPLED_VALUE_BYTES = 16 * 1024;
 
 /**
  * Samples a table if its columns have changed or it now has more rows than the incomplete stored sample.
  * @returns true if the sample is complete.
  */
-export function takeSample(db: Database, table: Table, encoding: TextEncoding): boolean {
+export function updateSample(db: Database, table: Table, encoding: TextEncoding): boolean {
   const before = readSample(db, table.name);
-  const isSame = before !== undefined && before.columns.join("\n") === table.columns.join("\n");
-  if (isSame && before.changes.length >= ROWS) return true;
-  const [count] = db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(table.name)} LIMIT ${ROWS})`).get()!;
-  if (isSame && Number(count) <= before.changes.length) return false;
-  const rows = new TableReader(db, table, encoding).next(ROWS);
+  const hasSameColumns = before !== undefined && before.columns.join("\n") === table.columns.join("\n");
+  if (hasSameColumns && before.changes.length >= SAMPLE_ROWS) return true;
+  const [count] = db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(table.name)} LIMIT ${SAMPLE_ROWS})`).get()!;
+  if (hasSameColumns && Number(count) <= before.changes.length) return false;
+  const rows = new TableReader(db, table, encoding).next(SAMPLE_ROWS);
   const shape: TableShape = {
     table: table.name,
     columns: table.columns,
@@ -38,38 +38,38 @@ export function takeSample(db: Database, table: Table, encoding: TextEncoding): 
   const frame = encodeFrame([{
     ...shape,
     changes: rows.map((row) => {
-      const values = row.map((value, place) => table.keyIndexes.includes(place) || !isLarge(value) ? value : null);
+      const values = row.map((value, index) => table.keyIndexes.includes(index) || !isLarge(value) ? value : null);
       return { op: OP_UPDATE, seq: 0, stamp: 0n, values };
     }),
   }]);
-  db.prepare(`INSERT OR REPLACE INTO ${SAMPLES} VALUES (?, ?)`).run(fold(table.name), frame);
-  return rows.length >= ROWS;
+  db.prepare(`INSERT OR REPLACE INTO ${SAMPLES_TABLE} VALUES (?, ?)`).run(fold(table.name), frame);
+  return rows.length >= SAMPLE_ROWS;
 }
 
 function isLarge(value: SqlValue): boolean {
   const bytes = value instanceof SqlText ? value.bytes : value;
-  return bytes instanceof Uint8Array && bytes.length > LARGEST_VALUE;
+  return bytes instanceof Uint8Array && bytes.length > MAX_SAMPLED_VALUE_BYTES;
 }
 
 /** Returns the columns that a rebuild of the table renamed, as [old name, new name] pairs. */
-export function renamedInRebuild(db: Database, table: Table, encoding: TextEncoding): ColumnRename[] {
+export function detectRenamedColumns(db: Database, table: Table, encoding: TextEncoding): ColumnRename[] {
   const sample = readSample(db, table.name);
   if (sample === undefined || sample.key.length !== table.key.length) return [];
   const missing = (columns: readonly string[], from: readonly string[]) => {
     const names = new Set(from.map(fold));
     return columns.filter((column) => !names.has(fold(column)));
   };
-  const [gone, added] = [missing(sample.columns, table.columns), missing(table.columns, sample.columns)];
-  if (gone.length === 0 || added.length === 0) return [];
-  const rows = rowsNow(db, table, sample, added, encoding);
+  const [removed, added] = [missing(sample.columns, table.columns), missing(table.columns, sample.columns)];
+  if (removed.length === 0 || added.length === 0) return [];
+  const rows = readCurrentRows(db, table, sample, added, encoding);
   const renamed: ColumnRename[] = [];
-  for (const then of gone) {
-    const place = sample.columns.indexOf(then);
-    const found = added.filter((now, i) =>
-      !renamed.some(([, taken]) => taken === now) && isMoved(rows.map(([before, after]) => [before[place]!, after[i]!]))
+  for (const oldName of removed) {
+    const index = sample.columns.indexOf(oldName);
+    const found = added.filter((newName, i) =>
+      !renamed.some(([, taken]) => taken === newName) && valuesMatch(rows.map(([before, after]) => [before[index]!, after[i]!]))
     );
     // The rename is ambiguous if several added columns hold the same values.
-    if (found.length === 1) renamed.push([then, found[0]!]);
+    if (found.length === 1) renamed.push([oldName, found[0]!]);
   }
   return renamed;
 }
@@ -78,14 +78,14 @@ export function renamedInRebuild(db: Database, table: Table, encoding: TextEncod
  * Returns true if most non-NULL sampled values appear in the new column. At least two distinct values must match, so
  * that a constant column does not count.
  */
-function isMoved(pairs: readonly (readonly [then: SqlValue, now: SqlValue])[]): boolean {
-  const names = pairs.filter(([then]) => then !== null).map((pair) => pair.map((value) => canonicalKey([value], [])));
-  const same = names.filter(([then, now]) => then === now);
-  return new Set(same.map(([then]) => then)).size > 1 && 2 * same.length > names.length;
+function valuesMatch(pairs: readonly (readonly [then: SqlValue, now: SqlValue])[]): boolean {
+  const canonicalPairs = pairs.filter(([oldValue]) => oldValue !== null).map((pair) => pair.map((value) => canonicalKey([value], [])));
+  const matches = canonicalPairs.filter(([oldValue, newValue]) => oldValue === newValue);
+  return new Set(matches.map(([oldValue]) => oldValue)).size > 1 && 2 * matches.length > canonicalPairs.length;
 }
 
 /** Pairs each sampled row that still exists with its current values in `columns`. */
-function rowsNow(
+function readCurrentRows(
   db: Database,
   table: Table,
   { changes, key }: TableChanges,
@@ -94,17 +94,17 @@ function rowsNow(
 ): (readonly [then: readonly SqlValue[], now: readonly SqlValue[]])[] {
   const exact = exactColumns(columns.map((column) => `t.${id(column)}`));
   return changes.flatMap(({ values }) => {
-    const wanted = key.map((place) => values[place]!);
-    const same = table.key.map((column, i) =>
-      `t.${id(column)}${table.keyCollates[i]!} IS ${placeholder(wanted[i]!, encoding)}`
+    const keyValues = key.map((index) => values[index]!);
+    const conditions = table.key.map((column, i) =>
+      `t.${id(column)}${table.keyCollates[i]!} IS ${placeholder(keyValues[i]!, encoding)}`
     );
-    const row = db.prepare(`SELECT ${exact} FROM main.${id(table.name)} AS t WHERE ${same.join(" AND ")}`)
-      .get(...wanted.map((value) => toDriver(value, encoding)));
+    const row = db.prepare(`SELECT ${exact} FROM main.${id(table.name)} AS t WHERE ${conditions.join(" AND ")}`)
+      .get(...keyValues.map((value) => toDriver(value, encoding)));
     return row === undefined ? [] : [[values, readExact(row, 0, columns.length, encoding)] as const];
   });
 }
 
 function readSample(db: Database, table: string): TableChanges | undefined {
-  const row = db.prepare(`SELECT rows FROM ${SAMPLES} WHERE table_name = ?`).get(fold(table));
+  const row = db.prepare(`SELECT rows FROM ${SAMPLES_TABLE} WHERE table_name = ?`).get(fold(table));
   return row === undefined ? undefined : decodeFrame(row[0] as Uint8Array)[0];
 }

@@ -4,16 +4,16 @@
  */
 import type { TableShape } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
-import { typeOf } from "../catalog/affinity.ts";
+import { typeForAffinity } from "../catalog/affinity.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { COLUMNS, FINGERPRINTS, TABLES_TABLE } from "../catalog/internal_tables.ts";
+import { COLUMNS_TABLE, FINGERPRINTS_TABLE, TABLES_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
 
 /** The number of rows sampled to infer a new column's fill value. It is limited because the write lock is held. */
 const FILL_SAMPLE_ROWS = 1_000;
-const STORED = "temp.marmot_stored";
+const FILL_TEMP_TABLE = "temp.marmot_stored";
 
 export type TableState = "captured" | "excluded" | "dropped" | "renamed";
 
@@ -31,14 +31,14 @@ export interface KnownTable {
  * An in-memory view of the schema history that writes updates through to the database. Map keys are case-folded table
  * and column names.
  */
-export class Names {
+export class SchemaHistory {
   readonly tables = new Map<string, KnownTable>();
   /** Maps table and column to the column's new name, or to null if it has not been renamed. */
   private readonly columns = new Map<string, Map<string, string | null>>();
   /** Maps table and fingerprint to the UNIQUE constraints, or to null if an older version did not record them. */
   private readonly fingerprints = new Map<string, Map<string, readonly string[] | null>>();
   /** Maps table and column to the `seq` of the last change log entry that predates the column, while any remain. */
-  private readonly filled = new Map<string, Map<string, number>>();
+  private readonly backfillLimits = new Map<string, Map<string, number>>();
   /** Maps table and column to the affinities that a column of that name has had, oldest first. */
   private readonly affinitiesByTable = new Map<string, Map<string, string>>();
 
@@ -52,18 +52,18 @@ export class Names {
     this.insertColumn = new LazyStatement(
       db,
       () =>
-        `INSERT INTO ${COLUMNS}(table_name, name, renamed_to) VALUES (?, ?, ?)
+        `INSERT INTO ${COLUMNS_TABLE}(table_name, name, renamed_to) VALUES (?, ?, ?)
         ON CONFLICT (table_name, name) DO UPDATE SET renamed_to = excluded.renamed_to`,
     );
-    this.insertFingerprint = new LazyStatement(db, () => `INSERT OR REPLACE INTO ${FINGERPRINTS} VALUES (?, ?, ?)`);
+    this.insertFingerprint = new LazyStatement(db, () => `INSERT OR REPLACE INTO ${FINGERPRINTS_TABLE} VALUES (?, ?, ?)`);
     this.updateAffinities = new LazyStatement(
       db,
-      () => `UPDATE ${COLUMNS} SET affinities = ? WHERE table_name = ? AND name = ?`,
+      () => `UPDATE ${COLUMNS_TABLE} SET affinities = ? WHERE table_name = ? AND name = ?`,
     );
   }
 
-  static read(db: Database): Names {
-    const names = new Names(db);
+  static read(db: Database): SchemaHistory {
+    const names = new SchemaHistory(db);
     for (
       const [name, state, renamedTo, shape, home] of db.prepare(
         `SELECT name, state, renamed_to, shape, home FROM ${TABLES_TABLE}`,
@@ -78,22 +78,22 @@ export class Names {
         home: String(home ?? name),
       });
     }
-    const columns = db.prepare(`SELECT table_name, name, renamed_to, filled_to, affinities FROM ${COLUMNS}`).all();
+    const columns = db.prepare(`SELECT table_name, name, renamed_to, filled_to, affinities FROM ${COLUMNS_TABLE}`).all();
     for (const [table, name, renamedTo, filledTo, affinities] of columns) {
-      names.columnsOf(String(table)).set(String(name), renamedTo === null ? null : String(renamedTo));
-      if (filledTo !== null) names.filledOf(String(table)).set(String(name), Number(filledTo));
-      if (affinities !== null) names.affinitiesOf(String(table)).set(String(name), String(affinities));
+      names.getColumns(String(table)).set(String(name), renamedTo === null ? null : String(renamedTo));
+      if (filledTo !== null) names.getBackfillLimits(String(table)).set(String(name), Number(filledTo));
+      if (affinities !== null) names.getColumnAffinities(String(table)).set(String(name), String(affinities));
     }
-    const fingerprints = db.prepare(`SELECT table_name, fingerprint, uniques FROM ${FINGERPRINTS}`).all();
+    const fingerprints = db.prepare(`SELECT table_name, fingerprint, uniques FROM ${FINGERPRINTS_TABLE}`).all();
     for (const [table, fingerprint, uniques] of fingerprints) {
       const constraints = uniques === null ? null : JSON.parse(String(uniques));
-      names.fingerprintsOf(String(table)).set(String(fingerprint), constraints);
+      names.getFingerprints(String(table)).set(String(fingerprint), constraints);
     }
     return names;
   }
 
   /** Follows a table's renames and returns its current record. */
-  current(table: string): KnownTable | undefined {
+  resolveTable(table: string): KnownTable | undefined {
     let known = this.tables.get(fold(table));
     for (let hops = 0; known?.state === "renamed" && hops < this.tables.size; hops++) {
       known = this.tables.get(fold(known.renamedTo!));
@@ -102,18 +102,18 @@ export class Names {
   }
 
   /** Returns a table's former names, newest first, excluding names that other tables have since reused. */
-  formerNames(table: string): string[] {
+  getFormerNames(table: string): string[] {
     const before = [...this.tables.values()].filter(({ state, renamedTo }) =>
       state === "renamed" && fold(renamedTo!) === fold(table)
     );
-    return before.flatMap(({ name }) => [name, ...this.formerNames(name)]);
+    return before.flatMap(({ name }) => [name, ...this.getFormerNames(name)]);
   }
 
   /**
    * Returns the name under which a table's rows are hashed. It survives renames, so that a row stays on the same shard
    * as its earlier changes.
    */
-  homeOf(table: string): string {
+  getHomeName(table: string): string {
     return this.tables.get(fold(table))?.home ?? table;
   }
 
@@ -121,16 +121,16 @@ export class Names {
    * Returns the home name that a table has after a rename. Taking the name of a dropped table counts as a rebuild and
    * keeps that table's home name, because a node that sees only the finished rebuild observes no rename.
    */
-  homeAfterRename(then: string, now: string): string {
-    return this.homeOf(this.tables.get(fold(now))?.state === "dropped" ? now : then);
+  getHomeNameAfterRename(oldName: string, newName: string): string {
+    return this.getHomeName(this.tables.get(fold(newName))?.state === "dropped" ? newName : oldName);
   }
 
   /**
    * Follows a column's renames and returns its current case-folded name.
    * @returns null if the column was dropped, or undefined if the table never had it.
    */
-  currentColumn(table: string, column: string, present: ReadonlySet<string>): string | null | undefined {
-    const columns = this.columnsOf(table);
+  resolveColumn(table: string, column: string, present: ReadonlySet<string>): string | null | undefined {
+    const columns = this.getColumns(table);
     let name = fold(column);
     for (let hops = 0; hops <= columns.size; hops++) {
       if (present.has(name)) return name;
@@ -143,16 +143,16 @@ export class Names {
   }
 
   hadFingerprint(table: string, fingerprint: string): boolean {
-    return this.fingerprintsOf(table).has(fingerprint);
+    return this.getFingerprints(table).has(fingerprint);
   }
 
   /** Returns the affinities that a column of this name has had, oldest first. */
   affinities(table: string, column: string): string {
-    return this.affinitiesOf(table).get(fold(column)) ?? "";
+    return this.getColumnAffinities(table).get(fold(column)) ?? "";
   }
 
   /** Records the current schema of a captured table. Only differences are written. */
-  rememberCaptured(table: Table): void {
+  recordCapturedTable(table: Table): void {
     const shape = {
       table: table.name,
       columns: [...table.columns],
@@ -161,42 +161,42 @@ export class Names {
       collations: [...table.collations],
     };
     const before = this.tables.get(fold(table.name));
-    const home = before?.state === "renamed" ? table.name : this.homeOf(table.name);
-    this.put({ name: table.name, state: "captured", renamedTo: null, shape, home });
-    const columns = this.columnsOf(table.name);
-    const grown = columns.size > 0;
-    for (const [place, column] of table.columns.entries()) {
+    const home = before?.state === "renamed" ? table.name : this.getHomeName(table.name);
+    this.save({ name: table.name, state: "captured", renamedTo: null, shape, home });
+    const columns = this.getColumns(table.name);
+    const hadColumns = columns.size > 0;
+    for (const [index, column] of table.columns.entries()) {
       if (columns.get(fold(column)) !== null) {
-        this.putColumn(table.name, column, null);
-        if (grown) this.rememberFill(table, place);
+        this.saveColumn(table.name, column, null);
+        if (hadColumns) this.recordFillValue(table, index);
       }
-      this.rememberAffinities(table.name, column, table.affinities[place]!);
+      this.recordAffinities(table.name, column, table.affinities[index]!);
     }
-    if ((this.fingerprintsOf(table.name).get(table.fingerprint) ?? null) === null) {
-      this.putFingerprint(table.name, table.fingerprint, table.uniques.map(constraintName));
+    if ((this.getFingerprints(table.name).get(table.fingerprint) ?? null) === null) {
+      this.saveFingerprint(table.name, table.fingerprint, table.uniques.map(constraintName));
     }
   }
 
-  private putFingerprint(table: string, fingerprint: string, uniques: readonly string[] | null): void {
-    this.fingerprintsOf(table).set(fingerprint, uniques);
+  private saveFingerprint(table: string, fingerprint: string, uniques: readonly string[] | null): void {
+    this.getFingerprints(table).set(fingerprint, uniques);
     this.insertFingerprint.run(fold(table), fingerprint, uniques && JSON.stringify(uniques));
   }
 
   /**
    * Returns the UNIQUE constraints (see constraintName) that a table had under a fingerprint, or undefined if unknown.
    */
-  constraintsAt(table: string, fingerprint: string): readonly string[] | undefined {
-    return this.fingerprintsOf(table).get(fingerprint) ?? undefined;
+  getUniqueConstraints(table: string, fingerprint: string): readonly string[] | undefined {
+    return this.getFingerprints(table).get(fingerprint) ?? undefined;
   }
 
   /** Appends affinities to a column's history, skipping consecutive duplicates. */
-  private rememberAffinities(table: string, column: string, more: string): void {
+  private recordAffinities(table: string, column: string, added: string): void {
     const before = this.affinities(table, column);
-    let had = before;
-    for (const affinity of more) if (!had.endsWith(affinity)) had += affinity;
-    if (had === before) return;
-    this.affinitiesOf(table).set(fold(column), had);
-    this.updateAffinities.run(had, fold(table), fold(column));
+    let history = before;
+    for (const affinity of added) if (!history.endsWith(affinity)) history += affinity;
+    if (history === before) return;
+    this.getColumnAffinities(table).set(fold(column), history);
+    this.updateAffinities.run(history, fold(table), fold(column));
   }
 
   /**
@@ -204,42 +204,42 @@ export class Names {
    * already have been published without the columns, so they must not override what other nodes write to them.
    * @param highest The highest `seq` assigned in the table's change log, or 0 if there is none.
    */
-  rememberFilled(table: string, added: readonly string[], highest: number): void {
-    const filled = this.filledOf(table);
-    for (const column of added) filled.set(fold(column), Infinity);
-    for (const [column, to] of filled) {
-      if (to <= highest) continue;
-      if (highest === 0) filled.delete(column);
-      else filled.set(column, highest);
-      const sql = `UPDATE ${COLUMNS} SET filled_to = ? WHERE table_name = ? AND name = ?`;
+  recordBackfill(table: string, added: readonly string[], highest: number): void {
+    const backfillLimits = this.getBackfillLimits(table);
+    for (const column of added) backfillLimits.set(fold(column), Infinity);
+    for (const [column, limit] of backfillLimits) {
+      if (limit <= highest) continue;
+      if (highest === 0) backfillLimits.delete(column);
+      else backfillLimits.set(column, highest);
+      const sql = `UPDATE ${COLUMNS_TABLE} SET filled_to = ? WHERE table_name = ? AND name = ?`;
       this.db.prepare(sql).run(highest === 0 ? null : BigInt(highest), fold(table), column);
     }
   }
 
-  rememberState(name: string, state: TableState, renamedTo: string | null = null): void {
-    this.put({
+  recordTableState(name: string, state: TableState, renamedTo: string | null = null): void {
+    this.save({
       name,
       state,
       renamedTo,
       shape: state === "renamed" ? null : this.tables.get(fold(name))?.shape ?? null,
-      home: this.homeOf(name),
+      home: this.getHomeName(name),
     });
   }
 
   /** Records simultaneous column renames. The columns may have swapped names. */
   renameColumns(table: string, renamed: readonly (readonly [then: string, now: string])[]): void {
-    const had = renamed.map(([then]) => this.affinities(table, then));
-    for (const [then, now] of renamed) {
-      this.putColumn(table, then, now);
-      if (this.columnsOf(table).get(fold(now)) === undefined) this.inheritColumn([table, then], [table, now], null);
+    const affinitiesBefore = renamed.map(([oldName]) => this.affinities(table, oldName));
+    for (const [oldName, now] of renamed) {
+      this.saveColumn(table, oldName, now);
+      if (this.getColumns(table).get(fold(now)) === undefined) this.inheritColumn([table, oldName], [table, now], null);
     }
-    renamed.forEach(([, now], place) => this.rememberAffinities(table, now, had[place]!));
-    const named = new Map(
-      renamed.map(([then, now]) => [JSON.stringify(fold(id(then))), JSON.stringify(fold(id(now)))]),
+    renamed.forEach(([, now], index) => this.recordAffinities(table, now, affinitiesBefore[index]!));
+    const renamedIdentifiers = new Map(
+      renamed.map(([oldName, now]) => [JSON.stringify(fold(id(oldName))), JSON.stringify(fold(id(now)))]),
     );
-    for (const [fingerprint, uniques] of this.fingerprintsOf(table)) {
-      const now = uniques?.map((name) => name.replace(/"(?:\\.|[^"\\])*"/g, (text) => named.get(text) ?? text));
-      if (now?.join() !== uniques?.join()) this.putFingerprint(table, fingerprint, now!);
+    for (const [fingerprint, uniques] of this.getFingerprints(table)) {
+      const now = uniques?.map((name) => name.replace(/"(?:\\.|[^"\\])*"/g, (text) => renamedIdentifiers.get(text) ?? text));
+      if (now?.join() !== uniques?.join()) this.saveFingerprint(table, fingerprint, now!);
     }
   }
 
@@ -248,42 +248,42 @@ export class Names {
    * @param affinitiesBefore The columns' affinities, read before any of the simultaneous renames, which may swap table
    * names.
    */
-  renameTable(then: string, now: string, home: string, had: ReadonlyMap<string, string>): void {
-    for (const [column, renamedTo] of this.columnsOf(then)) {
-      this.inheritColumn([then, column], [now, column], renamedTo);
+  renameTable(oldName: string, newName: string, home: string, affinitiesBefore: ReadonlyMap<string, string>): void {
+    for (const [column, renamedTo] of this.getColumns(oldName)) {
+      this.inheritColumn([oldName, column], [newName, column], renamedTo);
     }
-    for (const [column, affinities] of had) this.rememberAffinities(now, column, affinities);
-    for (const [fingerprint, uniques] of this.fingerprintsOf(then)) this.putFingerprint(now, fingerprint, uniques);
-    this.rememberState(then, "renamed", now);
-    this.put({ name: now, state: "captured", renamedTo: null, shape: this.tables.get(fold(now))?.shape ?? null, home });
+    for (const [column, affinities] of affinitiesBefore) this.recordAffinities(newName, column, affinities);
+    for (const [fingerprint, uniques] of this.getFingerprints(oldName)) this.saveFingerprint(newName, fingerprint, uniques);
+    this.recordTableState(oldName, "renamed", newName);
+    this.save({ name: newName, state: "captured", renamedTo: null, shape: this.tables.get(fold(newName))?.shape ?? null, home });
   }
 
   /**
    * Records the shape of a renamed table's change log. The log still holds pending entries, which may be published even
    * if the table is not captured again.
    */
-  rememberLog(
+  recordRenamedLog(
     table: string,
     before: KnownTable["shape"],
     columns: readonly (readonly [then: string, now: string])[],
   ): void {
-    const renamed = new Map(columns.map(([then, now]) => [fold(then), now]));
+    const renamed = new Map(columns.map(([oldName, newName]) => [fold(oldName), newName]));
     const shape = before &&
       { ...before, table, columns: before.columns.map((column) => renamed.get(fold(column)) ?? column) };
-    this.put({ name: table, state: "captured", renamedTo: null, shape, home: this.homeOf(table) });
+    this.save({ name: table, state: "captured", renamedTo: null, shape, home: this.getHomeName(table) });
   }
 
   /**
    * Removes dropped columns from the log shape of a table that is no longer captured, because its log has entries that
    * were written after the columns were dropped.
    */
-  leaveOut(table: string, shape: NonNullable<KnownTable["shape"]>, gone: readonly string[]): void {
-    const columns = shape.columns.filter((column) => !gone.includes(column));
-    const key = shape.key.map((place) => columns.indexOf(shape.columns[place]!));
-    this.put({ ...this.tables.get(fold(table))!, shape: { ...shape, columns, key } });
+  dropLogColumns(table: string, shape: NonNullable<KnownTable["shape"]>, dropped: readonly string[]): void {
+    const columns = shape.columns.filter((column) => !dropped.includes(column));
+    const key = shape.key.map((index) => columns.indexOf(shape.columns[index]!));
+    this.save({ ...this.tables.get(fold(table))!, shape: { ...shape, columns, key } });
   }
 
-  private put(known: KnownTable): void {
+  private save(known: KnownTable): void {
     const before = this.tables.get(fold(known.name));
     if (before !== undefined && JSON.stringify(before) === JSON.stringify(known)) return;
     this.tables.set(fold(known.name), known);
@@ -294,19 +294,19 @@ export class Names {
     this.insertTable.run(known.name, known.state, known.renamedTo, shape, known.home);
   }
 
-  private putColumn(table: string, column: string, renamedTo: string | null): void {
-    this.columnsOf(table).set(fold(column), renamedTo);
+  private saveColumn(table: string, column: string, renamedTo: string | null): void {
+    this.getColumns(table).set(fold(column), renamedTo);
     this.insertColumn.run(fold(table), fold(column), renamedTo);
   }
 
   /** Copies a column's fill value and backfill limit to a new [table, column] name. */
-  private inheritColumn(then: readonly string[], now: readonly string[], renamedTo: string | null): void {
-    this.putColumn(now[0]!, now[1]!, renamedTo);
-    const fill = `SELECT fill, filled_to FROM ${COLUMNS} WHERE table_name = ? AND name = ?`;
-    const sql = `UPDATE ${COLUMNS} SET (fill, filled_to) = (${fill}) WHERE table_name = ? AND name = ?`;
-    this.db.prepare(sql).run(...[...then, ...now].map(fold));
-    const filledTo = this.filledOf(then[0]!).get(fold(then[1]!));
-    if (filledTo !== undefined) this.filledOf(now[0]!).set(fold(now[1]!), filledTo);
+  private inheritColumn(oldName: readonly string[], newName: readonly string[], renamedTo: string | null): void {
+    this.saveColumn(newName[0]!, newName[1]!, renamedTo);
+    const fill = `SELECT fill, filled_to FROM ${COLUMNS_TABLE} WHERE table_name = ? AND name = ?`;
+    const sql = `UPDATE ${COLUMNS_TABLE} SET (fill, filled_to) = (${fill}) WHERE table_name = ? AND name = ?`;
+    this.db.prepare(sql).run(...[...oldName, ...newName].map(fold));
+    const filledTo = this.getBackfillLimits(oldName[0]!).get(fold(oldName[1]!));
+    if (filledTo !== undefined) this.getBackfillLimits(newName[0]!).set(fold(newName[1]!), filledTo);
   }
 
   /**
@@ -318,57 +318,57 @@ export class Names {
    * may have been computed from other data. That check skips rows with change log entries, which the application wrote
    * after the migration.
    */
-  private rememberFill({ name, columns, key, collations, zeros, defaults, affinities }: Table, place: number): void {
+  private recordFillValue({ name, columns, key, collations, zeroValues, defaults, affinities }: Table, index: number): void {
     // Compare as BINARY, because the column's collation may be defined only in the application.
-    const column = `${id(columns[place]!)} COLLATE BINARY AS v`;
+    const column = `${id(columns[index]!)} COLLATE BINARY AS v`;
     const keyOfRow = key.map((part, i) => id(part) + knownCollate(collations[i]!));
-    const required = zeros[place] !== null && zeros[place] !== "NULL";
-    const some = `(SELECT ${column} FROM main.${id(name)} LIMIT ${FILL_SAMPLE_ROWS})`;
+    const required = zeroValues[index] !== null && zeroValues[index] !== "NULL";
+    const sample = `(SELECT ${column} FROM main.${id(name)} LIMIT ${FILL_SAMPLE_ROWS})`;
     const logged = `SELECT ${key.map((part) => id(valueColumn(part)))} FROM main.${id(logName(name))}`;
     const migrated = `(SELECT ${column} FROM main.${id(name)} WHERE (${keyOfRow}) NOT IN (${logged})
       LIMIT ${FILL_SAMPLE_ROWS})`;
-    const most = `SELECT v FROM ${some} GROUP BY v ORDER BY count(*) DESC LIMIT 1`;
-    const only = `SELECT min(v) FROM ${migrated} HAVING count(*) > 1 AND count(*) = count(v) AND min(v) IS max(v)`;
-    const put = (fill: string) =>
-      this.db.prepare(`UPDATE ${COLUMNS} SET fill = (${fill}) WHERE table_name = ? AND name = ?`)
-        .run(fold(name), fold(columns[place]!));
-    if (defaults[place] === "NULL") put(required ? most : only);
-    else this.stored(defaults[place]!, affinities[place]!, put);
+    const mostFrequent = `SELECT v FROM ${sample} GROUP BY v ORDER BY count(*) DESC LIMIT 1`;
+    const sharedValue = `SELECT min(v) FROM ${migrated} HAVING count(*) > 1 AND count(*) = count(v) AND min(v) IS max(v)`;
+    const save = (fill: string) =>
+      this.db.prepare(`UPDATE ${COLUMNS_TABLE} SET fill = (${fill}) WHERE table_name = ? AND name = ?`)
+        .run(fold(name), fold(columns[index]!));
+    if (defaults[index] === "NULL") save(required ? mostFrequent : sharedValue);
+    else this.stored(defaults[index]!, affinities[index]!, save);
   }
 
   /**
    * Evaluates an expression under a column affinity and passes a query for the result to `save`. The value is converted
    * now because a later migration may give the column a type that would convert it differently.
    */
-  private stored(sql: string, affinity: string, put: (stored: string) => void): void {
-    this.db.exec(`CREATE TEMP TABLE ${STORED}(v ${typeOf(affinity)})`);
+  private stored(sql: string, affinity: string, save: (stored: string) => void): void {
+    this.db.exec(`CREATE TEMP TABLE ${FILL_TEMP_TABLE}(v ${typeForAffinity(affinity)})`);
     // The application's expression may fail, and errors from `exec` have no error code on Deno.
-    this.db.prepare(`INSERT INTO ${STORED} VALUES (${sql})`).run();
-    put(`SELECT v FROM ${STORED}`);
-    this.db.exec(`DROP TABLE ${STORED}`);
+    this.db.prepare(`INSERT INTO ${FILL_TEMP_TABLE} VALUES (${sql})`).run();
+    save(`SELECT v FROM ${FILL_TEMP_TABLE}`);
+    this.db.exec(`DROP TABLE ${FILL_TEMP_TABLE}`);
   }
 
   /** Maps each case-folded column name to the `seq` of the last change log entry that predates the column. */
-  filledOf(table: string): Map<string, number> {
-    return entryOf(this.filled, fold(table), () => new Map<string, number>());
+  getBackfillLimits(table: string): Map<string, number> {
+    return getOrCreate(this.backfillLimits, fold(table), () => new Map<string, number>());
   }
 
-  private columnsOf(table: string): Map<string, string | null> {
-    return entryOf(this.columns, fold(table), () => new Map<string, string | null>());
+  private getColumns(table: string): Map<string, string | null> {
+    return getOrCreate(this.columns, fold(table), () => new Map<string, string | null>());
   }
 
   /** Maps each case-folded column name to its affinity history, oldest first. */
-  affinitiesOf(table: string): Map<string, string> {
-    return entryOf(this.affinitiesByTable, fold(table), () => new Map<string, string>());
+  getColumnAffinities(table: string): Map<string, string> {
+    return getOrCreate(this.affinitiesByTable, fold(table), () => new Map<string, string>());
   }
 
-  private fingerprintsOf(table: string): Map<string, readonly string[] | null> {
-    return entryOf(this.fingerprints, fold(table), () => new Map<string, readonly string[] | null>());
+  private getFingerprints(table: string): Map<string, readonly string[] | null> {
+    return getOrCreate(this.fingerprints, fold(table), () => new Map<string, readonly string[] | null>());
   }
 }
 
-function entryOf<K, V>(map: Map<K, V>, key: K, make: () => V): V {
+function getOrCreate<K, V>(map: Map<K, V>, key: K, create: () => V): V {
   let value = map.get(key);
-  if (value === undefined) map.set(key, value = make());
+  if (value === undefined) map.set(key, value = create());
   return value;
 }

@@ -6,7 +6,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { SqlValue, TableChanges } from "../../wire/change.ts";
 import type { ConflictKind } from "../metadata/conflicts.ts";
-import { Names } from "../metadata/schema_history.ts";
+import { SchemaHistory } from "../metadata/schema_history.ts";
 import { fold, id } from "../driver/quote.ts";
 import { readSchema, type Schema, type Table } from "../catalog/introspect.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
@@ -22,45 +22,45 @@ type Row = readonly (readonly [column: string, value: SqlValue])[];
  * @returns A description of the result for the user.
  * @throws MarmotError with `EXIT.refused` if the row cannot be written.
  */
-export function restoreRow(db: Database, row: TableChanges, lostBy: ConflictKind): string {
+export function restoreRow(db: Database, row: TableChanges, conflictKind: ConflictKind): string {
   const schema = readSchema(db, true);
-  const names = Names.read(db);
-  const table = schema.tables.get(fold(names.current(row.table)?.name ?? row.table));
+  const names = SchemaHistory.read(db);
+  const table = schema.tables.get(fold(names.resolveTable(row.table)?.name ?? row.table));
   if (table === undefined) {
     throw new MarmotError(`Cannot restore the row: table ${row.table} does not exist on this node.`, EXIT.refused);
   }
-  const isIdGiven = table.assignedKey || table.key[0] === table.rowid;
-  const getsId = lostBy === "insert/insert" && isIdGiven;
-  const whole = rowNow(row, table, names);
-  const given = getsId ? whole.filter(([column]) => !table.key.includes(column)) : whole;
-  const replaces = lostBy === "update/update";
-  if (!replaces && !getsId) refuseTaken(db, schema, table, whole);
-  write(db, schema, table, given, replaces);
-  if (!getsId) return `Restored the row in ${table.name}.`;
+  const hasAssignedId = table.assignedKey || table.key[0] === table.rowid;
+  const needsNewId = conflictKind === "insert/insert" && hasAssignedId;
+  const fullRow = mapToCurrentColumns(row, table, names);
+  const toWrite = needsNewId ? fullRow.filter(([column]) => !table.key.includes(column)) : fullRow;
+  const replaces = conflictKind === "update/update";
+  if (!replaces && !needsNewId) assertKeyUnused(db, schema, table, fullRow);
+  writeRow(db, schema, table, toWrite, replaces);
+  if (!needsNewId) return `Restored the row in ${table.name}.`;
   return `Restored the row in ${table.name} as a new row with ID ${
     db.prepare("SELECT last_insert_rowid()").get()![0]
   }.`;
 }
 
 /** Maps the row's values to the table's current column names, omitting dropped columns. */
-function rowNow({ columns, changes }: TableChanges, table: Table, names: Names): Row {
+function mapToCurrentColumns({ columns, changes }: TableChanges, table: Table, names: SchemaHistory): Row {
   const present = new Map(table.columns.map((column) => [fold(column), column]));
-  return columns.flatMap((column, place) => {
-    const now = names.currentColumn(table.name, column, new Set(present.keys()));
-    return now == null ? [] : [[present.get(now)!, changes[0]!.values[place]!] as const];
+  return columns.flatMap((column, index) => {
+    const currentName = names.resolveColumn(table.name, column, new Set(present.keys()));
+    return currentName == null ? [] : [[present.get(currentName)!, changes[0]!.values[index]!] as const];
   });
 }
 
-function write(db: Database, { encoding }: Schema, table: Table, given: Row, replaces: boolean): void {
-  const marks = given.map(([, value]) => placeholder(value, encoding)).join(", ");
-  const list = given.map(([column]) => id(column)).join(", ");
-  const set = given.map(([column]) => `${id(column)} = excluded.${id(column)}`).join(", ");
+function writeRow(db: Database, { encoding }: Schema, table: Table, row: Row, replaces: boolean): void {
+  const placeholders = row.map(([, value]) => placeholder(value, encoding)).join(", ");
+  const list = row.map(([column]) => id(column)).join(", ");
+  const set = row.map(([column]) => `${id(column)} = excluded.${id(column)}`).join(", ");
   const key = table.key.map((column, i) => id(column) + table.keyCollates[i]!).join(", ");
   const onConflict = replaces ? ` ON CONFLICT (${key}) DO UPDATE SET ${set}` : "";
   // Without OR ABORT, an IGNORE or REPLACE constraint would silently skip this row or delete another.
-  const sql = `INSERT OR ABORT INTO main.${id(table.name)}(${list}) VALUES (${marks})${onConflict}`;
+  const sql = `INSERT OR ABORT INTO main.${id(table.name)}(${list}) VALUES (${placeholders})${onConflict}`;
   try {
-    db.prepare(sql).run(...given.map(([, value]) => toDriver(value, encoding)));
+    db.prepare(sql).run(...row.map(([, value]) => toDriver(value, encoding)));
   } catch (cause) {
     const reason = errorMessage(cause);
     throw new MarmotError(
@@ -73,10 +73,10 @@ function write(db: Database, { encoding }: Schema, table: Table, given: Row, rep
   }
 }
 
-function refuseTaken(db: Database, { encoding }: Schema, { name, key, keyCollates }: Table, row: Row): void {
-  const values = key.map((column) => row.find(([given]) => given === column)?.[1] ?? null);
-  const same = key.map((column, i) => `${id(column)}${keyCollates[i]!} IS ${placeholder(values[i]!, encoding)}`);
-  const found = db.prepare(`SELECT 1 FROM main.${id(name)} WHERE ${same.join(" AND ")}`)
+function assertKeyUnused(db: Database, { encoding }: Schema, { name, key, keyCollates }: Table, row: Row): void {
+  const values = key.map((column) => row.find(([candidate]) => candidate === column)?.[1] ?? null);
+  const conditions = key.map((column, i) => `${id(column)}${keyCollates[i]!} IS ${placeholder(values[i]!, encoding)}`);
+  const found = db.prepare(`SELECT 1 FROM main.${id(name)} WHERE ${conditions.join(" AND ")}`)
     .get(...values.map((value) => toDriver(value, encoding)));
   if (found === undefined) return;
   throw new MarmotError(

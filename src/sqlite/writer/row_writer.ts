@@ -8,28 +8,28 @@ import type { UniqueValues } from "../changelog/pending_index.ts";
 import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
-import { fillings, Twin } from "./unique_probe.ts";
+import { buildFillValues, UniqueProbe } from "./unique_probe.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
 
 /** The limit of the per-table statement cache. Real combinations of operation and value types stay far below it. */
-const STATEMENT_LIMIT = 256;
+const MAX_CACHED_STATEMENTS = 256;
 
 /**
  * The row counts of multi-row statements. A driver call costs as much as inserting a row: Deno writes 300,000 rows/s
  * singly, 550,000 in groups of 8 and 1,000,000 in groups of 32. Fixed sizes keep the number of statements small.
  */
-const BULK_ROWS = [32, 8, 2] as const;
+const BULK_ROW_COUNTS = [32, 8, 2] as const;
 /** The maximum number of values bound by a multi-row insert. Wide tables gain little from batching. */
-const BULK_VALUES = 512;
+const MAX_BULK_VALUES = 512;
 /** The maximum length of a run of deletes. A run of integer keys is deleted with a single statement. */
-const BULK_DELETES = 512;
+const MAX_BULK_DELETES = 512;
 
 /** Maps the values in a message to the columns of the local table. */
-export interface Carried {
+export interface CarriedColumns {
   /** Indexes into the local table's columns. */
   readonly columns: readonly number[];
   /** For each entry of `columns`, the index of its value in the change. */
-  readonly places: readonly number[];
+  readonly valueIndexes: readonly number[];
 }
 
 /**
@@ -39,15 +39,15 @@ export interface Carried {
 export type OpenColumns = (key: readonly SqlValue[]) => readonly number[] | undefined;
 
 /** Determines which existing rows a written row may displace. */
-export interface Displacing {
+export interface DisplacementRules {
   readonly newer: OpenColumns;
   /** For each UNIQUE constraint of the table, true if it may displace rows because the origin also has it. */
-  readonly by: readonly boolean[];
+  readonly byConstraint: readonly boolean[];
 }
 
 export class RowWriter {
   private readonly statements = new Map<string, Statement>();
-  private readonly twin: Twin | undefined;
+  private readonly probe: UniqueProbe | undefined;
   private readonly name: string;
   private readonly keyTerms: readonly string[];
   private readonly orAbort: string;
@@ -64,7 +64,7 @@ export class RowWriter {
     // OR ABORT also overrides the conflict clauses inside triggers, so use it only if the table declares its own.
     this.orAbort = table.conflictClause ? " OR ABORT" : "";
     this.allColumns = exactColumns(table.columns.map((column) => `r.${id(column)}`));
-    if (table.uniques.length > 0) this.twin = new Twin(db, table, policy, encoding);
+    if (table.uniques.length > 0) this.probe = new UniqueProbe(db, table, policy, encoding);
   }
 
   /** Returns all columns of the row with the given key, or undefined if it does not exist. */
@@ -72,7 +72,7 @@ export class RowWriter {
     const row = this.statement(
       "read",
       key,
-      (marks) => `SELECT ${this.allColumns} FROM ${this.name} AS r WHERE ${this.is(marks)}`,
+      (placeholders) => `SELECT ${this.allColumns} FROM ${this.name} AS r WHERE ${this.buildKeyCondition(placeholders)}`,
     )
       .get(...this.bind(key));
     return row === undefined ? undefined : readExact(row, 0, this.table.columns.length, this.encoding);
@@ -82,12 +82,12 @@ export class RowWriter {
    * Writes a row with INSERT … ON CONFLICT. This is the fast path for tables without application triggers. If another
    * UNIQUE constraint is violated, it throws without changing anything, and the caller must use `upsert`.
    */
-  insertOrUpdate(carried: Carried, values: readonly SqlValue[], key: readonly SqlValue[]): void {
+  insertOrUpdate(carried: CarriedColumns, values: readonly SqlValue[], key: readonly SqlValue[]): void {
     this.insertRows(carried, [values], !this.keyIsExact(key));
   }
 
   /** True if one statement can write several rows. Guard triggers allow only one row per statement. */
-  get takesRuns(): boolean {
+  get supportsRuns(): boolean {
     return !this.policy.guards(this.table);
   }
 
@@ -95,54 +95,54 @@ export class RowWriter {
    * Returns how many changes, starting at index `from`, one call of `insertRun` or `removeRun` can write, or 0 if no
    * run starts there. A run consists of deletes, or of full-row upserts that have text in the same columns.
    */
-  runLength({ columns, places }: Carried, changes: readonly Change[], from: number): number {
+  getRunLength({ columns, valueIndexes }: CarriedColumns, changes: readonly Change[], from: number): number {
     const first = changes[from]!;
-    const lengthOf = (limit: number, isLike: (change: Change) => boolean) => {
-      const most = Math.min(limit, changes.length - from);
+    const countMatching = (limit: number, matches: (change: Change) => boolean) => {
+      const maxLength = Math.min(limit, changes.length - from);
       let length = 0;
-      while (length < most && isLike(changes[from + length]!)) length++;
+      while (length < maxLength && matches(changes[from + length]!)) length++;
       return length;
     };
-    if (first.op === OP_DELETE) return lengthOf(BULK_DELETES, ({ op }) => op === OP_DELETE);
+    if (first.op === OP_DELETE) return countMatching(MAX_BULK_DELETES, ({ op }) => op === OP_DELETE);
     if (columns.length < this.table.columns.length) return 0;
-    const hasText = places.map((place) => first.values[place] instanceof SqlText);
-    const length = lengthOf(Math.min(BULK_ROWS[0], BULK_VALUES / columns.length), ({ op, values }) => {
-      return op !== OP_DELETE && places.every((place, i) => values[place] instanceof SqlText === hasText[i]);
+    const hasText = valueIndexes.map((index) => first.values[index] instanceof SqlText);
+    const length = countMatching(Math.min(BULK_ROW_COUNTS[0], MAX_BULK_VALUES / columns.length), ({ op, values }) => {
+      return op !== OP_DELETE && valueIndexes.every((index, i) => values[index] instanceof SqlText === hasText[i]);
     });
-    return BULK_ROWS.find((size) => size <= length) ?? 0;
+    return BULK_ROW_COUNTS.find((size) => size <= length) ?? 0;
   }
 
   /**
    * Performs `insertOrUpdate` for a run found by `getRunLength`. If a row occurs more than once, its last change wins.
    */
-  insertRun(carried: Carried, changes: readonly Change[], keys: readonly SqlValue[][]): void {
+  insertRun(carried: CarriedColumns, changes: readonly Change[], keys: readonly SqlValue[][]): void {
     this.insertRows(carried, changes.map(({ values }) => values), !keys.every((key) => this.keyIsExact(key)));
   }
 
   /** Updates the columns in the message without comparing their current values. Returns true if the row exists. */
-  updateBlind(carried: Carried, values: readonly SqlValue[], key: readonly SqlValue[]): boolean {
+  updateExisting(carried: CarriedColumns, values: readonly SqlValue[], key: readonly SqlValue[]): boolean {
     const withKey = !this.keyIsExact(key);
     const set = carried.columns.map((_, i) => i).filter((i) =>
       withKey || !this.table.keyIndexes.includes(carried.columns[i]!)
     );
     if (set.length === 0) return this.read(key) !== undefined;
-    return this.update(set.map((i) => carried.columns[i]!), set.map((i) => values[carried.places[i]!]!), key) > 0;
+    return this.update(set.map((i) => carried.columns[i]!), set.map((i) => values[carried.valueIndexes[i]!]!), key) > 0;
   }
 
   /**
    * Reads the existing row and writes only the columns that differ. Rows that conflict on a UNIQUE constraint are
    * displaced, unless a newer change protects them; in that case the written row is deleted instead.
    */
-  upsert(carried: Carried, values: readonly SqlValue[], key: readonly SqlValue[], how: Displacing): void {
-    if (this.table.nullableKey && key.includes(null)) this.dropTwins(key);
+  upsert(carried: CarriedColumns, values: readonly SqlValue[], key: readonly SqlValue[], rules: DisplacementRules): void {
+    if (this.table.nullableKey && key.includes(null)) this.deleteDuplicateKeys(key);
     const before = this.read(key);
-    const row = this.laidOn(before, carried, values);
+    const row = this.mergeRow(before, carried, values);
     if (before === undefined) {
-      this.displacing(row, how, () => this.insert(carried, values));
+      this.writeDisplacing(row, rules, () => this.insert(carried, values));
     } else {
-      const changed = carried.columns.filter((column) => !same(before[column]!, row[column]!));
+      const changed = carried.columns.filter((column) => !isIdenticalValue(before[column]!, row[column]!));
       if (changed.length > 0) {
-        this.displacing(row, how, () => this.update(changed, changed.map((column) => row[column]!), key));
+        this.writeDisplacing(row, rules, () => this.update(changed, changed.map((column) => row[column]!), key));
       }
     }
   }
@@ -151,73 +151,73 @@ export class RowWriter {
    * Returns the row that an upsert would produce, in table column order. A value is undefined if a new row would use
    * the column's default.
    */
-  laidOn(
+  mergeRow(
     before: readonly SqlValue[] | undefined,
-    carried: Carried,
+    carried: CarriedColumns,
     values: readonly SqlValue[],
   ): (SqlValue | undefined)[] {
     const row: (SqlValue | undefined)[] = before === undefined ? this.table.columns.map(() => undefined) : [...before];
-    carried.columns.forEach((column, i) => row[column] = values[carried.places[i]!]!);
+    carried.columns.forEach((column, i) => row[column] = values[carried.valueIndexes[i]!]!);
     return row;
   }
 
   /** Has SQLite compute a row's values for each UNIQUE constraint. */
-  readonly uniqueValues: UniqueValues = (row) => this.twin!.uniqueValues(row);
+  readonly uniqueValues: UniqueValues = (row) => this.probe!.uniqueValues(row);
 
   /**
    * Deletes the other rows that share a UNIQUE value with `row`.
    * @returns true if `row` can be written, false if a newer change holds one of its UNIQUE values, or an error message
    * if it conflicts with a row that it may not displace.
    */
-  displaceOthers(row: readonly (SqlValue | undefined)[], { newer, by }: Displacing): boolean | string {
-    if (this.twin === undefined) return true;
-    const own = this.canonical(this.keyOf(row));
+  displaceOthers(row: readonly (SqlValue | undefined)[], { newer, byConstraint }: DisplacementRules): boolean | string {
+    if (this.probe === undefined) return true;
+    const own = this.canonicalizeKey(this.extractKey(row));
     let isClear = true;
-    let clash: string | undefined;
-    for (const { key, constraints } of this.twin.conflicts(row)) {
-      if (this.canonical(key) === own) continue;
+    let uniqueViolationMessage: string | undefined;
+    for (const { key, constraints } of this.probe.findConflicts(row)) {
+      if (this.canonicalizeKey(key) === own) continue;
       const open = newer(key);
       if (open !== undefined) {
         if (open.length === 0) isClear = false;
-        else this.forget(key, open);
-      } else if (!constraints.some((constraint) => by[constraint])) {
-        clash = this.clash(constraints[0]!);
+        else this.resetColumns(key, open);
+      } else if (!constraints.some((constraint) => byConstraint[constraint])) {
+        uniqueViolationMessage = this.uniqueViolationMessage(constraints[0]!);
       } else if (!this.remove(key) && this.read(key) !== undefined) {
         throw new Error("a row with the same UNIQUE value cannot be deleted");
       }
     }
-    return clash ?? isClear;
+    return uniqueViolationMessage ?? isClear;
   }
 
   /** Returns the first existing row that shares a UNIQUE value with `row`. */
-  firstHolderOf(row: readonly (SqlValue | undefined)[]): SqlValue[] | undefined {
-    const [holder] = this.twin?.conflicts(row) ?? [];
+  findConflictingRow(row: readonly (SqlValue | undefined)[]): SqlValue[] | undefined {
+    const [holder] = this.probe?.findConflicts(row) ?? [];
     return holder && this.read(holder.key);
   }
 
   /** Returns the keys of the existing rows that share a UNIQUE value with `row`, possibly including its own key. */
-  holdersOf(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[])[] {
-    return [...this.twin?.conflicts(row) ?? []].map(({ key }) => key);
+  findConflictingKeys(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[])[] {
+    return [...this.probe?.findConflicts(row) ?? []].map(({ key }) => key);
   }
 
-  private clash(constraint: number): string {
+  private uniqueViolationMessage(constraint: number): string {
     const { name } = this.table.uniques[constraint]!;
     return `two rows have the same value under ${name}, a UNIQUE constraint that was missing on the node that wrote one of them; change or delete one of the rows on that node`;
   }
 
   /** Resets columns of a row to their defaults by deleting the row and inserting it without them. */
-  forget(key: readonly SqlValue[], columns: readonly number[]): void {
+  resetColumns(key: readonly SqlValue[], columns: readonly number[]): void {
     const row = this.read(key);
     if (row === undefined) return;
     const kept = row.map((_, column) => column).filter((column) => !columns.includes(column));
     this.remove(key);
-    this.insert({ columns: kept, places: kept }, row);
+    this.insert({ columns: kept, valueIndexes: kept }, row);
   }
 
   /** Deletes a row. Returns true if a row was deleted. */
   remove(key: readonly SqlValue[]): boolean {
-    const statement = this.statement("delete", key, (marks) => `DELETE FROM ${this.name} WHERE ${this.is(marks)}`);
-    return this.policy.write(this.table, () => statement.run(...this.bind(key))) > 0;
+    const statement = this.statement("delete", key, (placeholders) => `DELETE FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`);
+    return this.policy.runGuarded(this.table, () => statement.run(...this.bind(key))) > 0;
   }
 
   /** Deletes several rows. The keys must not contain NULL. */
@@ -227,19 +227,19 @@ export class RowWriter {
       this.removeIds([...ids]);
       keys = keys.filter(([id]) => typeof id !== "bigint");
     }
-    for (let at = 0; at < keys.length;) {
-      const size = BULK_ROWS.find((size) => size <= keys.length - at) ?? 1;
-      const some = keys.slice(at, at += size).flat();
+    for (let offset = 0; offset < keys.length;) {
+      const size = BULK_ROW_COUNTS.find((size) => size <= keys.length - offset) ?? 1;
+      const keyValues = keys.slice(offset, offset += size).flat();
       const width = this.keyTerms.length;
-      const statement = this.statement(`delete ${size}`, some, (marks) => {
-        if (width === 1) return `DELETE FROM ${this.name} WHERE ${this.keyTerms[0]} IN (${marks.join(", ")})`;
+      const statement = this.statement(`delete ${size}`, keyValues, (placeholders) => {
+        if (width === 1) return `DELETE FROM ${this.name} WHERE ${this.keyTerms[0]} IN (${placeholders.join(", ")})`;
         const rows = Array.from(
           { length: size },
-          (_, row) => `(${marks.slice(row * width, (row + 1) * width).join(", ")})`,
+          (_, row) => `(${placeholders.slice(row * width, (row + 1) * width).join(", ")})`,
         );
         return `DELETE FROM ${this.name} WHERE (${this.keyTerms.join(", ")}) IN (VALUES ${rows.join(", ")})`;
       });
-      statement.run(...this.bind(some));
+      statement.run(...this.bind(keyValues));
     }
   }
 
@@ -260,63 +260,63 @@ export class RowWriter {
     }
   }
 
-  keyOf(row: readonly (SqlValue | undefined)[]): SqlValue[] {
+  extractKey(row: readonly (SqlValue | undefined)[]): SqlValue[] {
     return this.table.keyIndexes.map((index) => row[index] ?? null);
   }
 
-  canonical(key: readonly SqlValue[]): string {
+  canonicalizeKey(key: readonly SqlValue[]): string {
     return canonicalKey(key, this.table.collations);
   }
 
-  private insertRows(carried: Carried, rows: readonly (readonly SqlValue[])[], withKey: boolean): void {
-    this.policy.write(this.table, () =>
-      this.runRows(`insert ${rows.length} ${withKey}`, carried, rows, (marks) => {
-        return this.insertSql(carried, marks, rows.length, withKey);
+  private insertRows(carried: CarriedColumns, rows: readonly (readonly SqlValue[])[], withKey: boolean): void {
+    this.policy.runGuarded(this.table, () =>
+      this.runRows(`insert ${rows.length} ${withKey}`, carried, rows, (placeholders) => {
+        return this.buildUpsertSql(carried, placeholders, rows.length, withKey);
       }));
   }
 
-  private insert(carried: Carried, values: readonly SqlValue[]): number {
-    return this.runRows("new 1", carried, [values], (marks) => this.insertInto(carried, marks, 1));
+  private insert(carried: CarriedColumns, values: readonly SqlValue[]): number {
+    return this.runRows("new 1", carried, [values], (placeholders) => this.buildInsertSql(carried, placeholders, 1));
   }
 
   private runRows(
     kind: string,
-    carried: Carried,
+    carried: CarriedColumns,
     rows: readonly (readonly SqlValue[])[],
-    sql: (marks: readonly string[]) => string,
+    sql: (placeholders: readonly string[]) => string,
   ): number {
-    const row = carried.places.map((place) => rows[0]![place]!);
+    const row = carried.valueIndexes.map((index) => rows[0]![index]!);
     const statement = this.statement(`${kind} ${carried.columns.join()}`, row, sql);
     const bound: DriverValue[] = [];
     for (const values of rows) {
-      for (const place of carried.places) bound.push(toDriver(values[place]!, this.encoding));
+      for (const index of carried.valueIndexes) bound.push(toDriver(values[index]!, this.encoding));
     }
     return statement.run(...bound);
   }
 
   private update(columns: readonly number[], values: readonly SqlValue[], key: readonly SqlValue[]): number {
     const all = [...values, ...key];
-    const statement = this.statement(`update ${columns.join()}`, all, (marks) => {
-      const set = columns.map((column, i) => `${id(this.table.columns[column]!)} = ${marks[i]}`).join(", ");
-      return `UPDATE${this.orAbort} ${this.name} SET ${set} WHERE ${this.is(marks.slice(columns.length))}`;
+    const statement = this.statement(`update ${columns.join()}`, all, (placeholders) => {
+      const set = columns.map((column, i) => `${id(this.table.columns[column]!)} = ${placeholders[i]}`).join(", ");
+      return `UPDATE${this.orAbort} ${this.name} SET ${set} WHERE ${this.buildKeyCondition(placeholders.slice(columns.length))}`;
     });
-    return this.policy.write(this.table, () => statement.run(...this.bind(all)));
+    return this.policy.runGuarded(this.table, () => statement.run(...this.bind(all)));
   }
 
   /**
    * Runs `write`. On a UNIQUE violation, displaces the conflicting rows and retries, or deletes the row itself if a
    * newer change holds the value.
    */
-  private displacing(row: readonly (SqlValue | undefined)[], how: Displacing, write: () => number): void {
+  private writeDisplacing(row: readonly (SqlValue | undefined)[], rules: DisplacementRules, write: () => number): void {
     let changed: number;
     try {
       changed = write();
     } catch (error) {
-      if (this.twin === undefined || !isUniqueViolation(error)) throw error;
-      const isClear = this.displaceOthers(row, how);
+      if (this.probe === undefined || !isUniqueViolation(error)) throw error;
+      const isClear = this.displaceOthers(row, rules);
       if (typeof isClear === "string") throw new Error(isClear);
       if (!isClear) {
-        this.remove(this.keyOf(row));
+        this.remove(this.extractKey(row));
         return;
       }
       changed = write();
@@ -328,38 +328,38 @@ export class RowWriter {
    * Deletes all but one of the rows with a key that contains NULL. SQLite allows such duplicates, but replication
    * treats them as one row.
    */
-  private dropTwins(key: readonly SqlValue[]): void {
+  private deleteDuplicateKeys(key: readonly SqlValue[]): void {
     const count = () =>
       Number(
-        this.statement("count", key, (marks) => `SELECT count(*) FROM ${this.name} WHERE ${this.is(marks)}`).get(
+        this.statement("count", key, (placeholders) => `SELECT count(*) FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`).get(
           ...this.bind(key),
         )![0],
       );
     while (count() > 1) {
       const rowid = id(this.table.rowid ?? "rowid");
-      const one = `DELETE FROM ${this.name} WHERE ${rowid} = (SELECT min(${rowid}) FROM ${this.name} WHERE `;
-      const statement = this.statement("delete one", key, (marks) => `${one}${this.is(marks)})`);
-      const gone = this.policy.write(this.table, () => statement.run(...this.bind(key)));
-      if (gone === 0) throw new Error("a duplicate row with a NULL key cannot be deleted");
+      const deletePrefix = `DELETE FROM ${this.name} WHERE ${rowid} = (SELECT min(${rowid}) FROM ${this.name} WHERE `;
+      const statement = this.statement("delete one", key, (placeholders) => `${deletePrefix}${this.buildKeyCondition(placeholders)})`);
+      const deleted = this.policy.runGuarded(this.table, () => statement.run(...this.bind(key)));
+      if (deleted === 0) throw new Error("a duplicate row with a NULL key cannot be deleted");
     }
   }
 
-  private insertInto(carried: Carried, marks: readonly string[], rows: number): string {
-    const filled = fillings(this.table, (column) => carried.columns.includes(column));
+  private buildInsertSql(carried: CarriedColumns, placeholders: readonly string[], rows: number): string {
+    const filled = buildFillValues(this.table, (column) => carried.columns.includes(column));
     const columns = [...carried.columns, ...filled.columns].map((column) => id(this.table.columns[column]!));
-    const row = `(${[...marks, ...filled.sql].join(", ")})`;
+    const row = `(${[...placeholders, ...filled.sql].join(", ")})`;
     const values = Array.from({ length: rows }, () => row).join(", ");
     return `INSERT${this.orAbort} INTO ${this.name}(${columns.join(", ")}) VALUES ${values}`;
   }
 
-  private insertSql(carried: Carried, marks: readonly string[], rows: number, withKey: boolean): string {
+  private buildUpsertSql(carried: CarriedColumns, placeholders: readonly string[], rows: number, withKey: boolean): string {
     const columns = carried.columns.filter((column) => withKey || !this.table.keyIndexes.includes(column)).map((
       column,
     ) => id(this.table.columns[column]!));
     const action = columns.length === 0
       ? "DO NOTHING"
       : `DO UPDATE SET ${columns.map((column) => `${column} = excluded.${column}`).join(", ")}`;
-    return `${this.insertInto(carried, marks, rows)} ON CONFLICT (${this.keyTerms.join(", ")}) ${action}`;
+    return `${this.buildInsertSql(carried, placeholders, rows)} ON CONFLICT (${this.keyTerms.join(", ")}) ${action}`;
   }
 
   /**
@@ -374,17 +374,17 @@ export class RowWriter {
     });
   }
 
-  private is(marks: readonly string[]): string {
-    return this.keyTerms.map((term, i) => `${term} IS ${marks[i]}`).join(" AND ");
+  private buildKeyCondition(placeholders: readonly string[]): string {
+    return this.keyTerms.map((term, i) => `${term} IS ${placeholders[i]}`).join(" AND ");
   }
 
   /** Returns a cached statement. The cache key includes which values are text, because text has its own placeholder. */
-  private statement(kind: string, values: readonly SqlValue[], sql: (marks: string[]) => string): Statement {
+  private statement(kind: string, values: readonly SqlValue[], sql: (placeholders: string[]) => string): Statement {
     let name = `${kind} `;
     for (const value of values) name += value instanceof SqlText ? "t" : ".";
     let statement = this.statements.get(name);
     if (statement === undefined) {
-      if (this.statements.size >= STATEMENT_LIMIT) this.statements.clear();
+      if (this.statements.size >= MAX_CACHED_STATEMENTS) this.statements.clear();
       statement = this.db.prepare(sql(values.map((value) => placeholder(value, this.encoding))));
       this.statements.set(name, statement);
     }
@@ -397,7 +397,7 @@ export class RowWriter {
 }
 
 /** Returns true if two values have the same storage class and the same bytes. */
-export function same(a: SqlValue, b: SqlValue): boolean {
+export function isIdenticalValue(a: SqlValue, b: SqlValue): boolean {
   if (a instanceof SqlText) return b instanceof SqlText && sameBytes(a.bytes, b.bytes);
   if (a instanceof Uint8Array) return b instanceof Uint8Array && sameBytes(a, b);
   return Object.is(a, b);

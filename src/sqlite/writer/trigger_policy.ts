@@ -10,28 +10,28 @@ import { constants } from "node:sqlite";
 import { errorMessage } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { sqliteProblem } from "../driver/connection.ts";
-import { generatedExpressions, readIndexSql } from "../catalog/sql_scanner.ts";
-import { isLaneTrigger } from "../metadata/id_partitions.ts";
+import { parseGeneratedExpressions, parseIndexSql } from "../catalog/sql_scanner.ts";
+import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX, type Schema, type Table, type Trigger } from "../catalog/introspect.ts";
 import {
-  isRefusal,
+  isValidationStep,
   isSelect,
-  readTriggerSql,
+  parseTriggerSql,
   SelectPlan,
-  selectsInside,
+  hasSubquery,
   type TriggerParts,
 } from "./trigger_selects.ts";
 
 const { SQLITE_OK, SQLITE_IGNORE, SQLITE_INSERT, SQLITE_DELETE, SQLITE_UPDATE, SQLITE_SELECT, SQLITE_FUNCTION } =
   constants;
 
-const GUARD = "marmot_guard_";
-const NESTED = "marmot_nested";
-const COUNTED = "marmot_counted";
+const GUARD_PREFIX = "marmot_guard_";
+const NESTED_FUNCTION = "marmot_nested";
+const PROBE_TRIGGER = "marmot_counted";
 
 /** The tables that a trigger writes and the functions it calls, as reported to the authorizer. */
-interface Learned {
+interface TriggerEffects {
   readonly inserts: Set<string>;
   /** The tables that the trigger updates or deletes from. */
   readonly changes: Set<string>;
@@ -46,16 +46,16 @@ export interface TablePolicy {
 }
 
 export class TriggerPolicy {
-  private learning = false;
-  private readonly learned = new Map<string, Learned>();
+  private analyzing = false;
+  private readonly effects = new Map<string, TriggerEffects>();
   /** Functions called outside triggers by the statements of the table that is being analyzed. */
-  private outside = new Set<string>();
+  private functionsOutsideTriggers = new Set<string>();
   /** Triggers compiled for the table that is being analyzed. */
   private compiled = new Set<string>();
   /** Triggers whose inserts are all omitted, because they write only to replicated tables. */
   private readonly silenced = new Set<string>();
   /** The SELECT statements to omit from each trigger: all of them, or those that a plan identifies. */
-  private readonly mute = new Map<string, "all" | SelectPlan>();
+  private readonly omittedSelects = new Map<string, "all" | SelectPlan>();
   /** Compilation counters for the probe trigger. Set only while `countSelects` runs. */
   private counted: { selects: number; programs: number; readonly silenced: boolean } | undefined;
   private readonly guarded = new Set<string>();
@@ -70,12 +70,12 @@ export class TriggerPolicy {
     private schema: Schema,
     private readonly captured: ReadonlyMap<string, Table>,
   ) {
-    this.stubs = stubsOf(db);
+    this.stubs = getStubs(db);
     this.triggers = new Map(schema.triggers.map((trigger) => [trigger.name, trigger]));
-    db.function(NESTED, { varargs: false, deterministic: false }, () => {
-      const own = this.armed;
+    db.function(NESTED_FUNCTION, { varargs: false, deterministic: false }, () => {
+      const isOwnRow = this.armed;
       this.armed = false;
-      return own ? 0n : 1n;
+      return isOwnRow ? 0n : 1n;
     });
     this.dropGuards();
     db.setAuthorizer((action, first, _second, _database, trigger) => this.authorize(action, first, _second, trigger));
@@ -86,7 +86,7 @@ export class TriggerPolicy {
    * The exemption applies to the first row that fires a guard. An insert fires none, so a row changed by one of its
    * triggers would be allowed instead. For the same reason, a table without guards gets no exemption.
    */
-  write<T>(table: Table, statement: () => T): T {
+  runGuarded<T>(table: Table, statement: () => T): T {
     this.armed = this.guards(table);
     try {
       return statement();
@@ -104,29 +104,29 @@ export class TriggerPolicy {
    * Returns a table's policy, analyzing its triggers on first use. Call this outside a transaction, because it creates
    * TEMP triggers.
    */
-  of(table: Table): TablePolicy {
+  getTablePolicy(table: Table): TablePolicy {
     let policy = this.policies.get(fold(table.name));
-    if (policy === undefined) this.policies.set(fold(table.name), policy = this.learn(table));
+    if (policy === undefined) this.policies.set(fold(table.name), policy = this.analyzeTable(table));
     return policy;
   }
 
   private authorize(action: number, first: string | null, second: string | null, trigger: string | null): number {
-    if (this.learning) {
-      this.record(action, first, second, trigger);
+    if (this.analyzing) {
+      this.recordEffect(action, first, second, trigger);
       return SQLITE_OK;
     }
     if (this.counted !== undefined) return this.count(this.counted, action, first ?? second, trigger);
     if (trigger === null) {
-      for (const plan of this.mute.values()) if (plan !== "all") plan.begin();
+      for (const plan of this.omittedSelects.values()) if (plan !== "all") plan.reset();
       return SQLITE_OK;
     }
-    if (trigger.startsWith(GUARD)) return SQLITE_OK;
+    if (trigger.startsWith(GUARD_PREFIX)) return SQLITE_OK;
     // Marmot adjusts the ID counters itself when it applies rows.
-    if (action === SQLITE_INSERT && isLaneTrigger(trigger)) return SQLITE_IGNORE;
-    if (action === SQLITE_INSERT && (this.arrives(first) || this.silenced.has(trigger))) return SQLITE_IGNORE;
+    if (action === SQLITE_INSERT && isPartitionTrigger(trigger)) return SQLITE_IGNORE;
+    if (action === SQLITE_INSERT && (this.isReplicated(first) || this.silenced.has(trigger))) return SQLITE_IGNORE;
     if (action !== SQLITE_SELECT) return SQLITE_OK;
-    const mute = this.mute.get(trigger);
-    return mute === "all" || mute?.isStep() ? SQLITE_IGNORE : SQLITE_OK;
+    const omittedSelects = this.omittedSelects.get(trigger);
+    return omittedSelects === "all" || omittedSelects?.shouldOmitNext() ? SQLITE_IGNORE : SQLITE_OK;
   }
 
   /**
@@ -141,38 +141,38 @@ export class TriggerPolicy {
     trigger: string | null,
   ): number {
     if (trigger === null) return SQLITE_OK;
-    if (trigger === COUNTED && action === SQLITE_SELECT) counted.selects++;
-    if (trigger === COUNTED && action === SQLITE_FUNCTION && name === NESTED) counted.programs++;
-    const silenced = trigger === COUNTED ? counted.silenced : this.silenced.has(trigger);
-    return action === SQLITE_INSERT && (silenced || this.arrives(name)) ? SQLITE_IGNORE : SQLITE_OK;
+    if (trigger === PROBE_TRIGGER && action === SQLITE_SELECT) counted.selects++;
+    if (trigger === PROBE_TRIGGER && action === SQLITE_FUNCTION && name === NESTED_FUNCTION) counted.programs++;
+    const silenced = trigger === PROBE_TRIGGER ? counted.silenced : this.silenced.has(trigger);
+    return action === SQLITE_INSERT && (silenced || this.isReplicated(name)) ? SQLITE_IGNORE : SQLITE_OK;
   }
 
   /** Returns true for captured and internal tables, which triggers must not write during apply. */
-  private arrives(table: string | null): boolean {
+  private isReplicated(table: string | null): boolean {
     return table !== null && (fold(table).startsWith(PREFIX) || this.captured.has(fold(table)));
   }
 
-  private record(action: number, first: string | null, second: string | null, trigger: string | null): void {
+  private recordEffect(action: number, first: string | null, second: string | null, trigger: string | null): void {
     if (trigger === null) {
-      if (action === SQLITE_FUNCTION && second !== null) this.outside.add(fold(second));
+      if (action === SQLITE_FUNCTION && second !== null) this.functionsOutsideTriggers.add(fold(second));
       return;
     }
-    if (trigger.startsWith(GUARD) || trigger.startsWith(PREFIX)) return;
+    if (trigger.startsWith(GUARD_PREFIX) || trigger.startsWith(PREFIX)) return;
     this.compiled.add(trigger);
-    let learned = this.learned.get(trigger);
-    if (learned === undefined) {
-      this.learned.set(trigger, learned = { inserts: new Set(), changes: new Set(), functions: new Set() });
+    let effects = this.effects.get(trigger);
+    if (effects === undefined) {
+      this.effects.set(trigger, effects = { inserts: new Set(), changes: new Set(), functions: new Set() });
     }
-    if (action === SQLITE_INSERT) learned.inserts.add(fold(first!));
-    if (action === SQLITE_DELETE || action === SQLITE_UPDATE) learned.changes.add(fold(first!));
-    if (action === SQLITE_FUNCTION) learned.functions.add(fold(second!));
+    if (action === SQLITE_INSERT) effects.inserts.add(fold(first!));
+    if (action === SQLITE_DELETE || action === SQLITE_UPDATE) effects.changes.add(fold(first!));
+    if (action === SQLITE_FUNCTION) effects.functions.add(fold(second!));
   }
 
-  private learn(table: Table): TablePolicy {
+  private analyzeTable(table: Table): TablePolicy {
     const problem = this.compileAll(table);
-    for (const [name, learned] of this.learned) this.judge(name, learned);
-    const missing = [...this.outside].find((name) => this.stubs.has(name)) ?? this.missingInTriggers(table) ??
-      this.missingInStored(table);
+    for (const [name, effects] of this.effects) this.restrictTrigger(name, effects);
+    const missing = [...this.functionsOutsideTriggers].find((name) => this.stubs.has(name)) ?? this.findMissingInTriggers(table) ??
+      this.findMissingInStoredExpressions(table);
     return {
       hasTriggers: [...this.triggers.values()].some((t) =>
         fold(t.table) === fold(table.name) && !t.name.startsWith(PREFIX)
@@ -188,17 +188,17 @@ export class TriggerPolicy {
    * @returns The error message if compilation fails.
    */
   private compileAll(table: Table): string | undefined {
-    this.outside = new Set();
+    this.functionsOutsideTriggers = new Set();
     this.compiled = new Set();
-    this.learning = true;
+    this.analyzing = true;
     try {
-      for (const sql of statementsOf(table)) this.withStubs(() => this.db.prepare(sql));
+      for (const sql of buildProbeStatements(table)) this.withStubs(() => this.db.prepare(sql));
       return undefined;
     } catch (error) {
       if (sqliteProblem(error) !== "other") throw error;
       return errorMessage(error);
     } finally {
-      this.learning = false;
+      this.analyzing = false;
     }
   }
 
@@ -219,26 +219,26 @@ export class TriggerPolicy {
   /**
    * Decides which statements to omit from a trigger, and guards the captured tables that it updates or deletes from.
    */
-  private judge(name: string, learned: Learned): void {
-    const silenced = !this.writesElsewhere(learned);
+  private restrictTrigger(name: string, effects: TriggerEffects): void {
+    const silenced = !this.writesUnreplicatedTable(effects);
     if (silenced) this.silenced.add(name);
     const trigger = this.triggers.get(name);
-    const parts = trigger === undefined ? undefined : readTriggerSql(trigger.sql);
-    if (parts !== undefined && !this.mute.has(name)) this.silenceSelects(trigger!, parts, silenced);
-    for (const target of learned.changes) this.guard(target);
+    const parts = trigger === undefined ? undefined : parseTriggerSql(trigger.sql);
+    if (parts !== undefined && !this.omittedSelects.has(name)) this.silenceSelects(trigger!, parts, silenced);
+    for (const target of effects.changes) this.createGuards(target);
   }
 
   /**
    * Returns true if a trigger writes to a table that is not replicated. Writes to a view are followed through the
    * view's own triggers.
    */
-  private writesElsewhere(learned: Learned | undefined, seen = new Set<string>()): boolean {
-    return [...learned?.inserts ?? [], ...learned?.changes ?? []].some((target) => {
-      if (this.arrives(target) || seen.has(target)) return false;
+  private writesUnreplicatedTable(effects: TriggerEffects | undefined, seen = new Set<string>()): boolean {
+    return [...effects?.inserts ?? [], ...effects?.changes ?? []].some((target) => {
+      if (this.isReplicated(target) || seen.has(target)) return false;
       if (!this.schema.views.has(target)) return true;
       seen.add(target);
-      const own = [...this.triggers.values()].filter((trigger) => fold(trigger.table) === target);
-      return own.some(({ name }) => this.writesElsewhere(this.learned.get(name), seen));
+      const viewTriggers = [...this.triggers.values()].filter((trigger) => fold(trigger.table) === target);
+      return viewTriggers.some(({ name }) => this.writesUnreplicatedTable(this.effects.get(name), seen));
     });
   }
 
@@ -248,12 +248,12 @@ export class TriggerPolicy {
    */
   private silenceSelects(trigger: Trigger, parts: TriggerParts, silenced: boolean): void {
     const table = this.captured.get(fold(trigger.table));
-    const left = silenced ? isSelect : isRefusal;
-    if (silenced && !selectsInside(parts)) this.mute.set(trigger.name, "all");
-    else if (table !== undefined && parts.steps.some(left)) {
+    const shouldOmit = silenced ? isSelect : isValidationStep;
+    if (silenced && !hasSubquery(parts)) this.omittedSelects.set(trigger.name, "all");
+    else if (table !== undefined && parts.steps.some(shouldOmit)) {
       const count = (head: string, steps: readonly string[]) => this.countSelects(table, head, steps, silenced);
-      const plan = SelectPlan.of(parts, left, count);
-      if (plan !== undefined) this.mute.set(trigger.name, plan);
+      const plan = SelectPlan.build(parts, shouldOmit, count);
+      if (plan !== undefined) this.omittedSelects.set(trigger.name, plan);
     }
   }
 
@@ -270,12 +270,12 @@ export class TriggerPolicy {
     silenced: boolean,
   ): number | undefined {
     // Put each semicolon on a new line, because a step may end in a comment.
-    const body = [...steps, `SELECT ${NESTED}()`].join("\n; ");
-    this.db.exec(`DROP TRIGGER IF EXISTS temp.${COUNTED}`);
+    const body = [...steps, `SELECT ${NESTED_FUNCTION}()`].join("\n; ");
+    this.db.exec(`DROP TRIGGER IF EXISTS temp.${PROBE_TRIGGER}`);
     try {
-      this.db.exec(`CREATE TEMP TRIGGER ${COUNTED} ${head} BEGIN ${body}; END`);
+      this.db.exec(`CREATE TEMP TRIGGER ${PROBE_TRIGGER} ${head} BEGIN ${body}; END`);
       let selects: number | undefined;
-      for (const sql of statementsOf(table)) {
+      for (const sql of buildProbeStatements(table)) {
         const counted = this.counted = { selects: 0, programs: 0, silenced };
         this.db.prepare(sql);
         if (counted.programs > 1) return undefined;
@@ -287,20 +287,20 @@ export class TriggerPolicy {
       return undefined;
     } finally {
       this.counted = undefined;
-      this.db.exec(`DROP TRIGGER IF EXISTS temp.${COUNTED}`);
+      this.db.exec(`DROP TRIGGER IF EXISTS temp.${PROBE_TRIGGER}`);
     }
   }
 
-  private guard(folded: string): void {
+  private createGuards(folded: string): void {
     const table = this.captured.get(folded);
     if (table === undefined || this.guarded.has(folded)) return;
     for (const event of ["UPDATE", "DELETE"]) {
-      const name = id(`${GUARD}${event}_${table.name}`);
+      const name = id(`${GUARD_PREFIX}${event}_${table.name}`);
       // An earlier attempt may have failed after creating only the first guard.
       this.db.exec(`DROP TRIGGER IF EXISTS temp.${name}`);
       this.db.exec(
         `CREATE TEMP TRIGGER ${name} BEFORE ${event} ON main.${id(table.name)} ` +
-          `WHEN ${NESTED}() BEGIN SELECT RAISE(IGNORE); END`,
+          `WHEN ${NESTED_FUNCTION}() BEGIN SELECT RAISE(IGNORE); END`,
       );
     }
     this.guarded.add(folded);
@@ -316,32 +316,32 @@ export class TriggerPolicy {
    * Returns a stubbed function that an index or generated column of the table uses. Writing to the table would store
    * the stub's result.
    */
-  private missingInStored(table: Table): string | undefined {
+  private findMissingInStoredExpressions(table: Table): string | undefined {
     if (this.stubs.size === 0) return undefined;
     const indexes = this.db.prepare(
       "SELECT sql FROM main.sqlite_schema WHERE type = 'index' AND tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL",
     ).all(table.name);
-    const stored = [...generatedExpressions(table.sql)];
-    for (const { terms, where } of indexes.map(([sql]) => readIndexSql(String(sql)))) {
+    const stored = [...parseGeneratedExpressions(table.sql)];
+    for (const { terms, where } of indexes.map(([sql]) => parseIndexSql(String(sql)))) {
       stored.push(...terms, where ?? "");
     }
-    return [...this.stubs].find((name) => stored.some((sql) => calls(sql, name)));
+    return [...this.stubs].find((name) => stored.some((sql) => callsFunction(sql, name)));
   }
 
   /**
    * Returns an application function needed by a trigger that runs when changes are applied to the table. A trigger's
    * writes to captured tables are suppressed, so they do not fire further triggers.
    */
-  private missingInTriggers(table: Table): string | undefined {
+  private findMissingInTriggers(table: Table): string | undefined {
     const active = [...this.compiled].filter((name) => !this.silenced.has(name))
       .flatMap((name) => this.triggers.get(name) ?? []);
     const written = new Set([fold(table.name)]);
     for (const target of written) {
       for (const { name } of active.filter((trigger) => fold(trigger.table) === target)) {
-        const { functions, inserts, changes } = this.learned.get(name)!;
+        const { functions, inserts, changes } = this.effects.get(name)!;
         const missing = [...functions].find((used) => this.stubs.has(used));
         if (missing !== undefined) return missing;
-        for (const next of [...inserts, ...changes]) if (!this.arrives(next)) written.add(next);
+        for (const next of [...inserts, ...changes]) if (!this.isReplicated(next)) written.add(next);
       }
     }
     return undefined;
@@ -349,7 +349,7 @@ export class TriggerPolicy {
 }
 
 /** Returns an INSERT, an UPDATE and a DELETE that together fire all triggers of the table. */
-function statementsOf(table: Table): string[] {
+function buildProbeStatements(table: Table): string[] {
   const columns = table.columns.map(id);
   const name = `main.${id(table.name)}`;
   return [
@@ -362,15 +362,15 @@ function statementsOf(table: Table): string[] {
 /** The stubbed function names of each connection. Stubs remain registered across schema changes. */
 const STUBS = new WeakMap<Database, Set<string>>();
 
-function stubsOf(db: Database): Set<string> {
+function getStubs(db: Database): Set<string> {
   let stubs = STUBS.get(db);
   if (stubs === undefined) STUBS.set(db, stubs = new Set());
   return stubs;
 }
 
 /** Returns true if an SQL expression calls the named function. */
-function calls(sql: string, name: string): boolean {
-  const plain = sql.replace(/'(?:[^']|'')*'/g, "''");
+function callsFunction(sql: string, name: string): boolean {
+  const withoutStrings = sql.replace(/'(?:[^']|'')*'/g, "''");
   const escaped = name.replace(/[^\w]/g, "\\$&");
-  return new RegExp(`(^|[^\\w$])["\x60[]?${escaped}["\x60\\]]?\\s*\\(`, "i").test(plain);
+  return new RegExp(`(^|[^\\w$])["\x60[]?${escaped}["\x60\\]]?\\s*\\(`, "i").test(withoutStrings);
 }

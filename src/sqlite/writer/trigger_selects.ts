@@ -2,7 +2,7 @@
  * Determines which of the SELECTs that SQLite compiles for a trigger are top-level statements. Only those can be
  * omitted safely. Omitting a subquery leaves its expression without an operand, which has caused an infinite loop.
  */
-import { scan, skipQuoted } from "../catalog/sql_scanner.ts";
+import { findTopLevel, skipQuoted } from "../catalog/sql_scanner.ts";
 
 const LEADING_COMMENTS = /^(?:\s|--[^\n]*(?:\n|$)|\/\*[\s\S]*?\*\/)+/;
 const BODY = /^BEGIN(?:\s|--[^\n]*\n|\/\*[\s\S]*?\*\/)+(?:SELECT|INSERT|REPLACE|UPDATE|DELETE|WITH|VALUES)(?!\w)/i;
@@ -17,17 +17,17 @@ export interface TriggerParts {
  * Splits a valid CREATE TRIGGER statement from `sqlite_schema` into its head and body statements. Returns undefined if
  * its structure is not recognized.
  */
-export function readTriggerSql(sql: string): TriggerParts | undefined {
+export function parseTriggerSql(sql: string): TriggerParts | undefined {
   const create = /^CREATE TRIGGER\s+/i.exec(sql);
   if (create === null) return undefined;
   const name = create[0].length;
   const quoted = skipQuoted(sql, name);
   const head = quoted > name ? quoted : name + (/^[^\s"'`[(]+/.exec(sql.slice(name))?.[0].length ?? 0);
-  const begin = bodyOf(sql, head);
+  const begin = findBodyStart(sql, head);
   if (begin === undefined) return undefined;
   const steps: string[] = [];
   for (let from = begin + "BEGIN".length;;) {
-    const end = `${sql};`.slice(from).trim() === "" ? -1 : scan(`${sql};`, from, (char) => char === ";");
+    const end = `${sql};`.slice(from).trim() === "" ? -1 : findTopLevel(`${sql};`, from, (char) => char === ";");
     const step = end < 0 ? "" : sql.slice(from, end).replace(LEADING_COMMENTS, "").trim();
     if (/^(END)?$/i.test(step)) return steps.length === 0 ? undefined : { head: sql.slice(head, begin), steps };
     steps.push(step);
@@ -39,7 +39,7 @@ export function readTriggerSql(sql: string): TriggerParts | undefined {
  * Returns the offset of the BEGIN keyword outside quotes, comments and parentheses. It must be followed by a statement,
  * because a column can also be named "begin".
  */
-function bodyOf(sql: string, from: number): number | undefined {
+function findBodyStart(sql: string, from: number): number | undefined {
   let depth = 0;
   for (let i = from; i < sql.length;) {
     const skipped = skipQuoted(sql, i);
@@ -54,7 +54,7 @@ function bodyOf(sql: string, from: number): number | undefined {
 /**
  * Returns true if the trigger has a subquery in its WHEN clause or in a statement other than SELECT, INSERT or REPLACE.
  */
-export function selectsInside({ head, steps }: TriggerParts): boolean {
+export function hasSubquery({ head, steps }: TriggerParts): boolean {
   if (/\bSELECT\b/i.test(head)) return true;
   return steps.some((step) => !/^(SELECT|INSERT|REPLACE)\b/i.test(step) && /\bSELECT\b/i.test(step));
 }
@@ -67,7 +67,7 @@ export function isSelect(step: string): boolean {
  * Returns true for a statement that only rejects a change. RAISE(IGNORE) does not count, because it ends the trigger
  * without rejecting the row.
  */
-export function isRefusal(step: string): boolean {
+export function isValidationStep(step: string): boolean {
   return isSelect(step) && /\bRAISE\s*\(\s*(ABORT|FAIL|ROLLBACK)\b/i.test(step) &&
     !/\bRAISE\s*\(\s*IGNORE\b/i.test(step);
 }
@@ -89,31 +89,31 @@ export class SelectPlan {
    * omitted as in the real trigger, or undefined if that cannot be determined.
    * @returns undefined if the compilation order cannot be determined.
    */
-  static of(
+  static build(
     parts: TriggerParts,
-    left: (step: string) => boolean,
+    shouldOmit: (step: string) => boolean,
     count: (head: string, steps: readonly string[]) => number | undefined,
   ): SelectPlan | undefined {
     const steps = new Map<number, number>();
     let before = count(parts.head, []);
-    for (const place of parts.steps.keys()) {
-      const after = count(parts.head, parts.steps.slice(0, place + 1));
+    for (const index of parts.steps.keys()) {
+      const after = count(parts.head, parts.steps.slice(0, index + 1));
       if (before === undefined || after === undefined) return undefined;
-      if (left(parts.steps[place]!) && after > before) steps.set(before, after - before);
+      if (shouldOmit(parts.steps[index]!) && after > before) steps.set(before, after - before);
       before = after;
     }
     return new SelectPlan(steps, before!);
   }
 
   /** Resets the position when SQLite starts to compile a statement. */
-  begin(): void {
+  reset(): void {
     this.next = 0;
   }
 
   /** Advances to the next compiled SELECT and returns true if it must be omitted. Call this once for each SELECT. */
-  isStep(): boolean {
-    const whole = this.steps.get(this.next);
-    this.next = (this.next + (whole ?? 1)) % this.total;
-    return whole !== undefined;
+  shouldOmitNext(): boolean {
+    const omittedCount = this.steps.get(this.next);
+    this.next = (this.next + (omittedCount ?? 1)) % this.total;
+    return omittedCount !== undefined;
   }
 }

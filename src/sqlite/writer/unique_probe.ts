@@ -3,8 +3,8 @@ import type { SqlValue } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { canonicalKey } from "../../wire/row_key.ts";
 import { sqliteProblem } from "../driver/connection.ts";
-import { scan } from "../catalog/sql_scanner.ts";
-import { COLUMNS } from "../catalog/internal_tables.ts";
+import { findTopLevel } from "../catalog/sql_scanner.ts";
+import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
@@ -18,13 +18,13 @@ const isConstant = (sql: string) => sql !== "NULL" && !/\(|^CURRENT_/i.test(sql)
  * that the migration gave to existing rows, or else the constant DEFAULT or the type's zero value. Non-constant
  * defaults are left to SQLite.
  */
-export function fillings(table: Table, given: (column: number) => boolean): { columns: number[]; sql: string[] } {
-  const other = table.defaults.map((sql, i) => isConstant(sql) ? sql : table.zeros[i]);
-  const columns = table.columns.map((_, column) => column).filter((i) => other[i] != null && !given(i));
+export function buildFillValues(table: Table, isProvided: (column: number) => boolean): { columns: number[]; sql: string[] } {
+  const fallbacks = table.defaults.map((sql, i) => isConstant(sql) ? sql : table.zeroValues[i]);
+  const columns = table.columns.map((_, column) => column).filter((i) => fallbacks[i] != null && !isProvided(i));
   const sql = columns.map((column) => {
     const where = [fold(table.name), fold(table.columns[column]!)].map((name) => `'${name.replaceAll("'", "''")}'`);
-    const fill = `SELECT fill FROM main.${COLUMNS} WHERE table_name = ${where[0]} AND name = ${where[1]}`;
-    return `coalesce((${fill}), ${other[column]})`;
+    const fill = `SELECT fill FROM main.${COLUMNS_TABLE} WHERE table_name = ${where[0]} AND name = ${where[1]}`;
+    return `coalesce((${fill}), ${fallbacks[column]})`;
   });
   return { columns, sql };
 }
@@ -33,13 +33,13 @@ export function fillings(table: Table, given: (column: number) => boolean): { co
  * Inserts a candidate row into a TEMP copy of the table's definition, so that SQLite evaluates expression indexes,
  * generated columns and partial indexes for it.
  */
-export class Twin {
+export class UniqueProbe {
   private readonly name: string;
   /**
    * For each UNIQUE constraint, a query for the rows that conflict with the probe row, and one for the probe row's
    * values.
    */
-  private readonly queries: Statement[];
+  private readonly conflictQueries: Statement[];
   private readonly values: Statement[];
 
   constructor(
@@ -49,11 +49,11 @@ export class Twin {
     private readonly encoding: TextEncoding,
   ) {
     this.name = `temp.${id(`marmot_twin_${table.name}`)}`;
-    const rest = table.sql.slice(scan(table.sql, 0, (char) => char === "("));
+    const definition = table.sql.slice(findTopLevel(table.sql, 0, (char) => char === "("));
     db.exec(`DROP TABLE IF EXISTS ${this.name}`);
-    policy.withStubs(() => db.exec(`CREATE TABLE ${this.name}${rest}`));
+    policy.withStubs(() => db.exec(`CREATE TABLE ${this.name}${definition}`));
     const key = exactColumns(table.key.map(id));
-    this.queries = table.uniques.map(({ terms, where }) => {
+    this.conflictQueries = table.uniques.map(({ terms, where }) => {
       const equal = terms.map(({ sql, collation }) =>
         `${sql} COLLATE ${id(collation)} = (SELECT ${sql} FROM ${this.name})`
       );
@@ -70,11 +70,11 @@ export class Twin {
    * Returns the rows that share a UNIQUE value with `row`, and the constraints involved. The result may include the
    * stored version of `row` itself.
    */
-  conflicts(row: readonly (SqlValue | undefined)[]): Iterable<{ key: SqlValue[]; constraints: number[] }> {
-    this.take(row);
+  findConflicts(row: readonly (SqlValue | undefined)[]): Iterable<{ key: SqlValue[]; constraints: number[] }> {
+    this.loadRow(row);
     const found = new Map<string, { key: SqlValue[]; constraints: number[] }>();
-    this.queries.forEach((query, constraint) => {
-      for (const values of unlessRefused(() => query.all()) ?? []) {
+    this.conflictQueries.forEach((query, constraint) => {
+      for (const values of ignoreRowErrors(() => query.all()) ?? []) {
         const key = readExact(values, 0, this.table.key.length, this.encoding);
         const name = canonicalKey(key, this.table.collations);
         const known = found.get(name);
@@ -87,26 +87,26 @@ export class Twin {
 
   /** Returns the row's values for each UNIQUE constraint, or undefined for a constraint that does not cover the row. */
   uniqueValues(row: readonly (SqlValue | undefined)[]): (readonly SqlValue[] | undefined)[] {
-    this.take(row);
-    return this.table.uniques.map(({ terms }, place) => {
-      const found = unlessRefused(() => this.values[place]!.get());
+    this.loadRow(row);
+    return this.table.uniques.map(({ terms }, index) => {
+      const found = ignoreRowErrors(() => this.values[index]!.get());
       return found === undefined ? undefined : readExact(found, 0, terms.length, this.encoding);
     });
   }
 
   /** Replaces the probe row. Columns that are undefined in `row` get their fill value or default. */
-  private take(row: readonly (SqlValue | undefined)[]): void {
+  private loadRow(row: readonly (SqlValue | undefined)[]): void {
     this.db.exec(`DELETE FROM ${this.name}`);
-    const filled = fillings(this.table, (column) => row[column] !== undefined);
-    const given = this.table.columns.map((_, column) => column).filter((column) => row[column] !== undefined);
-    const names = [...given, ...filled.columns].map((column) => id(this.table.columns[column]!));
+    const filled = buildFillValues(this.table, (column) => row[column] !== undefined);
+    const provided = this.table.columns.map((_, column) => column).filter((column) => row[column] !== undefined);
+    const names = [...provided, ...filled.columns].map((column) => id(this.table.columns[column]!));
     const values = row.filter((value) => value !== undefined);
-    const marks = values.map((value) => placeholder(value, this.encoding));
-    const into = `INSERT OR ABORT INTO ${this.name}(${names.join(", ")}) VALUES (${
-      [...marks, ...filled.sql].join(", ")
+    const placeholders = values.map((value) => placeholder(value, this.encoding));
+    const insertSql = `INSERT OR ABORT INTO ${this.name}(${names.join(", ")}) VALUES (${
+      [...placeholders, ...filled.sql].join(", ")
     })`;
-    const insert = this.db.prepare(into);
-    unlessRefused(() => insert.run(...values.map((value) => toDriver(value, this.encoding))));
+    const insert = this.db.prepare(insertSql);
+    ignoreRowErrors(() => insert.run(...values.map((value) => toDriver(value, this.encoding))));
   }
 }
 
@@ -115,7 +115,7 @@ export class Twin {
  * constraint or make an index expression fail. It then has no UNIQUE values. The error surfaces when the row is
  * written, and is irrelevant if a later change has corrected the row.
  */
-function unlessRefused<T>(compute: () => T): T | undefined {
+function ignoreRowErrors<T>(compute: () => T): T | undefined {
   try {
     return compute();
   } catch (error) {

@@ -1,10 +1,10 @@
 /** The broker of a simulated cluster: its streams, what was agreed, and who holds a lease. It knows nothing of networks. */
 import { createHash } from "node:crypto";
-import type { Agreement } from "../../../src/core/broker_interface.ts";
+import type { TablePlacement } from "../../../src/core/broker_interface.ts";
 import type { MessageIdentity, StreamMessage, StreamState } from "../../../src/core/change_stream_interface.ts";
 import { StreamGapError } from "../../../src/core/errors.ts";
 import { SCHEMA_MODE_KEY } from "../../../src/schema/cluster_schema.ts";
-import { Facts } from "../memory_registry.ts";
+import { MemoryKeyValueStore } from "../memory_registry.ts";
 
 /** A message, and what was in front of it when it was stored: a stream that lost its tail has another history. */
 export interface Stored extends StreamMessage {
@@ -103,7 +103,7 @@ export function digestOf(data: Uint8Array): string {
 
 export class ClusterBroker {
   readonly streams: readonly ClusterStream[];
-  readonly placements = new Map<string, Agreement>();
+  readonly placements = new Map<string, TablePlacement>();
   /**
    * The place that holds each node's id, for good: a copy of a file that is started while its original is away for longer
    * than a lease lasts has become that node, which is not tried here.
@@ -111,15 +111,15 @@ export class ClusterBroker {
   readonly leases = new Map<string, string>();
   up = true;
   /** where the schema travels */
-  readonly facts: Facts | undefined;
+  readonly facts: MemoryKeyValueStore | undefined;
 
   constructor(shards: number, travels: boolean) {
-    this.facts = travels ? new Facts() : undefined;
-    this.facts?.texts.set(SCHEMA_MODE_KEY.name, "replicated");
+    this.facts = travels ? new MemoryKeyValueStore() : undefined;
+    this.facts?.values.set(SCHEMA_MODE_KEY.name, "replicated");
     this.streams = Array.from({ length: shards }, (_, shard) => new ClusterStream(`changes-${shard + 1}`, shard));
   }
 
-  agreePlacement(table: string, proposal: Agreement): Agreement {
+  agreePlacement(table: string, proposal: TablePlacement): TablePlacement {
     const known = this.placements.get(table);
     if (known === undefined) this.placements.set(table, proposal);
     return known ?? proposal;

@@ -1,6 +1,6 @@
 /** Values as SQL text that gives them back to the bit: the same from SQLite itself and from a decoded message. */
 import { SqlText, type SqlValue } from "../../../src/wire/change.ts";
-import { hex } from "../../../src/wire/bytes.ts";
+import { bytesToHex } from "../../../src/wire/bytes.ts";
 
 /** SQL that gives the literal of an expression. */
 export function literalOf(expression: string): string {
@@ -10,8 +10,8 @@ export function literalOf(expression: string): string {
 
 export function literal(value: SqlValue): string {
   if (value === null) return "NULL";
-  if (value instanceof SqlText) return `(+CAST(X'${hex(value.bytes).toUpperCase()}' AS TEXT))`;
-  if (value instanceof Uint8Array) return `X'${hex(value).toUpperCase()}'`;
+  if (value instanceof SqlText) return `(+CAST(X'${bytesToHex(value.bytes).toUpperCase()}' AS TEXT))`;
+  if (value instanceof Uint8Array) return `X'${bytesToHex(value).toUpperCase()}'`;
   return typeof value === "bigint" ? String(value) : realLiteral(value);
 }
 

@@ -4,7 +4,7 @@
  * migrations and defaults give it a value on each node.
  */
 import { DatabaseSync } from "node:sqlite";
-import { tableOfLog } from "../../../src/sqlite/changelog/triggers.ts";
+import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
 import type { Stored } from "./cluster_broker.ts";
 import type { Entries, Entry, Unseen } from "./entries.ts";
 import type { NodeFile } from "./file.ts";
@@ -147,7 +147,7 @@ export class ChangingLaw {
   }
 
   private lay({ table, op, columns, values }: Entry, tables: Map<string, Rows>): void {
-    const name = tableOfLog(table);
+    const name = parseLogName(table);
     if (name === undefined) return;
     const first = this.names.table(name);
     let rows = tables.get(first);

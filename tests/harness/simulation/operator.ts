@@ -1,6 +1,6 @@
 /** What docs/guides/migrations.md asks of those who migrate a database under Marmot. */
 import type { Database } from "../../../src/core/database_interface.ts";
-import { SCHEMA_KEY, unpack } from "../../../src/schema/cluster_schema.ts";
+import { SCHEMA_KEY, decodeSchema } from "../../../src/schema/cluster_schema.ts";
 import { fold } from "../../../src/sqlite/driver/quote.ts";
 import { readSchema, type Schema } from "../../../src/sqlite/catalog/introspect.ts";
 import type { NodeFile } from "./file.ts";
@@ -24,7 +24,7 @@ export function mayMigrate(file: NodeFile, sql: string, migrations: Migrations, 
  * the cluster has agreed on. What is renamed or dropped before a node has agreed to anything would come back.
  */
 export function isNext({ world, file, changes }: SimulatedNode): boolean {
-  const { version } = unpack(world.broker.facts?.texts.get(SCHEMA_KEY.name));
+  const { version } = decodeSchema(world.broker.facts?.values.get(SCHEMA_KEY.name));
   const isReady = world.nodes.every((other) => other.changes <= changes && takenBy(other.file) > 0);
   return isReady && takenBy(file) === version;
 }
@@ -32,7 +32,7 @@ export function isNext({ world, file, changes }: SimulatedNode): boolean {
 /** Which agreement it has taken up; 0 for none. */
 export function takenBy(file: NodeFile): number {
   const taken = file.rows("SELECT value FROM __marmot__node WHERE name = 'schema_agreed'")[0]?.[0];
-  return taken === undefined ? 0 : unpack(String(taken)).version;
+  return taken === undefined ? 0 : decodeSchema(String(taken)).version;
 }
 
 const COLUMNS =

@@ -6,10 +6,10 @@
 import { Buffer } from "node:buffer";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import { CONFLICT_SHAPE } from "../../../src/sqlite/metadata/conflicts.ts";
-import { tableOfLog } from "../../../src/sqlite/changelog/triggers.ts";
-import { isQuestion, isRange, unpack } from "../../../src/wire/gap_repair_codec.ts";
+import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
+import { isRepairRequest, isRepairRange, decodePayload } from "../../../src/wire/gap_repair_codec.ts";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
-import { PIECES_SHAPE } from "../../../src/wire/verify_codec.ts";
+import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
 import type { Stored } from "./cluster_broker.ts";
 import type { Entries, Entry } from "./entries.ts";
 import { literal } from "./literals.ts";
@@ -39,7 +39,7 @@ interface Piece {
 }
 
 /** What travels like a row, and is none */
-const NOT_OF_TABLES = [CONFLICT_SHAPE.table, PIECES_SHAPE.table];
+const NOT_OF_TABLES = [CONFLICT_SHAPE.table, VERIFY_SHAPE.table];
 
 /** What the stamps of rows begin with that no trigger saw */
 export const RANGE = "range ";
@@ -102,7 +102,7 @@ export class StreamLaw {
     const accepted = { origin, seen: new Map(before.seen).set(origin, { nonce, epoch, number }), parts };
     const payload = () => joined(pieces.map((piece) => piece.frame));
     if (last && kind === "question") {
-      const { head } = unpack(payload(), isQuestion);
+      const { head } = decodePayload(payload(), isRepairRequest);
       return { ...accepted, entries: [], question: { id: head.id, table: this.firstName(head.shape.table) } };
     }
     if (last && kind === "range") return { ...accepted, entries: this.rangeOf(stored, origin, payload()) };
@@ -113,7 +113,7 @@ export class StreamLaw {
 
   /** The rows of a range whose last word behind its question is not another node's. */
   private rangeOf({ before, sequence }: Stored, origin: string, payload: Uint8Array): Entry[] {
-    const { head, body } = unpack(payload, isRange);
+    const { head, body } = decodePayload(payload, isRepairRange);
     const rows = decodeFrame(body).flatMap(({ table, columns, key, changes }) =>
       changes.map(({ op, values }, place): Entry => {
         const names = op === 3 ? key.map((column) => columns[column]!) : columns;
@@ -133,7 +133,7 @@ export class StreamLaw {
   }
 
   private rowOf({ table, columns, values }: Entry): string {
-    const name = tableOfLog(table) ?? table;
+    const name = parseLogName(table) ?? table;
     return `${this.firstName(name)} ${values[columns.indexOf("id")]}`;
   }
 

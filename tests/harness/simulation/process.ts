@@ -3,7 +3,7 @@ import type { Broker } from "../../../src/core/broker_interface.ts";
 import type { Database } from "../../../src/core/database_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../../src/core/errors.ts";
 import { type NodeOptions, RunningNode } from "../../../src/node/node.ts";
-import { lockPlace, type NodePlace, type PlaceLock } from "../../../src/state/data_directory.ts";
+import { tryLockNode, type NodePlace, type NodeLock } from "../../../src/state/data_directory.ts";
 import type { Log, LogFields, Runtime, Watcher } from "../../../src/core/runtime_interface.ts";
 import { Random } from "../random.ts";
 import { cloneOther } from "./cloning.ts";
@@ -44,16 +44,16 @@ export interface ProcessOptions {
 class Running extends RunningNode {
   protected override readonly frameBytes: number | undefined;
 
-  constructor(given: NodeOptions, place: NodePlace, lock: PlaceLock, private readonly process: SimulatedProcess) {
+  constructor(given: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
     super(given, place, lock);
     this.frameBytes = process.options.frameBytes;
   }
 
-  protected override mayHeal(): boolean {
+  protected override canResync(): boolean {
     return this.process.options.node.world.heals;
   }
 
-  protected override copyOther(_broker: Broker, to: string): Promise<void> {
+  protected override fetchPeerCopy(_broker: Broker, to: string): Promise<void> {
     return cloneOther(this.process.options.node, to);
   }
 
@@ -78,7 +78,7 @@ export class SimulatedProcess {
   private statements = 0;
   private jumped = 0;
   private readonly connections: Database[] = [];
-  private lock: PlaceLock | undefined;
+  private lock: NodeLock | undefined;
   /** of how late its timers are */
   private readonly salt: number;
   private readonly watchers = new Set<SimulatedWatcher>();
@@ -96,7 +96,7 @@ export class SimulatedProcess {
     const place = { dbPath: node.path, folder: `${node.path}-marmot`, created: false };
     const maxLockMs = options.frameBytes === CUTS_WITH_BYTES ? 0 : undefined;
     const given = { dbPath: node.path, shards: node.world.shards, maxLockMs, runtime, connect: () => this.connect() };
-    this.lock = lockPlace(place)!;
+    this.lock = tryLockNode(place)!;
     this.running = new Running(given, place, { release: () => this.unlock() }, this);
     void this.live();
   }
@@ -131,7 +131,7 @@ export class SimulatedProcess {
     for (const db of this.connections) close(db);
     const replication = this.running["active"]?.replication;
     for (const log of replication?.engine.sentLogs ?? []) log.close();
-    replication?.["kept"]["close"]();
+    replication?.["metadataBackup"]["close"]();
     this.unlock();
   }
 

@@ -1,5 +1,5 @@
 /** A running cluster is brought back to what it was, while all else happens; in the end nothing of before comes over that. */
-import { BringingBack } from "../../../src/backup/restore/cluster_restore.ts";
+import { ClusterRestore } from "../../../src/backup/restore/cluster_restore.ts";
 import type { ChangeStream } from "../../../src/core/change_stream_interface.ts";
 import { MarmotError } from "../../../src/core/errors.ts";
 import { openDatabase, sqliteProblem } from "../../../src/sqlite/driver/connection.ts";
@@ -43,7 +43,7 @@ async function bringBack(world: World, node: SimulatedNode, path: string): Promi
   const only = world.setting.tables.filter((table) => table !== LEDGER).map(({ name }) => name);
   try {
     const { signal } = new AbortController();
-    await new BringingBack({ id: `${world.next()}`, db, past, streams, only, clock, signal }).run();
+    await new ClusterRestore({ id: `${world.next()}`, db, past, streams, only, clock, signal }).run();
   } catch (error) {
     if (error instanceof WaitsError || error instanceof MarmotError || sqliteProblem(error) !== "other") return false;
     throw error;

@@ -1,6 +1,6 @@
 /** Nodes compare their tables while all else happens, and find no difference; in the end they find one that is there, and mend it. */
 import { DatabaseSync } from "node:sqlite";
-import type { Verified } from "../../../src/replication/repair/verification.ts";
+import type { VerificationResult } from "../../../src/replication/repair/verification.ts";
 import { Killed } from "./connection.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
@@ -17,14 +17,14 @@ const [OK, IGNORE] = [0, 2];
 const busy = new WeakSet<object>();
 
 /** Undefined while the node has no broker, or compares already. */
-function comparing(world: World, node: SimulatedNode, from?: string): Promise<Verified> | undefined {
+function comparing(world: World, node: SimulatedNode, from?: string): Promise<VerificationResult> | undefined {
   const running = world.nodes.flatMap(({ alive }) => alive?.started ? [alive.running] : []);
   const engine = node.alive?.running["active"]?.replication.engine;
   if (!node.alive?.started || engine === undefined || engine.publishers.length === 0) return undefined;
   if (busy.has(engine)) return undefined;
   busy.add(engine);
   const members = running.map(({ id }) => id);
-  const run = engine.verification({ members, from, rest: 0 }).run(new AbortController().signal);
+  const run = engine.createVerification({ members, from, rest: 0 }).run(new AbortController().signal);
   return run.finally(() => busy.delete(engine));
 }
 
@@ -67,14 +67,14 @@ export async function mendDifference(world: World): Promise<boolean> {
   db.exec(`DELETE FROM "${table.name}" WHERE (${key}) IS (SELECT ${key} FROM "${table.name}" LIMIT 1)`);
   db.close();
   const limit = world.time.now + MEND_MS;
-  let found: Verified | undefined;
+  let found: VerificationResult | undefined;
   const until = async (isSo: () => boolean, otherwise: string) => {
     while (!isSo()) {
       if (world.time.now > limit) throw new Violation(otherwise);
       await world.run(world.time.now + STEP_MS);
     }
   };
-  let run: Promise<Verified> | undefined;
+  let run: Promise<VerificationResult> | undefined;
   const begins = () => (run = comparing(world, finder, writer.alive!.running.id)) !== undefined;
   await until(begins, "a node does not come to the end of an earlier comparison");
   run!.then((verified) => found = verified, (error) => world.violated(error));

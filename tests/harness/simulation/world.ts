@@ -3,7 +3,7 @@ import { createHash } from "node:crypto";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
-import { hex } from "../../../src/wire/bytes.ts";
+import { bytesToHex } from "../../../src/wire/bytes.ts";
 import type { Random } from "../random.ts";
 import { FirstNames } from "./migration_oracle.ts";
 import { check } from "./checks.ts";
@@ -23,7 +23,7 @@ function contentOf(data: Uint8Array): string {
   if (header.kind !== "changes") return JSON.stringify(header);
   const compressed = header.part === 1 && !header.continues && frame[0] === ZSTD;
   const text = (_: string, value: unknown) => typeof value === "bigint" ? `${value}` : value;
-  return `${JSON.stringify(header)} ${compressed ? JSON.stringify(decodeFrame(frame), text) : hex(frame)}`;
+  return `${JSON.stringify(header)} ${compressed ? JSON.stringify(decodeFrame(frame), text) : bytesToHex(frame)}`;
 }
 
 /** A message as a trace shows it; of a batch of several parts, the first. */

@@ -1,17 +1,17 @@
 /** Injects faults into the embedded brokers that the first three nodes run in an automatically formed cluster. */
 import { readFile } from "node:fs/promises";
 import process from "node:process";
-import { BROKERS, type HurtBrokers } from "./brokers.ts";
+import { BROKER_COUNT, type BrokerControl } from "./brokers.ts";
 import type { TortureNode } from "./node.ts";
 
-export class OwnBrokers implements HurtBrokers {
+export class EmbeddedBrokers implements BrokerControl {
   readonly routes = [];
   readonly #frozen = new Map<number, number>();
 
   constructor(private readonly nodes: readonly TortureNode[]) {}
 
-  async kill(place: number): Promise<void> {
-    signal(await this.#pidOf(place), "SIGKILL");
+  async kill(index: number): Promise<void> {
+    signal(await this.#readPid(index), "SIGKILL");
   }
 
   /** Does nothing, because Marmot restarts its own broker. */
@@ -19,19 +19,19 @@ export class OwnBrokers implements HurtBrokers {
     return Promise.resolve();
   }
 
-  async freeze(place: number): Promise<void> {
-    const pid = await this.#pidOf(place);
+  async freeze(index: number): Promise<void> {
+    const pid = await this.#readPid(index);
     signal(pid, "SIGSTOP");
-    if (pid !== undefined) this.#frozen.set(place, pid);
+    if (pid !== undefined) this.#frozen.set(index, pid);
   }
 
-  thaw(place: number): void {
-    signal(this.#frozen.get(place), "SIGCONT");
-    this.#frozen.delete(place);
+  thaw(index: number): void {
+    signal(this.#frozen.get(index), "SIGCONT");
+    this.#frozen.delete(index);
   }
 
   logs(): Promise<string[]> {
-    const files = this.nodes.slice(0, BROKERS).map(({ brokerFolder }) => `${brokerFolder}/nats-server.log`);
+    const files = this.nodes.slice(0, BROKER_COUNT).map(({ brokerFolder }) => `${brokerFolder}/nats-server.log`);
     return Promise.all(files.map((file) => readFile(file, "utf8").catch((error) => String(error))));
   }
 
@@ -39,8 +39,8 @@ export class OwnBrokers implements HurtBrokers {
   async [Symbol.asyncDispose](): Promise<void> {}
 
   /** Returns the broker's process ID, or undefined if it has no PID file. */
-  async #pidOf(place: number): Promise<number | undefined> {
-    const text = await readFile(`${this.nodes[place]!.brokerFolder}/nats-server.pid`, "utf8").catch(() => "");
+  async #readPid(index: number): Promise<number | undefined> {
+    const text = await readFile(`${this.nodes[index]!.brokerFolder}/nats-server.pid`, "utf8").catch(() => "");
     return Number(text) || undefined;
   }
 }

@@ -4,8 +4,8 @@
 import type { Journal } from "./journal.ts";
 
 /** Rows of this table may be missing because a UNIQUE conflict displaced them. */
-const DISPLACED = /^seat\//;
-const SHOWN = 10;
+const DISPLACEABLE_KEY = /^seat\//;
+const MAX_PROBLEMS = 10;
 
 export interface Verdict {
   readonly keys: number;
@@ -22,22 +22,22 @@ export interface Verdict {
  * @param state the value of each key after the cluster has converged
  * @param initial the value of each key before the workload started
  */
-export function judge(
+export function checkFinalState(
   state: Readonly<Record<string, string>>,
   initial: Readonly<Record<string, string>>,
   journals: ReadonlyMap<string, Journal>,
 ): Verdict {
   const keys = new Set([...Object.keys(state), ...Object.keys(initial)]);
-  for (const { last } of journals.values()) for (const key of last.keys()) keys.add(key);
+  for (const { lastWrites } of journals.values()) for (const key of lastWrites.keys()) keys.add(key);
   let [lost, stale] = [0, 0];
   const problems: string[] = [];
   for (const key of keys) {
     const found = state[key] ?? null;
     const allowed = allowedValues(key, initial[key] ?? null, journals);
-    if (allowed.includes(found) || (found === null && DISPLACED.test(key))) continue;
+    if (allowed.includes(found) || (found === null && DISPLACEABLE_KEY.test(key))) continue;
     if (found === null) lost++;
     else stale++;
-    if (problems.length < SHOWN) problems.push(`${key}: ${found} instead of ${[...new Set(allowed)].join(" or ")}`);
+    if (problems.length < MAX_PROBLEMS) problems.push(`${key}: ${found} instead of ${[...new Set(allowed)].join(" or ")}`);
   }
   return { keys: keys.size, lost, stale, problems };
 }
@@ -50,7 +50,7 @@ function allowedValues(
   initial: string | null,
   journals: ReadonlyMap<string, Journal>,
 ): (string | null)[] {
-  const writes = [...journals.values()].flatMap(({ last }) => last.get(key) ?? []);
+  const writes = [...journals.values()].flatMap(({ lastWrites }) => lastWrites.get(key) ?? []);
   const values = writes.flatMap((write) => write.values);
-  return writes.some(({ sure }) => sure) ? values : [initial, ...values];
+  return writes.some(({ guaranteed }) => guaranteed) ? values : [initial, ...values];
 }

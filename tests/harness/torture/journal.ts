@@ -8,20 +8,20 @@ import { readFile } from "node:fs/promises";
 export interface LastWrites {
   readonly values: readonly (string | null)[];
   /** True if one of these writes must have reached all nodes, which rules out the initial value. */
-  readonly sure: boolean;
+  readonly guaranteed: boolean;
 }
 
 /** A position in a node's journals: a generation and a byte offset in its file. */
-export interface Mark {
-  readonly life: number;
+export interface JournalPosition {
+  readonly generation: number;
   readonly bytes: number;
 }
 
 /** The transactions between a copy of the database and the restore of that copy. The restore may have lost them. */
-export interface Lapse {
-  readonly copied: Mark;
+export interface LossWindow {
+  readonly copied: JournalPosition;
   /** The first generation that ran on the restored copy. */
-  readonly life: number;
+  readonly generation: number;
 }
 
 export interface JournalCounts {
@@ -40,7 +40,7 @@ export interface JournalCounts {
  * A line written by application.py. `begin` starts a transaction, `do` lists its writes just before COMMIT, `ok`
  * confirms the commit, and `no` reports a failure, with `sure` set if the transaction was certainly rolled back.
  */
-type Line =
+type JournalEntry =
   | { readonly begin: string }
   | { readonly tx: string; readonly do: Readonly<Record<string, string | null>> }
   | { readonly ok: string }
@@ -56,57 +56,57 @@ interface Transaction {
 /** The combined journals of one node. */
 export class Journal {
   readonly counts: JournalCounts = { commits: 0, rows: 0, rolledBack: 0, interrupted: 0, unanswered: 0, lapsed: 0 };
-  readonly last = new Map<string, LastWrites>();
+  readonly lastWrites = new Map<string, LastWrites>();
 
   /** Reads the journal files, which must be in generation order starting with generation 1. */
-  static async read(files: readonly string[], lapses: readonly Lapse[]): Promise<Journal> {
+  static async read(files: readonly string[], lossWindows: readonly LossWindow[]): Promise<Journal> {
     const journal = new Journal();
-    for (const [place, file] of files.entries()) {
-      journal.#life(place + 1, await readFile(file, "utf8").catch(() => ""), lapses);
+    for (const [index, file] of files.entries()) {
+      journal.#addGeneration(index + 1, await readFile(file, "utf8").catch(() => ""), lossWindows);
     }
     return journal;
   }
 
-  #life(life: number, text: string, lapses: readonly Lapse[]): void {
-    for (const { writes, state, bytes } of this.#transactions(text)) {
+  #addGeneration(generation: number, text: string, lossWindows: readonly LossWindow[]): void {
+    for (const { writes, state, bytes } of this.#parseTransactions(text)) {
       if (state === "rolled back") continue;
-      const lapsed = lapses.some(({ copied, life: until }) =>
-        life < until && (life > copied.life || (life === copied.life && bytes > copied.bytes))
+      const lapsed = lossWindows.some(({ copied, generation: restoredGeneration }) =>
+        generation < restoredGeneration && (generation > copied.generation || (generation === copied.generation && bytes > copied.bytes))
       );
       if (state === "unanswered") this.counts.unanswered++;
       else this.counts.commits++;
       if (lapsed) this.counts.lapsed++;
       this.counts.rows += Object.keys(writes).length;
-      for (const [key, value] of Object.entries(writes)) this.#write(key, value, state === "committed" && !lapsed);
+      for (const [key, value] of Object.entries(writes)) this.#recordWrite(key, value, state === "committed" && !lapsed);
     }
   }
 
-  #write(key: string, value: string | null, sure: boolean): void {
-    if (sure) this.last.set(key, { values: [value], sure });
+  #recordWrite(key: string, value: string | null, guaranteed: boolean): void {
+    if (guaranteed) this.lastWrites.set(key, { values: [value], guaranteed });
     else {
-      const before = this.last.get(key) ?? { values: [], sure: false };
-      this.last.set(key, { values: [...before.values, value], sure: before.sure });
+      const before = this.lastWrites.get(key) ?? { values: [], guaranteed: false };
+      this.lastWrites.set(key, { values: [...before.values, value], guaranteed: before.guaranteed });
     }
   }
 
-  #transactions(text: string): Transaction[] {
+  #parseTransactions(text: string): Transaction[] {
     const all = new Map<string, Transaction>();
     let bytes = 0;
     let open: string | undefined;
     // Ignore an unterminated last line. The writer was killed while writing it, so the commit is unconfirmed.
     for (const line of text.split("\n").slice(0, -1)) {
       bytes += line.length + 1;
-      const told: Line = JSON.parse(line);
-      if ("begin" in told) open = told.begin;
-      else if ("tx" in told) all.set(told.tx, { writes: told.do, state: "unanswered", bytes: Infinity });
-      else if ("ok" in told) {
+      const entry: JournalEntry = JSON.parse(line);
+      if ("begin" in entry) open = entry.begin;
+      else if ("tx" in entry) all.set(entry.tx, { writes: entry.do, state: "unanswered", bytes: Infinity });
+      else if ("ok" in entry) {
         open = undefined;
-        Object.assign(all.get(told.ok)!, { state: "committed", bytes });
+        Object.assign(all.get(entry.ok)!, { state: "committed", bytes });
       } else {
         open = undefined;
-        if (told.sure) {
+        if (entry.sure) {
           this.counts.rolledBack++;
-          all.delete(told.no);
+          all.delete(entry.no);
         }
       }
     }

@@ -2,12 +2,12 @@
 import { connect, createServer, type Server, type Socket } from "node:net";
 
 /** The number of bytes that a delayed or stalled direction buffers before it applies backpressure. */
-const HELD_BYTES = 4 * 1024 * 1024;
+const MAX_BUFFERED_BYTES = 4 * 1024 * 1024;
 
 /** "forward" is the direction from the first endpoint in the link's name to the second. */
-export type Way = "forward" | "backward";
+export type Direction = "forward" | "backward";
 
-interface WayState {
+interface DirectionState {
   stalled: boolean;
   delayMs: number;
   /** The maximum random addition to the delay. */
@@ -17,7 +17,7 @@ interface WayState {
 /** A link between two programs. Either program may open connections to the other. */
 export class Link implements AsyncDisposable {
   #refused = false;
-  readonly #ways: Record<Way, WayState> = {
+  readonly #directions: Record<Direction, DirectionState> = {
     forward: { stalled: false, delayMs: 0, jitterMs: 0 },
     backward: { stalled: false, delayMs: 0, jitterMs: 0 },
   };
@@ -30,8 +30,8 @@ export class Link implements AsyncDisposable {
    * Opens a proxy to `port` and returns the proxy's loopback port.
    * @param clientDirection the direction of the data that the connecting side sends
    */
-  async open(port: number, opener: Way = "forward"): Promise<number> {
-    const server = createServer((from) => this.#accept(from, port, opener));
+  async open(port: number, clientDirection: Direction = "forward"): Promise<number> {
+    const server = createServer((from) => this.#accept(from, port, clientDirection));
     this.#servers.push(server);
     await new Promise<void>((resolve, reject) => {
       server.once("error", reject);
@@ -56,18 +56,18 @@ export class Link implements AsyncDisposable {
   }
 
   /** Buffers all data in one direction, including the data of new connections. */
-  stall(way: Way): void {
-    this.#ways[way].stalled = true;
+  stall(direction: Direction): void {
+    this.#directions[direction].stalled = true;
   }
 
   delay(ms: number, jitterMs: number): void {
-    for (const way of Object.values(this.#ways)) Object.assign(way, { delayMs: ms, jitterMs });
+    for (const state of Object.values(this.#directions)) Object.assign(state, { delayMs: ms, jitterMs });
   }
 
   /** Clears all faults and delivers the buffered data. */
-  heal(): void {
+  clearFaults(): void {
     this.#refused = false;
-    for (const way of Object.values(this.#ways)) Object.assign(way, { stalled: false, delayMs: 0, jitterMs: 0 });
+    for (const state of Object.values(this.#directions)) Object.assign(state, { stalled: false, delayMs: 0, jitterMs: 0 });
     for (const pipe of this.#pipes) pipe.flush();
   }
 
@@ -76,14 +76,14 @@ export class Link implements AsyncDisposable {
     await Promise.all(this.#servers.map((server) => new Promise((resolve) => server.close(resolve))));
   }
 
-  #accept(from: Socket, port: number, opener: Way): void {
+  #accept(from: Socket, port: number, clientDirection: Direction): void {
     if (this.#refused) {
       from.on("error", () => {/* The client may have disconnected first. */});
       from.destroy();
       return;
     }
-    const answers = opener === "forward" ? "backward" : "forward";
-    const pipe = new Pipe(from, connect(port, "127.0.0.1"), this.#ways[opener], this.#ways[answers]);
+    const serverDirection = clientDirection === "forward" ? "backward" : "forward";
+    const pipe = new Pipe(from, connect(port, "127.0.0.1"), this.#directions[clientDirection], this.#directions[serverDirection]);
     this.#pipes.add(pipe);
     void pipe.ended.then(() => this.#pipes.delete(pipe));
   }
@@ -95,7 +95,7 @@ class Pipe {
   readonly #forward: Flow;
   readonly #backward: Flow;
 
-  constructor(private readonly from: Socket, private readonly to: Socket, forward: WayState, backward: WayState) {
+  constructor(private readonly from: Socket, private readonly to: Socket, forward: DirectionState, backward: DirectionState) {
     this.#forward = new Flow(from, to, forward);
     this.#backward = new Flow(to, from, backward);
     this.ended = new Promise((resolve) => {
@@ -125,43 +125,43 @@ class Pipe {
 
 /** One direction of a connection. Buffers each chunk until it is due, and preserves the order. */
 class Flow {
-  #held: { readonly chunk: Uint8Array; readonly due: number }[] = [];
+  #queue: { readonly chunk: Uint8Array; readonly due: number }[] = [];
   #bytes = 0;
   #timer: ReturnType<typeof setTimeout> | undefined;
   #stopped = false;
 
-  constructor(private readonly from: Socket, private readonly to: Socket, private readonly way: WayState) {
-    from.on("data", (chunk: Uint8Array) => this.#take(chunk));
+  constructor(private readonly from: Socket, private readonly to: Socket, private readonly state: DirectionState) {
+    from.on("data", (chunk: Uint8Array) => this.#enqueue(chunk));
     from.once("end", () => to.end());
   }
 
   /** Sends the chunks that are due and schedules the next flush. */
   flush(): void {
     clearTimeout(this.#timer);
-    if (this.#stopped || this.way.stalled) return;
+    if (this.#stopped || this.state.stalled) return;
     const now = performance.now();
-    while (this.#held.length > 0 && this.#held[0]!.due <= now) {
-      const { chunk } = this.#held.shift()!;
+    while (this.#queue.length > 0 && this.#queue[0]!.due <= now) {
+      const { chunk } = this.#queue.shift()!;
       this.#bytes -= chunk.length;
       this.to.write(chunk);
     }
-    if (this.#bytes < HELD_BYTES && this.from.isPaused()) this.from.resume();
-    const next = this.#held[0];
+    if (this.#bytes < MAX_BUFFERED_BYTES && this.from.isPaused()) this.from.resume();
+    const next = this.#queue[0];
     if (next !== undefined) this.#timer = setTimeout(() => this.flush(), next.due - now);
   }
 
   stop(): void {
     this.#stopped = true;
     clearTimeout(this.#timer);
-    this.#held = [];
+    this.#queue = [];
   }
 
-  #take(chunk: Uint8Array): void {
-    const { delayMs, jitterMs } = this.way;
-    const before = this.#held.at(-1)?.due ?? 0;
-    this.#held.push({ chunk, due: Math.max(before, performance.now() + delayMs + Math.random() * jitterMs) });
+  #enqueue(chunk: Uint8Array): void {
+    const { delayMs, jitterMs } = this.state;
+    const previousDue = this.#queue.at(-1)?.due ?? 0;
+    this.#queue.push({ chunk, due: Math.max(previousDue, performance.now() + delayMs + Math.random() * jitterMs) });
     this.#bytes += chunk.length;
-    if (this.#bytes >= HELD_BYTES) this.from.pause();
+    if (this.#bytes >= MAX_BUFFERED_BYTES) this.from.pause();
     this.flush();
   }
 }

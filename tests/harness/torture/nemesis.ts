@@ -1,21 +1,21 @@
 /** Schedules random, overlapping faults for the torture test. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
-import type { HurtBrokers } from "./brokers.ts";
-import { drawFault, type Fault, replaceMember } from "./faults.ts";
+import type { BrokerControl } from "./brokers.ts";
+import { pickFault, type Fault, replaceMember } from "./faults.ts";
 import type { TortureNode } from "./node.ts";
 
-const AT_ONCE = 4;
-const NEXT_MS = 1_300;
+const MAX_CONCURRENT_FAULTS = 4;
+const MAX_FAULT_INTERVAL_MS = 1_300;
 /** Each round of faults is followed by a quiet period in which restored nodes can catch up. */
-const ROUND_FAULTS = 12;
-const CALM_MS = 5_000;
+const FAULTS_PER_ROUND = 12;
+const QUIET_PERIOD_MS = 5_000;
 
 export interface NemesisOptions {
   readonly nodes: readonly TortureNode[];
-  readonly brokers: HurtBrokers;
+  readonly brokers: BrokerControl;
   readonly random: Random;
-  readonly say: (line: string) => void;
+  readonly log: (line: string) => void;
 }
 
 export class Nemesis {
@@ -34,42 +34,42 @@ export class Nemesis {
     const { nodes, brokers, random } = this.options;
     const pause = (ms: number) => this.#pause(ms);
     while (!this.#ended.signal.aborted) {
-      for (let drawn = 0; drawn < ROUND_FAULTS && !this.#ended.signal.aborted; drawn++) {
-        const fault = drawFault({ nodes, brokers, pause }, random);
-        const ms = random.below(NEXT_MS);
-        if (this.#isFree(fault)) this.#begin(fault);
+      for (let attempt = 0; attempt < FAULTS_PER_ROUND && !this.#ended.signal.aborted; attempt++) {
+        const fault = pickFault({ nodes, brokers, pause }, random);
+        const ms = random.below(MAX_FAULT_INTERVAL_MS);
+        if (this.#canStart(fault)) this.#startFault(fault);
         await this.#pause(ms);
       }
-      await this.#over();
-      if (brokers.routes.length === 0) this.#begin(replaceMember({ nodes, brokers, pause }, random));
-      await this.#over();
-      await this.#pause(CALM_MS);
+      await this.#waitForActiveFaults();
+      if (brokers.routes.length === 0) this.#startFault(replaceMember({ nodes, brokers, pause }, random));
+      await this.#waitForActiveFaults();
+      await this.#pause(QUIET_PERIOD_MS);
     }
-    await this.#over();
+    await this.#waitForActiveFaults();
     signal.removeEventListener("abort", end);
     if (this.#failure !== undefined) throw this.#failure;
   }
 
-  #isFree({ needs }: Fault): boolean {
-    const taken = [...this.#active.values()].flatMap((fault) => fault.needs);
-    return this.#active.size < AT_ONCE && !needs.some((need) => taken.includes(need));
+  #canStart({ resources }: Fault): boolean {
+    const inUse = [...this.#active.values()].flatMap((fault) => fault.resources);
+    return this.#active.size < MAX_CONCURRENT_FAULTS && !resources.some((resource) => inUse.includes(resource));
   }
 
-  #begin(fault: Fault): void {
-    const { kind, needs } = fault;
+  #startFault(fault: Fault): void {
+    const { kind, resources } = fault;
     this.counts[kind] = (this.counts[kind] ?? 0) + 1;
-    this.options.say(`${kind}: ${needs.join(", ")}`);
+    this.options.log(`${kind}: ${resources.join(", ")}`);
     const done: Promise<void> = fault.run().catch((error) => {
-      this.#failure ??= new Error(`Cannot inject the fault "${kind}" into ${needs.join(", ")}`, { cause: error });
+      this.#failure ??= new Error(`Cannot inject the fault "${kind}" into ${resources.join(", ")}`, { cause: error });
       this.#ended.abort();
     }).finally(() => {
       this.#active.delete(done);
-      this.options.say(`reverted: ${kind}: ${needs.join(", ")}`);
+      this.options.log(`reverted: ${kind}: ${resources.join(", ")}`);
     });
     this.#active.set(done, fault);
   }
 
-  async #over(): Promise<void> {
+  async #waitForActiveFaults(): Promise<void> {
     while (this.#active.size > 0) await Promise.all(this.#active.keys());
   }
 

@@ -8,32 +8,32 @@ import { EXIT } from "../../../src/core/errors.ts";
 import { App } from "../app.ts";
 import { type Program, runProgram, startProgram } from "../process.ts";
 import type { LimitedDisk } from "../disk.ts";
-import type { Lapse, Mark } from "./journal.ts";
+import type { LossWindow, JournalPosition } from "./journal.ts";
 import type { Link } from "./link.ts";
-import { removeAll, sizeOf } from "./files.ts";
-import { reports, type Status } from "./reports.ts";
-import { OWN_SUM, prepareSql, PULSES, SHARED_SUM } from "./schema.ts";
+import { removeAll, fileSize } from "./files.ts";
+import { parseReports, type Status } from "./reports.ts";
+import { OWN_SUM, prepareSql, PULSE_ROWS, SHARED_SUM } from "./schema.ts";
 
 const APPLICATION = fileURLToPath(new URL("./application.py", import.meta.url));
 const WRITE_PAUSE_S = 0.06;
 const READ_PAUSE_S = 0.03;
 const SET_UP_ATTEMPTS = 10;
 const SET_UP_TIMEOUT_MS = 30_000;
-const EMPTY_WAL_MS = 500;
-const TELL_TIMEOUT_MS = 240_000;
-const SHARE_TIMEOUT = "5s";
+const CHECKPOINT_TIMEOUT_MS = 500;
+const READ_STATE_TIMEOUT_MS = 240_000;
+const PUBLISH_TIMEOUT = "5s";
 const CLONE_TIMEOUT_MS = 180_000;
-const LOOK_MS = 200;
-const JOINED_TIMEOUT_MS = 180_000;
+const POLL_INTERVAL_MS = 200;
+const JOIN_TIMEOUT_MS = 180_000;
 /** The number of database copies to retain. A new copy replaces the oldest. */
-const COPIES = 2;
+const MAX_COPIES = 2;
 
 export interface NodeSetup {
   readonly name: string;
   /** The directory for the database. */
   readonly folder: string;
   /** The directory for journals and database copies. */
-  readonly keep: string;
+  readonly artifactFolder: string;
   readonly seed: number;
   /** The command that starts Marmot, without arguments. */
   readonly command: readonly string[];
@@ -43,44 +43,44 @@ export interface NodeSetup {
   readonly links: readonly Link[];
   readonly disk: LimitedDisk | undefined;
   /** The HOST:PORT through which other nodes join this one. Set only with embedded brokers. */
-  readonly door?: string | undefined;
+  readonly gatewayAddress?: string | undefined;
   /** Additional flags for the seed node. Its replacement joins as an ordinary node and does not use them. */
-  readonly founder?: readonly string[] | undefined;
+  readonly seedArgs?: readonly string[] | undefined;
 }
 
-interface Copy {
+interface DatabaseCopy {
   readonly path: string;
-  readonly mark: Mark;
+  readonly position: JournalPosition;
 }
 
 /**
  * How a copy is restored: by replacing the file while Marmot is stopped ("down") or running ("file"), or through
  * SQLite's backup API while Marmot is running ("backup").
  */
-export type Restore = "down" | "file" | "backup";
+export type RestoreMethod = "down" | "file" | "backup";
 
 export class TortureNode {
   /** The number of times that the writer has been started. Each generation has its own journal. */
-  life = 0;
-  readonly lapses: Lapse[] = [];
+  generation = 0;
+  readonly lossWindows: LossWindow[] = [];
   /** Invariant violations reported by this node's processes, and unexpected exits. */
   readonly violations: string[] = [];
   reads = 0;
-  writesWithoutRoom = 0;
+  diskFullErrors = 0;
   #commits = 0;
-  #copies: Copy[] = [];
-  #copied = 0;
+  #copies: DatabaseCopy[] = [];
+  #copiesTaken = 0;
   /** The journal position up to which all commits are known to be on the brokers. */
-  #shared: Mark = { life: 0, bytes: 0 };
+  #publishedPosition: JournalPosition = { generation: 0, bytes: 0 };
   /** False after a restore, until the node has caught up. Transfers based on stale balances would break the total. */
-  #bank = true;
+  #transfersEnabled = true;
   #marmot: Program | undefined;
-  #formerly = "";
+  #previousOutput = "";
   #applications: Program[] = [];
   #args: readonly string[];
 
   constructor(readonly setup: NodeSetup) {
-    this.#args = [...setup.args, ...setup.founder ?? []];
+    this.#args = [...setup.args, ...setup.seedArgs ?? []];
   }
 
   get name(): string {
@@ -97,16 +97,16 @@ export class TortureNode {
   }
 
   get journals(): string[] {
-    return Array.from({ length: this.life }, (_, i) => this.#journal(i + 1));
+    return Array.from({ length: this.generation }, (_, i) => this.#journalPath(i + 1));
   }
 
   get log(): string {
-    return this.#formerly + (this.#marmot?.output ?? "");
+    return this.#previousOutput + (this.#marmot?.output ?? "");
   }
 
   /** The approximate number of transactions that the writer has committed. */
   get commits(): number {
-    const last = (output: string) => reports(output).findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
+    const last = (output: string) => parseReports(output).findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
     return this.#commits + this.#applications.reduce((sum, { output }) => sum + last(output), 0);
   }
 
@@ -115,7 +115,7 @@ export class TortureNode {
   }
 
   /** Whether any violation has been reported, including by applications that are still running. */
-  get isViolated(): boolean {
+  get hasViolations(): boolean {
     return this.violations.length > 0 || this.#applications.some(({ output }) => output.includes('"violation"'));
   }
 
@@ -144,9 +144,9 @@ export class TortureNode {
 
   /** Starts Marmot without any files, using an invitation from `host`, and waits until it has caught up. */
   async join(host: TortureNode): Promise<void> {
-    const door = host.setup.door!;
+    const gatewayAddress = host.setup.gatewayAddress!;
     this.#args = this.setup.args;
-    const invite = ["invite", "--db-path", host.path, "--address", door, "--broker-addr", door];
+    const invite = ["invite", "--db-path", host.path, "--address", gatewayAddress, "--broker-addr", gatewayAddress];
     const { code, stdout: invitation, stderr } = await runProgram([...host.setup.command, ...invite]);
     if (code !== EXIT.ok) throw new Error(`Cannot create an invitation for ${this.name} on ${host.name}: ${stderr}`);
     this.#watch(
@@ -156,24 +156,24 @@ export class TortureNode {
         ...this.#args,
       ]),
     );
-    await this.#marmot!.waitFor(/ connected /, { timeoutMs: JOINED_TIMEOUT_MS });
-    await this.#catchUp();
+    await this.#marmot!.waitFor(/ connected /, { timeoutMs: JOIN_TIMEOUT_MS });
+    await this.#waitForCatchUp();
   }
 
   /** Waits until all cursors reach the current stream ends. Until then, rows may briefly revert to older values. */
-  async #catchUp(): Promise<void> {
-    const shardsNow = async () => (await this.status()).shards;
-    let ends = await shardsNow();
+  async #waitForCatchUp(): Promise<void> {
+    const readShards = async () => (await this.status()).shards;
+    let ends = await readShards();
     // The end of a stream is valid only once the status includes its size.
-    for (; ends.length === 0 || ends.some(({ bytes }) => bytes === undefined); ends = await shardsNow()) {
-      await sleep(LOOK_MS);
+    for (; ends.length === 0 || ends.some(({ bytes }) => bytes === undefined); ends = await readShards()) {
+      await sleep(POLL_INTERVAL_MS);
     }
-    while ((await shardsNow()).some(({ cursor }, shard) => cursor < ends[shard]!.end)) await sleep(LOOK_MS);
+    while ((await readShards()).some(({ cursor }, shard) => cursor < ends[shard]!.end)) await sleep(POLL_INTERVAL_MS);
   }
 
   /** Simulates the loss of the machine by killing Marmot and deleting its database and data directory. */
-  async throwAway(): Promise<void> {
-    await this.endMarmot();
+  async destroy(): Promise<void> {
+    await this.terminateMarmot();
     this.#copies = [];
     for (const suffix of ["", "-wal", "-shm", "-journal", "-marmot"]) await removeAll(this.path + suffix);
   }
@@ -191,11 +191,11 @@ export class TortureNode {
   }
 
   /** Terminates Marmot with SIGKILL ("kill") or SIGTERM ("stop"). */
-  async endMarmot(how: "kill" | "stop" = "kill"): Promise<void> {
+  async terminateMarmot(how: "kill" | "stop" = "kill"): Promise<void> {
     const marmot = this.#marmot;
     this.#marmot = undefined;
     await marmot?.[how]();
-    this.#formerly += marmot?.output ?? "";
+    this.#previousOutput += marmot?.output ?? "";
   }
 
   freeze(): void {
@@ -207,18 +207,18 @@ export class TortureNode {
   }
 
   async startApplications(): Promise<void> {
-    this.life++;
+    this.generation++;
     const common = { path: this.path, ownSum: OWN_SUM, sharedSum: SHARED_SUM };
-    await this.#application("write", {
+    await this.#startApplication("write", {
       ...common,
       name: this.name,
       seed: this.setup.seed,
-      generation: this.life,
-      journal: this.#journal(this.life),
-      transfers: this.#bank,
+      generation: this.generation,
+      journal: this.#journalPath(this.generation),
+      transfers: this.#transfersEnabled,
       pauseS: WRITE_PAUSE_S,
     });
-    await this.#application("read", { ...common, pulses: PULSES, pauseS: READ_PAUSE_S });
+    await this.#startApplication("read", { ...common, pulses: PULSE_ROWS, pauseS: READ_PAUSE_S });
   }
 
   /** Kills the writer and the reader with SIGKILL and collects their reports. */
@@ -227,7 +227,7 @@ export class TortureNode {
     this.#applications = [];
     for (const { pid } of applications) process.kill(-pid, "SIGKILL");
     await Promise.all(applications.map(({ exited }) => exited));
-    for (const { output } of applications) this.#count(output);
+    for (const { output } of applications) this.#collectReports(output);
   }
 
   /** Signals the applications' process groups, which include any sqlite3 shells that they started. */
@@ -236,35 +236,35 @@ export class TortureNode {
   }
 
   /** Waits up to five seconds for the commits so far to be published, and records the journal position on success. */
-  async share(): Promise<void> {
-    const mark = await this.#mark();
+  async waitForPublish(): Promise<void> {
+    const position = await this.#journalPosition();
     const { code } = await runProgram([
       ...this.setup.command,
       "wait",
       "--timeout",
-      SHARE_TIMEOUT,
+      PUBLISH_TIMEOUT,
       "--db-path",
       this.path,
     ]);
-    if (code === 0) this.#shared = mark;
+    if (code === 0) this.#publishedPosition = position;
   }
 
   /** Destroys the node, including any unpublished changes, and recreates it with `marmot clone`. */
   async replace(): Promise<void> {
     await this.killApplications();
-    await this.throwAway();
-    this.lapses.push({ copied: this.#shared, life: this.life + 1 });
-    this.#bank = false;
+    await this.destroy();
+    this.lossWindows.push({ copied: this.#publishedPosition, generation: this.generation + 1 });
+    this.#transfersEnabled = false;
     const command = [...this.setup.command, "clone", "--to", this.path, ...this.setup.args];
     // Cloning fails immediately during a broker leader election, so retry until the deadline.
-    for (const end = Date.now() + CLONE_TIMEOUT_MS;;) {
+    for (const deadline = Date.now() + CLONE_TIMEOUT_MS;;) {
       const { code, stdout, stderr } = await runProgram(command, { timeoutMs: CLONE_TIMEOUT_MS });
-      this.#formerly += stdout + stderr;
+      this.#previousOutput += stdout + stderr;
       if (code === 0) break;
-      if (Date.now() >= end) throw new Error(`Cannot clone the database for ${this.name}: ${stderr}`);
+      if (Date.now() >= deadline) throw new Error(`Cannot clone the database for ${this.name}: ${stderr}`);
     }
     await this.setUp();
-    await this.#catchUp();
+    await this.#waitForCatchUp();
   }
 
   /**
@@ -272,29 +272,29 @@ export class TortureNode {
    * copy stays in WAL mode.
    */
   async copy(): Promise<void> {
-    const mark = await this.#mark();
-    const path = `${this.setup.keep}/${this.name}.copy${this.#copied % (COPIES + 1)}`;
+    const position = await this.#journalPosition();
+    const path = `${this.setup.artifactFolder}/${this.name}.copy${this.#copiesTaken % (MAX_COPIES + 1)}`;
     await rm(path, { force: true });
     await using app = await App.start(this.path);
-    if (this.#copied++ % 2 === 0) await app.run("VACUUM INTO ?", path);
+    if (this.#copiesTaken++ % 2 === 0) await app.run("VACUUM INTO ?", path);
     else {
       await app.python(`import sqlite3
 target = sqlite3.connect(${JSON.stringify(path)})
 db.backup(target)
 target.close()`);
     }
-    const copy: Copy = { path, mark };
-    this.#copies = [copy, ...this.#copies].slice(0, COPIES);
+    const copy: DatabaseCopy = { path, position };
+    this.#copies = [copy, ...this.#copies].slice(0, MAX_COPIES);
   }
 
   /** Replaces the database with one of its copies. The applications must be stopped. */
-  async restore(how: Restore, choice: number): Promise<void> {
-    const place = choice % this.#copies.length;
-    const copy = this.#copies[place]!;
+  async restore(how: RestoreMethod, choice: number): Promise<void> {
+    const index = choice % this.#copies.length;
+    const copy = this.#copies[index]!;
     // Discard newer copies. They belong to an abandoned history, and their pending changes would overwrite later
     // writes.
-    this.#copies = this.#copies.slice(place);
-    const pending = await this.#pending();
+    this.#copies = this.#copies.slice(index);
+    const pending = await this.#hasPendingChanges();
     if (how === "backup") {
       await using app = await App.start(this.path);
       await app.python(`import sqlite3
@@ -307,24 +307,24 @@ source.close()`);
       await rename(`${this.path}.restored`, this.path);
     }
     // Without pending changes, every commit is in the stream and none may be lost.
-    if (pending) this.lapses.push({ copied: copy.mark, life: this.life + 1 });
-    this.#bank = false;
+    if (pending) this.lossWindows.push({ copied: copy.position, generation: this.generation + 1 });
+    this.#transfersEnabled = false;
   }
 
   /** Truncates the WAL so that the next commit needs disk space. Has no effect if a long transaction blocks it. */
-  async emptyWal(): Promise<void> {
+  async truncateWal(): Promise<void> {
     await using app = await App.start(this.path);
-    await app.run(`PRAGMA busy_timeout = ${EMPTY_WAL_MS}`);
+    await app.run(`PRAGMA busy_timeout = ${CHECKPOINT_TIMEOUT_MS}`);
     await app.run("PRAGMA wal_checkpoint(TRUNCATE)");
   }
 
   /** Whether the database was restored or replaced and has not been confirmed to be up to date. */
   get isBehind(): boolean {
-    return !this.#bank;
+    return !this.#transfersEnabled;
   }
 
-  async caughtUp(): Promise<boolean> {
-    const status = await this.#askStatus();
+  async isCaughtUp(): Promise<boolean> {
+    const status = await this.#tryReadStatus();
     // A frozen process may hold the database lock.
     if (status === undefined) return false;
     const { pending, shards } = status;
@@ -332,17 +332,17 @@ source.close()`);
   }
 
   /** Lets the next generation of the writer transfer between this node's accounts again. */
-  trust(): void {
-    this.#bank = true;
+  enableTransfers(): void {
+    this.#transfersEnabled = true;
   }
 
   /** Returns the result of `marmot status`. Fails if the database is locked. */
   async status(): Promise<Status> {
-    return await this.#askStatus() ?? assert.fail(`Cannot read the status of ${this.name}: the database is locked.`);
+    return await this.#tryReadStatus() ?? assert.fail(`Cannot read the status of ${this.name}: the database is locked.`);
   }
 
   /** Returns the result of `marmot status`, or undefined if the database is locked. */
-  async #askStatus(): Promise<Status | undefined> {
+  async #tryReadStatus(): Promise<Status | undefined> {
     const command = [...this.setup.command, "status", "--json", "--db-path", this.path];
     const { code, stdout, stderr } = await runProgram(command);
     if (code === EXIT.database && stderr.includes("holds its lock")) return undefined;
@@ -351,8 +351,8 @@ source.close()`);
   }
 
   /** Returns the value of every workload key, and any errors from `PRAGMA integrity_check`. */
-  async tell(): Promise<{ state: Record<string, string>; problems: string[] }> {
-    const options = { timeoutMs: TELL_TIMEOUT_MS };
+  async readState(): Promise<{ state: Record<string, string>; problems: string[] }> {
+    const options = { timeoutMs: READ_STATE_TIMEOUT_MS };
     const command = ["python3", APPLICATION, "state", JSON.stringify({ path: this.path })];
     const { code, stdout, stderr } = await runProgram(command, options);
     if (code !== 0) throw new Error(`Cannot read the database of ${this.name}: ${stderr}`);
@@ -371,20 +371,20 @@ source.close()`);
     });
   }
 
-  async #pending(): Promise<boolean> {
+  async #hasPendingChanges(): Promise<boolean> {
     await using app = await App.start(this.path);
-    return Object.keys((await app.facts()).pending).length > 0;
+    return Object.keys((await app.replicationState()).pending).length > 0;
   }
 
-  async #mark(): Promise<Mark> {
-    return { life: this.life, bytes: await sizeOf(this.#journal(this.life)) };
+  async #journalPosition(): Promise<JournalPosition> {
+    return { generation: this.generation, bytes: await fileSize(this.#journalPath(this.generation)) };
   }
 
-  #journal(life: number): string {
-    return `${this.setup.keep}/${this.name}-${life}.journal`;
+  #journalPath(generation: number): string {
+    return `${this.setup.artifactFolder}/${this.name}-${generation}.journal`;
   }
 
-  async #application(mode: string, options: Record<string, unknown>): Promise<void> {
+  async #startApplication(mode: string, options: Record<string, unknown>): Promise<void> {
     const application = await startProgram(["python3", APPLICATION, mode, JSON.stringify(options)]);
     this.#applications.push(application);
     void application.exited.then(({ code }) => {
@@ -395,11 +395,11 @@ source.close()`);
     await application.waitFor("started");
   }
 
-  #count(output: string): void {
-    const told = reports(output);
-    this.reads += told.findLast(({ reads }) => reads !== undefined)?.reads ?? 0;
-    this.#commits += told.findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
-    this.writesWithoutRoom += told.filter(({ full }) => full !== undefined).length;
-    this.violations.push(...new Set(told.flatMap(({ violation }) => violation ?? [])));
+  #collectReports(output: string): void {
+    const lines = parseReports(output);
+    this.reads += lines.findLast(({ reads }) => reads !== undefined)?.reads ?? 0;
+    this.#commits += lines.findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
+    this.diskFullErrors += lines.filter(({ full }) => full !== undefined).length;
+    this.violations.push(...new Set(lines.flatMap(({ violation }) => violation ?? [])));
   }
 }

@@ -1,7 +1,7 @@
 /** Formats the result of a torture run as a text table. */
 import type { TortureResult } from "./run.ts";
 
-export function describeTorture(result: TortureResult): string {
+export function formatTortureResult(result: TortureResult): string {
   const { faults, violations } = result;
   const rows: [string, string | number][] = [
     ["seed", result.seed],

@@ -15,7 +15,7 @@ export interface Status {
 }
 
 /** One line of output from application.py. */
-export interface Report {
+export interface ApplicationReport {
   readonly reads?: number;
   readonly commits?: number;
   readonly full?: string;
@@ -23,7 +23,7 @@ export interface Report {
 }
 
 /** Parses the output of application.py, ignoring an incomplete last line. */
-export function reports(output: string): Report[] {
+export function parseReports(output: string): ApplicationReport[] {
   const lines = output.split("\n").slice(0, -1).filter((line) => line.startsWith("{"));
   return lines.map((line) => JSON.parse(line));
 }

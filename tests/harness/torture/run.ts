@@ -5,33 +5,33 @@ import { App } from "../app.ts";
 import { freePort } from "../nats.ts";
 import { Random } from "../random.ts";
 import { tempFolder } from "../tmp.ts";
-import { BROKERS, Brokers, type HurtBrokers } from "./brokers.ts";
+import { BROKER_COUNT, ExternalBrokers, type BrokerControl } from "./brokers.ts";
 import { LimitedDisk } from "../disk.ts";
 import { Journal } from "./journal.ts";
-import { judge, type Verdict } from "./invariants.ts";
+import { checkFinalState, type Verdict } from "./invariants.ts";
 import { Link } from "./link.ts";
 import { Nemesis } from "./nemesis.ts";
 import { TortureNode } from "./node.ts";
-import { OwnBrokers } from "./embedded_brokers.ts";
+import { EmbeddedBrokers } from "./embedded_brokers.ts";
 import { nodeRuntimes } from "./runtimes.ts";
 
-const MOST_NODES = 5;
-const LEAST_NODES = 3;
-const MOST_SHARDS = 3;
+const MAX_NODES = 5;
+const MIN_NODES = 3;
+const MAX_SHARDS = 3;
 const REPLICAS = 3;
 /** How long a broker may be unreachable before it is replaced. */
 const REPLACE_AFTER = "15s";
 /** All nodes must converge within this time after the last fault. */
 const CONVERGED_TIMEOUT_MS = 120_000;
-const POLL_MS = 200;
-const TICK_MS = 5_000;
-const LAST_WRITES = 20;
+const POLL_INTERVAL_MS = 200;
+const PROGRESS_INTERVAL_MS = 5_000;
+const FINAL_WRITES = 20;
 /**
  * The size of the last node's disk, which must hold its database and a restored copy. A full-disk fault writes all of
  * the free space, so the disk should be no larger than necessary.
  */
 const DISK_BYTES = 256 * 1024 * 1024;
-const DISK_BYTES_A_MINUTE = 20 * 1024 * 1024;
+const DISK_BYTES_PER_MINUTE = 20 * 1024 * 1024;
 
 export interface TortureOptions {
   readonly seconds: number;
@@ -42,7 +42,7 @@ export interface TortureOptions {
   readonly embedded?: boolean | undefined;
   /** Preserves the databases, journals and logs even if the run passes. */
   readonly keep?: boolean | undefined;
-  readonly say: (line: string) => void;
+  readonly log: (line: string) => void;
 }
 
 /** The outcome of a run. Its keys are stored in docs/test-results/torture.json. See also `JournalCounts` and `Verdict`. */
@@ -72,10 +72,10 @@ export interface TortureResult {
   readonly kept: string | undefined;
 }
 
-export async function torture(options: TortureOptions): Promise<TortureResult> {
+export async function runTorture(options: TortureOptions): Promise<TortureResult> {
   const run = await TortureRun.build(options);
   try {
-    return await run.go();
+    return await run.execute();
   } finally {
     await run.close();
   }
@@ -83,44 +83,44 @@ export async function torture(options: TortureOptions): Promise<TortureResult> {
 
 class TortureRun {
   readonly violations: string[] = [];
-  #closing: AsyncDisposable[] = [];
+  #resources: AsyncDisposable[] = [];
   #kept = false;
   /** Set if replication did not settle in time. The final state cannot be checked in that case. */
-  #late = false;
+  #timedOut = false;
 
   private constructor(
     private readonly options: TortureOptions,
     private readonly random: Random,
     private readonly folder: string,
-    private readonly brokers: HurtBrokers,
+    private readonly brokers: BrokerControl,
     private readonly nodes: readonly TortureNode[],
     private readonly shards: number,
   ) {}
 
   static async build(options: TortureOptions): Promise<TortureRun> {
     const random = new Random(options.seed);
-    const count = options.nodes ?? LEAST_NODES + random.below(MOST_NODES - LEAST_NODES + 1);
-    const shards = 1 + random.below(MOST_SHARDS);
+    const count = options.nodes ?? MIN_NODES + random.below(MAX_NODES - MIN_NODES + 1);
+    const shards = 1 + random.below(MAX_SHARDS);
     const folder = await tempFolder();
     const nodes: TortureNode[] = [];
-    const brokers = options.embedded ? new OwnBrokers(nodes) : await Brokers.start();
+    const brokers = options.embedded ? new EmbeddedBrokers(nodes) : await ExternalBrokers.start();
     const run = new TortureRun(options, random, folder.path, brokers, nodes, shards);
-    run.#closing = [brokers];
-    const bytes = DISK_BYTES + Math.ceil(options.seconds / 60) * DISK_BYTES_A_MINUTE;
+    run.#resources = [brokers];
+    const bytes = DISK_BYTES + Math.ceil(options.seconds / 60) * DISK_BYTES_PER_MINUTE;
     const disk = await LimitedDisk.mount(folder.file("disk"), bytes);
     const runtimes = await nodeRuntimes();
-    for (let place = 0; place < count; place++) {
-      const name = "abcde".charAt(place);
-      const { args, links, door, founder } = brokers instanceof Brokers
-        ? await linksOf(name, brokers)
-        : await doorOf(place);
-      const last = place === count - 1;
-      const { name: runtime, command } = runtimes[place % runtimes.length]!;
+    for (let index = 0; index < count; index++) {
+      const name = "abcde".charAt(index);
+      const { args, links, gatewayAddress, seedArgs } = brokers instanceof ExternalBrokers
+        ? await createExternalNetwork(name, brokers)
+        : await createEmbeddedNetwork(index);
+      const last = index === count - 1;
+      const { name: runtime, command } = runtimes[index % runtimes.length]!;
       nodes.push(
         new TortureNode({
           name,
           folder: last && disk !== undefined ? disk.path : folder.path,
-          keep: folder.path,
+          artifactFolder: folder.path,
           seed: options.seed,
           runtime,
           command,
@@ -128,15 +128,15 @@ class TortureRun {
             ...["--shards", String(shards), "--log-level", "debug"],
             ...args,
           ],
-          door,
-          founder,
+          gatewayAddress,
+          seedArgs,
           links,
           disk: last ? disk : undefined,
         }),
       );
-      run.#closing.push(...links);
+      run.#resources.push(...links);
     }
-    run.#closing.push({
+    run.#resources.push({
       [Symbol.asyncDispose]: async () => {
         await disk?.[Symbol.asyncDispose]();
         if (!run.#kept) await folder[Symbol.asyncDispose]();
@@ -145,56 +145,56 @@ class TortureRun {
     return run;
   }
 
-  async go(): Promise<TortureResult> {
-    const { nodes, options: { say, embedded } } = this;
-    say(`nodes ${this.#nodeNames().join(", ")}; shards ${this.shards}; files in ${this.folder}`);
+  async execute(): Promise<TortureResult> {
+    const { nodes, options: { log, embedded } } = this;
+    log(`nodes ${this.#nodeNames().join(", ")}; shards ${this.shards}; files in ${this.folder}`);
     const names = nodes.map(({ name }) => name);
     const prepared = embedded ? nodes.slice(0, 1) : nodes;
     await Promise.all(prepared.map((node) => node.prepare(names)));
-    const initial = (await nodes[0]!.tell()).state;
+    const initial = (await nodes[0]!.readState()).state;
     for (const node of prepared) await node.setUp();
     if (embedded) await this.#grow();
     await Promise.all(nodes.map((node) => node.startApplications()));
-    const faults = await this.#hurt();
+    const faults = await this.#injectFaults();
     await Promise.all(nodes.map((node) => node.killApplications()));
-    const healedAt = performance.now();
-    const settled = await this.#settled();
-    const convergedMs = Math.round(performance.now() - healedAt);
-    say(`${settled ? "settled" : "NOT settled"} ${convergedMs} ms after the last fault`);
-    const verdict = await this.#judge(initial);
-    if (this.violations.length === 0) await this.#lastWrites();
-    await this.#statuses();
+    const faultsEndedAt = performance.now();
+    const settled = await this.#waitForConvergence();
+    const convergedMs = Math.round(performance.now() - faultsEndedAt);
+    log(`${settled ? "settled" : "NOT settled"} ${convergedMs} ms after the last fault`);
+    const verdict = await this.#checkJournals(initial);
+    if (this.violations.length === 0) await this.#checkFinalWrites();
+    await this.#checkStatuses();
     for (const node of nodes) this.violations.push(...node.violations.map((text) => `${node.name}: ${text}`));
-    return await this.#result(faults, convergedMs, verdict);
+    return await this.#buildResult(faults, convergedMs, verdict);
   }
 
   /** Joins all other nodes to the seed node and waits until the cluster has three brokers. */
   async #grow(): Promise<void> {
     const [first, ...others] = this.nodes;
     for (const node of others) await node.join(first!);
-    while (!await first!.hasBrokers(BROKERS)) await sleep(POLL_MS);
+    while (!await first!.hasBrokers(BROKER_COUNT)) await sleep(POLL_INTERVAL_MS);
   }
 
   async close(): Promise<void> {
     for (const node of this.nodes) {
       await node.killApplications();
-      await node.endMarmot();
+      await node.terminateMarmot();
     }
-    for (const closing of this.#closing) await closing[Symbol.asyncDispose]();
+    for (const resource of this.#resources) await resource[Symbol.asyncDispose]();
   }
 
-  async #hurt(): Promise<Record<string, number>> {
-    const { nodes, brokers, random, options: { seconds, say } } = this;
+  async #injectFaults(): Promise<Record<string, number>> {
+    const { nodes, brokers, random, options: { seconds, log } } = this;
     const end = new AbortController();
-    const nemesis = new Nemesis({ nodes, brokers, random, say });
+    const nemesis = new Nemesis({ nodes, brokers, random, log });
     const started = performance.now();
     const elapsed = () => (performance.now() - started) / 1_000;
     const timer = setTimeout(() => end.abort(), seconds * 1_000);
     const ticker = setInterval(() => {
-      const sum = (of: (node: TortureNode) => number) => nodes.reduce((total, node) => total + of(node), 0);
-      say(`after ${elapsed().toFixed(0)} s: ${sum(({ commits }) => commits)} commits`);
-      if (nodes.some((node) => node.isViolated)) end.abort();
-    }, TICK_MS);
+      const sum = (select: (node: TortureNode) => number) => nodes.reduce((total, node) => total + select(node), 0);
+      log(`after ${elapsed().toFixed(0)} s: ${sum(({ commits }) => commits)} commits`);
+      if (nodes.some((node) => node.hasViolations)) end.abort();
+    }, PROGRESS_INTERVAL_MS);
     try {
       // A fault that fails to run also indicates a problem in the cluster.
       await nemesis.run(end.signal).catch((error) => this.violations.push(`${error}: ${error.cause}`));
@@ -206,31 +206,31 @@ class TortureRun {
   }
 
   /** Waits until all changes are published and applied, then compares the tables by storage class and bytes. */
-  async #settled(): Promise<boolean> {
+  async #waitForConvergence(): Promise<boolean> {
     const apps = await Promise.all(this.nodes.map(({ path }) => App.start(path)));
     try {
-      const limit = performance.now() + CONVERGED_TIMEOUT_MS;
+      const deadline = performance.now() + CONVERGED_TIMEOUT_MS;
       for (;;) {
-        const facts = await Promise.all(apps.map((app) => app.facts()));
-        const cursors = JSON.stringify(facts[0]?.cursors);
-        const done = facts.every(({ pending, parked, cursors: own }) =>
-          Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(own) === cursors
+        const states = await Promise.all(apps.map((app) => app.replicationState()));
+        const cursors = JSON.stringify(states[0]?.cursors);
+        const done = states.every(({ pending, parked, cursors: nodeCursors }) =>
+          Object.keys(pending).length === 0 && parked === 0 && JSON.stringify(nodeCursors) === cursors
         );
         if (done) break;
-        if (performance.now() > limit) {
+        if (performance.now() > deadline) {
           this.violations.push(
-            `replication did not settle within ${CONVERGED_TIMEOUT_MS} ms: ${JSON.stringify(facts)}`,
+            `replication did not settle within ${CONVERGED_TIMEOUT_MS} ms: ${JSON.stringify(states)}`,
           );
-          this.#late = true;
+          this.#timedOut = true;
           return false;
         }
-        await sleep(POLL_MS);
+        await sleep(POLL_INTERVAL_MS);
       }
       const dumps = await Promise.all(apps.map((app) => app.dump()));
-      for (const [place, dump] of dumps.entries()) {
+      for (const [index, dump] of dumps.entries()) {
         if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
-        const [here, there] = [this.nodes[0]!.name, this.nodes[place]!.name];
-        this.violations.push(`${here} and ${there} differ: ${JSON.stringify(dumps[0])} ${JSON.stringify(dump)}`);
+        const [firstName, otherName] = [this.nodes[0]!.name, this.nodes[index]!.name];
+        this.violations.push(`${firstName} and ${otherName} differ: ${JSON.stringify(dumps[0])} ${JSON.stringify(dump)}`);
       }
       return this.violations.length === 0;
     } finally {
@@ -238,13 +238,13 @@ class TortureRun {
     }
   }
 
-  async #judge(initial: Record<string, string>): Promise<Judged> {
+  async #checkJournals(initial: Record<string, string>): Promise<JournalCheck> {
     const journals = new Map<string, Journal>();
-    for (const node of this.nodes) journals.set(node.name, await Journal.read(node.journals, node.lapses));
+    for (const node of this.nodes) journals.set(node.name, await Journal.read(node.journals, node.lossWindows));
     const verdicts: Verdict[] = [];
-    for (const node of this.#late ? [] : this.nodes) {
-      const { state, problems } = await node.tell();
-      const verdict = judge(state, initial, journals);
+    for (const node of this.#timedOut ? [] : this.nodes) {
+      const { state, problems } = await node.readState();
+      const verdict = checkFinalState(state, initial, journals);
       verdicts.push(verdict);
       this.violations.push(...[...problems, ...verdict.problems].map((text) => `${node.name}: ${text}`));
     }
@@ -252,18 +252,18 @@ class TortureRun {
   }
 
   /** Checks that the recovered cluster still replicates, by writing each register once more on a random node. */
-  async #lastWrites(): Promise<void> {
+  async #checkFinalWrites(): Promise<void> {
     const apps = await Promise.all(this.nodes.map(({ path }) => App.start(path)));
     try {
-      for (let k = 0; k < LAST_WRITES; k++) {
+      for (let k = 0; k < FINAL_WRITES; k++) {
         await this.random.pick(apps).run("INSERT OR REPLACE INTO register VALUES (?, ?)", k, `last ${k}`);
       }
     } finally {
       await Promise.all(apps.map((app) => app[Symbol.asyncDispose]()));
     }
-    await this.#settled();
-    const { state } = await this.nodes[0]!.tell();
-    for (let k = 0; k < LAST_WRITES; k++) {
+    await this.#waitForConvergence();
+    const { state } = await this.nodes[0]!.readState();
+    for (let k = 0; k < FINAL_WRITES; k++) {
       const found = state[`register/${k}`];
       if (found !== `('last ${k}',)`) {
         this.violations.push(`register ${k} has the value ${found} after its final write`);
@@ -271,7 +271,7 @@ class TortureRun {
     }
   }
 
-  async #statuses(): Promise<void> {
+  async #checkStatuses(): Promise<void> {
     for (const node of this.nodes) {
       const { running, connected, parked, stops, shards } = await node.status();
       const stopped = shards.flatMap((shard) => shard.stopped ?? []);
@@ -282,15 +282,15 @@ class TortureRun {
     }
   }
 
-  async #result(
+  async #buildResult(
     faults: Readonly<Record<string, number>>,
     convergedMs: number,
-    { journals, verdicts }: Judged,
+    { journals, verdicts }: JournalCheck,
   ): Promise<TortureResult> {
     const { nodes, violations, options: { seed, seconds } } = this;
-    const sum = <T>(some: readonly T[], of: (one: T) => number) => some.reduce((total, one) => total + of(one), 0);
+    const sum = <T>(items: readonly T[], select: (item: T) => number) => items.reduce((total, item) => total + select(item), 0);
     const counts = (name: keyof Journal["counts"]) => sum(journals, (journal) => journal.counts[name]);
-    if (violations.length > 0 || this.options.keep) await this.#keep();
+    if (violations.length > 0 || this.options.keep) await this.#preserveArtifacts();
     return {
       seed,
       seconds,
@@ -303,7 +303,7 @@ class TortureRun {
       interrupted: counts("interrupted"),
       unanswered: counts("unanswered"),
       lapsed: counts("lapsed"),
-      writesWithoutRoom: sum(nodes, (node) => node.writesWithoutRoom),
+      writesWithoutRoom: sum(nodes, (node) => node.diskFullErrors),
       faults,
       convergedMs,
       keys: verdicts[0]?.keys ?? 0,
@@ -315,17 +315,17 @@ class TortureRun {
   }
 
   /** Preserves the databases and journals, and writes all logs to the same directory for debugging. */
-  async #keep(): Promise<void> {
+  async #preserveArtifacts(): Promise<void> {
     this.#kept = true;
     for (const node of this.nodes) {
-      await node.endMarmot();
+      await node.terminateMarmot();
       await writeFile(`${this.folder}/${node.name}.log`, node.log);
       if (node.setup.disk === undefined) continue;
       const files = ["", "-wal"].map((suffix) => `${node.path}${suffix}`);
       for (const file of files) await copyFile(file, `${this.folder}/${file.split("/").at(-1)}`).catch(() => {});
     }
-    for (const [place, log] of (await this.brokers.logs()).entries()) {
-      await writeFile(`${this.folder}/n${place + 1}.log`, log);
+    for (const [index, log] of (await this.brokers.logs()).entries()) {
+      await writeFile(`${this.folder}/n${index + 1}.log`, log);
     }
   }
 
@@ -334,29 +334,29 @@ class TortureRun {
   }
 }
 
-interface Judged {
+interface JournalCheck {
   readonly journals: readonly Journal[];
   readonly verdicts: readonly Verdict[];
 }
 
-interface Surroundings {
+interface NodeNetwork {
   readonly args: readonly string[];
   readonly links: readonly Link[];
-  readonly door?: string;
-  readonly founder?: readonly string[];
+  readonly gatewayAddress?: string;
+  readonly seedArgs?: readonly string[];
 }
 
 /** Creates a link from a node to each external broker, and the flags that use these links. */
-async function linksOf(node: string, { ports }: Brokers): Promise<Surroundings> {
-  const links = ports.map((_, place) => new Link(`${node}~n${place + 1}`));
-  const opened = await Promise.all(links.map((link, place) => link.open(ports[place]!)));
+async function createExternalNetwork(node: string, { ports }: ExternalBrokers): Promise<NodeNetwork> {
+  const links = ports.map((_, index) => new Link(`${node}~n${index + 1}`));
+  const opened = await Promise.all(links.map((link, index) => link.open(ports[index]!)));
   const urls = opened.flatMap((port) => ["--nats-url", `nats://127.0.0.1:${port}`]);
   return { links, args: ["--replicas", String(REPLICAS), ...urls] };
 }
 
 /** Returns the addresses and flags for a node with an embedded broker. */
-async function doorOf(place: number): Promise<Surroundings> {
-  const door = `127.0.0.1:${await freePort()}`;
-  const founder = place === 0 ? ["--listen", `127.0.0.1:${await freePort()}`] : [];
-  return { links: [], args: ["--broker-addr", door, "--replace-after", REPLACE_AFTER], door, founder };
+async function createEmbeddedNetwork(index: number): Promise<NodeNetwork> {
+  const gatewayAddress = `127.0.0.1:${await freePort()}`;
+  const seedArgs = index === 0 ? ["--listen", `127.0.0.1:${await freePort()}`] : [];
+  return { links: [], args: ["--broker-addr", gatewayAddress, "--replace-after", REPLACE_AFTER], gatewayAddress, seedArgs };
 }

@@ -11,9 +11,9 @@ export interface NodeRuntime {
 
 /** Returns at least one runtime. They are assigned to the nodes round-robin. */
 export async function nodeRuntimes(): Promise<NodeRuntime[]> {
-  const own = marmotCommand();
-  if (env.MARMOT_PROGRAM?.trim()) return [{ name: own[0] ?? "", command: own }];
-  const runtimes = [{ name: RUNTIME as string, command: own }];
+  const currentCommand = marmotCommand();
+  if (env.MARMOT_PROGRAM?.trim()) return [{ name: currentCommand[0] ?? "", command: currentCommand }];
+  const runtimes = [{ name: RUNTIME as string, command: currentCommand }];
   if (RUNTIME === "bun") return runtimes;
   const bun = await bunProgram().catch(() => undefined);
   return bun === undefined ? runtimes : [...runtimes, { name: "bun", command: [bun, `${PROJECT}cli.ts`] }];

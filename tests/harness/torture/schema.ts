@@ -6,7 +6,7 @@ export const OWN_SUM = ACCOUNTS * BALANCE;
 const SHARED_ACCOUNTS = 6;
 export const SHARED_SUM = SHARED_ACCOUNTS * BALANCE;
 /** The number of `pulse` rows per node. They are always updated in one transaction. */
-export const PULSES = 5;
+export const PULSE_ROWS = 5;
 
 /** Tables whose transactions must be applied atomically have a case-insensitive key, which keeps each on one shard. */
 const TABLES = `
@@ -28,7 +28,7 @@ function numbers(count: number): number[] {
 export function prepareSql(nodes: readonly string[]): string {
   const rows = nodes.flatMap((node) => [
     `INSERT INTO counter VALUES ('${node}', 0, 0);`,
-    ...numbers(PULSES).map((place) => `INSERT INTO pulse VALUES ('${node}', ${place}, 0);`),
+    ...numbers(PULSE_ROWS).map((place) => `INSERT INTO pulse VALUES ('${node}', ${place}, 0);`),
     ...numbers(ACCOUNTS).map((account) => `INSERT INTO own_bank VALUES ('${node}', ${account}, ${BALANCE});`),
   ]);
   const shared = numbers(SHARED_ACCOUNTS).map((account) => `INSERT INTO shared_bank VALUES (${account}, ${BALANCE});`);
