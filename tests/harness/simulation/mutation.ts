@@ -1,6 +1,6 @@
 /** Runs histories against a copy of src/ in which one rule is broken, until one shows it. */
 import { spawn } from "node:child_process";
-import { cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process, { execPath } from "node:process";
@@ -10,6 +10,7 @@ import type { Mutant } from "./mutant.ts";
 
 const PROJECT = fileURLToPath(new URL("../../../", import.meta.url));
 const COPIED = [
+  "package.json",
   "src",
   "tests/harness/simulation",
   "tests/harness/commit.ts",
@@ -45,6 +46,7 @@ export function mutate(text: string, { name, file, from, to }: Mutant): string {
 /** Copies into a folder what histories need, with a rule broken. */
 export function copyBroken(folder: string, mutant: Mutant): void {
   for (const path of COPIED) cpSync(join(PROJECT, path), join(folder, path), { recursive: true });
+  symlinkSync(join(PROJECT, "node_modules"), join(folder, "node_modules"));
   const file = join(folder, mutant.file);
   writeFileSync(file, mutate(readFileSync(file, "utf8"), mutant));
 }
@@ -85,6 +87,6 @@ async function firstFailure(
   if (code === 0) return undefined;
   if (code === null) throw new Error("the histories were killed");
   const line = output.split("\n").find((text) => text.startsWith("{"));
-  if (line === undefined) return { seed: firstSeed, failure: `the process ended: ${output.slice(0, 300)}` };
+  if (line === undefined) throw new Error(`The simulation exited without a result: ${output.slice(0, 300)}`);
   return JSON.parse(line);
 }
