@@ -12,12 +12,12 @@ import type { Application } from "./src/cli/commands/run_child.ts";
 import { type Invocation, parseArguments } from "./src/cli/args/parse.ts";
 import { STDERR, STDOUT, writeStdio } from "./src/runtime/stdio.ts";
 import {
-  resolveHttpOptions,
   type LoadedConfig,
-  readConfig,
-  requireDatabase,
-  requireBothOperands,
   openConfiguredStore,
+  readConfig,
+  requireBothOperands,
+  requireDatabase,
+  resolveHttpOptions,
 } from "./src/app/resolve_config.ts";
 import { EXIT, type ExitCode, MarmotError } from "./src/core/errors.ts";
 import type { HttpServer } from "./src/http/server.ts";
@@ -76,7 +76,11 @@ function selectFormatter(invocation: ConfiguredInvocation): ((value: unknown) =>
 }
 
 /** Runs a command that needs no local database. Returns undefined for all other commands. */
-async function runStoreCommand(invocation: ConfiguredInvocation, loaded: LoadedConfig, log: Log): Promise<ExitCode | undefined> {
+async function runStoreCommand(
+  invocation: ConfiguredInvocation,
+  loaded: LoadedConfig,
+  log: Log,
+): Promise<ExitCode | undefined> {
   switch (invocation.command) {
     case "snapshots": {
       const { snapshots, listBrokerSnapshots: snapshotsOfBroker } = await import("./src/cli/commands/snapshots.ts");
@@ -115,7 +119,11 @@ async function runStoreCommand(invocation: ConfiguredInvocation, loaded: LoadedC
 }
 
 /** Runs a command that involves other nodes. Returns undefined for all other commands. */
-async function runClusterCommand(invocation: ConfiguredInvocation, loaded: LoadedConfig, log: Log): Promise<ExitCode | undefined> {
+async function runClusterCommand(
+  invocation: ConfiguredInvocation,
+  loaded: LoadedConfig,
+  log: Log,
+): Promise<ExitCode | undefined> {
   const createContext = () => ({
     effective: loaded,
     dbPath: requireDatabase(loaded),
@@ -132,7 +140,12 @@ async function runClusterCommand(invocation: ConfiguredInvocation, loaded: Loade
     }
     case "invite": {
       if (invocation.list || invocation.revoke !== undefined) {
-        print(await (await import("./src/cli/commands/invitations.ts")).manageInvitations(createContext(), invocation.revoke));
+        print(
+          await (await import("./src/cli/commands/invitations.ts")).manageInvitations(
+            createContext(),
+            invocation.revoke,
+          ),
+        );
         return EXIT.ok;
       }
       const { invite } = await import("./src/cli/commands/invite.ts");

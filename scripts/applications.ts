@@ -50,7 +50,8 @@ export async function ensurePython(
   const pins = fileURLToPath(new URL(`../tests/applications/${name}/requirements.txt`, import.meta.url));
   // python3 in PATH may be a shim that searches for the interpreter on every start, so resolve the real path once.
   const versionScript = "import sys; print('%d.%d' % sys.version_info[:2], sys.executable)";
-  const [, version, program = "python3"] = /^(\S+) (.+)/.exec((await run("python3", ["-c", versionScript])).stdout) ?? [];
+  const [, version, program = "python3"] = /^(\S+) (.+)/.exec((await run("python3", ["-c", versionScript])).stdout) ??
+    [];
   const folder = await installOnce(`${name}-python${version}`, [pins], log, async (target) => {
     const options = [
       "--quiet",
@@ -177,7 +178,8 @@ async function runInstaller([program = "", ...args]: readonly string[]): Promise
   // On Windows, npm is a script and requires a shell.
   const options = { env, timeout: INSTALL_TIMEOUT_MS, shell: platform === "win32" };
   await run(program, args, options).catch((error: { stderr?: string; message: string }) => {
-    const errorLines = error.stderr?.split("\n").filter((line) => /^(ERROR:|npm error) ?\S/.test(line)).slice(0, 3).join(" ");
+    const errorLines = error.stderr?.split("\n").filter((line) => /^(ERROR:|npm error) ?\S/.test(line)).slice(0, 3)
+      .join(" ");
     const reason = errorLines || error.message;
     throw new Error(`${program} ${args.slice(0, 3).join(" ")} failed: ${reason}`);
   });

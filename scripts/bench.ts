@@ -19,7 +19,7 @@ import { join } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { findRegressions, type Baseline, createBaseline } from "./bench/check.ts";
+import { type Baseline, createBaseline, findRegressions } from "./bench/check.ts";
 import { findLitestream } from "./bench/litestream.ts";
 import { type Report, saveReport, writeDocument } from "./bench/report.ts";
 import type { Measurement } from "./bench/results.ts";
@@ -34,7 +34,14 @@ import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
 import { ensureNatsServer } from "./nats_server.ts";
-import { createCheckoutSystem, createCompiledSystem, createBunSystem, createDenoSystem, createPeerSystem, type System } from "./bench/systems.ts";
+import {
+  createBunSystem,
+  createCheckoutSystem,
+  createCompiledSystem,
+  createDenoSystem,
+  createPeerSystem,
+  type System,
+} from "./bench/systems.ts";
 import { describeEnvironment } from "./bench/environment.ts";
 import { renderCostTable, renderSpeedTable } from "./bench/tables.ts";
 

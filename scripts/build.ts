@@ -19,7 +19,13 @@ import { compile, findCompilerRuntime } from "./build/compile.ts";
 import { listComponents } from "./build/contents.ts";
 import { readGoBuildInfo } from "./build/go_build_info.ts";
 import { checkExecutable } from "./build/inspect.ts";
-import { addToManifest, renderBillOfMaterials, type ArtifactInfo, describeArtifact, renderNotices } from "./build/manifest.ts";
+import {
+  addToManifest,
+  type ArtifactInfo,
+  describeArtifact,
+  renderBillOfMaterials,
+  renderNotices,
+} from "./build/manifest.ts";
 import { findTarget, isNative, type RuntimeName, type Target } from "./build/targets.ts";
 import { pinnedNatsServer } from "./nats_server.ts";
 
@@ -71,7 +77,9 @@ async function main(): Promise<void> {
     ...(archive === undefined ? {} : { archive }),
     contents: components.map(({ text: _, ...component }) => component),
   });
-  for (const file of archive === undefined ? [executable] : [executable, archive]) printArtifact(file, `${name} ${runtime.version}`);
+  for (const file of archive === undefined ? [executable] : [executable, archive]) {
+    printArtifact(file, `${name} ${runtime.version}`);
+  }
 }
 
 function parseRuntimeName(given = "deno"): RuntimeName {
@@ -87,7 +95,12 @@ function printArtifact({ file, size, sha256 }: ArtifactInfo, runtime: string): v
  * Creates the release archive with the executable, documentation and, on Linux, the systemd unit. The bill of materials
  * is a separate file next to the archive.
  */
-async function createArchive(target: Target, runtime: RuntimeName, stem: string, program: string): Promise<ArtifactInfo> {
+async function createArchive(
+  target: Target,
+  runtime: RuntimeName,
+  stem: string,
+  program: string,
+): Promise<ArtifactInfo> {
   const title = `marmot-${VERSION}-${target.name}`;
   const folder = join(DIST, ".build", title);
   await rm(folder, { recursive: true, force: true });

@@ -96,7 +96,15 @@ async function startFirst(folder: TempFolder, flags: readonly string[]): Promise
 
 async function join(folder: TempFolder, flags: readonly string[], gatewayAddress: string): Promise<DemoNode> {
   const [first, number] = [nodes[0]!, nodes.length + 1];
-  const invite = [...marmotCommand(), "invite", first.path, "--address", gatewayAddress, "--broker-addr", gatewayAddress];
+  const invite = [
+    ...marmotCommand(),
+    "invite",
+    first.path,
+    "--address",
+    gatewayAddress,
+    "--broker-addr",
+    gatewayAddress,
+  ];
   const { code, stdout, stderr } = await runProgram(invite, { timeoutMs: TIMEOUT_MS });
   if (code !== 0) throw new Error(stderr);
   const node = new DemoNode(number, folder.file(`${number}.db`), [

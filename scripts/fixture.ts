@@ -10,13 +10,13 @@ import process from "node:process";
 import { VERSION } from "../src/core/version.ts";
 import { startCluster, waitUntil } from "../tests/harness/cluster.ts";
 import {
-  readAllRows,
   ARCHIVE_FILE,
-  EXPECTED_FILE,
+  CREATE_MISSING_TABLE,
   type Expected,
+  EXPECTED_FILE,
   FIXTURE_FLAGS,
   FIXTURES_FOLDER,
-  CREATE_MISSING_TABLE,
+  readAllRows,
   readFixtureState,
   resumeFixture,
   unpackFixture,
@@ -34,7 +34,8 @@ const INITIAL_WRITES =
   INSERT INTO accounts VALUES (1, 'ann@example.org', 1.5), (2, 'bob@example.org', -0.0);
   INSERT INTO "odd ""name" VALUES (1, 'one', x'01'), (2, 'two', NULL);
   INSERT INTO numbered(text) VALUES ('first'), ('second')`;
-const WRITES_ON_B = `INSERT INTO notes VALUES ('of b', 'written on b'); UPDATE notes SET body = 'of b' WHERE id = 'both'`;
+const WRITES_ON_B =
+  `INSERT INTO notes VALUES ('of b', 'written on b'); UPDATE notes SET body = 'of b' WHERE id = 'both'`;
 /** Written while node a is frozen, so these changes are in the stream but not applied on a. */
 const UNAPPLIED_WRITES = `BEGIN; INSERT INTO notes VALUES ('unseen', 'not applied at a when it was killed');
   UPDATE accounts SET email = 'carol@example.org' WHERE id = 2; COMMIT`;

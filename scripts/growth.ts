@@ -13,7 +13,7 @@ import process, { env } from "node:process";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { type Cluster, startCluster, type TestNode } from "../tests/harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode, startWriting } from "../tests/harness/autocluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../tests/harness/autocluster.ts";
 import { runProgram } from "../tests/harness/process.ts";
 import { Random } from "../tests/harness/random.ts";
 import { marmotCommand } from "../tests/harness/runtime.ts";
@@ -71,7 +71,9 @@ async function killOne({ a, nodes }: Cluster, random: Random, { becomes, spanMs 
   await victim.start();
   // The node's tables already exist, so wait for the broker connection instead.
   await victim.marmot!.waitFor(/ connected broker=/, { timeoutMs: STEP_TIMEOUT_MS });
-  print(`  ${victim.name} killed ${after} ms into scaling to ${becomes}; last log line of the first node: ${lastLogLine}`);
+  print(
+    `  ${victim.name} killed ${after} ms into scaling to ${becomes}; last log line of the first node: ${lastLogLine}`,
+  );
 }
 
 function createGrowthStep({ a }: Cluster): Step {

@@ -131,7 +131,8 @@ async function migrateBoth(cluster: Cluster, framework: Framework, delay: number
     // Rows that reference a displaced row are repaired asynchronously after the schema change.
     const areConsistent = async () => {
       const isEqual = await cluster.converged({ except: localTables }).then(() => true, () => false);
-      return isEqual && !(await Promise.all(cluster.nodes.map(({ app }) => app.value(FOREIGN_KEY_VIOLATIONS_QUERY)))).some(Boolean);
+      return isEqual &&
+        !(await Promise.all(cluster.nodes.map(({ app }) => app.value(FOREIGN_KEY_VIOLATIONS_QUERY)))).some(Boolean);
     };
     await waitUntil("all nodes have converged with no foreign key violations", areConsistent, { nodes: cluster.nodes });
     for (const { app, name } of cluster.nodes) {

@@ -12,8 +12,8 @@ import { basename, dirname, join } from "node:path";
 import { arch, argv, env, platform, stderr, stdout } from "node:process";
 import { promisify } from "node:util";
 import {
-  getCachedNatsServerPath,
   findNatsServer,
+  getCachedNatsServerPath,
   NATS_SERVER_VERSION,
   type NatsServerBinary,
   readNatsServerVersion,

@@ -12,7 +12,7 @@ import { basename, join, resolve } from "node:path";
 import process from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs, promisify } from "node:util";
-import { NATS_SERVER_VERSION, getNatsServerPackageName } from "../src/broker/server/find_binary.ts";
+import { getNatsServerPackageName, NATS_SERVER_VERSION } from "../src/broker/server/find_binary.ts";
 import { goComponents } from "./build/contents.ts";
 import { readGoBuildInfo } from "./build/go_build_info.ts";
 import { renderNotices } from "./build/manifest.ts";

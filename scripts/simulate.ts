@@ -15,7 +15,7 @@ import process, { execArgv, execPath } from "node:process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
-import { commitOf } from "../tests/harness/commit.ts";
+import { describeRevision } from "../tests/harness/commit.ts";
 import { Counters } from "../tests/harness/simulation/counters.ts";
 import { type HistoryOptions, type HistoryResult, runHistory } from "../tests/harness/simulation/history.ts";
 import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
@@ -25,17 +25,18 @@ import { saveRun, type SeedReport } from "../tests/harness/simulation/report.ts"
 const DEFAULT_SEEDS = 1_000;
 const SEED_LIMIT = 2 ** 31;
 /** The maximum number of failing histories to shrink. */
-const SHORTENED = 3;
-const PROGRESS_MS = 10_000;
+const MAX_SHRUNK_FAILURES = 3;
+const PROGRESS_INTERVAL_MS = 10_000;
 /** Each mutant must be detected within this number of seeds. */
 const MUTANT_SEEDS = 2_000;
 /** A saved run is marked if these paths have uncommitted changes. */
 const TESTED_PATHS = ["src", "tests/harness/simulation"];
 
 /** Applies to every history in this run, and is passed on to worker processes. */
-const HEAL = process.argv.includes("--heal") ? ["--heal"] : [];
+const HEAL_FLAGS = process.argv.includes("--heal") ? ["--heal"] : [];
 
-const play = (options: HistoryOptions): Promise<HistoryResult> => runHistory({ ...options, heals: HEAL.length > 0 });
+const simulate = (options: HistoryOptions): Promise<HistoryResult> =>
+  runHistory({ ...options, heals: HEAL_FLAGS.length > 0 });
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
 async function main(): Promise<number> {
@@ -61,9 +62,9 @@ async function main(): Promise<number> {
   });
   const first = values.seed === undefined ? Date.now() % SEED_LIMIT : Number(values.seed);
   const seconds = Number(values.seconds ?? Infinity);
-  if (values.mutants) return await huntMutants(first, Number(values.seeds ?? MUTANT_SEEDS), values);
+  if (values.mutants) return await testMutants(first, Number(values.seeds ?? MUTANT_SEEDS), values);
   if (values["first-failure"]) return await runUntilFailure(first, Number(values.seeds));
-  if (values.part !== undefined) return await runPart(first, Number(values.seeds), Number(values.part), seconds);
+  if (values.part !== undefined) return await runWorker(first, Number(values.seeds), Number(values.part), seconds);
   if (values.seed !== undefined && values.seeds === undefined) {
     return await runOne(first, values.steps === undefined ? undefined : Number(values.steps), values.trace ?? false);
   }
@@ -73,7 +74,7 @@ async function main(): Promise<number> {
 }
 
 async function runOne(seed: number, steps: number | undefined, trace: boolean): Promise<number> {
-  const result = await play({
+  const result = await simulate({
     seed,
     ...(steps === undefined ? {} : { steps }),
     ...(trace ? { trace: print } : {}),
@@ -82,12 +83,12 @@ async function runOne(seed: number, steps: number | undefined, trace: boolean): 
   return result.failure === undefined ? 0 : 1;
 }
 
-async function runPart(first: number, seeds: number, stride: number, seconds: number): Promise<number> {
+async function runWorker(first: number, seeds: number, stride: number, seconds: number): Promise<number> {
   const { ppid } = process;
   for (let seed = first; seed < first + seeds && performance.now() < seconds * 1_000; seed += stride) {
     // Exit if the parent process was killed.
     if (process.ppid !== ppid) return 1;
-    const { counters, digest, failure, failedAt } = await play({ seed });
+    const { counters, digest, failure, failedAt } = await simulate({ seed });
     print(JSON.stringify({ seed, digest, failure, failedAt, counters: [...counters.counts] }));
   }
   return 0;
@@ -95,7 +96,7 @@ async function runPart(first: number, seeds: number, stride: number, seconds: nu
 
 async function runUntilFailure(first: number, seeds: number): Promise<number> {
   for (let seed = first; seed < first + seeds; seed++) {
-    const { failure } = await play({ seed });
+    const { failure } = await simulate({ seed });
     if (failure === undefined) continue;
     print(JSON.stringify({ seed, failure }));
     return 1;
@@ -103,23 +104,23 @@ async function runUntilFailure(first: number, seeds: number): Promise<number> {
   return 0;
 }
 
-async function huntMutants(
+async function testMutants(
   first: number,
   seeds: number,
   { only, json, jobs }: { readonly only?: readonly string[]; readonly json?: string; readonly jobs?: string },
 ): Promise<number> {
-  const waiting = MUTANTS.filter(({ name }) => only === undefined || only.some((part) => name.includes(part)));
-  print(`${waiting.length} mutants, starting at seed ${first}`);
+  const queue = MUTANTS.filter(({ name }) => only === undefined || only.some((part) => name.includes(part)));
+  print(`${queue.length} mutants, starting at seed ${first}`);
   const found: Found[] = [];
-  const commit = commitOf(...TESTED_PATHS);
-  const hunter = async () => {
-    for (let mutant = waiting.shift(); mutant !== undefined; mutant = waiting.shift()) {
+  const commit = describeRevision(...TESTED_PATHS);
+  const worker = async () => {
+    for (let mutant = queue.shift(); mutant !== undefined; mutant = queue.shift()) {
       const result = await hunt(mutant, first, seeds);
       found.push(result);
       print(`${result.name}: ${result.histories ?? "NOT FOUND"} (${result.seconds} s) ${result.shown}`);
     }
   };
-  await Promise.all(Array.from({ length: Number(jobs ?? cpus().length) }, hunter));
+  await Promise.all(Array.from({ length: Number(jobs ?? cpus().length) }, worker));
   if (json !== undefined) {
     const historiesToDetect = Object.fromEntries(found.map(({ name, histories }) => [name, histories]));
     saveRun(json, { commit, firstSeed: first, total: MUTANTS.length, historiesToDetect });
@@ -135,14 +136,14 @@ async function runMany(
   jobs: number,
   { json, digests, seconds: limit }: { json: string | undefined; digests: boolean; seconds: number },
 ): Promise<number> {
-  const commit = commitOf(...TESTED_PATHS);
+  const commit = describeRevision(...TESTED_PATHS);
   print(`${seeds} histories from seed ${first}, ${jobs} at a time`);
   const started = performance.now();
   const counters = new Counters();
   const failures: SeedReport[] = [];
   let done = 0;
-  let saidAt = started;
-  const take = (one: SeedReport) => {
+  let lastProgressAt = started;
+  const recordResult = (one: SeedReport) => {
     done++;
     counters.merge(one.counters);
     if (digests) print(`${one.seed} ${one.digest}`);
@@ -151,14 +152,18 @@ async function runMany(
       print(`seed ${one.seed} fails: ${one.failure.split("\n")[0]}`);
     }
     const now = performance.now();
-    if (now - saidAt > PROGRESS_MS) {
-      saidAt = now;
+    if (now - lastProgressAt > PROGRESS_INTERVAL_MS) {
+      lastProgressAt = now;
       print(`${done} of ${seeds}, ${failures.length} failed`);
     }
   };
-  await Promise.all(Array.from({ length: jobs }, (_, job) => runChild([first + job, seeds - job, jobs, limit], take)));
+  await Promise.all(
+    Array.from({ length: jobs }, (_, job) => spawnWorker([first + job, seeds - job, jobs, limit], recordResult)),
+  );
   const seconds = (performance.now() - started) / 1000;
-  for (const failure of failures.sort((a, b) => a.seed - b.seed).slice(0, SHORTENED)) await shorten(failure);
+  for (const failure of failures.sort((a, b) => a.seed - b.seed).slice(0, MAX_SHRUNK_FAILURES)) {
+    await shrinkFailure(failure);
+  }
   const counts = Object.fromEntries([...counters.counts].sort(([a], [b]) => a < b ? -1 : 1));
   print(Object.entries(counts).map(([name, count]) => `${name} ${count}`).join(", "));
   const failed = failures.map(({ seed }) => seed);
@@ -171,9 +176,9 @@ async function runMany(
   return failed.length === 0 ? 0 : 1;
 }
 
-function runChild(
+function spawnWorker(
   [first, seeds, stride, seconds]: readonly [number, number, number, number],
-  take: (report: SeedReport) => void,
+  recordResult: (report: SeedReport) => void,
 ): Promise<void> {
   const script = fileURLToPath(import.meta.url);
   const options = process.versions.bun === undefined
@@ -190,10 +195,10 @@ function runChild(
     String(stride),
     "--seconds",
     String(seconds),
-    ...HEAL,
+    ...HEAL_FLAGS,
   ];
   const child = spawn(execPath, args, { stdio: ["ignore", "pipe", "inherit"] });
-  createInterface({ input: child.stdout }).on("line", (line) => take(JSON.parse(line)));
+  createInterface({ input: child.stdout }).on("line", (line) => recordResult(JSON.parse(line)));
   return new Promise((resolve, reject) => {
     child.once("error", reject);
     child.once(
@@ -204,12 +209,12 @@ function runChild(
 }
 
 /** Finds the shortest failing prefix. A longer prefix can pass again, so it tries every length instead of bisecting. */
-async function shorten({ seed, failedAt }: SeedReport): Promise<void> {
+async function shrinkFailure({ seed, failedAt }: SeedReport): Promise<void> {
   for (let steps = 0; steps <= failedAt; steps++) {
-    const { failure } = await play({ seed, steps });
+    const { failure } = await simulate({ seed, steps });
     if (failure === undefined) continue;
     print(`seed ${seed} fails after ${steps} actions: ${failure}`);
-    return print(`  deno task simulate --seed ${seed} --steps ${[steps, "--trace", ...HEAL].join(" ")}`);
+    return print(`  deno task simulate --seed ${seed} --steps ${[steps, "--trace", ...HEAL_FLAGS].join(" ")}`);
   }
   print(`seed ${seed} passed when replayed, so the simulation is not deterministic`);
 }

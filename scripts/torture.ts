@@ -14,13 +14,13 @@ import { mkdir, writeFile } from "node:fs/promises";
 import { dirname } from "node:path";
 import process, { env } from "node:process";
 import { parseArgs } from "node:util";
-import { commitOf } from "../tests/harness/commit.ts";
-import { describeTorture } from "../tests/harness/torture/report.ts";
-import { torture } from "../tests/harness/torture/run.ts";
+import { describeRevision } from "../tests/harness/commit.ts";
+import { formatTortureResult } from "../tests/harness/torture/report.ts";
+import { runTorture } from "../tests/harness/torture/run.ts";
 import { ensureNatsServer } from "./nats_server.ts";
 
 const DEFAULT_MINUTES = 1;
-const SEEDS = 2 ** 31;
+const SEED_LIMIT = 2 ** 31;
 
 async function main(): Promise<number> {
   const { values } = parseArgs({
@@ -36,15 +36,15 @@ async function main(): Promise<number> {
   });
   const print = (line: string) => void process.stdout.write(`${line}\n`);
   const seconds = Number(values.seconds ?? Number(values.minutes ?? DEFAULT_MINUTES) * 60);
-  const seed = Number(values.seed ?? Math.floor(Math.random() * SEEDS));
+  const seed = Number(values.seed ?? Math.floor(Math.random() * SEED_LIMIT));
   env.MARMOT_NATS_SERVER = (await ensureNatsServer(env.MARMOT_NATS_SERVER, print)).path;
   print(`seed ${seed}, ${seconds} s`);
-  const commit = commitOf("src", "tests/harness/torture");
+  const commit = describeRevision("src", "tests/harness/torture");
   const started = performance.now();
-  const say = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(7)} ${line}`);
+  const log = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(7)} ${line}`);
   const nodes = values.nodes === undefined ? undefined : Number(values.nodes);
-  const result = await torture({ seconds, seed, nodes, embedded: values.embedded, keep: values.keep, say });
-  print(describeTorture(result));
+  const result = await runTorture({ seconds, seed, nodes, embedded: values.embedded, keep: values.keep, say: log });
+  print(formatTortureResult(result));
   if (values.json !== undefined) {
     await mkdir(dirname(values.json), { recursive: true });
     await writeFile(values.json, `${JSON.stringify({ commit, ...result, kept: undefined }, null, 2)}\n`);

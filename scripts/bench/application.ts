@@ -106,7 +106,11 @@ export class Application implements AsyncDisposable {
   }
 
   /** Runs deferred transactions that read and then write. Of the `done` attempts, `busy` failed with SQLITE_BUSY. */
-  async runDeferredTransactions(workload: Workload, pause: number, seconds: number): Promise<{ busy: number; done: number }> {
+  async runDeferredTransactions(
+    workload: Workload,
+    pause: number,
+    seconds: number,
+  ): Promise<{ busy: number; done: number }> {
     return await this.#request("upgrading", { ...workload, pause, seconds }) as { busy: number; done: number };
   }
 

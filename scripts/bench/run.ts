@@ -32,7 +32,8 @@ export const SAMPLED_FIRST_ID = 50_000_000;
 export const SAMPLED_ROWS = 100_000;
 export const SAMPLED_PAUSE_S = 0.002;
 /** Computes sums that change if a row is missing, duplicated or stale, and that JSON represents exactly. */
-export const CHECKSUM_QUERY = `SELECT count(*), sum(number % 1000003), sum(length(name)), sum(length(data)) FROM ${TABLE}`;
+export const CHECKSUM_QUERY =
+  `SELECT count(*), sum(number % 1000003), sum(length(name)), sum(length(data)) FROM ${TABLE}`;
 
 export interface Run {
   readonly systems: readonly System[];
@@ -107,7 +108,11 @@ export async function prepareRows(app: Application, workload: Workload): Promise
 }
 
 /** Runs the workload on a new database without Marmot and returns its timings. */
-export async function writeBare(workload: Workload, rowsPerTransaction: number, fill?: (app: Application) => Promise<void>): Promise<WriteResult> {
+export async function writeBare(
+  workload: Workload,
+  rowsPerTransaction: number,
+  fill?: (app: Application) => Promise<void>,
+): Promise<WriteResult> {
   await using folder = await tempFolder();
   await using database = await Database.create(folder.file("bare.db"));
   await (fill ?? ((app) => prepareRows(app, workload)))(database.app);
@@ -134,7 +139,12 @@ export interface ReplicatedWriteResult {
 }
 
 /** Writes on the first node at full speed and waits until all other nodes have the rows. */
-export async function writeReplicated(cluster: Cluster, workload: Workload, rowsPerTransaction: number, mark: number): Promise<ReplicatedWriteResult> {
+export async function writeReplicated(
+  cluster: Cluster,
+  workload: Workload,
+  rowsPerTransaction: number,
+  mark: number,
+): Promise<ReplicatedWriteResult> {
   const first = cluster.node(0);
   const others = cluster.nodes.slice(1);
   const seen = others.map((node) =>
@@ -174,8 +184,15 @@ export function computeDelays(
 
 /** Waits until the node's table has the given checksum, and returns the time at which the matching read started. */
 export async function waitForChecksum(node: Node, checksum: readonly unknown[][]): Promise<number> {
-  const at = await node.reader.waitForRow(CHECKSUM_QUERY, checksum[0] ?? [], COMPARE_POLL_INTERVAL_S, COMPARE_TIMEOUT_S);
-  if (at === null) throw new Error(`The rows on ${node.name} did not converge: ${await node.reader.rows(CHECKSUM_QUERY)}`);
+  const at = await node.reader.waitForRow(
+    CHECKSUM_QUERY,
+    checksum[0] ?? [],
+    COMPARE_POLL_INTERVAL_S,
+    COMPARE_TIMEOUT_S,
+  );
+  if (at === null) {
+    throw new Error(`The rows on ${node.name} did not converge: ${await node.reader.rows(CHECKSUM_QUERY)}`);
+  }
   return at;
 }
 

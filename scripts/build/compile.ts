@@ -97,7 +97,8 @@ export async function compile(
  * survive into the old one: at 2 MB, the receiver used 20 to 25% more CPU per row and up to 35 MB more memory.
  * Concurrent sweeping keeps freed buffers in the process longer, which costs about 15 MB at full speed.
  */
-const V8_HEAP_FLAGS = "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50,--no-concurrent-array-buffer-sweeping";
+const V8_HEAP_FLAGS =
+  "--v8-flags=--max-semi-space-size=8,--heap-growing-percent=50,--no-concurrent-array-buffer-sweeping";
 
 function denoArguments(target: Target, executableName: string): string[] {
   if (target.deno === undefined) {

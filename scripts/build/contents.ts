@@ -43,7 +43,13 @@ async function runtimeComponents({ name, version, sqlite, engine }: Runtime): Pr
   return [
     { name, version, licence: "MIT", purl: `pkg:generic/${name}@${version}`, text },
     { name: engineName, version: engine, licence, purl: `pkg:generic/${engineName}@${engine}`, text: seeRuntimeNotice },
-    { name: "sqlite", version: sqlite, licence: "blessing", purl: `pkg:generic/sqlite@${sqlite}`, text: seeRuntimeNotice },
+    {
+      name: "sqlite",
+      version: sqlite,
+      licence: "blessing",
+      purl: `pkg:generic/sqlite@${sqlite}`,
+      text: seeRuntimeNotice,
+    },
   ];
 }
 

@@ -17,7 +17,7 @@ import { formatHostPort } from "../broker/server/server_config.ts";
 import type { EmbeddedServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { WILDCARD_HOSTS } from "./local_addresses.ts";
-import { formatJoinCommands, type JoinInfo, buildJoinInfo, saveJoinInfo } from "./join_info.ts";
+import { buildJoinInfo, formatJoinCommands, type JoinInfo, saveJoinInfo } from "./join_info.ts";
 import { MemberBrokerProvider } from "./member_broker.ts";
 import { EmbeddedBroker, type EmbeddedBrokerOptions } from "./embedded_broker.ts";
 import { resolveNatsAuth } from "./resolve_config.ts";
@@ -48,7 +48,12 @@ export function createBrokerProvider(effective: EffectiveConfig, log: Log): Brok
   if (!effective.config.natsUrl.some(isGatewayUrl)) {
     return { connect: (place, signal) => connect(place, signal), close: () => Promise.resolve() };
   }
-  const member = new MemberBrokerProvider(effective, log, connect, (other, signal) => connectServer(other, log, signal));
+  const member = new MemberBrokerProvider(
+    effective,
+    log,
+    connect,
+    (other, signal) => connectServer(other, log, signal),
+  );
   return { connect: (place, signal) => member.connect(place, signal), close: () => member.close() };
 }
 
@@ -117,7 +122,10 @@ class EmbeddedBrokerProvider {
       throw await monitor?.explainError(error) ?? error;
     });
     const caFile = server.tls?.caFile;
-    this.announce(place, buildJoinInfo(this.effective, { url: buildAdvertisedUrl(server, config), credentialsFile, caFile }));
+    this.announce(
+      place,
+      buildJoinInfo(this.effective, { url: buildAdvertisedUrl(server, config), credentialsFile, caFile }),
+    );
     this.#embedded.startSeed(place, broker.registry);
     await this.#embedded.followRevocations(place, broker.registry);
     return {
@@ -205,7 +213,9 @@ function buildAdvertisedUrl({ url, tls, certificate }: EmbeddedServer, { listen 
   if (configured === undefined) return url;
   const host = WILDCARD_HOSTS.includes(configured.host) ? hostname() : configured.host;
   if (tls !== undefined && certificate !== undefined) {
-    return `tls://${formatHostPort({ host: certificate.isFor(host) ? host : certificate.name, port: configured.port })}`;
+    return `tls://${
+      formatHostPort({ host: certificate.isFor(host) ? host : certificate.name, port: configured.port })
+    }`;
   }
   return WILDCARD_HOSTS.includes(configured.host) ? `nats://${host}:${configured.port}` : url;
 }

@@ -6,8 +6,8 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { Gateway } from "../broker/gateway/server.ts";
 import { GatewayStore } from "../broker/gateway/store.ts";
-import { convertToStandaloneStore, ClusterBroker } from "../broker/autocluster/clustered_server.ts";
-import { prepareRejoin, findClusterToRejoin } from "../broker/autocluster/seed_rejoin.ts";
+import { ClusterBroker, convertToStandaloneStore } from "../broker/autocluster/clustered_server.ts";
+import { findClusterToRejoin, prepareRejoin } from "../broker/autocluster/seed_rejoin.ts";
 import { ClusterSeed } from "../broker/autocluster/seed.ts";
 import { type ClusterPlan, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { findTakeoverNode } from "../broker/autocluster/candidates.ts";
@@ -17,7 +17,7 @@ import { getBrokerFiles, loadOrCreatePublicKey, readBrokerState, writeBrokerStat
 import { DEFAULT_LISTEN, type EmbeddedServer, type ServerOptions, startServer } from "../broker/server/supervisor.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { supportsKeys } from "../core/registry_client.ts";
-import { listAdvertisedAddresses, formatNodeName } from "./local_addresses.ts";
+import { formatNodeName, listAdvertisedAddresses } from "./local_addresses.ts";
 
 const RETRY_INTERVAL_MS = 1_000;
 
@@ -199,7 +199,9 @@ async function checkStaleBroker(folder: string, log: Log): Promise<void> {
     if (part !== undefined) await prepareRejoin(folder, part, log);
   } else if (plan.members.length > 1) {
     const successor = await findTakeoverNode(plan, await loadOrCreatePublicKey(getBrokerFiles(folder).credentials));
-    if (successor !== undefined) throw staleDirectoryError(folder, successor.name, `${successor.name} took over the cluster`);
+    if (successor !== undefined) {
+      throw staleDirectoryError(folder, successor.name, `${successor.name} took over the cluster`);
+    }
   }
 }
 

@@ -7,8 +7,13 @@ import type { Broker } from "../core/broker_interface.ts";
 import { findEmbeddedOnlyOptions } from "../config/validate.ts";
 import { type EffectiveConfig, nameAsGiven } from "../config/effective.ts";
 import { BrokerUnreachableError, EXIT, type ExitCode, MarmotError } from "../core/errors.ts";
-import { readFormerInvitation, type MemberFile, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
-import { requestMembership, GatewayUnavailableError, type Membership, RevokedKeyError } from "../broker/gateway/client.ts";
+import { type MemberFile, readFormerInvitation, readMemberFile, retireMemberFile } from "../state/membership_file.ts";
+import {
+  GatewayUnavailableError,
+  type Membership,
+  requestMembership,
+  RevokedKeyError,
+} from "../broker/gateway/client.ts";
 import { type Invitation, parseInvitation } from "../broker/gateway/invitation.ts";
 import { ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { isRunning, readIfExists, removeDatabase } from "../state/data_directory.ts";
@@ -91,7 +96,9 @@ export async function resolveMembership(
   const invitation = readInvitation(config.join, existing !== undefined || former !== undefined);
   const invitationHash = createHash("sha256").update(invitation?.secret ?? "").digest("hex");
   // The node has since become the only broker, so a leftover --join flag is ignored.
-  if (before === undefined && former !== undefined && (invitation === undefined || former === invitationHash)) return undefined;
+  if (before === undefined && former !== undefined && (invitation === undefined || former === invitationHash)) {
+    return undefined;
+  }
   requireNoBrokerOptions(effective);
   if (invitation === undefined || before?.invitation === invitationHash) return existing;
   requireNoBroker({ dbPath, folder });

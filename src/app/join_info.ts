@@ -50,7 +50,9 @@ export function buildJoinInfo(
  * Returns the embedded broker's TLS settings. They replace the node's own client settings, which are for its leaf node
  * hub.
  */
-function buildEmbeddedTls({ caFile }: { readonly caFile?: string | undefined }): Pick<Config, "natsCa" | "natsCert" | "natsKey"> {
+function buildEmbeddedTls(
+  { caFile }: { readonly caFile?: string | undefined },
+): Pick<Config, "natsCa" | "natsCert" | "natsKey"> {
   return { natsCa: caFile, natsCert: undefined, natsKey: undefined };
 }
 

@@ -29,7 +29,9 @@ export function saveGateways(folder: string, { running = [], offered = [] }: Kno
   const preferred = new Set(own.flatMap((gateway) => gateway.addresses));
   if (before.addresses.includes(current)) preferred.add(current);
   for (const address of [...gateways.flatMap((gateway) => gateway.addresses), ...joined]) preferred.add(address);
-  const fallbacks = new Set([...candidates.flatMap((gateway) => gateway.addresses), ...before.addresses]).difference(preferred);
+  const fallbacks = new Set([...candidates.flatMap((gateway) => gateway.addresses), ...before.addresses]).difference(
+    preferred,
+  );
   const addresses = [...preferred, ...[...fallbacks].slice(0, MAX_FALLBACK_ADDRESSES)];
   // Trust only the current certificates, because a forgotten node still has its own.
   const authorities = running.length > 0 ? gateways.map((gateway) => gateway.authority) : [authority];

@@ -2,7 +2,7 @@
 import { hostname, networkInterfaces } from "node:os";
 import type { Config } from "../config/options.ts";
 import { parseHostPort } from "../config/value_parsers.ts";
-import { type HostPort, formatHostPort } from "../broker/server/server_config.ts";
+import { formatHostPort, type HostPort } from "../broker/server/server_config.ts";
 
 const DEFAULT_GATEWAY_ADDRESS: HostPort = { host: "0.0.0.0", port: 4223 };
 export const WILDCARD_HOSTS = ["0.0.0.0", "::"];
@@ -19,7 +19,9 @@ export function getGatewayAddress({ brokerAddr }: Pick<Config, "brokerAddr">): H
 export function listAdvertisedAddresses({ host, port }: HostPort): string[] {
   if (!WILDCARD_HOSTS.includes(host)) return [formatHostPort({ host, port })];
   const interfaceAddresses = Object.values(networkInterfaces()).flatMap((addresses) => addresses ?? []);
-  const external = interfaceAddresses.filter(({ internal, family }) => !internal && family === "IPv4").map(({ address }) => address);
+  const external = interfaceAddresses.filter(({ internal, family }) => !internal && family === "IPv4").map((
+    { address },
+  ) => address);
   return [...external, hostname(), "127.0.0.1"].map((name) => formatHostPort({ host: name, port }));
 }
 

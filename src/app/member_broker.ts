@@ -15,7 +15,7 @@ import { BrokerPeer } from "../broker/autocluster/peer.ts";
 import { BROKERS_KEY, ClusterPlanStore } from "../broker/server/cluster_topology.ts";
 import { readFreeBytes } from "../broker/server/disk_space.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import { listAdvertisedAddresses, getGatewayAddress, formatNodeName } from "./local_addresses.ts";
+import { formatNodeName, getGatewayAddress, listAdvertisedAddresses } from "./local_addresses.ts";
 import { saveGateways } from "./known_gateways.ts";
 
 const REQUEST_TIMEOUT_MS = 10_000;

@@ -92,7 +92,10 @@ export async function resolveNatsAuth(effective: EffectiveConfig): Promise<NatsA
  * Opens the configured backup store.
  * @throws MarmotError (usage) if no store is configured or its settings are invalid
  */
-export async function openConfiguredStore(effective: EffectiveConfig, { variables }: ProcessEnvironment): Promise<Store> {
+export async function openConfiguredStore(
+  effective: EffectiveConfig,
+  { variables }: ProcessEnvironment,
+): Promise<Store> {
   const { store, storeKeyId: keyId, storeSecret, storeSecretFile } = effective.config;
   if (store === undefined) {
     throw new MarmotError(

@@ -14,7 +14,7 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import type { Store } from "../core/store_interface.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { NodeOptions } from "../node/options.ts";
-import { tryLockNode, createDataDirectory, type NodePlace, removeDatabase } from "../state/data_directory.ts";
+import { createDataDirectory, type NodePlace, removeDatabase, tryLockNode } from "../state/data_directory.ts";
 import { resolveDatabasePaths } from "./join_by_invitation.ts";
 
 const LOCK_TIMEOUT_MS = 500;

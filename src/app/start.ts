@@ -13,7 +13,7 @@ import { type Node, type NodeOptions, startNode } from "../node/node.ts";
 import { type BrokerProvider, createBrokerProvider } from "./broker_provider.ts";
 import { downloadMemberDatabase, resolveMembership } from "./join_by_invitation.ts";
 import { recoverMissingDatabase } from "./recover_missing_database.ts";
-import { requireDatabase, openConfiguredStore } from "./resolve_config.ts";
+import { openConfiguredStore, requireDatabase } from "./resolve_config.ts";
 import { restoreOnStart } from "./restore_on_start.ts";
 
 export interface StartRequest {

@@ -11,11 +11,11 @@ import { openDatabase, transaction } from "../sqlite/driver/connection.ts";
 import { BATCH_PAUSE_MS } from "../sqlite/driver/retry.ts";
 import {
   type HighestIds,
+  type IdPartition,
   IdSequences,
   isAutoincrement,
-  type IdPartition,
-  readCapturedTables,
   isSamePartition,
+  readCapturedTables,
 } from "../sqlite/metadata/id_partitions.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { pollUntil } from "../core/retry.ts";
@@ -126,7 +126,11 @@ export class IdAllocator {
       return holder.useIdPartition(partition, floor);
     };
     await pollUntil(() => this.retryDatabase(installBatch), BATCH_PAUSE_MS, this.runtime.clock, this.signal);
-    this.runtime.log.debug("ID partition assigned", { place: partition.place, of: partition.of, block: partition.block });
+    this.runtime.log.debug("ID partition assigned", {
+      place: partition.place,
+      of: partition.of,
+      block: partition.block,
+    });
   }
 
   private async runMaintenance(registry: Registry): Promise<void> {
@@ -199,7 +203,9 @@ async function claimPartition(registry: Registry, request: ClaimRequest): Promis
   const { name, runtime, signal } = request;
   for (const deadline = runtime.clock.now() + CLAIM_TIMEOUT_MS;;) {
     const partitions = (await PARTITIONS_KEY.update(registry, (partitions) => applyClaim(partitions, request)))!;
-    if (request.block !== undefined && partitions.block !== request.block) throw blockSizeMismatchError(request.block, partitions.block);
+    if (request.block !== undefined && partitions.block !== request.block) {
+      throw blockSizeMismatchError(request.block, partitions.block);
+    }
     if (partitions.nodes[name] !== undefined) return getAssignment(partitions, name);
     if (runtime.clock.now() > deadline) return undefined;
     await runtime.clock.sleep(POLL_INTERVAL_MS / 4, signal);
@@ -239,11 +245,22 @@ export function allocateClonePartition(
 ): Promise<PartitionAssignment | undefined> {
   if (!supportsKeys(registry)) return Promise.resolve(undefined);
   const name = CLONE_PREFIX + token;
-  return claimPartition(registry, { name, previousName: undefined, block: undefined, floor: () => ({}), runtime, signal });
+  return claimPartition(registry, {
+    name,
+    previousName: undefined,
+    block: undefined,
+    floor: () => ({}),
+    runtime,
+    signal,
+  });
 }
 
 /** Installs a partition in a database on which Marmot is not yet running. Does nothing without AUTOINCREMENT tables. */
-export async function installClonePartition(path: string, reserve: () => Promise<PartitionAssignment | undefined>, log: Log): Promise<void> {
+export async function installClonePartition(
+  path: string,
+  reserve: () => Promise<PartitionAssignment | undefined>,
+  log: Log,
+): Promise<void> {
   const db = openDatabase(path);
   try {
     const { names, tables } = readCapturedTables(db);

@@ -9,14 +9,14 @@ import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream } from "../core/change_stream_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, ClusterNotFormedError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
-import { type PartitionHolder, IdAllocator } from "./id_allocator.ts";
+import { IdAllocator, type PartitionHolder } from "./id_allocator.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { SCHEMA_MODE_KEY, type SchemaMode } from "../schema/cluster_schema.ts";
-import { type TableDigests, ContentDigestReader } from "../sqlite/copy/content_digest.ts";
+import { ContentDigestReader, type TableDigests } from "../sqlite/copy/content_digest.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { hasInternalTables, readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../sqlite/install/installed_state.ts";
-import { type TablePatterns, getExclusionReason } from "../core/table_filter.ts";
+import { getExclusionReason, type TablePatterns } from "../core/table_filter.ts";
 import { retryBroker } from "../core/retry.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
 import { bytesToHex } from "../wire/bytes.ts";
@@ -149,7 +149,8 @@ export class Membership {
     const { options } = this;
     if (!supportsKeys(registry)) return;
     const streamStates = await Promise.all(streams.map((stream) => queryStream(() => stream.state())));
-    const cluster = await CLUSTER_KEY.get(registry) ?? await this.createCluster(registry, streamStates, readSeedDigests);
+    const cluster = await CLUSTER_KEY.get(registry) ??
+      await this.createCluster(registry, streamStates, readSeedDigests);
     this.isSeed = cluster.id === this.proposedEntry?.id;
     if (this.isSeed) return;
     const hasFullHistory = streamStates.every(({ firstSequence }) => firstSequence <= 1);
@@ -188,13 +189,16 @@ export class Membership {
     const { registry } = broker;
     if (!supportsKeys(registry)) return;
     const localId = await retryDatabase(() => readMetadata(db, CLUSTER_ID_METADATA_KEY));
-    const initialDigests = localId === undefined ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY)) : undefined;
+    const initialDigests = localId === undefined
+      ? await retryDatabase(() => readMetadata(db, INITIAL_DIGESTS_METADATA_KEY))
+      : undefined;
     if (initialDigests !== undefined) await this.runDeferredAdmission(JSON.parse(initialDigests), broker);
     const fallbackEntry = { id: localId ?? this.newId(), rows: null, inStreams: false };
     const cluster = (await CLUSTER_KEY.setIfAbsent(registry, fallbackEntry))!;
     const { id } = cluster;
-    if (localId === undefined) await retryDatabase(() => node.between(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
-    else if (localId !== id) throw wrongClusterError();
+    if (localId === undefined) {
+      await retryDatabase(() => node.between(() => writeMetadata(db, CLUSTER_ID_METADATA_KEY, id)));
+    } else if (localId !== id) throw wrongClusterError();
     if (this.isOutdated) await this.updateInitialDigests(db, registry);
     await this.agreeSchemaMode(registry, cluster.schema);
     await this.idAllocator.acquirePartition(registry, node);
@@ -324,17 +328,27 @@ function isEmpty(rows: TableDigests | null): boolean {
 }
 
 /** Describes how two sets of digests differ, ignoring tables that this node excludes. */
-function describeDifferences(local: TableDigests | null, initial: TableDigests | null, patterns: TablePatterns): string[] {
+function describeDifferences(
+  local: TableDigests | null,
+  initial: TableDigests | null,
+  patterns: TablePatterns,
+): string[] {
   if (local === null) return ["the initial rows of this database are unknown"];
   if (initial === null) return ["the initial rows of the cluster are unknown"];
   const tables = new Set([...Object.keys(local), ...Object.keys(initial)]);
-  const descriptions = [...tables].filter((table) => getExclusionReason(table, patterns) === undefined).flatMap((table) => {
-    const [localDigest, clusterDigest] = [local[table] ?? [0, 0], initial[table] ?? [0, 0]];
-    if (localDigest[0] !== clusterDigest[0]) {
-      return [`${table} has ${localDigest[0]} rows in this database but initially had ${clusterDigest[0]} in the cluster`];
-    }
-    return localDigest[1] === clusterDigest[1] ? [] : [`the ${localDigest[0]} rows of ${table} have different contents`];
-  });
+  const descriptions = [...tables].filter((table) => getExclusionReason(table, patterns) === undefined).flatMap(
+    (table) => {
+      const [localDigest, clusterDigest] = [local[table] ?? [0, 0], initial[table] ?? [0, 0]];
+      if (localDigest[0] !== clusterDigest[0]) {
+        return [
+          `${table} has ${localDigest[0]} rows in this database but initially had ${clusterDigest[0]} in the cluster`,
+        ];
+      }
+      return localDigest[1] === clusterDigest[1]
+        ? []
+        : [`the ${localDigest[0]} rows of ${table} have different contents`];
+    },
+  );
   if (descriptions.length <= MAX_LISTED_TABLES) return descriptions;
   return [...descriptions.slice(0, MAX_LISTED_TABLES), `${descriptions.length - MAX_LISTED_TABLES} more tables differ`];
 }
@@ -368,7 +382,9 @@ async function hasChanges(streams: readonly ChangeStream[]): Promise<boolean> {
     const subscription = await queryStream(() => stream.subscribe(firstSequence));
     try {
       for (let sequence = 0; sequence < lastSequence;) {
-        const messages = await queryStream(() => subscription.take(READ_BATCH_BYTES, AbortSignal.timeout(INITIAL_READ_TIMEOUT_MS)));
+        const messages = await queryStream(() =>
+          subscription.take(READ_BATCH_BYTES, AbortSignal.timeout(INITIAL_READ_TIMEOUT_MS))
+        );
         if (messages.some(({ data }) => decodeMessage(data).number > 1)) return true;
         sequence = messages.at(-1)!.sequence;
       }

@@ -2,7 +2,7 @@
  * Lists the nodes of a cluster and their status. One registry entry holds a report from every node. A node updates its
  * report when it connects, when it stops, and when any process starts a status poll by writing a new poll ID.
  */
-import { type VersionVector, readVersionVector } from "./version_vector.ts";
+import { readVersionVector, type VersionVector } from "./version_vector.ts";
 import type { Broker, Registry } from "../core/broker_interface.ts";
 import type { ChangeStream, MessageIdentity, StreamState } from "../core/change_stream_interface.ts";
 import { readMemberFile } from "../state/membership_file.ts";
@@ -131,7 +131,11 @@ function buildReport(
  * @param formerIds IDs that this node had earlier. Their reports are removed too, unless they have a different name,
  * which means that the database was moved and may be running elsewhere.
  */
-async function storeReport(registry: Registry, report: NodeReport, formerIds: ReadonlySet<unknown> = new Set()): Promise<void> {
+async function storeReport(
+  registry: Registry,
+  report: NodeReport,
+  formerIds: ReadonlySet<unknown> = new Set(),
+): Promise<void> {
   const isReplaced = ({ id, name }: NodeReport) => id === report.id || (formerIds.has(id) && name === report.name);
   await NODES_KEY.update(registry, (nodes) => [...nodes.filter((node) => !isReplaced(node)), report]);
 }
@@ -190,14 +194,19 @@ export async function listNodesCached(
   const { clock } = runtime;
   const { registry } = broker;
   const isRecent = ({ time }: NodeReport | ListedNode, ms: number) => Math.abs(msSince(time)) < ms;
-  for (const deadline = clock.now() + RESULT_TIMEOUT_MS; clock.now() < deadline; await clock.sleep(RESULT_CHECK_INTERVAL_MS, signal)) {
+  for (
+    const deadline = clock.now() + RESULT_TIMEOUT_MS;
+    clock.now() < deadline;
+    await clock.sleep(RESULT_CHECK_INTERVAL_MS, signal)
+  ) {
     const last = await POLL_RESULT_KEY.get(registry);
     const ownEntry = last.nodes.find(({ id }) => id === ownId);
     // This node is running, so a result that says otherwise is outdated.
     if (ownEntry?.state === "runs" && isRecent(ownEntry, MAX_RESULT_AGE_MS)) return last.nodes;
     const ownReport = (await NODES_KEY.get(registry)).find(({ id }) => id === ownId);
     // Another node may have just started a shared poll. If so, wait for its result.
-    const isPollInProgress = ownReport?.call?.startsWith(SHARED_POLL_PREFIX) && ownReport.call !== last.call && isRecent(ownReport, RESULT_TIMEOUT_MS);
+    const isPollInProgress = ownReport?.call?.startsWith(SHARED_POLL_PREFIX) && ownReport.call !== last.call &&
+      isRecent(ownReport, RESULT_TIMEOUT_MS);
     if (!isPollInProgress) break;
   }
   const result = await pollNodes(broker, SHARED_POLL_PREFIX + newPollId(runtime), runtime, signal);

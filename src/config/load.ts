@@ -59,7 +59,10 @@ export function loadConfig(sources: ConfigSources): EffectiveConfig {
       continue;
     }
     const isPath = option.path && !URL_SCHEME.test(String(checked.output));
-    values.set(option.key, isPath ? resolve(getBaseDirectory(origin, sources), String(checked.output)) : checked.output);
+    values.set(
+      option.key,
+      isPath ? resolve(getBaseDirectory(origin, sources), String(checked.output)) : checked.output,
+    );
     origins.set(option.key, origin);
   }
   if (problems.length > 0) throw new MarmotError(problems.join("\n"), EXIT.usage);
@@ -127,7 +130,9 @@ function readConfigFile({ file }: ConfigSources, problems: string[]): Setting[] 
     const origin: Origin = { kind: "file", path: file.path, ...findKeyPosition(file.text, key) };
     const option = known.get(key);
     if (option === undefined) {
-      problems.push(`Cannot use ${key}${formatLocation(origin)}: there is no such option.${didYouMean(key, known.keys())}`);
+      problems.push(
+        `Cannot use ${key}${formatLocation(origin)}: there is no such option.${didYouMean(key, known.keys())}`,
+      );
       continue;
     }
     const written = option.secret ? key : `${key} = ${redactUrls(option, describeValue(value))}`;

@@ -5,17 +5,17 @@
 import * as v from "valibot";
 import { embeddedBrokerOptions } from "./broker_options.ts";
 import {
-  type OptionMetadata,
   boolean,
   choice,
   duration,
   evenNumber,
-  type OptionSyntax,
   hostPort,
-  optionalDuration,
   matching,
-  optionalChoice,
   option,
+  optionalChoice,
+  optionalDuration,
+  type OptionMetadata,
+  type OptionSyntax,
   size,
   string,
   strings,

@@ -33,7 +33,10 @@ export class Alarm {
 const WOKEN = new Error("woken");
 
 /** Waits until `sleep` ends or `woken` resolves, and then cancels the sleep. */
-export async function sleepUntilWoken(woken: Promise<void>, sleep: (signal: AbortSignal) => Promise<void>): Promise<void> {
+export async function sleepUntilWoken(
+  woken: Promise<void>,
+  sleep: (signal: AbortSignal) => Promise<void>,
+): Promise<void> {
   const stop = new AbortController();
   try {
     await Promise.race([woken, sleep(stop.signal)]);

@@ -88,8 +88,12 @@ export function getExclusionReason(table: string, patterns: TablePatterns): stri
   if (isMigrationHistoryTable(table)) {
     return "migration history table, which is managed with the schema";
   }
-  if (BACKUP_TOOL_PATTERNS.some((pattern) => matches(table, pattern))) return "Litestream table, which is local to each node";
-  if (TEMPORARY_COPY_PATTERNS.some((pattern) => matches(table, pattern))) return "temporary table of a migration, judging by its name";
+  if (BACKUP_TOOL_PATTERNS.some((pattern) => matches(table, pattern))) {
+    return "Litestream table, which is local to each node";
+  }
+  if (TEMPORARY_COPY_PATTERNS.some((pattern) => matches(table, pattern))) {
+    return "temporary table of a migration, judging by its name";
+  }
   if (patterns.include.length > 0 && !patterns.include.some((pattern) => matches(table, pattern))) {
     return "not matched by --include";
   }

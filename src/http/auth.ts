@@ -8,7 +8,8 @@ import type { HostPort } from "../config/value_parsers.ts";
 
 const LOOPBACK_HOSTS = ["127.0.0.1", "localhost", "::1"];
 const COOKIE_NAME = "marmot_token";
-const TOKEN_REQUIRED_MESSAGE = "missing or invalid token; send Authorization: Bearer TOKEN, or open /?token=TOKEN in a browser";
+const TOKEN_REQUIRED_MESSAGE =
+  "missing or invalid token; send Authorization: Bearer TOKEN, or open /?token=TOKEN in a browser";
 
 export function isLoopback({ host }: HostPort): boolean {
   return LOOPBACK_HOSTS.includes(host);

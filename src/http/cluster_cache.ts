@@ -27,7 +27,9 @@ class CachedValue<T> {
         this.loadedAt = performance.now();
       }).finally(() => this.loading = undefined);
     }
-    if (this.loading !== undefined) await Promise.race([this.loading, sleep(REFRESH_WAIT_MS, undefined, { ref: false })]);
+    if (this.loading !== undefined) {
+      await Promise.race([this.loading, sleep(REFRESH_WAIT_MS, undefined, { ref: false })]);
+    }
     return this.value;
   }
 }

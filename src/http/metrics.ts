@@ -76,7 +76,12 @@ function addStreamMetrics(metrics: Metrics, { connected, shards }: StatusReport)
   metrics.gauge("broker_connected", "1 if the node is connected to the broker, 0 otherwise.", Number(connected));
   const byStream = (name: string, help: string, value: (shard: ShardStatus) => number | undefined) => {
     const values = shards.map((shard) => [shard.stream, value(shard)] as const);
-    metrics.gauge(name, help, values.flatMap(([labelValue, value]) => value === undefined ? [] : [[labelValue, value]]), "stream");
+    metrics.gauge(
+      name,
+      help,
+      values.flatMap(([labelValue, value]) => value === undefined ? [] : [[labelValue, value]]),
+      "stream",
+    );
   };
   byStream(
     "shard_behind_messages",
@@ -96,10 +101,18 @@ function addStreamMetrics(metrics: Metrics, { connected, shards }: StatusReport)
   );
 }
 
-function addChangeMetrics(metrics: Metrics, { pending, parked, problems = [], rows = [] }: StatusReport, pendingSeconds: number): void {
+function addChangeMetrics(
+  metrics: Metrics,
+  { pending, parked, problems = [], rows = [] }: StatusReport,
+  pendingSeconds: number,
+): void {
   const total = pending.reduce((sum, { entries }) => sum + entries, 0);
   metrics.gauge("pending_changes", "Local changes that have not yet been replicated.", total);
-  metrics.gauge("pending_seconds", "Upper bound on the age of the oldest pending change.", total === 0 ? 0 : pendingSeconds);
+  metrics.gauge(
+    "pending_seconds",
+    "Upper bound on the age of the oldest pending change.",
+    total === 0 ? 0 : pendingSeconds,
+  );
   metrics.gauge(
     "table_pending_changes",
     "Local changes that have not yet been replicated, by table.",

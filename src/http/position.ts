@@ -1,7 +1,14 @@
 /** Implements /readyz, /position and /wait, which let clients wait for a node to catch up and read their own writes. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Node } from "../node/node.ts";
-import { formatPosition, waitFailedError, isReached, parsePosition, type Position, readPositionFromFile } from "../state/position.ts";
+import {
+  formatPosition,
+  isReached,
+  parsePosition,
+  type Position,
+  readPositionFromFile,
+  waitFailedError,
+} from "../state/position.ts";
 import type { NodeStatus } from "../state/status.ts";
 import { listNotReadyReasons, readReport } from "./dashboard_state.ts";
 import { PositionWaiters } from "./position_waiters.ts";

@@ -9,7 +9,7 @@ import { AccessControl } from "./auth.ts";
 import { openFeed } from "./change_feed.ts";
 import { ClusterCache } from "./cluster_cache.ts";
 import { DASHBOARD_HTML } from "./dashboard.ts";
-import { getPositionAfterWrites, checkReadiness, waitUntilReached } from "./position.ts";
+import { checkReadiness, getPositionAfterWrites, waitUntilReached } from "./position.ts";
 import { readReportIfStarted, renderDashboardState } from "./dashboard_state.ts";
 
 /** The maximum wait of `/position` and `/wait`, which applications call while handling a user's request. */
@@ -17,7 +17,11 @@ const WAIT_TIMEOUT_MS = 5_000;
 const PLAIN_TEXT_TYPE = "text/plain; charset=utf-8";
 const PATHS = "/, /healthz, /readyz, /position, /wait, /changes, /metrics and /state";
 /** Maps the exit code of a MarmotError to an HTTP status. Any other error is a 500. */
-const STATUS_BY_EXIT_CODE: Partial<Record<ExitCode, number>> = { [EXIT.usage]: 400, [EXIT.refused]: 410, [EXIT.failure]: 503 };
+const STATUS_BY_EXIT_CODE: Partial<Record<ExitCode, number>> = {
+  [EXIT.usage]: 400,
+  [EXIT.refused]: 410,
+  [EXIT.failure]: 503,
+};
 
 export interface HttpOptions {
   readonly listen: HostPort;
@@ -94,7 +98,9 @@ async function handleRequest(
 ): Promise<Reply> {
   const rejection = access.getRejectionReason(request);
   if (rejection !== undefined) return textReply(403, rejection);
-  if (request.method !== "GET" && request.method !== "HEAD") return textReply(405, "method not allowed; use GET or HEAD");
+  if (request.method !== "GET" && request.method !== "HEAD") {
+    return textReply(405, "method not allowed; use GET or HEAD");
+  }
   const { pathname, searchParams: query } = new URL(request.url ?? "/", "http://marmot");
   switch (pathname) {
     case "/": {
@@ -111,7 +117,11 @@ async function handleRequest(
       return { status: 200, ...await metricsOf(report, attached && await collectClusterMetrics(attached.cache)) };
     }
     case "/state":
-      return { status: 200, type: "application/json", text: await renderDashboardState(attached?.node, attached?.cache) };
+      return {
+        status: 200,
+        type: "application/json",
+        text: await renderDashboardState(attached?.node, attached?.cache),
+      };
   }
   if (!["/readyz", "/position", "/wait", "/changes"].includes(pathname)) {
     return textReply(404, `not found; the available paths are ${PATHS}`);
@@ -156,7 +166,9 @@ function textReply(status: number, text: string): Reply {
 }
 
 function errorReply(error: unknown): Reply {
-  return error instanceof MarmotError ? textReply(STATUS_BY_EXIT_CODE[error.exitCode] ?? 500, error.message) : textReply(500, String(error));
+  return error instanceof MarmotError
+    ? textReply(STATUS_BY_EXIT_CODE[error.exitCode] ?? 500, error.message)
+    : textReply(500, String(error));
 }
 
 async function send(response: ServerResponse, { status, type, text, headers = {}, lines }: Reply): Promise<void> {

@@ -10,14 +10,14 @@ import {
 import { BrokerUnreachableError, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
 import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME, type NatsAddress, parseNatsAddress } from "./address.ts";
-import { createAuthenticator, checkTls } from "./credentials.ts";
+import { checkTls, createAuthenticator } from "./credentials.ts";
 import {
   classifyConnectError,
+  findDeniedSubject,
   isLoginRejected,
   JETSTREAM,
   jetStreamCode,
   wrapJetStreamError,
-  findDeniedSubject,
 } from "./errors.ts";
 import { raceStaggered } from "./staggered_connect.ts";
 import type { NatsOptions } from "./options.ts";
@@ -324,7 +324,9 @@ async function requireJetStream(connection: NatsConnection, server: string): Pro
     } catch (error) {
       if (findDeniedSubject(error) !== undefined) throw wrapJetStreamError(action, error);
       if (attempt >= JETSTREAM_ATTEMPTS) {
-        throw isJetStreamMissing(error) ? noJetStreamError(connection, server, error) : wrapJetStreamError(action, error);
+        throw isJetStreamMissing(error)
+          ? noJetStreamError(connection, server, error)
+          : wrapJetStreamError(action, error);
       }
       await new Promise((resolve) => setTimeout(resolve, JETSTREAM_RETRY_MS));
     }

@@ -169,7 +169,9 @@ export function wrapIfPermanent(action: string, error: unknown): unknown {
 /** Returns the cause and remedy of a permanent error, or undefined if a retry may succeed. */
 function describePermanentError(error: unknown): string | undefined {
   const denied = findDeniedSubject(error);
-  if (denied !== undefined) return `the NATS user has no permission for ${denied}. Grant access to ${REQUIRED_PERMISSIONS}.`;
+  if (denied !== undefined) {
+    return `the NATS user has no permission for ${denied}. Grant access to ${REQUIRED_PERMISSIONS}.`;
+  }
   const code = jetStreamCode(error);
   if (code === undefined) return undefined;
   if (code === JETSTREAM.replicasNeedCluster) {

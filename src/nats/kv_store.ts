@@ -51,7 +51,9 @@ export class KvStore {
     const subscription = this.link.connection.subscribe(this.#subject(key), {
       callback: (error, { headers }) => {
         // Errors are ignored because the listener reads the key itself and will encounter them there.
-        if (error === null) void waitForCommit(Number(headers?.get(EXPECTED_REVISION_HEADER) || 0)).catch(() => {}).then(listener);
+        if (error === null) {
+          void waitForCommit(Number(headers?.get(EXPECTED_REVISION_HEADER) || 0)).catch(() => {}).then(listener);
+        }
       },
     });
     const stopWatchingLink = this.link.onChange((connected) => connected && listener());

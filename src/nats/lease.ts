@@ -2,7 +2,7 @@
 import type { Lease } from "../core/broker_interface.ts";
 import { errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
-import type { KvStore, KvEntry } from "./kv_store.ts";
+import type { KvEntry, KvStore } from "./kv_store.ts";
 
 export interface LeaseTimes {
   /** Must be a whole number of seconds, the server's TTL resolution. */

@@ -2,7 +2,7 @@
 import { createHash } from "node:crypto";
 import { jetstream, type JetStreamManager } from "@nats-io/jetstream";
 import { type KV, Kvm } from "@nats-io/kv";
-import type { TablePlacement, Lease, Registry } from "../core/broker_interface.ts";
+import type { Lease, Registry, TablePlacement } from "../core/broker_interface.ts";
 import { DEFAULT_REPLICAS } from "../core/defaults.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import type { Log } from "../core/runtime_interface.ts";
@@ -136,7 +136,11 @@ export class KvRegistry implements Registry {
       const hasMismatch = await this.#hasMismatchedStreams(shards);
       const storedCount = (await this.store.get(SHARDS_KEY)).text;
       if (storedCount === undefined && hasMismatch) {
-        throw this.#shardMismatchError(shards, "streams for a different shard count", "Set --shards to match the other nodes");
+        throw this.#shardMismatchError(
+          shards,
+          "streams for a different shard count",
+          "Set --shards to match the other nodes",
+        );
       }
       const agreed = Number(storedCount ?? await this.#setIfAbsent(SHARDS_KEY, String(shards)));
       if (agreed !== shards) throw this.#shardMismatchError(shards, `${agreed} shards`, `Set --shards ${agreed}`);

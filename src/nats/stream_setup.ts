@@ -67,7 +67,9 @@ interface Difference {
 }
 
 /** Returns the maximum message size in bytes that a stream's limits allow. */
-export function computeMaxMessageBytes({ max_bytes, max_msg_size }: Pick<StreamConfig, "max_bytes" | "max_msg_size">): number {
+export function computeMaxMessageBytes(
+  { max_bytes, max_msg_size }: Pick<StreamConfig, "max_bytes" | "max_msg_size">,
+): number {
   const sizeLimit = max_bytes > 0 ? Math.floor(max_bytes / MIN_MESSAGES_PER_STREAM) : Infinity;
   return Math.min(sizeLimit, max_msg_size > 0 ? max_msg_size : Infinity);
 }
@@ -157,7 +159,9 @@ async function reconcile(
 ): Promise<void> {
   const differences = compareStream(info.config, plan);
   for (const difference of differences) {
-    if (difference.harmful && (!update || difference.change === undefined)) throw incompatibleStreamError(plan.name, difference);
+    if (difference.harmful && (!update || difference.change === undefined)) {
+      throw incompatibleStreamError(plan.name, difference);
+    }
   }
   if (differences.length === 0) return;
   if (!update) {
@@ -200,7 +204,12 @@ export function compareStream(found: StreamConfig, plan: StreamPlan): Difference
 
 function harmfulDifferences(config: StreamConfig, plan: StreamPlan): Difference[] {
   const differences: Difference[] = [];
-  const requireSetting = (setting: string, found: string, wanted: string, change: Partial<StreamConfig> | undefined): void => {
+  const requireSetting = (
+    setting: string,
+    found: string,
+    wanted: string,
+    change: Partial<StreamConfig> | undefined,
+  ): void => {
     if (found !== wanted) differences.push({ setting, found, wanted, harmful: true, change });
   };
   const { discard } = config;
@@ -211,7 +220,9 @@ function harmfulDifferences(config: StreamConfig, plan: StreamPlan): Difference[
   requireSetting("no_ack", String(config.no_ack ?? false), "false", { no_ack: false });
   // Smaller limits are acceptable down to MIN_MESSAGE_BYTES, because messages are split to fit.
   if (computeMaxMessageBytes({ ...config, max_bytes: UNLIMITED }) < MIN_MESSAGE_BYTES) {
-    requireSetting("max_msg_size", formatByteLimit(config.max_msg_size), formatByteLimit(UNLIMITED), { max_msg_size: UNLIMITED });
+    requireSetting("max_msg_size", formatByteLimit(config.max_msg_size), formatByteLimit(UNLIMITED), {
+      max_msg_size: UNLIMITED,
+    });
   }
   if (computeMaxMessageBytes({ ...config, max_msg_size: UNLIMITED }) < MIN_MESSAGE_BYTES) {
     const minimum = `${formatByteLimit(MIN_MESSAGE_BYTES * MIN_MESSAGES_PER_STREAM)} or more`;
@@ -236,7 +247,9 @@ function retentionDifferences(config: StreamConfig, plan: StreamPlan): Differenc
     duplicate_window: maxAge > 0 ? Math.min(config.duplicate_window, maxAge) : config.duplicate_window,
   });
   if (!plan.hasDefaultSize || !isLimitedByDisk(config)) {
-    compare("max_bytes", formatByteLimit(config.max_bytes), formatByteLimit(plan.retentionBytes), { max_bytes: plan.retentionBytes });
+    compare("max_bytes", formatByteLimit(config.max_bytes), formatByteLimit(plan.retentionBytes), {
+      max_bytes: plan.retentionBytes,
+    });
   }
   compare("max_msgs", formatMessageLimit(config.max_msgs), formatMessageLimit(UNLIMITED), { max_msgs: UNLIMITED });
   compare("max_msgs_per_subject", formatMessageLimit(config.max_msgs_per_subject), formatMessageLimit(UNLIMITED), {

@@ -325,7 +325,9 @@ export class PushSubscription implements Subscription {
 
   #endAsLost(reason: string): void {
     if (this.#endReason !== undefined) return;
-    this.#end(new SubscriptionLostError(`Cannot continue reading ${this.stream} at sequence ${this.#nextSequence}: ${reason}`));
+    this.#end(
+      new SubscriptionLostError(`Cannot continue reading ${this.stream} at sequence ${this.#nextSequence}: ${reason}`),
+    );
   }
 
   /** Ends the subscription with a permanent error if an operator must act, and with a retryable error otherwise. */

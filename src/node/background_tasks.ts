@@ -9,11 +9,17 @@ import { FencedStore } from "../backup/stores/fenced.ts";
 import { formatLeaseHolder, type NodePlace } from "../state/data_directory.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
-import { respondToStatusPolls, type ListedNode, listNodes, listNodesCached, reportStopped } from "../cluster/node_directory.ts";
+import {
+  type ListedNode,
+  listNodes,
+  listNodesCached,
+  reportStopped,
+  respondToStatusPolls,
+} from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { runArchiver } from "../backup/archive/archiver.ts";
 import { serveSnapshotRequests } from "../backup/transfer/snapshot_transfer.ts";
-import { runSnapshotScheduler, type SnapshotPlan, requestSnapshot } from "../backup/snapshot/scheduler.ts";
+import { requestSnapshot, runSnapshotScheduler, type SnapshotPlan } from "../backup/snapshot/scheduler.ts";
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
@@ -90,7 +96,9 @@ export class BackgroundTasks {
   async announceStop(): Promise<void> {
     if (this.broker === undefined) return;
     const { clock } = this.context.runtime;
-    const reported = reportStopped(this.broker.registry, { ...this.nodeContext, server: this.broker.server }).catch(() => {});
+    const reported = reportStopped(this.broker.registry, { ...this.nodeContext, server: this.broker.server }).catch(
+      () => {},
+    );
     await Promise.race([reported, clock.sleep(STOP_REPORT_TIMEOUT_MS, new AbortController().signal)]);
   }
 
@@ -131,7 +139,9 @@ export class BackgroundTasks {
       monitorRetention(broker, context),
       serveSnapshotRequests(broker, node),
       respondToStatusPolls(broker.registry, { ...node, server: broker.server, previousId: this.previousNodeId }),
-      snapshots === undefined ? runBrokerCacheScheduler(broker, node, snapshotEveryMs) : this.runBackups(snapshots, broker),
+      snapshots === undefined
+        ? runBrokerCacheScheduler(broker, node, snapshotEveryMs)
+        : this.runBackups(snapshots, broker),
       runVerifyScheduler(broker, { ...context, engine: () => context.replication().engine }, verifyEveryMs),
     ]);
   }

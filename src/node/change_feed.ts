@@ -6,7 +6,7 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import type { NodePlace } from "../state/data_directory.ts";
 import { retryDatabase } from "../sqlite/driver/retry.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { ChangeFeedTable, ChangeFeedRow } from "../sqlite/writer/change_feed_table.ts";
+import type { ChangeFeedRow, ChangeFeedTable } from "../sqlite/writer/change_feed_table.ts";
 import { Alarm, sleepUntilWoken } from "../core/async.ts";
 import { SqlText, type SqlValue } from "../wire/change.ts";
 
@@ -62,7 +62,10 @@ export interface ChangeFeedSource {
 }
 
 /** Opens the change feed. The starting point is determined by this call, not by the first iteration. */
-export function openChangeFeed(source: ChangeFeedSource, options: ChangesOptions = {}): AsyncIterable<ArrivedTransaction> {
+export function openChangeFeed(
+  source: ChangeFeedSource,
+  options: ChangesOptions = {},
+): AsyncIterable<ArrivedTransaction> {
   const start = resolveStart(source, options);
   start.catch(() => {/* the iterator rethrows it */});
   return readFeed(source, options, start);
@@ -92,7 +95,9 @@ async function resolveStart(source: ChangeFeedSource, { since, tables }: Changes
     );
   }
   if (node !== getNodePrefix(source)) throw cannotResumeError(since, "the ID belongs to another node");
-  if (!await withFeedTable(source, (arrivals) => arrivals.isCompleteAfter(Number(id)))) throw cannotResumeError(since, EXPIRED_REASON);
+  if (!await withFeedTable(source, (arrivals) => arrivals.isCompleteAfter(Number(id)))) {
+    throw cannotResumeError(since, EXPIRED_REASON);
+  }
   return Number(id);
 }
 
@@ -142,7 +147,10 @@ async function* readFeed(
         yield { id: formatId(), changes: [] };
         lastSentAt = clock.now();
       } else {
-        await sleepUntilWoken(woken, (cancel) => clock.sleep(Math.min(POLL_INTERVAL_MS, heartbeatMs), AbortSignal.any([cancel, stop])));
+        await sleepUntilWoken(
+          woken,
+          (cancel) => clock.sleep(Math.min(POLL_INTERVAL_MS, heartbeatMs), AbortSignal.any([cancel, stop])),
+        );
       }
     } catch (error) {
       if (!stop.aborted) throw error;

@@ -13,7 +13,7 @@ import { readMetadata, writeMetadata } from "../sqlite/catalog/internal_tables.t
 import { BATCH_PAUSE_MS, retryDatabase } from "../sqlite/driver/retry.ts";
 import { readConflictLimits, writeConflictLimits } from "../sqlite/metadata/conflict_limits.ts";
 import { configureJournal } from "../state/data_directory.ts";
-import { readStatusFile, isDatabaseRolledBack } from "../state/status.ts";
+import { isDatabaseRolledBack, readStatusFile } from "../state/status.ts";
 import { bytesToHex } from "../wire/bytes.ts";
 import type { Settings } from "./options.ts";
 
@@ -71,7 +71,9 @@ export class DatabaseSession {
     }
     await this.retry(() => this.storeConflictLimits());
     const last = previous?.replication.status() ?? readStatusFile(place);
-    if (await this.retry(() => isDatabaseRolledBack(last, db))) problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+    if (await this.retry(() => isDatabaseRolledBack(last, db))) {
+      problems.recordEvent("databaseRolledBack", { db: place.dbPath });
+    }
   }
 
   /** Runs the replication loop until the session or the node stops. */

@@ -7,17 +7,17 @@ import type { Database } from "../core/database_interface.ts";
 import { BrokerUnreachableError, errorMessage, EXIT, MarmotError } from "../core/errors.ts";
 import type { EventCode } from "../core/events.ts";
 import {
-  toDatabaseError,
+  createDataDirectory,
   findDatabase,
   formatLeaseHolder,
-  tryLockNode,
-  createDataDirectory,
+  type NodeLock,
   type NodePlace,
   openForReplication,
-  type NodeLock,
   removeIfEmpty,
   requireSqlite,
   shareWithGroup,
+  toDatabaseError,
+  tryLockNode,
 } from "../state/data_directory.ts";
 import { BackgroundTasks } from "./background_tasks.ts";
 import { BrokerSession } from "./broker_session.ts";
@@ -101,13 +101,24 @@ export class RunningNode implements Node {
     this.fail = resolve;
     this.log = options.runtime.log;
     this.problems = new Problems(options.runtime);
-    this.membership = new Membership(options, options.runtime, this.shutdown.signal, (action) => this.withDatabaseRetry(action));
+    this.membership = new Membership(
+      options,
+      options.runtime,
+      this.shutdown.signal,
+      (action) => this.withDatabaseRetry(action),
+    );
     const context = { place, runtime: options.runtime, problems: this.problems, signal: this.shutdown.signal };
     this.backgroundTasks = new BackgroundTasks(options, { ...context, replication: () => this.replication });
     this.changes = (options) => openChangeFeed({ ...context, replication: () => this.replication }, options);
-    const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) => this.fetchPeerCopy(broker, path, minSequences);
+    const fetchPeerCopy: ResyncOptions["copy"] = (broker, path, minSequences) =>
+      this.fetchPeerCopy(broker, path, minSequences);
     const restart = (event: EventCode, reason: string) => this.restart(event, reason);
-    this.resync = new Resync({ ...context, retryDatabase: (action) => this.withDatabaseRetry(action), copy: fetchPeerCopy, restart });
+    this.resync = new Resync({
+      ...context,
+      retryDatabase: (action) => this.withDatabaseRetry(action),
+      copy: fetchPeerCopy,
+      restart,
+    });
     options.signal?.addEventListener("abort", () => this.shutdown.abort(options.signal!.reason), { once: true });
   }
 
@@ -276,7 +287,10 @@ export class RunningNode implements Node {
   }
 
   private async connect(): Promise<BrokerSession> {
-    const broker = await requireStreams(await this.options.connect(this.place, this.shutdown.signal), this.options.shards);
+    const broker = await requireStreams(
+      await this.options.connect(this.place, this.shutdown.signal),
+      this.options.shards,
+    );
     return this.connection = new BrokerSession(broker, this.log);
   }
 
@@ -296,7 +310,9 @@ export class RunningNode implements Node {
     const policy: RetryPolicy = (error) => {
       if (signal.aborted || (error instanceof MarmotError && isPermanentJoinError(error))) return undefined;
       const { unreachable, rejected } = this.replication.link;
-      const [cause, other] = error instanceof BrokerUnreachableError ? [unreachable, rejected] : [rejected, unreachable];
+      const [cause, other] = error instanceof BrokerUnreachableError
+        ? [unreachable, rejected]
+        : [rejected, unreachable];
       other.clear();
       cause.raise(errorMessage(error));
       return RETRY_DELAY_MS;

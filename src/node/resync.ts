@@ -13,15 +13,27 @@ import { TableDiff } from "../replication/repair/table_diff.ts";
 import type { ApplyTransaction } from "../replication/apply/transaction.ts";
 import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
-import { type NodePlace, removeDatabaseGradually, removeDatabase } from "../state/data_directory.ts";
-import { reinitializeStreams, decideRecovery, findRequiredSequences, DivergedError, skipToReinitializedStart, findCopyObjection } from "./stream_recovery.ts";
+import { type NodePlace, removeDatabase, removeDatabaseGradually } from "../state/data_directory.ts";
+import {
+  decideRecovery,
+  DivergedError,
+  findCopyObjection,
+  findRequiredSequences,
+  reinitializeStreams,
+  skipToReinitializedStart,
+} from "./stream_recovery.ts";
 import type { Condition, Problems } from "../core/problems.ts";
 import type { Replication } from "../replication/loop.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { openDatabase } from "../sqlite/driver/connection.ts";
 import { CursorStore } from "../sqlite/metadata/cursors.ts";
 import { readGaps } from "../sqlite/metadata/capture_gaps.ts";
-import { markResyncStarted, isResyncInProgress, adoptSnapshotMetadata, findInconsistency } from "../sqlite/metadata/resync_state.ts";
+import {
+  adoptSnapshotMetadata,
+  findInconsistency,
+  isResyncInProgress,
+  markResyncStarted,
+} from "../sqlite/metadata/resync_state.ts";
 
 /** The delay after a failed attempt if the tables have already been partly resynced. */
 const PARTIAL_RETRY_DELAY_MS = 5_000;
@@ -146,7 +158,9 @@ export class Resync {
     const { copy: fetchPeerCopy, place, problems, runtime, signal } = this.options;
     const write = (action: () => void) => this.applyTransaction(replication, action);
     const reinitialized = shouldReinitialize ? await reinitializeStreams({ db, broker, runtime, signal, write }) : [];
-    if (reinitialized.length > 0) return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
+    if (reinitialized.length > 0) {
+      return void problems.recordEvent("streamReinitialized", { streams: reinitialized.join(", ") });
+    }
     if (await skipToReinitializedStart({ db, broker, write })) return void problems.recordEvent("streamResumed", {});
     if (readGaps(db).length > 0 && !isResyncInProgress(db)) {
       return "this node has rows that were written without capture triggers and have not been replicated";
@@ -159,7 +173,8 @@ export class Resync {
       const copy = openDatabase(path);
       try {
         const rows = new TableDiff(db, copy, replication.engine.mapping);
-        const reason = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker) ?? rows.schemaMismatch;
+        const reason = findInconsistency(copy) ?? await findCopyObjection(copy, db, minSequences, broker) ??
+          rows.schemaMismatch;
         if (reason === undefined) await this.applyCopy(db, replication, copy, rows);
         return reason;
       } finally {

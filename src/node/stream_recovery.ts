@@ -11,9 +11,9 @@ import type { Database } from "../core/database_interface.ts";
 import { type ListedNode, listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, supportsKeys } from "../core/registry_client.ts";
-import { type Cursor, resetCursor, readAheadPositions, readPositions } from "../sqlite/metadata/cursors.ts";
+import { type Cursor, readAheadPositions, readPositions, resetCursor } from "../sqlite/metadata/cursors.ts";
 import { readMetadata } from "../sqlite/catalog/internal_tables.ts";
-import { type VersionVector, readVersionVector, dominates } from "../cluster/version_vector.ts";
+import { dominates, readVersionVector, type VersionVector } from "../cluster/version_vector.ts";
 import { decodeMessage } from "../wire/message_codec.ts";
 
 const READ_BATCH_BYTES = 1024 * 1024;
@@ -104,17 +104,26 @@ export async function decideRecovery({ db, broker, runtime, signal }: RecoveryCo
     const getCursor = ({ cursors: { [truncation.shard]: cursor = 0 } }: ListedNode) => cursor;
     // Check the most advanced node first, so that the reason names it.
     const mostAdvancedFirst = others.toSorted((one, other) => getCursor(other) - getCursor(one));
-    const reason = mostAdvancedFirst.map((node) => findPeerObjection(node, truncation, id)).find((why) => why !== undefined) ??
+    const reason = mostAdvancedFirst.map((node) =>
+      findPeerObjection(node, truncation, id)
+    ).find((why) => why !== undefined) ??
       await findPurgeObjection(truncation);
     if (reason !== undefined) {
-      return { kind: "wait", reason: `${truncation.stream.name} is missing changes that this node has applied. ${reason}` };
+      return {
+        kind: "wait",
+        reason: `${truncation.stream.name} is missing changes that this node has applied. ${reason}`,
+      };
     }
   }
   return { kind: "begin", truncations, nodes };
 }
 
 /** Returns the reason why a running peer prevents this node from reinitializing the stream, if it does. */
-function findPeerObjection(node: ListedNode, { shard, stream, lastSequence, seen }: Truncation, id: string): string | undefined {
+function findPeerObjection(
+  node: ListedNode,
+  { shard, stream, lastSequence, seen }: Truncation,
+  id: string,
+): string | undefined {
   const { name, accepted: { [shard]: peerVector } = {}, cursors: { [shard]: peerCursor = 0 } } = node;
   if (peerVector === undefined) {
     // Older versions report no version vector, only that the shard has stopped.
@@ -164,14 +173,17 @@ export async function reinitializeStreams(context: WritableRecoveryContext): Pro
   if (decision.kind !== "begin") return [];
   const planned = await recordReinitializations(broker, readNodeId(db), decision);
   for (const { truncation: { shard, stream, lastSequence }, record } of planned) {
-    const isLatestRecord = async () => (await REINITIALIZATIONS_KEY.get(broker.registry))[shard]?.at(-1)?.start === record.start;
+    const isLatestRecord = async () =>
+      (await REINITIALIZATIONS_KEY.get(broker.registry))[shard]?.at(-1)?.start === record.start;
     const state = await stream.state();
     const isSame = state.lastSequence === lastSequence || state.firstSequence > state.lastSequence;
     // A later reinitialization has a higher start, so this purge cannot remove its messages.
     if (isSame && await isLatestRecord()) await stream.beginAt!(record.start);
     if (!isSame || !await isLatestRecord()) throw new Error(`another node is reinitializing ${stream.name}`);
   }
-  await write(() => planned.forEach(({ truncation, record }) => moveCursorToStart(db, truncation.shard, record, truncation.newest.time)));
+  await write(() =>
+    planned.forEach(({ truncation, record }) => moveCursorToStart(db, truncation.shard, record, truncation.newest.time))
+  );
   return planned.map(({ truncation }) => truncation.stream.name);
 }
 
@@ -213,7 +225,9 @@ async function recordReinitializations(
  * same messages as the node that reinitialized them.
  * @returns true if cursors were moved and the node can follow all streams again
  */
-export async function skipToReinitializedStart({ db, broker, write }: Pick<WritableRecoveryContext, "db" | "broker" | "write">): Promise<boolean> {
+export async function skipToReinitializedStart(
+  { db, broker, write }: Pick<WritableRecoveryContext, "db" | "broker" | "write">,
+): Promise<boolean> {
   const records = await REINITIALIZATIONS_KEY.get(broker.registry);
   const steps: (() => void)[] = [];
   for (const [shard, cursor] of readPositions(db)) {

@@ -12,7 +12,7 @@ import { listNodes } from "../cluster/node_directory.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
-import { writeVerifyFile, type LastVerified, readVerifyFile, type VerifyReport } from "../state/verify_report.ts";
+import { type LastVerified, readVerifyFile, type VerifyReport, writeVerifyFile } from "../state/verify_report.ts";
 import { listUncomparedTables } from "./uncompared_tables.ts";
 import { toDisplayValue } from "../wire/change.ts";
 
@@ -177,7 +177,11 @@ class VerifyScheduler {
     this.running = { request: request?.id, stop, ended };
   }
 
-  private async runAndRecord(request: VerifyRequest | undefined, stop: AbortController, signal: AbortSignal): Promise<void> {
+  private async runAndRecord(
+    request: VerifyRequest | undefined,
+    stop: AbortController,
+    signal: AbortSignal,
+  ): Promise<void> {
     const startedAt = Date.now();
     const nodes = await this.listMembers(signal);
     if (request === undefined && nodes.filter(({ runs }) => runs).length < 2) {
@@ -277,7 +281,8 @@ class VerifyRun {
       failure = errorMessage(error);
       return true;
     });
-    const pause = () => clock.sleep(this.request === undefined ? ABORT_CHECK_INTERVAL_MS : PROGRESS_INTERVAL_MS, signal);
+    const pause = () =>
+      clock.sleep(this.request === undefined ? ABORT_CHECK_INTERVAL_MS : PROGRESS_INTERVAL_MS, signal);
     do {
       this.onProgress(this.buildReport(found, null, null));
       // The database was replaced or is being resynced, so a different engine now reads the streams.
@@ -285,7 +290,9 @@ class VerifyRun {
       const stoppedShard = this.node.problems.active.find(({ subject, stands, since }) =>
         subject === "shard" && stands && msSince(since) > STOPPED_SHARD_TIMEOUT_MS
       );
-      if (stoppedShard !== undefined) stop.abort(new Error(`${stoppedShard.name} has stopped on this node: ${stoppedShard.reason}`));
+      if (stoppedShard !== undefined) {
+        stop.abort(new Error(`${stoppedShard.name} has stopped on this node: ${stoppedShard.reason}`));
+      }
       await onTick();
     } while (!await Promise.race([done, pause().then(() => false, () => done)]));
     const report = this.buildReport(found, failure === null ? new Date().toISOString() : null, failure);
@@ -293,10 +300,20 @@ class VerifyRun {
     return report;
   }
 
-  private async compare(engine: Engine, signal: AbortSignal, onRoundStart: (found: VerificationResult) => void): Promise<void> {
+  private async compare(
+    engine: Engine,
+    signal: AbortSignal,
+    onRoundStart: (found: VerificationResult) => void,
+  ): Promise<void> {
     const { table, from } = this.request ?? {};
     const ids = (runs: boolean) => this.nodes.filter((node) => node.runs === runs).map(({ id }) => id);
-    const plan = { members: ids(true), absent: ids(false), table, from, rest: this.request === undefined ? THROTTLE_FACTOR : 0 };
+    const plan = {
+      members: ids(true),
+      absent: ids(false),
+      table,
+      from,
+      rest: this.request === undefined ? THROTTLE_FACTOR : 0,
+    };
     for (let round = 0; round < MAX_REPAIR_ROUNDS; round++) {
       const verification = engine.createVerification(plan);
       onRoundStart(verification.result);
@@ -307,7 +324,11 @@ class VerifyRun {
     }
   }
 
-  private buildReport(found: VerificationResult | undefined, finished: string | null, failure: string | null): VerifyReport {
+  private buildReport(
+    found: VerificationResult | undefined,
+    finished: string | null,
+    failure: string | null,
+  ): VerifyReport {
     const { differences = 0, unfinished = [], silent = new Set<string>() } = found ?? {};
     return {
       isEqual: finished !== null && differences === 0 && unfinished.length === 0 && silent.size === 0,

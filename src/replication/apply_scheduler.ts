@@ -5,7 +5,7 @@ import type { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import type { MetadataBackup } from "../state/metadata_backup.ts";
 import type { CommitWindows } from "./apply/commit_windows.ts";
 import { rotateQueues, type ShardQueues } from "./apply/shard_queues.ts";
-import { AckBatcher, LagEstimator, OVERDUE_LIMITS, computeNextStart, chooseLimits } from "./apply/throttle.ts";
+import { AckBatcher, chooseLimits, computeNextStart, LagEstimator, OVERDUE_LIMITS } from "./apply/throttle.ts";
 import { type CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { type CaptureScheduler, OLDER_COPY_REASON } from "./capture_scheduler.ts";
 import type { Engine } from "./engine.ts";

@@ -34,7 +34,12 @@ export class BrokerLink {
   private readonly tasks: Promise<void>[] = [];
 
   constructor(private readonly options: BrokerLinkOptions) {
-    this.unreachable = options.problems.condition({ subject: "broker", message: UNREACHABLE_MESSAGE, level: "warn", reportedOnce: true });
+    this.unreachable = options.problems.condition({
+      subject: "broker",
+      message: UNREACHABLE_MESSAGE,
+      level: "warn",
+      reportedOnce: true,
+    });
     this.rejected = options.problems.condition({ subject: "node", message: REJECTED_MESSAGE });
   }
 
@@ -47,7 +52,11 @@ export class BrokerLink {
     this.subscribers = broker.streams.map((stream, shard) => {
       const { cursor, seen, ahead } = engine.resumePoint(shard);
       const restartPublisher = () => engine.publishers[shard]!.restart("subscribed again");
-      return new Subscriber({ stream, clock, log, problems, wake, onResubscribed: restartPublisher, ahead, onStreamGap: leftBehind }, cursor, seen);
+      return new Subscriber(
+        { stream, clock, log, problems, wake, onResubscribed: restartPublisher, ahead, onStreamGap: leftBehind },
+        cursor,
+        seen,
+      );
     });
     for (const subscriber of this.subscribers) this.tasks.push(subscriber.run(signal));
     const unsubscribe = broker.onConnection((isConnected) => {

@@ -5,8 +5,8 @@
 import { AckWaiters } from "./ack_waiters.ts";
 import { InstallLogger } from "./event_logging.ts";
 import type { RowCounters } from "./apply/row_counters.ts";
-import { type ApplyResult, Applier } from "./apply/applier.ts";
-import { IDLE_LIMITS, type ApplyLimits } from "./apply/throttle.ts";
+import { Applier, type ApplyResult } from "./apply/applier.ts";
+import { type ApplyLimits, IDLE_LIMITS } from "./apply/throttle.ts";
 import type { ShardQueues } from "./apply/shard_queues.ts";
 import { TableMapping } from "./apply/table_mapping.ts";
 import type { TablePlacement } from "../core/broker_interface.ts";
@@ -26,7 +26,7 @@ import type { ConflictKind } from "../sqlite/metadata/conflicts.ts";
 import type { ParkedTable } from "../sqlite/metadata/parked_changes.ts";
 import type { Cursor } from "../sqlite/metadata/cursors.ts";
 import { ChangeFeedTable } from "../sqlite/writer/change_feed_table.ts";
-import { type HighestIds, IdSequences, type IdPartition } from "../sqlite/metadata/id_partitions.ts";
+import { type HighestIds, type IdPartition, IdSequences } from "../sqlite/metadata/id_partitions.ts";
 import { BusyError, transaction } from "../sqlite/driver/connection.ts";
 import { install, type SchemaChange } from "../sqlite/install/install.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
@@ -70,7 +70,10 @@ export interface EngineOptions {
   readonly mayRepairForeignKeys?: () => boolean;
 }
 
-const EMPTIED_TABLE_PROBLEM = { message: "table was recreated empty; other nodes still have its rows", level: "warn" } as const;
+const EMPTIED_TABLE_PROBLEM = {
+  message: "table was recreated empty; other nodes still have its rows",
+  level: "warn",
+} as const;
 /** The maximum number of tables whose rows are sampled in one transaction. */
 const MAX_TABLES_PER_SAMPLING = 20;
 /** DDL statements per transaction. Each scans sqlite_schema, which takes 1 to 2 ms with 1,000 captured tables. */
@@ -163,7 +166,11 @@ export class Engine {
   /** Returns the state that a reader of the shard's stream needs in order to continue after the last applied message. */
   resumePoint(shard: number): ResumePoint {
     const { applier } = this;
-    return { cursor: applier.cursor(shard), seen: applier.getAcceptanceState(shard), ahead: applier.cursors.ahead.get(shard) };
+    return {
+      cursor: applier.cursor(shard),
+      seen: applier.getAcceptanceState(shard),
+      ahead: applier.cursors.ahead.get(shard),
+    };
   }
 
   /** True if an error, such as a lock, kept the last installation from being loaded. Call `install` again. */
@@ -187,17 +194,25 @@ export class Engine {
    */
   get resumablePositions(): RecentState["shards"] {
     const { applier, publishers, installed: { nodeId } } = this;
-    const shards = publishers.map((_, shard) => ({ cursor: applier.cursor(shard), seen: applier.getAcceptanceState(shard) }));
+    const shards = publishers.map((_, shard) => ({
+      cursor: applier.cursor(shard),
+      seen: applier.getAcceptanceState(shard),
+    }));
     const { requests } = applier.repairs;
     // This node's own requests do not count, because it would send them again.
-    const hasRemoteRequest = shards.some((_, shard) => requests.listForShard(shard).some(({ origin }) => origin !== nodeId));
-    const isSufficient = shards.length > 0 && applier.parkedTables.isEmpty && applier.cursors.isBetweenBatches && !hasRemoteRequest;
+    const hasRemoteRequest = shards.some((_, shard) =>
+      requests.listForShard(shard).some(({ origin }) => origin !== nodeId)
+    );
+    const isSufficient = shards.length > 0 && applier.parkedTables.isEmpty && applier.cursors.isBetweenBatches &&
+      !hasRemoteRequest;
     return isSufficient ? shards : undefined;
   }
 
   /** The in-memory state from which Marmot's internal tables can be recreated if they are dropped. */
   get recoveryState(): RecentState {
-    const sent = this.publishers.flatMap(({ unconfirmedFrames }) => unconfirmedFrames.flatMap((frame) => decodeFrame(frame)));
+    const sent = this.publishers.flatMap(({ unconfirmedFrames }) =>
+      unconfirmedFrames.flatMap((frame) => decodeFrame(frame))
+    );
     return { shards: this.resumablePositions, sent };
   }
 
@@ -261,7 +276,9 @@ export class Engine {
     ids.nextPartition = partition;
     try {
       const version = transaction(db, "IMMEDIATE", () => {
-        if (this.hasUnloadedSchema || schemaVersion(db) !== installed.version) throw new BusyError("the schema is changing");
+        if (this.hasUnloadedSchema || schemaVersion(db) !== installed.version) {
+          throw new BusyError("the schema is changing");
+        }
         isComplete = ids.installTriggers(installed.captured.values(), DDL_BATCH_STATEMENTS);
         if (isComplete) {
           ids.adopt(partition, floor);
@@ -363,7 +380,10 @@ export class Engine {
       const pause = Math.min(this.repair.step(now, between), this.foreignKeyRepair?.step(now, between) ?? Infinity);
       const reason = "other nodes still have rows in this table. On one of them, run `DELETE FROM t` to delete the " +
         "rows everywhere, or `UPDATE t SET id = id` (with any column) to send them back to this node";
-      this.options.problems.setTableProblems(EMPTIED_TABLE_PROBLEM, this.repair.emptiedTables.map((table) => ({ table, reason })));
+      this.options.problems.setTableProblems(
+        EMPTIED_TABLE_PROBLEM,
+        this.repair.emptiedTables.map((table) => ({ table, reason })),
+      );
       return pause;
     } catch (error) {
       if (error instanceof SchemaChangedError) return 0;
@@ -399,7 +419,9 @@ export class Engine {
     const [publisher] = this.publishers;
     const isOpen = publisher?.canSend === true && this.options.receives(0) && this.capture.isBetweenBatches(0);
     const base = this.applier.cursor(0).sequence;
-    const frame = isOpen ? this.applier.conflictRecorder.nextFrame(publisher!.epoch!, base, this.options.frameBytes) : undefined;
+    const frame = isOpen
+      ? this.applier.conflictRecorder.nextFrame(publisher!.epoch!, base, this.options.frameBytes)
+      : undefined;
     if (frame !== undefined) publisher!.send({ frame, base, last: true });
   }
 

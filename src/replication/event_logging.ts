@@ -12,7 +12,8 @@ const ID_COLLISION_RISK_MESSAGE =
 const CONFLICT_LOG_INTERVAL_MS = 60_000;
 const CONFLICTS_MESSAGE =
   "conflicting changes from two nodes; the change published last was kept, and `marmot conflicts` lists the other";
-const ID_COLLISION_MESSAGE = "two nodes inserted rows with the same ID; one row was overwritten, and `marmot conflicts` lists it";
+const ID_COLLISION_MESSAGE =
+  "two nodes inserted rows with the same ID; one row was overwritten, and `marmot conflicts` lists it";
 
 /** Turns the notes of each schema installation into log messages, events and problems. */
 export class InstallLogger {

@@ -177,7 +177,9 @@ export class Replication {
   /** Prepares for shutdown. If the broker is reachable, waits until the captured changes have been read back. */
   async drain(signal: AbortSignal): Promise<void> {
     this.capture.isStopping = true;
-    if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) await this.waitUntilAcknowledged(signal);
+    if (this.running !== undefined && this.link.isConnected && !this.ended.signal.aborted) {
+      await this.waitUntilAcknowledged(signal);
+    }
   }
 
   /** Resolves when all changes committed before the call have been read back from the stream. */
@@ -215,8 +217,13 @@ export class Replication {
       // Get the delay before the scan, so that the scan's own read time does not postpone publishing what it finds.
       const readDelayMs = this.engine.capture.readThrottle.getDelayMs(this.commits.isWriting(now));
       // Wait until the tool has stopped dropping tables, or it would drop the recreated ones too.
-      if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) throw new ReplacedError(TABLES_DROPPED_REASON);
-      const pollDelayMs = Math.min(this.capture.pollForCommits(now), this.schema.step(now, this.commits.isWriting(now)));
+      if (this.stepErrors.hasDroppedTables && this.commits.debounceSchemaChange(now) === 0) {
+        throw new ReplacedError(TABLES_DROPPED_REASON);
+      }
+      const pollDelayMs = Math.min(
+        this.capture.pollForCommits(now),
+        this.schema.step(now, this.commits.isWriting(now)),
+      );
       if (this.capture.isHoldingForMigration) {
         this.stepErrors.recordSuccess();
         this.reporter.write(now);
@@ -250,7 +257,11 @@ export class Replication {
     this.conflictLogger.logIfDue(now, () => this.engine.takeConflictCounts());
     this.reporter.write(now);
     this.metadataBackup.update(this.engine.installed.version, this.commits.lastCommits.own);
-    return Math.min(idleMs, maintenanceDelayMs, this.wal.step(this.commits.lastCommits, idleMs === 0 || maintenanceDelayMs === 0));
+    return Math.min(
+      idleMs,
+      maintenanceDelayMs,
+      this.wal.step(this.commits.lastCommits, idleMs === 0 || maintenanceDelayMs === 0),
+    );
   }
 
   private advanceRepairs(now: number): number {

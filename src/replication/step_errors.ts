@@ -53,7 +53,9 @@ export class StepErrorHandler {
     this.lockedSince ??= now;
     this.locks.ms += BUSY_RETRY_MS;
     if (now - this.lockedSince >= LOCK_WARNING_MS) {
-      this.lockProblem.raise("another process is holding the database lock; replication resumes when the lock is released");
+      this.lockProblem.raise(
+        "another process is holding the database lock; replication resumes when the lock is released",
+      );
     }
     return BUSY_RETRY_MS;
   }

@@ -2,7 +2,7 @@
 import process from "node:process";
 import { type CLibrary, loadCLibrary } from "./libc.ts";
 import { createProcLocks } from "./proc_locks.ts";
-import type { FileLocks, ByteRange } from "./file_locks_interface.ts";
+import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
 
 /** Constants from fcntl.h and the layout of struct flock on 64-bit Linux. */
 const O_CLOEXEC = 0o2000000;

@@ -57,7 +57,10 @@ class FileWatcher implements Watcher {
       this.wake = undefined;
       reject(signal.reason);
     };
-    const timer = setTimeout(() => done(false), this.watcher === undefined ? Math.min(timeoutMs, FALLBACK_POLL_INTERVAL_MS) : timeoutMs);
+    const timer = setTimeout(
+      () => done(false),
+      this.watcher === undefined ? Math.min(timeoutMs, FALLBACK_POLL_INTERVAL_MS) : timeoutMs,
+    );
     this.wake = () => done(true);
     signal.addEventListener("abort", abort, { once: true });
     return promise;

@@ -5,7 +5,7 @@
 import { statSync } from "node:fs";
 import type { OpenTransactions } from "../core/runtime_interface.ts";
 import { createFileLocks } from "./file_locks.ts";
-import type { FileLocks, ByteRange } from "./file_locks_interface.ts";
+import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
 
 /**
  * Byte offsets in the -shm file of the commit counter, the last committed frame, the number of checkpointed frames and
@@ -36,7 +36,8 @@ export function createDetectorFactory(locks: FileLocks | undefined): Transaction
 
 let systemFactory: TransactionDetectorFactory | undefined;
 
-export const openTransactions: TransactionDetectorFactory = (dbPath) => (systemFactory ??= createDetectorFactory(createFileLocks()))(dbPath);
+export const openTransactions: TransactionDetectorFactory = (dbPath) =>
+  (systemFactory ??= createDetectorFactory(createFileLocks()))(dbPath);
 
 /**
  * Caches descriptors of -shm files. Closing any descriptor of a file releases all of the process's locks on it,

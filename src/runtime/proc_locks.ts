@@ -7,7 +7,7 @@
  */
 import { closeSync, fstatSync, openSync, readdirSync, readFileSync, readSync, statSync } from "node:fs";
 import process from "node:process";
-import type { FileLocks, ByteRange } from "./file_locks_interface.ts";
+import type { ByteRange, FileLocks } from "./file_locks_interface.ts";
 
 const PROC_LOCKS_PATH = "/proc/locks";
 /** The pause between two reads of /proc/locks, as a multiple of the time that the last read took. */

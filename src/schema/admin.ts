@@ -5,13 +5,19 @@ import { EXIT, MarmotError } from "../core/errors.ts";
 import { readCapturedTables } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../sqlite/catalog/internal_tables.ts";
 import { readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
-import { unifyStableIds, assignStableIds, readStableIds } from "../sqlite/ddl/stable_ids.ts";
+import { assignStableIds, readStableIds, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
 import { readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { readUserVersion } from "../sqlite/ddl/user_version.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import { bytesToHex } from "../wire/bytes.ts";
-import { type AgreedSchema, readAppliedSchema, SCHEMA_KEY, SCHEMA_MODE_KEY, type SchemaMode } from "./cluster_schema.ts";
-import { type LocalSchema, buildProposal, listSchemaDifferences } from "./reconcile.ts";
+import {
+  type AgreedSchema,
+  readAppliedSchema,
+  SCHEMA_KEY,
+  SCHEMA_MODE_KEY,
+  type SchemaMode,
+} from "./cluster_schema.ts";
+import { buildProposal, listSchemaDifferences, type LocalSchema } from "./reconcile.ts";
 
 const ID_BYTES = 6;
 
@@ -64,7 +70,9 @@ export async function confirmDrop(registry: Registry, table: string): Promise<vo
       const unconfirmed = agreed.dropped.filter(({ isConfirmed }) => !isConfirmed).map(({ name }) => name).join(", ");
       throw new MarmotError(
         `Cannot drop ${table} on all nodes: it has no unconfirmed drop. Run DROP TABLE on one node first. ` +
-          (unconfirmed === "" ? "No tables are awaiting confirmation." : `Tables awaiting confirmation: ${unconfirmed}.`),
+          (unconfirmed === ""
+            ? "No tables are awaiting confirmation."
+            : `Tables awaiting confirmation: ${unconfirmed}.`),
         EXIT.usage,
       );
     }

@@ -72,7 +72,9 @@ interface StoredSchema extends AgreedSchema {
 
 /** Returns the cluster schema that this node last applied. */
 export function readAppliedSchema(db: Database): AgreedSchema {
-  const { userVersionApplied, userVersion, ...schema }: StoredSchema = decodeSchema(readMetadata(db, APPLIED_SCHEMA_METADATA_KEY));
+  const { userVersionApplied, userVersion, ...schema }: StoredSchema = decodeSchema(
+    readMetadata(db, APPLIED_SCHEMA_METADATA_KEY),
+  );
   return userVersionApplied ? { ...schema, userVersion } : schema;
 }
 

@@ -40,7 +40,8 @@ export function findCommonAncestor(local: LocalSchema, agreed: AgreedSchema, for
     objects.push(...from.filter((object) => fold(object.table) === table));
   };
   for (const [table, localIds] of Object.entries(local.names)) {
-    const clusterName = resolveTableName(table, clusterSide) ?? Object.keys(agreed.names).find((name) => resolveTableName(name, localSide) === table);
+    const clusterName = resolveTableName(table, clusterSide) ??
+      Object.keys(agreed.names).find((name) => resolveTableName(name, localSide) === table);
     if (clusterName === undefined) {
       const dropped = agreed.dropped.find(({ name, isConfirmed }) => name === table && !isConfirmed);
       if (dropped !== undefined) names[table] = { ...localIds, id: dropped.id };
@@ -55,7 +56,9 @@ export function findCommonAncestor(local: LocalSchema, agreed: AgreedSchema, for
       ) => [column, clusterIds.columns[localToCluster.get(column)!] ?? id]);
       addToBase(local.objects, table, names[table] = { id: clusterIds.id, columns: Object.fromEntries(ids) });
     } else if (clusterToLocal !== undefined) {
-      const clusterIdsByName = new Map([...clusterToLocal].map(([column, newName]) => [newName, clusterIds.columns[column]!]));
+      const clusterIdsByName = new Map(
+        [...clusterToLocal].map(([column, newName]) => [newName, clusterIds.columns[column]!]),
+      );
       const ids = Object.entries(localIds.columns).map(([column, id]) => [column, clusterIdsByName.get(column) ?? id]);
       names[table] = { id: clusterIds.id, columns: Object.fromEntries(ids) };
       addToBase(agreed.objects, clusterName, clusterIds);
@@ -88,7 +91,9 @@ function resolveColumnNames(
 ): Map<string, string | null> | undefined {
   const present = names[table]!.columns;
   const renames = new Map(
-    formerly.columns.filter(([columnTable]) => fold(columnTable!) === table).map(([, name, newName]) => [fold(name!), newName && fold(newName)]),
+    formerly.columns.filter(([columnTable]) => fold(columnTable!) === table).map((
+      [, name, newName],
+    ) => [fold(name!), newName && fold(newName)]),
   );
   const resolved = new Map<string, string | null>();
   for (const column of Object.keys(columns)) {

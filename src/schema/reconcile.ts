@@ -1,11 +1,16 @@
 /**
  * Compares and merges three schemas: the local schema, the cluster schema last applied, and the current cluster schema.
  */
-import { type MigrationHistoryChange, diffMigrationHistories, type MigrationHistories, haveSameMigrations } from "../sqlite/ddl/migration_tables.ts";
+import {
+  diffMigrationHistories,
+  haveSameMigrations,
+  type MigrationHistories,
+  type MigrationHistoryChange,
+} from "../sqlite/ddl/migration_tables.ts";
 import { mergeSchemas, type SchemaState } from "../sqlite/ddl/three_way_merge.ts";
-import { unifyStableIds, type StableIds, findTableOrigins } from "../sqlite/ddl/stable_ids.ts";
+import { findTableOrigins, type StableIds, unifyStableIds } from "../sqlite/ddl/stable_ids.ts";
 import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "../sqlite/ddl/schema_objects.ts";
-import { planMigration, type MigrationPlan } from "../sqlite/ddl/migration_planner.ts";
+import { type MigrationPlan, planMigration } from "../sqlite/ddl/migration_planner.ts";
 import { fold } from "../sqlite/driver/quote.ts";
 import type { AgreedSchema, DroppedTable } from "./cluster_schema.ts";
 
@@ -61,8 +66,13 @@ export function planSchemaUpdate(original: LocalSchema, base: AgreedSchema, agre
   const retained = findRetainedTables(local, agreed);
   const active = omitTables(local, retained);
   const isDecided = (agreed.decided ?? 0) > base.version;
-  const changed = diffObjects(normalizeObjects(omitTables(local, findRetainedTables(local, base)).objects), normalizeObjects(base.objects));
-  const merged = changed.length === 0 ? agreed : mergeSchemas(isDecided ? buildDecidedBase(active, agreed) : base, agreed, active);
+  const changed = diffObjects(
+    normalizeObjects(omitTables(local, findRetainedTables(local, base)).objects),
+    normalizeObjects(base.objects),
+  );
+  const merged = changed.length === 0
+    ? agreed
+    : mergeSchemas(isDecided ? buildDecidedBase(active, agreed) : base, agreed, active);
   const names = { ...merged.names };
   const objects: SchemaObject[] = [...merged.objects];
   const objectKeys = new Set(objects.map(objectKey));
@@ -70,7 +80,9 @@ export function planSchemaUpdate(original: LocalSchema, base: AgreedSchema, agre
   for (const [name, table] of Object.entries(local.names)) {
     if (!retainedIds.has(table.id) || names[name] !== undefined) continue;
     names[name] = table;
-    objects.push(...local.objects.filter((object) => fold(object.table) === name && !objectKeys.has(objectKey(object))));
+    objects.push(
+      ...local.objects.filter((object) => fold(object.table) === name && !objectKeys.has(objectKey(object))),
+    );
   }
   const isSame = diffObjects(normalizeObjects(local.objects), normalizeObjects(objects)).length === 0;
   const plan = isSame ? { statements: [], rebuilt: new Map() } : planMigration(

@@ -9,11 +9,17 @@ import type { Condition, Problems } from "../core/problems.ts";
 import type { FileOpenWatcher, Runtime } from "../core/runtime_interface.ts";
 import { supportsWatch } from "../core/registry_client.ts";
 import { BusyError, ReplacedError, sqliteProblem, transaction } from "../sqlite/driver/connection.ts";
-import { importHistory, findMissingHistory, readFormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
+import { findMissingHistory, importHistory, readFormerSchema } from "../sqlite/metadata/schema_history_sync.ts";
 import type { SchemaChange } from "../sqlite/install/install.ts";
 import type { InstalledState } from "../sqlite/install/installed_state.ts";
 import { applyMigrationHistoryChange, readMigrationHistories } from "../sqlite/ddl/migration_tables.ts";
-import { listBackfills, readBackfills, assignStableIds, readStableIds, writeStableIds } from "../sqlite/ddl/stable_ids.ts";
+import {
+  assignStableIds,
+  listBackfills,
+  readBackfills,
+  readStableIds,
+  writeStableIds,
+} from "../sqlite/ddl/stable_ids.ts";
 import { normalizeObjects, readSchemaObjects } from "../sqlite/ddl/schema_objects.ts";
 import { runMigration } from "../sqlite/ddl/migration_planner.ts";
 import { readUserVersion, writeUserVersion } from "../sqlite/ddl/user_version.ts";
@@ -29,7 +35,15 @@ import {
   writeAppliedSchema,
 } from "./cluster_schema.ts";
 import { findCommonAncestor } from "./common_ancestor.ts";
-import { planSchemaUpdate, findRetainedTables, MIGRATION_HISTORY_LABEL, type LocalSchema, type SchemaUpdate, buildProposal, listSchemaDifferences } from "./reconcile.ts";
+import {
+  buildProposal,
+  findRetainedTables,
+  listSchemaDifferences,
+  type LocalSchema,
+  MIGRATION_HISTORY_LABEL,
+  planSchemaUpdate,
+  type SchemaUpdate,
+} from "./reconcile.ts";
 
 /** A migration has many steps. It is proposed after this long without a further step. */
 const PROPOSAL_DEBOUNCE_MS = 1_000;
@@ -67,9 +81,11 @@ const DROPPED_TABLE_CONDITION = {
   warnsOnly: true,
 } as const;
 const DROPPED_TABLE_ADVICE = "it may have newer rows; run `marmot schema --drop TABLE` to drop it on all nodes";
-const CONCURRENT_MIGRATION_HINT = "a process opened the database recently; if a migration was in progress and fails, run it again. " +
+const CONCURRENT_MIGRATION_HINT =
+  "a process opened the database recently; if a migration was in progress and fails, run it again. " +
   "Use `marmot run --once -- COMMAND` to run migrations on one node while the others wait";
-const SCHEMA_CONFLICT_ADVICE = "Fix the schema on this node, or run `marmot schema --decide` on the node that has the correct schema";
+const SCHEMA_CONFLICT_ADVICE =
+  "Fix the schema on this node, or run `marmot schema --decide` on the node that has the correct schema";
 
 export interface SchemaReplicatorOptions {
   readonly db: Database;
@@ -162,7 +178,8 @@ export class SchemaReplicator {
   /** Returns true if publishing should wait until a local schema change has been sent to the cluster. */
   shouldHoldPublishing(now: number): boolean {
     const hasLocalChanges = this.localChanges.some((name) => name !== MIGRATION_HISTORY_LABEL);
-    return this.isReplicated && hasLocalChanges && now < this.localChangesSince + MAX_ROW_HOLD_MS && this.mismatch.reason === undefined;
+    return this.isReplicated && hasLocalChanges && now < this.localChangesSince + MAX_ROW_HOLD_MS &&
+      this.mismatch.reason === undefined;
   }
 
   /**
@@ -182,13 +199,19 @@ export class SchemaReplicator {
    */
   step(now: number, isWritten: boolean): number {
     if (now >= this.nextFetchAt) this.fetchClusterSchema(now);
-    if (!this.isReplicated || this.agreed === undefined) return this.registry === undefined ? Infinity : REGISTRY_POLL_INTERVAL_MS;
+    if (!this.isReplicated || this.agreed === undefined) {
+      return this.registry === undefined ? Infinity : REGISTRY_POLL_INTERVAL_MS;
+    }
     this.isWritten ||= isWritten;
     if (!this.refreshLocalSchema(now)) return RECHECK_DELAY_MS;
     if (!this.hasImportedHistory) this.importClusterHistory();
     const idleMs = this.isWritten ? this.nextHistoryPollAt - now : REGISTRY_POLL_INTERVAL_MS;
     const proposeAt = Math.min(this.changedAt + PROPOSAL_DEBOUNCE_MS, this.localChangesSince + MAX_ROW_HOLD_MS);
-    const due = Math.max(this.retryAfter, this.localChanges.length > 0 ? proposeAt : -Infinity, this.getEarliestApplyTime(now));
+    const due = Math.max(
+      this.retryAfter,
+      this.localChanges.length > 0 ? proposeAt : -Infinity,
+      this.getEarliestApplyTime(now),
+    );
     if (now < due) return Math.min(idleMs, due - now);
     if (this.isBehind) return this.applyClusterSchema(now);
     if (this.localChanges.length > 0) this.propose(now);
@@ -255,7 +278,10 @@ export class SchemaReplicator {
 
   private receiveClusterSchema(agreed: AgreedSchema, now: number): void {
     const knownVersion = this.agreed?.version;
-    if (agreed.version === knownVersion || (agreed.version < (knownVersion ?? 0) && now < this.arrivedAt + STALE_RESPONSE_WINDOW_MS)) return;
+    if (
+      agreed.version === knownVersion ||
+      (agreed.version < (knownVersion ?? 0) && now < this.arrivedAt + STALE_RESPONSE_WINDOW_MS)
+    ) return;
     this.agreed = agreed;
     this.matchesCluster = undefined;
     this.arrivedAt = now;
@@ -288,7 +314,10 @@ export class SchemaReplicator {
     this.local = { objects, names, ledgers, userVersion };
     this.matchesCluster = undefined;
     this.version = version;
-    problems.setTableProblems(DROPPED_TABLE_CONDITION, findRetainedTables(this.local, this.base).map(({ name }) => ({ table: name, reason: DROPPED_TABLE_ADVICE })));
+    problems.setTableProblems(
+      DROPPED_TABLE_CONDITION,
+      findRetainedTables(this.local, this.base).map(({ name }) => ({ table: name, reason: DROPPED_TABLE_ADVICE })),
+    );
     const localChanges = listSchemaDifferences(this.local, this.base);
     if (this.localChanges.length === 0) this.localChangesSince = now;
     this.localChanges = localChanges;
@@ -319,7 +348,9 @@ export class SchemaReplicator {
       if (next.statements.length > 0 || next.userVersion !== local.userVersion) {
         // Do not mistake this change for a migration by the application.
         this.normalizedSchema = "";
-        const hint = this.hasMigrationHistory && clock.now() < this.openedAt + MIGRATION_QUIET_MS ? { hint: CONCURRENT_MIGRATION_HINT } : {};
+        const hint = this.hasMigrationHistory && clock.now() < this.openedAt + MIGRATION_QUIET_MS
+          ? { hint: CONCURRENT_MIGRATION_HINT }
+          : {};
         log.info("applied schema change from another node", { version: agreed!.version, ...hint });
       }
     } catch (error) {
@@ -331,7 +362,10 @@ export class SchemaReplicator {
     return 0;
   }
 
-  private writeSchemaUpdate({ statements, rebuilt, names, ledgers, userVersion }: SchemaUpdate, agreed: AgreedSchema): void {
+  private writeSchemaUpdate(
+    { statements, rebuilt, names, ledgers, userVersion }: SchemaUpdate,
+    agreed: AgreedSchema,
+  ): void {
     const { db, install, installed } = this.options;
     const { version } = installed();
     this.version = -1;

@@ -22,9 +22,9 @@ import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import type { Clock, Log } from "../core/runtime_interface.ts";
 import {
   disableAutoCheckpoint,
+  disableCheckConstraints,
   journalMode,
   lockFile,
-  disableCheckConstraints,
   switchToWal,
   syncAtCheckpoints,
 } from "../sqlite/driver/pragmas.ts";

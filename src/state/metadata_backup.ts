@@ -11,9 +11,9 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import { isReplaced, type SqliteProblem, sqliteProblem } from "../sqlite/driver/connection.ts";
 import {
   hasLostTables,
-  type ShardPosition,
   type RecentState,
   restoreInternalTables,
+  type ShardPosition,
 } from "../sqlite/install/restore_internal_tables.ts";
 import { backUpInternalTables } from "../sqlite/install/copy_internal_tables.ts";
 import type { LastAccepted } from "../wire/acceptance.ts";
@@ -97,7 +97,9 @@ export class MetadataBackup {
     if (isFinal) this.close();
     const start = clock.now();
     const canDefer = this.isFailing || this.backupVersion.startsWith(`${version} `);
-    if ((canDefer && !isFinal && start < this.nextBackupAt) || this.backupVersion === `${version} ${committedAt}`) return;
+    if ((canDefer && !isFinal && start < this.nextBackupAt) || this.backupVersion === `${version} ${committedAt}`) {
+      return;
+    }
     if (isReplaced(this.db)) return;
     const path = backupPath(this.place);
     try {

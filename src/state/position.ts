@@ -5,9 +5,9 @@
  */
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
-import { toCommandError, findDatabase, isRunning } from "./data_directory.ts";
+import { findDatabase, isRunning, toCommandError } from "./data_directory.ts";
 import type { Clock } from "../core/runtime_interface.ts";
-import { type PendingMarks, readPendingMarks, countTablesStillPending } from "../sqlite/changelog/change_log.ts";
+import { countTablesStillPending, type PendingMarks, readPendingMarks } from "../sqlite/changelog/change_log.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readPartiallyAppliedShards, readPositions } from "../sqlite/metadata/cursors.ts";
 import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
@@ -142,7 +142,9 @@ async function pollDatabase<T extends object>(
         throw waitFailedError(`${result}, and Marmot is not running on ${place.dbPath}. Start Marmot and try again`);
       }
     }
-    if (now - start >= timeoutMs) throw waitFailedError(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${result}`);
+    if (now - start >= timeoutMs) {
+      throw waitFailedError(`timed out after ${timeoutMs / 1_000} s on ${place.dbPath}: ${result}`);
+    }
   }
 }
 

@@ -1,13 +1,13 @@
 /** Writes a running node's status file, and reads and formats the report that `marmot status` prints. */
 import { statSync } from "node:fs";
 import { join } from "node:path";
-import { toCommandError, findDatabase, isRunning, type NodePlace, readIfExists } from "./data_directory.ts";
+import { findDatabase, isRunning, type NodePlace, readIfExists, toCommandError } from "./data_directory.ts";
 import { type Condition, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
-import { hasInternalTables, readMetadata, LAST_RESTORE_TEST_KEY } from "../sqlite/catalog/internal_tables.ts";
+import { hasInternalTables, LAST_RESTORE_TEST_KEY, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { type ParkedTable, readParkedTables } from "../sqlite/metadata/parked_changes.ts";
 import { countConflicts, countDroppedConflicts } from "../sqlite/metadata/conflicts.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
@@ -255,10 +255,12 @@ export function readStatusFile(place: NodePlace): NodeStatus | undefined {
   }
 }
 
-type StoredStatus = Required<Pick<StatusReport, "node" | "pending" | "parked" | "largeIds" | "conflicts" | "position">> & {
-  readonly cursors: readonly number[];
-  readonly restored?: string | undefined;
-};
+type StoredStatus =
+  & Required<Pick<StatusReport, "node" | "pending" | "parked" | "largeIds" | "conflicts" | "position">>
+  & {
+    readonly cursors: readonly number[];
+    readonly restored?: string | undefined;
+  };
 
 const NEVER_REPLICATED: StoredStatus = {
   node: undefined,
@@ -328,7 +330,8 @@ export function formatStatus(report: StatusReport): string {
   const since = (wantedSubject: Problem["subject"], wantedName: string, wantedReason: string) => {
     const found = [...unprinted].find(({ subject, name, reason }) =>
       // For a parked table, the database may hold an older reason and a lowercase name.
-      subject === wantedSubject && (name ?? "").toLowerCase() === wantedName.toLowerCase() && (wantedSubject === "table" || reason === wantedReason)
+      subject === wantedSubject && (name ?? "").toLowerCase() === wantedName.toLowerCase() &&
+      (wantedSubject === "table" || reason === wantedReason)
     );
     if (found === undefined) return "";
     unprinted.delete(found);

@@ -116,13 +116,15 @@ const isBoolean = (value: unknown) => typeof value === "boolean";
 const isArrayOf = (value: unknown, isItem: (item: unknown) => boolean) => Array.isArray(value) && value.every(isItem);
 
 export function isTableShape(value: unknown): boolean {
-  return isObject(value) && isString(value.table) && isString(value.fingerprint) && isArrayOf(value.columns, isString) &&
+  return isObject(value) && isString(value.table) && isString(value.fingerprint) &&
+    isArrayOf(value.columns, isString) &&
     isArrayOf(value.key, isCount) && isArrayOf(value.affinities, isString);
 }
 
 export function isRepairRequest(head: unknown): head is RepairRequestHeader {
   return isObject(head) && isString(head.id) && isString(head.gap) && isCount(head.buckets) && isCount(head.from) &&
-    isBoolean(head.isForAll) && isTableShape(head.shape) && (head.formerly === undefined || isArrayOf(head.formerly, isString));
+    isBoolean(head.isForAll) && isTableShape(head.shape) &&
+    (head.formerly === undefined || isArrayOf(head.formerly, isString));
 }
 
 export function isRepairResponse(head: unknown): head is RepairResponse {

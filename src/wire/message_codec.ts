@@ -16,12 +16,12 @@ import { MessageFormatError } from "../core/errors.ts";
 export {
   decodeFrame,
   encodeFrame,
-  stripFrameValues as entriesOnly,
   FrameEncoder,
   readFrameSeqs,
   readFrameShapes,
-  type TableSeqs,
   readUncompressedSize as unpackedSize,
+  stripFrameValues as entriesOnly,
+  type TableSeqs,
 } from "./frame_codec.ts";
 
 /** The version of messages that contain row changes. Version 1, whose frames lack affinities, is still readable. */
@@ -87,7 +87,9 @@ export function decodeMessage(bytes: Uint8Array): Message {
     );
   }
   const crc = reader.view.getUint32(reader.advance(CHECKSUMMED_OFFSET - CRC_OFFSET), true);
-  if (crc !== crc32(bytes.subarray(CHECKSUMMED_OFFSET))) throw malformedMessage("the data is corrupt (checksum mismatch)");
+  if (crc !== crc32(bytes.subarray(CHECKSUMMED_OFFSET))) {
+    throw malformedMessage("the data is corrupt (checksum mismatch)");
+  }
   const flags = reader.byte();
   const kind = MESSAGE_KINDS[Math.floor(flags / KIND_MULTIPLIER)];
   if (kind === undefined || (kind === "changes") !== (version < MESSAGE_VERSION)) {

@@ -44,7 +44,9 @@ export function hashKey(table: string, key: readonly SqlValue[], collations: rea
   }
   if (size > scratch.length) resizeScratch(size);
   let offset = 0;
-  for (let i = 0; i < key.length; i++) offset = writeCanonicalForm(offset, key[i] as SqlValue, collations[i] ?? "BINARY");
+  for (let i = 0; i < key.length; i++) {
+    offset = writeCanonicalForm(offset, key[i] as SqlValue, collations[i] ?? "BINARY");
+  }
   const hash = murmur3(scratch, offset, hashTable(table));
   if (scratch.length > MAX_RETAINED_SCRATCH_BYTES) resizeScratch(MAX_RETAINED_SCRATCH_BYTES);
   return hash;

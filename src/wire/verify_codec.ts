@@ -6,7 +6,7 @@
  * Properties other than `rows` are sent as JSON and must not be renamed.
  */
 import { type Change, NO_AFFINITY, OP_DELETE, OP_INSERT, type SqlValue, type TableShape } from "./change.ts";
-import { isTableShape, encodePayload, decodePayload } from "./gap_repair_codec.ts";
+import { decodePayload, encodePayload, isTableShape } from "./gap_repair_codec.ts";
 import { decodeFrame, encodeFrame } from "./frame_codec.ts";
 
 /** The pseudo-table. Version 0.1 skips it because the name looks like a migration's temporary table. */

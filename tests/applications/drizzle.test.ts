@@ -34,7 +34,8 @@ test("drizzle-kit push drops Marmot's tables, and the application goes on; with 
 
   assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP/);
   assert.match(await push(tools, a, 2), /DROP TABLE `__marmot__cursors`/);
-  const isBack = async () => (await a.app.replicationState()).ready && a.log.includes("a tool had dropped Marmot's tables");
+  const isBack = async () =>
+    (await a.app.replicationState()).ready && a.log.includes("a tool had dropped Marmot's tables");
   await waitUntil("Marmot's tables are there again", isBack, { nodes });
   await a.app.run("INSERT INTO account(id, balance, plan) VALUES ('ben', 2, 'free')");
   await b.app.run("UPDATE account SET plan = 'paid' WHERE id = 'ada'");

@@ -49,7 +49,8 @@ test("who signs up at one PocketBase logs in at the other, and records are on bo
     for (let i = 0; i < RECORDS; i++) {
       await Promise.all([a, b].map((server) => server.request("collections/notes/records", { text: `${i}` })));
     }
-    const isThere = async () => await a.countRecords("notes") === 2 * RECORDS && await b.countRecords("notes") === 2 * RECORDS;
+    const isThere = async () =>
+      await a.countRecords("notes") === 2 * RECORDS && await b.countRecords("notes") === 2 * RECORDS;
     await waitUntil("all records are on both", isThere, { nodes: cluster.nodes });
   } finally {
     await Promise.all([a, b].map(({ program }) => program.stop()));

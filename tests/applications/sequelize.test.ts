@@ -32,7 +32,9 @@ test("Sequelize alters a table without a transaction, and each row is whole on b
   await run(a, 2, "await Customer.update({ plan: 'paid' }, { where: { email: '7@x' } })");
   const sql = "SELECT count(*) || ' ' || count(name) || ' ' || max(plan) FROM customers";
   const isWhole = async ({ app }: TestNode) => await app.value(sql) === "501 501 paid";
-  await waitUntil("all rows are on both, with their names", async () => await isWhole(a) && await isWhole(b), { nodes });
+  await waitUntil("all rows are on both, with their names", async () => await isWhole(a) && await isWhole(b), {
+    nodes,
+  });
   await cluster.converged();
   assert.equal(await run(b, 2, "return (await Customer.findByPk('7@x')).plan"), '"paid"');
 });

@@ -3,7 +3,7 @@ import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats } from "../../src/nats/connection.ts";
-import { type CertificateFiles, BrokerCertificate } from "../../src/broker/server/certificate.ts";
+import { BrokerCertificate, type CertificateFiles } from "../../src/broker/server/certificate.ts";
 import { type Certificates, makeCertificates } from "../harness/certificates.ts";
 import { eventually, reserveAddress, startEmbedded } from "../harness/embedded.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
@@ -52,7 +52,13 @@ test("brokers with certificates form a cluster, take leaf nodes by TLS, and are 
     if (name === "b") await copyFile(folder.file("a.db-marmot", "cluster-secret"), `${path}/cluster-secret`);
     const cluster = { name: "c", listen, peers: [`tls://127.0.0.1:${peer.port}`] };
     const leaves = name === "a" ? { leafListen } : {};
-    return await startEmbedded({ folder: path, cluster, listen: await reserveAddress(), tls: filesOf(made), ...leaves });
+    return await startEmbedded({
+      folder: path,
+      cluster,
+      listen: await reserveAddress(),
+      tls: filesOf(made),
+      ...leaves,
+    });
   };
   await using a = await start("a", first, second);
   await using b = await start("b", second, first);

@@ -10,7 +10,7 @@ import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { ensureStreams } from "../../src/nats/stream_setup.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
-import { measureSlowdown, measureAdjustedMs } from "../harness/slowdown.ts";
+import { measureAdjustedMs, measureSlowdown } from "../harness/slowdown.ts";
 
 const NAME = "changes-1";
 const SUBJECT = "changes.1";

@@ -2,7 +2,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { type BrokerTopology, publishMemberReport, parseTopology, withdrawCandidate } from "../../src/broker/server/cluster_topology.ts";
+import {
+  type BrokerTopology,
+  parseTopology,
+  publishMemberReport,
+  withdrawCandidate,
+} from "../../src/broker/server/cluster_topology.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { BROKERS_KEY_NAME } from "../../src/nats/replica_count.ts";
@@ -23,7 +28,12 @@ test("each of the three says where its door is by now, and one that offers no br
     servers: {},
   };
   await registry.change!(BROKERS_KEY_NAME, () => JSON.stringify(fact));
-  const { cluster: known } = await publishMemberReport(registry, { key: "b", admitted: [], server: "s", addresses: ["b:2"] });
+  const { cluster: known } = await publishMemberReport(registry, {
+    key: "b",
+    admitted: [],
+    server: "s",
+    addresses: ["b:2"],
+  });
   await withdrawCandidate(registry, "b");
   const { offers } = parseTopology(await registry.change!(BROKERS_KEY_NAME, () => undefined));
   await broker.close();

@@ -351,7 +351,11 @@ test("of many addresses that lead nowhere, a lost connection comes back by the o
   let tried = 0;
   const silent = Array.from({ length: 20 }, () => createServer(() => void tried++).listen(0, "127.0.0.1"));
   await Promise.all(silent.map((other) => once(other, "listening")));
-  const connection = await connectTransport({ servers: server.url, timeout: 500, reconnectToServer: preferKnownServers });
+  const connection = await connectTransport({
+    servers: server.url,
+    timeout: 500,
+    reconnectToServer: preferKnownServers,
+  });
   try {
     const nowhere = silent.map((other) => `127.0.0.1:${(other.address() as AddressInfo).port}`);
     connection.setServers([...nowhere, `127.0.0.1:${server.port}`]);

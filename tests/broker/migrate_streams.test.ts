@@ -2,7 +2,12 @@
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
-import { copyStreams, type JetStreamSession, openJetStreamSession, MigrationTooSlowError } from "../../src/broker/autocluster/migrate_streams.ts";
+import {
+  copyStreams,
+  type JetStreamSession,
+  MigrationTooSlowError,
+  openJetStreamSession,
+} from "../../src/broker/autocluster/migrate_streams.ts";
 import { startEmbedded, type TestServer } from "../harness/embedded.ts";
 import { freePort } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";

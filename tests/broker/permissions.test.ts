@@ -23,7 +23,8 @@ function only(subjects: readonly string[]): string {
   return `authorization { users: [ { user: ${USER.user}, password: ${USER.password}, ${permissions} } ] }`;
 }
 
-const connect = ({ url }: NatsServer) => connectBroker({ urls: [url], auth: { kind: "password", ...USER } }, createRecordingLog());
+const connect = ({ url }: NatsServer) =>
+  connectBroker({ urls: [url], auth: { kind: "password", ...USER } }, createRecordingLog());
 
 /** What a refusal says the user needs. */
 async function named(refusal: Promise<unknown>): Promise<string[]> {
@@ -53,7 +54,12 @@ test("the permissions that a refusal names suffice, also to read more than the s
 
 async function start(folder: TempFolder, server: NatsServer): Promise<Node> {
   const dbPath = folder.file("my.db");
-  return await startNode({ dbPath, create: true, connect: () => connect(server), runtime: systemRuntime(createRecordingLog()) });
+  return await startNode({
+    dbPath,
+    create: true,
+    connect: () => connect(server),
+    runtime: systemRuntime(createRecordingLog()),
+  });
 }
 
 test("a permission that is taken away while a node runs is what stops it in its status, until it is given back", async () => {

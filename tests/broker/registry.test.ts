@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
-import type { TablePlacement, Registry } from "../../src/core/broker_interface.ts";
+import type { Registry, TablePlacement } from "../../src/core/broker_interface.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { openRegistry } from "../../src/nats/registry.ts";

@@ -11,11 +11,11 @@ import { convertToStandaloneStore } from "../../src/broker/autocluster/clustered
 import { findGatewaysIfStale } from "../../src/broker/autocluster/seed_rejoin.ts";
 import { ClusterSeed } from "../../src/broker/autocluster/seed.ts";
 import {
-  updateTopology,
   type ClusterPlan,
-  parseTopology,
   ClusterPlanStore,
+  parseTopology,
   readTopology,
+  updateTopology,
 } from "../../src/broker/server/cluster_topology.ts";
 import { consolidateStreams } from "../../src/broker/autocluster/shrink.ts";
 import { BrokerReplacer } from "../../src/broker/autocluster/replace_server.ts";
@@ -64,13 +64,19 @@ test("what a broker held when it died takes messages again without it", async ()
 
   const member = { key: "first", name: "first", addresses: [], authority: "" };
   const cluster = { id: "", digest: "", members: [member], users: [], ready: true };
-  const fact = parseTopology(JSON.stringify({ offers: [], cluster, single: true, servers: { first: first!.server.name } }));
+  const fact = parseTopology(
+    JSON.stringify({ offers: [], cluster, single: true, servers: { first: first!.server.name } }),
+  );
   await first!.stopWithoutHandover();
   const plans = new ClusterPlanStore(folder.path);
   const { signal } = new AbortController();
-  const all = others.map(({ server }) => new BrokerReplacer({ server, plans, replaceAfterMs: 600_000, signal }, createRecordingLog()));
+  const all = others.map(({ server }) =>
+    new BrokerReplacer({ server, plans, replaceAfterMs: 600_000, signal }, createRecordingLog())
+  );
   await waitUntil("the stream takes messages", async () => {
-    for (const succession of all) await succession.reconcile(fact, broker.registry).catch(() => {/* a leader is elected */});
+    for (const succession of all) {
+      await succession.reconcile(fact, broker.registry).catch(() => {/* a leader is elected */});
+    }
     return await client.jetstream.publish("s", "two").then(() => true, () => false);
   });
   await Promise.all(all.map((succession) => succession.close()));
@@ -85,7 +91,11 @@ async function planOf(file: string): Promise<ClusterPlan> {
 }
 
 /** The part of the first node's Marmot that looks after the cluster. */
-async function found(server: EmbeddedServer, registry: Registry, exchange = () => Promise.resolve()): Promise<ClusterSeed> {
+async function found(
+  server: EmbeddedServer,
+  registry: Registry,
+  exchange = () => Promise.resolve(),
+): Promise<ClusterSeed> {
   const folder = dirname(server.credentialsFile);
   new GatewayStore(folder).saveSettings({ host: "127.0.0.1", port: 1 }, await createGatewayCertificates());
   return new ClusterSeed({
@@ -101,7 +111,9 @@ async function found(server: EmbeddedServer, registry: Registry, exchange = () =
 }
 
 function connected({ url, credentialsFile: file }: EmbeddedServer, replicas: number): Promise<NatsBroker> {
-  return eventually(() => connectBroker({ urls: [url], auth: { kind: "credentials", file }, replicas }, createRecordingLog()));
+  return eventually(() =>
+    connectBroker({ urls: [url], auth: { kind: "credentials", file }, replicas }, createRecordingLog())
+  );
 }
 
 test("one broker is left though another was lost before it knew of the cluster, and lets in all nodes", async () => {

@@ -11,8 +11,8 @@ import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.t
 import { readManifests } from "../../src/backup/snapshot/manifest.ts";
 import type { Store } from "../../src/core/store_interface.ts";
 import { waitUntil } from "../harness/cluster.ts";
-import { type RecordingLog, createRecordingLog } from "../harness/recording_log.ts";
-import { purgeStream, type NatsServer, startNatsServer } from "../harness/nats.ts";
+import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
+import { type NatsServer, purgeStream, startNatsServer } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const EVERY_MS = 300;
@@ -172,7 +172,12 @@ test("a broker that is started anew while a new node reads its snapshot does not
         put: () => Promise.reject(new Error("a new node stores nothing")),
         remove: () => Promise.reject(new Error("a new node removes nothing")),
       };
-      await cloneFromCluster({ ...broker, newest: cut }, folder.file("b.db"), systemRuntime(createRecordingLog()), signal);
+      await cloneFromCluster(
+        { ...broker, newest: cut },
+        folder.file("b.db"),
+        systemRuntime(createRecordingLog()),
+        signal,
+      );
     });
     await restarted;
     const b = new DatabaseSync(folder.file("b.db"));

@@ -10,7 +10,7 @@ import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { waitUntil } from "../harness/cluster.ts";
-import { type RecordingLog, createRecordingLog } from "../harness/recording_log.ts";
+import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -63,7 +63,10 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
     await waitUntil("it goes on", () => Promise.resolve(made().length > before && problems().length === 0));
 
     rmSync(join(store, "snapshots"), { recursive: true });
-    await waitUntil("a store that was emptied gets a new one", () => Promise.resolve(existsSync(join(store, "snapshots"))));
+    await waitUntil(
+      "a store that was emptied gets a new one",
+      () => Promise.resolve(existsSync(join(store, "snapshots"))),
+    );
   } finally {
     for (const one of apps) one.close();
     await Promise.all(nodes.map((node) => node.stop()));

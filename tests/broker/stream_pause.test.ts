@@ -33,7 +33,10 @@ test("a node starts while a stream is held", async () => {
   await (await connectBroker(options, createRecordingLog())).close();
   const connection = await connect({ servers: server.url });
   const { streams } = await jetstreamManager(connection);
-  await streams.update(`${DEFAULT_STREAM_PREFIX}-1`, buildPauseUpdate((await streams.info(`${DEFAULT_STREAM_PREFIX}-1`)).config));
+  await streams.update(
+    `${DEFAULT_STREAM_PREFIX}-1`,
+    buildPauseUpdate((await streams.info(`${DEFAULT_STREAM_PREFIX}-1`)).config),
+  );
   await (await connectBroker(options, createRecordingLog())).close();
   await connection.close();
 });

@@ -11,7 +11,7 @@ import {
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
 import { type BrokerOptions, connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { connectNats } from "../../src/nats/connection.ts";
-import { type RecordingLog, createRecordingLog } from "../harness/recording_log.ts";
+import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { eventually } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";

@@ -4,8 +4,8 @@ import { once } from "node:events";
 import { cpSync, readFileSync, renameSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
 import { basename } from "node:path";
-import { waitForLog, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode, startWriting } from "../harness/autocluster.ts";
+import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 

@@ -1,7 +1,7 @@
 /** Five nodes run a broker each, if that is wanted: two machines may be lost then. */
 import assert from "node:assert/strict";
 import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode, startWriting } from "../harness/autocluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 

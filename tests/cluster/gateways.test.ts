@@ -12,7 +12,11 @@ test("each of several doors is known by its certificate, among those of the othe
   const inside = { clients: { host, port: 1 }, routes: { host, port: 1 } };
   const doors = await Promise.all([1, 2, 3].map(async () => {
     const [certificates, port] = [await createGatewayCertificates(), await freePort()];
-    const tunnel = await startTlsProxy({ ...certificates, listen: { host, port } }, inside, () => Promise.resolve("{}"));
+    const tunnel = await startTlsProxy(
+      { ...certificates, listen: { host, port } },
+      inside,
+      () => Promise.resolve("{}"),
+    );
     return { tunnel, address: `${host}:${port}`, authority: certificates.authority };
   }));
   const authorities = doors.map(({ authority }) => authority).join("");

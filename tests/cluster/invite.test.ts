@@ -8,7 +8,7 @@ import { encodeInvitation, parseInvitation } from "../../src/broker/gateway/invi
 import { App } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
-import { type ProgramResult, type Program, runProgram, startProgram } from "../harness/process.ts";
+import { type Program, type ProgramResult, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { GATEWAY_SERVER_NAME } from "../../src/nats/address.ts";
 
@@ -135,7 +135,9 @@ test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves
   );
   // a door of somebody else, at the same address: nothing is said to it
   const foreign = parseInvitation(await invited(cluster));
-  const { createGatewayCertificates: makeCertificates } = await import("../../src/broker/gateway/certificate_authority.ts");
+  const { createGatewayCertificates: makeCertificates } = await import(
+    "../../src/broker/gateway/certificate_authority.ts"
+  );
   const { authority } = await makeCertificates(Date.now());
   const stranger = runProgram([
     ...marmotCommand(),

@@ -5,8 +5,8 @@ import { resolveBrokerDirectory } from "../../src/broker/server/cluster_topology
 import { getBrokerFiles } from "../../src/broker/server/files.ts";
 import { EXIT } from "../../src/core/errors.ts";
 import { readMemberFile } from "../../src/state/membership_file.ts";
-import { SEED_NODE_OPTIONS, joinNode } from "../harness/autocluster.ts";
-import { waitForLog, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { joinNode, SEED_NODE_OPTIONS } from "../harness/autocluster.ts";
+import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 

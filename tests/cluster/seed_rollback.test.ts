@@ -1,7 +1,7 @@
 /** The machine of the first node is put back to an image from before three brokers became a cluster. */
 import assert from "node:assert/strict";
-import { waitForLog, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode, takeDiskImage } from "../harness/autocluster.ts";
+import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, takeDiskImage } from "../harness/autocluster.ts";
 
 const GROWN_MS = 90_000;
 

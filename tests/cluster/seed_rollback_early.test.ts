@@ -1,8 +1,8 @@
 /** The machine of the first node is put back to an image from when only one other node had joined. */
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
-import { waitForLog, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode, takeDiskImage } from "../harness/autocluster.ts";
+import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, takeDiskImage } from "../harness/autocluster.ts";
 
 const GROWN_MS = 90_000;
 

@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { renameSync, rmSync } from "node:fs";
 import { EXIT } from "../../src/core/errors.ts";
-import { waitForLog, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode, startWriting } from "../harness/autocluster.ts";
+import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
@@ -26,7 +26,10 @@ test("a node takes over a cluster of which the other two brokers are lost, and i
   };
   await refused(/a\.db and .*b\/my\.db can be reached/);
   const writers = [startWriting(c), startWriting(d)];
-  await waitUntil("c has rows of d", async () => Number(await c.app.value("SELECT count(*) FROM note WHERE id > 'd'")) > 9);
+  await waitUntil(
+    "c has rows of d",
+    async () => Number(await c.app.value("SELECT count(*) FROM note WHERE id > 'd'")) > 9,
+  );
   await Promise.all([a.kill(), b.kill()]);
   const away = (path: string) => `${path}.away`;
   for (const { folder } of [a, b]) renameSync(folder, away(folder));

@@ -3,9 +3,9 @@ import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { parseTopology, ClusterPlanStore } from "../../src/broker/server/cluster_topology.ts";
+import { ClusterPlanStore, parseTopology } from "../../src/broker/server/cluster_topology.ts";
 import { decodeFrame } from "../../src/wire/frame_codec.ts";
-import { isRepairResponse, isRepairRequest, isRepairRange, decodePayload } from "../../src/wire/gap_repair_codec.ts";
+import { decodePayload, isRepairRange, isRepairRequest, isRepairResponse } from "../../src/wire/gap_repair_codec.ts";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
 import { decodeVerifyMessage } from "../../src/wire/verify_codec.ts";
 import {

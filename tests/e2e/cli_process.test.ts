@@ -16,7 +16,10 @@ import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Runs Marmot with no MARMOT_* variables but the given ones. */
-async function marmot(argv: string[], options: { cwd?: string; env?: Record<string, string> } = {}): Promise<ProgramResult> {
+async function marmot(
+  argv: string[],
+  options: { cwd?: string; env?: Record<string, string> } = {},
+): Promise<ProgramResult> {
   const cleared = Object.keys(process.env).filter((name) => name.startsWith("MARMOT_")).map((
     name,
   ) => [name, undefined]);

@@ -7,7 +7,7 @@ import { cloneFromCluster } from "../../src/backup/transfer/clone_from_cluster.t
 import { App } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
-import { type ProgramResult, type Program, runProgram, startProgram } from "../harness/process.ts";
+import { type Program, type ProgramResult, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const FAILURE = 1;
@@ -77,7 +77,9 @@ test("one that asks while the only node that runs makes a snapshot for another o
   const clone = async (name: string) => {
     const broker = await connectBroker({ urls: [server!.url] }, createRecordingLog());
     const { signal } = new AbortController();
-    await cloneFromCluster(broker, folder.file(name), systemRuntime(createRecordingLog()), signal).finally(() => broker.close());
+    await cloneFromCluster(broker, folder.file(name), systemRuntime(createRecordingLog()), signal).finally(() =>
+      broker.close()
+    );
   };
   const first = clone("c.db");
   await waitUntil("it answers", () => Promise.resolve(isGiving(a)));

@@ -1,7 +1,7 @@
 /** Operators who want different things of one cluster. */
 import assert from "node:assert/strict";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
-import { updateTopology, readTopology } from "../../src/broker/server/cluster_topology.ts";
+import { readTopology, updateTopology } from "../../src/broker/server/cluster_topology.ts";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { runProgram } from "../harness/process.ts";

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { connectNats } from "../../src/nats/connection.ts";
 import { App } from "../harness/app.ts";
 import { type CertificateFiles, makeCa, makeLeaf } from "../harness/certificates.ts";
-import { Cluster, waitForLog, TestNode } from "../harness/cluster.ts";
+import { Cluster, TestNode, waitForLog } from "../harness/cluster.ts";
 import { eventually } from "../harness/embedded.ts";
 import { joinNode } from "../harness/autocluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
@@ -66,7 +66,9 @@ test("nodes replicate by TLS, one without the right authority is refused, and a 
   await use(another, await makeLeaf(folder, "second", another));
   await waitForLog(a, /The embedded broker uses the renewed certificate/);
   const auth = { kind: "credentials", file: credentials } as const;
-  const link = await eventually(() => connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, createRecordingLog()));
+  const link = await eventually(() =>
+    connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, createRecordingLog())
+  );
   await link.close();
   await b.app.run("INSERT INTO note VALUES ('still connected')");
   await cluster.converged();

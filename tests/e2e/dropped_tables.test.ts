@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { join } from "node:path";
-import { clusterTests, waitForLog, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { clusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 

@@ -1,7 +1,14 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { VERSION } from "../../src/core/version.ts";
-import { readAllRows, fixtureVersions, readFixtureState, readExpected, resumeFixture, unpackFixture } from "../harness/fixture.ts";
+import {
+  fixtureVersions,
+  readAllRows,
+  readExpected,
+  readFixtureState,
+  resumeFixture,
+  unpackFixture,
+} from "../harness/fixture.ts";
 import { haveProgram } from "../harness/skip.ts";
 
 const VERSIONS = await fixtureVersions();

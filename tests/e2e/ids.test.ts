@@ -89,5 +89,7 @@ test("marmot ids tells which tables may get one id twice, and ends that while al
 test("status warns of ids that clients with 32-bit integers will not know for long", async ({ a }) => {
   assert.doesNotMatch((await marmot(a, "status")).stdout, /32-bit/);
   await a.app.run("INSERT INTO ticket VALUES (?, 'imported')", LARGE);
-  await waitUntil("status says so", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), { nodes: [a] });
+  await waitUntil("status says so", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), {
+    nodes: [a],
+  });
 });

@@ -86,7 +86,9 @@ test("an outage that outlasts a restart of Marmot loses nothing", async (cluster
   const { a, b, server, converged } = cluster;
   await server!.kill();
   await a.app.script("INSERT INTO t VALUES ('first', 1, NULL)");
-  await waitUntil("it is pending", async () => (await a.app.replicationState()).pending.t !== undefined, { nodes: [a] });
+  await waitUntil("it is pending", async () => (await a.app.replicationState()).pending.t !== undefined, {
+    nodes: [a],
+  });
   await a.kill();
   await a.app.script("INSERT INTO t VALUES ('second', 2, NULL)");
   await a.start();

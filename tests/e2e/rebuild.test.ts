@@ -121,9 +121,13 @@ test("a column that gets another type on one node after the other keeps what bot
   await a.app.script(rebuild);
   await captured(["retyped"], [a]);
   await b.app.script("UPDATE retyped SET code = '0020' WHERE id = 2; INSERT INTO retyped VALUES (5, '0050')");
-  await waitUntil("b's changes arrive", async () => await a.app.value("SELECT code FROM retyped WHERE id = 5") === "50", {
-    nodes,
-  });
+  await waitUntil(
+    "b's changes arrive",
+    async () => await a.app.value("SELECT code FROM retyped WHERE id = 5") === "50",
+    {
+      nodes,
+    },
+  );
   await a.app.script("UPDATE retyped SET code = '007' WHERE id = 1; INSERT INTO retyped VALUES (4, '1e3')");
   await waitUntil("a's are parked at b", async () => (await b.app.replicationState()).parked > 0, { nodes });
   await b.app.script("UPDATE retyped SET code = '0030' WHERE id = 3");

@@ -10,15 +10,15 @@ import { App } from "../harness/app.ts";
 import { startCluster } from "../harness/cluster.ts";
 import { LimitedDisk } from "../harness/disk.ts";
 import {
-  type FileServer,
   createStoreFolder,
+  type FileServer,
   SFTP_PROGRAM,
   type SftpServer,
   startSftp,
   startWebDav,
-  writeWrongKnownHosts,
   WEBDAV_LOGIN,
   WEBDAV_PROGRAM,
+  writeWrongKnownHosts,
 } from "../harness/file_servers.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";

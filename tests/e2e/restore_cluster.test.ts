@@ -29,7 +29,9 @@ test("a cluster goes back to a time on all nodes, and goes on from there", async
   mkdirSync(store);
   await a.stop();
   await a.start("--store", store);
-  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
+  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), {
+    nodes: [a],
+  });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
   await cluster.settled();
   const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
@@ -82,7 +84,9 @@ test("what a node wrote before goes under it, too, if the streams have left that
   mkdirSync(store);
   await a.stop();
   await a.start("--store", store);
-  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), { nodes: [a] });
+  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), {
+    nodes: [a],
+  });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
   await cluster.settled();
   const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];

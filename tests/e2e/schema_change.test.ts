@@ -120,9 +120,13 @@ test("a dropped table ends quietly, and its name can be used again", async ({ a,
   await converged();
   await a.app.script("INSERT INTO dropped VALUES (2, 'y'); DROP TABLE dropped");
   await b.app.script("INSERT INTO dropped VALUES (3, 'z')");
-  await waitUntil("b's change was published", async () => Object.keys((await b.app.replicationState()).pending).length === 0, {
-    nodes: [a, b],
-  });
+  await waitUntil(
+    "b's change was published",
+    async () => Object.keys((await b.app.replicationState()).pending).length === 0,
+    {
+      nodes: [a, b],
+    },
+  );
   await b.app.script("DROP TABLE dropped");
   await converged();
   for (const { app } of nodes) await app.script("CREATE TABLE dropped(name TEXT PRIMARY KEY, w)");

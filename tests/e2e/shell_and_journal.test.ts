@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test as plainTest } from "node:test";
 import { sqliteShell } from "../harness/app.ts";
-import { clusterTests, waitForLog, startCluster, waitUntil } from "../harness/cluster.ts";
+import { clusterTests, startCluster, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { haveProgram } from "../harness/skip.ts";
 
 const SHELL = ["sqlite3", "--version"];

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { readStatus, type StatusReport } from "../../src/state/status.ts";
-import { waitForLog, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 

@@ -5,7 +5,7 @@ import { join } from "node:path";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
 import { readStatus } from "../../src/state/status.ts";
-import { type Cluster, waitForLog, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";

@@ -30,7 +30,11 @@ export function haveAlembic(context: SkippableTest): Promise<Installed | undefin
 
 /** Provides the linters for container files. Their executables are in `bin/` under the returned PYTHONPATH. */
 export function haveLinters(context: SkippableTest): Promise<Installed | undefined> {
-  return installOrSkip(context, "hadolint, check-jsonschema and kubernetes-validate", () => ensurePython("linters", () => {}));
+  return installOrSkip(
+    context,
+    "hadolint, check-jsonschema and kubernetes-validate",
+    () => ensurePython("linters", () => {}),
+  );
 }
 
 /** Provides Node.js with Knex and better-sqlite3. */
@@ -55,7 +59,11 @@ export function haveSqlite(context: SkippableTest, version: string): Promise<Ins
 
 /** Provides Bun, even if the test runs on Deno. */
 export function haveBun(context: SkippableTest): Promise<Installed | undefined> {
-  return installOrSkip(context, "Bun", async () => ({ program: RUNTIME === "bun" ? execPath : await bunProgram(), env: {} }));
+  return installOrSkip(
+    context,
+    "Bun",
+    async () => ({ program: RUNTIME === "bun" ? execPath : await bunProgram(), env: {} }),
+  );
 }
 
 async function installOrSkip(
@@ -98,7 +106,12 @@ export async function createEmptyCluster(count: number, args: readonly string[] 
   return new Cluster(nodes, server, folder);
 }
 
-async function createEmptyNode(name: string, folder: TempFolder, url: string, args: readonly string[]): Promise<TestNode> {
+async function createEmptyNode(
+  name: string,
+  folder: TempFolder,
+  url: string,
+  args: readonly string[],
+): Promise<TestNode> {
   const path = folder.file(`${name}.db`);
   return new TestNode(name, path, await App.start(path), ["--nats-url", url, ...args], false);
 }

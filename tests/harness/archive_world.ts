@@ -7,7 +7,7 @@ import { findRecoveryPoint, readArchivedMessages } from "../../src/backup/restor
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { createInternalTables, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
-import { createRecordingLog, createProblems } from "./recording_log.ts";
+import { createProblems, createRecordingLog } from "./recording_log.ts";
 import { MemoryStream } from "./memory_stream.ts";
 import type { TempFolder } from "./tmp.ts";
 

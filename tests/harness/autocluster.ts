@@ -53,7 +53,15 @@ async function inviteNode(cluster: Cluster, name: string, host: TestNode) {
   await host.marmot!.waitFor(/ connected broker=/);
   const gatewayPort = /listen=127\.0\.0\.1:(\d+)/.exec(host.log)?.[1] ?? await freePort();
   const gatewayAddress = `127.0.0.1:${gatewayPort}`;
-  const invite = [...marmotCommand(), "invite", host.path, "--address", gatewayAddress, "--broker-addr", gatewayAddress];
+  const invite = [
+    ...marmotCommand(),
+    "invite",
+    host.path,
+    "--address",
+    gatewayAddress,
+    "--broker-addr",
+    gatewayAddress,
+  ];
   const { code, stdout, stderr } = await runProgram(invite);
   assert.equal(code, 0, stderr);
   mkdirSync(folder.file(name));

@@ -65,9 +65,13 @@ export class TestNode {
     this.marmot = marmot;
     const ended = marmot.exited.then((exit) => Promise.reject(new Error(`Marmot exited: ${JSON.stringify(exit)}`)));
     ended.catch(() => {/* Reported by the race below, or later by assertRunning(). */});
-    const ready = waitUntil(`the database of ${this.name} is initialized`, async () => (await this.app.replicationState()).ready, {
-      nodes: [this],
-    });
+    const ready = waitUntil(
+      `the database of ${this.name} is initialized`,
+      async () => (await this.app.replicationState()).ready,
+      {
+        nodes: [this],
+      },
+    );
     await Promise.race([ready, ended]).catch((error) => {
       throw new Error(`${error instanceof Error ? error.message : error}\n${this.log}`);
     });
@@ -252,7 +256,9 @@ export class Cluster implements AsyncDisposable {
     await this.settled(options);
     const dumps = await Promise.all(nodes.map((node) => node.app.dump()));
     for (const dump of dumps) {
-      for (const table of Object.keys(dump)) if (table.startsWith(LOCAL_TABLE_PREFIX) || except.includes(table)) delete dump[table];
+      for (const table of Object.keys(dump)) {
+        if (table.startsWith(LOCAL_TABLE_PREFIX) || except.includes(table)) delete dump[table];
+      }
     }
     for (const [index, dump] of dumps.entries()) {
       if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
@@ -370,7 +376,9 @@ export async function waitUntil(
  */
 export async function waitForLog(node: TestNode, pattern: RegExp, times?: number): Promise<void> {
   const countMatches = () => node.log.match(new RegExp(pattern, "g"))?.length ?? 0;
-  await waitUntil(`the log matches ${pattern}`, () => Promise.resolve(countMatches() >= (times ?? 1)), { nodes: [node] });
+  await waitUntil(`the log matches ${pattern}`, () => Promise.resolve(countMatches() >= (times ?? 1)), {
+    nodes: [node],
+  });
   if (times !== undefined) assert.equal(countMatches(), times, node.log);
 }
 
@@ -392,7 +400,9 @@ async function describeDifferences(
   for (const table of tables) {
     const [firstDigest, secondDigest] = [dumps[0][table], dumps[1][table]];
     if (firstDigest === secondDigest) continue;
-    lines.push(`table ${table}: ${firstDigest ?? "missing"} in ${one.name}, ${secondDigest ?? "missing"} in ${other.name}`);
+    lines.push(
+      `table ${table}: ${firstDigest ?? "missing"} in ${one.name}, ${secondDigest ?? "missing"} in ${other.name}`,
+    );
     if (firstDigest === undefined || secondDigest === undefined) continue;
     const [rows, others] = [await one.app.rows(table), await other.app.rows(table)];
     lines.push(...describeRowsOnlyIn(one.name, rows, others), ...describeRowsOnlyIn(other.name, others, rows));

@@ -1,7 +1,7 @@
 /** The engine of a node, driven one step at a time: no timers, no broker, no process. */
 import { Buffer } from "node:buffer";
 import { Acceptance, type Delivery } from "../../src/wire/acceptance.ts";
-import type { ApplyResult, Applier } from "../../src/replication/apply/applier.ts";
+import type { Applier, ApplyResult } from "../../src/replication/apply/applier.ts";
 import type { TableMapping } from "../../src/replication/apply/table_mapping.ts";
 import type { TablePlacement } from "../../src/core/broker_interface.ts";
 import type { Capture } from "../../src/replication/capture/capture.ts";

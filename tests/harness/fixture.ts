@@ -42,7 +42,13 @@ export async function readExpected(version: string): Promise<Expected> {
 export async function unpackFixture(version: string): Promise<Cluster> {
   const folder = await tempFolder();
   await mkdir(folder.path, { recursive: true });
-  const { code, stderr } = await runProgram(["tar", "-xzf", join(FIXTURES_FOLDER, version, ARCHIVE_FILE), "-C", folder.path]);
+  const { code, stderr } = await runProgram([
+    "tar",
+    "-xzf",
+    join(FIXTURES_FOLDER, version, ARCHIVE_FILE),
+    "-C",
+    folder.path,
+  ]);
   if (code !== 0) throw new Error(`Cannot unpack the fixture of ${version}: ${stderr}`);
   const port = await freePort();
   const brokers = [
@@ -59,7 +65,9 @@ export async function unpackFixture(version: string): Promise<Cluster> {
 }
 
 /** Returns the part of a node's replication state that a fixture records. */
-export async function readFixtureState({ app }: TestNode): Promise<Pick<ReplicationState, "pending" | "cursors" | "parked">> {
+export async function readFixtureState(
+  { app }: TestNode,
+): Promise<Pick<ReplicationState, "pending" | "cursors" | "parked">> {
   const { pending, cursors, parked } = await app.replicationState();
   return { pending, cursors, parked };
 }

@@ -27,7 +27,9 @@ export class Machine {
   /** Starts a long-running `marmot` command and waits until it has connected to the broker. */
   async start(line: string): Promise<Program> {
     const words = [...wordsOf(line).slice(1), ...await natsServerFlags()];
-    const marmot = await startProgram([...namespaceCommand(this.namespace), ...marmotCommand(), ...words], { cwd: this.folder });
+    const marmot = await startProgram([...namespaceCommand(this.namespace), ...marmotCommand(), ...words], {
+      cwd: this.folder,
+    });
     await marmot.waitFor(/ connected broker=/, { timeoutMs: CONNECT_TIMEOUT_MS });
     return marmot;
   }
@@ -74,8 +76,25 @@ export class Machines implements AsyncDisposable {
     await ip("-n", bridgeNamespace, "link", "add", "exchange", "type", "bridge");
     await ip("-n", bridgeNamespace, "link", "set", "exchange", "up");
     for (let number = 1; number <= count; number++) {
-      const [namespace, bridgePort, address] = [await this.#createNamespace(String(number)), `cable${number}`, `10.77.0.${number}`];
-      await ip("link", "add", "eth0", "netns", namespace, "type", "veth", "peer", "name", bridgePort, "netns", bridgeNamespace);
+      const [namespace, bridgePort, address] = [
+        await this.#createNamespace(String(number)),
+        `cable${number}`,
+        `10.77.0.${number}`,
+      ];
+      await ip(
+        "link",
+        "add",
+        "eth0",
+        "netns",
+        namespace,
+        "type",
+        "veth",
+        "peer",
+        "name",
+        bridgePort,
+        "netns",
+        bridgeNamespace,
+      );
       await ip("-n", bridgeNamespace, "link", "set", bridgePort, "master", "exchange", "up");
       await ip("-n", namespace, "address", "add", `${address}/24`, "dev", "eth0");
       for (const device of ["lo", "eth0"]) await ip("-n", namespace, "link", "set", device, "up");

@@ -37,8 +37,20 @@ export function makeJwtAccounts(): JwtAccounts {
   const user = nkeys.createUser();
   const accountJwt = (key: KeyPair, limits: object): string =>
     signJwt(operator, key, { type: "account", version: 2, limits, default_permissions: { pub: {}, sub: {} } });
-  const operatorJwt = signJwt(operator, operator, { type: "operator", version: 2, system_account: system.getPublicKey() });
-  const userJwt = signJwt(account, user, { type: "user", version: 2, pub: {}, sub: {}, subs: -1, data: -1, payload: -1 });
+  const operatorJwt = signJwt(operator, operator, {
+    type: "operator",
+    version: 2,
+    system_account: system.getPublicKey(),
+  });
+  const userJwt = signJwt(account, user, {
+    type: "user",
+    version: 2,
+    pub: {},
+    sub: {},
+    subs: -1,
+    data: -1,
+    payload: -1,
+  });
   return {
     config: [
       `operator: ${operatorJwt}`,

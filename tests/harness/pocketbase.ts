@@ -7,7 +7,13 @@ import { type Program, startProgram } from "./process.ts";
 export const PASSWORD = "password123";
 /** The email address and password of the superuser. */
 export const SUPERUSER = ["root@x.test", PASSWORD] as const;
-const PUBLIC_COLLECTION = { type: "base", listRule: "", viewRule: "", createRule: "", fields: [{ name: "text", type: "text" }] };
+const PUBLIC_COLLECTION = {
+  type: "base",
+  listRule: "",
+  viewRule: "",
+  createRule: "",
+  fields: [{ name: "text", type: "text" }],
+};
 
 /** A PocketBase process with its own database. */
 export class PocketBaseServer {

@@ -82,7 +82,11 @@ export async function runProgram(
   await using program = await startProgram(command, options);
   program.write(options.input ?? "");
   const timeoutMs = options.timeoutMs ?? RUN_TIMEOUT_MS;
-  const exit = await withTimeout(timeoutMs, program.exited, () => `${command.join(" ")} did not exit:\n${program.output}`);
+  const exit = await withTimeout(
+    timeoutMs,
+    program.exited,
+    () => `${command.join(" ")} did not exit:\n${program.output}`,
+  );
   return { ...exit, stdout: program.stdout, stderr: program.stderr };
 }
 

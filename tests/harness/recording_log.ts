@@ -17,7 +17,13 @@ export function createRecordingLog(): RecordingLog {
   const recordAt = (level: LogEntry["level"]) => (message: string, fields: LogFields = {}): void => {
     entries.push({ level, message, fields });
   };
-  return { entries, debug: recordAt("debug"), info: recordAt("info"), warn: recordAt("warn"), error: recordAt("error") };
+  return {
+    entries,
+    debug: recordAt("debug"),
+    info: recordAt("info"),
+    warn: recordAt("warn"),
+    error: recordAt("error"),
+  };
 }
 
 /** Creates a problem tracker that writes to `log`. */

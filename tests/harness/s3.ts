@@ -38,7 +38,9 @@ export async function startS3(): Promise<S3Server> {
     const ports = await Promise.all([...STORAGE_SERVICES, "proxy"].map(() => freePort()));
     for (const [index, service] of STORAGE_SERVICES.entries()) {
       await makeRing(folder.file(`${service}.builder`), `r1z1-127.0.0.1:${ports[index]}/one`);
-      programs.push(await startService(folder.path, service, ports[index]!, storageServiceConfig(folder.path, service)));
+      programs.push(
+        await startService(folder.path, service, ports[index]!, storageServiceConfig(folder.path, service)),
+      );
     }
     const port = ports[STORAGE_SERVICES.length]!;
     programs.push(await startService(folder.path, "proxy", port, PROXY_CONFIG));

@@ -2,10 +2,10 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
-import { findRegressions, createBaseline } from "../../scripts/bench/check.ts";
-import { DOCUMENTS, renderBlocks, loadReports } from "../../scripts/bench/report.ts";
+import { createBaseline, findRegressions } from "../../scripts/bench/check.ts";
+import { DOCUMENTS, loadReports, renderBlocks } from "../../scripts/bench/report.ts";
 import { Measurement } from "../../scripts/bench/results.ts";
-import { renderCostTable, figureColumn, rateColumn, renderSpeedTable } from "../../scripts/bench/tables.ts";
+import { figureColumn, rateColumn, renderCostTable, renderSpeedTable } from "../../scripts/bench/tables.ts";
 import { PROJECT } from "../harness/runtime.ts";
 
 /** Returns a result with one round for each of the given throughput ratios to bare SQLite. */
@@ -31,7 +31,9 @@ test("reports a regression only if the best round is below half of the baseline"
 
 test("reports a baseline figure that is no longer measured", () => {
   const recorded = { "insert, single rows": { endToEndRatio: 0.4 } };
-  assert.deepEqual(findRegressions([replicatedAt(0.5)], recorded), ["insert, single rows: endToEndRatio was not measured"]);
+  assert.deepEqual(findRegressions([replicatedAt(0.5)], recorded), [
+    "insert, single rows: endToEndRatio was not measured",
+  ]);
 });
 
 test("terminal tables show medians, ranges, ratios to bare SQLite and resource usage", () => {

@@ -49,7 +49,13 @@ async function trio(schema = SCHEMA) {
   const copyOf = async ({ node }: CoreMember) => {
     const to = folder.file("copy.db");
     const clock = { now: () => 0, sleep: () => Promise.resolve() };
-    await cloneDatabase({ from: node.db.path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
+    await cloneDatabase({
+      from: node.db.path,
+      to,
+      log: createRecordingLog(),
+      clock,
+      signal: new AbortController().signal,
+    });
     copies.push(third(to, ""));
     return copies.at(-1)!;
   };

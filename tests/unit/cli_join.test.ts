@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { mkdir, stat, writeFile } from "node:fs/promises";
 import { test } from "node:test";
-import { joinCommand, buildJoinInfo, saveJoinInfo } from "../../src/app/join_info.ts";
+import { buildJoinInfo, joinCommand, saveJoinInfo } from "../../src/app/join_info.ts";
 import { loadConfig } from "../../src/config/load.ts";
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { tempFolder } from "../harness/tmp.ts";

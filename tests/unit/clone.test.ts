@@ -4,7 +4,7 @@ import { mkdirSync } from "node:fs";
 import { test } from "node:test";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
 import { findDatabase, tryLockNode } from "../../src/state/data_directory.ts";
-import { readPendingMarks, countTablesStillPending } from "../../src/sqlite/changelog/change_log.ts";
+import { countTablesStillPending, readPendingMarks } from "../../src/sqlite/changelog/change_log.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { CoreNode } from "../harness/core_node.ts";
 import { corePair } from "../harness/core_pair.ts";
@@ -68,7 +68,8 @@ test("a clone waits for the tables of a Marmot that has just started, and is ref
   const start = () =>
     new CoreNode({ hex: (digits) => "1".repeat(digits), streams: [new MemoryStream("changes-1")], path });
   const clock = { now: () => performance.now(), sleep: () => Promise.resolve(void (node ??= start())) };
-  const cloning = () => cloneDatabase({ from: path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
+  const cloning = () =>
+    cloneDatabase({ from: path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
   await assert.rejects(cloning, /Marmot never ran on it/);
   const place = findDatabase(path, false);
   mkdirSync(place.folder);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { type TableDigests, ContentDigestReader } from "../../src/sqlite/copy/content_digest.ts";
+import { ContentDigestReader, type TableDigests } from "../../src/sqlite/copy/content_digest.ts";
 
 const ALL = { include: [], exclude: [] };
 

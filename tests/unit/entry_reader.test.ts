@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { SqlText, type SqlValue } from "../../src/wire/change.ts";
 import type { Database } from "../../src/core/database_interface.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { type ReadRunner, EntryReader } from "../../src/sqlite/changelog/entry_reader.ts";
+import { EntryReader, type ReadRunner } from "../../src/sqlite/changelog/entry_reader.ts";
 import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
 

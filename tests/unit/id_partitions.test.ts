@@ -5,7 +5,7 @@ import { IdAllocator } from "../../src/cluster/id_allocator.ts";
 import type { Clock, Runtime } from "../../src/core/runtime_interface.ts";
 import { withAutoincrement } from "../../src/sqlite/catalog/autoincrement.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
-import { IdSequences, type IdPartition, nextIdInPartition } from "../../src/sqlite/metadata/id_partitions.ts";
+import { type IdPartition, IdSequences, nextIdInPartition } from "../../src/sqlite/metadata/id_partitions.ts";
 import { SchemaHistory } from "../../src/sqlite/metadata/schema_history.ts";
 import { createInternalTables } from "../../src/sqlite/catalog/internal_tables.ts";
 import { settle } from "../harness/core_node.ts";
@@ -168,7 +168,9 @@ test("AUTOINCREMENT goes to where SQLite wants it", () => {
 test("ids are a node's own also right after a table came, and the rows that had waited for it", async () => {
   await using pair = await corePair("CREATE TABLE other(id INTEGER PRIMARY KEY)");
   const { a, b } = pair;
-  for (const [place, { node }] of [a, b].entries()) node.engine.useIdPartition({ place, of: 2, block: 1_000, holder: "" }, {});
+  for (const [place, { node }] of [a, b].entries()) {
+    node.engine.useIdPartition({ place, of: 2, block: 1_000, holder: "" }, {});
+  }
   a.run("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v); INSERT INTO t VALUES (2100, 'a')");
   await pair.converged();
   assert.equal(b.node.applier.parkedTables.all.length, 1);

@@ -29,7 +29,10 @@ async function put(meanwhile: (app: Database) => unknown, check: (app: Database)
   try {
     await meanwhile(app);
     const { signal } = new AbortController();
-    const reason = await installDatabase(fetched, to, systemRuntime(createRecordingLog()), signal).then(() => undefined, String);
+    const reason = await installDatabase(fetched, to, systemRuntime(createRecordingLog()), signal).then(
+      () => undefined,
+      String,
+    );
     check(app);
     assert.deepEqual(app.prepare("PRAGMA integrity_check").get(), ["ok"]);
     return reason;

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { nkeys } from "@nats-io/transport-node";
-import { verifyKeyProof, createKeyProof } from "../../src/broker/gateway/key_proof.ts";
+import { createKeyProof, verifyKeyProof } from "../../src/broker/gateway/key_proof.ts";
 
 test("a node proves that a key is its own, at one door only", () => {
   const [own, other] = [nkeys.createUser(), nkeys.createUser()];
@@ -9,6 +9,8 @@ test("a node proves that a key is its own, at one door only", () => {
   assert.equal(verifyKeyProof(own.getPublicKey(), "door", proof), true);
   assert.equal(verifyKeyProof(own.getPublicKey(), "another door", proof), false);
   assert.equal(verifyKeyProof(other.getPublicKey(), "door", proof), false);
-  for (const damaged of ["", "?", proof.slice(1)]) assert.equal(verifyKeyProof(own.getPublicKey(), "door", damaged), false);
+  for (const damaged of ["", "?", proof.slice(1)]) {
+    assert.equal(verifyKeyProof(own.getPublicKey(), "door", damaged), false);
+  }
   assert.equal(verifyKeyProof("no key", "door", proof), false);
 });

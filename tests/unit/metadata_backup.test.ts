@@ -7,7 +7,12 @@ import { MetadataBackup } from "../../src/state/metadata_backup.ts";
 import { findDatabase } from "../../src/state/data_directory.ts";
 import { ConflictStore } from "../../src/sqlite/metadata/conflicts.ts";
 import { openDatabase, transaction } from "../../src/sqlite/driver/connection.ts";
-import { CHANGE_FEED_TABLE, createInternalTables, INTERNAL_TABLES, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
+import {
+  CHANGE_FEED_TABLE,
+  createInternalTables,
+  INTERNAL_TABLES,
+  writeMetadata,
+} from "../../src/sqlite/catalog/internal_tables.ts";
 import { ParkedChangeStore, renameParkedTables } from "../../src/sqlite/metadata/parked_changes.ts";
 import { backUpInternalTables } from "../../src/sqlite/install/copy_internal_tables.ts";
 import { NO_AFFINITY, type TableChanges } from "../../src/wire/change.ts";
@@ -60,7 +65,9 @@ test("of a thousand changes that wait, the copy of Marmot's tables is given thos
   const place = findDatabase(folder.file("a.db"), false);
   mkdirSync(place.folder);
   const counted = withRowCounter(db);
-  const runtime = { clock: { now: () => 0 }, log: createRecordingLog() } as unknown as ConstructorParameters<typeof MetadataBackup>[2];
+  const runtime = { clock: { now: () => 0 }, log: createRecordingLog() } as unknown as ConstructorParameters<
+    typeof MetadataBackup
+  >[2];
   const kept = new MetadataBackup(counted, place, runtime);
   const parked = new ParkedChangeStore(db);
   const written = (version: number, changes: number) => {
@@ -115,7 +122,11 @@ test("the copy has what the tables have, whatever came, went or was renamed sinc
   for (const seed of SEEDS) {
     const random = new Random(seed);
     const db = ownDatabase(folder.file(`${seed}.db`), random.below(2) === 0 ? "PRAGMA encoding = 'UTF-16le'" : "");
-    const [parked, conflicts, copy] = [new ParkedChangeStore(db), new ConflictStore(db), folder.file(`${seed}-copy.db`)];
+    const [parked, conflicts, copy] = [
+      new ParkedChangeStore(db),
+      new ConflictStore(db),
+      folder.file(`${seed}-copy.db`),
+    ];
     for (let stamp = 1, isFollowed = false; stamp <= STEPS; stamp++) {
       step(db, parked, conflicts, random, stamp);
       if (random.below(3) > 0) continue;

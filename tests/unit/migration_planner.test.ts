@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readSchemaObjects } from "../../src/sqlite/ddl/schema_objects.ts";
-import { runMigration, planMigration } from "../../src/sqlite/ddl/migration_planner.ts";
+import { planMigration, runMigration } from "../../src/sqlite/ddl/migration_planner.ts";
 
 function databaseWith(sql: string) {
   const db = openDatabase(":memory:");

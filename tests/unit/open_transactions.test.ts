@@ -5,7 +5,7 @@ import { DatabaseSync } from "node:sqlite";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { createProcLocks } from "../../src/runtime/proc_locks.ts";
-import { openTransactions, createDetectorFactory } from "../../src/runtime/open_transactions.ts";
+import { createDetectorFactory, openTransactions } from "../../src/runtime/open_transactions.ts";
 import type { OpenTransactions } from "../../src/core/runtime_interface.ts";
 import { App } from "../harness/app.ts";
 import { waitUntil } from "../harness/cluster.ts";

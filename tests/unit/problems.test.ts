@@ -7,7 +7,7 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import type { ConflictKind } from "../../src/sqlite/metadata/conflicts.ts";
 import { formatStatus, type StatusReport } from "../../src/state/status.ts";
 import { monitorStreamSizes } from "../../src/replication/stream/size_monitor.ts";
-import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
+import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
 const MINUTE_MS = 60_000;
@@ -34,7 +34,10 @@ test("a problem is logged when it begins and when it comes back, and is in the s
 test("another reason is logged, too, but one that never stays the same does not fill the log", () => {
   const log = createRecordingLog();
   let time = 0;
-  const cause = new Problems({ log, clock: { now: () => time } }).condition({ subject: "node", message: "cannot go on" });
+  const cause = new Problems({ log, clock: { now: () => time } }).condition({
+    subject: "node",
+    message: "cannot go on",
+  });
   for (const reason of ["full", "locked", "full", "locked"]) cause.raise(reason);
   assert.deepEqual(log.entries.map(({ fields }) => fields.reason), ["full", "locked"]);
   for (let i = 0; i < 1_000; i++) cause.raise(`no answer after ${i} ms`);

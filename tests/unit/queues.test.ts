@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
-import { rotateQueues, interleaveQueues } from "../../src/replication/apply/shard_queues.ts";
+import { interleaveQueues, rotateQueues } from "../../src/replication/apply/shard_queues.ts";
 
 function delivery(sequence: number, part = 1, last = true, accepted = true): Delivery {
   const header = { origin: "a", nonce: "n", epoch: 1, number: sequence, base: 0, part, last, continues: false };

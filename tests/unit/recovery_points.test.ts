@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { Archive } from "../../src/backup/archive/archive.ts";
 import { removeSnapshot } from "../../src/backup/snapshot/manifest.ts";
 import { findRecoveryPoint, listRecoveryRanges } from "../../src/backup/restore/recovery_points.ts";
-import { encodeSegment, type Position, computePosition } from "../../src/backup/archive/segment.ts";
+import { computePosition, encodeSegment, type Position } from "../../src/backup/archive/segment.ts";
 import type { Store } from "../../src/core/store_interface.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
@@ -91,7 +91,10 @@ test("of a store that two clusters use, one by one, each can be named", async ()
   const { time } = await findRecoveryPoint(world.store, { cluster: "c" }, SIGNAL);
   assert.equal(time, new Date(own).toISOString());
   assert.equal((await findRecoveryPoint(world.store, { cluster: "d2" }, SIGNAL)).snapshot.cluster, "d2");
-  await assert.rejects(findRecoveryPoint(world.store, { cluster: "e" }, SIGNAL), /no snapshot of the cluster e, but of c1 \(/);
+  await assert.rejects(
+    findRecoveryPoint(world.store, { cluster: "e" }, SIGNAL),
+    /no snapshot of the cluster e, but of c1 \(/,
+  );
 });
 
 test("what no snapshot needs is removed while somebody writes all the time", async () => {

@@ -9,7 +9,7 @@ import {
   textKey,
 } from "../../src/core/registry_client.ts";
 import { InstantClock } from "../harness/instant_clock.ts";
-import { MemoryKeyValueStore, createMemoryRegistry } from "../harness/memory_registry.ts";
+import { createMemoryRegistry, MemoryKeyValueStore } from "../harness/memory_registry.ts";
 import { settled } from "../harness/simulation/virtual_time.ts";
 
 const COUNTER = jsonKey("counter", { count: 0 });

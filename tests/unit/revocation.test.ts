@@ -7,8 +7,8 @@ import {
   publishRevocation,
   readAccess,
 } from "../../src/broker/gateway/access_registry.ts";
-import { type RevocationContext, computeRevocationProgress } from "../../src/broker/gateway/revocation_progress.ts";
-import { GatewayStore, computeInvitationId } from "../../src/broker/gateway/store.ts";
+import { computeRevocationProgress, type RevocationContext } from "../../src/broker/gateway/revocation_progress.ts";
+import { computeInvitationId, GatewayStore } from "../../src/broker/gateway/store.ts";
 import { readMemberKeys } from "../../src/broker/server/authorized_keys.ts";
 import { parseTopology } from "../../src/broker/server/cluster_topology.ts";
 import { parseArguments } from "../../src/cli/args/parse.ts";
@@ -57,7 +57,9 @@ test("revoking a key voids its invitation and keeps other members and invitation
 
 test("a gateway's report restores revocations that the registry lost", async () => {
   const facts = new MemoryKeyValueStore();
-  const registry = { change: (...args: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(facts.change(...args)) };
+  const registry = {
+    change: (...args: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(facts.change(...args)),
+  };
   await publishRevocation(registry, NEW);
   await publishReport(registry, "a", report("a", [LOST]));
   assert.deepEqual((await readAccess(registry)).revoked, [LOST, NEW]);

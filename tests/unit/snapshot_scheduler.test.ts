@@ -3,11 +3,11 @@ import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, rmSync } from "node:fs";
 import { test } from "node:test";
 import type { Registry } from "../../src/core/broker_interface.ts";
-import { runSnapshotScheduler, type SnapshotRecord, requestSnapshot } from "../../src/backup/snapshot/scheduler.ts";
+import { requestSnapshot, runSnapshotScheduler, type SnapshotRecord } from "../../src/backup/snapshot/scheduler.ts";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { createInternalTables, writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
-import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
+import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const HOUR_MS = 3_600_000;

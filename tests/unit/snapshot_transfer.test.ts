@@ -23,7 +23,12 @@ test("a new node waits on while a broker that stores its snapshot does not answe
     const random = { bytes: (length: number) => new Uint8Array(length) };
     const registry = { change } as unknown as Registry;
     const asking = { from: undefined, findFallback: () => Promise.resolve(undefined) };
-    return requestTransfer(registry, asking, { clock, random, log: createRecordingLog() }, new AbortController().signal);
+    return requestTransfer(
+      registry,
+      asking,
+      { clock, random, log: createRecordingLog() },
+      new AbortController().signal,
+    );
   };
   assert.deepEqual(await asking((looks) => looks > 100), { id: "made", isKept: false });
   await assert.rejects(asking(() => false), silence);

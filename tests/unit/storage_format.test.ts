@@ -1,7 +1,13 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { planTakeover } from "../../src/broker/autocluster/forced_takeover.ts";
-import { getBrokerFiles, createBrokerDirectories, readBrokerState, writeConfiguration, writeBrokerState } from "../../src/broker/server/files.ts";
+import {
+  createBrokerDirectories,
+  getBrokerFiles,
+  readBrokerState,
+  writeBrokerState,
+  writeConfiguration,
+} from "../../src/broker/server/files.ts";
 import { NATS_SERVER_VERSION } from "../../src/broker/server/find_binary.ts";
 import { tempFolder } from "../harness/tmp.ts";
 

@@ -4,7 +4,7 @@ import type { Log } from "../../src/core/runtime_interface.ts";
 import type { Cursor } from "../../src/sqlite/metadata/cursors.ts";
 import { computeMessageDigest, Subscriber } from "../../src/replication/stream/subscriber.ts";
 import { settle } from "../harness/core_node.ts";
-import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
+import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
 /** What a subscriber has come to when it waits for the first time. */
@@ -13,7 +13,14 @@ async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscri
   const sleep = () => Promise.resolve(enough.abort(new Error("enough")));
   const log: Log = { debug() {}, info() {}, warn() {}, error() {} };
   const subscriber = new Subscriber(
-    { stream, clock: { now: () => 0, sleep }, log, problems: createProblems(log), wake: () => {}, onResubscribed: () => {} },
+    {
+      stream,
+      clock: { now: () => 0, sleep },
+      log,
+      problems: createProblems(log),
+      wake: () => {},
+      onResubscribed: () => {},
+    },
     cursor,
     new Map(),
   );
@@ -89,7 +96,14 @@ test("a stream that can't be subscribed to, while the broker is there, is named,
     return Promise.resolve();
   };
   const subscriber = new Subscriber(
-    { stream, clock: { now: () => 0, sleep }, log, problems: createProblems(log), wake: () => {}, onResubscribed: () => {} },
+    {
+      stream,
+      clock: { now: () => 0, sleep },
+      log,
+      problems: createProblems(log),
+      wake: () => {},
+      onResubscribed: () => {},
+    },
     cursor,
     new Map(),
   );

@@ -10,7 +10,7 @@ import { tryLockNode } from "../../src/state/data_directory.ts";
 import { TablePlacements } from "../../src/replication/capture/table_placement.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { corePair } from "../harness/core_pair.ts";
-import { createRecordingLog, createProblems } from "../harness/recording_log.ts";
+import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -106,7 +106,9 @@ test("a registry that does not answer is said when that does not pass", async ()
   const registry = { ...memoryRegistry(), agreePlacement };
   await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
   assert.equal(placements.blocked.reason, undefined);
-  for (let tries = 0; tries < 10; tries++) await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
+  for (let tries = 0; tries < 10; tries++) {
+    await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
+  }
   assert.match(placements.blocked.reason ?? "", /no answer/);
 });
 

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
 import { ReadThrottle } from "../../src/replication/capture/read_throttle.ts";
-import { AckBatcher, LagEstimator, computeNextStart, chooseLimits } from "../../src/replication/apply/throttle.ts";
+import { AckBatcher, chooseLimits, computeNextStart, LagEstimator } from "../../src/replication/apply/throttle.ts";
 import type { ShardQueues } from "../../src/replication/apply/shard_queues.ts";
 
 const OWN_BYTES = 100;
@@ -28,7 +28,9 @@ test("what only acknowledges is taken together, a moment later", () => {
 test("where a lock is in the way, what waited long enough is tried whenever it can be", () => {
   const pace = new AckBatcher();
   const wait = pace.getDelayMs(1_000, queues(["own"]), isOwn);
-  for (let later = wait; later < 10 * wait; later++) assert.equal(pace.getDelayMs(1_000 + later, queues(["own"]), isOwn), 0);
+  for (let later = wait; later < 10 * wait; later++) {
+    assert.equal(pace.getDelayMs(1_000 + later, queues(["own"]), isOwn), 0);
+  }
   pace.reset();
   assert.equal(pace.getDelayMs(1_000 + 10 * wait, queues(["own"]), isOwn), wait);
 });

@@ -145,10 +145,14 @@ test("rows that hand on their values under a new UNIQUE index are not read again
   a.run("UPDATE t SET v = v + 1");
   let reads = 0;
   const { read } = ParkedChangeStore.prototype;
-  const counted = mock.method(ParkedChangeStore.prototype, "read", function (this: ParkedChangeStore, ...of: Parameters<typeof read>) {
-    reads++;
-    return read.apply(this, of);
-  });
+  const counted = mock.method(
+    ParkedChangeStore.prototype,
+    "read",
+    function (this: ParkedChangeStore, ...of: Parameters<typeof read>) {
+      reads++;
+      return read.apply(this, of);
+    },
+  );
   await pair.converged("t");
   counted.mock.restore();
   assert.ok(reads > 0 && reads < rows / 10, `what came at once was read ${reads} times`);

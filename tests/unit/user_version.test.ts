@@ -1,7 +1,7 @@
 /** Replication of `PRAGMA user_version` with the schema. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { EMPTY_SCHEMA, encodeSchema, SCHEMA_KEY, decodeSchema } from "../../src/schema/cluster_schema.ts";
+import { decodeSchema, EMPTY_SCHEMA, encodeSchema, SCHEMA_KEY } from "../../src/schema/cluster_schema.ts";
 import { planSchemaUpdate } from "../../src/schema/reconcile.ts";
 import { writeMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { type SchemaPair, schemaPair } from "../harness/schema_pair.ts";

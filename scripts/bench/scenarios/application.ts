@@ -4,16 +4,16 @@ import { Database, startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
 import {
+  createWorkload,
   measureSystems,
-  toMilliseconds,
   type Run,
-  waitForConvergence,
-  type Scenario,
-  warmUp,
   SAMPLED_FIRST_ID,
   SAMPLED_PAUSE_S,
   SAMPLED_ROWS,
-  createWorkload,
+  type Scenario,
+  toMilliseconds,
+  waitForConvergence,
+  warmUp,
 } from "../run.ts";
 import { tempFolder } from "../../../tests/harness/tmp.ts";
 import type { System } from "../systems.ts";
@@ -74,7 +74,11 @@ async function measureBare(load: Load, seconds: number): Promise<{ p50: number; 
   await using database = await Database.create(folder.file("bare.db"));
   await using second = await Application.start(database.path);
   const stop = load === "both nodes" ? startFullSpeedWriter(database.app, FULL_SPEED_FIRST_IDS[0]) : undefined;
-  const { commits } = await second.writeThrottled(createWorkload(SAMPLED_ROWS, { first: SAMPLED_FIRST_ID }), SAMPLED_PAUSE_S, seconds);
+  const { commits } = await second.writeThrottled(
+    createWorkload(SAMPLED_ROWS, { first: SAMPLED_FIRST_ID }),
+    SAMPLED_PAUSE_S,
+    seconds,
+  );
   await stop?.();
   return toMilliseconds(commits);
 }
@@ -95,7 +99,9 @@ async function measureRound(result: Measurement, system: System, load: Load, sec
   const { commits, waits } = await watched.writeThrottled(workload, SAMPLED_PAUSE_S, seconds);
   const upgradeWorkload = createWorkload(SAMPLED_ROWS, { first: SAMPLED_FIRST_ID + SAMPLED_ROWS });
   // Lock upgrades fail against a local full-speed writer even without Marmot, so they are not measured in that case.
-  const upgrades = load === "both nodes" ? undefined : await upgrader.runDeferredTransactions(upgradeWorkload, SAMPLED_PAUSE_S, seconds);
+  const upgrades = load === "both nodes"
+    ? undefined
+    : await upgrader.runDeferredTransactions(upgradeWorkload, SAMPLED_PAUSE_S, seconds);
   const written = await Promise.all(stops.map((stop) => stop()));
   await cluster.waitUntilDrained();
   // A drained node has read back its own changes, but may not have applied the other node's changes yet.

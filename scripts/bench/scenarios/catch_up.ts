@@ -3,16 +3,16 @@ import { type Cluster, startCluster, TABLE } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
 import {
-  waitForChecksum,
+  CHECKSUM_QUERY,
+  createWorkload,
+  elapsedSeconds,
   measureSystems,
   NS_PER_MS,
   rate,
   type Run,
   type Scenario,
-  elapsedSeconds,
-  CHECKSUM_QUERY,
+  waitForChecksum,
   warmUp,
-  createWorkload,
   writeBare,
 } from "../run.ts";
 import type { System } from "../systems.ts";
@@ -89,7 +89,9 @@ async function measureRound(result: Measurement, system: System, outage: Outage)
   // The first sample is the highest ID from before the outage, so skip it.
   const [firstSample, lastSample] = [seen.find(([id]) => id >= first), seen.at(-1)];
   if (firstSample === undefined || lastSample === undefined) throw new Error("No replicated row was observed");
-  const catchUp = lastSample[1] === firstSample[1] ? rate(rows, lastSample[1] - restartedAt) : rate(lastSample[0] - firstSample[0], lastSample[1] - firstSample[1]);
+  const catchUp = lastSample[1] === firstSample[1]
+    ? rate(rows, lastSample[1] - restartedAt)
+    : rate(lastSample[0] - firstSample[0], lastSample[1] - firstSample[1]);
   const figures = { bare, catchUp, catchUpRatio: catchUp / bare, start: (firstSample[1] - restartedAt) / NS_PER_MS };
   result.add({ ...figures, all: (lastSample[1] - restartedAt) / NS_PER_MS });
   return `${Math.round(catchUp)} rows/s after ${figures.start.toFixed(0)} ms`;

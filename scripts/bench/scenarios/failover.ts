@@ -2,13 +2,13 @@
 import { readdir, readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, startCluster, type TestNode } from "../../../tests/harness/cluster.ts";
-import { SEED_NODE_OPTIONS, joinNode } from "../../../tests/harness/autocluster.ts";
+import { joinNode, SEED_NODE_OPTIONS } from "../../../tests/harness/autocluster.ts";
 import { freezeProcess, runProgram } from "../../../tests/harness/process.ts";
 import { marmotCommand } from "../../../tests/harness/runtime.ts";
 import { Application } from "../application.ts";
 import { SCHEMA, TABLE } from "../cluster.ts";
 import { Measurement } from "../results.ts";
-import { computeDelays, NS_PER_MS, type Run, type Scenario, createWorkload } from "../run.ts";
+import { computeDelays, createWorkload, NS_PER_MS, type Run, type Scenario } from "../run.ts";
 import { createDenoSystem } from "../systems.ts";
 
 const PAUSE_S = 0.01;
@@ -120,7 +120,11 @@ async function measureRound(cluster: Cluster, record: RecordVariant): Promise<vo
 async function waitForStableLeader(cluster: Cluster): Promise<TestNode> {
   const nodes = async (...flags: string[]) =>
     (await runProgram([...marmotCommand(), "nodes", cluster.b.path, ...flags])).stdout;
-  for (const end = performance.now() + TIMEOUT_S * 1_000; performance.now() < end; await sleep(STATUS_POLL_INTERVAL_MS)) {
+  for (
+    const end = performance.now() + TIMEOUT_S * 1_000;
+    performance.now() < end;
+    await sleep(STATUS_POLL_INTERVAL_MS)
+  ) {
     if ((await nodes()).match(COMPLETE)?.length !== BROKERS) continue;
     const text = await nodes("--json");
     // The command prints nothing during a leader election.
@@ -148,7 +152,10 @@ async function measureDelays(writer: TestNode, reader: TestNode, triggerEvent: E
   const rows = (async () => {
     const ends: number[] = [];
     while (!isStopped) {
-      ends.push(...(await writerApp.writeThrottled(createWorkload(100, { first: first + ends.length }), PAUSE_S, TIMEOUT_S)).ends);
+      ends.push(
+        ...(await writerApp.writeThrottled(createWorkload(100, { first: first + ends.length }), PAUSE_S, TIMEOUT_S))
+          .ends,
+      );
     }
     return ends;
   })();

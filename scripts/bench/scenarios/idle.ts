@@ -1,7 +1,7 @@
 /** Measures the CPU usage, memory usage and startup time of idle nodes, with few tables and with many. */
 import { setTimeout as sleep } from "node:timers/promises";
 import { SCHEMA, startCluster, TABLE_COUNT } from "../cluster.ts";
-import { readMemoryUsage, diffCpuSeconds, readThreadCpuSeconds } from "../processes.ts";
+import { diffCpuSeconds, readMemoryUsage, readThreadCpuSeconds } from "../processes.ts";
 import { Measurement } from "../results.ts";
 import { measureSystems, NS_PER_MS, NS_PER_SECOND, type Scenario } from "../run.ts";
 import type { System } from "../systems.ts";
@@ -38,7 +38,10 @@ async function measureRound(
   extraTables: number,
   idleMs: number,
 ): Promise<string> {
-  const tables = Array.from({ length: extraTables }, (_, index) => `CREATE TABLE more_${index}(id TEXT PRIMARY KEY, v);`);
+  const tables = Array.from(
+    { length: extraTables },
+    (_, index) => `CREATE TABLE more_${index}(id TEXT PRIMARY KEY, v);`,
+  );
   await using cluster = await startCluster({ system, schema: SCHEMA + tables.join("\n") }, TABLE_COUNT + extraTables);
   await sleep(SETTLE_MS);
   const [a, b] = [cluster.node(0), cluster.node(1)];

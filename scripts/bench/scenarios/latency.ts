@@ -3,7 +3,7 @@ import { measurePublishLatency } from "../broker.ts";
 import { startCluster, TABLE } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement, quantile } from "../results.ts";
-import { computeDelays, measureSystems, NS_PER_MS, type Scenario, warmUp, createWorkload } from "../run.ts";
+import { computeDelays, createWorkload, measureSystems, NS_PER_MS, type Scenario, warmUp } from "../run.ts";
 import type { System } from "../systems.ts";
 
 const ROWS = 1_000;

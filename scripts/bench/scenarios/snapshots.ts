@@ -12,7 +12,7 @@ import { SCHEMA, TABLE } from "../cluster.ts";
 import type { Litestream } from "../litestream.ts";
 import { readMemoryUsage } from "../processes.ts";
 import { Measurement } from "../results.ts";
-import { measureSystems, NS_PER_MS, type Run, type Scenario, createWorkload } from "../run.ts";
+import { createWorkload, measureSystems, NS_PER_MS, type Run, type Scenario } from "../run.ts";
 import { createDenoSystem } from "../systems.ts";
 
 const GB = 1e9;
@@ -57,9 +57,14 @@ export const SNAPSHOTS: Scenario = {
         continue;
       }
       const rows = size * ROWS_PER_GB;
-      const createResult = ({ name }: { readonly name: string }) => new Measurement("snapshots", name, `${size} GB`, rows);
-      const comparison = size > MAX_LITESTREAM_GB ? undefined : litestream && { litestream, result: createResult(litestream) };
-      results.push(...await measureSystems({ ...run, systems }, createResult, (result) => measureRound(result, comparison)));
+      const createResult = ({ name }: { readonly name: string }) =>
+        new Measurement("snapshots", name, `${size} GB`, rows);
+      const comparison = size > MAX_LITESTREAM_GB
+        ? undefined
+        : litestream && { litestream, result: createResult(litestream) };
+      results.push(
+        ...await measureSystems({ ...run, systems }, createResult, (result) => measureRound(result, comparison)),
+      );
       if (comparison !== undefined) results.push(comparison.result);
     }
     return results;

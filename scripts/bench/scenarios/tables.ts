@@ -4,18 +4,18 @@ import { type Cluster, createCluster, SCHEMA, startCluster, TABLE } from "../clu
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
 import {
+  createWorkload,
+  elapsedSeconds,
   measureSystems,
-  toMilliseconds,
   NS_PER_MS,
   rate,
-  waitForConvergence,
-  type Scenario,
-  elapsedSeconds,
-  warmUp,
   SAMPLED_FIRST_ID,
   SAMPLED_PAUSE_S,
   SAMPLED_ROWS,
-  createWorkload,
+  type Scenario,
+  toMilliseconds,
+  waitForConvergence,
+  warmUp,
   writeBare,
   writeReplicated,
 } from "../run.ts";
@@ -121,7 +121,8 @@ export const PENDING_CHANGES: Scenario = {
             const rows = Math.round(pending * system.workloadFraction) * backlog.writers.length;
             return new Measurement("pending", system.name, backlog.variant, rows);
           },
-          (result, system) => measurePending(result, system, backlog, run.quick ? QUICK_SAMPLE_DURATION_S : SAMPLE_DURATION_S),
+          (result, system) =>
+            measurePending(result, system, backlog, run.quick ? QUICK_SAMPLE_DURATION_S : SAMPLE_DURATION_S),
         ),
       );
     }
@@ -158,7 +159,9 @@ async function measurePending(
     await (isShared === true ? writeShared : writeOwn)(cluster.node(writer).app, rowsPerWriter, writer);
   }
   await cluster.waitUntilDrained();
-  const markWatchers = [a, b].map(({ reader }) => reader.watch("SELECT count(*) FROM mark", writers.length, 0.001, 3_600));
+  const markWatchers = [a, b].map(({ reader }) =>
+    reader.watch("SELECT count(*) FROM mark", writers.length, 0.001, 3_600)
+  );
   const restartedAt = await a.app.now();
   await b.spawn();
   const stopMeter = await startMeter(cluster);

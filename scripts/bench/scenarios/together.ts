@@ -3,16 +3,16 @@ import { startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { Measurement } from "../results.ts";
 import {
-  waitForChecksum,
+  CHECKSUM_QUERY,
+  createWorkload,
+  elapsedSeconds,
   FIRST_ID,
   measureSystems,
   NS_PER_MS,
   rate,
   type Scenario,
-  elapsedSeconds,
-  CHECKSUM_QUERY,
+  waitForChecksum,
   warmUp,
-  createWorkload,
   writeBare,
 } from "../run.ts";
 import type { System } from "../systems.ts";
@@ -64,7 +64,11 @@ async function measureRound(
   );
   const written = await Promise.all(
     cluster.nodes.map(({ app }, index) => {
-      return app.write(createWorkload(rowsPerNode, { first: FIRST_ID + index * ID_RANGE_SIZE }), PER_TRANSACTION, index + 1);
+      return app.write(
+        createWorkload(rowsPerNode, { first: FIRST_ID + index * ID_RANGE_SIZE }),
+        PER_TRANSACTION,
+        index + 1,
+      );
     }),
   );
   const last = Math.max(...(await Promise.all(seen)).map((one) => one.seen.at(-1)?.[1] ?? NaN));

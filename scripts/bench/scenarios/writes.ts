@@ -4,6 +4,7 @@ import { startCluster } from "../cluster.ts";
 import { startMeter } from "../meter.ts";
 import { type FigureName, Measurement } from "../results.ts";
 import {
+  createWorkload,
   measureSystems,
   NS_PER_MS,
   prepareRows,
@@ -12,7 +13,6 @@ import {
   type Run,
   type Scenario,
   warmUp,
-  createWorkload,
   writeBare,
   writeReplicated,
 } from "../run.ts";
@@ -84,7 +84,10 @@ async function measureRound(result: Measurement, system: System, variant: Varian
   const captureWorkload = { ...all, turn: 2, first: all.first + (kind === "insert" ? workload.count : 0) };
   if (kind === "delete") await cluster.node(0).app.fill(workload);
   const bareAgain = await bare();
-  const captured = computeWriteRate(await cluster.node(0).app.write(captureWorkload, rowsPerTransaction, 2), captureWorkload.count);
+  const captured = computeWriteRate(
+    await cluster.node(0).app.write(captureWorkload, rowsPerTransaction, 2),
+    captureWorkload.count,
+  );
   result.add({ bare: bareAgain });
   result.add({
     bare: bareRate,
@@ -127,8 +130,16 @@ function keyOrderVariants(run: Run, kind: WriteKind): Variant[] {
 }
 
 export const WRITES: readonly Scenario[] = [
-  createWriteScenario("insert", "Inserts of rows of about 90 bytes, on two nodes.", (run) => transactionSizeVariants(run)),
-  createWriteScenario("update", "Updates of two of the five columns in every row.", (run) => keyOrderVariants(run, "update")),
+  createWriteScenario(
+    "insert",
+    "Inserts of rows of about 90 bytes, on two nodes.",
+    (run) => transactionSizeVariants(run),
+  ),
+  createWriteScenario(
+    "update",
+    "Updates of two of the five columns in every row.",
+    (run) => keyOrderVariants(run, "update"),
+  ),
   createWriteScenario("delete", "Deletes of every row.", (run) => keyOrderVariants(run, "delete")),
   createWriteScenario("size", "Inserts of larger rows, half text and half incompressible data.", ({ quick }) => [
     { name: "1 KB, transactions of 100", rows: quick ? 10_000 : 50_000, rowsPerTransaction: 100, size: 1_000 },
@@ -141,8 +152,18 @@ export const WRITES: readonly Scenario[] = [
     "Inserts into one table whose rows are distributed over several streams.",
     ({ quick }) =>
       [1, 4, 16].flatMap((shards) => [
-        { name: `${shards} shards, transactions of 100`, rows: quick ? QUICK_ROWS : ROWS, rowsPerTransaction: 100, shards },
-        { name: `${shards} shards, single rows`, rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS, rowsPerTransaction: 1, shards },
+        {
+          name: `${shards} shards, transactions of 100`,
+          rows: quick ? QUICK_ROWS : ROWS,
+          rowsPerTransaction: 100,
+          shards,
+        },
+        {
+          name: `${shards} shards, single rows`,
+          rows: quick ? QUICK_SINGLE_ROWS : SINGLE_ROWS,
+          rowsPerTransaction: 1,
+          shards,
+        },
       ]),
   ),
   createWriteScenario(

@@ -43,7 +43,10 @@ export function validateOptionNames(options: StartOptions): void {
  * Builds the configuration from the options. Environment variables are ignored.
  * @param baseFlags Additional flag values, which the options override.
  */
-export function buildConfig(options: StartOptions, baseFlags: Readonly<Record<string, FlagValue>> = {}): EffectiveConfig {
+export function buildConfig(
+  options: StartOptions,
+  baseFlags: Readonly<Record<string, FlagValue>> = {},
+): EffectiveConfig {
   const given = Object.entries(options).filter(([key, value]) =>
     value !== undefined && OPTIONS.some((option) => option.key === key)
   );

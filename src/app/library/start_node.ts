@@ -10,7 +10,7 @@ import type { Node as PlainNode } from "../../node/options.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { validateOptionNames, buildConfig, translateError, translateLog } from "./options_to_config.ts";
+import { buildConfig, translateError, translateLog, validateOptionNames } from "./options_to_config.ts";
 import type { StartOptions } from "./options.ts";
 
 /** Each poll queries every node. */

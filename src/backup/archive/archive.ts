@@ -3,7 +3,14 @@
  * after each gap.
  */
 import type { Store } from "../../core/store_interface.ts";
-import { decodeSegment, encodeSegment, buildSegmentName, parseSegmentName, type Segment, type SegmentName } from "./segment.ts";
+import {
+  buildSegmentName,
+  decodeSegment,
+  encodeSegment,
+  parseSegmentName,
+  type Segment,
+  type SegmentName,
+} from "./segment.ts";
 
 const ARCHIVE_DIRECTORY = "messages";
 const WATERMARK_DIRECTORY = "seen";
@@ -74,7 +81,9 @@ export class Archive {
   }
 
   /** Returns the chain's last undamaged segment and its index, or undefined if all segments are damaged. */
-  async readLastIntact(chain: SegmentChain): Promise<{ readonly index: number; readonly segment: Segment } | undefined> {
+  async readLastIntact(
+    chain: SegmentChain,
+  ): Promise<{ readonly index: number; readonly segment: Segment } | undefined> {
     for (let index = chain.length - 1; index >= 0; index--) {
       try {
         return { index, segment: await this.read(chain[index]!) };
@@ -135,7 +144,11 @@ export class Archive {
 
   /** Records that the archive is up to date. In an idle cluster there are no new segments to show this. */
   async writeWatermark(watermark: Watermark): Promise<void> {
-    await this.store.put(`${WATERMARK_DIRECTORY}/${this.cluster}`, new TextEncoder().encode(JSON.stringify(watermark)), this.signal);
+    await this.store.put(
+      `${WATERMARK_DIRECTORY}/${this.cluster}`,
+      new TextEncoder().encode(JSON.stringify(watermark)),
+      this.signal,
+    );
   }
 
   /** Returns the watermark, or undefined if none has been written. Older versions do not write one. */
@@ -168,7 +181,11 @@ export class Archive {
  * Builds the chain that ends at `end`.
  * @param assigned The segments that already belong to a chain. This chain's segments are added to it.
  */
-function buildChain(end: SegmentName, byEnd: ReadonlyMap<string, SegmentChain>, assigned: Set<SegmentName>): SegmentChain {
+function buildChain(
+  end: SegmentName,
+  byEnd: ReadonlyMap<string, SegmentChain>,
+  assigned: Set<SegmentName>,
+): SegmentChain {
   const chain: SegmentName[] = [];
   for (let next: SegmentName | undefined = end; next !== undefined;) {
     chain.push(next);

@@ -14,9 +14,16 @@ import { RegistryKey, supportsKeys } from "../../core/registry_client.ts";
 import { type Claim, TaskLease } from "../../core/task_lease.ts";
 import { Archive, isDamaged, type SegmentChain } from "./archive.ts";
 import { requestSnapshot } from "../snapshot/scheduler.ts";
-import { hasSnapshot, type Manifest, readManifests, listManifestNames } from "../snapshot/manifest.ts";
+import { hasSnapshot, listManifestNames, type Manifest, readManifests } from "../snapshot/manifest.ts";
 import { mergeStreams } from "./merge_streams.ts";
-import { type ArchiveEntry, isAtOrBefore, type Position, computePosition, type Positions, type SegmentName } from "./segment.ts";
+import {
+  type ArchiveEntry,
+  computePosition,
+  isAtOrBefore,
+  type Position,
+  type Positions,
+  type SegmentName,
+} from "./segment.ts";
 
 /** The stored value is the claim itself. */
 const KEY = new RegistryKey<{ readonly claim?: Claim }>(
@@ -171,7 +178,9 @@ class Archiver {
       return 0;
     }
     if (hasMessages) {
-      if (!await this.streamsContinueFrom(positions, shardsWithMessages)) throw new Error("the streams were truncated or recreated");
+      if (!await this.streamsContinueFrom(positions, shardsWithMessages)) {
+        throw new Error("the streams were truncated or recreated");
+      }
       await this.context.beforeWrite?.();
       const isCaughtUp = await this.writeSegment(targets);
       this.chain = await this.archive.merge(this.chain);
@@ -223,7 +232,11 @@ class Archiver {
     this.prunedManifestNames = names;
   }
 
-  private async findUnusedSegments(chain: SegmentChain, isNewest: boolean, manifests: readonly Manifest[]): Promise<SegmentChain> {
+  private async findUnusedSegments(
+    chain: SegmentChain,
+    isNewest: boolean,
+    manifests: readonly Manifest[],
+  ): Promise<SegmentChain> {
     const end = await this.archive.readLastIntact(chain);
     if (end === undefined) return [];
     const { to } = end.segment;

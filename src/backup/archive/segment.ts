@@ -127,7 +127,9 @@ export function encodeSegment({ from, to, entries }: Segment): Uint8Array {
     for (const value of [shard, time, sequence, Math.max(0, brokerTime), data.length]) content.varint(value);
     content.raw(data);
   }
-  const compressed = zstdCompressSync(content.written, { params: { [constants.ZSTD_c_compressionLevel]: COMPRESSION_LEVEL } });
+  const compressed = zstdCompressSync(content.written, {
+    params: { [constants.ZSTD_c_compressionLevel]: COMPRESSION_LEVEL },
+  });
   const encoded = new Uint8Array(PREFIX_BYTES + compressed.length);
   encoded.set(createHash("sha256").update(content.written).digest());
   new DataView(encoded.buffer).setFloat64(CHECKSUM_BYTES, content.length);

@@ -4,8 +4,8 @@
  * rows that change during the comparison are rechecked under the write lock.
  */
 import { applyChanges } from "../../replication/apply/row_applier.ts";
-import { columnIndexes, DiffSource, diffTable, isEqual, haveSameSchema } from "../../replication/repair/table_diff.ts";
-import { type LocalTable, type ColumnMapping, TableMapping } from "../../replication/apply/table_mapping.ts";
+import { columnIndexes, DiffSource, diffTable, haveSameSchema, isEqual } from "../../replication/repair/table_diff.ts";
+import { type ColumnMapping, type LocalTable, TableMapping } from "../../replication/apply/table_mapping.ts";
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
@@ -81,7 +81,9 @@ export class ClusterRestore {
     const selected = new Set(only.map(fold));
     const unknown = only.find((name) => !installed.captured.has(fold(name)));
     if (unknown !== undefined) throw restoreError(`${unknown} is not a replicated table`);
-    const dropped = [...pastTables.values()].find(({ name }) => selected.size === 0 && !installed.schema.tables.has(fold(name)));
+    const dropped = [...pastTables.values()].find(({ name }) =>
+      selected.size === 0 && !installed.schema.tables.has(fold(name))
+    );
     if (dropped !== undefined) throw restoreError(`table ${dropped.name} has been dropped since the recovery point`);
     for (const [name, table] of installed.captured) {
       if (selected.size > 0 && !selected.has(name)) continue;
@@ -108,7 +110,9 @@ export class ClusterRestore {
   private async tryOnce(): Promise<ReadonlyMap<string, number> | undefined> {
     const { db, clock, signal } = this.options;
     const deadline = clock.now() + BATCH_TIMEOUT_MS;
-    while (!transaction(db, "DEFERRED", () => this.startTracking(deadline))) await clock.sleep(POLL_INTERVAL_MS, signal);
+    while (!transaction(db, "DEFERRED", () => this.startTracking(deadline))) {
+      await clock.sleep(POLL_INTERVAL_MS, signal);
+    }
     for (const pair of this.pairs.values()) await this.compare(pair);
     await this.collectTouchedRows();
     return await asyncTransaction(db, async () => {
@@ -127,7 +131,8 @@ export class ClusterRestore {
    */
   async waitForBarriers(waitForNodes: () => Promise<unknown>): Promise<number> {
     const { db, id, clock, signal } = this.options;
-    const hasAllBarriers = () => new RestoreBarrierStore(db).localRestores.find((restore) => restore.id === id)?.places.includes(null) === false;
+    const hasAllBarriers = () =>
+      new RestoreBarrierStore(db).localRestores.find((restore) => restore.id === id)?.places.includes(null) === false;
     while (!hasAllBarriers()) await clock.sleep(POLL_INTERVAL_MS, signal);
     await waitForNodes();
     return countConflicts(db) - this.conflictsBefore;
@@ -172,7 +177,9 @@ export class ClusterRestore {
   private async compare(pair: TablePair): Promise<void> {
     const { liveRows, pastRows } = pair;
     const { clock, signal } = this.options;
-    for (const diff of [diffTable(liveRows, pastRows, "missing or changed"), diffTable(pastRows, liveRows, "missing")]) {
+    for (
+      const diff of [diffTable(liveRows, pastRows, "missing or changed"), diffTable(pastRows, liveRows, "missing")]
+    ) {
       for (const rows of diff) {
         for (const { key } of rows) markForRecheck(pair, key);
         await clock.sleep(0, signal);
@@ -224,7 +231,11 @@ export class ClusterRestore {
     }
     // Record the restore even if no row differs, because other nodes may have writes that have not arrived yet.
     const places = this.options.streams.map(() => null);
-    new RestoreBarrierStore(this.options.db).recordRestore({ id: this.options.id, tables: Object.fromEntries(lastSeqByTable), places });
+    new RestoreBarrierStore(this.options.db).recordRestore({
+      id: this.options.id,
+      tables: Object.fromEntries(lastSeqByTable),
+      places,
+    });
     return changed;
   }
 

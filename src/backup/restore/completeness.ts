@@ -4,7 +4,7 @@ import { isMigrationHistoryTable } from "../../core/table_filter.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Manifest } from "../snapshot/manifest.ts";
 import { type IncompleteTable, TableReports } from "../snapshot/table_reports.ts";
-import { SHORT_ID_LENGTH, type RecoveryTarget } from "./recovery_points.ts";
+import { type RecoveryTarget, SHORT_ID_LENGTH } from "./recovery_points.ts";
 
 const EXPLANATIONS: Record<IncompleteTable["cause"], string> = {
   "schema": "created, altered or dropped after the snapshot",
@@ -45,7 +45,9 @@ export function describeUnarchived({ tables = [], node, time }: Manifest): strin
     derived: "Updated only by triggers after the snapshot",
   };
   return Object.entries(labels).flatMap(([kind, label]) => {
-    const names = tables.filter((table) => table.kind === kind && !isMigrationHistoryTable(table.name)).map(({ name }) => name);
+    const names = tables.filter((table) => table.kind === kind && !isMigrationHistoryTable(table.name)).map((
+      { name },
+    ) => name);
     return names.length === 0 ? [] : [`${label}: ${names.join(", ")}`];
   });
 }

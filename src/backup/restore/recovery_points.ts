@@ -3,7 +3,14 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { Archive, isDamaged, type SegmentChain, SegmentDamagedError, SegmentMissingError } from "../archive/archive.ts";
 import { type Manifest, readManifests } from "../snapshot/manifest.ts";
-import { type ArchiveEntry, isAtOrBefore, computePosition, type Positions, isAtOrAfter, type Segment } from "../archive/segment.ts";
+import {
+  type ArchiveEntry,
+  computePosition,
+  isAtOrAfter,
+  isAtOrBefore,
+  type Positions,
+  type Segment,
+} from "../archive/segment.ts";
 
 /** The maximum number of attempts when segments are merged between listing and reading them. */
 const MAX_ATTEMPTS = 10;
@@ -77,7 +84,9 @@ export async function findRecoveryPoint(
   // Group by cluster ID if there is one, because nodes of one cluster may use different file names.
   const { size } = new Set(before.map(({ cluster, database }) => cluster ?? database));
   if (size > 1) {
-    throw restoreError(`it contains snapshots of ${size} clusters. Select one with --cluster-id: ${formatClusters(before)}`);
+    throw restoreError(
+      `it contains snapshots of ${size} clusters. Select one with --cluster-id: ${formatClusters(before)}`,
+    );
   }
   if (newest.cluster === null) return snapshotOnly(newest);
   const clusterManifests = manifests.filter(({ cluster }) => cluster === newest.cluster);
@@ -152,7 +161,8 @@ class RecoveryPointSearch {
     const base = cut && await this.findBaseSnapshot(chain, cut, at);
     const replayed = base && this.withReplay(base, cut!, at);
     if (cut !== undefined && at <= chain!.at(-1)!.until) {
-      return replayed ?? { after: newest.time, before: formatTime(await this.findEarliestTime(chain!) ?? chain!.at(-1)!.until) };
+      return replayed ??
+        { after: newest.time, before: formatTime(await this.findEarliestTime(chain!) ?? chain!.at(-1)!.until) };
     }
     // The target is after the last message. A snapshot may be more recent, or a later snapshot may reveal a gap.
     const found = await this.findLatest(at, newest);
@@ -252,7 +262,11 @@ class RecoveryPointSearch {
    * Returns the newest snapshot from which the chain reaches the cut. Snapshots after `at` are excluded, because they
    * may have a later schema.
    */
-  private async findBaseSnapshot(chain: SegmentChain, { positions: cut }: Cut, at: number): Promise<Manifest | undefined> {
+  private async findBaseSnapshot(
+    chain: SegmentChain,
+    { positions: cut }: Cut,
+    at: number,
+  ): Promise<Manifest | undefined> {
     const { from } = await this.archive.read(chain[0]!);
     return this.manifests.findLast(({ positions, whole, time }) =>
       Date.parse(time) <= at && whole !== undefined && isAtOrBefore(from, positions) && isAtOrAfter(cut, whole)
@@ -372,7 +386,12 @@ export async function listRecoveryRanges(store: Store, signal: AbortSignal): Pro
       });
     });
     const isOutside = ({ time }: Manifest) => !found.some(({ from, to }) => from <= time && time <= to);
-    const single = clusterManifests.filter(isOutside).map(({ id, time }) => ({ from: time, to: time, cluster, snapshot: id }));
+    const single = clusterManifests.filter(isOutside).map(({ id, time }) => ({
+      from: time,
+      to: time,
+      cluster,
+      snapshot: id,
+    }));
     ranges.push(...[...found, ...single].sort((a, b) => a.from < b.from ? -1 : 1));
   }
   return ranges;

@@ -20,7 +20,13 @@ import { bytesToHex } from "../../wire/bytes.ts";
 import { decodeMessage } from "../../wire/message_codec.ts";
 
 /** Transactions can be large, because no application is waiting for the write lock. */
-const REPLAY_LIMITS: ApplyLimits = { maxDurationMs: 1_000, maxChanges: 100_000, lockAttempts: 1, minIntervalMs: 0, pauseFactor: 0 };
+const REPLAY_LIMITS: ApplyLimits = {
+  maxDurationMs: 1_000,
+  maxChanges: 100_000,
+  lockAttempts: 1,
+  minIntervalMs: 0,
+  pauseFactor: 0,
+};
 const PROGRESS_INTERVAL_MS = 5_000;
 
 /**

@@ -13,11 +13,11 @@ import {
 import { dirname, resolve } from "node:path";
 import type { Database } from "../../core/database_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
-import { toCommandError, DATABASE_FILE_SUFFIXES, isRunning } from "../../state/data_directory.ts";
+import { DATABASE_FILE_SUFFIXES, isRunning, toCommandError } from "../../state/data_directory.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase, sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { switchToWal } from "../../sqlite/driver/pragmas.ts";
-import { checkIntegrity, eraseInternalTables, disableWal } from "../../sqlite/copy/finalize_restore.ts";
+import { checkIntegrity, disableWal, eraseInternalTables } from "../../sqlite/copy/finalize_restore.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { damagedSnapshotError, type Manifest, readChunkList } from "../snapshot/manifest.ts";
 import { findRecoveryPoint, type RecoveryPoint, type RecoveryTarget } from "./recovery_points.ts";
@@ -30,7 +30,8 @@ const FILE_MODE = 0o600;
 const BUSY_TIMEOUT_MS = 1_000;
 const JOURNAL_SUFFIXES = DATABASE_FILE_SUFFIXES.slice(1);
 const UNCHECKED_WARNING = "cannot fully check the restored database without the application's functions or collations";
-const DIRECTORY_RENAMED_WARNING = "renamed the previous data directory because its broker holds the old cluster's changes";
+const DIRECTORY_RENAMED_WARNING =
+  "renamed the previous data directory because its broker holds the old cluster's changes";
 
 /**
  * Matches integrity_check results that do not indicate a damaged backup: rows that violate constraints, which other
@@ -87,7 +88,11 @@ export async function restoreToFile(options: RestoreOptions): Promise<RestoreRes
 }
 
 /** Predicts the result of a restore without downloading the snapshot, so without the changes that replay would park. */
-export async function previewRestore(store: Store, target: RecoveryTarget, signal: AbortSignal): Promise<RestoreResult> {
+export async function previewRestore(
+  store: Store,
+  target: RecoveryTarget,
+  signal: AbortSignal,
+): Promise<RestoreResult> {
   const point = await findRecoveryPoint(store, target, signal);
   const { behind } = point.snapshot;
   const stale = await findStaleTables(store, point.snapshot, target, signal);
@@ -201,7 +206,8 @@ async function requireIntegrity(
  */
 function prepareReplacement(to: string, id: string, log: Log): void {
   const paths = { dbPath: to, folder: `${to}-marmot`, created: false };
-  const inUseError = (reason: string) => new MarmotError(`Cannot replace ${to}: ${reason}. Stop it first.`, EXIT.refused);
+  const inUseError = (reason: string) =>
+    new MarmotError(`Cannot replace ${to}: ${reason}. Stop it first.`, EXIT.refused);
   if (isRunning(paths)) throw inUseError("Marmot is running on it");
   if (existsSync(to)) {
     const old = openDatabase(to, { busyTimeoutMs: BUSY_TIMEOUT_MS });

@@ -5,7 +5,7 @@ import type { Database } from "../../core/database_interface.ts";
 import { CursorStore } from "../../sqlite/metadata/cursors.ts";
 import { Acceptance } from "../../wire/acceptance.ts";
 import { type Message, type SqlValue, type TableChanges } from "../../wire/change.ts";
-import { isRepairRange, decodePayload } from "../../wire/gap_repair_codec.ts";
+import { decodePayload, isRepairRange } from "../../wire/gap_repair_codec.ts";
 import { concatBytes } from "../../wire/bytes.ts";
 import { decodeFrame, decodeMessage } from "../../wire/message_codec.ts";
 
@@ -50,7 +50,9 @@ export class TouchedRows {
         this.position = sequence;
         const message = decodeMessage(data);
         const { accepted, newEpoch } = this.acceptance.accept(message);
-        if (newEpoch) { for (const unfinished of [this.fragments, this.partialBatches]) unfinished.delete(message.origin); }
+        if (newEpoch) {
+          for (const unfinished of [this.fragments, this.partialBatches]) unfinished.delete(message.origin);
+        }
         if (this.partialBatches.has(message.origin)) this.hasMissedRows ||= accepted && message.last;
         else if (accepted) yield* this.extractRows(message);
       }

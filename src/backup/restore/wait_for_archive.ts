@@ -4,14 +4,19 @@ import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { readPositions } from "../../sqlite/metadata/cursors.ts";
 import { readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { findRecoveryPoint, finalSequences } from "./recovery_points.ts";
+import { finalSequences, findRecoveryPoint } from "./recovery_points.ts";
 
 const POLL_INTERVAL_MS = 1_000;
 /** Allows for a failover: another node takes over archiving only after the 30-second lease expires. */
 const TIMEOUT_MS = 90_000;
 
 /** Waits until the store has every change that the database has applied. Returns false on timeout. */
-export async function waitForArchive(store: Store, dbPath: string, clock: Clock, signal: AbortSignal): Promise<boolean> {
+export async function waitForArchive(
+  store: Store,
+  dbPath: string,
+  clock: Clock,
+  signal: AbortSignal,
+): Promise<boolean> {
   const db = openDatabase(dbPath, { readOnly: true });
   const cursors = readPositions(db);
   const cluster = readMetadata(db, "cluster");

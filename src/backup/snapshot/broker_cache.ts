@@ -24,7 +24,9 @@ export async function findCachedSnapshot(
   for (const [shard, stream] of streams.entries()) {
     const { firstSequence, lastSequence } = await stream.state();
     const position = positions[shard] ?? 0;
-    if (position < (from[shard] ?? 0) || position + 1 < firstSequence || (whole[shard] ?? 0) > lastSequence) return undefined;
+    if (position < (from[shard] ?? 0) || position + 1 < firstSequence || (whole[shard] ?? 0) > lastSequence) {
+      return undefined;
+    }
   }
   return manifest.id;
 }

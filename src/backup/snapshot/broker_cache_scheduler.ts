@@ -7,7 +7,7 @@ import { type Broker, MAX_CACHED_DATABASE_BYTES } from "../../core/broker_interf
 import { BrokerUnreachableError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { jsonKey, supportsKeys } from "../../core/registry_client.ts";
-import { type SnapshotRecord, NO_SNAPSHOT, SnapshotScheduler, type SnapshotContext } from "./scheduler.ts";
+import { NO_SNAPSHOT, type SnapshotContext, type SnapshotRecord, SnapshotScheduler } from "./scheduler.ts";
 import { type Manifest, readManifests, removeSnapshot } from "./manifest.ts";
 
 const KEY = jsonKey("newest-snapshots", NO_SNAPSHOT);
@@ -23,7 +23,11 @@ const TOO_LARGE_MESSAGE =
  * Maintains the cache until the signal is aborted.
  * @param everyMs The minimum interval between snapshots.
  */
-export async function runBrokerCacheScheduler(broker: Broker, context: SnapshotContext, everyMs: number = HOUR_MS): Promise<void> {
+export async function runBrokerCacheScheduler(
+  broker: Broker,
+  context: SnapshotContext,
+  everyMs: number = HOUR_MS,
+): Promise<void> {
   const { newest, registry } = broker;
   if (newest === undefined || !supportsKeys(registry)) return;
   await new BrokerCacheScheduler(broker, newest, context, everyMs).run();
@@ -73,13 +77,17 @@ class BrokerCacheScheduler extends SnapshotScheduler {
     this.lastCheck = { cursors, at: clock.now() };
     const now = Date.now();
     // A new cluster also waits one interval before its first snapshot.
-    const record = await KEY.update(this.registry, (record) => record === NO_SNAPSHOT ? { ...NO_SNAPSHOT, time: now } : record);
+    const record = await KEY.update(
+      this.registry,
+      (record) => record === NO_SNAPSHOT ? { ...NO_SNAPSHOT, time: now } : record,
+    );
     if (record.time + everyMs > now) {
       this.notBefore = clock.now() + record.time + everyMs - now;
       this.lastCheck = undefined;
       return false;
     }
-    return (await this.isLastSnapshotMissing() || await this.isWorthwhile(record)) && this.checkDatabaseSize() && await this.fitsOnDisk() &&
+    return (await this.isLastSnapshotMissing() || await this.isWorthwhile(record)) && this.checkDatabaseSize() &&
+      await this.fitsOnDisk() &&
       await super.claimIfDue();
   }
 

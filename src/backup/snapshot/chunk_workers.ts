@@ -60,7 +60,8 @@ class ThreadPool<Data, Result> implements AsyncDisposable {
   }
 }
 
-const chooseThreadCount = (concurrency: number) => Math.max(1, Math.min(concurrency, availableParallelism(), MAX_THREADS));
+const chooseThreadCount = (concurrency: number) =>
+  Math.max(1, Math.min(concurrency, availableParallelism(), MAX_THREADS));
 
 /** Reads chunks from a file and compresses them. */
 export class ChunkCompressor implements AsyncDisposable {

@@ -2,8 +2,8 @@
 import { open } from "node:fs/promises";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { damagedSnapshotError, type Manifest, type Chunk, chunkName } from "./manifest.ts";
-import { releaseBuffer, ChunkCompressor, ChunkWriter } from "./chunk_workers.ts";
+import { type Chunk, chunkName, damagedSnapshotError, type Manifest } from "./manifest.ts";
+import { ChunkCompressor, ChunkWriter, releaseBuffer } from "./chunk_workers.ts";
 
 const CHUNK_BYTES = 4 * 1024 * 1024;
 /** The number of chunks in flight, which bounds memory use. */

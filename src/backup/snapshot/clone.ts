@@ -9,22 +9,37 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { installClonePartition, type PartitionAssignment } from "../../cluster/id_allocator.ts";
 import {
-  toCommandError,
   DATABASE_FILE_SUFFIXES,
   findDatabase,
   isRunning,
   removeDatabase,
   shareWithGroup,
+  toCommandError,
 } from "../../state/data_directory.ts";
 import type { Clock, Log } from "../../core/runtime_interface.ts";
 import { openDatabase, sqliteProblem, transaction } from "../../sqlite/driver/connection.ts";
 import { copyDatabase } from "../../sqlite/copy/online_copy.ts";
-import { clearChangeLogs, type PendingMarks, readPendingMarks, countTablesStillPending } from "../../sqlite/changelog/change_log.ts";
+import {
+  clearChangeLogs,
+  countTablesStillPending,
+  type PendingMarks,
+  readPendingMarks,
+} from "../../sqlite/changelog/change_log.ts";
 import { rebuildDatabase } from "../../sqlite/copy/compact.ts";
-import { type Cursor, readPartiallyAppliedShards, readPositions, writeAheadPositions } from "../../sqlite/metadata/cursors.ts";
-import { upgradeInternalTables, clearNodeIdentity, hasInternalTables, readSchemaText } from "../../sqlite/catalog/internal_tables.ts";
+import {
+  type Cursor,
+  readPartiallyAppliedShards,
+  readPositions,
+  writeAheadPositions,
+} from "../../sqlite/metadata/cursors.ts";
+import {
+  clearNodeIdentity,
+  hasInternalTables,
+  readSchemaText,
+  upgradeInternalTables,
+} from "../../sqlite/catalog/internal_tables.ts";
 import { isPartlyInstalled } from "../../sqlite/install/installed_state.ts";
-import { journalMode, configureTemporaryCopy } from "../../sqlite/driver/pragmas.ts";
+import { configureTemporaryCopy, journalMode } from "../../sqlite/driver/pragmas.ts";
 import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
 const POLL_INTERVAL_MS = 100;
@@ -198,10 +213,15 @@ function waitForReadBack(
 
 /** Waits for Marmot's internal tables. A starting node may print join instructions before it has created them. */
 function waitForInstallation(source: Database, isSourceRunning: () => boolean, options: CloneOptions): Promise<true> {
-  return waitFor(() => (hasInternalTables(source) && !isPartlyInstalled(source)) || undefined, isSourceRunning, options, {
-    problem: "its internal tables have not been created",
-    waiting: "waiting for the source to create its internal tables",
-  });
+  return waitFor(
+    () => (hasInternalTables(source) && !isPartlyInstalled(source)) || undefined,
+    isSourceRunning,
+    options,
+    {
+      problem: "its internal tables have not been created",
+      waiting: "waiting for the source to create its internal tables",
+    },
+  );
 }
 
 /** Waits until the source finishes a large remote transaction that it applies in several parts (see --max-lock). */

@@ -4,7 +4,7 @@ import { basename, join } from "node:path";
 import { CLONE_COMPLETED_MESSAGE, cloneDatabase } from "./clone.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { toCommandError, findDatabase, type NodePlace, removeDatabaseGradually } from "../../state/data_directory.ts";
+import { findDatabase, type NodePlace, removeDatabaseGradually, toCommandError } from "../../state/data_directory.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
 import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
@@ -14,17 +14,17 @@ import { readAheadPositions, readPositions } from "../../sqlite/metadata/cursors
 import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { readParkedTables } from "../../sqlite/metadata/parked_changes.ts";
 import { journalMode } from "../../sqlite/driver/pragmas.ts";
-import { readStatusFile, type NodeStatus } from "../../state/status.ts";
+import { type NodeStatus, readStatusFile } from "../../state/status.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { findInconsistency } from "../../sqlite/metadata/resync_state.ts";
 import { VERSION } from "../../core/version.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import {
+  listManifestNames,
   type Manifest,
   readManifests,
   removeSnapshot,
   removeUnfinishedSnapshots,
-  listManifestNames,
   writeManifest,
 } from "./manifest.ts";
 import { scanTableStates } from "../../sqlite/copy/table_states.ts";
@@ -181,7 +181,8 @@ function removeAbandonedTempFiles({ folder }: NodePlace): void {
 function demoteCloneMessage(log: Log): Log {
   return {
     debug: (message, fields) => log.debug(message, fields),
-    info: (message, fields) => message === CLONE_COMPLETED_MESSAGE ? log.debug(message, fields) : log.info(message, fields),
+    info: (message, fields) =>
+      message === CLONE_COMPLETED_MESSAGE ? log.debug(message, fields) : log.info(message, fields),
     warn: (message, fields) => log.warn(message, fields),
     error: (message, fields) => log.error(message, fields),
   };

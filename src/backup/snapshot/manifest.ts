@@ -135,15 +135,23 @@ async function readManifest(store: Store, name: string, signal: AbortSignal): Pr
 
 export async function readChunkList(store: Store, manifest: Manifest, signal: AbortSignal): Promise<readonly Chunk[]> {
   const data = await store.get(chunkListName(manifest.id), signal);
-  const chunks = data === undefined || sha256Hex(data) !== manifest.list ? undefined : decodeJson<readonly Chunk[]>(data);
+  const chunks = data === undefined || sha256Hex(data) !== manifest.list
+    ? undefined
+    : decodeJson<readonly Chunk[]>(data);
   if (chunks !== undefined) return chunks;
-  throw damagedSnapshotError(store, manifest.id, `${chunkListName(manifest.id)} is ${data === undefined ? "missing" : "damaged"}`);
+  throw damagedSnapshotError(
+    store,
+    manifest.id,
+    `${chunkListName(manifest.id)} is ${data === undefined ? "missing" : "damaged"}`,
+  );
 }
 
 /** Removes a snapshot, manifest first. If interrupted, `removeUnfinishedSnapshots` deletes the remaining chunks. */
 export async function removeSnapshot(store: Store, id: string, signal: AbortSignal): Promise<void> {
   await store.remove(manifestName(id), signal);
-  for (const name of await store.list(`${CHUNKS_DIRECTORY}/${id}`, signal)) await store.remove(`${CHUNKS_DIRECTORY}/${id}/${name}`, signal);
+  for (const name of await store.list(`${CHUNKS_DIRECTORY}/${id}`, signal)) {
+    await store.remove(`${CHUNKS_DIRECTORY}/${id}/${name}`, signal);
+  }
   // This also removes the directory if it contained only a temporary file.
   await store.remove(chunkListName(id), signal);
 }

@@ -77,7 +77,11 @@ export interface SnapshotContext {
 }
 
 /** Takes snapshots until the signal is aborted. Does nothing if the registry lacks the keys needed for a lease. */
-export async function runSnapshotScheduler(plan: SnapshotPlan, registry: Registry, context: SnapshotContext): Promise<void> {
+export async function runSnapshotScheduler(
+  plan: SnapshotPlan,
+  registry: Registry,
+  context: SnapshotContext,
+): Promise<void> {
   if (supportsKeys(registry)) await new SnapshotScheduler(plan, registry, context).run();
 }
 
@@ -189,7 +193,8 @@ export class SnapshotScheduler {
       // A new store gets a snapshot immediately. If nodes have different stores by mistake, each store keeps its own
       // schedule.
       const isDue = now - last >= intervalMs + this.scheduleOffsetMs(record.node === node);
-      const isWanted = record.isWanted === true && Math.abs(now - record.time) >= this.plan.everyMs / CHECKS_PER_INTERVAL;
+      const isWanted = record.isWanted === true &&
+        Math.abs(now - record.time) >= this.plan.everyMs / CHECKS_PER_INTERVAL;
       const wasClockSetBack = record.node === node && record.time > now;
       const isScheduled = isWanted || wasClockSetBack || (isDue && (!isUnchanged || isMissing));
       this.scheduledAt = isScheduled ? undefined : last;
@@ -255,14 +260,22 @@ export class SnapshotScheduler {
     const { store, keep: retainCount, maxAgeMs = Infinity } = this.plan;
     const { signal } = this.context;
     // The store may be shared with another cluster.
-    const snapshots = (await readManifests(store, signal)).manifests.filter(({ cluster }) => cluster === newest.cluster);
+    const snapshots = (await readManifests(store, signal)).manifests.filter(({ cluster }) =>
+      cluster === newest.cluster
+    );
     const cutoff = Date.parse(newest.time) - maxAgeMs;
     // Unscheduled snapshots are counted separately, so that migrations do not shorten the history.
     const scheduled = snapshots.filter(({ unscheduled }) => !unscheduled).slice(-retainCount);
-    const unscheduled = snapshots.filter(({ id, unscheduled }) => unscheduled && id > (scheduled[0]?.id ?? "")).slice(-retainCount);
+    const unscheduled = snapshots.filter(({ id, unscheduled }) => unscheduled && id > (scheduled[0]?.id ?? "")).slice(
+      -retainCount,
+    );
     const retained = [newest, ...scheduled, ...unscheduled].filter(({ time }) => Date.parse(time) >= cutoff);
-    for (const { id } of snapshots) if (!retained.some((snapshot) => snapshot.id === id)) await removeSnapshot(store, id, signal);
+    for (const { id } of snapshots) {
+      if (!retained.some((snapshot) => snapshot.id === id)) await removeSnapshot(store, id, signal);
+    }
     if (this.context.monitor === undefined || newest.cluster === null) return;
-    await new TableReports(store, newest.cluster, signal).prune(Math.min(...retained.map(({ time }) => Date.parse(time))));
+    await new TableReports(store, newest.cluster, signal).prune(
+      Math.min(...retained.map(({ time }) => Date.parse(time))),
+    );
   }
 }

@@ -5,7 +5,7 @@ import type { Condition, Problems } from "../../core/problems.ts";
 import type { Runtime } from "../../core/runtime_interface.ts";
 import type { Store } from "../../core/store_interface.ts";
 import { isMigrationHistoryTable } from "../../core/table_filter.ts";
-import { type Manifest, readManifests, listManifestNames } from "./manifest.ts";
+import { listManifestNames, type Manifest, readManifests } from "./manifest.ts";
 import { compareWithSnapshot, diffTables, type TableReport, TableReports } from "./table_reports.ts";
 import { cooperativeReads, TableWatcher } from "./table_watcher.ts";
 

@@ -58,7 +58,9 @@ export function compareWithSnapshot(
     if (current?.contents === undefined) return [];
     const [rows, storedRows] = [current.contents[0], stored?.contents?.[0] ?? 0];
     // Migration history tables contain each node's own timestamps.
-    if (isMigrationHistoryTable(table)) return rows !== storedRows && changedLater(table) ? [{ table, cause: "uncaptured" }] : [];
+    if (isMigrationHistoryTable(table)) {
+      return rows !== storedRows && changedLater(table) ? [{ table, cause: "uncaptured" }] : [];
+    }
     if (stored !== undefined && !contentsDiffer(stored, current)) return [];
     const hasOwnRows = rows > storedRows || changedLater(table) || (rows > 0 && changed.has(table));
     return hasOwnRows ? [{ table, cause: "other-node" }] : [];
@@ -146,7 +148,9 @@ export class TableReports {
 
   private damagedReportError(name: ReportName): MarmotError {
     return new MarmotError(
-      `Cannot check whether the restore is complete: ${this.reportPath(name)} in ${this.store.description} is damaged. ` +
+      `Cannot check whether the restore is complete: ${
+        this.reportPath(name)
+      } in ${this.store.description} is damaged. ` +
         "Delete that file to restore without it, or use --snapshot.",
       EXIT.refused,
     );

@@ -17,7 +17,8 @@ const ARCHIVE_DIRECTORY = "messages";
 
 /** The first bytes of every file encrypted with age. */
 const AGE_HEADER = new TextEncoder().encode("age-encryption.org/");
-const KEY_MISSING = `it is encrypted, but its key is missing. Restore its "${KEYS_DIRECTORY}" directory, or use another store`;
+const KEY_MISSING =
+  `it is encrypted, but its key is missing. Restore its "${KEYS_DIRECTORY}" directory, or use another store`;
 
 /** Loads the age library on demand, because most processes never use an encrypted store. */
 const loadAge = () => import("age-encryption");

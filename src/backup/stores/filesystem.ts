@@ -4,7 +4,7 @@ import { access, mkdir, open, readdir, readFile, rename, rm, rmdir } from "node:
 import { dirname, join } from "node:path";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { TEMP_SUFFIX, DirectoryTracker, isTempFile } from "./directory_tracking.ts";
+import { DirectoryTracker, isTempFile, TEMP_SUFFIX } from "./directory_tracking.ts";
 
 /** Snapshots contain the database's data, so only their owner may read them. */
 const DIRECTORY_MODE = 0o700;

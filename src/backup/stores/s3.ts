@@ -3,7 +3,13 @@ import { createHash } from "node:crypto";
 import { AwsClient } from "aws4fetch";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type AttemptResult, retryRequest, rootCauseMessage, type RequestFailure, REQUEST_TIMEOUT_MS } from "./retry.ts";
+import {
+  type AttemptResult,
+  REQUEST_TIMEOUT_MS,
+  type RequestFailure,
+  retryRequest,
+  rootCauseMessage,
+} from "./retry.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
 const TOO_MANY_REQUESTS = 429;
@@ -108,7 +114,9 @@ export class S3Store implements Store {
         headers: { "x-amz-content-sha256": createHash("sha256").update(data).digest("hex") },
         ...(method === "PUT" ? { body: data as Uint8Array<ArrayBuffer> } : {}),
       });
-      const response = await fetch(request, { signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]) });
+      const response = await fetch(request, {
+        signal: AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]),
+      });
       const body = new Uint8Array(await response.arrayBuffer());
       if (response.ok) return isWebPage(body) ? NOT_S3 : { answer: body };
       const details = parseResponse(body, "Error");

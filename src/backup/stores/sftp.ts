@@ -2,9 +2,9 @@
 import { clearTimeout, setTimeout } from "node:timers";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type AttemptResult, retryRequest, type RequestFailure, REQUEST_TIMEOUT_MS } from "./retry.ts";
-import { TEMP_SUFFIX, DirectoryTracker, parentDirectory, isTempFile } from "./directory_tracking.ts";
-import { SftpClosedError, SftpStatusError, SftpSession } from "./sftp_session.ts";
+import { type AttemptResult, REQUEST_TIMEOUT_MS, type RequestFailure, retryRequest } from "./retry.ts";
+import { DirectoryTracker, isTempFile, parentDirectory, TEMP_SUFFIX } from "./directory_tracking.ts";
+import { SftpClosedError, SftpSession, SftpStatusError } from "./sftp_session.ts";
 
 /** An unused connection is closed after this long. */
 const IDLE_TIMEOUT_MS = 10_000;
@@ -196,7 +196,9 @@ function classifyConnectionError(error: unknown): RequestFailure {
     return { reason: "ssh is not installed on this machine", retryable: false, advice: "Install the OpenSSH client." };
   }
   const message = errorMessage(error);
-  const known = error instanceof SftpClosedError ? PERMANENT_SSH_ERRORS.find(([pattern]) => pattern.test(message)) : undefined;
+  const known = error instanceof SftpClosedError
+    ? PERMANENT_SSH_ERRORS.find(([pattern]) => pattern.test(message))
+    : undefined;
   if (known !== undefined) return { reason: known[1], retryable: false, advice: known[2] };
   return { reason: message.split("\n").at(-1)!.trim().replace(/\.+$/, ""), retryable: true };
 }

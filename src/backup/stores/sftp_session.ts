@@ -72,7 +72,10 @@ export class SftpSession {
     ssh.stdout.on("data", (data: Buffer) => this.receive(data));
     ssh.stderr.on("data", (data: Buffer) => this.stderr += data);
     // Wait for "close" rather than "exit", so that stderr has been read completely.
-    ssh.on("close", (code) => this.failPending(new SftpClosedError(this.stderr.trim() || `ssh exited with code ${code}`)));
+    ssh.on(
+      "close",
+      (code) => this.failPending(new SftpClosedError(this.stderr.trim() || `ssh exited with code ${code}`)),
+    );
     ssh.on("error", (error) => this.failPending(error));
     ssh.stdin.on("error", () => {/* ssh has exited, which the handlers above report */});
   }
@@ -113,7 +116,9 @@ export class SftpSession {
     await this.withHandle(PACKET_TYPE.open, [path, flags, ATTRIBUTE_FLAG.mode, FILE_MODE], async (handle) => {
       const writes: Promise<SftpResponse>[] = [];
       for (let offset = 0; offset < data.length; offset += CHUNK_BYTES) {
-        writes.push(this.request(PACKET_TYPE.write, [handle, BigInt(offset), data.subarray(offset, offset + CHUNK_BYTES)]));
+        writes.push(
+          this.request(PACKET_TYPE.write, [handle, BigInt(offset), data.subarray(offset, offset + CHUNK_BYTES)]),
+        );
       }
       await Promise.all(writes);
       // Without a sync, a power failure could leave an empty file under the final name.
@@ -128,7 +133,9 @@ export class SftpSession {
       const readPart = async (from: number) => {
         const to = Math.min(size, from + CHUNK_BYTES);
         for (let offset = from; offset < to;) {
-          const part = new FieldReader((await this.request(PACKET_TYPE.read, [handle, BigInt(offset), to - offset])).body).bytes();
+          const part = new FieldReader(
+            (await this.request(PACKET_TYPE.read, [handle, BigInt(offset), to - offset])).body,
+          ).bytes();
           content.set(part, offset);
           offset += part.length;
         }
@@ -162,7 +169,9 @@ export class SftpSession {
 
   /** Renames a file, replacing the destination if it exists. */
   async rename(from: string, to: string): Promise<void> {
-    if (this.extensions.has(RENAME_EXTENSION)) return void await this.request(PACKET_TYPE.extended, [RENAME_EXTENSION, from, to]);
+    if (this.extensions.has(RENAME_EXTENSION)) {
+      return void await this.request(PACKET_TYPE.extended, [RENAME_EXTENSION, from, to]);
+    }
     await this.remove(to).catch(() => {/* the destination may not exist */});
     await this.request(PACKET_TYPE.rename, [from, to]);
   }
@@ -281,7 +290,15 @@ function readAttributes(fields: FieldReader): { readonly size: number } {
   const flags = fields.number();
   const has = (flag: number) => (flags & flag) !== 0;
   const size = has(ATTRIBUTE_FLAG.size) ? fields.number() * 2 ** 32 + fields.number() : 0;
-  for (const flag of [ATTRIBUTE_FLAG.ids, ATTRIBUTE_FLAG.ids, ATTRIBUTE_FLAG.mode, ATTRIBUTE_FLAG.times, ATTRIBUTE_FLAG.times]) if (has(flag)) fields.number();
+  for (
+    const flag of [
+      ATTRIBUTE_FLAG.ids,
+      ATTRIBUTE_FLAG.ids,
+      ATTRIBUTE_FLAG.mode,
+      ATTRIBUTE_FLAG.times,
+      ATTRIBUTE_FLAG.times,
+    ]
+  ) if (has(flag)) fields.number();
   for (let remaining = has(ATTRIBUTE_FLAG.extended) ? fields.number() : 0; remaining > 0; remaining--) {
     fields.text();
     fields.text();

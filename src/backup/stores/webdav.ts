@@ -1,8 +1,14 @@
 /** Implements a store in a directory on a WebDAV server. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { Store } from "../../core/store_interface.ts";
-import { type AttemptResult, retryRequest, rootCauseMessage, type RequestFailure, REQUEST_TIMEOUT_MS } from "./retry.ts";
-import { TEMP_SUFFIX, DirectoryTracker, parentDirectory, isTempFile } from "./directory_tracking.ts";
+import {
+  type AttemptResult,
+  REQUEST_TIMEOUT_MS,
+  type RequestFailure,
+  retryRequest,
+  rootCauseMessage,
+} from "./retry.ts";
+import { DirectoryTracker, isTempFile, parentDirectory, TEMP_SUFFIX } from "./directory_tracking.ts";
 import { isWebPage, parseResponse, textsAt } from "./xml.ts";
 
 const STATUS = {
@@ -170,7 +176,9 @@ export class WebDavStore implements Store {
       const data = new Uint8Array(await response.arrayBuffer());
       const isPathStatus = PATH_STATUSES.includes(status) || method === "MKCOL" && status === STATUS.forbidden;
       if (response.ok || isPathStatus) return { answer: { status, data } };
-      if (status === STATUS.full) return { reason: "it is full", retryable: false, advice: "Free space on the server." };
+      if (status === STATUS.full) {
+        return { reason: "it is full", retryable: false, advice: "Free space on the server." };
+      }
       const retryable = status >= STATUS.serverError || status === STATUS.tooMany || status === STATUS.locked;
       return { reason: `${method}: status ${status} ${statusText}`.trimEnd(), retryable };
     } catch (error) {
@@ -191,7 +199,9 @@ export class WebDavStore implements Store {
     return this.toError({ reason: "the directory does not exist", retryable: false, advice });
   }
 
-  private toError({ reason, retryable, advice = "Check the address, user and password." }: RequestFailure): MarmotError {
+  private toError(
+    { reason, retryable, advice = "Check the address, user and password." }: RequestFailure,
+  ): MarmotError {
     const [verb, remedy, code] = retryable
       ? ["reach", "Try again later.", EXIT.failure] as const
       : ["use", advice, EXIT.refused] as const;

@@ -43,7 +43,8 @@ export async function cloneFromCluster(
     );
   }
   runtime.log.info("requesting database from the cluster", { to });
-  const findFallback = async () => findCachedSnapshot(broker, { from, cluster: await readRegistryClusterId(registry) }, signal);
+  const findFallback = async () =>
+    findCachedSnapshot(broker, { from, cluster: await readRegistryClusterId(registry) }, signal);
   const tryDownload = async (path: string, options: TransferOptions) => {
     const { id, isCached } = await requestTransfer(registry, options, runtime, signal);
     const store = withReadRetries(isCached ? broker.newest! : handover, runtime.clock);

@@ -59,9 +59,11 @@ async function requireNoDataLoss(
   const withRetry = <T>(read: () => T) => retryDatabase(read, to, runtime, signal);
   const incoming = openDatabase(downloaded, { readOnly: true });
   const existing = await withRetry(() => openDatabase(to, { readOnly: true }));
-  const lost = await findTablesLosingData(existing, incoming, withRetry, () => runtime.clock.sleep(0, signal)).finally(() => {
-    for (const db of [existing, incoming]) db.close();
-  });
+  const lost = await findTablesLosingData(existing, incoming, withRetry, () => runtime.clock.sleep(0, signal)).finally(
+    () => {
+      for (const db of [existing, incoming]) db.close();
+    },
+  );
   if (lost.length === 0) return;
   throw new MarmotError(
     `Cannot install the cluster's database at ${to}: an application has written data there that the cluster does not ` +

@@ -62,7 +62,11 @@ export interface DonorContext {
 }
 
 /** Serves snapshot requests. Resolves once the signal is aborted and any request in progress has ended. */
-export async function serveSnapshotRequests(broker: Broker, donor: DonorContext, create = createSnapshot): Promise<void> {
+export async function serveSnapshotRequests(
+  broker: Broker,
+  donor: DonorContext,
+  create = createSnapshot,
+): Promise<void> {
   const { registry, handover } = broker;
   const { signal, runtime: { log } } = donor;
   if (!supportsWatch(registry) || handover === undefined) return;
@@ -74,7 +78,12 @@ export async function serveSnapshotRequests(broker: Broker, donor: DonorContext,
   });
 }
 
-async function handleRequest(broker: Broker, store: Store, donor: DonorContext, create: typeof createSnapshot): Promise<void> {
+async function handleRequest(
+  broker: Broker,
+  store: Store,
+  donor: DonorContext,
+  create: typeof createSnapshot,
+): Promise<void> {
   const { registry } = broker;
   const { runtime: { clock, log }, signal } = donor;
   let request = await KEY.get(registry);
@@ -89,7 +98,8 @@ async function handleRequest(broker: Broker, store: Store, donor: DonorContext, 
   // A new snapshot also satisfies requests made while it was being created. Other responses apply to one request ID.
   const updateRequest = (changes: Partial<TransferRequest>, requestId?: string) =>
     KEY.update(registry, (current) => {
-      const isOurs = current !== undefined && (current.giver ?? nodeId) === nodeId && (requestId ?? current.id) === current.id;
+      const isOurs = current !== undefined && (current.giver ?? nodeId) === nodeId &&
+        (requestId ?? current.id) === current.id;
       return isOurs ? { ...current, giver: nodeId, ...changes } : undefined;
     });
   if ((await updateRequest({ beats: 0 }, request.id))?.giver !== nodeId) return;
@@ -104,7 +114,12 @@ async function handleRequest(broker: Broker, store: Store, donor: DonorContext, 
     if (isStalled(donor) || laggingHeartbeats >= MAX_LAGGING_HEARTBEATS) stalled.abort();
     return updateRequest({ beats });
   };
-  const outcome = await withHeartbeat<Partial<TransferRequest>>({ clock, intervalMs: HEARTBEAT_INTERVAL_MS, signal, send }, async () => {
+  const outcome = await withHeartbeat<Partial<TransferRequest>>({
+    clock,
+    intervalMs: HEARTBEAT_INTERVAL_MS,
+    signal,
+    send,
+  }, async () => {
     try {
       const options = { ...donor, store, signal: AbortSignal.any([signal, stalled.signal]) };
       // The brokers may be electing a leader.
@@ -174,7 +189,11 @@ export async function requestTransfer(
   const ownRequest: TransferRequest = { id: bytesToHex(random.bytes(8)), ...from && { from } };
   const postRequest = (): Promise<TransferRequest | undefined> => KEY.set(registry, ownRequest).then(() => ownRequest);
   let hasDonor = false;
-  let [lastSeen, changedAt, respondedAt] = [await retryBroker(postRequest, clock, signal, BROKER_TIMEOUT_MS), clock.now(), clock.now()];
+  let [lastSeen, changedAt, respondedAt] = [
+    await retryBroker(postRequest, clock, signal, BROKER_TIMEOUT_MS),
+    clock.now(),
+    clock.now(),
+  ];
   const onResponse = (request: TransferRequest | undefined) => {
     respondedAt = clock.now();
     return request;

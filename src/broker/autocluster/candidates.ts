@@ -1,15 +1,19 @@
 /** Contacts the gateways of broker candidates to probe them, deliver the cluster secret and query their cluster. */
 import { setTimeout as sleep } from "node:timers/promises";
-import { probeGateway, fetchClusterReport, sendClusterSecret } from "../gateway/client.ts";
+import { fetchClusterReport, probeGateway, sendClusterSecret } from "../gateway/client.ts";
 import { createKeyProof } from "../gateway/key_proof.ts";
-import type { ClusterPlan, BrokerCandidate, ClusterPlanStore } from "../server/cluster_topology.ts";
+import type { BrokerCandidate, ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
 
 const DELIVERY_RETRY_MS = 500;
 /** Kept short, because startup waits for these queries. */
 const QUERY_TIMEOUT_MS = 2_000;
 
 /** Sends the cluster secret until the candidate accepts it. A candidate rejects it until it has seen the plan. */
-export async function deliverClusterSecret({ addresses, authority }: BrokerCandidate, secret: string, signal: AbortSignal): Promise<void> {
+export async function deliverClusterSecret(
+  { addresses, authority }: BrokerCandidate,
+  secret: string,
+  signal: AbortSignal,
+): Promise<void> {
   while (!await sendClusterSecret(addresses, authority, secret)) await sleep(DELIVERY_RETRY_MS, undefined, { signal });
 }
 
@@ -42,21 +46,30 @@ export async function findMembershipReport(
   const queries = plans.candidates.flatMap((candidate) =>
     candidate.addresses.map(async (address): Promise<MembershipReport | undefined> => {
       const proof = createKeyProof(seed, candidate.authority);
-      const { isReachable, sharedClusterId: id, rejoinState } = await fetchClusterReport(address, candidate.authority, { key, proof }, signal);
+      const { isReachable, sharedClusterId: id, rejoinState } = await fetchClusterReport(address, candidate.authority, {
+        key,
+        proof,
+      }, signal);
       isAnyReachable ||= isReachable;
       return id === undefined || plans.leftClusterIds.includes(id) ? undefined : { candidate, rejoinState };
     })
   );
   const found = (await Promise.all(queries)).filter((result) => result !== undefined);
   // Prefer a report that includes the rejoin state.
-  return { report: found.find(({ rejoinState }) => rejoinState !== undefined && rejoinState !== null) ?? found[0], isAnyReachable };
+  return {
+    report: found.find(({ rejoinState }) => rejoinState !== undefined && rejoinState !== null) ?? found[0],
+    isAnyReachable,
+  };
 }
 
 /**
  * Returns the member that has taken over the cluster without this node, if any.
  * @param key this node's public nkey
  */
-export async function findTakeoverNode({ id, members }: ClusterPlan, key: string): Promise<BrokerCandidate | undefined> {
+export async function findTakeoverNode(
+  { id, members }: ClusterPlan,
+  key: string,
+): Promise<BrokerCandidate | undefined> {
   const signal = AbortSignal.timeout(QUERY_TIMEOUT_MS);
   const queries = members.filter((member) => member.key !== key).flatMap((member) =>
     member.addresses.map(async (address) => {

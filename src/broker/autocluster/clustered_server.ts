@@ -8,12 +8,12 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { ClusterMonitor } from "../server/cluster_monitor.ts";
 import type { HostPort } from "../server/server_config.ts";
 import { resetReplicaCounts } from "../server/offline_replica_reset.ts";
-import { getBrokerFiles, createBrokerDirectories, readBrokerState, writeBrokerState } from "../server/files.ts";
+import { createBrokerDirectories, getBrokerFiles, readBrokerState, writeBrokerState } from "../server/files.ts";
 import { stopOrphanedServers } from "../server/orphan_processes.ts";
-import { hasQuorum, ClusterInspector } from "../server/cluster_view.ts";
+import { ClusterInspector, hasQuorum } from "../server/cluster_view.ts";
 import { probePort } from "../server/ports.ts";
 import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
-import { startRouteProxy, type RouteProxy } from "./route_proxy.ts";
+import { type RouteProxy, startRouteProxy } from "./route_proxy.ts";
 import { type BrokerPorts, type ClusterPlan, ClusterPlanStore } from "../server/cluster_topology.ts";
 import { requireDiskSpace } from "./disk_space_check.ts";
 import { syncDirectory } from "../../runtime/atomic_file.ts";
@@ -63,7 +63,9 @@ export class ClusterBroker {
     // A reload may also follow a change of the peers' addresses, so update the route proxy at the same time.
     const refreshUsers = () => {
       const members = folder.read()?.members ?? [];
-      routeProxy.setAddresses(others.map((other) => (members.find((member) => member.key === other.key) ?? other).addresses));
+      routeProxy.setAddresses(
+        others.map((other) => (members.find((member) => member.key === other.key) ?? other).addresses),
+      );
       return excludeRevokedKeys(options.folder, users());
     };
     try {
@@ -132,7 +134,9 @@ export async function convertToStandaloneStore(nodeFolder: string, log: Log): Pr
     for (const { folder } of [standalone, clustered]) syncDirectory(folder);
   }
   // Only a shrink gets here with an untested format, and it has already set the replica counts through the API.
-  const corrupt = isStorageFormatSupported((await readBrokerState(clustered))?.serverVersion) ? resetReplicaCounts(standalone.store) : [];
+  const corrupt = isStorageFormatSupported((await readBrokerState(clustered))?.serverVersion)
+    ? resetReplicaCounts(standalone.store)
+    : [];
   if (corrupt.length > 0) {
     log.warn("embedded broker lost streams with corrupt metadata", { streams: corrupt.join(", ") });
   }

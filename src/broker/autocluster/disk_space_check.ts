@@ -26,5 +26,7 @@ export async function requireDiskSpace(folder: string, bytes: number): Promise<v
   const [free, needed] = [await readFreeBytes(folder), bytes * SPACE_FACTOR + HEADROOM_BYTES];
   if (free >= needed) return;
   const [freeMiB, neededMiB] = [Math.floor(free / MIB), Math.ceil(needed / MIB)];
-  throw new Error(`the disk that holds ${folder} has ${freeMiB} MiB free, but the cluster's streams need ${neededMiB} MiB`);
+  throw new Error(
+    `the disk that holds ${folder} has ${freeMiB} MiB free, but the cluster's streams need ${neededMiB} MiB`,
+  );
 }

@@ -54,7 +54,11 @@ export async function planTakeover(folder: string, memberKeyFile: string | undef
   };
 }
 
-async function planAutoClusterTakeover(folder: string, plan: ClusterPlan, memberKeyFile: string | undefined): Promise<Takeover> {
+async function planAutoClusterTakeover(
+  folder: string,
+  plan: ClusterPlan,
+  memberKeyFile: string | undefined,
+): Promise<Takeover> {
   const { credentials } = getBrokerFiles(folder);
   const key = await loadOrCreatePublicKey(memberKeyFile ?? credentials);
   const others = plan.members.filter((member) => member.key !== key);

@@ -66,7 +66,11 @@ interface CopyOptions {
  * Copies the streams and returns their names. The source streams are kept.
  * @throws MigrationTooSlowError as soon as the estimated duration exceeds the limit
  */
-export async function copyStreams(from: JetStreamSession, to: JetStreamSession, options: CopyOptions): Promise<string[]> {
+export async function copyStreams(
+  from: JetStreamSession,
+  to: JetStreamSession,
+  options: CopyOptions,
+): Promise<string[]> {
   const { signal } = options;
   signal.throwIfAborted();
   const { promise: aborted, reject } = Promise.withResolvers<never>();
@@ -80,7 +84,11 @@ export async function copyStreams(from: JetStreamSession, to: JetStreamSession, 
   }
 }
 
-async function copyAll(from: JetStreamSession, to: JetStreamSession, { replicas, limitMs, signal }: CopyOptions): Promise<string[]> {
+async function copyAll(
+  from: JetStreamSession,
+  to: JetStreamSession,
+  { replicas, limitMs, signal }: CopyOptions,
+): Promise<string[]> {
   const streams: StreamInfo[] = [];
   for await (const stream of from.manager.streams.list()) if (!isExpendable(stream.config)) streams.push(stream);
   const estimator = new DurationEstimator(streams.reduce((sum, { state }) => sum + state.bytes, 0), limitMs);
@@ -108,7 +116,9 @@ class DurationEstimator {
     const estimatedMs = ms * this.bytes / (this.#copiedBytes * MAX_COMPRESSION_RATIO);
     if (estimatedMs <= this.limitMs) return;
     const [minutes, limit] = [estimatedMs, this.limitMs].map((ms) => Math.ceil(ms / 60_000));
-    throw new MigrationTooSlowError(`copying the streams would take at least ${minutes} min, but the limit is ${limit} min`);
+    throw new MigrationTooSlowError(
+      `copying the streams would take at least ${minutes} min, but the limit is ${limit} min`,
+    );
   }
 }
 
@@ -134,7 +144,11 @@ interface StreamCopy {
 }
 
 /** Relays a stream's backup chunk by chunk, so that the stream need not fit in memory. */
-async function copyStream(from: JetStreamSession, to: JetStreamSession, { config, estimator, signal }: StreamCopy): Promise<void> {
+async function copyStream(
+  from: JetStreamSession,
+  to: JetStreamSession,
+  { config, estimator, signal }: StreamCopy,
+): Promise<void> {
   const inbox = createInbox();
   const chunks = from.connection.subscribe(inbox);
   const request = { deliver_subject: inbox, no_consumers: true, chunk_size: CHUNK_BYTES };

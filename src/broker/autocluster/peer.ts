@@ -9,22 +9,22 @@ import type { Log } from "../../core/runtime_interface.ts";
 import { Alarm, sleepUntilWoken } from "../../core/async.ts";
 import { createGatewayCertificates } from "../gateway/certificate_authority.ts";
 import { Gateway } from "../gateway/server.ts";
-import { GatewayStore, type GatewaySettings } from "../gateway/store.ts";
+import { type GatewaySettings, GatewayStore } from "../gateway/store.ts";
 import { QuorumStatus } from "../server/cluster_monitor.ts";
 import type { HostPort } from "../server/server_config.ts";
 import { findStablePort, probePort } from "../server/ports.ts";
 import { ClusterBroker } from "./clustered_server.ts";
-import { predatesCluster, listOtherGateways, buildRejoinState } from "./seed_rejoin.ts";
+import { buildRejoinState, listOtherGateways, predatesCluster } from "./seed_rejoin.ts";
 import {
+  type BrokerCandidate,
   BROKERS_KEY,
   type BrokerTopology,
-  updateTopology,
   type ClusterPlan,
-  publishMemberReport,
-  hashSecret,
-  type BrokerCandidate,
-  parseTopology,
   ClusterPlanStore,
+  hashSecret,
+  parseTopology,
+  publishMemberReport,
+  updateTopology,
   withdrawCandidate,
 } from "../server/cluster_topology.ts";
 import { findTakeoverNode } from "./candidates.ts";
@@ -187,10 +187,16 @@ export class BrokerPeer {
     // The entry is only ever updated, never deleted, so its absence does not mean that the plan was canceled.
     if (stored === undefined && localPlan !== undefined) return;
     const topology = stored ?? parseTopology(undefined);
-    if (localPlan?.ready === true && predatesCluster(localPlan, topology)) return await this.#avoidStaleBroker(localPlan, connection);
+    if (localPlan?.ready === true && predatesCluster(localPlan, topology)) {
+      return await this.#avoidStaleBroker(localPlan, connection);
+    }
     if (this.options.isCandidate) await this.#registerCandidate(topology, registry);
-    else if (topology.offers.some(({ key }) => key === this.options.key)) await withdrawCandidate(registry, this.options.key);
-    if (localPlan?.ready === true && this.#isRemoved(localPlan, topology)) return await this.#retire(localPlan, topology, connection);
+    else if (topology.offers.some(({ key }) => key === this.options.key)) {
+      await withdrawCandidate(registry, this.options.key);
+    }
+    if (localPlan?.ready === true && this.#isRemoved(localPlan, topology)) {
+      return await this.#retire(localPlan, topology, connection);
+    }
     const { cluster, offers, over } = topology;
     // Store the candidates too, so that this node can find a cluster that forms while it is offline.
     this.#saveGateways(
@@ -301,7 +307,11 @@ export class BrokerPeer {
   }
 
   /** Retires this node's broker after it was replaced or the cluster was reduced to one broker. */
-  async #retire(localPlan: ClusterPlan, topology: BrokerTopology, connection: PeerConnection | undefined): Promise<void> {
+  async #retire(
+    localPlan: ClusterPlan,
+    topology: BrokerTopology,
+    connection: PeerConnection | undefined,
+  ): Promise<void> {
     const first = topology.over === undefined ? localPlan.members.slice(0, 1) : [topology.over.by];
     if (connection !== undefined) await this.#acknowledgePlan(topology, connection.registry);
     await this.#leaveCluster(topology.cluster?.members ?? first, connection);
@@ -369,7 +379,10 @@ export class BrokerPeer {
   async #acknowledgePlan({ cluster, informed }: BrokerTopology, registry: Registry): Promise<void> {
     const { key } = this.options;
     if (cluster === undefined || informed.includes(key)) return;
-    await updateTopology(registry, (topology) => ({ ...topology, informed: [...new Set([...topology.informed, key])] }));
+    await updateTopology(
+      registry,
+      (topology) => ({ ...topology, informed: [...new Set([...topology.informed, key])] }),
+    );
   }
 
   async #waitForGateway(): Promise<void> {
@@ -384,7 +397,10 @@ export class BrokerPeer {
     // A member must keep its port, because the other members know it.
     const keepsPort = this.#plans.read() !== undefined || await probePort(listen) === "free";
     const port = keepsPort ? listen.port : await findStablePort(listen.host);
-    const settings = this.#gatewayStore.saveSettings({ ...listen, port }, savedSettings ?? await createGatewayCertificates());
+    const settings = this.#gatewayStore.saveSettings(
+      { ...listen, port },
+      savedSettings ?? await createGatewayCertificates(),
+    );
     const backend = {
       address: async () => {
         const { clients, routes } = await this.#plans.ports();
@@ -396,7 +412,8 @@ export class BrokerPeer {
         await this.#broker?.server.reload();
       },
       receive: (secret: string) => this.#acceptSecret(secret),
-      recall: async (key: string) => this.#connection && await buildRejoinState(this.#plans, this.#connection.registry, key),
+      recall: async (key: string) =>
+        this.#connection && await buildRejoinState(this.#plans, this.#connection.registry, key),
     };
     this.#gateway = new Gateway(folder, backend, flags, this.log);
     this.#followRevocations();

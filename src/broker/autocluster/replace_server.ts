@@ -5,16 +5,16 @@
 import type { Registry } from "../../core/broker_interface.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { getBrokerFiles } from "../server/files.ts";
-import { type ClusterView, ClusterInspector } from "../server/cluster_view.ts";
+import { ClusterInspector, type ClusterView } from "../server/cluster_view.ts";
 import type { EmbeddedServer } from "../server/supervisor.ts";
 import { enforceReplicaCounts, resumeAllStreams } from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
 import {
-  type BrokerTopology,
-  updateTopology,
-  type ClusterPlan,
   type BrokerCandidate,
+  type BrokerTopology,
+  type ClusterPlan,
   type ClusterPlanStore,
+  updateTopology,
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
 import { computeReplicaCount } from "../../nats/replica_count.ts";
@@ -62,7 +62,9 @@ export class BrokerReplacer {
     this.#nextCheck = now + CHECK_INTERVAL_MS;
     const view = await this.#inspector.fetchView(false);
     const isLeader = view.leader === view.self;
-    if (!isLeader || view.running.includes(topology.servers[topology.cluster!.members[0]!.key] ?? "")) this.#seedLastSeen = now;
+    if (!isLeader || view.running.includes(topology.servers[topology.cluster!.members[0]!.key] ?? "")) {
+      this.#seedLastSeen = now;
+    }
     if (!isLeader) return this.#offlineSince.clear();
     await this.#resumePausedStreams(now);
     if (topology.single) return;
@@ -72,10 +74,15 @@ export class BrokerReplacer {
     const online = view.peers.filter((name) => view.running.includes(name));
     const replicas = getTargetReplicas(topology);
     if (online.length >= replicas) await this.#checkReplicaCounts(now, replicas);
-    const lost = offline.find((name) => now - this.#offlineSince.get(name)! >= this.#getOfflineTimeoutMs(name, topology));
+    const lost = offline.find((name) =>
+      now - this.#offlineSince.get(name)! >= this.#getOfflineTimeoutMs(name, topology)
+    );
     if (lost !== undefined && online.length >= topology.size) await this.#removeOfflineBroker(lost, topology, registry);
-    else if (lost !== undefined || view.peers.length < topology.size) await this.#recruitBroker(lost, view, topology, registry);
-    else if (offline.length === 0 && online.length > topology.size) await this.#removeSurplusBroker(view, topology, registry);
+    else if (lost !== undefined || view.peers.length < topology.size) {
+      await this.#recruitBroker(lost, view, topology, registry);
+    } else if (offline.length === 0 && online.length > topology.size) {
+      await this.#removeSurplusBroker(view, topology, registry);
+    }
   }
 
   async close(): Promise<void> {
@@ -102,7 +109,9 @@ export class BrokerReplacer {
     if (now < this.#nextReplicaCheck) return;
     this.#nextReplicaCheck = now + REPLICA_CHECK_INTERVAL_MS;
     const underReplicated = await enforceReplicaCounts(this.options.server, replicas);
-    if (underReplicated.length > 0) this.log.debug("replicating streams to other brokers", { streams: underReplicated.join(", ") });
+    if (underReplicated.length > 0) {
+      this.log.debug("replicating streams to other brokers", { streams: underReplicated.join(", ") });
+    }
   }
 
   /** Removes an offline broker once the other brokers hold its data. nats-server then reassigns its replicas. */
@@ -130,11 +139,20 @@ export class BrokerReplacer {
   }
 
   /** Removes one broker from a cluster that exceeds its target size. Its node then stops it. */
-  async #removeSurplusBroker({ running, self }: ClusterView, topology: BrokerTopology, registry: Registry): Promise<void> {
+  async #removeSurplusBroker(
+    { running, self }: ClusterView,
+    topology: BrokerTopology,
+    registry: Registry,
+  ): Promise<void> {
     const getServerName = ({ key }: BrokerCandidate) => topology.servers[key] ?? "";
     const [, ...others] = topology.cluster!.members;
-    const surplus = others.findLast((member) => getServerName(member) !== self && running.includes(getServerName(member)));
-    if (surplus === undefined || (await enforceReplicaCounts(this.options.server, topology.size, getServerName(surplus))).length > 0) return;
+    const surplus = others.findLast((member) =>
+      getServerName(member) !== self && running.includes(getServerName(member))
+    );
+    if (
+      surplus === undefined ||
+      (await enforceReplicaCounts(this.options.server, topology.size, getServerName(surplus))).length > 0
+    ) return;
     this.log.info("cluster exceeds its target size; removing a broker", {
       node: surplus.name,
     });
@@ -167,7 +185,11 @@ export class BrokerReplacer {
         const bytes = await measureDirectorySize(getBrokerFiles(plans.path).store);
         await updatePlan(registry, (cluster) => ({ ...cluster, members: [...cluster.members, candidate], bytes }));
       }
-      await deliverClusterSecret(candidate, plans.secret(plan)!, AbortSignal.any([signal, AbortSignal.timeout(DELIVERY_TIMEOUT_MS)]));
+      await deliverClusterSecret(
+        candidate,
+        plans.secret(plan)!,
+        AbortSignal.any([signal, AbortSignal.timeout(DELIVERY_TIMEOUT_MS)]),
+      );
       return;
     }
     const vacancy = lost ?? String(topology.size);

@@ -13,12 +13,18 @@ const REPLICA_COUNT_LABELS: Readonly<Record<number, string>> = { 1: "one replica
  * @param excludedBroker the name of a broker whose replicas do not count as current
  * @returns the name and reason for each stream that is not yet sufficiently replicated
  */
-export async function enforceReplicaCounts(server: EmbeddedServer, replicas: number, excludedBroker?: string): Promise<string[]> {
+export async function enforceReplicaCounts(
+  server: EmbeddedServer,
+  replicas: number,
+  excludedBroker?: string,
+): Promise<string[]> {
   const session = await openJetStreamSession(server);
   try {
     const underReplicated: string[] = [];
     for await (const name of session.manager.streams.names()) {
-      const reason = await enforceStreamReplicas(session, name, replicas, excludedBroker).catch((error) => String(error));
+      const reason = await enforceStreamReplicas(session, name, replicas, excludedBroker).catch((error) =>
+        String(error)
+      );
       if (reason !== undefined) underReplicated.push(`${name}: ${reason}`);
     }
     return underReplicated;

@@ -17,22 +17,22 @@ import { stopOrphanedServers } from "../server/orphan_processes.ts";
 import { findStablePort } from "../server/ports.ts";
 import { type EmbeddedServer, startServer } from "../server/supervisor.ts";
 import { ClusterBroker, removeStandaloneStore } from "./clustered_server.ts";
-import { prepareRejoin, findClusterToRejoin } from "./seed_rejoin.ts";
+import { findClusterToRejoin, prepareRejoin } from "./seed_rejoin.ts";
 import { enforceReplicaCounts } from "./replica_count.ts";
 import { deliverClusterSecret, isCandidateReachable } from "./candidates.ts";
-import { copyStreams, type JetStreamSession, openJetStreamSession, MigrationTooSlowError } from "./migrate_streams.ts";
+import { copyStreams, type JetStreamSession, MigrationTooSlowError, openJetStreamSession } from "./migrate_streams.ts";
 import { consolidateStreams } from "./shrink.ts";
 import {
+  type BrokerCandidate,
   BROKERS_KEY,
   type BrokerTopology,
-  updateTopology,
   CLUSTER_QUORUM,
   type ClusterPlan,
-  publishMemberReport,
-  hashSecret,
-  type BrokerCandidate,
   ClusterPlanStore,
+  hashSecret,
+  publishMemberReport,
   readTopology,
+  updateTopology,
 } from "../server/cluster_topology.ts";
 import { measureDirectorySize } from "./disk_space_check.ts";
 import { BrokerReplacer } from "./replace_server.ts";
@@ -174,7 +174,11 @@ export class ClusterSeed {
   }
 
   /** Deletes the standalone store once all members know the cluster and the streams are sufficiently replicated. */
-  async #finalizeMigration({ cluster, informed, size }: BrokerTopology, folder: string, server: EmbeddedServer): Promise<void> {
+  async #finalizeMigration(
+    { cluster, informed, size }: BrokerTopology,
+    folder: string,
+    server: EmbeddedServer,
+  ): Promise<void> {
     const others = cluster!.members.slice(1);
     if (!others.every(({ key }) => informed.includes(key))) return;
     if ((await enforceReplicaCounts(server, computeReplicaCount(cluster!.members.length, size))).length > 0) return;
@@ -195,7 +199,9 @@ export class ClusterSeed {
       if (cluster === undefined) return topology;
       // After a takeover, the former members are presumed lost, and this node is no longer a candidate.
       const isTakenOver = ids.includes(cluster.id);
-      const remaining = offers.filter(({ key }) => !isTakenOver || !cluster.members.some((member) => member.key === key));
+      const remaining = offers.filter(({ key }) =>
+        !isTakenOver || !cluster.members.some((member) => member.key === key)
+      );
       // A ready plan is obsolete only if the cluster was shrunk to this node or taken over by it.
       const isObsolete = !cluster.ready || topology.single || isTakenOver;
       return isObsolete ? { ...topology, offers: remaining, cluster: undefined, informed: [] } : topology;
@@ -207,14 +213,21 @@ export class ClusterSeed {
   async #describeSelf(): Promise<BrokerCandidate> {
     const { folder, name, addressesOf } = this.seedOptions;
     const { authority, listen } = this.#gatewayStore.settings()!;
-    return { key: await loadOrCreatePublicKey(getBrokerFiles(folder).credentials), name, addresses: addressesOf(listen), authority };
+    return {
+      key: await loadOrCreatePublicKey(getBrokerFiles(folder).credentials),
+      name,
+      addresses: addressesOf(listen),
+      authority,
+    };
   }
 
   /** Reduces the cluster to this node's broker. */
   async #shrink(server: EmbeddedServer): Promise<void> {
     const { folder, registry } = this.seedOptions;
     this.log.info("shrinking the cluster to one broker; moving all streams to this node");
-    const consolidated = consolidateStreams(server, this.#createDeadline(MIGRATION_TIMEOUT_MS)).then(() => readTopology(registry));
+    const consolidated = consolidateStreams(server, this.#createDeadline(MIGRATION_TIMEOUT_MS)).then(() =>
+      readTopology(registry)
+    );
     const { cluster, single } = await consolidated.catch((error): Partial<BrokerTopology> => {
       const reason = String(error);
       this.log.warn("cannot move the streams to this node's broker; retrying", { reason });
@@ -335,8 +348,15 @@ export class ClusterSeed {
       await this.#publishPlan(plan);
       newBroker = await ClusterBroker.start({ folder, key, plan, program, users: () => [] }, this.log);
       const deadline = this.#createDeadline(FORMATION_TIMEOUT_MS);
-      const formed = [newBroker.waitUntilComplete(CLUSTER_SIZE, deadline), ...others.map((other) => deliverClusterSecret(other, secret, deadline))];
-      await withTimeoutMessage(Promise.all(formed), deadline, `the brokers did not reach each other within ${FORMATION_TIMEOUT_MS / 1_000} s`);
+      const formed = [
+        newBroker.waitUntilComplete(CLUSTER_SIZE, deadline),
+        ...others.map((other) => deliverClusterSecret(other, secret, deadline)),
+      ];
+      await withTimeoutMessage(
+        Promise.all(formed),
+        deadline,
+        `the brokers did not reach each other within ${FORMATION_TIMEOUT_MS / 1_000} s`,
+      );
       const ms = Math.round(performance.now() - started);
       this.log.info("broker routes established; pausing replication to migrate the streams", { ms });
       await this.seedOptions.restartBroker(() => this.#migrateOrAbandon(newBroker!, plan));
@@ -362,7 +382,10 @@ export class ClusterSeed {
     } catch (cause) {
       await this.#abandonAttempt(newBroker);
       if (!deadline.aborted || this.#shutdown.signal.aborted) throw cause;
-      throw new MigrationTooSlowError(`the stream migration did not finish within ${MIGRATION_TIMEOUT_MS / 60_000} min`, { cause });
+      throw new MigrationTooSlowError(
+        `the stream migration did not finish within ${MIGRATION_TIMEOUT_MS / 60_000} min`,
+        { cause },
+      );
     }
   }
 
@@ -376,9 +399,15 @@ export class ClusterSeed {
       for (const server of [standalone, newBroker.server]) sessions.push(await openJetStreamSession(server));
       const [from, to] = sessions;
       const started = performance.now();
-      const streams = await copyStreams(from!, to!, { replicas: CLUSTER_SIZE, limitMs: MIGRATION_TIMEOUT_MS, signal: deadline });
+      const streams = await copyStreams(from!, to!, {
+        replicas: CLUSTER_SIZE,
+        limitMs: MIGRATION_TIMEOUT_MS,
+        signal: deadline,
+      });
       const replicationDeadline = AbortSignal.any([deadline, AbortSignal.timeout(FULL_REPLICATION_TIMEOUT_MS)]);
-      await newBroker.waitUntilComplete(CLUSTER_SIZE, replicationDeadline).catch(() => newBroker.waitUntilComplete(CLUSTER_QUORUM, deadline));
+      await newBroker.waitUntilComplete(CLUSTER_SIZE, replicationDeadline).catch(() =>
+        newBroker.waitUntilComplete(CLUSTER_QUORUM, deadline)
+      );
       const ms = Math.round(performance.now() - started);
       this.log.info("streams migrated to the cluster", { streams: streams.length, ms });
     } finally {

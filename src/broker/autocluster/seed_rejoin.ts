@@ -10,7 +10,7 @@ import type { Registry } from "../../core/broker_interface.ts";
 import { ClusterNotFormedError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import { GatewayStore } from "../gateway/store.ts";
-import { getBrokerFiles, createBrokerDirectories, loadOrCreatePublicKey, writeBrokerState } from "../server/files.ts";
+import { createBrokerDirectories, getBrokerFiles, loadOrCreatePublicKey, writeBrokerState } from "../server/files.ts";
 import { findMembershipReport } from "./candidates.ts";
 import {
   BROKERS_KEY,
@@ -38,7 +38,11 @@ export type RejoinState = v.InferOutput<typeof rejoinStateSchema>;
  * Returns the rejoin state for a member. It includes the cluster secret, so the caller must have verified the member's
  * key. Returns undefined if the node is not a member of a ready cluster or this node lacks the secret.
  */
-export async function buildRejoinState(plans: ClusterPlanStore, registry: Registry, key: string): Promise<RejoinState | undefined> {
+export async function buildRejoinState(
+  plans: ClusterPlanStore,
+  registry: Registry,
+  key: string,
+): Promise<RejoinState | undefined> {
   const { cluster: plan, admitted, servers } = await readTopology(registry);
   if (plan?.ready !== true || !plan.members.some((member) => member.key === key)) return undefined;
   const secret = plans.secret(plan);
@@ -64,7 +68,9 @@ export async function findGatewaysIfStale(
   const localPlan = plans.read();
   if (localPlan?.ready !== true) return undefined;
   const topology = await BROKERS_KEY.get(registry);
-  return topology !== undefined && predatesCluster(localPlan, topology) ? listOtherGateways(localPlan, address) : undefined;
+  return topology !== undefined && predatesCluster(localPlan, topology)
+    ? listOtherGateways(localPlan, address)
+    : undefined;
 }
 
 /**
@@ -82,7 +88,11 @@ export async function findClusterToRejoin(
   if (candidates.length === 0) return undefined;
   const { credentials } = getBrokerFiles(folder);
   const key = await loadOrCreatePublicKey(credentials);
-  const { report, isAnyReachable } = await findMembershipReport(plans, key, (await readFile(credentials, "utf8")).trim());
+  const { report, isAnyReachable } = await findMembershipReport(
+    plans,
+    key,
+    (await readFile(credentials, "utf8")).trim(),
+  );
   const names = candidates.map(({ name }) => name).join(" and ");
   if (report !== undefined) {
     const { candidate, rejoinState } = report;
@@ -94,7 +104,8 @@ export async function findClusterToRejoin(
     );
   }
   // A cluster is unlikely if there were too few candidates, or if an earlier attempt was blocked or undone.
-  const isClusterUnlikely = candidates.length < CLUSTER_SIZE - 1 || plans.wasMigrationTooSlow || plans.wereCandidatesUnreachable || plans.leftClusterIds.length > 0;
+  const isClusterUnlikely = candidates.length < CLUSTER_SIZE - 1 || plans.wasMigrationTooSlow ||
+    plans.wereCandidatesUnreachable || plans.leftClusterIds.length > 0;
   if (isAnyReachable || isClusterUnlikely) return undefined;
   throw new ClusterNotFormedError(
     `This node may have formed a broker cluster with ${names}, but cannot reach any of them. Local writes are ` +
@@ -105,7 +116,11 @@ export async function findClusterToRejoin(
 /**
  * Stores the rejoin state so that the broker next starts as a cluster member. Can be repeated after an interruption.
  */
-export async function prepareRejoin(folder: string, { plan, secret, admitted, server }: RejoinState, log: Log): Promise<void> {
+export async function prepareRejoin(
+  folder: string,
+  { plan, secret, admitted, server }: RejoinState,
+  log: Log,
+): Promise<void> {
   const plans = new ClusterPlanStore(folder);
   plans.clear();
   const files = getBrokerFiles(plans.path);

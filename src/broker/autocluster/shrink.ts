@@ -30,7 +30,9 @@ export async function consolidateStreams(server: EmbeddedServer, signal: AbortSi
     for (let isDone = false; !isDone;) {
       isDone = true;
       for await (const name of session.manager.streams.names()) {
-        for (; !await advanceStream(context, name); isDone = false) await sleep(POLL_INTERVAL_MS, undefined, { signal });
+        for (; !await advanceStream(context, name); isDone = false) {
+          await sleep(POLL_INTERVAL_MS, undefined, { signal });
+        }
       }
     }
   } finally {
@@ -50,7 +52,9 @@ async function advanceStream(context: ShrinkContext, name: string): Promise<bool
   const { num_replicas } = config;
   const replicaHosts = [cluster?.leader, ...(cluster?.replicas ?? []).map((replica) => replica.name)];
   // Wait while a replica change is in progress. Missing replicas can also mean that brokers have left.
-  if (replicaHosts.length > num_replicas || (replicaHosts.length < num_replicas && !replicaHosts.includes(own))) return false;
+  if (replicaHosts.length > num_replicas || (replicaHosts.length < num_replicas && !replicaHosts.includes(own))) {
+    return false;
+  }
   if (!replicaHosts.includes(own)) await manager.streams.update(name, { num_replicas: num_replicas + 1 });
   else if (num_replicas === 1) return true;
   // nats-server would let this broker lead even while its replica is still catching up.

@@ -23,7 +23,8 @@ export async function createGatewayCertificates(now = Date.now()): Promise<Gatew
   const x509 = await import("@peculiar/x509");
   const { BasicConstraintsExtension, ExtendedKeyUsage, ExtendedKeyUsageExtension, KeyUsageFlags, KeyUsagesExtension } =
     x509;
-  const generateKeyPair = () => crypto.subtle.generateKey(ALGORITHM, true, ["sign", "verify"]) as Promise<CryptoKeyPair>;
+  const generateKeyPair = () =>
+    crypto.subtle.generateKey(ALGORITHM, true, ["sign", "verify"]) as Promise<CryptoKeyPair>;
   const [authorityKeys, keys] = [await generateKeyPair(), await generateKeyPair()];
   const validity = {
     notBefore: new Date(now - BACKDATE_MS),

@@ -6,7 +6,7 @@ import * as v from "valibot";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../core/errors.ts";
 import { classifyConnectError } from "../../nats/errors.ts";
 import { raceStaggered } from "../../nats/staggered_connect.ts";
-import type { JoinResponse, JoinRequest } from "./protocol.ts";
+import type { JoinRequest, JoinResponse } from "./protocol.ts";
 import type { Invitation } from "./invitation.ts";
 import { JOIN_PROTOCOL } from "./tls_proxy.ts";
 import { GATEWAY_ADVICE, GATEWAY_SERVER_NAME } from "../../nats/address.ts";
@@ -70,12 +70,18 @@ export async function requestMembership(
     if (response.code === "unavailable") throw new GatewayUnavailableError(message);
     throw new MarmotError(`${message} Request a new invitation.`, EXIT.refused);
   }
-  return { addresses: [reachedAddress, ...addresses.filter((other) => other !== reachedAddress)], flags: response.flags };
+  return {
+    addresses: [reachedAddress, ...addresses.filter((other) => other !== reachedAddress)],
+    flags: response.flags,
+  };
 }
 
 /** Returns true if a gateway whose certificate was issued by this CA responds at the address. */
 export async function probeGateway(address: string, authority: string): Promise<boolean> {
-  return await sendRequest(address, authority, PROBE_REQUEST, AbortSignal.timeout(REQUEST_TIMEOUT_MS)).then(() => true, () => false);
+  return await sendRequest(address, authority, PROBE_REQUEST, AbortSignal.timeout(REQUEST_TIMEOUT_MS)).then(
+    () => true,
+    () => false,
+  );
 }
 
 /**
@@ -93,7 +99,12 @@ export async function findReachableGateways(
   const reasons: string[] = [];
   const probes = addresses.map(async (address) => {
     try {
-      await sendRequest(address, authorities, PROBE_REQUEST, AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]));
+      await sendRequest(
+        address,
+        authorities,
+        PROBE_REQUEST,
+        AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)]),
+      );
       found.add(address);
     } catch (error) {
       reasons.push(`${address}: ${classifyConnectError(error).state}`);
@@ -127,10 +138,19 @@ export async function fetchClusterReport(
   node: Pick<JoinRequest, "key" | "proof">,
   signal: AbortSignal,
 ): Promise<GatewayClusterReport> {
-  const response = await sendRequest(address, authority, { secret: "", name: "", ...node }, signal).catch(() => undefined);
+  const response = await sendRequest(address, authority, { secret: "", name: "", ...node }, signal).catch(() =>
+    undefined
+  );
   const isReachable = response !== undefined;
-  if (!isReachable || !("refusal" in response)) return { isReachable, sharedClusterId: undefined, takenOverClusterIds: [], rejoinState: undefined };
-  return { isReachable, sharedClusterId: response.cluster, takenOverClusterIds: response.over ?? [], rejoinState: response.part };
+  if (!isReachable || !("refusal" in response)) {
+    return { isReachable, sharedClusterId: undefined, takenOverClusterIds: [], rejoinState: undefined };
+  }
+  return {
+    isReachable,
+    sharedClusterId: response.cluster,
+    takenOverClusterIds: response.over ?? [],
+    rejoinState: response.part,
+  };
 }
 
 /** Returns a gateway's revocations; older versions report none. Rejects if the gateway is unreachable. */
@@ -140,17 +160,28 @@ export async function fetchRevocations(address: string, authority: string, signa
 }
 
 /** Sends the cluster secret to a broker candidate. Returns true if the candidate accepted it. */
-export async function sendClusterSecret(addresses: readonly string[], authority: string, secret: string): Promise<boolean> {
+export async function sendClusterSecret(
+  addresses: readonly string[],
+  authority: string,
+  secret: string,
+): Promise<boolean> {
   for (const address of addresses) {
     const request: JoinRequest = { secret, key: "", name: "" };
-    const response = await sendRequest(address, authority, request, AbortSignal.timeout(REQUEST_TIMEOUT_MS)).catch(() => undefined);
+    const response = await sendRequest(address, authority, request, AbortSignal.timeout(REQUEST_TIMEOUT_MS)).catch(() =>
+      undefined
+    );
     if (response !== undefined) return "flags" in response;
   }
   return false;
 }
 
 /** Sends one join protocol request over a new TLS connection and returns the response. */
-function sendRequest(address: string, authority: string, request: JoinRequest, signal: AbortSignal): Promise<JoinResponse> {
+function sendRequest(
+  address: string,
+  authority: string,
+  request: JoinRequest,
+  signal: AbortSignal,
+): Promise<JoinResponse> {
   const { hostname: host, port } = new URL(`nats://${address}`);
   const { promise, resolve, reject } = Promise.withResolvers<JoinResponse>();
   const socket = connect({

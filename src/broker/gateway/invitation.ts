@@ -40,7 +40,10 @@ export function parseInvitation(line: string): Invitation {
   const text = line.trim();
   try {
     if (!text.startsWith(INVITATION_PREFIX)) throw new Error("missing invitation prefix");
-    const { a, c, s, e } = v.parse(payloadSchema, JSON.parse(Buffer.from(text.slice(INVITATION_PREFIX.length), "base64url").toString()));
+    const { a, c, s, e } = v.parse(
+      payloadSchema,
+      JSON.parse(Buffer.from(text.slice(INVITATION_PREFIX.length), "base64url").toString()),
+    );
     return { addresses: a, authority: encodePem("CERTIFICATE", Buffer.from(c, "base64")), secret: s, expires: e };
   } catch (cause) {
     throw new MarmotError(

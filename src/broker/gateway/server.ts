@@ -8,7 +8,7 @@ import { GatewayStore } from "./store.ts";
 import { verifyKeyProof } from "./key_proof.ts";
 import { type ProxyTarget, startTlsProxy, type TlsProxy } from "./tls_proxy.ts";
 import { RevocationSync } from "./revocation_sync.ts";
-import type { JoinResponse, JoinRequest } from "./protocol.ts";
+import type { JoinRequest, JoinResponse } from "./protocol.ts";
 
 /** How often the gateway checks its files for changed settings, members and revocations. */
 const POLL_INTERVAL_MS = 1_000;

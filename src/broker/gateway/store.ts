@@ -17,10 +17,16 @@ import {
 import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
-import { type HostPort, formatHostPort } from "../server/server_config.ts";
+import { formatHostPort, type HostPort } from "../server/server_config.ts";
 import type { GatewayCertificates } from "./certificate_authority.ts";
 import { syncDirectory, writeFileAtomic } from "../../runtime/atomic_file.ts";
-import { gatewayDirectory, listRecords, readMemberKeys, PUBLIC_KEY_PATTERN, RECORD_SUFFIX } from "../server/authorized_keys.ts";
+import {
+  gatewayDirectory,
+  listRecords,
+  PUBLIC_KEY_PATTERN,
+  readMemberKeys,
+  RECORD_SUFFIX,
+} from "../server/authorized_keys.ts";
 import type { IssuedInvitation } from "./access_registry.ts";
 
 const FOLDER_MODE = 0o700;
@@ -80,7 +86,9 @@ export class GatewayStore {
   }
 
   recordListenFailure(address: HostPort, reason: string): void {
-    if (this.readListenFailure(address) !== reason) this.write(FAILURE_RECORD, { listen: formatHostPort(address), reason });
+    if (this.readListenFailure(address) !== reason) {
+      this.write(FAILURE_RECORD, { listen: formatHostPort(address), reason });
+    }
   }
 
   clearListenFailure(): void {
@@ -89,9 +97,7 @@ export class GatewayStore {
 
   /** A value that changes whenever the settings, members or revoked keys change. */
   get version(): string {
-    const stats = ["door.json", "members"].map((name) =>
-      statSync(join(this.folder, name), { throwIfNoEntry: false })
-    );
+    const stats = ["door.json", "members"].map((name) => statSync(join(this.folder, name), { throwIfNoEntry: false }));
     const revokedKeys = this.revocations().filter((id) => PUBLIC_KEY_PATTERN.test(id));
     return [...stats.map((found) => found?.mtimeMs ?? 0), revokedKeys.length].join();
   }

@@ -72,7 +72,9 @@ export async function startTlsProxy(
   worker.on("message", (message: WorkerMessage) => {
     if ("listens" in message) resolve();
     else if ("failed" in message) reject(new Error(message.failed));
-    else void handleJoin(message.request).then((answer) => worker.postMessage({ id: message.id, answer } satisfies WorkerReply));
+    else {void handleJoin(message.request).then((answer) =>
+        worker.postMessage({ id: message.id, answer } satisfies WorkerReply)
+      );}
   });
   worker.once("error", reject);
   const close = async () => void await worker.terminate();

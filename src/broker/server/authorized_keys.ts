@@ -12,7 +12,10 @@ export function gatewayDirectory(nodeFolder: string): string {
 
 /** Returns the public nkeys of the nodes that joined through this node's gateway. */
 export function readMemberKeys(nodeFolder: string): string[] {
-  return excludeRevokedKeys(nodeFolder, listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY_PATTERN.test(key)));
+  return excludeRevokedKeys(
+    nodeFolder,
+    listRecords(nodeFolder, "members").filter((key) => PUBLIC_KEY_PATTERN.test(key)),
+  );
 }
 
 export function excludeRevokedKeys(nodeFolder: string, keys: readonly string[]): string[] {

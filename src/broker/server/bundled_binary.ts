@@ -9,7 +9,7 @@ import { dirname, join } from "node:path";
 import process from "node:process";
 import * as v from "valibot";
 import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
-import { getCacheDirectory, type NatsServerBinary, readNatsServerVersion, BINARY_NAME } from "./find_binary.ts";
+import { BINARY_NAME, getCacheDirectory, type NatsServerBinary, readNatsServerVersion } from "./find_binary.ts";
 
 /** scripts/build.ts places both files next to the bundle that contains this module. */
 const MANIFEST_URL = new URL("./nats-server.json", import.meta.url);

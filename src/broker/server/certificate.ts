@@ -111,7 +111,11 @@ function readCertificateFiles({ certFile, keyFile, caFile }: CertificateFiles): 
  * Validates the certificate, key and CA. nats-server reports only some of these problems, with less helpful messages.
  * The others would not appear until a node tries to connect.
  */
-async function validateCertificate(files: CertificateFiles, isMutual: boolean, now: number): Promise<ValidatedCertificate> {
+async function validateCertificate(
+  files: CertificateFiles,
+  isMutual: boolean,
+  now: number,
+): Promise<ValidatedCertificate> {
   const { certFile, keyFile, caFile } = files;
   const content = readCertificateFiles(files);
   const chain = await readCertificates(certFile, "--tls-cert");
@@ -163,11 +167,22 @@ async function readCertificates(file: string, flag: string): Promise<X509Certifi
   throw invalidFileError(file, "it contains a malformed certificate", `Specify a different file with ${flag}`);
 }
 
-function requireValidityPeriod({ notBefore, notAfter }: X509Certificate, file: string, flag: string, now: number): void {
+function requireValidityPeriod(
+  { notBefore, notAfter }: X509Certificate,
+  file: string,
+  flag: string,
+  now: number,
+): void {
   const advice = `Renew it, or specify a different file with ${flag}`;
-  if (notAfter.getTime() <= now) throw invalidFileError(file, `the certificate expired at ${notAfter.toISOString()}`, advice);
+  if (notAfter.getTime() <= now) {
+    throw invalidFileError(file, `the certificate expired at ${notAfter.toISOString()}`, advice);
+  }
   if (notBefore.getTime() <= now) return;
-  throw invalidFileError(file, `the certificate is not valid before ${notBefore.toISOString()}`, "Check this machine's clock");
+  throw invalidFileError(
+    file,
+    `the certificate is not valid before ${notBefore.toISOString()}`,
+    "Check this machine's clock",
+  );
 }
 
 /** Derives the public key from a private key file, in the SPKI encoding that certificates use. */

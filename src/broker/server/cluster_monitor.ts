@@ -10,7 +10,13 @@ import { createAuthenticator } from "../../nats/credentials.ts";
 import { connectTransport } from "../../nats/transport.ts";
 import { type ClusterOptions, formatHostPort } from "./server_config.ts";
 import { chooseLeaderTransfer } from "./leader_balancing.ts";
-import { type ClusterView, hasQuorum, type LeaderTransfer, ClusterInspector, findUnreachablePeers } from "./cluster_view.ts";
+import {
+  ClusterInspector,
+  type ClusterView,
+  findUnreachablePeers,
+  hasQuorum,
+  type LeaderTransfer,
+} from "./cluster_view.ts";
 /** How often the cluster's state is polled. */
 import type { EmbeddedServer } from "./supervisor.ts";
 
@@ -92,7 +98,9 @@ export class ClusterMonitor {
   async explainError(error: unknown): Promise<unknown> {
     if (!(error instanceof BrokerUnreachableError)) return error;
     const unreachable = await findUnreachablePeers(this.cluster, this.server.certificate);
-    const message = unreachable.length === 0 ? `${error.message} ${WRITES_QUEUED_NOTE}.` : await this.#describeMissingBrokers();
+    const message = unreachable.length === 0
+      ? `${error.message} ${WRITES_QUEUED_NOTE}.`
+      : await this.#describeMissingBrokers();
     return new ClusterNotFormedError(message, { cause: error });
   }
 
@@ -116,20 +124,25 @@ export class ClusterMonitor {
     await Promise.all(moves);
     let roles = await this.#inspector.fetchRoles();
     while (
-      moves.length > 0 && !deadline.aborted && (roles.isElecting || roles.streamTransfers.length > 0 || roles.nextMetaLeader !== undefined)
+      moves.length > 0 && !deadline.aborted &&
+      (roles.isElecting || roles.streamTransfers.length > 0 || roles.nextMetaLeader !== undefined)
     ) {
       await sleep(HANDOFF_POLL_INTERVAL_MS);
       roles = await this.#inspector.fetchRoles();
     }
     // Push consumers stop with this broker. Without a notification, their clients would take seconds to notice.
-    for (const subject of roles.deliverySubjects) client.publish(subject, undefined, { headers: headers(...SHUTDOWN_STATUS) });
+    for (const subject of roles.deliverySubjects) {
+      client.publish(subject, undefined, { headers: headers(...SHUTDOWN_STATUS) });
+    }
     await client.flush();
   }
 
   async #describeMissingBrokers(): Promise<string> {
     const { peers, listen } = this.cluster;
     if (peers.length === 0) {
-      return `Waiting for another broker to join the cluster with --cluster-peers ${formatHostPort(listen)}. ${WRITES_QUEUED_NOTE}.`;
+      return `Waiting for another broker to join the cluster with --cluster-peers ${
+        formatHostPort(listen)
+      }. ${WRITES_QUEUED_NOTE}.`;
     }
     const unreachable = await findUnreachablePeers(this.cluster, this.server.certificate);
     if (unreachable.length === 0) return `Waiting for the cluster's brokers to elect a leader. ${WRITES_QUEUED_NOTE}.`;
@@ -145,7 +158,9 @@ export class ClusterMonitor {
         if (signal.aborted) return;
         // A single failed poll may be caused by a late response, so it is not reported.
         failedPolls = hasQuorum(view) ? 0 : failedPolls + 1;
-        if (failedPolls !== 1) this.quorumStatus.update(failedPolls === 0 ? undefined : await this.#describeMissingBrokers());
+        if (failedPolls !== 1) {
+          this.quorumStatus.update(failedPolls === 0 ? undefined : await this.#describeMissingBrokers());
+        }
         if (view.leader === view.self) await this.#rebalanceLeaders(await this.#inspector.fetchView(true));
       } catch (error) {
         // The node's own connection reports broker outages.

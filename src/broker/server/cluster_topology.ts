@@ -132,7 +132,10 @@ export async function publishMemberReport(
   return await updateTopology(registry, (before) => {
     const topology = prepare(before);
     if (topology.cluster?.ready !== true) return before;
-    const admittedByGateway = { ...topology.admitted, ...(admitted.length > 0 || key in topology.admitted ? { [key]: [...admitted] } : {}) };
+    const admittedByGateway = {
+      ...topology.admitted,
+      ...(admitted.length > 0 || key in topology.admitted ? { [key]: [...admitted] } : {}),
+    };
     const users = [...new Set(Object.values(admittedByGateway).flat())].sort();
     const members = topology.cluster.members.map((member) =>
       member.key === key ? { ...member, addresses: [...addresses] } : member
@@ -144,7 +147,10 @@ export async function publishMemberReport(
 
 /** Removes the node with this public nkey from the broker candidates. */
 export async function withdrawCandidate(registry: Registry, key: string): Promise<void> {
-  await updateTopology(registry, (topology) => ({ ...topology, offers: topology.offers.filter((candidate) => candidate.key !== key) }));
+  await updateTopology(
+    registry,
+    (topology) => ({ ...topology, offers: topology.offers.filter((candidate) => candidate.key !== key) }),
+  );
 }
 
 /** Returns the directory to pass to `getBrokerFiles`, which differs once the node is part of an automatic cluster. */

@@ -133,7 +133,11 @@ export class ClusterInspector {
    * @param includeStreams whether to query the streams as well
    */
   async fetchView(includeStreams: boolean): Promise<ClusterView> {
-    const responses = await this.#requestAll("JSZ", jszResponseSchema, includeStreams ? { accounts: true, streams: true } : {});
+    const responses = await this.#requestAll(
+      "JSZ",
+      jszResponseSchema,
+      includeStreams ? { accounts: true, streams: true } : {},
+    );
     return buildView(responses, (await this.#connect()).info?.server_name ?? "");
   }
 
@@ -162,7 +166,8 @@ export class ClusterInspector {
   async fetchRoles(): Promise<BrokerRoles> {
     const self = (await this.#connect()).info?.server_name ?? "";
     const request = { accounts: true, streams: true, consumer: true, config: true };
-    const { meta_cluster: metaGroup, account_details: accounts } = (await this.#requestOne("JSZ", jszResponseSchema, request)).data;
+    const { meta_cluster: metaGroup, account_details: accounts } =
+      (await this.#requestOne("JSZ", jszResponseSchema, request)).data;
     const streams = accounts.flatMap((account) => account.stream_detail);
     return {
       streamTransfers: streams.flatMap(({ name, cluster }) => {
@@ -180,7 +185,9 @@ export class ClusterInspector {
   /** Transfers the metadata leadership to another broker. */
   async transferMetaLeadership(to: string): Promise<void> {
     const connection = await this.#connect();
-    await connection.request(META_STEP_DOWN_SUBJECT, JSON.stringify({ placement: { preferred: to } }), { timeout: REQUEST_TIMEOUT_MS });
+    await connection.request(META_STEP_DOWN_SUBJECT, JSON.stringify({ placement: { preferred: to } }), {
+      timeout: REQUEST_TIMEOUT_MS,
+    });
   }
 
   /** Removes a broker from the cluster. Throws the metadata leader's error if it rejects the request. */
@@ -193,19 +200,31 @@ export class ClusterInspector {
     if (error !== undefined) throw new Error(error.description);
   }
 
-  async #requestOne<S extends v.GenericSchema>(endpoint: string, schema: S, request: unknown): Promise<v.InferOutput<S>> {
+  async #requestOne<S extends v.GenericSchema>(
+    endpoint: string,
+    schema: S,
+    request: unknown,
+  ): Promise<v.InferOutput<S>> {
     const connection = await this.#connect();
     const subject = `$SYS.REQ.SERVER.${connection.info?.server_id}.${endpoint}`;
     const response = await connection.request(subject, JSON.stringify(request), { timeout: REQUEST_TIMEOUT_MS });
     return v.parse(schema, response.json());
   }
 
-  async #requestAll<S extends v.GenericSchema>(endpoint: string, schema: S, request: unknown): Promise<v.InferOutput<S>[]> {
+  async #requestAll<S extends v.GenericSchema>(
+    endpoint: string,
+    schema: S,
+    request: unknown,
+  ): Promise<v.InferOutput<S>[]> {
     const connection = await this.#connect();
     const options = { strategy: "stall", stall: RESPONSE_STALL_MS, maxWait: REQUEST_TIMEOUT_MS } as const;
     const responses: v.InferOutput<S>[] = [];
     for await (
-      const message of await connection.requestMany(`${BROADCAST_SUBJECT}.${endpoint}`, JSON.stringify(request), options)
+      const message of await connection.requestMany(
+        `${BROADCAST_SUBJECT}.${endpoint}`,
+        JSON.stringify(request),
+        options,
+      )
     ) {
       responses.push(v.parse(schema, message.json()));
     }

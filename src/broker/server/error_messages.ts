@@ -1,6 +1,6 @@
 /** Translates nats-server's errors and log lines into messages that tell a Marmot user what to do. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { type HostPort, formatHostPort } from "./server_config.ts";
+import { formatHostPort, type HostPort } from "./server_config.ts";
 import type { BrokerFiles, BrokerMode } from "./files.ts";
 import type { ServerLogLine } from "./log_tail.ts";
 
@@ -43,7 +43,9 @@ export function createModeChangeError(files: BrokerFiles, previous: BrokerMode, 
   }
   const names = { single: "a standalone broker", cluster: "a cluster member", leaf: "a leaf node", moved: "" };
   return new MarmotError(
-    `Cannot run the embedded broker as ${names[requested]}: the streams that it stored as ${names[previous]} would be lost. ` +
+    `Cannot run the embedded broker as ${names[requested]}: the streams that it stored as ${
+      names[previous]
+    } would be lost. ` +
       `Start it with its previous options, or wait until all nodes have caught up, stop them and move ${files.store} ` +
       "elsewhere.",
     EXIT.refused,

@@ -70,7 +70,11 @@ function getHomeDirectory(): string | undefined {
 export async function findNatsServer(explicit?: string): Promise<NatsServerBinary | undefined> {
   if (explicit !== undefined) return await validateNatsServer(explicit);
   const folders = (env.PATH ?? "").split(delimiter).filter((folder) => folder !== "");
-  const paths = [findPackagedNatsServer(), ...folders.map((folder) => join(folder, BINARY_NAME)), getCachedNatsServerPath()];
+  const paths = [
+    findPackagedNatsServer(),
+    ...folders.map((folder) => join(folder, BINARY_NAME)),
+    getCachedNatsServerPath(),
+  ];
   for (const path of paths.filter((path) => path !== undefined)) {
     const version = await readNatsServerVersion(path);
     if (version !== undefined && isCompatibleVersion(version, NATS_SERVER_VERSION)) return { path, version };
@@ -84,7 +88,9 @@ export async function requireNatsServer(explicit?: string): Promise<NatsServerBi
   if (found !== undefined) return found;
   throw new MarmotError(
     `Cannot start the embedded broker: nats-server ${NATS_SERVER_VERSION} or newer was not found in PATH or at ` +
-      `${getCachedNatsServerPath() ?? "~/.cache"}. Specify a binary with --nats-server PATH, or use an external NATS server ` +
+      `${
+        getCachedNatsServerPath() ?? "~/.cache"
+      }. Specify a binary with --nats-server PATH, or use an external NATS server ` +
       "with --nats-url URL.",
     EXIT.broker,
   );
@@ -118,9 +124,14 @@ export async function readNatsServerVersion(path: string): Promise<string | unde
   const output = await new Promise<string>((resolve) => {
     // Deno throws some spawn errors synchronously instead of passing them to the callback.
     try {
-      execFile(path, ["--version"], { env: createMinimalEnvironment(), timeout: VERSION_TIMEOUT_MS }, (error, stdout) => {
-        resolve(error === null ? String(stdout) : "");
-      });
+      execFile(
+        path,
+        ["--version"],
+        { env: createMinimalEnvironment(), timeout: VERSION_TIMEOUT_MS },
+        (error, stdout) => {
+          resolve(error === null ? String(stdout) : "");
+        },
+      );
     } catch {
       resolve("");
     }

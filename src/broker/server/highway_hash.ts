@@ -64,7 +64,13 @@ class HashState {
     const [extraBytes, alignedLength] = [size % 4, size - size % 4];
     packet.set(remainder.subarray(0, alignedLength));
     if (size >= 16) packet.set(remainder.subarray(size - 4), 28);
-    else if (extraBytes > 0) packet.set([remainder[alignedLength]!, remainder[alignedLength + (extraBytes >> 1)]!, remainder[alignedLength + extraBytes - 1]!], 16);
+    else if (extraBytes > 0) {
+      packet.set([
+        remainder[alignedLength]!,
+        remainder[alignedLength + (extraBytes >> 1)]!,
+        remainder[alignedLength + extraBytes - 1]!,
+      ], 16);
+    }
     this.update(toWords(packet, 0));
   }
 

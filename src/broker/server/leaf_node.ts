@@ -29,7 +29,11 @@ export interface SavedHubSettings {
  * Queries the hub for its settings, and falls back to the saved settings if it is unreachable.
  * @throws MarmotError (usage) for invalid credentials or addresses, or (broker) if the hub's JetStream is unusable
  */
-export async function discoverHub(leaf: LeafOptions, saved: SavedHubSettings | undefined, signal?: AbortSignal): Promise<Hub> {
+export async function discoverHub(
+  leaf: LeafOptions,
+  saved: SavedHubSettings | undefined,
+  signal?: AbortSignal,
+): Promise<Hub> {
   const login = leaf.credentialsFile === undefined ? undefined : await readLeafLogin(leaf.credentialsFile);
   const addresses = leaf.urls.map(parseHubAddress);
   const tls = leaf.tls ?? {};
@@ -72,7 +76,11 @@ interface HubProbeResult {
  * Tries each address in turn until a hub responds.
  * @throws MarmotError (broker) if the hub has no JetStream domain
  */
-async function probeHubs(addresses: readonly HubAddress[], tls: NatsTls, signal: AbortSignal | undefined): Promise<HubProbeResult> {
+async function probeHubs(
+  addresses: readonly HubAddress[],
+  tls: NatsTls,
+  signal: AbortSignal | undefined,
+): Promise<HubProbeResult> {
   const failures: { displayUrl: string; failure: ConnectFailure }[] = [];
   for (const address of addresses) {
     const { displayUrl } = address;
@@ -91,7 +99,11 @@ async function probeHubs(addresses: readonly HubAddress[], tls: NatsTls, signal:
   return { serverInfo: undefined, failures };
 }
 
-async function readHubInfo(address: HubAddress, tls: NatsTls, signal?: AbortSignal): Promise<NatsServerInfo | undefined> {
+async function readHubInfo(
+  address: HubAddress,
+  tls: NatsTls,
+  signal?: AbortSignal,
+): Promise<NatsServerInfo | undefined> {
   const timeout = AbortSignal.timeout(SERVER_INFO_TIMEOUT_MS);
   const deadline = signal === undefined ? timeout : AbortSignal.any([timeout, signal]);
   const { scheme, path } = address;

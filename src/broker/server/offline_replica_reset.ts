@@ -24,7 +24,9 @@ function resetStreamReplicaCount(folder: string, name: string): boolean {
   const [metadataPath, checksumPath] = [join(folder, "meta.inf"), join(folder, "meta.sum")];
   if (!existsSync(metadataPath) || !existsSync(checksumPath)) return false;
   const before = readFileSync(metadataPath);
-  if (readFileSync(checksumPath, "utf8").trim() !== computeChecksum(before, name)) return finishInterruptedReset(metadataPath, checksumPath, name);
+  if (readFileSync(checksumPath, "utf8").trim() !== computeChecksum(before, name)) {
+    return finishInterruptedReset(metadataPath, checksumPath, name);
+  }
   const config = JSON.parse(before.toString("utf8"));
   if (config.num_replicas === 1) return true;
   // Also resume the stream, which an interrupted shrink may have left paused.
@@ -39,7 +41,9 @@ function resetStreamReplicaCount(folder: string, name: string): boolean {
 /** Completes a reset that crashed after writing the checksum. Returns false if that does not explain the mismatch. */
 function finishInterruptedReset(metadataPath: string, checksumPath: string, name: string): boolean {
   const tempPath = `${metadataPath}.once`;
-  if (!existsSync(tempPath) || readFileSync(checksumPath, "utf8").trim() !== computeChecksum(readFileSync(tempPath), name)) return false;
+  if (
+    !existsSync(tempPath) || readFileSync(checksumPath, "utf8").trim() !== computeChecksum(readFileSync(tempPath), name)
+  ) return false;
   renameSync(tempPath, metadataPath);
   return true;
 }

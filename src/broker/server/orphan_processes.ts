@@ -62,7 +62,11 @@ function createStopError(pids: readonly number[]): MarmotError {
 
 /** Returns the PIDs of the processes whose arguments end with `-c` and this broker's configuration file. */
 async function findServerPids(files: BrokerFiles): Promise<number[]> {
-  const list = process.platform === "linux" ? listLinuxProcesses : process.platform === "win32" ? listPidFileProcess : listProcessesWithPs;
+  const list = process.platform === "linux"
+    ? listLinuxProcesses
+    : process.platform === "win32"
+    ? listPidFileProcess
+    : listProcessesWithPs;
   const usesConfiguration = (arguments_: string) => arguments_.endsWith(` -c ${files.configuration}`);
   const found = await list(files);
   return found.filter(({ pid, command }) => pid !== process.pid && usesConfiguration(command)).map(({ pid }) => pid);
@@ -77,7 +81,9 @@ interface ProcessEntry {
 /** Scans /proc with standard shell tools, because Deno needs --allow-all to read it directly. */
 async function listLinuxProcesses({ configuration }: BrokerFiles): Promise<ProcessEntry[]> {
   const arguments_ = ["-c", LIST_PROCESSES_SCRIPT, "marmot", configuration];
-  const { stdout } = await execFileAsync(SHELL, arguments_, { env: { PATH: "/usr/bin:/bin" } }).catch(() => ({ stdout: "" }));
+  const { stdout } = await execFileAsync(SHELL, arguments_, { env: { PATH: "/usr/bin:/bin" } }).catch(() => ({
+    stdout: "",
+  }));
   return parseProcessList(stdout);
 }
 

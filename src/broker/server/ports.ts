@@ -2,7 +2,7 @@
 import { randomInt } from "node:crypto";
 import { createServer } from "node:net";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { type HostPort, formatHostPort, toConnectableAddress } from "./server_config.ts";
+import { formatHostPort, type HostPort, toConnectableAddress } from "./server_config.ts";
 import { readServerInfo } from "./server_info.ts";
 
 /** A range below the ephemeral ports, so that an outgoing connection cannot take a stopped broker's port. */
@@ -45,9 +45,8 @@ export async function findStablePort(host: string): Promise<number> {
 
 /** Describes the process that listens on an address. A NATS server is identified by its INFO message. */
 export async function describePortHolder(address: HostPort): Promise<string> {
-  const serverInfo = await readServerInfo(toConnectableAddress(address), AbortSignal.timeout(SERVER_INFO_TIMEOUT_MS)).catch(() =>
-    undefined
-  );
+  const serverInfo = await readServerInfo(toConnectableAddress(address), AbortSignal.timeout(SERVER_INFO_TIMEOUT_MS))
+    .catch(() => undefined);
   if (serverInfo === undefined) return "another process";
   const name = serverInfo.server_name ?? "unknown";
   const kind = name.startsWith("marmot-") ? "another Marmot node's embedded broker" : "a NATS server";

@@ -96,7 +96,11 @@ export class ServerProcess {
    * @param onSlowStart called periodically with the elapsed milliseconds
    * @throws Error if the process exits first
    */
-  async waitUntilReady(files: BrokerFiles, signal: AbortSignal, onSlowStart: (elapsedMs: number) => void): Promise<number> {
+  async waitUntilReady(
+    files: BrokerFiles,
+    signal: AbortSignal,
+    onSlowStart: (elapsedMs: number) => void,
+  ): Promise<number> {
     const started = performance.now();
     let nextReportMs = SLOW_START_MS;
     while (this.running) {

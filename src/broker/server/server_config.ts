@@ -4,7 +4,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import type { BrokerFiles } from "./files.ts";
 import { stripUserInfo } from "../../nats/address.ts";
 import type { NatsTls } from "../../nats/options.ts";
-import type { CertificateFiles, BrokerCertificate } from "./certificate.ts";
+import type { BrokerCertificate, CertificateFiles } from "./certificate.ts";
 
 const MAX_LOG_BYTES = 1024 * 1024;
 /** The current log file and its predecessor. */
@@ -98,7 +98,9 @@ export function renderConfiguration(files: BrokerFiles, config: ServerConfigurat
     `  users: [ ${config.users.map((key) => `{ nkey: ${quote(key)} }`).join(", ")} ]`,
     "}",
   ];
-  if (config.certificate !== undefined && config.encryptsClients) lines.push(...renderListenerTls(config.certificate, ""));
+  if (config.certificate !== undefined && config.encryptsClients) {
+    lines.push(...renderListenerTls(config.certificate, ""));
+  }
   if (config.overseer !== undefined) {
     lines.push("accounts {", `  $SYS { users: [ { nkey: ${quote(config.overseer)} } ] }`, "}");
   }
@@ -183,7 +185,11 @@ function renderListenerTls(files: CertificateFiles, indent: string): string[] {
   return renderTlsBlock(files, indent, [`${indent}  timeout: ${LOGIN_TIMEOUT_S}`]);
 }
 
-function renderTlsBlock({ caFile, certFile, keyFile }: NatsTls, indent: string, extraLines: readonly string[] = []): string[] {
+function renderTlsBlock(
+  { caFile, certFile, keyFile }: NatsTls,
+  indent: string,
+  extraLines: readonly string[] = [],
+): string[] {
   const files = Object.entries({ ca_file: caFile, cert_file: certFile, key_file: keyFile });
   const fileLines = files.flatMap(([name, file]) =>
     file === undefined ? [] : [`${indent}  ${name}: ${quote(resolve(file))}`]

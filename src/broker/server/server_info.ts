@@ -5,7 +5,7 @@ import { connect, isIP, type Socket } from "node:net";
 import { connect as connectTls } from "node:tls";
 import * as v from "valibot";
 import type { NatsTls } from "../../nats/credentials.ts";
-import { type HostPort, formatHostPort } from "./server_config.ts";
+import { formatHostPort, type HostPort } from "./server_config.ts";
 
 const MAX_RESPONSE_LENGTH = 65_536;
 const WEBSOCKET_KEY_BYTES = 16;

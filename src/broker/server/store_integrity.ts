@@ -45,9 +45,11 @@ export async function resetStoreIfCorrupt(
   if (corrupt.length === 0) return;
   const streams = corrupt.join(", ");
   const unreachable = unreplicated.length > 0 ? [] : await findUnreachablePeers(cluster, certificate);
-  if (unreplicated.length > 0) log.error(STORE_CORRUPT_MESSAGE, { streams, reason: `no other broker stores ${unreplicated.join(", ")}` });
-  else if (unreachable.length > 0) log.error(STORE_CORRUPT_MESSAGE, { streams, reason: `cannot reach ${unreachable.join(" and ")}` });
-  else {
+  if (unreplicated.length > 0) {
+    log.error(STORE_CORRUPT_MESSAGE, { streams, reason: `no other broker stores ${unreplicated.join(", ")}` });
+  } else if (unreachable.length > 0) {
+    log.error(STORE_CORRUPT_MESSAGE, { streams, reason: `cannot reach ${unreachable.join(" and ")}` });
+  } else {
     await rm(store, { recursive: true });
     log.warn(STORE_RESET_MESSAGE, { streams });
   }
@@ -62,7 +64,9 @@ async function scanStreams(folder: string): Promise<{ corrupt: string[]; unrepli
     if (!existsSync(metadataPath) || !existsSync(blocksPath)) continue;
     // This pattern relies on nats-server writing compact JSON.
     if (/"num_replicas":1\b/.test(await readFile(metadataPath, "utf8"))) unreplicated.push(name);
-    if (!name.startsWith(OBJECT_STORE_PREFIX) && !await isStreamIntact(blocksPath, name, hashDeadline)) corrupt.push(name);
+    if (!name.startsWith(OBJECT_STORE_PREFIX) && !await isStreamIntact(blocksPath, name, hashDeadline)) {
+      corrupt.push(name);
+    }
   }
   return { corrupt, unreplicated };
 }
@@ -90,7 +94,9 @@ function isBlockIntact(block: Buffer, key: Uint8Array, hashDeadline: number): bo
     const parts = splitRecord(record, length >= HEADERS_FLAG);
     if (parts === undefined) return false;
     const passesFastCheck = performance.now() > hashDeadline && hasValidChecksum(parts.message);
-    if (!passesFastCheck && !record.subarray(-HASH_BYTES).equals(highwayHash(Buffer.concat(parts.hashed), key))) return false;
+    if (!passesFastCheck && !record.subarray(-HASH_BYTES).equals(highwayHash(Buffer.concat(parts.hashed), key))) {
+      return false;
+    }
     offset += record.length;
   }
   return true;

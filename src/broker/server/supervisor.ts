@@ -6,38 +6,38 @@ import { errorMessage, EXIT, MarmotError } from "../../core/errors.ts";
 import type { Log } from "../../core/runtime_interface.ts";
 import type { NatsTls } from "../../nats/options.ts";
 import { type NatsServerBinary, requireNatsServer } from "./find_binary.ts";
-import { type CertificateFiles, BrokerCertificate } from "./certificate.ts";
-import { findBundledNatsServer, extractNatsServer } from "./bundled_binary.ts";
+import { BrokerCertificate, type CertificateFiles } from "./certificate.ts";
+import { extractNatsServer, findBundledNatsServer } from "./bundled_binary.ts";
 import {
   type ClusterOptions,
-  type ServerConfiguration,
-  renderConfiguration,
-  type HostPort,
   formatHostPort,
+  type HostPort,
   type LeafOptions,
+  renderConfiguration,
+  type ServerConfiguration,
   toConnectableAddress,
 } from "./server_config.ts";
 import { resetStoreIfCorrupt } from "./store_integrity.ts";
 import { hasFreeSpace, isDiskFull } from "./disk_space.ts";
-import { AddressInUseError, createStartError, createModeChangeError, translateLogLine } from "./error_messages.ts";
+import { AddressInUseError, createModeChangeError, createStartError, translateLogLine } from "./error_messages.ts";
 import {
   type BrokerFiles,
-  getBrokerFiles,
   type BrokerMode,
   type BrokerState,
   clusterSecret,
-  hasStreams,
   createBrokerDirectories,
   generateServerName,
+  getBrokerFiles,
+  hasStreams,
   loadOrCreatePublicKey,
   readBrokerState,
-  writeConfiguration,
   writeBrokerState,
+  writeConfiguration,
 } from "./files.ts";
 import { discoverHub } from "./leaf_node.ts";
 import { stopOrphanedServers } from "./orphan_processes.ts";
-import { isStorageFailure, findExitReason, type ServerLogLine, ServerLogTail } from "./log_tail.ts";
-import { createListenError, findFreePort, describePortHolder, probePort } from "./ports.ts";
+import { findExitReason, isStorageFailure, type ServerLogLine, ServerLogTail } from "./log_tail.ts";
+import { createListenError, describePortHolder, findFreePort, probePort } from "./ports.ts";
 import { removeRunFiles, ServerProcess } from "./process.ts";
 import { LogThrottle } from "../../core/log_throttle.ts";
 import { readMemberKeys } from "./authorized_keys.ts";
@@ -379,13 +379,16 @@ class SupervisedServer implements EmbeddedServer {
       if (this.#stopping.signal.aborted) return undefined;
       const newLines = await this.#tail?.read().catch(() => []) ?? [];
       this.#forwardLogLines(newLines);
-      const failure = newLines.find(isStorageFailure)?.text ?? (await isDiskFull(this.files.folder) ? DISK_FULL_REASON : undefined);
+      const failure = newLines.find(isStorageFailure)?.text ??
+        (await isDiskFull(this.files.folder) ? DISK_FULL_REASON : undefined);
       if (failure !== undefined) {
         await run.stop();
         return { kind: "storage", reason: failure };
       }
       lines.splice(0, lines.length, ...[...lines, ...newLines].slice(-MAX_RECENT_LINES));
-      if (!run.running) return { kind: "ended", how: (await run.exited).how, reason: findExitReason(lines, run.output) };
+      if (!run.running) {
+        return { kind: "ended", how: (await run.exited).how, reason: findExitReason(lines, run.output) };
+      }
     }
   }
 

@@ -4,10 +4,10 @@ import { type ConfigOption, OPTIONS } from "../../config/options.ts";
 import type { Flags } from "../../config/load.ts";
 import type { MarmotError } from "../../core/errors.ts";
 import { collectValues, rejectConflictingRepeats } from "./repeated_options.ts";
-import { type RestoreRequest, parseRestoreRequest } from "./restore.ts";
-import { type SchemaRequest, parseSchemaRequest } from "./schema.ts";
-import { unexpectedArgumentError, missingValueError, usage, translateCommanderError } from "./usage_errors.ts";
-import { type VerifyInvocation, parseVerifyInvocation } from "./verify.ts";
+import { parseRestoreRequest, type RestoreRequest } from "./restore.ts";
+import { parseSchemaRequest, type SchemaRequest } from "./schema.ts";
+import { missingValueError, translateCommanderError, unexpectedArgumentError, usage } from "./usage_errors.ts";
+import { parseVerifyInvocation, type VerifyInvocation } from "./verify.ts";
 import {
   CLONE_HELP,
   CLUSTER_HELP,
@@ -116,7 +116,13 @@ interface SelectedCommand {
   readonly operands: readonly string[];
 }
 
-const COMMANDS_WITH_FORCE: readonly SelectedCommand["command"][] = ["restore", "forget", "cleanup", "cluster", "snapshot"];
+const COMMANDS_WITH_FORCE: readonly SelectedCommand["command"][] = [
+  "restore",
+  "forget",
+  "cleanup",
+  "cluster",
+  "snapshot",
+];
 
 class Parser {
   readonly program = new Command("marmot");
@@ -192,7 +198,10 @@ class Parser {
   }
 
   #addBackupCommands(): void {
-    this.#addCommand("snapshot", "take a snapshot now").option("--json", "print JSON").addHelpText("after", SNAPSHOT_HELP);
+    this.#addCommand("snapshot", "take a snapshot now").option("--json", "print JSON").addHelpText(
+      "after",
+      SNAPSHOT_HELP,
+    );
     this.#addCommand("snapshots", "list the snapshots in a store or on the broker").option("--json", "print JSON")
       .addHelpText("after", SNAPSHOT_HELP);
     this.#addCommand("verify", "compare all tables across the nodes").option("--json", "print JSON")
@@ -231,7 +240,8 @@ class Parser {
       : [...given];
     // `marmot status my.db` is short for `marmot status --db-path my.db`.
     const requiresOperand = command === "forget" || (command === "clone" && commandOptions.to === undefined);
-    const hasDatabase = globalOptions.dbPath === undefined && isPath(operands[0]) && operands.length > (requiresOperand ? 1 : 0);
+    const hasDatabase = globalOptions.dbPath === undefined && isPath(operands[0]) &&
+      operands.length > (requiresOperand ? 1 : 0);
     const database = hasDatabase ? operands.shift() : undefined;
     const takesOperand = ["forget", "schema", "wait", "cluster"].includes(command) ||
       (command === "clone" && isPath(operands[0]));
@@ -254,11 +264,19 @@ class Parser {
         if (globalOptions.cleanup === true) return { command: "cleanup", flags, force: globalOptions.force === true };
         return { command, flags, ...parseApplication(program, commandOptions.once === true) };
       case "status":
-        return { command, flags, json: commandOptions.json === true, check: commandOptions.check === true, watch: commandOptions.watch === true };
+        return {
+          command,
+          flags,
+          json: commandOptions.json === true,
+          check: commandOptions.check === true,
+          watch: commandOptions.watch === true,
+        };
       case "config":
         return { command, flags, template: commandOptions.template === true };
       case "clone":
-        if (operand !== undefined || commandOptions.to) return { command, flags, to: String(commandOptions.to ?? operand) };
+        if (operand !== undefined || commandOptions.to) {
+          return { command, flags, to: String(commandOptions.to ?? operand) };
+        }
         throw usage("Cannot clone: no destination. Use --to FILE.");
       case "ids":
         return { command, flags, autoincrement: commandOptions.autoincrement as string | undefined };
@@ -272,9 +290,18 @@ class Parser {
       case "schema":
         return { command, flags, ...parseSchemaRequest(operand, commandOptions) };
       case "cluster":
-        return { command, flags, ...parseClusterRequest(operand, globalOptions.force === true, pickStrings(commandOptions, ["brokers"])) };
+        return {
+          command,
+          flags,
+          ...parseClusterRequest(operand, globalOptions.force === true, pickStrings(commandOptions, ["brokers"])),
+        };
       case "snapshot":
-        return { command, flags, json: commandOptions.json === true, ...globalOptions.force === true ? { force: true } : {} };
+        return {
+          command,
+          flags,
+          json: commandOptions.json === true,
+          ...globalOptions.force === true ? { force: true } : {},
+        };
       case "snapshots":
       case "nodes":
         return { command, flags, json: commandOptions.json === true };
@@ -306,7 +333,12 @@ class Parser {
   }
 
   #select(command: SelectedCommand["command"], selected: Command): void {
-    this.#selected = { command, isNamed: selected !== this.program, commandOptions: selected.opts(), operands: selected.args };
+    this.#selected = {
+      command,
+      isNamed: selected !== this.program,
+      commandOptions: selected.opts(),
+      operands: selected.args,
+    };
   }
 }
 

@@ -22,7 +22,12 @@ export interface RestoreRequest {
  * @throws MarmotError (usage)
  */
 export function parseRestoreRequest(options: Record<string, unknown>, force: boolean): RestoreRequest {
-  const [to, at, snapshot, clusterId] = [options.to, options.at, options.snapshot, options.clusterId] as (string | undefined)[];
+  const [to, at, snapshot, clusterId] = [
+    options.to,
+    options.at,
+    options.snapshot,
+    options.clusterId,
+  ] as (string | undefined)[];
   const [list, cluster] = [options.list === true, options.cluster === true];
   const tables = (options.table ?? []) as readonly string[];
   if (at !== undefined && snapshot !== undefined) {

@@ -21,7 +21,12 @@ export async function reserveClonePartition(
     const broker = await connectNodeBroker(effective, dbPath, signal);
     if (broker === undefined) return undefined;
     try {
-      return await allocateClonePartition(broker.registry, runtime, bytesToHex(runtime.random.bytes(TOKEN_BYTES)), signal);
+      return await allocateClonePartition(
+        broker.registry,
+        runtime,
+        bytesToHex(runtime.random.bytes(TOKEN_BYTES)),
+        signal,
+      );
     } finally {
       await broker.close();
     }

@@ -2,7 +2,12 @@
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { retryBroker } from "../../core/retry.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
-import { type BrokerTopology, updateTopology, CLUSTER_SIZES, type ClusterSize } from "../../broker/server/cluster_topology.ts";
+import {
+  type BrokerTopology,
+  CLUSTER_SIZES,
+  type ClusterSize,
+  updateTopology,
+} from "../../broker/server/cluster_topology.ts";
 import { getBrokerFiles, readBrokerState } from "../../broker/server/files.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { type CommandContext, withBroker } from "./nodes.ts";
@@ -29,10 +34,17 @@ export async function cluster(
   return await withBroker(context, async ({ registry }) => {
     // Retry, because the brokers may be electing a leader or restarting.
     const changeTopology = (wanted: TopologyUpdate) => {
-      return retryBroker(() => updateTopology(registry, wanted), context.runtime.clock, context.signal, REGISTRY_TIMEOUT_MS);
+      return retryBroker(
+        () => updateTopology(registry, wanted),
+        context.runtime.clock,
+        context.signal,
+        REGISTRY_TIMEOUT_MS,
+      );
     };
     const { cluster } = await changeTopology(keepTopology);
-    if (cluster === undefined && (await readBrokerState(getBrokerFiles(folder)))?.mode === "cluster") throw staticClusterError(action);
+    if (cluster === undefined && (await readBrokerState(getBrokerFiles(folder)))?.mode === "cluster") {
+      throw staticClusterError(action);
+    }
     const single = action === "shrink";
     const { size: wanted } = await changeTopology((topology) => ({ ...topology, single, size: size ?? topology.size }));
     if (!single) return GROW_MESSAGES[wanted];
@@ -44,7 +56,11 @@ export async function cluster(
       return `All streams will move to the broker on ${seedName} as soon as it is running. The other brokers will then stop.`;
     }
     reportProgress("Moving all streams to this node's broker. Applications can keep running.");
-    for (let topology = await changeTopology(keepTopology); topology.cluster !== undefined; topology = await changeTopology(keepTopology)) {
+    for (
+      let topology = await changeTopology(keepTopology);
+      topology.cluster !== undefined;
+      topology = await changeTopology(keepTopology)
+    ) {
       if (!topology.single) return "The shrink was canceled by a concurrent `marmot cluster grow`.";
       await context.runtime.clock.sleep(POLL_INTERVAL_MS, context.signal);
     }

@@ -3,7 +3,7 @@ import { join } from "node:path";
 import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import { readMemberFile } from "../../state/membership_file.ts";
 import { planTakeover } from "../../broker/autocluster/forced_takeover.ts";
-import { findDatabase, tryLockNode, createDataDirectory } from "../../state/data_directory.ts";
+import { createDataDirectory, findDatabase, tryLockNode } from "../../state/data_directory.ts";
 import { KEY_FILE } from "../../app/join_by_invitation.ts";
 
 /** How long to wait for the data directory's lock, which `marmot status` holds briefly. */

@@ -1,5 +1,10 @@
 /** `marmot conflicts`: lists or restores changes that lost a conflict. */
-import { readDroppedConflictCount, formatConflicts, listConflicts, restoreConflicts } from "../../node/admin/conflicts.ts";
+import {
+  formatConflicts,
+  listConflicts,
+  readDroppedConflictCount,
+  restoreConflicts,
+} from "../../node/admin/conflicts.ts";
 import { STDERR, writeStdio } from "../../runtime/stdio.ts";
 import { describeDroppedConflicts } from "../../state/status.ts";
 import { parseTimeArgument } from "../args/timestamps.ts";

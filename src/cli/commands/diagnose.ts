@@ -48,7 +48,9 @@ export async function diagnose(context: CommandContext, to: string | undefined, 
       return file && { name: `database${suffix}`, bytes: file.size, mode: file.mode.toString(8), changed: file.mtime };
     }).filter((file) => file !== undefined),
     status: await collectSection(() => readStatus(dbPath)),
-    nodes: await collectSection(() => withBroker(context, (broker) => listNodes(broker, context.runtime, context.signal))),
+    nodes: await collectSection(() =>
+      withBroker(context, (broker) => listNodes(broker, context.runtime, context.signal))
+    ),
     database: await collectSection(() => {
       const db = openDatabase(place.dbPath, { readOnly: true, busyTimeoutMs: BUSY_TIMEOUT_MS });
       try {
@@ -58,7 +60,9 @@ export async function diagnose(context: CommandContext, to: string | undefined, 
       }
     }),
     broker_log: await collectSection(() =>
-      readIfExists(getBrokerFiles(resolveBrokerDirectory(place.folder)).log)?.trimEnd().split("\n").slice(-MAX_LOG_LINES)
+      readIfExists(getBrokerFiles(resolveBrokerDirectory(place.folder)).log)?.trimEnd().split("\n").slice(
+        -MAX_LOG_LINES,
+      )
     ),
   };
   try {

@@ -42,7 +42,8 @@ async function listInvitations(context: CommandContext): Promise<string> {
     .map((
       { id, issuer, used, uses, expires },
     ) => [id.slice(0, SHORT_ID_LENGTH), issuer, `${used.length} of ${uses}`, new Date(expires).toISOString()]);
-  const isSeedListed = readMemberFile(folder) === undefined || Object.values(access.gateways).some(({ isSeed }) => isSeed);
+  const isSeedListed = readMemberFile(folder) === undefined ||
+    Object.values(access.gateways).some(({ isSeed }) => isSeed);
   const unlisted = cluster?.ready
     ? cluster.members.filter(({ key }) => !(key in access.gateways)).map(({ name }) => name)
     : isSeedListed

@@ -3,14 +3,14 @@ import { parseDuration, parseHostPort } from "../../config/value_parsers.ts";
 import type { EffectiveConfig } from "../../config/effective.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { createGatewayCertificates } from "../../broker/gateway/certificate_authority.ts";
-import { GatewayStore, type GatewaySettings, computeInvitationId } from "../../broker/gateway/store.ts";
+import { computeInvitationId, type GatewaySettings, GatewayStore } from "../../broker/gateway/store.ts";
 import { encodeInvitation } from "../../broker/gateway/invitation.ts";
 import { probeGateway } from "../../broker/gateway/client.ts";
 import { ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
-import { type HostPort, formatHostPort } from "../../broker/server/server_config.ts";
+import { formatHostPort, type HostPort } from "../../broker/server/server_config.ts";
 import { findDatabase, isRunning } from "../../state/data_directory.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { listAdvertisedAddresses, getGatewayAddress } from "../../app/local_addresses.ts";
+import { getGatewayAddress, listAdvertisedAddresses } from "../../app/local_addresses.ts";
 import { readJoinInfo } from "../../app/join_info.ts";
 import type { InviteRequest } from "../args/requests.ts";
 import { SHORT_ID_LENGTH } from "./nodes.ts";
@@ -91,7 +91,9 @@ async function openGateway(folder: GatewayStore, listen: HostPort, clock: Clock)
   if (existing !== undefined && await isOpen(existing)) return existing;
   const keepsSettings = existing !== undefined && (existing.listen.port === listen.port || folder.members().length > 0);
   // Keep the existing settings if possible, because the node may be about to open the gateway with them.
-  const settings = keepsSettings ? existing : folder.saveSettings(listen, existing ?? await createGatewayCertificates(Date.now()));
+  const settings = keepsSettings
+    ? existing
+    : folder.saveSettings(listen, existing ?? await createGatewayCertificates(Date.now()));
   let failure: string | undefined;
   for (const start = clock.now(); clock.now() - start < OPEN_TIMEOUT_MS && failure === undefined;) {
     if (await isOpen(settings)) return settings;
@@ -101,7 +103,11 @@ async function openGateway(folder: GatewayStore, listen: HostPort, clock: Clock)
   throw gatewayError(settings, failure, folder.members().length > 0);
 }
 
-function gatewayError({ listen: { port } }: GatewaySettings, failure: string | undefined, hasMembers: boolean): MarmotError {
+function gatewayError(
+  { listen: { port } }: GatewaySettings,
+  failure: string | undefined,
+  hasMembers: boolean,
+): MarmotError {
   const summary = `Cannot create an invitation: the gateway could not be opened on port ${port}`;
   if (failure === undefined) return new MarmotError(`${summary}. Check the node's log for the cause.`, EXIT.failure);
   const advice = hasMembers

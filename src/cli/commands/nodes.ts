@@ -30,7 +30,10 @@ export interface CommandContext {
  * Returns the nodes, brokers and latest snapshot as text, or the nodes as JSON if `toJson` is given.
  * @throws MarmotError if the broker cannot be queried
  */
-export async function nodes(context: CommandContext, toJson: ((value: unknown) => string) | undefined): Promise<string> {
+export async function nodes(
+  context: CommandContext,
+  toJson: ((value: unknown) => string) | undefined,
+): Promise<string> {
   const [listed, snapshots] = await withBroker(context, (broker) =>
     Promise.all([
       listNodes(broker, context.runtime, context.signal),
@@ -42,7 +45,11 @@ export async function nodes(context: CommandContext, toJson: ((value: unknown) =
   });
   const brokers = await listBrokers(context.dbPath);
   if (toJson === undefined) {
-    return [formatNodeTable(shown), ...brokers ? [formatBrokerTable(brokers, shown)] : [], describeLatestSnapshot(snapshots)].join("\n\n");
+    return [
+      formatNodeTable(shown),
+      ...brokers ? [formatBrokerTable(brokers, shown)] : [],
+      describeLatestSnapshot(snapshots),
+    ].join("\n\n");
   }
   return toJson(shown.map(({ server, ...node }) => {
     const broker = brokers?.find(({ name }) => name === server);
@@ -97,11 +104,16 @@ export async function withBroker<T>(
 }
 
 /** Lists the snapshots kept in the broker and the latest one that the registry records for the store, oldest first. */
-async function listKnownSnapshots({ registry, newest }: Broker, signal: AbortSignal): Promise<readonly SnapshotSummary[]> {
+async function listKnownSnapshots(
+  { registry, newest }: Broker,
+  signal: AbortSignal,
+): Promise<readonly SnapshotSummary[]> {
   const { manifests } = newest === undefined ? { manifests: [] } : await readManifests(newest, signal);
   const inBroker = manifests.map(({ node, time }) => ({ node, time, store: BROKER_STORE_NAME }));
   const stored = await readLastSnapshot(registry);
-  return [...inBroker, ...stored === undefined ? [] : [stored]].sort((entry, other) => entry.time < other.time ? -1 : 1);
+  return [...inBroker, ...stored === undefined ? [] : [stored]].sort((entry, other) =>
+    entry.time < other.time ? -1 : 1
+  );
 }
 
 /** A node with the time and location of its latest available snapshot. */
@@ -109,7 +121,10 @@ type NodeWithSnapshot = ListedNode & { readonly snapshot?: string; readonly snap
 
 function formatNodeTable(nodes: readonly NodeWithSnapshot[]): string {
   if (nodes.length === 0) return "No node has joined the cluster yet.";
-  const commonSchema = nodes.map(({ schema }) => schema).toSorted((a, b) => countNodesWithSchema(nodes, b) - countNodesWithSchema(nodes, a))[0];
+  const commonSchema =
+    nodes.map(({ schema }) => schema).toSorted((a, b) =>
+      countNodesWithSchema(nodes, b) - countNodesWithSchema(nodes, a)
+    )[0];
   const rows = nodes.map((
     { id, name, version, state, time, behind: { messages, seconds }, pending, schema, snapshot },
   ) => [
@@ -136,7 +151,14 @@ function formatBrokerTable(brokers: readonly ListedBroker[], nodes: readonly Lis
     const behind = states.filter((replica) => replica === "behind").length;
     const replicaSummary = state === "away" ? "unknown" : behind === 0 ? "complete" : `${behind} behind`;
     const node = nodes.find(({ server }) => server === name);
-    return [name, node?.id.slice(0, SHORT_ID_LENGTH) ?? "", state, String(leads.length), String(states.length), replicaSummary];
+    return [
+      name,
+      node?.id.slice(0, SHORT_ID_LENGTH) ?? "",
+      state,
+      String(leads.length),
+      String(states.length),
+      replicaSummary,
+    ];
   });
   return alignColumns([["broker", "node", "state", "leads", "streams", "replicas"], ...rows]).join("\n");
 }

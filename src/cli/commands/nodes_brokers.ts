@@ -1,9 +1,14 @@
 /** Lists a cluster's embedded brokers for `marmot nodes`, with the streams that each one leads and stores. */
 import { existsSync } from "node:fs";
-import { resolveBrokerDirectory, ClusterPlanStore } from "../../broker/server/cluster_topology.ts";
+import { ClusterPlanStore, resolveBrokerDirectory } from "../../broker/server/cluster_topology.ts";
 import { formatHostPort } from "../../broker/server/server_config.ts";
 import { getBrokerFiles } from "../../broker/server/files.ts";
-import { type InspectorTarget, type ClusterView, ClusterInspector, type ReplicaState } from "../../broker/server/cluster_view.ts";
+import {
+  ClusterInspector,
+  type ClusterView,
+  type InspectorTarget,
+  type ReplicaState,
+} from "../../broker/server/cluster_view.ts";
 import { findDatabase } from "../../state/data_directory.ts";
 import { readJoinInfo } from "../../app/join_info.ts";
 

@@ -5,11 +5,11 @@ import type { Broker } from "../../core/broker_interface.ts";
 import { readDatabaseClusterId } from "../../cluster/membership.ts";
 import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
 import {
-  toCommandError,
   findDatabase,
   isRunning,
-  removeDatabaseGradually,
   removeDatabase,
+  removeDatabaseGradually,
+  toCommandError,
 } from "../../state/data_directory.ts";
 import { findStaleTables, formatIncomplete, mergeIncomplete } from "../../backup/restore/completeness.ts";
 import { diffTables, type IncompleteTable } from "../../backup/snapshot/table_reports.ts";
@@ -49,12 +49,20 @@ interface CommandResult {
  * Restores the cluster and returns the text to print and the exit code.
  * @throws MarmotError. The cluster is unchanged unless the message states otherwise.
  */
-export async function restoreCluster(context: CommandContext, store: Store, request: RestoreRequest): Promise<CommandResult> {
+export async function restoreCluster(
+  context: CommandContext,
+  store: Store,
+  request: RestoreRequest,
+): Promise<CommandResult> {
   const { dbPath, runtime, signal } = context;
   const place = findDatabase(dbPath, false);
   if (!isRunning(place)) throw restoreError(`Marmot is not running on ${place.dbPath}. Start it first`);
   const { at, snapshot: id, dryRun } = request;
-  const wanted = { id, at: at === undefined ? undefined : parseTimeArgument("--at", at), cluster: readDatabaseClusterId(place.dbPath) };
+  const wanted = {
+    id,
+    at: at === undefined ? undefined : parseTimeArgument("--at", at),
+    cluster: readDatabaseClusterId(place.dbPath),
+  };
   let recoveryPoint = await findRecoveryPoint(store, wanted, signal);
   if (recoveryPoint.isLast) {
     // Changes written before the requested time may not have been archived yet.
@@ -73,13 +81,18 @@ export async function restoreCluster(context: CommandContext, store: Store, requ
       });
     }
     if (dryRun) {
-      return { text: `Would restore the cluster to ${recoveryPoint.time} (${recoveryPoint.snapshot.id}).`, exitCode: EXIT.ok };
+      return {
+        text: `Would restore the cluster to ${recoveryPoint.time} (${recoveryPoint.snapshot.id}).`,
+        exitCode: EXIT.ok,
+      };
     }
     const path = join(place.folder, `restored-${recoveryPoint.snapshot.id}.db`);
     removeDatabase(path);
     try {
       await downloadSnapshot(path, recoveryPoint.snapshot, { store, ...runtime, signal }, async (tempPath) => {
-        const parked = recoveryPoint.messages === undefined ? [] : await replayArchive(tempPath, recoveryPoint.messages, runtime);
+        const parked = recoveryPoint.messages === undefined
+          ? []
+          : await replayArchive(tempPath, recoveryPoint.messages, runtime);
         requireComplete(mergeIncomplete([], parked), recoveryPoint.snapshot, request.tables);
       });
       return await applyRestore({ ...context, dbPath: place.dbPath }, {
@@ -187,7 +200,8 @@ function findSkippedTables(past: Manifest, { tables = [] }: Manifest, stale: rea
   const pastRowCount = (name: string) => past.tables?.find((table) => table.name === name)?.contents?.[0];
   return tables.filter(({ name, kind, contents }) =>
     // Migration history tables contain each node's own timestamps, so only their length is compared.
-    kind === "uncaptured" && changed.has(name) && !(isMigrationHistoryTable(name) && pastRowCount(name) === contents?.[0])
+    kind === "uncaptured" && changed.has(name) &&
+    !(isMigrationHistoryTable(name) && pastRowCount(name) === contents?.[0])
   ).map(({ name }) => name);
 }
 

@@ -10,7 +10,7 @@ import { systemRuntime } from "../../runtime/system_runtime.ts";
 import { readStatus } from "../../state/status.ts";
 import type { Application } from "./run_child.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
-import { waitUntilCaughtUp, CommandLease } from "./run_once.ts";
+import { CommandLease, waitUntilCaughtUp } from "./run_once.ts";
 
 /**
  * How long to wait for the final changes to be published after a signal. `docker stop` kills the process after ten
@@ -96,7 +96,12 @@ async function runUntilStopped(
  * Waits for a new copy of the database to catch up. Until then, rows that the source node had not yet read back from
  * the stream can briefly revert to older values, which the application must not see.
  */
-async function waitForInitialSync(node: Node, broker: () => Broker | undefined, { clock, log }: Runtime, stop: AbortSignal) {
+async function waitForInitialSync(
+  node: Node,
+  broker: () => Broker | undefined,
+  { clock, log }: Runtime,
+  stop: AbortSignal,
+) {
   const signal = AbortSignal.any([stop, AbortSignal.timeout(CATCH_UP_TIMEOUT_MS)]);
   try {
     await pollUntil(() => broker() !== undefined, POLL_INTERVAL_MS, clock, signal);

@@ -43,7 +43,10 @@ export class Application {
       const { MARMOT_JOIN: _, ...env } = process.env;
       this.child = spawn(program, args, { stdio: "inherit", env });
       this.child.once("error", onSpawnError);
-      this.child.once("exit", (code, signal) => resolve(code ?? SIGNAL_EXIT_CODE_BASE + (constants.signals[signal!] ?? 0)));
+      this.child.once(
+        "exit",
+        (code, signal) => resolve(code ?? SIGNAL_EXIT_CODE_BASE + (constants.signals[signal!] ?? 0)),
+      );
     } catch (error) {
       // Deno throws some spawn errors synchronously.
       onSpawnError(error as Error);

@@ -75,7 +75,8 @@ export class CommandLease {
     const heartbeat: Heartbeat = {
       clock,
       intervalMs: HEARTBEAT_INTERVAL_MS,
-      send: () => this.update((record) => record?.holder === this.holder ? { ...record, beat: record.beat + 1 } : undefined),
+      send: () =>
+        this.update((record) => record?.holder === this.holder ? { ...record, beat: record.beat + 1 } : undefined),
       onError: (error) => log.debug("cannot renew the command's lease", { error: String(error) }),
     };
     let state: LeaseRecord["state"] = "failed";
@@ -96,7 +97,11 @@ export class CommandLease {
 }
 
 /** Waits until the node has applied everything published before the call, including replicated schema changes. */
-export async function waitUntilCaughtUp(node: Node, { streams, registry }: Broker, context: WaitContext): Promise<void> {
+export async function waitUntilCaughtUp(
+  node: Node,
+  { streams, registry }: Broker,
+  context: WaitContext,
+): Promise<void> {
   const { clock, signal } = context;
   const streamStates = await Promise.all(streams.map((stream) => stream.state()));
   const { mode, agreed } = await readClusterSchema(registry);

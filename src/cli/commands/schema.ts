@@ -52,7 +52,10 @@ async function requireReplicated({ registry }: Broker): Promise<void> {
   );
 }
 
-async function withDatabase<T>({ dbPath }: CommandContext, action: (db: ReturnType<typeof openDatabase>) => T): Promise<T> {
+async function withDatabase<T>(
+  { dbPath }: CommandContext,
+  action: (db: ReturnType<typeof openDatabase>) => T,
+): Promise<T> {
   const db = openDatabase(findDatabase(dbPath, false).dbPath, { readOnly: true, busyTimeoutMs: 5_000 });
   try {
     return await action(db);
@@ -83,7 +86,9 @@ async function requireReplicationSupport(context: CommandContext, { registry, ..
     const lease = await textKey(`lease.${id}`).get(registry);
     if (lease === undefined) continue;
     throw new MarmotError(
-      `Cannot enable schema replication: node ${id.slice(0, SHORT_ID_LENGTH)} runs an older version of Marmot that does not ` +
+      `Cannot enable schema replication: node ${
+        id.slice(0, SHORT_ID_LENGTH)
+      } runs an older version of Marmot that does not ` +
         "support it. Upgrade that node first.",
       EXIT.refused,
     );
@@ -109,7 +114,9 @@ function describeLocalStates(nodes: readonly ListedNode[]): string[] {
 }
 
 function describeStates(state: ClusterSchema, nodes: readonly ListedNode[]): string[] {
-  return state.mode === "local" ? describeLocalStates(nodes) : nodes.map((node) => describeReplicatedState(state, node));
+  return state.mode === "local"
+    ? describeLocalStates(nodes)
+    : nodes.map((node) => describeReplicatedState(state, node));
 }
 
 function buildReport(state: ClusterSchema, nodes: readonly ListedNode[]) {

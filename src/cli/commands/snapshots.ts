@@ -8,7 +8,7 @@ import { type Manifest, readManifests } from "../../backup/snapshot/manifest.ts"
 import { listRecoveryRanges, SHORT_ID_LENGTH } from "../../backup/restore/recovery_points.ts";
 import { describeUnarchived, formatIncomplete } from "../../backup/restore/completeness.ts";
 import { EXIT, type ExitCode } from "../../core/errors.ts";
-import { previewRestore, checkDestination, restoreToFile } from "../../backup/restore/restore.ts";
+import { checkDestination, previewRestore, restoreToFile } from "../../backup/restore/restore.ts";
 import { replayArchive } from "../../backup/restore/replay.ts";
 import { cloneFromCluster, isEmptyFile } from "../../backup/transfer/clone_from_cluster.ts";
 import type { Store } from "../../core/store_interface.ts";
@@ -34,7 +34,10 @@ export async function snapshot(
 ): Promise<string> {
   const manifest = await createSnapshot({ dbPath, store, runtime: systemRuntime(log), signal });
   if (toJson !== undefined) return toJson(manifest);
-  return [`Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`, ...describeOmissions(manifest)].join("\n");
+  return [
+    `Stored snapshot ${manifest.id} in ${store.description}: ${formatSnapshotSizes(manifest)}.`,
+    ...describeOmissions(manifest),
+  ].join("\n");
 }
 
 /**
@@ -73,7 +76,8 @@ export async function snapshots(
   const { manifests, unreadable } = await readManifests(store, signal);
   if (toJson !== undefined) return toJson({ snapshots: manifests, unreadable });
   const clusters = new Set(manifests.map(({ cluster }) => cluster));
-  const clusterSuffix = ({ cluster }: Manifest) => clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";
+  const clusterSuffix = ({ cluster }: Manifest) =>
+    clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";
   const lines = manifests.map((manifest) =>
     `${manifest.id}  ${manifest.database}  ${formatSnapshotSizes(manifest)}${clusterSuffix(manifest)}`
   );
@@ -130,7 +134,8 @@ export async function formatRecoveryPoints({ store, signal }: StoreContext): Pro
   const clusters = new Set(spans.map(({ cluster }) => cluster));
   const lines = spans.map(({ from, to, cluster, snapshot }) => {
     const clusterSuffix = clusters.size > 1 ? `  cluster ${cluster?.slice(0, SHORT_ID_LENGTH)}` : "";
-    return (snapshot === undefined ? `any time from ${from} to ${to}` : `${from}  --snapshot ${snapshot}`) + clusterSuffix;
+    return (snapshot === undefined ? `any time from ${from} to ${to}` : `${from}  --snapshot ${snapshot}`) +
+      clusterSuffix;
   });
   return lines.length === 0 ? NO_SNAPSHOTS : lines.join("\n");
 }

@@ -11,7 +11,7 @@ import type { Store } from "../../core/store_interface.ts";
 import { hasInternalTables, readMetadata } from "../../sqlite/catalog/internal_tables.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
 import { retryDatabase } from "../../sqlite/driver/retry.ts";
-import { toCommandError, findDatabase, formatLeaseHolder, isRunning } from "../../state/data_directory.ts";
+import { findDatabase, formatLeaseHolder, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { bytesToHex } from "../../wire/bytes.ts";
 import { connectNodeBroker } from "./connect.ts";
 import type { CommandContext } from "./nodes.ts";

@@ -102,24 +102,36 @@ export function formatReport(report: VerifyReport, dbPath: string): string {
   const getNodeName = (id: string) => names.get(id) ?? id;
   const respondingCount = nodes.length - silent.length;
   const lines = differing.slice(0, MAX_LISTED_ROWS).map((row) => formatDifferingRow(row, getNodeName));
-  if (differences > MAX_LISTED_ROWS) lines.push(`… and ${differences - MAX_LISTED_ROWS} more; --json lists up to 1,000`);
+  if (differences > MAX_LISTED_ROWS) {
+    lines.push(`… and ${differences - MAX_LISTED_ROWS} more; --json lists up to 1,000`);
+  }
   for (const table of unfinished) lines.push(`${table}: too many rows differ; the rest of the table was not compared`);
-  for (const { table, node, reason } of skipped) lines.push(`${table} was not compared on ${getNodeName(node)}: ${reason}`);
+  for (const { table, node, reason } of skipped) {
+    lines.push(`${table} was not compared on ${getNodeName(node)}: ${reason}`);
+  }
   const { notCompared = [] } = report;
   const listed = new Set([...unfinished, ...skipped.map(({ table }) => table)].map(fold));
   for (const { table, reason } of notCompared) {
     if (!listed.has(fold(table))) lines.push(`${table} was not compared: ${reason}`);
   }
-  for (const node of silent) lines.push(`${getNodeName(node)} did not respond${suggestForget(node, getNodeName(node), dbPath)}`);
+  for (const node of silent) {
+    lines.push(`${getNodeName(node)} did not respond${suggestForget(node, getNodeName(node), dbPath)}`);
+  }
   if (published > 0) lines.push(`Published ${formatCount(published, "row")} from the source node to all nodes.`);
   for (const { table, node } of settled) {
     lines.push(
-      `${table}: only ${getNodeName(node)} has different rows. They were written without triggers or corrupted on its disk.`,
+      `${table}: only ${
+        getNodeName(node)
+      } has different rows. They were written without triggers or corrupted on its disk.`,
     );
   }
-  const compared = `${formatCount(rows, "row")} of ${formatCount(tables, "table")} on ${formatCount(respondingCount, "node")}`;
+  const compared = `${formatCount(rows, "row")} of ${formatCount(tables, "table")} on ${
+    formatCount(respondingCount, "node")
+  }`;
   const found = differences === 0 ? "no difference" : `${formatCount(differences, "row")} differ`;
-  lines.push(respondingCount < 2 ? "Nothing was compared: no other node responded." : `Compared ${compared}: ${found}.`);
+  lines.push(
+    respondingCount < 2 ? "Nothing was compared: no other node responded." : `Compared ${compared}: ${found}.`,
+  );
   if (respondingCount >= 2 && notCompared.length > 0) {
     lines.push(`Not compared: ${formatCount(notCompared.length, "table")}, listed above.`);
   }

@@ -1,7 +1,14 @@
 /** `marmot wait`: waits until one node's writes are published, or visible on another node or on all nodes. */
 import { parseDuration } from "../../config/value_parsers.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { waitForPosition, formatPosition, waitFailedError, parsePosition, waitUntilPublished, type WaitOptions } from "../../state/position.ts";
+import {
+  formatPosition,
+  parsePosition,
+  waitFailedError,
+  waitForPosition,
+  type WaitOptions,
+  waitUntilPublished,
+} from "../../state/position.ts";
 import { describeLaggingNodes } from "../../cluster/node_directory.ts";
 import { type CommandContext, withBroker } from "./nodes.ts";
 import type { WaitRequest } from "../args/requests.ts";

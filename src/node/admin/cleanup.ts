@@ -1,6 +1,6 @@
 /** Removes Marmot's tables and triggers from a database. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { toCommandError, findDatabase, isRunning } from "../../state/data_directory.ts";
+import { findDatabase, isRunning, toCommandError } from "../../state/data_directory.ts";
 import { countPending } from "../../sqlite/changelog/change_log.ts";
 import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import { dropInternalObjects } from "../../sqlite/catalog/internal_tables.ts";

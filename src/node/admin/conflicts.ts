@@ -1,7 +1,7 @@
 /** Implements `marmot conflicts`, which lists rows that lost a conflict and restores them as ordinary writes. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { toCommandError, findDatabase } from "../../state/data_directory.ts";
+import { findDatabase, toCommandError } from "../../state/data_directory.ts";
 import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
 import {
   type Conflict,
@@ -13,7 +13,7 @@ import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { restoreRow } from "../../sqlite/writer/restore_conflict_row.ts";
-import { toDisplayValue, type TableChanges } from "../../wire/change.ts";
+import { type TableChanges, toDisplayValue } from "../../wire/change.ts";
 
 /** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
@@ -145,7 +145,9 @@ export function formatConflicts(conflicts: readonly ConflictReport[]): string {
     const rowText = row === null
       ? "deleted"
       : JSON.stringify(row, (_, value) => typeof value === "bigint" ? `${value}` : value);
-    return `${node.slice(0, 8)}  ${rowText.length > MAX_ROW_TEXT_LENGTH ? `${rowText.slice(0, MAX_ROW_TEXT_LENGTH)}…` : rowText}`;
+    return `${node.slice(0, 8)}  ${
+      rowText.length > MAX_ROW_TEXT_LENGTH ? `${rowText.slice(0, MAX_ROW_TEXT_LENGTH)}…` : rowText
+    }`;
   };
   const lines = conflicts.flatMap((conflict) => [
     `${conflict.id}  ${conflict.time}  ${conflict.table}: ${KIND_DESCRIPTIONS[conflict.kind]}`,

@@ -1,9 +1,9 @@
 /** Implements `marmot ids`, which reports how each table gets its IDs and adds AUTOINCREMENT where they can collide. */
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { toCommandError, findDatabase } from "../../state/data_directory.ts";
+import { findDatabase, toCommandError } from "../../state/data_directory.ts";
 import { addAutoincrement, runIntegrityCheck } from "../../sqlite/catalog/autoincrement.ts";
 import { openDatabase } from "../../sqlite/driver/connection.ts";
-import { IdSequences, isAutoincrement, readNextIds, readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
+import { IdSequences, isAutoincrement, readCapturedTables, readNextIds } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { readSchema, type Table } from "../../sqlite/catalog/introspect.ts";
@@ -34,7 +34,9 @@ export function readIdReport(dbPath: string): TableIdReport[] {
   return withDatabase(dbPath, { readOnly: true }, (db) => {
     const next = readNextIds(db);
     const { tables, skipped } = readSchema(db, false);
-    const captured = hasInternalTables(db) ? new Set(readCapturedTables(db).tables.map(({ name }) => fold(name))) : undefined;
+    const captured = hasInternalTables(db)
+      ? new Set(readCapturedTables(db).tables.map(({ name }) => fold(name)))
+      : undefined;
     const classify = (table: Table) => {
       if (captured?.has(fold(table.name)) === false) return "local";
       if (!table.assignedKey) return "given";

@@ -11,8 +11,8 @@ import type { ControlEvent } from "./control_events.ts";
 import { decodeItems } from "./frame_items.ts";
 import { RepairMessageHandler } from "./repair_messages.ts";
 import type { LocalEntries } from "./acknowledgements.ts";
-import { IDLE_LIMITS, type ApplyLimits } from "./throttle.ts";
-import { MessagePreparer, type PreparedMessage, type PreparedFrame, completesBatch } from "./prepare.ts";
+import { type ApplyLimits, IDLE_LIMITS } from "./throttle.ts";
+import { completesBatch, MessagePreparer, type PreparedFrame, type PreparedMessage } from "./prepare.ts";
 import type { ShardQueues } from "./shard_queues.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import type { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
@@ -88,7 +88,13 @@ export class Applier {
 
   constructor(private readonly options: ApplierOptions, private mapping: TableMapping) {
     this.cursors = new CursorStore(options.db);
-    this.parkedTables = new ParkedTables(options.db, mapping, options.nodeId, () => this.newestMessageTime, options.onNotApplied);
+    this.parkedTables = new ParkedTables(
+      options.db,
+      mapping,
+      options.nodeId,
+      () => this.newestMessageTime,
+      options.onNotApplied,
+    );
     this.conflictRecorder = new ConflictRecorder(options.db, options.nodeId, options.clock);
     this.repairs = new RepairMessageHandler(options.db, options.nodeId, this.conflictRecorder);
     this.preparer = new MessagePreparer(options, mapping, this.cursors, this.parkedTables, this.repairs);
@@ -177,7 +183,8 @@ export class Applier {
       const progress = tx.shards.get(message.shard) ?? new ShardProgress();
       const isOutOfTime = this.options.clock.now() - lockedAt >= limits.maxDurationMs;
       // A table was parked or a repair request opened after this message was prepared, so it must be prepared again.
-      const needsPreparation = !message.needsDecoding && this.preparer.mustDecodeAll(message.shard) && completesBatch(message.delivery);
+      const needsPreparation = !message.needsDecoding && this.preparer.mustDecodeAll(message.shard) &&
+        completesBatch(message.delivery);
       if (tx.shards.size > 0 && (isOutOfTime || needsPreparation)) return;
       if (!this.applyMessage(message, tx, progress, lockedAt)) return;
       tx.advance(message.shard, progress, message.delivery);
@@ -279,12 +286,19 @@ export class Applier {
   ): void {
     this.mapping.installed.ids?.observeIds(changes);
     const target = this.mapping.resolve(changes);
-    if (this.parkedTables.parkIfNeeded(changes, target, origin, () => localEntries?.hasPendingChange(changes) === true)) return;
+    if (
+      this.parkedTables.parkIfNeeded(changes, target, origin, () => localEntries?.hasPendingChange(changes) === true)
+    ) return;
     if (target.kind === "skip") this.parkedTables.reportSkipped(changes.table, target.reason);
     else if (target.kind === "write") {
       // A node's changes never conflict with its own later changes.
       const source = origin === this.options.nodeId ? undefined : { origin, time };
-      tx.applyChanges(localEntries?.getChangesToApply(changes) ?? changes.changes, target.local, target.mapping, source);
+      tx.applyChanges(
+        localEntries?.getChangesToApply(changes) ?? changes.changes,
+        target.local,
+        target.mapping,
+        source,
+      );
     }
   }
 

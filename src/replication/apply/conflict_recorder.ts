@@ -4,7 +4,12 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
-import { CONFLICT_SHAPE, type ConflictKind, ConflictStore, containsDisplacement } from "../../sqlite/metadata/conflicts.ts";
+import {
+  CONFLICT_SHAPE,
+  type ConflictKind,
+  ConflictStore,
+  containsDisplacement,
+} from "../../sqlite/metadata/conflicts.ts";
 import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import {
   type Change,
@@ -17,7 +22,7 @@ import {
 } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
 import { hashKey } from "../../wire/row_key.ts";
-import type { LocalTable, ColumnMapping } from "./table_mapping.ts";
+import type { ColumnMapping, LocalTable } from "./table_mapping.ts";
 import type { ChangeSource, Winner } from "./parked_conflicts.ts";
 
 /** The minimum interval between checks for a restore check row, which a command writes to the conflict log. */
@@ -173,10 +178,14 @@ export class ConflictRecorder {
     const id = this.makeConflictId(key, localOp === undefined ? undefined : seq, local);
     const hasRoom = !isRowOmitted && (budget.recorded.size < budget.entries || budget.recorded.has(id));
     // Refine the kind only for recorded conflicts, because the lookup can cost as much as applying a hundred rows.
-    if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) kind = "insert/insert";
+    if (hasRoom && remoteOp === OP_INSERT && localOp === OP_UPDATE && local.log.hasRecentInsert(seq!)) {
+      kind = "insert/insert";
+    }
     this.counts.set(kind, (this.counts.get(kind) ?? 0) + 1);
     if (!hasRoom) return this.countDropped(source);
-    const mergedRow = change.op === OP_DELETE ? undefined : local.writer.mergeRow(undefined, mapping.carried, change.values);
+    const mergedRow = change.op === OP_DELETE
+      ? undefined
+      : local.writer.mergeRow(undefined, mapping.carried, change.values);
     const loser = mergedRow?.map((value) => value ?? null);
     const maxBytes = budget.bytes + (budget.recorded.get(id) ?? 0);
     const bytes = this.writeRecord(kind, { id, source, winner, loser }, local, maxBytes);
@@ -224,7 +233,11 @@ export class ConflictRecorder {
     }, maxBytes);
   }
 
-  private findConflictingRow(change: Change, { writer }: LocalTable, { carried }: ColumnMapping): SqlValue[] | undefined {
+  private findConflictingRow(
+    change: Change,
+    { writer }: LocalTable,
+    { carried }: ColumnMapping,
+  ): SqlValue[] | undefined {
     return writer.findConflictingRow(writer.mergeRow(undefined, carried, change.values));
   }
 
@@ -249,5 +262,6 @@ function classifyConflict(remoteOp: Op, localOp: Op | undefined): ConflictKind |
 
 /** Returns true if the row already has every value that the change would write. */
 function matchesRow({ op, values }: Change, row: readonly SqlValue[], { carried }: ColumnMapping): boolean {
-  return op !== OP_DELETE && carried.columns.every((column, i) => isIdenticalValue(row[column]!, values[carried.valueIndexes[i]!]!));
+  return op !== OP_DELETE &&
+    carried.columns.every((column, i) => isIdenticalValue(row[column]!, values[carried.valueIndexes[i]!]!));
 }

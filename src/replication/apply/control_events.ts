@@ -1,6 +1,6 @@
 /** Events that an apply transaction produces for the repair and verification protocols. */
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
-import type { RepairResponse, RepairRequestHeader } from "../../wire/gap_repair_codec.ts";
+import type { RepairRequestHeader, RepairResponse } from "../../wire/gap_repair_codec.ts";
 import type { VerifyMessage } from "../../wire/verify_codec.ts";
 
 /**

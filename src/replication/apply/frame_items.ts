@@ -5,17 +5,22 @@
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
 import type { MessageKind, TableChanges } from "../../wire/change.ts";
 import {
-  type RepairResponse,
-  isRepairResponse,
-  isRepairRequest,
-  isRepairRange,
-  type RepairRequestHeader,
-  type RepairRangeHeader,
-  readDigests,
   decodePayload,
+  isRepairRange,
+  isRepairRequest,
+  isRepairResponse,
+  readDigests,
+  type RepairRangeHeader,
+  type RepairRequestHeader,
+  type RepairResponse,
 } from "../../wire/gap_repair_codec.ts";
 import { decodeFrame } from "../../wire/message_codec.ts";
-import { decodeVerifyMessage, type VerifyMessage, VERIFY_SHAPE, type RestoreBarrierMessage } from "../../wire/verify_codec.ts";
+import {
+  decodeVerifyMessage,
+  type RestoreBarrierMessage,
+  VERIFY_SHAPE,
+  type VerifyMessage,
+} from "../../wire/verify_codec.ts";
 
 export type FrameItem =
   /** Changes to an application table. */
@@ -23,7 +28,11 @@ export type FrameItem =
   /** Conflicts that a node has recorded. */
   | { readonly kind: "conflicts"; readonly changes: TableChanges }
   /** Verification messages and restore barriers. */
-  | { readonly kind: "notes"; readonly changes: TableChanges; readonly notes: readonly (VerifyMessage | RestoreBarrierMessage)[] }
+  | {
+    readonly kind: "notes";
+    readonly changes: TableChanges;
+    readonly notes: readonly (VerifyMessage | RestoreBarrierMessage)[];
+  }
   | RepairRequestItem
   /** The frame can be large, so only the requesting node decodes it. */
   | { readonly kind: "repair response"; readonly response: RepairResponse; readonly frame: Uint8Array }

@@ -3,11 +3,11 @@
  * change to the same row or UNIQUE value conflicts with it. The later change wins, as it does everywhere.
  */
 import { MAX_CONFLICT_LIMIT } from "../../core/defaults.ts";
-import type { ParkedChangeStore, ParkedBatch } from "../../sqlite/metadata/parked_changes.ts";
+import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { type Change, copyValue, type Op, OP_DELETE, OP_INSERT, OP_UPDATE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import { computePosition, CHANGES_PER_STEP } from "./parked_lookahead.ts";
-import { extractKey, type LocalTable, type ColumnMapping, type TableMapping } from "./table_mapping.ts";
+import { CHANGES_PER_STEP, computePosition } from "./parked_lookahead.ts";
+import { type ColumnMapping, extractKey, type LocalTable, type TableMapping } from "./table_mapping.ts";
 
 /** The origin and time of a remote change. */
 export interface ChangeSource {
@@ -64,7 +64,11 @@ export class ParkedConflicts {
   private hasLocalChange = false;
   private lastSearchedId = 0n;
 
-  constructor(private readonly store: ParkedChangeStore, private readonly name: string, private readonly mapping: TableMapping) {}
+  constructor(
+    private readonly store: ParkedChangeStore,
+    private readonly name: string,
+    private readonly mapping: TableMapping,
+  ) {}
 
   /**
    * Indexes some of the newly parked batches. Must be called outside a transaction.
@@ -85,7 +89,9 @@ export class ParkedConflicts {
   private searchForLocalChange(): void {
     const newest = this.store.getNewestId(this.name);
     if (newest <= this.lastSearchedId) return;
-    for (const { wasPending } of this.store.iterateAfter(this.lastSearchedId, this.name, this.mapping.installed.nodeId)) {
+    for (
+      const { wasPending } of this.store.iterateAfter(this.lastSearchedId, this.name, this.mapping.installed.nodeId)
+    ) {
       this.hasLocalChange = wasPending;
       if (wasPending) break;
     }
@@ -131,7 +137,13 @@ export class ParkedConflicts {
     return count;
   }
 
-  private indexRemoteChange(change: Change, row: string, position: number, local: LocalTable, mapping: ColumnMapping): void {
+  private indexRemoteChange(
+    change: Change,
+    row: string,
+    position: number,
+    local: LocalTable,
+    mapping: ColumnMapping,
+  ): void {
     const previous = this.remoteChanges.get(row);
     const winner = previous && this.winners.get(previous.position);
     // This change brings a displaced row back, so its displacement is no longer a conflict.
@@ -144,7 +156,11 @@ export class ParkedConflicts {
       const rows = this.holders.get(name) ?? new Set();
       this.holders.set(name, rows.add(row));
     }
-    this.remoteChanges.set(row, { position, op: winner === undefined ? combineOps(previous?.op, change.op) : change.op, uniques });
+    this.remoteChanges.set(row, {
+      position,
+      op: winner === undefined ? combineOps(previous?.op, change.op) : change.op,
+      uniques,
+    });
   }
 
   private indexLocalChange(change: Change, row: string, local: LocalTable, mapping: ColumnMapping): void {

@@ -4,7 +4,7 @@
  * this node's own parked changes are already in the table and must not be overwritten.
  */
 import { isUniqueViolation } from "../../sqlite/writer/row_writer.ts";
-import type { ParkedChangeStore, ParkedBatch } from "../../sqlite/metadata/parked_changes.ts";
+import type { ParkedBatch, ParkedChangeStore } from "../../sqlite/metadata/parked_changes.ts";
 import { copyValue, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { DeferredRow, NewerChanges } from "./row_applier.ts";
@@ -14,7 +14,8 @@ import { extractKey, type LocalTable, type TableMapping } from "./table_mapping.
 export const CHANGES_PER_STEP = 1_000;
 
 /** Returns a change's position among all parked changes: its batch ID plus a fraction for its index in the batch. */
-export const computePosition = ({ id }: ParkedBatch, index: number, count: number): number => Number(id) + index / count;
+export const computePosition = ({ id }: ParkedBatch, index: number, count: number): number =>
+  Number(id) + index / count;
 
 /** A row that parked changes affect, as of the last of them. */
 export interface ParkedRow {
@@ -90,12 +91,14 @@ export class ParkedLookahead {
       if (last === undefined || last.position < position) return undefined;
       // After a database rollback, the row of a local change may be missing. If that change leaves columns unset, it
       // must not supersede the earlier changes, whose values for those columns would have no row to go into.
-      const isRowMissing = this.origin !== undefined && last.unsetColumns.length > 0 && local.writer.read(key) === undefined;
+      const isRowMissing = this.origin !== undefined && last.unsetColumns.length > 0 &&
+        local.writer.read(key) === undefined;
       return isRowMissing ? undefined : last;
     };
     return {
       openColumns: (key) => findLast(key)?.unsetColumns,
-      hasUniqueValueOf: (row) => local.pending.encodeUniqueValues(row).some((name) => (this.uniques.get(name) ?? 0) >= position),
+      hasUniqueValueOf: (row) =>
+        local.pending.encodeUniqueValues(row).some((name) => (this.uniques.get(name) ?? 0) >= position),
       applyEarly: (key) => {
         const last = findLast(key);
         return last && this.applyEarly(key, last, local);
@@ -134,7 +137,11 @@ export class ParkedLookahead {
   }
 
   /** See `NewerChanges.applyEarly`. */
-  private applyEarly(key: readonly SqlValue[], { position }: LastChange, { writer }: LocalTable): DeferredRow | undefined {
+  private applyEarly(
+    key: readonly SqlValue[],
+    { position }: LastChange,
+    { writer }: LocalTable,
+  ): DeferredRow | undefined {
     const id = BigInt(Math.floor(position));
     const batch = this.cachedBatch?.id === id ? this.cachedBatch : this.store.read(id, this.name)!;
     this.cachedBatch = batch;

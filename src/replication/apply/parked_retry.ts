@@ -3,7 +3,7 @@
  * after the row that blocked the table was corrected.
  */
 import type { Applier } from "./applier.ts";
-import { computeNextStart, chooseLimits } from "./throttle.ts";
+import { chooseLimits, computeNextStart } from "./throttle.ts";
 import { MISSING_TABLE_REASON } from "./table_mapping.ts";
 import type { Problems } from "../../core/problems.ts";
 import type { Clock } from "../../core/runtime_interface.ts";

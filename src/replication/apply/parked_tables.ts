@@ -5,12 +5,12 @@
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
 import { CONFLICT_SHAPE } from "../../sqlite/metadata/conflicts.ts";
-import { ParkedChangeStore, type ParkedBatch, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
+import { type ParkedBatch, ParkedChangeStore, type ParkedTable } from "../../sqlite/metadata/parked_changes.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { TableChanges } from "../../wire/change.ts";
-import { ParkedLookahead, computePosition, type ParkedRow } from "./parked_lookahead.ts";
+import { computePosition, ParkedLookahead, type ParkedRow } from "./parked_lookahead.ts";
 import { combineNewer, RowRejectedError } from "./row_applier.ts";
-import type { TableMapping, ApplyTarget } from "./table_mapping.ts";
+import type { ApplyTarget, TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 import { ParkedConflicts } from "./parked_conflicts.ts";
 
@@ -228,7 +228,8 @@ export class ParkedTables {
   private getLocalLookahead(name: string, { tables, originSchemaKnown }: ParkedBatch): ParkedLookahead | undefined {
     const target = this.mapping.resolve(tables[0]!, originSchemaKnown);
     if (target.kind !== "write" || target.local.table.uniques.length > 0) return undefined;
-    const localLookahead = this.localLookahead.get(name) ?? new ParkedLookahead(this.store, name, this.mapping, this.nodeId);
+    const localLookahead = this.localLookahead.get(name) ??
+      new ParkedLookahead(this.store, name, this.mapping, this.nodeId);
     this.localLookahead.set(name, localLookahead);
     return localLookahead;
   }
@@ -267,7 +268,11 @@ export class ParkedTables {
     }
   }
 
-  private applyBatch(batch: ParkedBatch, tx: ApplyTransaction, { localLookahead, conflicts, lookahead }: ParkedIndexes): void {
+  private applyBatch(
+    batch: ParkedBatch,
+    tx: ApplyTransaction,
+    { localLookahead, conflicts, lookahead }: ParkedIndexes,
+  ): void {
     const { origin } = batch;
     const source = origin === this.nodeId ? undefined : { origin, time: this.getStreamTime() };
     for (const { changes, ...shape } of batch.tables) {

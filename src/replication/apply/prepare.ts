@@ -103,7 +103,11 @@ export class MessagePreparer {
 
   /** Adjusts the message limit after a transaction has applied `messages` of the `prepared` messages. */
   adjustLimit(messages: number, prepared: number): void {
-    const limit = Math.max(MIN_TRANSACTION_MESSAGES, MESSAGE_LIMIT_FACTOR * messages, messages < prepared ? 0 : this.messageLimit);
+    const limit = Math.max(
+      MIN_TRANSACTION_MESSAGES,
+      MESSAGE_LIMIT_FACTOR * messages,
+      messages < prepared ? 0 : this.messageLimit,
+    );
     this.messageLimit = Math.min(MAX_TRANSACTION_MESSAGES, limit);
   }
 

@@ -6,12 +6,16 @@
 import type { Database } from "../../core/database_interface.ts";
 import { deleteGap, readGaps } from "../../sqlite/metadata/capture_gaps.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { type OpenRepairRequest, RepairRequestStore, type LatestRowChange } from "../../sqlite/metadata/repair_requests.ts";
+import {
+  type LatestRowChange,
+  type OpenRepairRequest,
+  RepairRequestStore,
+} from "../../sqlite/metadata/repair_requests.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
 import type { Delivery } from "../../wire/acceptance.ts";
 import { type Change, OP_DELETE, type TableChanges } from "../../wire/change.ts";
 import { NO_GAP, NO_GAP_REQUEST_PREFIX } from "../../wire/gap_repair_codec.ts";
-import type { VerifyMessage, RestoreBarrierMessage } from "../../wire/verify_codec.ts";
+import type { RestoreBarrierMessage, VerifyMessage } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { RepairRangeItem, RepairRequestItem } from "./frame_items.ts";
@@ -64,10 +68,14 @@ export class RepairMessageHandler {
     for (const request of open) {
       if (sequence - request.sequence > MAX_REQUEST_AGE_MESSAGES) this.requests.close(request);
     }
-    const tableRequests = this.requests.listForTable(shard, resolveTableName(changes, mapping)).filter(({ id }) => id !== rangeRequest?.id);
+    const tableRequests = this.requests.listForTable(shard, resolveTableName(changes, mapping)).filter(({ id }) =>
+      id !== rangeRequest?.id
+    );
     if (tableRequests.length === 0) return;
     const rowChanges = describeRows(this.useLocalTableName(changes, shard, mapping), origin, mapping);
-    for (const request of tableRequests) for (const rowChange of rowChanges) this.requests.recordChange(request, rowChange);
+    for (const request of tableRequests) {
+      for (const rowChange of rowChanges) this.requests.recordChange(request, rowChange);
+    }
   }
 
   /**
@@ -136,7 +144,14 @@ export class RepairMessageHandler {
         const target = mapping.resolve(changes);
         if (!isLocal || header.gap !== NO_GAP || target.kind !== "write") return;
         const key = changes.key.map((column) => change.values[column]!);
-        this.conflictRecorder.recordSuperseded(change, key, undefined, { origin: message.origin, time }, target.local, target.mapping);
+        this.conflictRecorder.recordSuperseded(
+          change,
+          key,
+          undefined,
+          { origin: message.origin, time },
+          target.local,
+          target.mapping,
+        );
       });
     });
     if (header.isLast) {

@@ -5,8 +5,13 @@
  */
 import { type Change, OP_DELETE, OP_INSERT, type SqlValue } from "../../wire/change.ts";
 import { describeWriteError, sqliteProblem } from "../../sqlite/driver/connection.ts";
-import { type CarriedColumns, type DisplacementRules, isUniqueViolation, type OpenColumns } from "../../sqlite/writer/row_writer.ts";
-import { extractKey, type LocalTable, type ColumnMapping } from "./table_mapping.ts";
+import {
+  type CarriedColumns,
+  type DisplacementRules,
+  isUniqueViolation,
+  type OpenColumns,
+} from "../../sqlite/writer/row_writer.ts";
+import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
 
 /** Thrown when a table rejects a change. The transaction is rolled back and retried with the table parked. */
 export class RowRejectedError extends Error {
@@ -39,7 +44,10 @@ export interface DeferredRow {
 }
 
 /** Combines two sets of newer changes, consulting `first` before `second`. A combination has no `applyEarly`. */
-export function combineNewer(first: NewerChanges | undefined, second: NewerChanges | undefined): NewerChanges | undefined {
+export function combineNewer(
+  first: NewerChanges | undefined,
+  second: NewerChanges | undefined,
+): NewerChanges | undefined {
   if (first === undefined || second === undefined) return first ?? second;
   return {
     openColumns: (key) => first.openColumns(key) ?? second.openColumns(key),
@@ -207,7 +215,10 @@ class RowApplier {
     for (const { row, byConstraint } of deferred) {
       const columns = row.map((_, column) => column).filter((column) => row[column] !== undefined);
       const values = row.map((value) => value ?? null);
-      writer.upsert({ columns, valueIndexes: columns }, values, writer.extractKey(row), { ...this.displacing, byConstraint });
+      writer.upsert({ columns, valueIndexes: columns }, values, writer.extractKey(row), {
+        ...this.displacing,
+        byConstraint,
+      });
     }
   }
 

@@ -5,7 +5,7 @@ import { errorMessage } from "../../core/errors.ts";
 import { type Change, NO_AFFINITY, OP_DELETE, type SqlValue, type TableShape } from "../../wire/change.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { ProblemCode } from "../../core/problems.ts";
-import { type TablePatterns, getExclusionReason } from "../../core/table_filter.ts";
+import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
 import { hasReachedAffinity, typeForAffinity } from "../../sqlite/catalog/affinity.ts";
 import { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
@@ -123,7 +123,9 @@ export class TableMapping {
     if (logs === undefined) {
       const { names } = this.installed;
       const current = this.logs.get(fold(names.resolveTable(table)?.name ?? table));
-      const renamed = [...this.logs].filter(([name, log]) => log !== current && fold(names.getHomeName(name)) === fold(table));
+      const renamed = [...this.logs].filter(([name, log]) =>
+        log !== current && fold(names.getHomeName(name)) === fold(table)
+      );
       this.logsByName.set(table, logs = [current, ...renamed.map(([, log]) => log)].filter((log) => log !== undefined));
     }
     return logs;
@@ -194,7 +196,9 @@ export class TableMapping {
       const column = byName.get(localName)!;
       const localAffinity = table.affinities[column]!;
       if (!follows && localAffinity !== NO_AFFINITY) {
-        return `column ${name} is ${typeForAffinity(originHistory.at(-1)!)} on the origin node but ${typeForAffinity(localAffinity)} on this node`;
+        return `column ${name} is ${typeForAffinity(originHistory.at(-1)!)} on the origin node but ${
+          typeForAffinity(localAffinity)
+        } on this node`;
       }
       columns.push(column);
       valueIndexes.push(index);
@@ -205,7 +209,12 @@ export class TableMapping {
     if (upsertKey.includes(-1) || deleteKey.includes(-1)) {
       return "the primary key has different columns on the origin node";
     }
-    return { carried: { columns, valueIndexes }, upsertKey, deleteKey, displaces: this.findSharedConstraints(shape, table) };
+    return {
+      carried: { columns, valueIndexes },
+      upsertKey,
+      deleteKey,
+      displaces: this.findSharedConstraints(shape, table),
+    };
   }
 
   private findSharedConstraints({ fingerprint }: TableShape, table: Table): boolean[] {
@@ -220,7 +229,9 @@ export class TableMapping {
    */
   private getLocalTable(table: Table): LocalTable | string {
     let getLocalTable = this.localTables.get(fold(table.name));
-    if (getLocalTable === undefined) this.localTables.set(fold(table.name), getLocalTable = this.createLocalTable(table));
+    if (getLocalTable === undefined) {
+      this.localTables.set(fold(table.name), getLocalTable = this.createLocalTable(table));
+    }
     return getLocalTable;
   }
 

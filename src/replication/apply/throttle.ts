@@ -17,7 +17,13 @@ export interface ApplyLimits {
 }
 
 /** The limits while the application is not writing. */
-export const IDLE_LIMITS: ApplyLimits = { maxDurationMs: 10, maxChanges: 5_000, lockAttempts: 1, minIntervalMs: 0, pauseFactor: 0 };
+export const IDLE_LIMITS: ApplyLimits = {
+  maxDurationMs: 10,
+  maxChanges: 5_000,
+  lockAttempts: 1,
+  minIntervalMs: 0,
+  pauseFactor: 0,
+};
 
 /**
  * The limits while the application is writing. They leave the lock free about 90% of the time, because a blocked
@@ -25,7 +31,13 @@ export const IDLE_LIMITS: ApplyLimits = { maxDurationMs: 10, maxChanges: 5_000, 
  * fails. This allows about 30,000 rows per second; any excess waits in the stream. A continuous writer releases the
  * lock for only microseconds at a time, and 100 attempts take about 2 ms.
  */
-const SHARED_LIMITS: ApplyLimits = { maxDurationMs: 1, maxChanges: 250, lockAttempts: 100, minIntervalMs: 5, pauseFactor: 8 };
+const SHARED_LIMITS: ApplyLimits = {
+  maxDurationMs: 1,
+  maxChanges: 250,
+  lockAttempts: 100,
+  minIntervalMs: 5,
+  pauseFactor: 8,
+};
 
 /**
  * The limits after the application has left no commit window for too long. It may be failed or blocked regardless, so
@@ -56,7 +68,10 @@ const BUSY_HANDLER_PAUSE_MS = 150;
 /** Returns the earliest start of the next transaction, after one that ran from `start` to `end`. */
 export function computeNextStart(limits: ApplyLimits, start: number, end: number, isSplit = false): number {
   const minPauseMs = isSplit || end - start >= LONG_TRANSACTION_MS ? BUSY_HANDLER_PAUSE_MS : 0;
-  return Math.max(start + limits.minIntervalMs, end + Math.max(minPauseMs, Math.min(MAX_PAUSE_MS, limits.pauseFactor * (end - start))));
+  return Math.max(
+    start + limits.minIntervalMs,
+    end + Math.max(minPauseMs, Math.min(MAX_PAUSE_MS, limits.pauseFactor * (end - start))),
+  );
 }
 
 /**
@@ -91,7 +106,9 @@ export class LagEstimator {
       this.samples.set(shard, samples);
       while (samples.length > 0 && (first === undefined || samples[0]!.sequence < first.sequence)) samples.shift();
       const lastSampledAt = samples.at(-1)?.since ?? -Infinity;
-      if (last !== undefined && now - lastSampledAt >= SAMPLE_INTERVAL_MS) samples.push({ sequence: last.sequence, since: now });
+      if (last !== undefined && now - lastSampledAt >= SAMPLE_INTERVAL_MS) {
+        samples.push({ sequence: last.sequence, since: now });
+      }
       since = Math.min(since, samples[0]?.since ?? now);
     }
     return now - since;

@@ -5,9 +5,9 @@ import type { ChangeLog } from "../../sqlite/changelog/change_log.ts";
 import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_events.ts";
-import { applyChanges, type SupersededListener, type NewerChanges } from "./row_applier.ts";
-import { extractKey, type LocalTable, type ColumnMapping } from "./table_mapping.ts";
-import type { ChangeSource, BatchConflicts } from "./parked_conflicts.ts";
+import { applyChanges, type NewerChanges, type SupersededListener } from "./row_applier.ts";
+import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
+import type { BatchConflicts, ChangeSource } from "./parked_conflicts.ts";
 import { RowCounters } from "./row_counters.ts";
 
 /**
@@ -120,13 +120,17 @@ export class ApplyTransaction {
       const [key, winner] = [extractKey(change, mapping), superseded.get(change)];
       const seq = this.findNewestPending(key, local);
       if (seq === undefined && winner !== undefined) {
-        this.deferredConflicts.push(() => this.conflictRecorder.recordConflict(change, key, winner, source, local, mapping));
+        this.deferredConflicts.push(() =>
+          this.conflictRecorder.recordConflict(change, key, winner, source, local, mapping)
+        );
         continue;
       }
       // A later parked change to the same row is recorded instead of this one.
       if (winner === undefined && laterParked?.openColumns(key) !== undefined) continue;
       if (seq !== undefined || this.isDisplaced(change, local, mapping)) {
-        this.deferredConflicts.push(() => this.conflictRecorder.recordSuperseded(change, key, seq, source, local, mapping));
+        this.deferredConflicts.push(() =>
+          this.conflictRecorder.recordSuperseded(change, key, seq, source, local, mapping)
+        );
       }
     }
   }

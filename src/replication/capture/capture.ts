@@ -12,7 +12,7 @@ import type { Clock } from "../../core/runtime_interface.ts";
 import { hashKey, shardForHash } from "../../wire/row_key.ts";
 import type { TablePlacement } from "../../core/broker_interface.ts";
 import { EntryCache } from "./entry_cache.ts";
-import { type ChangeLog, prepareHeadQueries, listLoggedTables } from "../../sqlite/changelog/change_log.ts";
+import { type ChangeLog, listLoggedTables, prepareHeadQueries } from "../../sqlite/changelog/change_log.ts";
 import { transaction } from "../../sqlite/driver/connection.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -107,7 +107,9 @@ export class Capture {
   applyLogMoves({ moved, renames }: Pick<InstalledState, "moved" | "renames">): void {
     if (moved.size === 0) return;
     for (const name of moved) if (!renames.has(name)) this.forgetTable(name);
-    for (const byTable of [this.scannedTo, this.lastRead, ...this.marks.map(({ ends }) => ends)]) renameKeys(byTable, renames);
+    for (const byTable of [this.scannedTo, this.lastRead, ...this.marks.map(({ ends }) => ends)]) {
+      renameKeys(byTable, renames);
+    }
     for (const shard of this.readers.keys()) this.restart(shard);
   }
 
@@ -191,7 +193,9 @@ export class Capture {
         if (head === null || Number(head) <= scannedSeq) continue;
         mark.ends.set(name, Number(head));
         // On the first scan, everything before the oldest pending entry has already been published.
-        const published = this.isFirstScan ? (this.sources.get(name)!.log.lowest() ?? Number(head) + 1) - 1 : scannedSeq;
+        const published = this.isFirstScan
+          ? (this.sources.get(name)!.log.lowest() ?? Number(head) + 1) - 1
+          : scannedSeq;
         mark.changes += Number(head) - published;
       }
     }
@@ -217,7 +221,12 @@ export class Capture {
       if (reader.batch === undefined) {
         const ends = this.planNextBatch(reader, isCongested ? this.maxBatchChanges / 2 : 1);
         if (ends === undefined) return undefined;
-        reader.batch = { ends, base: cursor, sent: false, ...this.restores.splitBatchAtBarrier(shard, ends, reader.position) };
+        reader.batch = {
+          ends,
+          base: cursor,
+          sent: false,
+          ...this.restores.splitBatchAtBarrier(shard, ends, reader.position),
+        };
       }
       const part = this.readPart(reader, reader.batch, shard);
       if (part.last) reader.batch = undefined;
@@ -339,7 +348,11 @@ export class Capture {
   }
 
   /** Encodes entries until the frame is full or the batch ends. The reader's positions advance only on success. */
-  private readPart(reader: ShardReader, batch: NonNullable<ShardReader["batch"]>, shard: number): BatchPart & { sent: boolean } {
+  private readPart(
+    reader: ShardReader,
+    batch: NonNullable<ShardReader["batch"]>,
+    shard: number,
+  ): BatchPart & { sent: boolean } {
     const newPositions = new Map<string, number>();
     let changes = 0;
     let full = false;
@@ -376,14 +389,25 @@ export class Capture {
     return { frame, base: batch.base, last, changes, sent: batch.sent };
   }
 
-  private readShardChanges(shard: number, table: string, source: LogSource, after: number, to: number): Iterable<Change> {
+  private readShardChanges(
+    shard: number,
+    table: string,
+    source: LogSource,
+    after: number,
+    to: number,
+  ): Iterable<Change> {
     const read = () => this.readEntries(source, after, to);
     if (this.shards === 1) return read();
     const shardOfChange = (change: Change) => this.getChangeShard(source, change);
-    return this.entryCache.getChanges(shard, table, after, to, read, shardOfChange) ?? this.filterByShard(shard, read(), shardOfChange);
+    return this.entryCache.getChanges(shard, table, after, to, read, shardOfChange) ??
+      this.filterByShard(shard, read(), shardOfChange);
   }
 
-  private *filterByShard(shard: number, changes: Iterable<Change>, getChangeShard: (change: Change) => number): Generator<Change> {
+  private *filterByShard(
+    shard: number,
+    changes: Iterable<Change>,
+    getChangeShard: (change: Change) => number,
+  ): Generator<Change> {
     for (const change of changes) if (getChangeShard(change) === shard) yield change;
   }
 

@@ -2,7 +2,7 @@
  * Caches ranges of change log entries, partitioned by shard. All shards read the same ranges, so without the cache each
  * row would be read and hashed once per shard.
  */
-import { estimateBytes, type Change } from "../../wire/change.ts";
+import { type Change, estimateBytes } from "../../wire/change.ts";
 
 /** A range that is longer than this, or would exceed the total cache size, is read separately by each shard. */
 const MAX_RANGE_ENTRIES = 20_000;
@@ -65,7 +65,10 @@ export class EntryCache {
     this.ranges.set(table, ranges);
   }
 
-  private partitionByShard(changes: Iterable<Change>, getShard: (change: Change) => number): Pick<CachedRange, "changes" | "bytes"> {
+  private partitionByShard(
+    changes: Iterable<Change>,
+    getShard: (change: Change) => number,
+  ): Pick<CachedRange, "changes" | "bytes"> {
     const byShard = new Map<number, Change[]>();
     let bytes = 0;
     for (const change of changes) {

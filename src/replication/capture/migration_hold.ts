@@ -34,7 +34,11 @@ export class MigrationHold {
   private lastCopyPhaseAt = -Infinity;
   private nextBatchAt = -Infinity;
 
-  constructor(private readonly db: Database, private readonly installed: InstalledState, private readonly since: number) {}
+  constructor(
+    private readonly db: Database,
+    private readonly installed: InstalledState,
+    private readonly since: number,
+  ) {}
 
   /** True if the application is writing while a table lacks triggers. Installing cannot wait for a commit window. */
   get isUrgent(): boolean {

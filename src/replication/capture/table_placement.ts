@@ -2,7 +2,7 @@
  * Agrees with the cluster, once per table, whether its rows are spread across shards and which name they are hashed
  * under.
  */
-import type { TablePlacement, Placement, Registry } from "../../core/broker_interface.ts";
+import type { Placement, Registry, TablePlacement } from "../../core/broker_interface.ts";
 import { BrokerUnreachableError, errorMessage } from "../../core/errors.ts";
 import type { Condition, Problems } from "../../core/problems.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";

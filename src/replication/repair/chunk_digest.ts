@@ -3,11 +3,17 @@ import { errorMessage } from "../../core/errors.ts";
 import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { estimateBytes, type SqlValue } from "../../wire/change.ts";
-import { ROW_MISSING, ROW_PENDING, type ChunkResponse, type ChunkRequest, type KeyDigest } from "../../wire/verify_codec.ts";
+import {
+  type ChunkRequest,
+  type ChunkResponse,
+  type KeyDigest,
+  ROW_MISSING,
+  ROW_PENDING,
+} from "../../wire/verify_codec.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { serializeKey } from "../../wire/row_key.ts";
-import { computeBucket, BucketSums, STEP_ROWS } from "./bucket_digests.ts";
-import { type ComparedTable, SchemaChangedError, type RepairContext } from "./context.ts";
+import { BucketSums, computeBucket, STEP_ROWS } from "./bucket_digests.ts";
+import { type ComparedTable, type RepairContext, SchemaChangedError } from "./context.ts";
 
 /** The number of buckets per chunk. Each holds few enough rows to list individually if its sums differ. */
 export const CHUNK_BUCKETS = 32;
@@ -26,12 +32,18 @@ type ResponseBody = Omit<ChunkResponse, "kind" | "id" | "cannot">;
 const EMPTY_BODY: ResponseBody = { rows: [], sums: [], count: 0, states: [], owed: [0, 0], isCut: false };
 
 /** Builds the response to a request. Returns undefined after a transient error; the requester will retry. */
-export function buildChunkResponse(shard: number, request: ChunkRequest, node: RepairContext): ChunkResponse | undefined {
+export function buildChunkResponse(
+  shard: number,
+  request: ChunkRequest,
+  node: RepairContext,
+): ChunkResponse | undefined {
   const header = { kind: "answer", id: request.id } as const;
   try {
     const table = resolveComparableTable(shard, request, node);
     if (typeof table === "string") return { ...header, ...EMPTY_BODY, cannot: table };
-    const body = request.kind === "rows" ? readRowStates(request, table, node) : digestChunk(shard, request, table, node);
+    const body = request.kind === "rows"
+      ? readRowStates(request, table, node)
+      : digestChunk(shard, request, table, node);
     return { ...header, ...body, cannot: null };
   } catch (error) {
     if (error instanceof SchemaChangedError || sqliteProblem(error) !== "other") return undefined;
@@ -99,7 +111,13 @@ function digestChunk(
   });
   // The last key of a truncated response marks where reading stopped.
   if (isCut) keyDigests.push({ key: lastKey, digest: 0n });
-  return { ...EMPTY_BODY, rows: keyDigests, count, isCut, sums: kind === "keys" ? [] : [...totals.sums].map(formatDigest) };
+  return {
+    ...EMPTY_BODY,
+    rows: keyDigests,
+    count,
+    isCut,
+    sums: kind === "keys" ? [] : [...totals.sums].map(formatDigest),
+  };
 }
 
 function formatDigest(digest: bigint): string {

@@ -5,11 +5,11 @@
  * compare the same stream position.
  */
 import {
-  encodeVerifyMessage,
-  type ChunkResponse,
-  type VerifyMessage,
-  type PublishCommand,
   type ChunkRequest,
+  type ChunkResponse,
+  encodeVerifyMessage,
+  type PublishCommand,
+  type VerifyMessage,
 } from "../../wire/verify_codec.ts";
 import { buildChunkResponse } from "./chunk_digest.ts";
 import type { CommitWindowRunner, RepairContext } from "./context.ts";
@@ -46,8 +46,11 @@ export class ChunkExchange {
    */
   private readonly caughtUpShards = new Set<number>();
   /** Publish commands that this node has sent but not yet read back, with the publisher's epoch at the time. */
-  private sentCommands: readonly { readonly shard: number; readonly message: PublishCommand; readonly epoch: number | undefined }[] =
-    [];
+  private sentCommands: readonly {
+    readonly shard: number;
+    readonly message: PublishCommand;
+    readonly epoch: number | undefined;
+  }[] = [];
 
   /** @param wake Called when `step` has new work. */
   constructor(
@@ -88,8 +91,12 @@ export class ChunkExchange {
     if (message.kind === "answer") {
       if (message.id === outstanding?.request.id) this.recordResponse(outstanding, origin, message);
     } else if ("node" in message) {
-      if (origin === node.nodeId) this.sentCommands = this.sentCommands.filter((sent) => sent.message.id !== message.id);
-      if (message.node === node.nodeId && this.caughtUpShards.has(shard)) this.commands = [...this.commands, { shard, command: message }];
+      if (origin === node.nodeId) {
+        this.sentCommands = this.sentCommands.filter((sent) => sent.message.id !== message.id);
+      }
+      if (message.node === node.nodeId && this.caughtUpShards.has(shard)) {
+        this.commands = [...this.commands, { shard, command: message }];
+      }
     } else if (origin === node.nodeId) {
       // Ignore a request that has timed out or was sent by an earlier process.
       if (message.id !== outstanding?.request.id) return;
@@ -119,10 +126,14 @@ export class ChunkExchange {
       if (!this.node.hasSent(shard, "", 0)) return this.getRetryDelayMs(shard);
       this.node.sendVerifyMessage(shard, encodeVerifyMessage(message));
       this.outbox.shift();
-      if ("node" in message) this.sentCommands = [...this.sentCommands, { shard, message, epoch: this.node.epoch(shard) }];
+      if ("node" in message) {
+        this.sentCommands = [...this.sentCommands, { shard, message, epoch: this.node.epoch(shard) }];
+      }
     }
     const { outstanding } = this;
-    if (outstanding === undefined) return this.sentCommands.length + this.commands.length > 0 ? RESPONSE_TIMEOUT_MS : Infinity;
+    if (outstanding === undefined) {
+      return this.sentCommands.length + this.commands.length > 0 ? RESPONSE_TIMEOUT_MS : Infinity;
+    }
     if (outstanding.epoch === undefined) return this.getRetryDelayMs(outstanding.shard);
     return Math.max(1, Math.min(outstanding.deadline - now, RESPONSE_TIMEOUT_MS));
   }

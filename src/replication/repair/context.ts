@@ -93,7 +93,10 @@ export interface RepairContext {
   /** Reads a key range in one snapshot. `next` returns up to `limit` rows in key order, or none at the end. */
   readChunk(table: Table, range: KeyRange, read: (next: (limit: number) => SqlValue[][]) => void): void;
   /** Returns the key `count` rows past `after` or the start of the table, or undefined if fewer rows remain. */
-  findKeyAtOffset(table: Table, from: { after: readonly SqlValue[] | undefined; count: number }): SqlValue[] | undefined;
+  findKeyAtOffset(
+    table: Table,
+    from: { after: readonly SqlValue[] | undefined; count: number },
+  ): SqlValue[] | undefined;
   /** Publishes a verification message. Check `hasSent` first. */
   sendVerifyMessage(shard: number, frame: Uint8Array): void;
   /** Publishes the current state of the rows as ordinary changes. Missing rows are published as deletes. */

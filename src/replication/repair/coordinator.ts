@@ -30,13 +30,17 @@ export class RepairCoordinator {
   /** Handles the completion of a table's repair, by this node or another node. */
   private onRepairFinished(table: string): void {
     const openGaps = this.node.listGaps();
-    this.repairs = this.repairs.filter(({ gap }) => openGaps.some(({ id, shard }) => id === gap.id && shard === gap.shard));
+    this.repairs = this.repairs.filter(({ gap }) =>
+      openGaps.some(({ id, shard }) => id === gap.id && shard === gap.shard)
+    );
     for (const repair of this.repairs) if (repair.gap.table === table) repair.retryIfUnresolved();
   }
 
   /** The tables that were recreated empty on this node while another node still has rows in them. */
   get emptiedTables(): string[] {
-    return [...new Set(this.repairs.filter(({ needsOperatorDecision }) => needsOperatorDecision).map(({ gap }) => gap.table))];
+    return [
+      ...new Set(this.repairs.filter(({ needsOperatorDecision }) => needsOperatorDecision).map(({ gap }) => gap.table)),
+    ];
   }
 
   handleEvent(event: ControlEvent): void {

@@ -2,16 +2,16 @@
  * Plans foreign key repairs. It identifies rows that were displaced by the same record under another ID, finds the rows
  * that reference them and computes their new values. It does not write to the database.
  */
-import type { LocalTable, ApplyTarget } from "../apply/table_mapping.ts";
-import type { EngineRepairContext, EngineComponents } from "./engine_context.ts";
+import type { ApplyTarget, LocalTable } from "../apply/table_mapping.ts";
+import type { EngineComponents, EngineRepairContext } from "./engine_context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Conflict } from "../../sqlite/metadata/conflicts.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
-import { type ForeignKey, hasIndexOn, readForeignKeys, findRowsByValues } from "../../sqlite/catalog/foreign_keys.ts";
+import { findRowsByValues, type ForeignKey, hasIndexOn, readForeignKeys } from "../../sqlite/catalog/foreign_keys.ts";
 import { isIdenticalValue } from "../../sqlite/writer/row_writer.ts";
 import {
-  estimateBytes,
   type Change,
+  estimateBytes,
   OP_DELETE,
   OP_UPDATE,
   SqlText,
@@ -91,7 +91,9 @@ class ReplacementSet {
     let index = this.byColumns.get(name);
     if (index === undefined) {
       const inTable = this.all.filter((replacement) => replacement.table === table);
-      const byValues = new Map(inTable.map((replacement) => [serializeColumns(replacement.removed, columns), replacement]));
+      const byValues = new Map(
+        inTable.map((replacement) => [serializeColumns(replacement.removed, columns), replacement]),
+      );
       this.byColumns.set(name, index = { table, columns, byValues });
     }
     return index.byValues.get(canonicalKey(values, []));
@@ -126,7 +128,9 @@ class CheckResult {
     const referenced = new Set(this.mergeReferences.map(({ to }) => to));
     const unreferenced = complete.filter(([row]) => !referenced.has(row));
     if (unreferenced.length > 0 || this.repairs.size > 0) return unreferenced.map(([, replacement]) => replacement);
-    const referencedByKeptRows = new Set(this.mergeReferences.filter(({ from }) => !this.merges.has(from)).map(({ to }) => to));
+    const referencedByKeptRows = new Set(
+      this.mergeReferences.filter(({ from }) => !this.merges.has(from)).map(({ to }) => to),
+    );
     return complete.filter(([row]) => !referencedByKeptRows.has(row)).map(([, replacement]) => replacement);
   }
 }
@@ -142,7 +146,9 @@ export class DuplicateRows {
   private readonly unrepairable = new Set<string>();
   /** Caches the results of `findSuccessor`. */
   private readonly successors = new Map<string, Row | undefined>();
-  private tableCache: { readonly mapping: EngineComponents["mapping"]; readonly tables: readonly ChildTable[] } | undefined;
+  private tableCache:
+    | { readonly mapping: EngineComponents["mapping"]; readonly tables: readonly ChildTable[] }
+    | undefined;
 
   /** @param onUnrepairable Called with the table name when a row cannot be repaired. */
   constructor(
@@ -209,7 +215,12 @@ export class DuplicateRows {
   }
 
   /** Examines the rows that reference the removed rows of `replacements` through one foreign key. */
-  private checkReference(table: ChildTable, reference: Reference, replacements: readonly Replacement[], result: CheckResult): void {
+  private checkReference(
+    table: ChildTable,
+    reference: Reference,
+    replacements: readonly Replacement[],
+    result: CheckResult,
+  ): void {
     const { parent, parentColumns } = reference;
     const [name, areDisplaced] = [fold(parent.table.name), replacements === this.displaced.all];
     const inTable = replacements.filter((replacement) => replacement.table === name);
@@ -217,17 +228,26 @@ export class DuplicateRows {
     const rows = findRowsByValues(this.db, {
       table: table.local.table,
       columns: reference.columns,
-      values: inTable.map(({ removed }): Row => parentColumns.map((column) => removed[column]!)).filter((row) => !row.includes(null)),
+      values: inTable.map(({ removed }): Row => parentColumns.map((column) => removed[column]!)).filter((row) =>
+        !row.includes(null)
+      ),
       missing: areDisplaced ? { table: parent.table, columns: parentColumns } : undefined,
       isIndexed: reference.isIndexed,
       limit,
     }, this.node.installed.schema.encoding);
-    if (!areDisplaced && rows.length >= limit) { for (const replacement of inTable) result.incomplete.add(replacement); }
+    if (!areDisplaced && rows.length >= limit) {
+      for (const replacement of inTable) {
+        result.incomplete.add(replacement);
+      }
+    }
     for (const { key, values } of rows) {
       const from = formatRowId(table, key);
       const merge = this.merges.find(name, parentColumns, values);
       if (merge !== undefined) {
-        result.mergeReferences.push({ from, to: formatRowId({ name, local: parent }, parent.writer.extractKey(merge.removed)) });
+        result.mergeReferences.push({
+          from,
+          to: formatRowId({ name, local: parent }, parent.writer.extractKey(merge.removed)),
+        });
       }
       if (result.bytes < MAX_CHECK_BYTES) this.planRowRepair(table, key, from, result);
     }
@@ -280,7 +300,9 @@ export class DuplicateRows {
       this.candidates = this.candidates.filter((replacement) => {
         const { table, removed, survivor } = replacement;
         const local = this.findLocalTable(table);
-        const verdict = local === undefined ? "different" : this.compareRecords(removed, survivor, this.getChildTable(local));
+        const verdict = local === undefined
+          ? "different"
+          : this.compareRecords(removed, survivor, this.getChildTable(local));
         if (verdict === "same" && this.displaced.add(replacement)) this.successors.clear();
         return verdict === "undecided";
       });
@@ -332,10 +354,17 @@ export class DuplicateRows {
     { local: { table }, references }: ChildTable,
   ): "same" | "undecided" | "different" {
     const referenceColumns = new Set(references.flatMap(({ columns }) => columns));
-    const [first, second] = [this.redirectReferences(references, row) ?? row, this.redirectReferences(references, other) ?? other];
-    const valueColumns = table.columns.map((_, column) => column).filter((column) => !table.keyIndexes.includes(column));
+    const [first, second] = [
+      this.redirectReferences(references, row) ?? row,
+      this.redirectReferences(references, other) ?? other,
+    ];
+    const valueColumns = table.columns.map((_, column) => column).filter((column) =>
+      !table.keyIndexes.includes(column)
+    );
     const differing = valueColumns.filter((column) => !isIdenticalValue(first[column]!, second[column]!));
-    const isDifferent = differing.some((column) => !referenceColumns.has(column) || first[column] === null || second[column] === null);
+    const isDifferent = differing.some((column) =>
+      !referenceColumns.has(column) || first[column] === null || second[column] === null
+    );
     const isIdentifying = valueColumns.some((column) =>
       first[column] instanceof SqlText || (referenceColumns.has(column) && first[column] !== null)
     );
@@ -372,7 +401,10 @@ export class DuplicateRows {
     const parent = this.findLocalTable(to);
     if (parent === undefined) return undefined;
     const columns = findColumnIndexes(names, table.columns);
-    const parentColumns = findColumnIndexes(parentNames.length > 0 ? parentNames : parent.table.key.map(fold), parent.table.columns);
+    const parentColumns = findColumnIndexes(
+      parentNames.length > 0 ? parentNames : parent.table.key.map(fold),
+      parent.table.columns,
+    );
     const isInvalid = [...columns, ...parentColumns].includes(-1) || columns.length !== parentColumns.length;
     if (isInvalid || columns.some((column) => table.keyIndexes.includes(column))) return undefined;
     return { columns, parent, parentColumns, isIndexed: hasIndexOn(this.db, table, columns) };

@@ -6,11 +6,11 @@ import type { Capture } from "../capture/capture.ts";
 import {
   type CommitWindowRunner,
   type ComparedTable,
+  type RepairContext,
   type RepairMessage,
-  type TableWithParkedRows,
   type RowSource,
   SchemaChangedError,
-  type RepairContext,
+  type TableWithParkedRows,
 } from "./context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Clock, Random } from "../../core/runtime_interface.ts";
@@ -164,14 +164,19 @@ export class EngineRepairContext implements RepairContext {
     });
   }
 
-  findKeyAtOffset(table: Table, from: { after: readonly SqlValue[] | undefined; count: number }): SqlValue[] | undefined {
+  findKeyAtOffset(
+    table: Table,
+    from: { after: readonly SqlValue[] | undefined; count: number },
+  ): SqlValue[] | undefined {
     const { encoding } = this.components.installed.schema;
     return this.withCurrentSchema(() => findKeyAtOffset(this.options.db, table, encoding, from));
   }
 
   publishRows(table: Table, keys: readonly (readonly SqlValue[])[], inCommitWindow: CommitWindowRunner): void {
     const { encoding } = this.components.installed.schema;
-    inCommitWindow(() => this.withCurrentSchema(() => recaptureRows(this.options.db, table, keys, encoding), "IMMEDIATE"));
+    inCommitWindow(() =>
+      this.withCurrentSchema(() => recaptureRows(this.options.db, table, keys, encoding), "IMMEDIATE")
+    );
     // The commit watcher ignores this connection's commits, so scan explicitly.
     this.components.capture.scan();
   }

@@ -7,15 +7,21 @@
  *
  * The node that recorded the conflict does the repair. Other nodes check much later, in case that node has failed.
  */
-import type { EngineRepairContext, EngineComponents } from "./engine_context.ts";
+import type { EngineComponents, EngineRepairContext } from "./engine_context.ts";
 import type { Database } from "../../core/database_interface.ts";
 import type { Problems } from "../../core/problems.ts";
-import { type RowRepair, DuplicateRows } from "./duplicate_rows.ts";
+import { DuplicateRows, type RowRepair } from "./duplicate_rows.ts";
 import { findFirstRecentRowid, readDisplacements } from "../../sqlite/metadata/conflicts.ts";
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
 import type { CommitWindowRunner } from "./context.ts";
 import type { Change } from "../../wire/change.ts";
-import { NO_GAP, NO_GAP_REQUEST_PREFIX, encodePayload, type RepairRequestHeader, type RepairRangeHeader } from "../../wire/gap_repair_codec.ts";
+import {
+  encodePayload,
+  NO_GAP,
+  NO_GAP_REQUEST_PREFIX,
+  type RepairRangeHeader,
+  type RepairRequestHeader,
+} from "../../wire/gap_repair_codec.ts";
 import { encodeFrame } from "../../wire/message_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 
@@ -71,7 +77,10 @@ export class ForeignKeyRepair {
       reportedTables.add(table);
     });
     // Filter by age only at startup. After an outage, a newly recorded conflict can concern old changes.
-    this.activeFrom = this.readTo = findFirstRecentRowid(db, Math.trunc(node.applier.cursor(0).time) - MAX_CONFLICT_AGE_MS);
+    this.activeFrom = this.readTo = findFirstRecentRowid(
+      db,
+      Math.trunc(node.applier.cursor(0).time) - MAX_CONFLICT_AGE_MS,
+    );
   }
 
   /** Discards the work in progress and rereads the conflicts. Call this after a schema change. */
@@ -168,7 +177,9 @@ export class ForeignKeyRepair {
       const step = 1 + after / 10;
       return step * Math.ceil((now + after) / step);
     });
-    if (newCheckTimes.length > 0) this.checkTimes = [...new Set([...this.checkTimes, ...newCheckTimes])].sort((a, b) => a - b);
+    if (newCheckTimes.length > 0) {
+      this.checkTimes = [...new Set([...this.checkTimes, ...newCheckTimes])].sort((a, b) => a - b);
+    }
   }
 
   /**
@@ -186,7 +197,9 @@ export class ForeignKeyRepair {
 
   /** Returns the table and shard of a row that needs repair, if there is one. */
   private findWork(): { readonly table: string; readonly shard: number } | undefined {
-    const found = [...this.duplicates.planRepairs()].flatMap(([table, repairs]) => repairs.map(({ key }) => ({ table, key })));
+    const found = [...this.duplicates.planRepairs()].flatMap(([table, repairs]) =>
+      repairs.map(({ key }) => ({ table, key }))
+    );
     // Rotate through the rows, so that a continuously written row cannot starve the others.
     const next = found[this.rotation++ % found.length];
     return next && { table: next.table, shard: this.context.getShard(next.table, next.key) };

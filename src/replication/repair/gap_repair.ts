@@ -14,12 +14,18 @@ import {
   type TableChanges,
   type TableShape,
 } from "../../wire/change.ts";
-import { type RepairResponse, encodePayload, type RepairRangeHeader, PARKED_ROW_DIGEST, writeDigests } from "../../wire/gap_repair_codec.ts";
+import {
+  encodePayload,
+  PARKED_ROW_DIGEST,
+  type RepairRangeHeader,
+  type RepairResponse,
+  writeDigests,
+} from "../../wire/gap_repair_codec.ts";
 import { decodeFrame, encodeFrame, unpackedSize } from "../../wire/message_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { BucketDigests, computeBucket, type RowProjection, STEP_ROWS } from "./bucket_digests.ts";
-import type { RowSource, RepairContext } from "./context.ts";
+import type { RepairContext, RowSource } from "./context.ts";
 
 /** The initial time to wait for a response. It doubles with each attempt. */
 const INITIAL_TIMEOUT_MS = 3_000;
@@ -51,7 +57,12 @@ type State =
   /**
    * Only the responding node has these rows. The comparison is repeated when all of them have changed, or at `until`.
    */
-  | { readonly kind: "unresolved"; readonly request: OpenRepairRequest; readonly rows: string[]; readonly until: number }
+  | {
+    readonly kind: "unresolved";
+    readonly request: OpenRepairRequest;
+    readonly rows: string[];
+    readonly until: number;
+  }
   /** The final range has been sent and must be read back. */
   | { readonly kind: "sent"; readonly epoch: number | undefined };
 
@@ -201,7 +212,9 @@ export class GapRepair {
       return Math.max(0, Math.min(isLate ? SLOW_POLL_INTERVAL_MS : AUTHORITATIVE_WAIT_MS, state.until - now));
     }
     if (state.kind === "unresolved") {
-      if (now < state.until && this.isStillUnresolved(state)) return state.until === Infinity ? SLOW_POLL_INTERVAL_MS : POLL_INTERVAL_MS;
+      if (now < state.until && this.isStillUnresolved(state)) {
+        return state.until === Infinity ? SLOW_POLL_INTERVAL_MS : POLL_INTERVAL_MS;
+      }
       this.state = { kind: "idle", after: 0 };
       return 0;
     }
@@ -240,7 +253,9 @@ export class GapRepair {
   ): void {
     this.attempts++;
     const after = this.node.now() + delayMs;
-    this.state = unresolved && unresolved.rows.length > 0 ? { kind: "unresolved", ...unresolved, until: after } : { kind: "idle", after };
+    this.state = unresolved && unresolved.rows.length > 0
+      ? { kind: "unresolved", ...unresolved, until: after }
+      : { kind: "idle", after };
     [this.firstBucket, this.hasUnresolvedRows] = [0, false];
   }
 
@@ -311,7 +326,11 @@ export class GapRepair {
    * Builds the changes for a range. Rows that are pending or have changed since the request are skipped, because that
    * change carries the whole row.
    */
-  private buildChanges(shape: TableShape, request: OpenRepairRequest, keys: readonly (readonly SqlValue[])[]): Change[] {
+  private buildChanges(
+    shape: TableShape,
+    request: OpenRepairRequest,
+    keys: readonly (readonly SqlValue[])[],
+  ): Change[] {
     const { collations } = this.node.resolveTable(shape)!.table;
     const rows = this.node.readRows(this.gap.table, keys);
     return keys.flatMap((key, index): Change[] => {

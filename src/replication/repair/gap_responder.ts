@@ -3,12 +3,17 @@ import { getRootGapId } from "../../sqlite/metadata/capture_gaps.ts";
 import type { OpenRepairRequest } from "../../sqlite/metadata/repair_requests.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
-import { type RepairResponse, encodePayload, type RepairRequestHeader, PARKED_ROW_DIGEST } from "../../wire/gap_repair_codec.ts";
+import {
+  encodePayload,
+  PARKED_ROW_DIGEST,
+  type RepairRequestHeader,
+  type RepairResponse,
+} from "../../wire/gap_repair_codec.ts";
 import { encodeFrame } from "../../wire/message_codec.ts";
 import { computeRowDigest } from "../../wire/row_digest.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import { BucketDigests, computeBucket, type RowProjection, STEP_ROWS } from "./bucket_digests.ts";
-import type { TableWithParkedRows, RowSource, RepairContext } from "./context.ts";
+import type { RepairContext, RowSource, TableWithParkedRows } from "./context.ts";
 
 /**
  * A response ends after about this many rows, or this fraction of the table if that is larger. The remainder needs
@@ -61,13 +66,16 @@ class ResponseBuilder {
     const { shape } = received.header;
     const { shard } = received.request;
     const isInShard = (key: readonly SqlValue[]) => node.getShard(table.name, key) === shard;
-    this.parkedUpsertKeys = [...parkedRows.values()].flatMap(({ key, isDeleted }) => isDeleted || !isInShard(key) ? [] : [key]);
+    this.parkedUpsertKeys = [...parkedRows.values()].flatMap(({ key, isDeleted }) =>
+      isDeleted || !isInShard(key) ? [] : [key]
+    );
     this.reader = node.openReader(table);
     this.projection = {
       extractKey: (row) => shape.key.map((column) => row[columns[column]!]!),
       extractValues: (row) => columns.map((column) => row[column]!),
       collations: table.collations,
-      includesKey: (key) => isInShard(key) && (parkedRows.size === 0 || !parkedRows.has(serializeKey(key, table.collations))),
+      includesKey: (key) =>
+        isInShard(key) && (parkedRows.size === 0 || !parkedRows.has(serializeKey(key, table.collations))),
     };
     this.digests = new BucketDigests(this.reader, this.projection);
   }
@@ -88,9 +96,18 @@ class ResponseBuilder {
     }
     // Writes made during the scans must precede the response in the stream.
     if (!this.node.hasSent(request.shard, request.table, this.endSeq)) return "waiting";
-    const responseHeader: RepairResponse = { id: header.id, buckets: this.buckets, until: this.endBucket, isSure: this.isAuthoritative };
+    const responseHeader: RepairResponse = {
+      id: header.id,
+      buckets: this.buckets,
+      until: this.endBucket,
+      isSure: this.isAuthoritative,
+    };
     const frame = encodeFrame([{ ...header.shape, changes: this.rows }]);
-    this.node.send(request.shard, { kind: "answer", frame: encodePayload(responseHeader, frame), base: request.sequence });
+    this.node.send(request.shard, {
+      kind: "answer",
+      frame: encodePayload(responseHeader, frame),
+      base: request.sequence,
+    });
     return "done";
   }
 
@@ -171,7 +188,9 @@ export class GapResponder {
       this.active = this.startNextResponse(now);
     }
     if (this.active === undefined) {
-      const delays = [...this.received.values()].map(({ after }) => after > now ? after - now : BLOCKED_POLL_INTERVAL_MS);
+      const delays = [...this.received.values()].map(({ after }) =>
+        after > now ? after - now : BLOCKED_POLL_INTERVAL_MS
+      );
       this.nextCheckAt = now + Math.min(Infinity, ...delays);
       return this.nextCheckAt - now;
     }
@@ -188,7 +207,8 @@ export class GapResponder {
     const gap = getRootGapId(header.gap);
     if (gap !== getRootGapId(localGapId)) return true;
     const requestCounts = this.sharedGapRequests.get(`${shard} ${gap}`);
-    return (requestCounts?.get(origin) ?? 0) >= CLONE_MIN_REQUESTS || this.node.listPeers(shard).every((other) => requestCounts?.has(other));
+    return (requestCounts?.get(origin) ?? 0) >= CLONE_MIN_REQUESTS ||
+      this.node.listPeers(shard).every((other) => requestCounts?.has(other));
   }
 
   /** Starts a response to the first request that is due and that this node can serve. */
@@ -208,9 +228,14 @@ export class GapResponder {
       const isAuthoritative = localGap === undefined;
       // With UNIQUE constraints, the outcome for parked rows is unknown: they may displace other rows, or a rebuild may
       // have corrected them.
-      const allowsNonAuthoritative = header.isForAll && (resolved.parkedRows.size === 0 || resolved.table.uniques.length === 0);
+      const allowsNonAuthoritative = header.isForAll &&
+        (resolved.parkedRows.size === 0 || resolved.table.uniques.length === 0);
       if (isAuthoritative || allowsNonAuthoritative && this.mayRespondDespiteGap(received, localGap.id)) {
-        return { id, shard: request.shard, answer: new ResponseBuilder({ ...received, request }, this.node, resolved, isAuthoritative) };
+        return {
+          id,
+          shard: request.shard,
+          answer: new ResponseBuilder({ ...received, request }, this.node, resolved, isAuthoritative),
+        };
       }
     }
     return undefined;

@@ -57,11 +57,16 @@ export class RestoreBarrier {
       const first = deliveries.findIndex((delivery) => isLate(localRestores, shard, delivery, this.node));
       if (first !== 0) return [shard, first < 0 ? deliveries : deliveries.slice(0, first)];
       const end = deliveries.findIndex((delivery, index) =>
-        index > 0 && (index >= MAX_LATE_MESSAGES || delivery.message.part > 1 || !isLate(localRestores, shard, delivery, this.node))
+        index > 0 &&
+        (index >= MAX_LATE_MESSAGES || delivery.message.part > 1 || !isLate(localRestores, shard, delivery, this.node))
       );
       const run = end < 0 ? deliveries : deliveries.slice(0, end);
       for (const { message } of run) {
-        late.push({ shard, message, restores: localRestores.filter((restore) => predatesRestore(restore, shard, message)) });
+        late.push({
+          shard,
+          message,
+          restores: localRestores.filter((restore) => predatesRestore(restore, shard, message)),
+        });
       }
       return [shard, run];
     }));
@@ -118,10 +123,16 @@ export class RestoreBarrier {
 }
 
 /** Returns true if the delivery completes another node's batch that predates one of the restores. */
-function isLate(localRestores: readonly LocalRestore[], shard: number, delivery: Delivery, { installed }: EngineComponents): boolean {
+function isLate(
+  localRestores: readonly LocalRestore[],
+  shard: number,
+  delivery: Delivery,
+  { installed }: EngineComponents,
+): boolean {
   const { message, verdict } = delivery;
   if (!verdict.accepted || !message.last || message.kind !== "changes") return false;
-  return message.origin !== installed.nodeId && localRestores.some((restore) => predatesRestore(restore, shard, message));
+  return message.origin !== installed.nodeId &&
+    localRestores.some((restore) => predatesRestore(restore, shard, message));
 }
 
 /** Returns true if the origin had not reached the restore's barrier when it read the message's changes. */

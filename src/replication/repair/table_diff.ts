@@ -31,7 +31,11 @@ export class TableDiff {
   /** The reason why the snapshot is unusable, if a table exists on only one side or has a different schema. */
   readonly schemaMismatch: string | undefined;
 
-  constructor(private readonly db: Database, private readonly snapshot: Database, private readonly mapping: TableMapping) {
+  constructor(
+    private readonly db: Database,
+    private readonly snapshot: Database,
+    private readonly mapping: TableMapping,
+  ) {
     const snapshotTables = new Map(readCapturedTables(snapshot).tables.map((table) => [fold(table.name), table]));
     const own = mapping.installed.captured;
     const mismatched = [...new Set([...own.keys(), ...snapshotTables.keys()])].find((name) =>
@@ -40,7 +44,9 @@ export class TableDiff {
     this.schemaMismatch = mismatched === undefined
       ? undefined
       : `table ${mismatched} has a different schema on the source node, or exists on only one of the two nodes`;
-    this.pairs = mismatched === undefined ? [...own].map(([name, table]) => ({ own: table, other: snapshotTables.get(name)! })) : [];
+    this.pairs = mismatched === undefined
+      ? [...own].map(([name, table]) => ({ own: table, other: snapshotTables.get(name)! }))
+      : [];
   }
 
   /** Yields the differences of all tables, chunk by chunk. Throws on SQLite errors and if a table cannot be written. */

@@ -4,10 +4,10 @@ import { sqliteProblem } from "../../sqlite/driver/connection.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { untilAborted } from "../../core/async.ts";
 import type { SqlValue, TableShape } from "../../wire/change.ts";
-import { ROW_MISSING, ROW_PENDING, type ChunkResponse, type KeyDigest } from "../../wire/verify_codec.ts";
+import { type ChunkResponse, type KeyDigest, ROW_MISSING, ROW_PENDING } from "../../wire/verify_codec.ts";
 import { serializeKey } from "../../wire/row_key.ts";
 import type { ChunkExchange } from "./chunk_exchange.ts";
-import { SchemaChangedError, type RepairContext } from "./context.ts";
+import { type RepairContext, SchemaChangedError } from "./context.ts";
 
 /** The initial and maximum chunk size. A chunk shrinks if a node cannot read it in time. */
 const FIRST_CHUNK_ROWS = 200;
@@ -206,7 +206,9 @@ export class Verification {
       if (truncatedAt === undefined && buckets.length > 0) {
         const listed = await this.queryNodes(target, { ...chunk, kind: "keys", buckets }, signal);
         truncatedAt = findTruncationKey(listed);
-        if (truncatedAt === undefined) await this.recheckRows(target, findDifferingKeys(listed, target.collations), signal);
+        if (truncatedAt === undefined) {
+          await this.recheckRows(target, findDifferingKeys(listed, target.collations), signal);
+        }
       }
       if (truncatedAt === undefined) {
         const rows = Math.max(...sums.values().map(({ count }) => count));
@@ -243,7 +245,8 @@ export class Verification {
         }
       }
       suspects = differing;
-      const mayBeDisplaced = ({ rows }: CheckedRow) => [...nodesWithOldPending].some((node) => rows[node] === ROW_MISSING);
+      const mayBeDisplaced = ({ rows }: CheckedRow) =>
+        [...nodesWithOldPending].some((node) => rows[node] === ROW_MISSING);
       const isConfirmed = check + 1 >= MIN_ROW_CHECKS && !suspects.values().some(mayBeDisplaced);
       if (isConfirmed || check + 1 >= MAX_ROW_CHECKS) {
         return this.recordDifferences(target, [...suspects.values()].filter((row) => !mayBeDisplaced(row)));
@@ -288,7 +291,8 @@ export class Verification {
     const { outliers, result, plan, context: { node } } = this;
     const [outlier] = outliers;
     const shape = await this.readWithRetry(() => node.getShape(table), signal);
-    const isConclusive = outliers.size === 1 && outlier !== undefined && result.silent.size === 0 && shape !== undefined;
+    const isConclusive = outliers.size === 1 && outlier !== undefined && result.silent.size === 0 &&
+      shape !== undefined;
     if (!isConclusive || plan.from !== undefined || result.unfinished.includes(shape.table)) return;
     result.settled.push({ table: shape.table, node: outlier });
   }
@@ -333,7 +337,9 @@ function findRowDifference(
   const reported = [...responses].map(([node, { states }]) => [node, states[index]!] as const)
     .filter(([node, state]) => state !== ROW_PENDING && (previous === undefined || previous[node] !== undefined));
   const isUnchanged = previous === undefined || reported.every(([node, state]) => state === previous[node]);
-  return !isUnchanged || allEqual(reported.map(([, state]) => state)) ? undefined : Object.fromEntries(reported.toSorted());
+  return !isUnchanged || allEqual(reported.map(([, state]) => state))
+    ? undefined
+    : Object.fromEntries(reported.toSorted());
 }
 
 function allEqual(values: readonly unknown[]): boolean {
@@ -348,7 +354,10 @@ function findTruncationKey(responses: ReadonlyMap<string, ChunkResponse>): Key |
 
 /** Returns the keys that are missing from some responses or have different digests. */
 function findDifferingKeys(responses: ReadonlyMap<string, ChunkResponse>, collations: readonly string[]): Key[] {
-  const seen = new Map<string, { readonly key: Key; readonly digest: bigint; occurrences: number; allEqual: boolean }>();
+  const seen = new Map<
+    string,
+    { readonly key: Key; readonly digest: bigint; occurrences: number; allEqual: boolean }
+  >();
   for (const { rows } of responses.values()) {
     for (const { key, digest } of rows satisfies readonly KeyDigest[]) {
       const name = serializeKey(key, collations);
@@ -357,7 +366,9 @@ function findDifferingKeys(responses: ReadonlyMap<string, ChunkResponse>, collat
       else [entry.occurrences, entry.allEqual] = [entry.occurrences + 1, entry.allEqual && entry.digest === digest];
     }
   }
-  return [...seen.values()].filter(({ occurrences, allEqual }) => occurrences < responses.size || !allEqual).map(({ key }) => key);
+  return [...seen.values()].filter(({ occurrences, allEqual }) => occurrences < responses.size || !allEqual).map((
+    { key },
+  ) => key);
 }
 
 /**

@@ -60,7 +60,10 @@ export interface PublisherOptions {
   /** Called with the nonce of another running process that publishes under this node's ID. */
   readonly onDuplicateNode: (nonce: string) => void;
   /** Called before a part of a batch is sent. `number` is the number of the part's last message. */
-  readonly beforeSend?: (part: { nonce: string; epoch: number; number: number; last: boolean }, frame: Uint8Array) => void;
+  readonly beforeSend?: (
+    part: { nonce: string; epoch: number; number: number; last: boolean },
+    frame: Uint8Array,
+  ) => void;
 }
 
 /** A part of a batch, or a message of another kind, to be published. */
@@ -101,7 +104,12 @@ export class Publisher {
 
   constructor(private readonly options: PublisherOptions) {
     const { stream, problems } = options;
-    this.failing = problems.condition({ subject: "shard", name: stream.name, message: "publish failed", level: "warn" });
+    this.failing = problems.condition({
+      subject: "shard",
+      name: stream.name,
+      message: "publish failed",
+      level: "warn",
+    });
   }
 
   get kind(): PublisherState["kind"] {
@@ -254,7 +262,11 @@ export class Publisher {
   }
 
   /** Becomes ready if the marker was accepted. Otherwise sends it, raising its epoch if that epoch is already taken. */
-  private advanceMarker(state: Extract<PublisherState, { kind: "marking" }>, cursor: number, seen: LastAccepted | undefined): void {
+  private advanceMarker(
+    state: Extract<PublisherState, { kind: "marking" }>,
+    cursor: number,
+    seen: LastAccepted | undefined,
+  ): void {
     if (seen !== undefined && seen.epoch >= state.epoch) {
       if (seen.epoch === state.epoch && seen.number === 1 && seen.nonce === this.options.nonce) {
         this.part = 0;
@@ -308,8 +320,9 @@ export class Publisher {
    */
   private handleFailure(attempt: number, error: unknown): void {
     if (attempt !== this.attempt) return;
-    if (++this.failures >= REPORT_AFTER_FAILURES) this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`);
-    else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
+    if (++this.failures >= REPORT_AFTER_FAILURES) {
+      this.failing.raise(`Cannot publish to the stream (retrying): ${String(error)}`);
+    } else this.options.log.debug("publish failed", { stream: this.options.stream.name, error: String(error) });
     this.failedInState = this.state.kind;
     this.notBefore = this.options.clock.now() + RETRY_MS;
     if (this.state.kind === "marking") this.state.sentAt = undefined;

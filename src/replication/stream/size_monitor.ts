@@ -22,13 +22,20 @@ export async function monitorStreamSizes(
   while (!signal.aborted) {
     for (const stream of streams) {
       const says = "stream is nearly full";
-      const condition = problems.condition({ subject: "shard", name: stream.name, message: says, level: "warn", warnsOnly: true });
+      const condition = problems.condition({
+        subject: "shard",
+        name: stream.name,
+        message: says,
+        level: "warn",
+        warnsOnly: true,
+      });
       try {
         const state = await stream.state();
         const { bytes, maxBytes } = state;
         states.set(stream, state);
-        if (maxBytes > 0 && bytes > maxBytes * WARNING_FRACTION) condition.raise(NEARLY_FULL_REASON, { bytes, maxBytes });
-        else condition.clear();
+        if (maxBytes > 0 && bytes > maxBytes * WARNING_FRACTION) {
+          condition.raise(NEARLY_FULL_REASON, { bytes, maxBytes });
+        } else condition.clear();
       } catch (error) {
         log.debug("cannot read stream size", { stream: stream.name, error: String(error) });
       }

@@ -119,7 +119,9 @@ export class Subscriber {
       this.options.wake();
       while (!signal.aborted) {
         await this.fetchMessages(subscription, signal);
-        while (this.queueBytes > MAX_QUEUE_BYTES && !signal.aborted) await untilAborted(this.queueDrained.promise, signal);
+        while (this.queueBytes > MAX_QUEUE_BYTES && !signal.aborted) {
+          await untilAborted(this.queueDrained.promise, signal);
+        }
       }
     } finally {
       this.isReceiving = false;
@@ -188,8 +190,9 @@ export class Subscriber {
   private recordTransientFailure(error: string): void {
     const { stream, log } = this.options;
     if (stream.connected) this.failures++;
-    if (this.failures >= REPORT_AFTER_FAILURES) this.failing.raise(`Cannot receive from the stream (retrying): ${error}`);
-    else log.debug("subscription lost", { stream: stream.name, error });
+    if (this.failures >= REPORT_AFTER_FAILURES) {
+      this.failing.raise(`Cannot receive from the stream (retrying): ${error}`);
+    } else log.debug("subscription lost", { stream: stream.name, error });
   }
 }
 

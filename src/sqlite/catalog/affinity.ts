@@ -1,7 +1,12 @@
 /** Determines and compares column affinities. See section 3.1 of https://www.sqlite.org/datatype3.html. */
 import { NO_AFFINITY } from "../../wire/change.ts";
 
-const TYPE_BY_AFFINITY: Readonly<Record<string, string>> = { [NO_AFFINITY]: "BLOB", T: "TEXT", N: "NUMERIC", R: "REAL" };
+const TYPE_BY_AFFINITY: Readonly<Record<string, string>> = {
+  [NO_AFFINITY]: "BLOB",
+  T: "TEXT",
+  N: "NUMERIC",
+  R: "REAL",
+};
 
 /**
  * Returns the affinity of a declared type as a letter from AFFINITIES. INTEGER is treated as NUMERIC, because they

@@ -50,7 +50,8 @@ function describeTable(sql: string): { readonly columns: Row[]; readonly hasAuto
       `SELECT l.name, l.wr, l.strict, c.* FROM pragma_table_list AS l, pragma_table_xinfo(l.name) AS c
         WHERE l.schema = 'main' AND l.name NOT LIKE 'sqlite_%' ORDER BY c.cid`,
     ).all();
-    const hasAutoincrement = db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+    const hasAutoincrement =
+      db.prepare("SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
     return { columns, hasAutoincrement };
   } finally {
     db.close();
@@ -67,7 +68,8 @@ export function addAutoincrement(db: Database, table: string, sql: string, befor
   const edited = withAutoincrement(sql);
   if (edited === undefined || !differsOnlyInAutoincrement(sql, edited)) return false;
   transaction(db, "IMMEDIATE", () => {
-    const currentSql = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)?.[0];
+    const currentSql = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)
+      ?.[0];
     if (currentSql !== sql) {
       throw new Error(
         `Cannot add AUTOINCREMENT to table ${table}: its definition was changed concurrently. Try again.`,

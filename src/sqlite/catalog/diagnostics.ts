@@ -10,7 +10,9 @@ const MAX_COUNTED_ROWS = 1_000_000;
 export function describeDatabase(db: Database, rowidTables: boolean) {
   const setting = (name: string) => String(db.prepare(`PRAGMA main.${name}`).get()?.[0]);
   const count = (name: string) => {
-    const rows = Number(db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(name)} LIMIT ${MAX_COUNTED_ROWS})`).get()![0]);
+    const rows = Number(
+      db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(name)} LIMIT ${MAX_COUNTED_ROWS})`).get()![0],
+    );
     return rows === MAX_COUNTED_ROWS ? `${rows} or more` : rows;
   };
   const { tables, triggers, skipped, internalTables } = readSchema(db, rowidTables);

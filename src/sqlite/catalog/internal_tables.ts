@@ -151,10 +151,13 @@ export const PASSED_RESTORES_KEY = "passed restores";
 
 /** Removes node-specific state from a clone so that it can become a new node. The cluster's layout is kept. */
 export function clearNodeIdentity(db: Database): void {
-  const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY].map((name) => `'${name}'`);
+  const identityKeys = ["id", "lane", LAST_RESTORE_TEST_KEY, LOCAL_RESTORES_KEY, BEFORE_RESTORES_KEY].map((name) =>
+    `'${name}'`
+  );
   db.exec(`DELETE FROM ${NODE_TABLE} WHERE name IN (${identityKeys.join(", ")})`);
   // The new node has no change feed consumers yet. Databases from older Marmot versions lack this table.
-  const hasChangeFeed = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}arrived`) !== undefined;
+  const hasChangeFeed =
+    db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(`${PREFIX}arrived`) !== undefined;
   if (hasChangeFeed) db.exec(`DELETE FROM ${CHANGE_FEED_TABLE}`);
 }
 

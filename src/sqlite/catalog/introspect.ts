@@ -175,7 +175,11 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
   return { encoding, tables, skipped, triggers, views, internalTables };
 }
 
-function findSkipReason(row: TableRow, rowidTables: boolean, unknownModuleTables: readonly TableRow[]): string | undefined {
+function findSkipReason(
+  row: TableRow,
+  rowidTables: boolean,
+  unknownModuleTables: readonly TableRow[],
+): string | undefined {
   if (row.type === "virtual") {
     return "it is a virtual table; triggers or the application must maintain its content on each node";
   }
@@ -198,7 +202,11 @@ const MODULE_PATTERN =
   /^CREATE\s+VIRTUAL\s+TABLE\s+(?:(["'`])(?:(?!\1).|\1\1)*\1|\[[^\]]*\]|[^\s"'`[]+)\s+USING\s+["'`[]?([^\s"'`\](,;]+)/is;
 
 /** Finds virtual tables whose module only the application has. SQLite cannot identify their shadow tables. */
-function findUnknownModuleTables(db: Database, rows: readonly TableRow[], definitions: Map<string, string>): TableRow[] {
+function findUnknownModuleTables(
+  db: Database,
+  rows: readonly TableRow[],
+  definitions: Map<string, string>,
+): TableRow[] {
   const virtual = rows.filter(({ type }) => type === "virtual");
   if (virtual.length === 0) return [];
   const modules = new Set(db.prepare("SELECT name FROM pragma_module_list").all().map(([name]) => fold(String(name))));
@@ -279,7 +287,9 @@ const KEY_COLLATION = /\bPRIMARY\s+KEY\s*\((?:"(?:[^"]|"")*"|[^()])*\bCOLLATE\b/
 
 function describeTable(db: Database, row: TableRow, definitions: Map<string, string>): Table {
   const replicated = row.columns.filter((column) => column.hidden === 0);
-  const keyColumns = replicated.filter((column) => column.keyPosition > 0).sort((a, b) => a.keyPosition - b.keyPosition);
+  const keyColumns = replicated.filter((column) => column.keyPosition > 0).sort((a, b) =>
+    a.keyPosition - b.keyPosition
+  );
   const byRowid = keyColumns.length === 0;
   const rowid = row.withoutRowid ? undefined : rowidName(row);
   const key = byRowid ? [rowid!] : keyColumns.map((column) => column.name);
@@ -288,7 +298,9 @@ function describeTable(db: Database, row: TableRow, definitions: Map<string, str
   const keyIndex = row.indexes.find((index) => index.origin === "pk");
   const assignedKey = !byRowid && keyIndex === undefined && !row.withoutRowid;
   const collations = key.map((_, i) => keyIndex?.terms[i]?.collation ?? "BINARY");
-  const allUniques = row.indexes.filter((index) => index.origin !== "pk").map((index) => describeUnique(index, definitions));
+  const allUniques = row.indexes.filter((index) => index.origin !== "pk").map((index) =>
+    describeUnique(index, definitions)
+  );
   const uniques = allUniques.filter((unique) => !includesPrimaryKey(unique, key, collations));
   const sql = definitions.get(`table ${fold(row.name)}`) ?? "";
   const plain = stripComments(sql);
@@ -399,11 +411,13 @@ function describeUnique(index: IndexRow, definitions: Map<string, string>): Uniq
 }
 
 /** Returns true if a UNIQUE constraint includes the whole primary key, so it can never displace a different row. */
-function includesPrimaryKey({ terms }: UniqueConstraint, key: readonly string[], collations: readonly string[]): boolean {
+function includesPrimaryKey(
+  { terms }: UniqueConstraint,
+  key: readonly string[],
+  collations: readonly string[],
+): boolean {
   return key.every((column, i) =>
-    terms.some(({ sql, collation }) =>
-      sql === id(column) && [fold(collations[i]!), "binary"].includes(fold(collation))
-    )
+    terms.some(({ sql, collation }) => sql === id(column) && [fold(collations[i]!), "binary"].includes(fold(collation)))
   );
 }
 
@@ -411,7 +425,11 @@ function includesPrimaryKey({ terms }: UniqueConstraint, key: readonly string[],
  * Hashes the primary key and UNIQUE constraints to 16 hexadecimal digits of SHA-256. Nodes with the same fingerprint
  * agree on which rows are identical and which rows displace each other.
  */
-function fingerprint(key: readonly string[], collations: readonly string[], uniques: readonly UniqueConstraint[]): string {
+function fingerprint(
+  key: readonly string[],
+  collations: readonly string[],
+  uniques: readonly UniqueConstraint[],
+): string {
   const ordered = uniques.map(constraintName).sort();
   const all = JSON.stringify([key.map(fold), collations.map(fold), [...new Set(ordered)]]);
   return createHash("sha256").update(all).digest("hex").slice(0, 16);

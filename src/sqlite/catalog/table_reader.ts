@@ -41,7 +41,9 @@ export class TableReader {
     if (table.rowid === undefined || range !== undefined) return;
     const rowid = `t.${id(table.rowid)}`;
     const select = (where: string) =>
-      db.prepare(`SELECT ${rowid}, ${this.selectList} FROM main.${id(table.name)} AS t ${where} ORDER BY ${rowid} ${LIMIT}`);
+      db.prepare(
+        `SELECT ${rowid}, ${this.selectList} FROM main.${id(table.name)} AS t ${where} ORDER BY ${rowid} ${LIMIT}`,
+      );
     this.byRowid = { first: select(""), next: select(`WHERE ${rowid} > ?`) };
   }
 
@@ -82,7 +84,9 @@ export class TableReader {
     const end = range?.upTo && afterKeyCondition(table, range.upTo, encoding);
     const isBeyond = end === undefined ? "0" : `coalesce(${end.sql}, 0)`;
     for (const after of indexRangesAfter(table, key, encoding)) {
-      const statement = db.prepare(`SELECT ${isBeyond}, ${this.selectList} ${orderedFromClause(table, after)} LIMIT ${limit}`);
+      const statement = db.prepare(
+        `SELECT ${isBeyond}, ${this.selectList} ${orderedFromClause(table, after)} LIMIT ${limit}`,
+      );
       for (const row of statement.iterate(...end?.values ?? [], ...after.values)) {
         if (Number(row[0]) !== 0) return;
         yield this.decodeRow(row, 1);
@@ -108,7 +112,9 @@ export function findKeyAtOffset(
     const rows = orderedFromClause(table, range);
     const row = db.prepare(`SELECT ${key} ${rows} LIMIT 1 OFFSET ${remaining - 1}`).get(...range.values);
     if (row !== undefined) return readExact(row, 0, table.key.length, encoding);
-    remaining -= Number(db.prepare(`SELECT count(*) FROM (SELECT 1 ${rows} LIMIT ${remaining})`).get(...range.values)![0]);
+    remaining -= Number(
+      db.prepare(`SELECT count(*) FROM (SELECT 1 ${rows} LIMIT ${remaining})`).get(...range.values)![0],
+    );
   }
   return undefined;
 }
@@ -158,7 +164,9 @@ function afterKeyCondition(table: Table, key: readonly SqlValue[], encoding: Tex
   // NULL sorts first, but `> NULL` is never true.
   const cases = terms.map((term, i) => {
     const same = terms.slice(0, i).map((other, at) => `${other} IS ${placeholders[at]}`);
-    const isGreater = key[i] === null ? `${term} IS NOT NULL AND ${placeholders[i]} IS NULL` : `${term} > ${placeholders[i]}`;
+    const isGreater = key[i] === null
+      ? `${term} IS NOT NULL AND ${placeholders[i]} IS NULL`
+      : `${term} > ${placeholders[i]}`;
     return `(${[...same, isGreater].join(" AND ")})`;
   });
   return { sql: `(${cases.join(" OR ")})`, values: terms.flatMap((_, i) => bound.slice(0, i + 1)) };

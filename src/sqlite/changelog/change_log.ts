@@ -1,8 +1,8 @@
 /** Reads a table's change log and deletes its entries once they are acknowledged. */
-import { estimateBytes, type Change, type Op, OP_DELETE, OP_INSERT, type TableShape } from "../../wire/change.ts";
+import { type Change, estimateBytes, type Op, OP_DELETE, OP_INSERT, type TableShape } from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
-import { type ReadRunner, EntryReader, type StoredEntry } from "./entry_reader.ts";
+import { EntryReader, type ReadRunner, type StoredEntry } from "./entry_reader.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { COLUMNS_TABLE } from "../catalog/internal_tables.ts";
 import { id, LIMIT } from "../driver/quote.ts";
@@ -83,7 +83,9 @@ export class ChangeLog {
       `SELECT count(*), sum(stamp >> ${STAMP_SHIFT_BITS}) FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY}`,
     );
     const isNull = shape.key.map((index) => `${id(valueColumn(shape.columns[index]!))} IS NULL`).join(" OR ");
-    this.selectNullKey = prepare(`SELECT 1 FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY} AND (${isNull}) LIMIT 1`);
+    this.selectNullKey = prepare(
+      `SELECT 1 FROM ${log} WHERE seq BETWEEN ? AND ? AND ${IS_ENTRY} AND (${isNull}) LIMIT 1`,
+    );
     const isSameRow = shape.key.map((index) => id(valueColumn(shape.columns[index]!))).map((key) =>
       `i.${key} IS l.${key}`
     );
@@ -190,7 +192,9 @@ export class ChangeLog {
     if (this.isRunPending(seqs, stamps)) return seqs;
     const storedStamps = new Map<number, bigint>();
     for (const [from, to] of groupIntoRuns(seqs.toSorted((a, b) => a - b), MAX_LOOKUP_GAP)) {
-      for (const [seq, stamp] of this.stamps.all(BigInt(from), BigInt(to))) storedStamps.set(Number(seq), stamp as bigint);
+      for (const [seq, stamp] of this.stamps.all(BigInt(from), BigInt(to))) {
+        storedStamps.set(Number(seq), stamp as bigint);
+      }
     }
     return seqs.filter((seq, index) => storedStamps.get(seq) === stamps[index]);
   }
@@ -216,8 +220,9 @@ export class ChangeLog {
     const newest = sorted.at(-1);
     if (newest === undefined) return;
     const runs = groupIntoRuns(sorted);
-    if (runs.length > 1 && runs.length * MIN_AVERAGE_RUN_LENGTH > seqs.length) this.deleteListed.run(JSON.stringify(seqs));
-    else for (const [from, to] of runs) this.deleteRange.run(BigInt(from), BigInt(to));
+    if (runs.length > 1 && runs.length * MIN_AVERAGE_RUN_LENGTH > seqs.length) {
+      this.deleteListed.run(JSON.stringify(seqs));
+    } else for (const [from, to] of runs) this.deleteRange.run(BigInt(from), BigInt(to));
     if (this.highest() < newest) this.addBookmark.run(BigInt(newest));
     if (newest <= this.bookmark) return;
     this.removeBookmark.run(BigInt(this.bookmark));

@@ -89,7 +89,9 @@ export class ChangeLogMigrator {
     const columns = new Set(table.columns.map(fold));
     const hasPreviousKey = previousKey.length > 0 && previousKey.every((column) => columns.has(fold(column)));
     const key = hasPreviousKey ? previousKey : table.key;
-    const sameKey = key.map((column) => `${keyColumnSql(table, column)} IS ${log}.${id(valueColumn(column))}`).join(" AND ");
+    const sameKey = key.map((column) => `${keyColumnSql(table, column)} IS ${log}.${id(valueColumn(column))}`).join(
+      " AND ",
+    );
     const rows = `FROM main.${id(table.name)} AS t WHERE ${sameKey} LIMIT 1`;
     const values = addedIndexes.map((index) => {
       const column = table.columns[index]!;
@@ -112,7 +114,8 @@ export class ChangeLogMigrator {
     if (this.isEmpty(table)) return [];
     const logged = new Set(this.columns(table).map(fold));
     const loggedColumns = columns.filter((column) => logged.has(fold(valueColumn(column))));
-    const markerTests = loggedColumns.map((column) => `max(${id(valueColumn(column))} IS ${DROPPED_COLUMN_MARKER})`).join(", ");
+    const markerTests = loggedColumns.map((column) => `max(${id(valueColumn(column))} IS ${DROPPED_COLUMN_MARKER})`)
+      .join(", ");
     const found = this.db.prepare(`SELECT ${markerTests} FROM ${id(logName(table))} WHERE seq > ${since}`).get()!;
     return loggedColumns.filter((_, index) => Number(found[index]) === 1);
   }
@@ -191,7 +194,9 @@ export class ChangeLogMigrator {
    */
   recaptureAfterGap(table: Table): void {
     if (this.isEmpty(table.name)) return;
-    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) this.recaptureStaleRows(table, 0);
+    if (this.db.prepare(`SELECT 1 FROM main.${id(table.name)} LIMIT 1`).get() !== undefined) {
+      this.recaptureStaleRows(table, 0);
+    }
   }
 
   /**
@@ -230,7 +235,9 @@ export class ChangeLogMigrator {
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column))).join(", ");
     const last = `SELECT max(seq) FROM ${log} WHERE op > 0 AND seq > ${since} GROUP BY ${keys}`;
-    const sameKey = table.key.map((column) => `${keyColumnSql(table, column)} IS e.${id(valueColumn(column))}`).join(" AND ");
+    const sameKey = table.key.map((column) => `${keyColumnSql(table, column)} IS e.${id(valueColumn(column))}`).join(
+      " AND ",
+    );
     const row = `SELECT 1 FROM main.${id(table.name)} AS t WHERE ${sameKey}`;
     // A column's collation or affinity can make different values compare as equal.
     const exact = (value: string) => [`${value} COLLATE BINARY`, `typeof(${value})`];
@@ -282,7 +289,12 @@ export class ChangeLogMigrator {
    * schema, so it fails if a view is broken or a trigger calls an unknown function.
    * @param mapColumn Returns a column's new name, or undefined to drop the column.
    */
-  private alterOrCopy(sql: string, oldName: string, newName: string, mapColumn: (column: string) => string | undefined): void {
+  private alterOrCopy(
+    sql: string,
+    oldName: string,
+    newName: string,
+    mapColumn: (column: string) => string | undefined,
+  ): void {
     try {
       this.db.exec(sql);
       return;

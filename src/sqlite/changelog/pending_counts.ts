@@ -48,7 +48,9 @@ export class PendingCounts {
     const log = id(logName(table));
     const cached = this.cache.get(table);
     const validCached = cached && isCacheValid(db, log, cached, state) ? cached : undefined;
-    const [found] = db.prepare(`SELECT count(*) FROM ${log} WHERE seq > ? AND ${IS_ENTRY}`).get(validCached?.last ?? 0n)!;
+    const [found] = db.prepare(`SELECT count(*) FROM ${log} WHERE seq > ? AND ${IS_ENTRY}`).get(
+      validCached?.last ?? 0n,
+    )!;
     const entries = Number(found) + (validCached?.entries ?? 0);
     if (entries < MIN_CACHED_ENTRIES) this.cache.delete(table);
     else if (found !== 0n) this.cache.set(table, { ...state, entries, ...readBoundaries(db, log) });
@@ -57,7 +59,12 @@ export class PendingCounts {
 }
 
 /** Returns true if all entries of the cached count still exist. */
-function isCacheValid(db: Database, log: string, cached: CachedCount, { version, sent }: Pick<CachedCount, "version" | "sent">) {
+function isCacheValid(
+  db: Database,
+  log: string,
+  cached: CachedCount,
+  { version, sent }: Pick<CachedCount, "version" | "sent">,
+) {
   if (cached.version !== version || cached.sent !== sent) return false;
   const [first] = db.prepare(`SELECT seq FROM ${log} WHERE ${IS_ENTRY} ORDER BY seq LIMIT 1`).get() ?? [];
   const [stamp] = db.prepare(`SELECT stamp FROM ${log} WHERE seq = ? AND ${IS_ENTRY}`).get(cached.last) ?? [];

@@ -177,7 +177,10 @@ export class PendingIndex {
   /** Returns a row's index keys by kind. A UNIQUE value that contains NULL never conflicts, so it has no index key. */
   private computeRowKeys(row: readonly (SqlValue | undefined)[], isDeleted: boolean): (IndexKey | undefined)[] {
     const { keyIndexes, collations } = this.table;
-    const indexKeys: (IndexKey | undefined)[] = [{ values: keyIndexes.map((column) => row[column] ?? null), collations }];
+    const indexKeys: (IndexKey | undefined)[] = [{
+      values: keyIndexes.map((column) => row[column] ?? null),
+      collations,
+    }];
     if (isDeleted || this.uniques.length === 0) return indexKeys;
     const computed = this.isComputed ? this.uniqueValues(row) : undefined;
     this.uniques.forEach((unique, i) => {

@@ -18,12 +18,17 @@ export function recaptureRows(
   for (const key of keys) {
     const placeholders = key.map((value) => placeholder(value, encoding));
     const bound = key.map((value) => toDriver(value, encoding));
-    const sameKey = table.key.map((column, i) => `t.${id(column)}${table.keyCollates[i]!} IS ${placeholders[i]}`).join(" AND ");
+    const sameKey = table.key.map((column, i) => `t.${id(column)}${table.keyCollates[i]!} IS ${placeholders[i]}`).join(
+      " AND ",
+    );
     const row = `SELECT ${OP_UPDATE}, ${table.columns.map((column) => `t.${id(column)}`).join(", ")}`;
     const logged = db.prepare(
-      `INSERT INTO ${log}(op, ${logColumnList(table.columns)}) ${row} FROM main.${id(table.name)} AS t WHERE ${sameKey}`,
+      `INSERT INTO ${log}(op, ${logColumnList(table.columns)}) ${row} FROM main.${
+        id(table.name)
+      } AS t WHERE ${sameKey}`,
     ).run(...bound);
     if (logged > 0) continue;
-    db.prepare(`INSERT INTO ${log}(op, ${logColumnList(table.key)}) VALUES (${OP_DELETE}, ${placeholders.join(", ")})`).run(...bound);
+    db.prepare(`INSERT INTO ${log}(op, ${logColumnList(table.key)}) VALUES (${OP_DELETE}, ${placeholders.join(", ")})`)
+      .run(...bound);
   }
 }

@@ -99,7 +99,8 @@ export function buildCaptureTriggers(table: Table, droppable: ReadonlySet<string
     const names = table.columns.map((column) => `, ${id(valueColumn(column))}`).join("");
     const into = `INSERT INTO ${id(logName(table.name))}(op${names})`;
     // Before SQLite 3.35, the row aliased as `new` hides all columns of NEW, so each column needs its own subquery.
-    const value = (column: string) => fallbackColumns.length > 0 ? `, (SELECT NEW.${id(column)})` : `, NEW.${id(column)}`;
+    const value = (column: string) =>
+      fallbackColumns.length > 0 ? `, (SELECT NEW.${id(column)})` : `, NEW.${id(column)}`;
     const values = `${op}${table.columns.map(value).join("")}`;
     return fallbackColumns.length === 0
       ? `${into} VALUES (${values});`
@@ -179,7 +180,9 @@ function buildDisplacementSql(table: Table, droppable: ReadonlySet<string>): {
   const markedRowExists = `EXISTS (SELECT 1 FROM ${id(table.name)} WHERE ${same((column) => column, mark)})`;
   const isUpdatedRow = same((column) => column, (column) => `OLD.${id(column)}`);
   const oldKey = key.map((column) => `OLD.${id(column)}`).join(", ");
-  const conflicting = conflictConditions(table).map((conflict) => `FROM ${id(table.name)} WHERE ${conflict} AND NOT (${isUpdatedRow})`);
+  const conflicting = conflictConditions(table).map((conflict) =>
+    `FROM ${id(table.name)} WHERE ${conflict} AND NOT (${isUpdatedRow})`
+  );
   // An index and then its columns can be dropped. The fallback value is NULL, which matches no row.
   const text = fold(conflicting.join("\n"));
   const fallbackColumns = [...droppable].filter((column) =>
@@ -242,7 +245,10 @@ function logStoredRowSql(table: Table, fallbackColumns: readonly string[]): stri
       ? `, (SELECT now.${id(column)} FROM ${id(table.name)} AS now WHERE ${is("now")})`
       : `, t.${id(column)}`
   ).join("");
-  const rows = [`${id(table.name)} AS t`, ...fallbackColumns.length === 0 ? [] : [fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "now")]].join(", ");
+  const rows = [
+    `${id(table.name)} AS t`,
+    ...fallbackColumns.length === 0 ? [] : [fallbackRowSql(fallbackColumns, DROPPED_COLUMN_MARKER, "now")],
+  ].join(", ");
   return `INSERT INTO ${id(logName(table.name))}(op${names}) SELECT ${OP_UPDATE}${values} FROM ${rows} WHERE ${
     is("t")
   };`;

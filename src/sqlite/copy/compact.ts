@@ -46,7 +46,11 @@ export function listExcludedTables(clone: Database, excluded: readonly { readonl
   const filter = readTableFilter(clone);
   const excludedNames = new Set(excluded.map(({ name }) => fold(name)));
   return [...readSchema(clone, true).tables.values()].map(({ name }) => name)
-    .filter((name) => filter === undefined ? excludedNames.has(fold(name)) && !isMigrationHistoryTable(name) : isExcludedByUser(name, filter))
+    .filter((name) =>
+      filter === undefined
+        ? excludedNames.has(fold(name)) && !isMigrationHistoryTable(name)
+        : isExcludedByUser(name, filter)
+    )
     .filter((name) => !captured.has(fold(name)));
 }
 

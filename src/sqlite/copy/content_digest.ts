@@ -2,7 +2,12 @@
 import { createHash } from "node:crypto";
 import { crc32 } from "node:zlib";
 import type { Database, DriverValue, Row, Statement } from "../../core/database_interface.ts";
-import { isMigrationHistoryTable, isBackupToolTable, type TablePatterns, getExclusionReason } from "../../core/table_filter.ts";
+import {
+  getExclusionReason,
+  isBackupToolTable,
+  isMigrationHistoryTable,
+  type TablePatterns,
+} from "../../core/table_filter.ts";
 import { SqlText, type SqlValue } from "../../wire/change.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { readCapturedTables } from "../metadata/id_partitions.ts";
@@ -91,15 +96,22 @@ export async function findTablesLosingData(
   runRead: <T>(read: () => T) => Promise<T>,
   pause: () => Promise<void>,
 ): Promise<string[]> {
-  const [currentSchema, replacementSchema] = await runRead(() => [readSchema(current, true), readSchema(replacement, true)] as const);
+  const [currentSchema, replacementSchema] = await runRead(() =>
+    [readSchema(current, true), readSchema(replacement, true)] as const
+  );
   const names = [...currentSchema.tables.values()].map(({ name }) => name).filter((name) => !isBackupToolTable(name));
   const lost = new Set(names.filter((name) => {
-    const [currentTable, replacementTable] = [currentSchema.tables, replacementSchema.tables].map((tables) => tables.get(fold(name)));
+    const [currentTable, replacementTable] = [currentSchema.tables, replacementSchema.tables].map((tables) =>
+      tables.get(fold(name))
+    );
     const columns = new Set([...replacementTable?.columns ?? [], ...replacementTable?.generated ?? []].map(fold));
     return [...currentTable!.columns, ...currentTable!.generated].some((column) => !columns.has(fold(column)));
   }));
-  const readHistories = (db: Database) => runRead(() => readMigrationHistories(db, listTables(db, "table"), () => false));
-  for (const { table, added } of diffMigrationHistories({}, await readHistories(current), await readHistories(replacement))) {
+  const readHistories = (db: Database) =>
+    runRead(() => readMigrationHistories(db, listTables(db, "table"), () => false));
+  for (
+    const { table, added } of diffMigrationHistories({}, await readHistories(current), await readHistories(replacement))
+  ) {
     if (added.length > 0) lost.add(table);
   }
   const read = (db: Database, include: readonly string[]) =>
@@ -109,7 +121,9 @@ export async function findTablesLosingData(
   // The replacement may be large, so read only the tables that have rows in the current database.
   const replacementRows = nonEmpty.length === 0 ? {} : await read(replacement, nonEmpty);
   for (const table of nonEmpty) if (String(rows[table]) !== String(replacementRows[table])) lost.add(table);
-  const virtual = await runRead(() => listTables(current, "virtual").filter((name) => rowCountDiffers(name, current, replacement)));
+  const virtual = await runRead(() =>
+    listTables(current, "virtual").filter((name) => rowCountDiffers(name, current, replacement))
+  );
   return [...new Set([...lost, ...virtual].map(fold))];
 }
 

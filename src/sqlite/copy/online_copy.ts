@@ -120,7 +120,10 @@ async function tryFileCopy(from: string, to: string, signal: AbortSignal): Promi
   writeFileSync(to, "", { mode: 0o600 });
   // Applications wait for this thread, so it runs at normal priority.
   await using thread = new WorkerThread(copyFile, 0);
-  return await thread.run({ from, to, busyTimeoutMs: FILE_COPY_BUSY_TIMEOUT_MS, limitMs: FILE_COPY_TIMEOUT_MS }, signal);
+  return await thread.run(
+    { from, to, busyTimeoutMs: FILE_COPY_BUSY_TIMEOUT_MS, limitMs: FILE_COPY_TIMEOUT_MS },
+    signal,
+  );
 }
 
 /** Returns the modification times of a database's files. If they are unchanged, nothing has been committed. */
@@ -137,7 +140,12 @@ export function readModificationTimes(path: string): ModificationTimes {
  * file, so other processes may have it open. It ends up in WAL mode if the source is in WAL mode.
  * @returns False if the target was modified after the times in `seen`. In that case it is left unchanged.
  */
-export async function overwriteDatabase(from: string, to: string, seen: ModificationTimes, signal: AbortSignal): Promise<boolean> {
+export async function overwriteDatabase(
+  from: string,
+  to: string,
+  seen: ModificationTimes,
+  signal: AbortSignal,
+): Promise<boolean> {
   const job: OverwriteJob = { from, to, seen, busyTimeoutMs: BUSY_TIMEOUT_MS };
   for (;; await sleep(LOCKED_RETRY_MS, undefined, { signal })) {
     try {

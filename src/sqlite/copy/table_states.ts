@@ -1,7 +1,7 @@
 /** Summarizes the parts of a database that the change archive does not contain: the schema and uncaptured rows. */
 import { createHash } from "node:crypto";
 import type { Database, DriverValue, Row } from "../../core/database_interface.ts";
-import { isExcludedByUser, isBackupToolTable } from "../../core/table_filter.ts";
+import { isBackupToolTable, isExcludedByUser } from "../../core/table_filter.ts";
 import { PREFIX, schemaVersion } from "../catalog/introspect.ts";
 import { parseTriggerName } from "../changelog/triggers.ts";
 import { transaction } from "../driver/connection.ts";

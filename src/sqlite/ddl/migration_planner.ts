@@ -8,7 +8,7 @@ import type { ColumnRename } from "../changelog/log_migration.ts";
 import { fold, id, quoteString } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 import { diffObjects, normalizeObjects, objectKey, type SchemaObject } from "./schema_objects.ts";
-import { type TableClause, parseTable } from "./normalize.ts";
+import { parseTable, type TableClause } from "./normalize.ts";
 import { renameColumnsSql, ScratchDatabase } from "./scratch_database.ts";
 
 /** Describes how a table in the new schema derives from a table in the old schema. */
@@ -89,7 +89,9 @@ class MigrationPlanner {
     this.createMissingObjects();
     const unresolved = diffObjects(scratch.normalizedObjects, this.wanted);
     if (unresolved.length > 0) {
-      throw new Error(`Cannot plan the schema migration: no sequence of statements was found for ${unresolved.join(", ")}.`);
+      throw new Error(
+        `Cannot plan the schema migration: no sequence of statements was found for ${unresolved.join(", ")}.`,
+      );
     }
     return { statements: scratch.statements, rebuilt: this.rebuilt };
   }
@@ -115,7 +117,8 @@ class MigrationPlanner {
     }
     const steps = planAlterations(table, origin, scratch);
     const matchesTarget = () =>
-      scratch.normalizeTable(table.name) === this.wanted.get(objectKey(table)) && defaultsMatchBackfills(scratch.db, table.name, origin);
+      scratch.normalizeTable(table.name) === this.wanted.get(objectKey(table)) &&
+      defaultsMatchBackfills(scratch.db, table.name, origin);
     if (steps === undefined || !scratch.attempt(steps, matchesTarget)) this.rebuild(table, origin);
   }
 
@@ -195,7 +198,9 @@ function planAlterations(table: SchemaObject, origin: TableOrigin, scratch: Scra
   const [target, current] = [parseTable(table.sql), scratch.table(table.name)];
   const kept = new Set(origin.columns.values());
   const dropped = [...current.columns.keys()].filter((column) => !kept.has(column));
-  const renames = [...origin.columns].map(([column, oldColumn]) => [oldColumn, target.columns.get(column)!.name] as const);
+  const renames = [...origin.columns].map(([column, oldColumn]) =>
+    [oldColumn, target.columns.get(column)!.name] as const
+  );
   const added = [...target.columns].filter(([column]) => !origin.columns.has(column));
   if (added.some(([, part]) => !canAddColumn(part))) return undefined;
   return [

@@ -36,8 +36,14 @@ export interface MigrationHistoryChange {
  * Reads the migration history tables among `tables`.
  * @param isCaptured Returns true for tables that are replicated as ordinary tables. These are skipped.
  */
-export function readMigrationHistories(db: Database, tables: readonly string[], isCaptured: (table: string) => boolean): MigrationHistories {
-  const historyTables = tables.filter((name) => isMigrationHistoryTable(name) && !LOCK_TABLE_PATTERN.test(name) && !isCaptured(name));
+export function readMigrationHistories(
+  db: Database,
+  tables: readonly string[],
+  isCaptured: (table: string) => boolean,
+): MigrationHistories {
+  const historyTables = tables.filter((name) =>
+    isMigrationHistoryTable(name) && !LOCK_TABLE_PATTERN.test(name) && !isCaptured(name)
+  );
   return Object.fromEntries(historyTables.map((name) => {
     const info = db.prepare("SELECT name FROM pragma_table_info(?, 'main')").all(name);
     const columns = info.map(([column]) => String(column));
@@ -61,7 +67,11 @@ function rowsByMigration(history: MigrationHistory | undefined): Map<string, rea
 }
 
 /** Returns the rows that `remote` has added or removed since `base`, except for changes that `local` already has. */
-export function diffMigrationHistories(base: MigrationHistories, remote: MigrationHistories, local: MigrationHistories): MigrationHistoryChange[] {
+export function diffMigrationHistories(
+  base: MigrationHistories,
+  remote: MigrationHistories,
+  local: MigrationHistories,
+): MigrationHistoryChange[] {
   return Object.entries(remote).map(([table, history]) => {
     const [baseRows, remoteRows, localRows] = [base[table], history, local[table]].map(rowsByMigration) as [
       Map<string, readonly string[]>,
@@ -69,7 +79,9 @@ export function diffMigrationHistories(base: MigrationHistories, remote: Migrati
       Map<string, readonly string[]>,
     ];
     const added = [...remoteRows].filter(([name]) => !baseRows.has(name) && !localRows.has(name)).map(([, row]) => row);
-    const removed = [...baseRows].filter(([name]) => !remoteRows.has(name) && localRows.has(name)).map(([name]) => localRows.get(name)!);
+    const removed = [...baseRows].filter(([name]) => !remoteRows.has(name) && localRows.has(name)).map(([name]) =>
+      localRows.get(name)!
+    );
     return { table, columns: history.columns, added, removed };
   }).filter(({ added, removed }) => added.length + removed.length > 0);
 }
@@ -86,7 +98,10 @@ export function haveSameMigrations(left: MigrationHistories, right: MigrationHis
   });
 }
 
-export function applyMigrationHistoryChange(db: Database, { table, columns, added, removed }: MigrationHistoryChange): void {
+export function applyMigrationHistoryChange(
+  db: Database,
+  { table, columns, added, removed }: MigrationHistoryChange,
+): void {
   const indexes = findIdentifyingColumns(columns);
   for (const row of removed) {
     const same = indexes.map((index) => `${id(columns[index]!)} IS ${row[index]}`).join(" AND ");

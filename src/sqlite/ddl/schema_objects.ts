@@ -33,7 +33,9 @@ export function readSchemaObjects(db: Database): SchemaObject[] {
     return { type, name, table, sql };
   });
   const isExcluded = createExclusionFilter(db, objects);
-  return objects.filter(({ name, table }) => ![name, table].some((one) => isExcluded(fold(one)) || isNodeLocalTable(one)));
+  return objects.filter(({ name, table }) =>
+    ![name, table].some((one) => isExcluded(fold(one)) || isNodeLocalTable(one))
+  );
 }
 
 /**
@@ -53,7 +55,8 @@ function createExclusionFilter(db: Database, objects: readonly SchemaObject[]): 
     return !modules.has(words[words.indexOf("using") + 1] ?? "");
   }).map(({ name }) => fold(name));
   return (name) =>
-    isInternal(name) || shadows.has(name) || unsupported.some((table) => name === table || name.startsWith(`${table}_`));
+    isInternal(name) || shadows.has(name) ||
+    unsupported.some((table) => name === table || name.startsWith(`${table}_`));
 }
 
 /** Maps each object's key to its normalized definition. Equivalent schemas produce equal maps. */

@@ -4,7 +4,7 @@ import { openDatabase, sqliteProblem } from "../driver/connection.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX } from "../catalog/introspect.ts";
 import { normalizeObjects, OBJECT_TYPES, readSchemaObjects, type SchemaObject } from "./schema_objects.ts";
-import { normalizeSql, parseTable, type ParsedTable } from "./normalize.ts";
+import { normalizeSql, type ParsedTable, parseTable } from "./normalize.ts";
 
 export type Renames = readonly (readonly [oldName: string, newName: string])[];
 

@@ -98,7 +98,11 @@ export function unifyStableIds(local: StableIds, remote: StableIds, base: Stable
  * Matches the tables and columns of two schemas by ID, and returns the origin of each retained table.
  * @param fills Backfill values as SQL, by column ID.
  */
-export function findTableOrigins(previous: StableIds, current: StableIds, fills: Readonly<Record<string, string>>): Map<string, TableOrigin> {
+export function findTableOrigins(
+  previous: StableIds,
+  current: StableIds,
+  fills: Readonly<Record<string, string>>,
+): Map<string, TableOrigin> {
   const before = new Map(Object.entries(previous).map(([name, table]) => [table.id, { name, table }]));
   return new Map(
     Object.entries(current).flatMap(([name, { id, columns }]) => {
@@ -122,13 +126,17 @@ const CONSTANT_DEFAULT_PATTERN = /^(-?[\d.]+|'(?:[^']|'')*')$/;
 
 /** Returns the values with which migrations backfilled the new columns, as SQL by column ID. */
 export function readBackfills(db: Database, names: StableIds, isNew: (id: string) => boolean): Record<string, string> {
-  const selectBackfill = db.prepare(`SELECT quote(fill) FROM ${COLUMNS_TABLE} WHERE table_name = ? AND name = ? AND fill IS NOT NULL`);
+  const selectBackfill = db.prepare(
+    `SELECT quote(fill) FROM ${COLUMNS_TABLE} WHERE table_name = ? AND name = ? AND fill IS NOT NULL`,
+  );
   const selectDefault = db.prepare("SELECT dflt_value FROM pragma_table_info(?, 'main') WHERE name = ? COLLATE NOCASE");
   return Object.fromEntries(
     Object.entries(names).flatMap(([table, { columns }]) =>
       Object.entries(columns).filter(([, id]) => isNew(id)).flatMap(([column, id]) => {
         const fill = String((selectBackfill.get(table, column) ?? selectDefault.get(table, column))?.[0] ?? "");
-        return selectBackfill.get(table, column) !== undefined || CONSTANT_DEFAULT_PATTERN.test(fill) ? [[id, fill]] : [];
+        return selectBackfill.get(table, column) !== undefined || CONSTANT_DEFAULT_PATTERN.test(fill)
+          ? [[id, fill]]
+          : [];
       })
     ),
   );

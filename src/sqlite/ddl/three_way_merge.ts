@@ -5,7 +5,7 @@
 import { fold, id } from "../driver/quote.ts";
 import type { StableIds } from "./stable_ids.ts";
 import { normalizeObjects, objectKey, type SchemaObject } from "./schema_objects.ts";
-import { isVirtualTable, type TableClause, parseTable } from "./normalize.ts";
+import { isVirtualTable, parseTable, type TableClause } from "./normalize.ts";
 import { renameColumnsSql, ScratchDatabase } from "./scratch_database.ts";
 
 /** A schema and the stable IDs of its tables and columns. */
@@ -26,28 +26,39 @@ interface Definition {
  */
 export function mergeSchemas(base: SchemaState, first: SchemaState, second: SchemaState): SchemaState {
   const mergedNames = mergeNames(base, first, second);
-  const [renamedBase, renamedFirst, renamedSecond] = [base, first, second].map((state) => applyNames(state, mergedNames)) as [
+  const [renamedBase, renamedFirst, renamedSecond] = [base, first, second].map((state) =>
+    applyNames(state, mergedNames)
+  ) as [
     SchemaState,
     SchemaState,
     SchemaState,
   ];
-  const [baseDefinitions, firstDefinitions, secondDefinitions] = [renamedBase, renamedFirst, renamedSecond].map(({ objects }) => {
-    const normalizedObjects = normalizeObjects(objects);
-    return new Map(objects.map((object): [string, Definition] => {
-      return [objectKey(object), { normalized: normalizedObjects.get(objectKey(object))!, text: object.sql }];
-    }));
-  }) as [Map<string, Definition>, Map<string, Definition>, Map<string, Definition>];
+  const [baseDefinitions, firstDefinitions, secondDefinitions] = [renamedBase, renamedFirst, renamedSecond].map(
+    ({ objects }) => {
+      const normalizedObjects = normalizeObjects(objects);
+      return new Map(objects.map((object): [string, Definition] => {
+        return [objectKey(object), { normalized: normalizedObjects.get(objectKey(object))!, text: object.sql }];
+      }));
+    },
+  ) as [Map<string, Definition>, Map<string, Definition>, Map<string, Definition>];
   const all = new Map([...renamedSecond.objects, ...renamedFirst.objects].map((object) => [objectKey(object), object]));
-  const objects = [...mergeDefinitions(baseDefinitions, firstDefinitions, secondDefinitions)].map(([name, { text }]): SchemaObject => {
-    const [inFirst, inSecond, inBase] = [firstDefinitions.get(name), secondDefinitions.get(name), baseDefinitions.get(name)];
-    const object = all.get(name)!;
-    const isConflict = inFirst !== undefined && inSecond !== undefined && inFirst.normalized !== inSecond.normalized && inFirst.normalized !== inBase?.normalized &&
-      inSecond.normalized !== inBase?.normalized;
-    if (!isConflict || object.type !== "table" || isVirtualTable(inFirst.text) || isVirtualTable(inSecond.text)) {
-      return { ...object, sql: text };
-    }
-    return { ...object, sql: mergeTable(object.name, inBase?.text, inFirst.text, inSecond.text) };
-  });
+  const objects = [...mergeDefinitions(baseDefinitions, firstDefinitions, secondDefinitions)].map(
+    ([name, { text }]): SchemaObject => {
+      const [inFirst, inSecond, inBase] = [
+        firstDefinitions.get(name),
+        secondDefinitions.get(name),
+        baseDefinitions.get(name),
+      ];
+      const object = all.get(name)!;
+      const isConflict = inFirst !== undefined && inSecond !== undefined &&
+        inFirst.normalized !== inSecond.normalized && inFirst.normalized !== inBase?.normalized &&
+        inSecond.normalized !== inBase?.normalized;
+      if (!isConflict || object.type !== "table" || isVirtualTable(inFirst.text) || isVirtualTable(inSecond.text)) {
+        return { ...object, sql: text };
+      }
+      return { ...object, sql: mergeTable(object.name, inBase?.text, inFirst.text, inSecond.text) };
+    },
+  );
   const names = Object.fromEntries(
     objects.filter(({ type }) => type === "table").map(({ name, sql }) => {
       const [inFirst, inSecond] = [renamedFirst.names[fold(name)], renamedSecond.names[fold(name)]];
@@ -92,7 +103,9 @@ function mergeTable(name: string, base: string | undefined, first: string, secon
   };
   const [baseOptions, firstOptions, secondOptions] = texts.map((text) => text?.options);
   const options = firstOptions!.tokens.join() === baseOptions?.tokens.join() ? secondOptions! : firstOptions!;
-  return `CREATE TABLE ${id(name)} (${[...mergeParts("columns"), ...mergeParts("constraints")].join(", ")}) ${options.text}`.trim();
+  return `CREATE TABLE ${id(name)} (${
+    [...mergeParts("columns"), ...mergeParts("constraints")].join(", ")
+  }) ${options.text}`.trim();
 }
 
 function toDefinitions(parts: ReadonlyMap<string, TableClause>): Map<string, Definition> {

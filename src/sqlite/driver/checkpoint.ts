@@ -124,7 +124,9 @@ export class WalCheckpointer {
     if (this.needsGuard) this.requireSameFile();
     const [pages, copied] = this.run(this.noopCheckpoint);
     if (pages <= 0) return Infinity;
-    if (pages - copied >= CHECKPOINT_THRESHOLD_PAGES && now >= this.nextCheckpointAt) return this.checkpointLargeWal(now);
+    if (pages - copied >= CHECKPOINT_THRESHOLD_PAGES && now >= this.nextCheckpointAt) {
+      return this.checkpointLargeWal(now);
+    }
     if (pages !== this.pages) [this.retryAt, this.blockedSince] = [-Infinity, undefined];
     this.pages = pages;
     const idle = this.transactions === undefined && pages === copied ? last.external + FALLBACK_IDLE_MS : -Infinity;
@@ -166,9 +168,11 @@ export class WalCheckpointer {
       // Do the slow copying first, without a lock that blocks writers.
       this.copyPages();
       const backoffMs = Math.min(MAX_RETRY_DELAY_MS, BACKOFF_FACTOR * (this.clock.now() - start));
-      this.throttledUntil = Math.max(this.throttledUntil, start - TRUNCATE_BURST * TRUNCATE_INTERVAL_MS) + TRUNCATE_INTERVAL_MS + backoffMs;
+      this.throttledUntil = Math.max(this.throttledUntil, start - TRUNCATE_BURST * TRUNCATE_INTERVAL_MS) +
+        TRUNCATE_INTERVAL_MS + backoffMs;
     }
-    const isEmpty = this.transactions?.reading() === undefined && this.isCopied() && this.run(this.truncateCheckpoint)[0] === 0;
+    const isEmpty = this.transactions?.reading() === undefined && this.isCopied() &&
+      this.run(this.truncateCheckpoint)[0] === 0;
     const end = this.clock.now();
     if (isEmpty) return Infinity;
     this.blockedSince ??= start;

@@ -127,7 +127,9 @@ class NodeSqliteDatabase implements Database {
   function(name: string, options: FunctionOptions, implementation: Implementation): void {
     const isRegistered = this.functions.has(name);
     this.functions.set(name, implementation);
-    if (!isRegistered) this.db.function(name, { ...options, useBigIntArguments: true }, createDispatcher(this.functions, name));
+    if (!isRegistered) {
+      this.db.function(name, { ...options, useBigIntArguments: true }, createDispatcher(this.functions, name));
+    }
   }
 
   close(): void {

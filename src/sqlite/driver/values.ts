@@ -38,7 +38,9 @@ export function readExact(row: Row, offset: number, count: number, encoding: Tex
     const end = Math.min(count, (m + 1) * MASK_BITS);
     for (let i = m * MASK_BITS; i < end; i++) {
       const value = row[start + i];
-      values[i] = mask & (1 << (i - m * MASK_BITS)) ? decodeStoredText(value as Uint8Array, encoding) : value as SqlValue;
+      values[i] = mask & (1 << (i - m * MASK_BITS))
+        ? decodeStoredText(value as Uint8Array, encoding)
+        : value as SqlValue;
     }
   }
   return values;

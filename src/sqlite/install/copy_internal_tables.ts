@@ -6,7 +6,14 @@
 import { closeSync, existsSync, fsyncSync, openSync, renameSync, rmSync } from "node:fs";
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase, sqliteProblem, transaction } from "../driver/connection.ts";
-import { CHANGE_FEED_TABLE, CORE_TABLES, createInternalTables, INTERNAL_TABLES, PARKED_TABLE, PARTS_TABLE } from "../catalog/internal_tables.ts";
+import {
+  CHANGE_FEED_TABLE,
+  CORE_TABLES,
+  createInternalTables,
+  INTERNAL_TABLES,
+  PARKED_TABLE,
+  PARTS_TABLE,
+} from "../catalog/internal_tables.ts";
 import { id } from "../driver/quote.ts";
 
 /**
@@ -46,7 +53,9 @@ export function backUpInternalTables(db: Database, path: string, isIncremental: 
   const isAttachAllowed = canAttach(db);
   try {
     const isReusable = isAttachAllowed && existsSync(path) && (isIncremental || isCompatible(db, path));
-    if (isReusable && withAttachedBackup(db, path, () => !isMostlyObsolete(db) && syncTables(db, isIncremental))) return;
+    if (isReusable && withAttachedBackup(db, path, () => !isMostlyObsolete(db) && syncTables(db, isIncremental))) {
+      return;
+    }
   } catch (error) {
     // Rebuild after an I/O error too, because it may be a permanent fault of the backup file.
     if (["busy", "full"].includes(sqliteProblem(error))) throw error;
@@ -197,7 +206,8 @@ function syncByComparison(db: Database, table: string, isIncremental: boolean): 
   const key = hasRowid ? ["rowid"] : keys.map(([name]) => id(String(name)));
   const [source, backup] = [`main.${id(table)} AS here`, `kept.${id(table)} AS there`];
   const sameKey = key.map((column) => `here.${column} = there.${column}`).join(" AND ");
-  const compared = (cell: string, column: string) => isIncremental && LARGE_CONFLICT_COLUMNS.includes(column) ? `length(${cell})` : cell;
+  const compared = (cell: string, column: string) =>
+    isIncremental && LARGE_CONFLICT_COLUMNS.includes(column) ? `length(${cell})` : cell;
   const rowSql = (side: string) => `(${columns.map((column) => compared(`${side}.${column}`, column)).join()})`;
   const unchangedRow = `SELECT 1 FROM ${source} WHERE ${sameKey} AND ${rowSql("here")} IS ${rowSql("there")}`;
   db.prepare(`DELETE FROM ${backup} WHERE NOT EXISTS (${unchangedRow})`).run();

@@ -4,16 +4,23 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
-import { hasFixedColumns, type TablePatterns, getExclusionReason } from "../../core/table_filter.ts";
-import { tryInSavepoint, transaction } from "../driver/connection.ts";
+import { getExclusionReason, hasFixedColumns, type TablePatterns } from "../../core/table_filter.ts";
+import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
 import { advanceCaptureGeneration, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import { findIdCollisionTables, type IdSequences } from "../metadata/id_partitions.ts";
-import { FIRST_INSTALL_KEY, type InstalledState, isPartlyInstalled, type InstallNote } from "./installed_state.ts";
-import { type ColumnRename, ChangeLogMigrator, findRecreatedColumns } from "../changelog/log_migration.ts";
+import { FIRST_INSTALL_KEY, type InstalledState, type InstallNote, isPartlyInstalled } from "./installed_state.ts";
+import { ChangeLogMigrator, type ColumnRename, findRecreatedColumns } from "../changelog/log_migration.ts";
 import { type KnownTable, SchemaHistory } from "../metadata/schema_history.ts";
-import { createInternalTables, FORMAT_VERSION, hasInternalTables, NODE_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import {
+  createInternalTables,
+  FORMAT_VERSION,
+  hasInternalTables,
+  NODE_TABLE,
+  readMetadata,
+  writeMetadata,
+} from "../catalog/internal_tables.ts";
 import { renameParkedTables } from "../metadata/parked_changes.ts";
 import { fold, id } from "../driver/quote.ts";
 import { recordRenames } from "../ddl/stable_ids.ts";
@@ -27,17 +34,17 @@ import {
   type SkippedTable,
   type Table,
 } from "../catalog/introspect.ts";
-import { hasNewerApplicationTrigger, type TableTriggers, groupTriggersByTable } from "./trigger_order.ts";
+import { groupTriggersByTable, hasNewerApplicationTrigger, type TableTriggers } from "./trigger_order.ts";
 import {
-  parseTriggerColumns,
+  buildCaptureTriggers,
+  createDisplacementTableSql,
+  createLogSql,
   dropDisplacementTableSql,
   logName,
-  createLogSql,
-  createDisplacementTableSql,
-  parseLogName,
   parseDisplacementTableName,
+  parseLogName,
+  parseTriggerColumns,
   parseTriggerName,
-  buildCaptureTriggers,
 } from "../changelog/triggers.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
@@ -79,7 +86,11 @@ export interface PartialInstall {
 export function install(db: Database, request: InstallRequest): InstalledState;
 /** Commits after about `maxStatements` DDL statements. The next call continues from there, even in another process. */
 export function install(db: Database, request: InstallRequest, maxStatements: number): InstalledState | PartialInstall;
-export function install(db: Database, request: InstallRequest, maxStatements = Infinity): InstalledState | PartialInstall {
+export function install(
+  db: Database,
+  request: InstallRequest,
+  maxStatements = Infinity,
+): InstalledState | PartialInstall {
   // Reading the schema is half of the work, so do it before taking the write lock.
   const read = () => ({ schema: readSchema(db, request.rowidTables), version: schemaVersion(db) });
   const before = transaction(db, "DEFERRED", read);
@@ -165,7 +176,9 @@ class Installation {
     const { schema, names, notes } = this;
     const version = schemaVersion(this.db);
     if (readMetadata(this.db, "schema") !== String(version)) writeMetadata(this.db, "schema", String(version));
-    const logs = new Set(this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined));
+    const logs = new Set(
+      this.listInternalTables().map((name) => parseLogName(fold(name))).filter((table) => table !== undefined),
+    );
     const { moved, renames } = this;
     return { nodeId, schema, version, captured, excluded, names, logs, moved, renames, notes };
   }
@@ -286,7 +299,9 @@ class Installation {
     const columns = trigger === undefined ? [] : parseTriggerColumns(trigger);
     this.renameColumns(table.name, columns);
     const droppedColumns = this.hasSchemaChanged ? this.logs.findDroppedColumns(table.name, table.columns, since) : [];
-    const recreated = [...new Set([...findRecreatedColumns(columns.map(([, newName]) => newName), table.columns), ...droppedColumns])];
+    const recreated = [
+      ...new Set([...findRecreatedColumns(columns.map(([, newName]) => newName), table.columns), ...droppedColumns]),
+    ];
     this.logs.dropColumns(table.name, recreated);
     return recreated;
   }
@@ -297,7 +312,9 @@ class Installation {
     this.logs.renameColumns(table, renamed);
     this.names.renameColumns(table, renamed);
     this.renamedColumns.push({ table, renamed });
-    for (const [oldName, newName] of renamed) this.addNote("columnRenamed", table, `renamed from ${oldName} to ${newName}`);
+    for (const [oldName, newName] of renamed) {
+      this.addNote("columnRenamed", table, `renamed from ${oldName} to ${newName}`);
+    }
   }
 
   /**
@@ -338,11 +355,14 @@ class Installation {
       this.renameColumns(table.name, rebuilt?.columns ?? detectRenamedColumns(this.db, table, this.schema.encoding));
     }
     const recreated = hasLog ? this.migrateColumns(table, insertTrigger?.sql, since) : [];
-    const droppable = hasFixedColumns(table.name, this.request.patterns) ? new Set<string>() : findDroppableColumns(table);
+    const droppable = hasFixedColumns(table.name, this.request.patterns)
+      ? new Set<string>()
+      : findDroppableColumns(table);
     const expected = buildCaptureTriggers(table, droppable);
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
-    const isMisordered = this.misorderedTables.has(fold(table.name)) || (captureTriggers.length > 0 && hasNewerApplicationTrigger(triggers));
+    const isMisordered = this.misorderedTables.has(fold(table.name)) ||
+      (captureTriggers.length > 0 && hasNewerApplicationTrigger(triggers));
     let added: readonly string[] = [];
     if (!isUpToDate || isMisordered || !hasLog || recreated.length > 0) {
       this.dropTriggers(table.name);
@@ -363,10 +383,13 @@ class Installation {
     if (hasLog && previousFingerprint !== table.fingerprint) {
       this.logs.recaptureDisplacedRows(table, this.names.getUniqueConstraints(table.name, previousFingerprint) ?? []);
     }
-    const hadNoTriggers = captureTriggers.length === 0 && !this.previousNames.has(fold(table.name)) && rebuilt === undefined;
+    const hadNoTriggers = captureTriggers.length === 0 && !this.previousNames.has(fold(table.name)) &&
+      rebuilt === undefined;
     // A table that reuses the name of a renamed or dropped table is a different table.
     const isNew = known === undefined || known.state === "renamed" || known.state === "dropped";
-    if (isFirstInstall ? this.request.backfill && isNew : isNew && hadNoTriggers) this.logAllRows(table, isFirstInstall);
+    if (isFirstInstall ? this.request.backfill && isNew : isNew && hadNoTriggers) {
+      this.logAllRows(table, isFirstInstall);
+    }
     if (isRebuilt && hadNoTriggers) this.logs.recaptureAfterGap(table);
     if (!isNew && (hadNoTriggers || !hasLog)) this.resumeCapture(table.name, known.state === "excluded");
     this.names.recordCapturedTable(table);

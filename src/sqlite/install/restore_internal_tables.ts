@@ -14,17 +14,17 @@ import {
   CORE_TABLES,
   createInternalTables,
   CURSORS_TABLE,
+  LAST_WRITES_TABLE,
   ORIGINS_TABLE,
   PARKED_TABLE,
   PARTS_TABLE,
-  REPAIR_REQUESTS_TABLE,
   readMetadata,
-  LAST_WRITES_TABLE,
+  REPAIR_REQUESTS_TABLE,
 } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 import { readSchema, type Schema } from "../catalog/introspect.ts";
 import { copyRows, listInternalTables } from "./copy_internal_tables.ts";
-import { logName, createLogSql, parseTriggerName, valueColumn } from "../changelog/triggers.ts";
+import { createLogSql, logName, parseTriggerName, valueColumn } from "../changelog/triggers.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
 
 /** A shard's cursor and the last accepted message of each origin. */
@@ -95,7 +95,9 @@ export function restoreInternalTables(
 
 function writeShardPositions(db: Database, shards: readonly ShardPosition[]): void {
   // Messages and requests that were outstanding at the time of the backup have since been processed.
-  for (const table of [CURSORS_TABLE, ORIGINS_TABLE, PARTS_TABLE, PARKED_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE]) db.exec(`DELETE FROM ${table}`);
+  for (
+    const table of [CURSORS_TABLE, ORIGINS_TABLE, PARTS_TABLE, PARKED_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE]
+  ) db.exec(`DELETE FROM ${table}`);
   const cursors = new CursorStore(db);
   for (const [shard, { cursor, seen }] of shards.entries()) {
     cursors.write(shard, cursor);

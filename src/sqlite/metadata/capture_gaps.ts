@@ -4,7 +4,7 @@
  * table with another node's copy.
  */
 import type { Database } from "../../core/database_interface.ts";
-import { GAPS_TABLE, REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE } from "../catalog/internal_tables.ts";
+import { GAPS_TABLE, LAST_WRITES_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog/internal_tables.ts";
 import { fold, id } from "../driver/quote.ts";
 
 export interface CaptureGap {

@@ -5,8 +5,8 @@
  */
 import type { Database, Row, Statement } from "../../core/database_interface.ts";
 import {
-  estimateBytes,
   type Change,
+  estimateBytes,
   NO_AFFINITY,
   SqlText,
   type SqlValue,
@@ -65,7 +65,8 @@ export const CONFLICT_SHAPE: TableShape = {
 };
 
 const toSqlText = (value: string) => new SqlText(new TextEncoder().encode(value));
-const fromSqlText = (value: SqlValue | undefined) => value instanceof SqlText ? new TextDecoder().decode(value.bytes) : "";
+const fromSqlText = (value: SqlValue | undefined) =>
+  value instanceof SqlText ? new TextDecoder().decode(value.bytes) : "";
 const encodeRow = (row: TableChanges | undefined) => row === undefined ? null : encodeFrame([row]);
 const decodeRow = (row: unknown) => row instanceof Uint8Array ? decodeFrame(row)[0] : undefined;
 
@@ -103,7 +104,10 @@ export class ConflictStore {
     );
     // Filter by ID to use the index and avoid scanning conflict rows, which can be large.
     const isCheck = `id >= '${CHECK}-' AND id < '${CHECK}.'`;
-    this.selectUnsentCheck = new LazyStatement(db, () => `SELECT 1 FROM ${CONFLICTS_TABLE} WHERE ${isCheck} AND NOT sent LIMIT 1`);
+    this.selectUnsentCheck = new LazyStatement(
+      db,
+      () => `SELECT 1 FROM ${CONFLICTS_TABLE} WHERE ${isCheck} AND NOT sent LIMIT 1`,
+    );
   }
 
   /** Returns true if a command has written a restore check row that has not been published yet. */
@@ -165,16 +169,21 @@ export class ConflictStore {
     const { db } = this;
     const isPublished = `kind <> '${CHECK}' AND sent`;
     const remove = (where: string) =>
-      db.prepare(`DELETE FROM ${CONFLICTS_TABLE} WHERE ${where} RETURNING kind`).all().filter(([kind]) => kind !== CHECK)
+      db.prepare(`DELETE FROM ${CONFLICTS_TABLE} WHERE ${where} RETURNING kind`).all().filter(([kind]) =>
+        kind !== CHECK
+      )
         .length;
-    let trimmed = remove(`time < (SELECT max(time) FROM ${CONFLICTS_TABLE}) - ${RETENTION_MS} AND sent AND NOT ${IS_COUNTER}`);
+    let trimmed = remove(
+      `time < (SELECT max(time) FROM ${CONFLICTS_TABLE}) - ${RETENTION_MS} AND sent AND NOT ${IS_COUNTER}`,
+    );
     const size = this.measure(isPublished);
     if (size.entries > limits.entries) {
       const oldest = `SELECT rowid FROM ${CONFLICTS_TABLE} WHERE ${isPublished} ORDER BY time, id DESC`;
       trimmed += remove(`rowid IN (${oldest} LIMIT ${size.entries - limits.entries})`);
     }
     if (size.bytes > limits.bytes) {
-      const totals = `SELECT id, sum(${ENTRY_BYTES_SQL}) OVER (ORDER BY time DESC, id) AS bytes FROM ${CONFLICTS_TABLE}`;
+      const totals =
+        `SELECT id, sum(${ENTRY_BYTES_SQL}) OVER (ORDER BY time DESC, id) AS bytes FROM ${CONFLICTS_TABLE}`;
       trimmed += remove(
         `id IN (SELECT id FROM (${totals} WHERE ${isPublished}) WHERE bytes > ${Number(limits.bytes)})`,
       );
@@ -183,7 +192,9 @@ export class ConflictStore {
   }
 
   private measure(where: string): ConflictLogSize {
-    const [entries, bytes] = this.db.prepare(`SELECT count(*), total(${ENTRY_BYTES_SQL}) FROM ${CONFLICTS_TABLE} WHERE ${where}`)
+    const [entries, bytes] = this.db.prepare(
+      `SELECT count(*), total(${ENTRY_BYTES_SQL}) FROM ${CONFLICTS_TABLE} WHERE ${where}`,
+    )
       .get()!;
     return { entries: Number(entries), bytes: Number(bytes) };
   }
@@ -201,7 +212,10 @@ export function countDroppedConflicts(db: Database): number {
  * database must contain it. The row is hidden from conflict listings and expires like other entries.
  */
 export function writeRestoreCheck(db: Database, id: string, time: number): void {
-  db.prepare(`INSERT INTO ${CONFLICTS_TABLE} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`).run(id, BigInt(time));
+  db.prepare(`INSERT INTO ${CONFLICTS_TABLE} VALUES (?, ?, '', '${CHECK}', '', '', NULL, NULL, 0)`).run(
+    id,
+    BigInt(time),
+  );
 }
 
 /**
@@ -247,9 +261,14 @@ function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, lo
  * Returns the conflicts in which a row was displaced through a UNIQUE constraint, in the order this node stored them.
  * @param from The `end` of the previous call. That rowid is read again, because another entry may have reused it.
  */
-export function readDisplacements(db: Database, from: number): { readonly conflicts: Conflict[]; readonly end: number } {
+export function readDisplacements(
+  db: Database,
+  from: number,
+): { readonly conflicts: Conflict[]; readonly end: number } {
   const where = "kind = 'displaced' AND rowid >= ? ORDER BY rowid";
-  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")}, rowid FROM ${CONFLICTS_TABLE} WHERE ${where}`).all(BigInt(from));
+  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")}, rowid FROM ${CONFLICTS_TABLE} WHERE ${where}`).all(
+    BigInt(from),
+  );
   return { conflicts: rows.map(parseConflict), end: Number(rows.at(-1)?.at(-1) ?? from) };
 }
 

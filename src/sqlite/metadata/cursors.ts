@@ -44,7 +44,9 @@ const PARTIAL_KEY_PREFIX = "half ";
  */
 export function readAheadPositions(db: Database): Map<number, Cursor> {
   const statement = db.prepare(
-    `SELECT substr(name, ${AHEAD_KEY_PREFIX.length + 1}), value FROM ${NODE_TABLE} WHERE name GLOB '${AHEAD_KEY_PREFIX}*'`,
+    `SELECT substr(name, ${
+      AHEAD_KEY_PREFIX.length + 1
+    }), value FROM ${NODE_TABLE} WHERE name GLOB '${AHEAD_KEY_PREFIX}*'`,
   );
   return new Map(statement.all().map(([shard, cursor]) => [Number(shard), JSON.parse(String(cursor))]));
 }
@@ -63,7 +65,9 @@ export function writeAheadPositions(clone: Database, source: ReadonlyMap<number,
 
 /** Returns the shards that have a partially applied batch. */
 export function readPartiallyAppliedShards(db: Database): number[] {
-  const statement = db.prepare(`SELECT substr(name, ${PARTIAL_KEY_PREFIX.length + 1}) FROM ${NODE_TABLE} WHERE name GLOB '${PARTIAL_KEY_PREFIX}*'`);
+  const statement = db.prepare(
+    `SELECT substr(name, ${PARTIAL_KEY_PREFIX.length + 1}) FROM ${NODE_TABLE} WHERE name GLOB '${PARTIAL_KEY_PREFIX}*'`,
+  );
   return statement.all().map(([shard]) => Number(shard));
 }
 
@@ -202,7 +206,10 @@ export class CursorStore {
 export function resetCursor(db: Database, shard: number, cursor: Cursor): void {
   new CursorStore(db).write(shard, cursor);
   db.prepare(`DELETE FROM ${PARTS_TABLE} WHERE shard = ?`).run(BigInt(shard));
-  db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name IN (?, ?)`).run(`${AHEAD_KEY_PREFIX}${shard}`, `${PARTIAL_KEY_PREFIX}${shard}`);
+  db.prepare(`DELETE FROM ${NODE_TABLE} WHERE name IN (?, ?)`).run(
+    `${AHEAD_KEY_PREFIX}${shard}`,
+    `${PARTIAL_KEY_PREFIX}${shard}`,
+  );
 }
 
 /** Returns the cursor sequences of all shards, in shard order. */

@@ -59,7 +59,8 @@ export function readCapturedTables(db: Database): { readonly names: SchemaHistor
 
 /** Returns the next ID of each AUTOINCREMENT table that has had a row, keyed by its name in `sqlite_sequence`. */
 export function readNextIds(db: Database): Map<string, bigint> {
-  const hasSequenceTable = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
+  const hasSequenceTable =
+    db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = 'sqlite_sequence'").get() !== undefined;
   if (!hasSequenceTable) return new Map();
   const rows = db.prepare("SELECT name, seq FROM main.sqlite_sequence ORDER BY rowid DESC").all();
   // SQLite uses a table's first row. In descending order that row comes last and overwrites the others.
@@ -95,7 +96,10 @@ export function isPartitionTrigger(name: string): boolean {
   return fold(name).startsWith(PREFIX) && /_(ids|moved)$/.test(name);
 }
 
-function buildPartitionTriggers(table: Table, partition: IdPartition): { readonly name: string; readonly sql: string }[] {
+function buildPartitionTriggers(
+  table: Table,
+  partition: IdPartition,
+): { readonly name: string; readonly sql: string }[] {
   const { place, of, block } = partition;
   const key = `NEW.${id(table.key[0]!)}`;
   const distance = (n: string) => `((${place} - (${n}) / ${block}) & ${of - 1})`;
@@ -211,7 +215,9 @@ export class IdSequences {
     if (managed === undefined) return;
     for (const { op, values } of changes) {
       const rowId = values[op === OP_DELETE ? 0 : key[0]!];
-      if (typeof rowId === "bigint" && rowId > managed.highestSeen && rowId < MANAGED_ID_LIMIT) managed.highestSeen = rowId;
+      if (typeof rowId === "bigint" && rowId > managed.highestSeen && rowId < MANAGED_ID_LIMIT) {
+        managed.highestSeen = rowId;
+      }
     }
   }
 
@@ -271,7 +277,9 @@ export class IdSequences {
       const before = known.get(name) ?? 0n;
       const hasDecreased = maxCounter(counters, 0n) < managed.highestSeen;
       managed.highestSeen = maxCounter(counters, managed.highestSeen > before ? managed.highestSeen : before);
-      if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed.highestSeen)) this.advanceCounter(managed, counters, rescan || hasDecreased);
+      if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed.highestSeen)) {
+        this.advanceCounter(managed, counters, rescan || hasDecreased);
+      }
       if (managed.highestSeen > before) raiseHighestId(this.db, name, managed.highestSeen);
     }
   }

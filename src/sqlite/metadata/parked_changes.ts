@@ -40,7 +40,9 @@ export class ParkedChangeStore {
       `INSERT INTO ${PARKED_TABLE}(table_name, origin, outlived, changes, reason, frame, pending) VALUES (?, ?, ?, ?, ?, ?, ?)`,
     );
     const select = `SELECT id, origin, outlived, frame, pending FROM ${PARKED_TABLE}`;
-    this.selectAfter = db.prepare(`${select} WHERE table_name = ? AND id > ? AND origin = ifnull(?, origin) ORDER BY id`);
+    this.selectAfter = db.prepare(
+      `${select} WHERE table_name = ? AND id > ? AND origin = ifnull(?, origin) ORDER BY id`,
+    );
     this.last = db.prepare(`SELECT max(id) FROM ${PARKED_TABLE} WHERE table_name = ?`);
     this.selectById = db.prepare(`${select} WHERE id = ?`);
     this.selectOldest = db.prepare(`${select} WHERE table_name = ? ORDER BY id ${LIMIT}`);

@@ -5,7 +5,7 @@
  */
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { REPAIR_REQUESTS_TABLE, LAST_WRITES_TABLE } from "../catalog/internal_tables.ts";
+import { LAST_WRITES_TABLE, REPAIR_REQUESTS_TABLE } from "../catalog/internal_tables.ts";
 
 export interface OpenRepairRequest {
   readonly shard: number;
@@ -46,7 +46,9 @@ export class RepairRequestStore {
     this.deleteRequest = lazy(`DELETE FROM ${REPAIR_REQUESTS_TABLE} WHERE shard = ? AND origin = ? AND table_name = ?`);
     this.insertChange = lazy(`INSERT OR REPLACE INTO ${LAST_WRITES_TABLE} VALUES (?, ?, ?, ?, ?, ?)`);
     this.deleteChanges = lazy(`DELETE FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest}`);
-    this.selectRemoteChanges = lazy(`SELECT row, origin, uniques FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND origin <> asker`);
+    this.selectRemoteChanges = lazy(
+      `SELECT row, origin, uniques FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND origin <> asker`,
+    );
     this.selectChange = lazy(`SELECT 1 FROM ${LAST_WRITES_TABLE} WHERE ${whereRequest} AND row = ?`);
     this.load();
   }
@@ -84,7 +86,9 @@ export class RepairRequestStore {
   add(request: OpenRepairRequest, localName = request.table): void {
     for (const table of new Set([request.table, localName])) {
       const { shard, origin, id, sequence } = request;
-      const before = this.open.find((existing) => existing.shard === shard && existing.origin === origin && existing.table === table);
+      const before = this.open.find((existing) =>
+        existing.shard === shard && existing.origin === origin && existing.table === table
+      );
       if (before !== undefined) this.close(before);
       this.insertRequest.run(BigInt(shard), origin, table, id, BigInt(sequence));
       this.open.push({ ...request, table });
@@ -120,7 +124,11 @@ export class RepairRequestStore {
     if (remoteChanges === undefined) {
       remoteChanges = new Map(
         this.selectRemoteChanges.all(BigInt(shard), origin, table).map(([row, changeOrigin, uniques]) => {
-          return [String(row), { row: String(row), origin: String(changeOrigin), uniques: JSON.parse(String(uniques)) }];
+          return [String(row), {
+            row: String(row),
+            origin: String(changeOrigin),
+            uniques: JSON.parse(String(uniques)),
+          }];
         }),
       );
       this.remoteChanges.set(id, remoteChanges);

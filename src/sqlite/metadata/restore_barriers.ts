@@ -8,7 +8,13 @@
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { countPending } from "../changelog/change_log.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
-import { BEFORE_RESTORES_KEY, NODE_TABLE, PASSED_RESTORES_KEY, LOCAL_RESTORES_KEY, writeMetadata } from "../catalog/internal_tables.ts";
+import {
+  BEFORE_RESTORES_KEY,
+  LOCAL_RESTORES_KEY,
+  NODE_TABLE,
+  PASSED_RESTORES_KEY,
+  writeMetadata,
+} from "../catalog/internal_tables.ts";
 import { fold, id as quoted } from "../driver/quote.ts";
 import { logName } from "../changelog/triggers.ts";
 
@@ -62,15 +68,22 @@ export class RestoreBarrierStore {
 
   /** Records a restore that this node starts. Call this in the transaction that restores the rows. */
   recordRestore(restore: LocalRestore): void {
-    writeMetadata(this.db, LOCAL_RESTORES_KEY, JSON.stringify([...this.localRestores, restore].slice(-MAX_RETAINED_RESTORES)));
+    writeMetadata(
+      this.db,
+      LOCAL_RESTORES_KEY,
+      JSON.stringify([...this.localRestores, restore].slice(-MAX_RETAINED_RESTORES)),
+    );
   }
 
   /** Records that this node has reached a barrier. Call this in the transaction that advances the cursor. */
   recordBarrier(shard: number, place: number, id: string, isOwn: boolean): void {
     this.savePosition({ id, shard, place });
     if (isOwn) {
-      const withSequence = (places: LocalRestore["places"]) => places.map((known, index) => index === shard ? known ?? place : known);
-      const localRestores = this.localRestores.map((restore) => restore.id === id ? { ...restore, places: withSequence(restore.places) } : restore);
+      const withSequence = (places: LocalRestore["places"]) =>
+        places.map((known, index) => index === shard ? known ?? place : known);
+      const localRestores = this.localRestores.map((restore) =>
+        restore.id === id ? { ...restore, places: withSequence(restore.places) } : restore
+      );
       // An older copy of the database file may have no record of the restore.
       if (localRestores.length > 0) writeMetadata(this.db, LOCAL_RESTORES_KEY, JSON.stringify(localRestores));
       return;

@@ -7,12 +7,12 @@ import {
   CURSORS_TABLE,
   GAPS_TABLE,
   IDS_TABLE,
+  LAST_WRITES_TABLE,
   NODE_TABLE,
   ORIGINS_TABLE,
   PARKED_TABLE,
   PARTS_TABLE,
   REPAIR_REQUESTS_TABLE,
-  LAST_WRITES_TABLE,
 } from "../catalog/internal_tables.ts";
 import { readParkedTables } from "./parked_changes.ts";
 import { RestoreBarrierStore } from "./restore_barriers.ts";
@@ -40,7 +40,9 @@ export function findInconsistency(snapshot: Database): string | undefined {
   const [parked] = readParkedTables(snapshot);
   if (parked !== undefined) return `the source node has parked changes for table ${parked.table}: ${parked.reason}`;
   if (readGaps(snapshot).length > 0) return "the source node is repairing tables that were written without triggers";
-  return readPartiallyAppliedShards(snapshot).length > 0 ? "the source node is resyncing or has a partially applied batch" : undefined;
+  return readPartiallyAppliedShards(snapshot).length > 0
+    ? "the source node is resyncing or has a partially applied batch"
+    : undefined;
 }
 
 /** Completes a resync by adopting the snapshot's replication metadata. The rows must already have been copied. */

@@ -66,7 +66,8 @@ export function detectRenamedColumns(db: Database, table: Table, encoding: TextE
   for (const oldName of removed) {
     const index = sample.columns.indexOf(oldName);
     const found = added.filter((newName, i) =>
-      !renamed.some(([, taken]) => taken === newName) && valuesMatch(rows.map(([before, after]) => [before[index]!, after[i]!]))
+      !renamed.some(([, taken]) => taken === newName) &&
+      valuesMatch(rows.map(([before, after]) => [before[index]!, after[i]!]))
     );
     // The rename is ambiguous if several added columns hold the same values.
     if (found.length === 1) renamed.push([oldName, found[0]!]);
@@ -79,7 +80,9 @@ export function detectRenamedColumns(db: Database, table: Table, encoding: TextE
  * that a constant column does not count.
  */
 function valuesMatch(pairs: readonly (readonly [then: SqlValue, now: SqlValue])[]): boolean {
-  const canonicalPairs = pairs.filter(([oldValue]) => oldValue !== null).map((pair) => pair.map((value) => canonicalKey([value], [])));
+  const canonicalPairs = pairs.filter(([oldValue]) => oldValue !== null).map((pair) =>
+    pair.map((value) => canonicalKey([value], []))
+  );
   const matches = canonicalPairs.filter(([oldValue, newValue]) => oldValue === newValue);
   return new Set(matches.map(([oldValue]) => oldValue)).size > 1 && 2 * matches.length > canonicalPairs.length;
 }

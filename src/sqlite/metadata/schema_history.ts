@@ -55,7 +55,10 @@ export class SchemaHistory {
         `INSERT INTO ${COLUMNS_TABLE}(table_name, name, renamed_to) VALUES (?, ?, ?)
         ON CONFLICT (table_name, name) DO UPDATE SET renamed_to = excluded.renamed_to`,
     );
-    this.insertFingerprint = new LazyStatement(db, () => `INSERT OR REPLACE INTO ${FINGERPRINTS_TABLE} VALUES (?, ?, ?)`);
+    this.insertFingerprint = new LazyStatement(
+      db,
+      () => `INSERT OR REPLACE INTO ${FINGERPRINTS_TABLE} VALUES (?, ?, ?)`,
+    );
     this.updateAffinities = new LazyStatement(
       db,
       () => `UPDATE ${COLUMNS_TABLE} SET affinities = ? WHERE table_name = ? AND name = ?`,
@@ -78,7 +81,8 @@ export class SchemaHistory {
         home: String(home ?? name),
       });
     }
-    const columns = db.prepare(`SELECT table_name, name, renamed_to, filled_to, affinities FROM ${COLUMNS_TABLE}`).all();
+    const columns = db.prepare(`SELECT table_name, name, renamed_to, filled_to, affinities FROM ${COLUMNS_TABLE}`)
+      .all();
     for (const [table, name, renamedTo, filledTo, affinities] of columns) {
       names.getColumns(String(table)).set(String(name), renamedTo === null ? null : String(renamedTo));
       if (filledTo !== null) names.getBackfillLimits(String(table)).set(String(name), Number(filledTo));
@@ -238,7 +242,9 @@ export class SchemaHistory {
       renamed.map(([oldName, now]) => [JSON.stringify(fold(id(oldName))), JSON.stringify(fold(id(now)))]),
     );
     for (const [fingerprint, uniques] of this.getFingerprints(table)) {
-      const now = uniques?.map((name) => name.replace(/"(?:\\.|[^"\\])*"/g, (text) => renamedIdentifiers.get(text) ?? text));
+      const now = uniques?.map((name) =>
+        name.replace(/"(?:\\.|[^"\\])*"/g, (text) => renamedIdentifiers.get(text) ?? text)
+      );
       if (now?.join() !== uniques?.join()) this.saveFingerprint(table, fingerprint, now!);
     }
   }
@@ -253,9 +259,17 @@ export class SchemaHistory {
       this.inheritColumn([oldName, column], [newName, column], renamedTo);
     }
     for (const [column, affinities] of affinitiesBefore) this.recordAffinities(newName, column, affinities);
-    for (const [fingerprint, uniques] of this.getFingerprints(oldName)) this.saveFingerprint(newName, fingerprint, uniques);
+    for (const [fingerprint, uniques] of this.getFingerprints(oldName)) {
+      this.saveFingerprint(newName, fingerprint, uniques);
+    }
     this.recordTableState(oldName, "renamed", newName);
-    this.save({ name: newName, state: "captured", renamedTo: null, shape: this.tables.get(fold(newName))?.shape ?? null, home });
+    this.save({
+      name: newName,
+      state: "captured",
+      renamedTo: null,
+      shape: this.tables.get(fold(newName))?.shape ?? null,
+      home,
+    });
   }
 
   /**
@@ -318,7 +332,10 @@ export class SchemaHistory {
    * may have been computed from other data. That check skips rows with change log entries, which the application wrote
    * after the migration.
    */
-  private recordFillValue({ name, columns, key, collations, zeroValues, defaults, affinities }: Table, index: number): void {
+  private recordFillValue(
+    { name, columns, key, collations, zeroValues, defaults, affinities }: Table,
+    index: number,
+  ): void {
     // Compare as BINARY, because the column's collation may be defined only in the application.
     const column = `${id(columns[index]!)} COLLATE BINARY AS v`;
     const keyOfRow = key.map((part, i) => id(part) + knownCollate(collations[i]!));
@@ -328,7 +345,8 @@ export class SchemaHistory {
     const migrated = `(SELECT ${column} FROM main.${id(name)} WHERE (${keyOfRow}) NOT IN (${logged})
       LIMIT ${FILL_SAMPLE_ROWS})`;
     const mostFrequent = `SELECT v FROM ${sample} GROUP BY v ORDER BY count(*) DESC LIMIT 1`;
-    const sharedValue = `SELECT min(v) FROM ${migrated} HAVING count(*) > 1 AND count(*) = count(v) AND min(v) IS max(v)`;
+    const sharedValue =
+      `SELECT min(v) FROM ${migrated} HAVING count(*) > 1 AND count(*) = count(v) AND min(v) IS max(v)`;
     const save = (fill: string) =>
       this.db.prepare(`UPDATE ${COLUMNS_TABLE} SET fill = (${fill}) WHERE table_name = ? AND name = ?`)
         .run(fold(name), fold(columns[index]!));

@@ -23,8 +23,13 @@ const queryRows = (db: Database, sql: string): Row[] => db.prepare(sql).all().ma
 const makeKey = ([table, name]: Row) => JSON.stringify([table, name]);
 
 /** Returns the case-folded columns and the fingerprint of each captured table, keyed by case-folded table name. */
-function readCapturedShapes(db: Database): Map<string, { readonly columns: ReadonlySet<string>; readonly currentFingerprint: string }> {
-  const captured = queryRows(db, `SELECT name, shape FROM ${TABLES_TABLE} WHERE state = 'captured' AND shape IS NOT NULL`);
+function readCapturedShapes(
+  db: Database,
+): Map<string, { readonly columns: ReadonlySet<string>; readonly currentFingerprint: string }> {
+  const captured = queryRows(
+    db,
+    `SELECT name, shape FROM ${TABLES_TABLE} WHERE state = 'captured' AND shape IS NOT NULL`,
+  );
   return new Map(captured.map(([name, shape]) => {
     const { columns, fingerprint } = JSON.parse(shape!) as { columns: string[]; fingerprint: string };
     return [fold(name!), { columns: new Set(columns.map(fold)), currentFingerprint: fingerprint }];
@@ -33,7 +38,8 @@ function readCapturedShapes(db: Database): Map<string, { readonly columns: Reado
 
 export function readFormerSchema(db: Database): FormerSchema {
   const captured = readCapturedShapes(db);
-  const formerTablesSql = `SELECT name, state, renamed_to, home FROM ${TABLES_TABLE} WHERE state IN ('renamed', 'dropped')`;
+  const formerTablesSql =
+    `SELECT name, state, renamed_to, home FROM ${TABLES_TABLE} WHERE state IN ('renamed', 'dropped')`;
   return {
     tables: queryRows(db, formerTablesSql),
     columns: queryRows(db, `SELECT table_name, name, renamed_to, affinities FROM ${COLUMNS_TABLE}`).filter(
@@ -58,8 +64,14 @@ export interface MissingHistory extends FormerSchema {
 }
 
 /** Returns the history and fill values that this node lacks, or undefined if it lacks none. */
-export function findMissingHistory(db: Database, formerly: FormerSchema | undefined, fills: readonly Row[]): MissingHistory | undefined {
-  const unfilled = new Set(queryRows(db, `SELECT table_name, name FROM ${COLUMNS_TABLE} WHERE fill IS NULL`).map(makeKey));
+export function findMissingHistory(
+  db: Database,
+  formerly: FormerSchema | undefined,
+  fills: readonly Row[],
+): MissingHistory | undefined {
+  const unfilled = new Set(
+    queryRows(db, `SELECT table_name, name FROM ${COLUMNS_TABLE} WHERE fill IS NULL`).map(makeKey),
+  );
   const missing = {
     ...filterUnknown(db, formerly ?? { tables: [], columns: [], fingerprints: [] }),
     fills: fills.filter((row) => row[2] !== "NULL" && unfilled.has(makeKey(row))),
@@ -71,7 +83,9 @@ function filterUnknown(db: Database, formerly: FormerSchema): FormerSchema {
   const captured = readCapturedShapes(db);
   const tables = new Set(queryRows(db, `SELECT name FROM ${TABLES_TABLE}`).map(([name]) => fold(name!)));
   const columns = new Map(
-    queryRows(db, `SELECT table_name, name, affinities FROM ${COLUMNS_TABLE}`).map((row) => [makeKey(row), row[2] ?? ""]),
+    queryRows(db, `SELECT table_name, name, affinities FROM ${COLUMNS_TABLE}`).map((
+      row,
+    ) => [makeKey(row), row[2] ?? ""]),
   );
   const fingerprints = new Set(queryRows(db, `SELECT table_name, fingerprint FROM ${FINGERPRINTS_TABLE}`).map(makeKey));
   return {
@@ -95,7 +109,10 @@ export function importHistory(db: Database, { tables, columns, fingerprints, fil
   };
   insertRows(`INSERT INTO ${TABLES_TABLE}(name, state, renamed_to, home) VALUES (?, ?, ?, ?)`, tables);
   const onConflict = "ON CONFLICT (table_name, name) DO UPDATE SET affinities = excluded.affinities";
-  insertRows(`INSERT INTO ${COLUMNS_TABLE}(table_name, name, renamed_to, affinities) VALUES (?, ?, ?, ?) ${onConflict}`, columns);
+  insertRows(
+    `INSERT INTO ${COLUMNS_TABLE}(table_name, name, renamed_to, affinities) VALUES (?, ?, ?, ?) ${onConflict}`,
+    columns,
+  );
   insertRows(`INSERT INTO ${FINGERPRINTS_TABLE}(table_name, fingerprint, uniques) VALUES (?, ?, ?)`, fingerprints);
   for (const [table, column, fill] of fills) {
     db.prepare(`UPDATE ${COLUMNS_TABLE} SET fill = ${fill} WHERE table_name = ? AND name = ?`).run(table!, column!);

@@ -63,7 +63,10 @@ export class ChangeFeedTable {
 
   constructor(private readonly db: Database) {
     this.insertEntry = new LazyStatement(db, () => `INSERT INTO ${CHANGE_FEED_TABLE} VALUES (?, ?)`);
-    this.selectNext = new LazyStatement(db, () => `SELECT id, frame FROM ${CHANGE_FEED_TABLE} WHERE id > ? ORDER BY id LIMIT 1`);
+    this.selectNext = new LazyStatement(
+      db,
+      () => `SELECT id, frame FROM ${CHANGE_FEED_TABLE} WHERE id > ? ORDER BY id LIMIT 1`,
+    );
     this.selectOldest = new LazyStatement(
       db,
       () => `SELECT id, coalesce(length(frame), 0) FROM ${CHANGE_FEED_TABLE} ORDER BY id LIMIT ${MAX_PRUNED_ENTRIES}`,
@@ -136,7 +139,10 @@ export class ChangeFeedTable {
       if (!this.isCompleteAfter(id)) return "gone";
       const found = this.selectNext.get(BigInt(id));
       if (found === undefined) return undefined;
-      return { id: Number(found[0]), rows: decodeFrame(found[1] as Uint8Array).flatMap((table) => this.readRows(table)) };
+      return {
+        id: Number(found[0]),
+        rows: decodeFrame(found[1] as Uint8Array).flatMap((table) => this.readRows(table)),
+      };
     });
   }
 
@@ -199,7 +205,9 @@ export class ChangeFeedTable {
       key: key.map((_, index) => index),
       fingerprint: "0".repeat(16),
       affinities: key.map(() => NO_AFFINITY),
-      changes: this.rowCount > MAX_ROWS_PER_ENTRY ? [] : keys.map((values) => ({ op: OP_DELETE, seq: 1, stamp: 0n, values })),
+      changes: this.rowCount > MAX_ROWS_PER_ENTRY
+        ? []
+        : keys.map((values) => ({ op: OP_DELETE, seq: 1, stamp: 0n, values })),
     };
   }
 

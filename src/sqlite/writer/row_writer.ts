@@ -72,7 +72,8 @@ export class RowWriter {
     const row = this.statement(
       "read",
       key,
-      (placeholders) => `SELECT ${this.allColumns} FROM ${this.name} AS r WHERE ${this.buildKeyCondition(placeholders)}`,
+      (placeholders) =>
+        `SELECT ${this.allColumns} FROM ${this.name} AS r WHERE ${this.buildKeyCondition(placeholders)}`,
     )
       .get(...this.bind(key));
     return row === undefined ? undefined : readExact(row, 0, this.table.columns.length, this.encoding);
@@ -133,7 +134,12 @@ export class RowWriter {
    * Reads the existing row and writes only the columns that differ. Rows that conflict on a UNIQUE constraint are
    * displaced, unless a newer change protects them; in that case the written row is deleted instead.
    */
-  upsert(carried: CarriedColumns, values: readonly SqlValue[], key: readonly SqlValue[], rules: DisplacementRules): void {
+  upsert(
+    carried: CarriedColumns,
+    values: readonly SqlValue[],
+    key: readonly SqlValue[],
+    rules: DisplacementRules,
+  ): void {
     if (this.table.nullableKey && key.includes(null)) this.deleteDuplicateKeys(key);
     const before = this.read(key);
     const row = this.mergeRow(before, carried, values);
@@ -216,7 +222,11 @@ export class RowWriter {
 
   /** Deletes a row. Returns true if a row was deleted. */
   remove(key: readonly SqlValue[]): boolean {
-    const statement = this.statement("delete", key, (placeholders) => `DELETE FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`);
+    const statement = this.statement(
+      "delete",
+      key,
+      (placeholders) => `DELETE FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`,
+    );
     return this.policy.runGuarded(this.table, () => statement.run(...this.bind(key))) > 0;
   }
 
@@ -269,10 +279,13 @@ export class RowWriter {
   }
 
   private insertRows(carried: CarriedColumns, rows: readonly (readonly SqlValue[])[], withKey: boolean): void {
-    this.policy.runGuarded(this.table, () =>
-      this.runRows(`insert ${rows.length} ${withKey}`, carried, rows, (placeholders) => {
-        return this.buildUpsertSql(carried, placeholders, rows.length, withKey);
-      }));
+    this.policy.runGuarded(
+      this.table,
+      () =>
+        this.runRows(`insert ${rows.length} ${withKey}`, carried, rows, (placeholders) => {
+          return this.buildUpsertSql(carried, placeholders, rows.length, withKey);
+        }),
+    );
   }
 
   private insert(carried: CarriedColumns, values: readonly SqlValue[]): number {
@@ -298,7 +311,9 @@ export class RowWriter {
     const all = [...values, ...key];
     const statement = this.statement(`update ${columns.join()}`, all, (placeholders) => {
       const set = columns.map((column, i) => `${id(this.table.columns[column]!)} = ${placeholders[i]}`).join(", ");
-      return `UPDATE${this.orAbort} ${this.name} SET ${set} WHERE ${this.buildKeyCondition(placeholders.slice(columns.length))}`;
+      return `UPDATE${this.orAbort} ${this.name} SET ${set} WHERE ${
+        this.buildKeyCondition(placeholders.slice(columns.length))
+      }`;
     });
     return this.policy.runGuarded(this.table, () => statement.run(...this.bind(all)));
   }
@@ -331,14 +346,19 @@ export class RowWriter {
   private deleteDuplicateKeys(key: readonly SqlValue[]): void {
     const count = () =>
       Number(
-        this.statement("count", key, (placeholders) => `SELECT count(*) FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`).get(
-          ...this.bind(key),
-        )![0],
+        this.statement("count", key, (placeholders) =>
+          `SELECT count(*) FROM ${this.name} WHERE ${this.buildKeyCondition(placeholders)}`).get(
+            ...this.bind(key),
+          )![0],
       );
     while (count() > 1) {
       const rowid = id(this.table.rowid ?? "rowid");
       const deletePrefix = `DELETE FROM ${this.name} WHERE ${rowid} = (SELECT min(${rowid}) FROM ${this.name} WHERE `;
-      const statement = this.statement("delete one", key, (placeholders) => `${deletePrefix}${this.buildKeyCondition(placeholders)})`);
+      const statement = this.statement(
+        "delete one",
+        key,
+        (placeholders) => `${deletePrefix}${this.buildKeyCondition(placeholders)})`,
+      );
       const deleted = this.policy.runGuarded(this.table, () => statement.run(...this.bind(key)));
       if (deleted === 0) throw new Error("a duplicate row with a NULL key cannot be deleted");
     }
@@ -352,7 +372,12 @@ export class RowWriter {
     return `INSERT${this.orAbort} INTO ${this.name}(${columns.join(", ")}) VALUES ${values}`;
   }
 
-  private buildUpsertSql(carried: CarriedColumns, placeholders: readonly string[], rows: number, withKey: boolean): string {
+  private buildUpsertSql(
+    carried: CarriedColumns,
+    placeholders: readonly string[],
+    rows: number,
+    withKey: boolean,
+  ): string {
     const columns = carried.columns.filter((column) => withKey || !this.table.keyIndexes.includes(column)).map((
       column,
     ) => id(this.table.columns[column]!));

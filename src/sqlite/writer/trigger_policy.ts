@@ -15,11 +15,11 @@ import { isPartitionTrigger } from "../metadata/id_partitions.ts";
 import { fold, id } from "../driver/quote.ts";
 import { PREFIX, type Schema, type Table, type Trigger } from "../catalog/introspect.ts";
 import {
-  isValidationStep,
+  hasSubquery,
   isSelect,
+  isValidationStep,
   parseTriggerSql,
   SelectPlan,
-  hasSubquery,
   type TriggerParts,
 } from "./trigger_selects.ts";
 
@@ -171,7 +171,8 @@ export class TriggerPolicy {
   private analyzeTable(table: Table): TablePolicy {
     const problem = this.compileAll(table);
     for (const [name, effects] of this.effects) this.restrictTrigger(name, effects);
-    const missing = [...this.functionsOutsideTriggers].find((name) => this.stubs.has(name)) ?? this.findMissingInTriggers(table) ??
+    const missing = [...this.functionsOutsideTriggers].find((name) => this.stubs.has(name)) ??
+      this.findMissingInTriggers(table) ??
       this.findMissingInStoredExpressions(table);
     return {
       hasTriggers: [...this.triggers.values()].some((t) =>

@@ -18,7 +18,10 @@ const isConstant = (sql: string) => sql !== "NULL" && !/\(|^CURRENT_/i.test(sql)
  * that the migration gave to existing rows, or else the constant DEFAULT or the type's zero value. Non-constant
  * defaults are left to SQLite.
  */
-export function buildFillValues(table: Table, isProvided: (column: number) => boolean): { columns: number[]; sql: string[] } {
+export function buildFillValues(
+  table: Table,
+  isProvided: (column: number) => boolean,
+): { columns: number[]; sql: string[] } {
   const fallbacks = table.defaults.map((sql, i) => isConstant(sql) ? sql : table.zeroValues[i]);
   const columns = table.columns.map((_, column) => column).filter((i) => fallbacks[i] != null && !isProvided(i));
   const sql = columns.map((column) => {

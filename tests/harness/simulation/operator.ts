@@ -1,6 +1,6 @@
 /** What docs/guides/migrations.md asks of those who migrate a database under Marmot. */
 import type { Database } from "../../../src/core/database_interface.ts";
-import { SCHEMA_KEY, decodeSchema } from "../../../src/schema/cluster_schema.ts";
+import { decodeSchema, SCHEMA_KEY } from "../../../src/schema/cluster_schema.ts";
 import { fold } from "../../../src/sqlite/driver/quote.ts";
 import { readSchema, type Schema } from "../../../src/sqlite/catalog/introspect.ts";
 import type { NodeFile } from "./file.ts";

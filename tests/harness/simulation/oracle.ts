@@ -7,7 +7,7 @@ import { Buffer } from "node:buffer";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
 import { CONFLICT_SHAPE } from "../../../src/sqlite/metadata/conflicts.ts";
 import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
-import { isRepairRequest, isRepairRange, decodePayload } from "../../../src/wire/gap_repair_codec.ts";
+import { decodePayload, isRepairRange, isRepairRequest } from "../../../src/wire/gap_repair_codec.ts";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
 import type { Stored } from "./cluster_broker.ts";

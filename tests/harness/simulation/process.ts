@@ -3,7 +3,7 @@ import type { Broker } from "../../../src/core/broker_interface.ts";
 import type { Database } from "../../../src/core/database_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../../src/core/errors.ts";
 import { type NodeOptions, RunningNode } from "../../../src/node/node.ts";
-import { tryLockNode, type NodePlace, type NodeLock } from "../../../src/state/data_directory.ts";
+import { type NodeLock, type NodePlace, tryLockNode } from "../../../src/state/data_directory.ts";
 import type { Log, LogFields, Runtime, Watcher } from "../../../src/core/runtime_interface.ts";
 import { Random } from "../random.ts";
 import { cloneOther } from "./cloning.ts";

@@ -38,7 +38,9 @@ export class ExternalBrokers implements BrokerControl {
 
   static async start(): Promise<ExternalBrokers> {
     const serverPorts: ServerPorts[] = [];
-    for (let i = 0; i < BROKER_COUNT; i++) serverPorts.push({ clientPort: await freePort(), routePort: await freePort() });
+    for (let i = 0; i < BROKER_COUNT; i++) {
+      serverPorts.push({ clientPort: await freePort(), routePort: await freePort() });
+    }
     const { links, ports } = await linkRoutes(serverPorts);
     const servers = await Promise.all(serverPorts.map(({ clientPort }, i) =>
       startNatsServer({

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
 import { BROKER_COUNT, type BrokerControl } from "./brokers.ts";
-import type { Link, Direction } from "./link.ts";
+import type { Direction, Link } from "./link.ts";
 import type { RestoreMethod, TortureNode } from "./node.ts";
 
 /** The components that faults can target. `pause` returns early when the fault phase ends. */
@@ -193,7 +193,11 @@ const freezeBrokers = (count: 1 | 2): FaultFactory =>
 
 function partition(targets: FaultTargets, random: Random): Fault {
   const links = pickLinks(targets, random);
-  const [ms, stalls, dropConnections] = [randomBetween(random, 500, MAX_LONG_FAULT_MS), random.below(2) === 0, random.below(2) === 0];
+  const [ms, stalls, dropConnections] = [
+    randomBetween(random, 500, MAX_LONG_FAULT_MS),
+    random.below(2) === 0,
+    random.below(2) === 0,
+  ];
   return {
     kind: "partition",
     resources: linkResources(links),
@@ -210,7 +214,10 @@ function partition(targets: FaultTargets, random: Random): Fault {
 
 function oneWayPartition(targets: FaultTargets, random: Random): Fault {
   const links = pickLinks(targets, random);
-  const [ms, direction] = [randomBetween(random, 500, MAX_LONG_FAULT_MS), random.pick<Direction>(["forward", "backward"])];
+  const [ms, direction] = [
+    randomBetween(random, 500, MAX_LONG_FAULT_MS),
+    random.pick<Direction>(["forward", "backward"]),
+  ];
   const dropConnections = random.below(2) === 0;
   return {
     kind: "one-way partition",
@@ -277,7 +284,8 @@ export function replaceMember(targets: FaultTargets, random: Random): Fault {
     async run() {
       const others = targets.nodes.filter((other) => other !== node);
       // Query all other nodes, because a node without a broker does not report the brokers.
-      const isRecovered = async () => (await Promise.all(others.map((other) => other.hasBrokers(BROKER_COUNT)))).includes(true);
+      const isRecovered = async () =>
+        (await Promise.all(others.map((other) => other.hasBrokers(BROKER_COUNT)))).includes(true);
       await node.killApplications();
       // Do not remove another broker until the previous one has been replaced.
       const started = performance.now();
@@ -313,7 +321,15 @@ function fullDisk(targets: FaultTargets, random: Random): Fault {
 }
 
 /** The faults that require external brokers. In these lists, repeating a fault increases its probability. */
-const EXTERNAL_BROKER_FAULTS: readonly FaultFactory[] = [replaceNode, partition, partition, oneWayPartition, oneWayPartition, delay, packetLoss];
+const EXTERNAL_BROKER_FAULTS: readonly FaultFactory[] = [
+  replaceNode,
+  partition,
+  partition,
+  oneWayPartition,
+  oneWayPartition,
+  delay,
+  packetLoss,
+];
 const ALL_FAULTS: readonly FaultFactory[] = [
   ...[killMarmot, killMarmot, killMarmot, freezeMarmot, freezeMarmot],
   ...[killApplications, killApplications, killApplications, freezeApplications, freezeApplications],
@@ -323,7 +339,9 @@ const ALL_FAULTS: readonly FaultFactory[] = [
   fullDisk,
 ];
 /** Embedded brokers discover each other's addresses, so their connections cannot be routed through links. */
-const EMBEDDED_BROKER_FAULTS: readonly FaultFactory[] = ALL_FAULTS.filter((factory) => !EXTERNAL_BROKER_FAULTS.includes(factory));
+const EMBEDDED_BROKER_FAULTS: readonly FaultFactory[] = ALL_FAULTS.filter((factory) =>
+  !EXTERNAL_BROKER_FAULTS.includes(factory)
+);
 
 export function pickFault(targets: FaultTargets, random: Random): Fault {
   return random.pick(targets.brokers.routes.length > 0 ? ALL_FAULTS : EMBEDDED_BROKER_FAULTS)(targets, random);

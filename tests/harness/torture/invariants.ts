@@ -37,7 +37,9 @@ export function checkFinalState(
     if (allowed.includes(found) || (found === null && DISPLACEABLE_KEY.test(key))) continue;
     if (found === null) lost++;
     else stale++;
-    if (problems.length < MAX_PROBLEMS) problems.push(`${key}: ${found} instead of ${[...new Set(allowed)].join(" or ")}`);
+    if (problems.length < MAX_PROBLEMS) {
+      problems.push(`${key}: ${found} instead of ${[...new Set(allowed)].join(" or ")}`);
+    }
   }
   return { keys: keys.size, lost, stale, problems };
 }

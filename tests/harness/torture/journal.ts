@@ -71,13 +71,16 @@ export class Journal {
     for (const { writes, state, bytes } of this.#parseTransactions(text)) {
       if (state === "rolled back") continue;
       const lapsed = lossWindows.some(({ copied, generation: restoredGeneration }) =>
-        generation < restoredGeneration && (generation > copied.generation || (generation === copied.generation && bytes > copied.bytes))
+        generation < restoredGeneration &&
+        (generation > copied.generation || (generation === copied.generation && bytes > copied.bytes))
       );
       if (state === "unanswered") this.counts.unanswered++;
       else this.counts.commits++;
       if (lapsed) this.counts.lapsed++;
       this.counts.rows += Object.keys(writes).length;
-      for (const [key, value] of Object.entries(writes)) this.#recordWrite(key, value, state === "committed" && !lapsed);
+      for (const [key, value] of Object.entries(writes)) {
+        this.#recordWrite(key, value, state === "committed" && !lapsed);
+      }
     }
   }
 

@@ -67,7 +67,9 @@ export class Link implements AsyncDisposable {
   /** Clears all faults and delivers the buffered data. */
   clearFaults(): void {
     this.#refused = false;
-    for (const state of Object.values(this.#directions)) Object.assign(state, { stalled: false, delayMs: 0, jitterMs: 0 });
+    for (const state of Object.values(this.#directions)) {
+      Object.assign(state, { stalled: false, delayMs: 0, jitterMs: 0 });
+    }
     for (const pipe of this.#pipes) pipe.flush();
   }
 
@@ -83,7 +85,12 @@ export class Link implements AsyncDisposable {
       return;
     }
     const serverDirection = clientDirection === "forward" ? "backward" : "forward";
-    const pipe = new Pipe(from, connect(port, "127.0.0.1"), this.#directions[clientDirection], this.#directions[serverDirection]);
+    const pipe = new Pipe(
+      from,
+      connect(port, "127.0.0.1"),
+      this.#directions[clientDirection],
+      this.#directions[serverDirection],
+    );
     this.#pipes.add(pipe);
     void pipe.ended.then(() => this.#pipes.delete(pipe));
   }
@@ -95,7 +102,12 @@ class Pipe {
   readonly #forward: Flow;
   readonly #backward: Flow;
 
-  constructor(private readonly from: Socket, private readonly to: Socket, forward: DirectionState, backward: DirectionState) {
+  constructor(
+    private readonly from: Socket,
+    private readonly to: Socket,
+    forward: DirectionState,
+    backward: DirectionState,
+  ) {
     this.#forward = new Flow(from, to, forward);
     this.#backward = new Flow(to, from, backward);
     this.ended = new Promise((resolve) => {

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Random } from "../random.ts";
 import type { BrokerControl } from "./brokers.ts";
-import { pickFault, type Fault, replaceMember } from "./faults.ts";
+import { type Fault, pickFault, replaceMember } from "./faults.ts";
 import type { TortureNode } from "./node.ts";
 
 const MAX_CONCURRENT_FAULTS = 4;

@@ -8,9 +8,9 @@ import { EXIT } from "../../../src/core/errors.ts";
 import { App } from "../app.ts";
 import { type Program, runProgram, startProgram } from "../process.ts";
 import type { LimitedDisk } from "../disk.ts";
-import type { LossWindow, JournalPosition } from "./journal.ts";
+import type { JournalPosition, LossWindow } from "./journal.ts";
 import type { Link } from "./link.ts";
-import { removeAll, fileSize } from "./files.ts";
+import { fileSize, removeAll } from "./files.ts";
 import { parseReports, type Status } from "./reports.ts";
 import { OWN_SUM, prepareSql, PULSE_ROWS, SHARED_SUM } from "./schema.ts";
 
@@ -106,7 +106,8 @@ export class TortureNode {
 
   /** The approximate number of transactions that the writer has committed. */
   get commits(): number {
-    const last = (output: string) => parseReports(output).findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
+    const last = (output: string) =>
+      parseReports(output).findLast(({ commits }) => commits !== undefined)?.commits ?? 0;
     return this.#commits + this.#applications.reduce((sum, { output }) => sum + last(output), 0);
   }
 
@@ -338,7 +339,8 @@ source.close()`);
 
   /** Returns the result of `marmot status`. Fails if the database is locked. */
   async status(): Promise<Status> {
-    return await this.#tryReadStatus() ?? assert.fail(`Cannot read the status of ${this.name}: the database is locked.`);
+    return await this.#tryReadStatus() ??
+      assert.fail(`Cannot read the status of ${this.name}: the database is locked.`);
   }
 
   /** Returns the result of `marmot status`, or undefined if the database is locked. */

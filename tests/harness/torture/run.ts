@@ -5,7 +5,7 @@ import { App } from "../app.ts";
 import { freePort } from "../nats.ts";
 import { Random } from "../random.ts";
 import { tempFolder } from "../tmp.ts";
-import { BROKER_COUNT, ExternalBrokers, type BrokerControl } from "./brokers.ts";
+import { BROKER_COUNT, type BrokerControl, ExternalBrokers } from "./brokers.ts";
 import { LimitedDisk } from "../disk.ts";
 import { Journal } from "./journal.ts";
 import { checkFinalState, type Verdict } from "./invariants.ts";
@@ -230,7 +230,9 @@ class TortureRun {
       for (const [index, dump] of dumps.entries()) {
         if (JSON.stringify(dump) === JSON.stringify(dumps[0])) continue;
         const [firstName, otherName] = [this.nodes[0]!.name, this.nodes[index]!.name];
-        this.violations.push(`${firstName} and ${otherName} differ: ${JSON.stringify(dumps[0])} ${JSON.stringify(dump)}`);
+        this.violations.push(
+          `${firstName} and ${otherName} differ: ${JSON.stringify(dumps[0])} ${JSON.stringify(dump)}`,
+        );
       }
       return this.violations.length === 0;
     } finally {
@@ -288,7 +290,8 @@ class TortureRun {
     { journals, verdicts }: JournalCheck,
   ): Promise<TortureResult> {
     const { nodes, violations, options: { seed, seconds } } = this;
-    const sum = <T>(items: readonly T[], select: (item: T) => number) => items.reduce((total, item) => total + select(item), 0);
+    const sum = <T>(items: readonly T[], select: (item: T) => number) =>
+      items.reduce((total, item) => total + select(item), 0);
     const counts = (name: keyof Journal["counts"]) => sum(journals, (journal) => journal.counts[name]);
     if (violations.length > 0 || this.options.keep) await this.#preserveArtifacts();
     return {
@@ -358,5 +361,10 @@ async function createExternalNetwork(node: string, { ports }: ExternalBrokers): 
 async function createEmbeddedNetwork(index: number): Promise<NodeNetwork> {
   const gatewayAddress = `127.0.0.1:${await freePort()}`;
   const seedArgs = index === 0 ? ["--listen", `127.0.0.1:${await freePort()}`] : [];
-  return { links: [], args: ["--broker-addr", gatewayAddress, "--replace-after", REPLACE_AFTER], gatewayAddress, seedArgs };
+  return {
+    links: [],
+    args: ["--broker-addr", gatewayAddress, "--replace-after", REPLACE_AFTER],
+    gatewayAddress,
+    seedArgs,
+  };
 }
