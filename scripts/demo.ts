@@ -129,7 +129,7 @@ async function runDemo(folder: TempFolder): Promise<void> {
     PROGRESS_INTERVAL_MS,
   );
   log("Applications are writing to all three databases. Forming a cluster that tolerates the loss of one node…");
-  await first.waitForLog("Three nodes are a cluster now");
+  await first.waitForLog("cluster formed");
   log("The cluster is ready.");
   await first.kill();
   log("KILLED: Marmot and the broker on node 1 (kill -9). Its application keeps writing.");

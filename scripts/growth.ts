@@ -43,7 +43,7 @@ async function grow(cluster: Cluster, random: Random, five: boolean): Promise<st
   const writers = [write(a), write(b)];
   const join = async (name: string) => void writers.push(write(await joinNode(cluster, name)));
   await join("c");
-  await a.marmot!.waitFor("The brokers of three nodes become a cluster", { timeoutMs: STEP_TIMEOUT_MS });
+  await a.marmot!.waitFor("forming a three-broker cluster", { timeoutMs: STEP_TIMEOUT_MS });
   const steps = five ? [createGrowthStep(cluster), ...createResizeSteps(cluster)] : [createGrowthStep(cluster)];
   const faultyStep = random.pick(steps);
   for (const step of steps) {
@@ -77,7 +77,7 @@ async function killOne({ a, nodes }: Cluster, random: Random, { becomes, spanMs 
 }
 
 function createGrowthStep({ a }: Cluster): Step {
-  const hasFormedCluster = () => a.log.includes("Three nodes are a cluster now");
+  const hasFormedCluster = () => a.log.includes("cluster formed");
   return { becomes: "three", spanMs: 25_000, run: () => waitUntil("three nodes form a cluster", hasFormedCluster) };
 }
 
@@ -101,7 +101,7 @@ function createResizeSteps({ a }: Cluster): Step[] {
     spanMs: 15_000,
     run: async () => {
       // Use the command's output: a node that is killed just as it finishes does not log the result again.
-      const requestShrink = async () => (await marmot("cluster", "shrink")).stdout.includes("the only one");
+      const requestShrink = async () => (await marmot("cluster", "shrink")).stdout.includes("a single broker");
       await waitUntil("one broker remains", requestShrink);
     },
   };

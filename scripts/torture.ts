@@ -43,7 +43,7 @@ async function main(): Promise<number> {
   const started = performance.now();
   const log = (line: string) => print(`${((performance.now() - started) / 1_000).toFixed(1).padStart(7)} ${line}`);
   const nodes = values.nodes === undefined ? undefined : Number(values.nodes);
-  const result = await runTorture({ seconds, seed, nodes, embedded: values.embedded, keep: values.keep, say: log });
+  const result = await runTorture({ seconds, seed, nodes, embedded: values.embedded, keep: values.keep, log });
   print(formatTortureResult(result));
   if (values.json !== undefined) {
     await mkdir(dirname(values.json), { recursive: true });

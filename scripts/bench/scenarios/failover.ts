@@ -92,7 +92,7 @@ async function measureRound(cluster: Cluster, record: RecordVariant): Promise<vo
   await record(JOIN_VARIANT, () =>
     measureDelays(a, b, async () => {
       await joinNode(cluster, "c");
-      await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: TIMEOUT_S * 1_000 }).catch((cause) => {
+      await a.marmot!.waitFor("cluster formed", { timeoutMs: TIMEOUT_S * 1_000 }).catch((cause) => {
         throw new Error(`The three brokers did not form a cluster within ${TIMEOUT_S} s`, { cause });
       });
     }));

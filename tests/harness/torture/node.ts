@@ -347,7 +347,7 @@ source.close()`);
   async #tryReadStatus(): Promise<Status | undefined> {
     const command = [...this.setup.command, "status", "--json", "--db-path", this.path];
     const { code, stdout, stderr } = await runProgram(command);
-    if (code === EXIT.database && stderr.includes("holds its lock")) return undefined;
+    if (code === EXIT.database && stderr.includes("holds the database lock")) return undefined;
     if (code !== 0) throw new Error(`marmot status failed on ${this.name}: ${stderr}`);
     return JSON.parse(stdout);
   }
