@@ -76,7 +76,7 @@ class App:
             self.db.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_S * 1000}")
 
     def execute_with_lock(self, sql, values=()):
-        """Runs a statement that takes the write lock. Reid_range the time spent waiting for another connection."""
+        """Runs a statement that takes the write lock. Returns the time spent waiting for another connection."""
         before = waited = 0
         for tries in itertools.count():
             try:
@@ -113,7 +113,7 @@ class App:
         return self.db.execute(request["sql"]).fetchall()
 
     def build_workload(self, request):
-        """Reid_range the SQL statement and the parameter rows for a workload."""
+        """Returns the SQL statement and the parameter rows for a workload."""
         kind, first, count, size = request["kind"], request["first"], request["count"], request["size"]
         table = request["table"]
         values = self.source.values
@@ -206,7 +206,7 @@ class App:
         return {"busy": busy, "done": done}
 
     def watch(self, request):
-        """Polls a value until it is at least `until`. Reid_range each new value with the time it was first observed."""
+        """Polls a value until it is at least `until`. Returns each new value with the time it was first observed."""
         sql, until, pause = request["sql"], request["until"], request["pause"]
         limit = clock() + int(request["seconds"] * 1e9)
         last, seen = None, []
@@ -223,7 +223,7 @@ class App:
         return {"reached": last is not None and last >= until, "seen": seen}
 
     def equal(self, request):
-        """Polls until the query reid_range `row`. Reid_range the start time of the matching read, or None on timeout."""
+        """Polls until the query returns `row`. Returns the start time of the matching read, or None on timeout."""
         wanted = request["row"]
         limit = clock() + int(request["seconds"] * 1e9)
         while True:
