@@ -101,7 +101,8 @@ function createResizeSteps({ a }: Cluster): Step[] {
     spanMs: 15_000,
     run: async () => {
       // Use the command's output: a node that is killed just as it finishes does not log the result again.
-      const requestShrink = async () => (await marmot("cluster", "shrink")).stdout.includes("a single broker");
+      const requestShrink = async () =>
+        (await marmot("cluster", "shrink")).stdout.match(/the only broker|keep a single broker/) !== null;
       await waitUntil("one broker remains", requestShrink);
     },
   };
