@@ -1,10 +1,11 @@
+/** Tests replication of tables that use functions and collations defined by the application. */
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
-/** These applications register app_slug, app_is_even and the collation app_backwards. Marmot knows none of them. */
+/** The applications register `app_slug`, `app_is_even` and the collation `app_backwards`. Marmot does not have them. */
 const test = clusterTests({ functions: true, args: ["--exclude", "local_*"] });
 
-test("a function of the application in a trigger doesn't stop its table", async ({ a, b, schema, converged }) => {
+test("replicates a table whose triggers call an application-defined function", async ({ a, b, schema, converged }) => {
   await schema(`BEGIN; CREATE TABLE slugged(id INTEGER PRIMARY KEY, title TEXT, slug TEXT);
     CREATE TRIGGER slugged_i AFTER INSERT ON slugged BEGIN UPDATE slugged SET slug = app_slug(NEW.title) WHERE id = NEW.id; END;
     CREATE TRIGGER slugged_u AFTER UPDATE OF title ON slugged WHEN app_is_even(NEW.id) BEGIN UPDATE slugged SET slug = app_slug(NEW.title) WHERE id = NEW.id; END;
@@ -16,7 +17,7 @@ test("a function of the application in a trigger doesn't stop its table", async 
   assert.deepEqual(await a.app.run("SELECT slug FROM slugged ORDER BY id"), [["hello-world"], ["new-title"]]);
 });
 
-test("a function of the application in a CHECK doesn't stop its table", async ({ a, b, schema, converged }) => {
+test("replicates a table whose CHECK constraints call an application-defined function", async ({ a, b, schema, converged }) => {
   await schema(
     `CREATE TABLE checked(id INTEGER PRIMARY KEY, n INTEGER CHECK (app_is_even(n)), name TEXT, CHECK (app_slug(name) <> ''));
     CREATE TABLE checked_unique(id INTEGER PRIMARY KEY, n INTEGER UNIQUE CHECK (app_is_even(n)))`,
@@ -32,7 +33,7 @@ test("a function of the application in a CHECK doesn't stop its table", async ({
   await assert.rejects(a.app.script("INSERT INTO checked VALUES (3, 3, 'z')"), /CHECK constraint failed/);
 });
 
-test("a collation of the application on a plain column doesn't stop its table", async ({ a, b, schema, converged }) => {
+test("replicates a table with an application-defined collation on an unindexed column", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE collated(id INTEGER PRIMARY KEY, name TEXT COLLATE app_backwards)");
   await a.app.script("INSERT INTO collated VALUES (1, 'ab'), (2, 'ba')");
   await converged();
@@ -49,17 +50,17 @@ const STOPPING: readonly [what: string, table: string, declaration: string, inde
 ];
 
 for (const [what, table, declaration, index] of STOPPING) {
-  test(`an application's ${what} stops only its table, by name, until it is dropped`, async (cluster) => {
+  test(`an application-defined ${what} stalls only its table, which is logged, until the index is dropped`, async (cluster) => {
     const { a, b, schema, settled, converged } = cluster;
     await schema(`CREATE TABLE ${table}(${declaration}); CREATE TABLE beside_${table}(id INTEGER PRIMARY KEY)`);
     const unique = table.startsWith("unique") ? "UNIQUE" : "";
-    // A unique index on one node only would have the other wait for it.
+    // If only one node had the unique index, the other node would wait for it to be created.
     const indexed = unique === "" ? [b] : [a, b];
     for (const { app } of indexed) await app.script(`CREATE ${unique} INDEX ${table}_index ON ${table}${index}`);
     await a.app.script(`INSERT INTO ${table} VALUES (1, 'One Two'), (2, 'x'); INSERT INTO beside_${table} VALUES (1)`);
     await b.app.script(`INSERT INTO ${table} VALUES (3, 'of b')`);
     const arrived = async () => await b.app.value(`SELECT count(*) FROM beside_${table}`) === 1;
-    await waitUntil("the other table goes on", arrived, { nodes: [a, b] });
+    await waitUntil("the other table is replicated", arrived, { nodes: [a, b] });
     await waitUntil("the log names the table", () => Promise.resolve(new RegExp(`\\b${table}\\b`).test(b.log)), {
       nodes: [b],
     });
@@ -71,13 +72,13 @@ for (const [what, table, declaration, index] of STOPPING) {
   });
 }
 
-test("an application's function in a generated column stops only its table", async ({ a, b, schema, converged }) => {
+test("an application-defined function in a generated column stalls only its table", async ({ a, b, schema, converged }) => {
   await schema(
     "CREATE TABLE made(id INTEGER PRIMARY KEY, name TEXT, slug TEXT AS (app_slug(name)) STORED); CREATE TABLE beside_made(id INTEGER PRIMARY KEY)",
   );
   await a.app.script("INSERT INTO made(id, name) VALUES (1, 'One Two'); INSERT INTO beside_made VALUES (1)");
   const arrived = async () => await b.app.value("SELECT count(*) FROM beside_made") === 1;
-  await waitUntil("the other table goes on", arrived, { nodes: [a, b] });
+  await waitUntil("the other table is replicated", arrived, { nodes: [a, b] });
   await waitUntil("the log names the table", () => Promise.resolve(/\bmade\b/.test(b.log)), { nodes: [b] });
   await b.app.script("DROP TABLE made");
   await a.app.script("DROP TABLE made");

@@ -39,10 +39,10 @@ test("the backup guide's commands create and test a backup, then restore a file,
     cwd: folder.path,
   });
   await node.waitFor(/snapshot stored/, { timeoutMs: 100_000 });
-  assert.match(await run(snapshot), /^Stored the snapshot (\S+) in .*\n(.*\n)*\1 /);
+  assert.match(await run(snapshot), /^Stored snapshot (\S+) in .*\n(.*\n)*\1 /);
   await sql("INSERT INTO notes VALUES (2, 'b')");
-  assert.match(await run(verify), /A row came into .*store and out again/);
-  assert.match(await run("marmot status my.db"), /restore +tried at 20/);
+  assert.match(await run(verify), /Restored a test row from .*store: replicated in/);
+  assert.match(await run("marmot status my.db"), /restore +last tested at 20/);
   const time = new Date().toISOString();
   await sql("DELETE FROM notes");
   await run(verify);
@@ -53,7 +53,7 @@ test("the backup guide's commands create and test a backup, then restore a file,
   await run(rows);
   assert.equal(await notes("my.db"), "1|a\n2|b\n");
   await sql("UPDATE notes SET body = 'by mistake'");
-  assert.match(await run(cluster.replace(TIME, time)), /Rows that were changed: notes 2/);
+  assert.match(await run(cluster.replace(TIME, time)), /Rows changed per table: notes 2/);
   assert.equal(await notes("my.db"), "1|a\n2|b\n");
   // Replace a chunk with a directory so that the restore fails. Unlike a resumable restore, it must leave no files.
   await run(`find store -name 000000 -exec rm {} ";" -exec mkdir {} ";"; if ${verify.trim()}; then exit 1; fi`);

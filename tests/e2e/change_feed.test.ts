@@ -1,4 +1,4 @@
-/** What arrived from other nodes, as applications read it: GET /changes. */
+/** Tests the change feed at `GET /changes`, which streams changes from other nodes to applications. */
 import assert from "node:assert/strict";
 import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { freePort } from "../harness/nats.ts";
@@ -14,12 +14,12 @@ interface Transaction {
   readonly changes: readonly { readonly table: string; readonly key: unknown; readonly row: unknown }[];
 }
 
-/** Starts the first node anew, at a port of its own. */
+/** Restarts the first node with an HTTP server on `port`. */
 async function serve({ a }: Cluster, port: number): Promise<void> {
   await a.stop();
   await a.start("--http", `127.0.0.1:${port}`);
   const isReady = () => fetch(`http://127.0.0.1:${port}/readyz`).then(({ ok }) => ok, () => false);
-  await waitUntil("it is ready", isReady, { nodes: [a] });
+  await waitUntil("the node is ready", isReady, { nodes: [a] });
 }
 
 class Feed implements AsyncDisposable {
@@ -36,11 +36,11 @@ class Feed implements AsyncDisposable {
     return new Feed(answer.body!.pipeThrough(new TextDecoderStream()).getReader(), end);
   }
 
-  /** Up to a separator. */
+  /** Reads up to the next separator and returns the text before it. */
   async piece(separator: string): Promise<string> {
     while (!this.text.includes(separator)) {
       const { value, done } = await this.reader.read();
-      assert.ok(!done, `the feed has ended: ${this.text}`);
+      assert.ok(!done, `the feed ended unexpectedly: ${this.text}`);
       this.text += value;
     }
     const at = this.text.indexOf(separator);
@@ -49,7 +49,7 @@ class Feed implements AsyncDisposable {
     return piece;
   }
 
-  /** The next one that has changes. */
+  /** Returns the next transaction that contains changes. */
   async next(): Promise<Transaction> {
     for (;;) {
       const transaction: Transaction = JSON.parse(await this.piece("\n"));
@@ -63,7 +63,7 @@ class Feed implements AsyncDisposable {
   }
 }
 
-test("what other nodes write comes in whole transactions, with rows as they are, and goes on after a crash", async (cluster) => {
+test("streams remote transactions whole, with their rows, and resumes after a crash", async (cluster) => {
   const { a, b, converged } = cluster;
   const port = await freePort();
   await serve(cluster, port);
@@ -77,14 +77,14 @@ test("what other nodes write comes in whole transactions, with rows as they are,
         "INSERT INTO tags VALUES (1, 'new'); COMMIT",
     );
     last = await feed.next();
-    // within a transaction they are in order of their tables, which is not that of a name
+    // Changes within a transaction are grouped by table, but the tables are not sorted by name.
     assert.deepEqual(last.changes.toSorted((x, y) => x.table < y.table ? -1 : 1), [
       { table: "notes", key: { id: 1 }, row: { id: 1, body: { hex: "00ff" }, slug: "s" } },
       { table: "notes", key: { id: 2 }, row: { id: 2, body: "9007199254740993", slug: null } },
       { table: "tags", key: { note: 1, tag: "new" }, row: { note: 1, tag: "new" } },
     ]);
 
-    // no trigger runs for the row that makes place, at b
+    // On b, SQLite fires no trigger for the row that REPLACE deletes.
     await b.app.run("INSERT OR REPLACE INTO notes VALUES (3, 'takes its place', 's')");
     const displaced = await feed.next();
     assert.deepEqual(displaced.changes.map(({ key, row }) => [key, row === null]), [[{ id: 1 }, true], [
@@ -107,7 +107,7 @@ test("what other nodes write comes in whole transactions, with rows as they are,
   assert.ok(deleted.changes.every(({ row }) => row === null));
 });
 
-test("a browser follows one table, and takes up where it was", async (cluster) => {
+test("streams one table as server-sent events, resumes from Last-Event-ID and rejects invalid requests", async (cluster) => {
   const { b } = cluster;
   const port = await freePort();
   await serve(cluster, port);
@@ -128,8 +128,8 @@ test("a browser follows one table, and takes up where it was", async (cluster) =
     const answer = await fetch(`http://127.0.0.1:${port}/changes?${query}`);
     return [answer.status, await answer.text()] as const;
   };
-  assert.match((await refused("table=nots")).join(), /^400,Cannot follow "nots": there is no such table/);
-  assert.match((await refused("since=yesterday")).join(), /^400,Cannot go on from "yesterday"/);
+  assert.match((await refused("table=nots")).join(), /^400,Cannot stream changes for "nots": the table does not exist/);
+  assert.match((await refused("since=yesterday")).join(), /^400,Cannot resume from "yesterday"/);
   assert.match((await refused("since=00000000-1")).join(), /^410,.*another node/);
-  assert.match((await refused(`since=${id.replace(/-.*/, "-1")}`)).join(), /^410,.*no longer kept/);
+  assert.match((await refused(`since=${id.replace(/-.*/, "-1")}`)).join(), /^410,.*no longer contains/);
 });

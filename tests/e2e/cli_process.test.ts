@@ -1,3 +1,4 @@
+/** Tests the output and exit codes of commands that do not need a running node. */
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { chmod, chown, mkdir, readdir, rm, stat, symlink, writeFile } from "node:fs/promises";
@@ -15,7 +16,7 @@ import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** Runs Marmot with no MARMOT_* variables but the given ones. */
+/** Runs Marmot without any `MARMOT_*` variables except those in `options.env`. */
 async function marmot(
   argv: string[],
   options: { cwd?: string; env?: Record<string, string> } = {},
@@ -29,7 +30,7 @@ async function marmot(
   });
 }
 
-test("the help is printed on stdout, and so are the versions", async () => {
+test("prints the help and the versions to stdout", async () => {
   const help = await marmot(["--help"]);
   assert.equal(help.code, EXIT.ok);
   assert.match(help.stdout, /^Usage: marmot --db-path FILE/);
@@ -42,7 +43,7 @@ test("the help is printed on stdout, and so are the versions", async () => {
   );
 });
 
-test("a wrong command line ends with exit code 2 and one line on stderr that says what to do", async () => {
+test("an invalid command line exits with code 2 and a one-line error on stderr", async () => {
   for (
     const argv of [["--db-pth", "x"], ["status", "my.db", "more"], ["--db-path"], ["--db-path=x", "--shards=0"], [], [
       "status",
@@ -55,21 +56,21 @@ test("a wrong command line ends with exit code 2 and one line on stderr that say
   }
 });
 
-test("a database that isn't named is asked for", async () => {
+test("explains how to specify the database when none is given", async () => {
   const { code, stderr } = await marmot(["join-command"]);
   assert.equal(code, EXIT.usage);
-  assert.match(stderr, /Give --db-path FILE, the variable MARMOT_DB_PATH, or db_path/);
+  assert.match(stderr, /use --db-path FILE, the variable MARMOT_DB_PATH, or db_path/);
 });
 
-test("a command that takes a database and something else says so when there is only one of them", async () => {
+test("a command with two operands shows an example when it gets only one", async () => {
   for (const [command, example] of [["forget", "forget my.db NODE"], ["clone", "clone my.db other.db"]] as const) {
     const { code, stderr } = await marmot([command, "a/my.db"]);
     assert.equal(code, EXIT.usage);
-    assert.match(stderr, new RegExp(`"a/my\\.db" alone: the command takes .*\`marmot ${example}\``));
+    assert.match(stderr, new RegExp(`only "a/my\\.db": it requires .*\`marmot ${example}\``));
   }
 });
 
-test("beside a stopped Marmot that runs the broker itself, a command says to start it", async () => {
+test("a command advises starting Marmot if the unreachable broker is the node's embedded one", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("my.db");
   await writeFile(dbPath, "");
@@ -80,16 +81,16 @@ test("beside a stopped Marmot that runs the broker itself, a command says to sta
   assert.equal(code, EXIT.broker);
   assert.match(
     stderr,
-    /no Marmot runs on .*my\.db, and the broker of this node runs only with it\. Start it first\.$/m,
+    /Marmot is not running on .*my\.db, so its embedded broker is down\. Start Marmot first\.$/m,
   );
   saveJoinInfo(`${dbPath}-marmot`, info);
   assert.match(
     (await marmot(["nodes", dbPath])).stderr,
-    /nothing listens there\. Start the server, or check --nats-url/,
+    /connection refused\. Start the server, or check --nats-url/,
   );
 });
 
-test("a TOML file with an error is refused with its line and column, and all wrong settings at once", async () => {
+test("reports the line and column of a TOML error, and all invalid settings together", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("m.toml"), `db_path = "my.db"\nshards = = 1\n`);
   const broken = await marmot(["--config", "m.toml"], { cwd: folder.path });
@@ -104,10 +105,10 @@ test("a TOML file with an error is refused with its line and column, and all wro
   assert.match(wrong.stderr, /the variable MARMOT_LOG_LEVEL=loud: it must be one of debug, info, warn, error\.\n/);
 });
 
-test("a configuration file that can't be read is named", async () => {
+test("reports why a configuration file cannot be read", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("latin1.toml"), new Uint8Array([0x23, 0xe9]));
-  const states = { "none.toml": "there is no such file", ".": "it is a folder", "latin1.toml": "it is not UTF-8" };
+  const states = { "none.toml": "no such file", ".": "it is a directory", "latin1.toml": "it is not UTF-8" };
   for (const [name, state] of Object.entries(states)) {
     const { code, stderr } = await marmot(["config", "--config", name], { cwd: folder.path });
     assert.equal(code, EXIT.usage);
@@ -115,7 +116,7 @@ test("a configuration file that can't be read is named", async () => {
   }
 });
 
-test("a configuration saved on Windows is read, and its errors have the right line", async () => {
+test("reads a configuration file with CRLF line endings or in UTF-16, and reports the correct line", async () => {
   await using folder = await tempFolder();
   const text = 'db_path = "my.db"\r\nshards = 1000\r\n';
   await writeFile(folder.file("m.toml"), text);
@@ -127,7 +128,7 @@ test("a configuration saved on Windows is read, and its errors have the right li
   }
 });
 
-test("a file that is no database is refused, and nothing is made beside it", async () => {
+test("rejects a file that is not a database without creating any files", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("notes.txt"), "no database at all");
   const { code, stderr } = await marmot([folder.file("notes.txt")]);
@@ -136,7 +137,7 @@ test("a file that is no database is refused, and nothing is made beside it", asy
   assert.deepEqual(await readdir(folder.path), ["notes.txt"]);
 });
 
-test("marmot config prints what is in effect, hides secrets, and its output is a configuration again", async () => {
+test("marmot config prints the effective settings as a valid configuration file, without secrets", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("m.toml"), `nats_url = "nats://a"\nnats_user = "joe"\nnats_password = "geheim"\n`, {
     mode: 0o600,
@@ -163,7 +164,7 @@ test("marmot config --template prints docs/config.toml", async () => {
   assert.match(stdout, /^#shards = 1$/m);
 });
 
-test("a password that others can read gives a warning", async () => {
+test("warns about a password that other users can read", async () => {
   await using folder = await tempFolder();
   const file = folder.file("m.toml");
   await writeFile(file, `nats_url = "nats://a"\nnats_user = "joe"\nnats_password = "geheim"\n`);
@@ -172,32 +173,32 @@ test("a password that others can read gives a warning", async () => {
   assert.equal(open.code, EXIT.ok);
   assert.match(
     open.stderr,
-    /m\.toml holds a secret, and other users can read it\. Make it yours alone: chmod 600 it\.\n$/,
+    /m\.toml contains a secret and is readable by other users\. Restrict it with chmod 600\.\n$/,
   );
   await chmod(file, 0o600);
   assert.equal((await marmot(["config", "--config", file])).stderr, "");
 
   const flag = await marmot(["config", "--nats-url", "nats://joe:geheim@a"]);
-  assert.match(flag.stderr, /A password in --nats-url can be read by every process/);
+  assert.match(flag.stderr, /A password in --nats-url is visible to every process/);
   assert.doesNotMatch(flag.stdout + flag.stderr, /geheim/);
 });
 
-test("a join command is not made up for a database no Marmot has run on", async () => {
+test("join-command fails for a database that Marmot has never run on", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("my.db"), "");
   const { code, stderr } = await marmot(["join-command", "--db-path", folder.file("my.db")]);
   assert.equal(code, EXIT.usage);
-  assert.match(stderr, /no Marmot has run on it yet/);
+  assert.match(stderr, /Marmot has never run on .*my\.db/);
 });
 
 test("status reads a database whose application was killed in the middle of a transaction", async () => {
   await using folder = await tempFolder();
   const path = folder.file("my.db");
   {
-    // killed at the end of this block
+    // The application is killed at the end of this block.
     await using app = await App.start(path);
     await app.run("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
-    // so that pages are written before the commit, and the rollback journal is needed
+    // A small cache forces page writes before the commit, so recovery needs the rollback journal.
     await app.run("PRAGMA cache_size = 5");
     await app.run("BEGIN");
     await app.run(
@@ -210,7 +211,7 @@ test("status reads a database whose application was killed in the middle of a tr
   assert.match(stdout, /my\.db/);
 });
 
-test("a command that meets a lock says so, and that it may be tried again", async () => {
+test("a command reports a locked database and suggests retrying", async () => {
   await using folder = await tempFolder();
   const path = folder.file("my.db");
   await using app = await App.start(path);
@@ -219,11 +220,11 @@ test("a command that meets a lock says so, and that it may be tried again", asyn
   for (const argv of [["status"], ["clone", "--to", folder.file("copy.db")], ["--cleanup"]]) {
     const { code, stderr } = await marmot([...argv, "--db-path", path]);
     assert.equal(code, EXIT.database, stderr);
-    assert.match(stderr, /^marmot: Cannot use .*my\.db: another process holds its lock\. Try again [^\n]+\n$/);
+    assert.match(stderr, /^marmot: Cannot use .*my\.db: another process holds the database lock\. Try again [^\n]+\n$/);
   }
 });
 
-test("a clone is nothing that was not there before: no older WAL, no more readers, and no half of a path", async () => {
+test("clone rejects a leftover WAL or a missing directory, preserves permissions and does not parse the path as a URI", async () => {
   await using folder = await tempFolder();
   const [from, to] = [folder.file("my.db"), folder.file("other.db")];
   const source = openDatabase(from);
@@ -240,7 +241,7 @@ test("a clone is nothing that was not there before: no older WAL, no more reader
   await rm(`${to}-wal`);
   const lost = await clone("--to", folder.file("no", "such.db"));
   assert.equal(lost.code, EXIT.database, lost.stderr);
-  assert.match(lost.stderr, /^marmot: Cannot make .*such\.db.* Check the folder/);
+  assert.match(lost.stderr, /^marmot: Cannot create .*such\.db.* Check the directory/);
   for (const name of [to, "file:third.db?mode=memory"]) {
     const made = await clone("--to", name);
     assert.equal(made.code, EXIT.ok, made.stderr);
@@ -252,7 +253,7 @@ test("a clone is nothing that was not there before: no older WAL, no more reader
   }
 });
 
-test("a clone of a backup that nobody may write to can be written to, and not be read by another group", async () => {
+test("a clone of a read-only backup is writable, and is not readable by a different group", async () => {
   await using folder = await tempFolder();
   const [from, to] = [folder.file("backup.db"), folder.file("my.db")];
   const source = openDatabase(from);
@@ -263,14 +264,14 @@ test("a clone of a backup that nobody may write to can be written to, and not be
   assert.equal(made.code, EXIT.ok, made.stderr);
   assert.equal((await stat(to)).mode & 0o777, 0o640);
   if (process.getuid?.() !== 0) return;
-  // a group that the copy does not have
+  // Give the source a different group than the clone will have.
   await chown(from, 0, 1);
   const other = await marmot(["clone", "--db-path", from, "--to", `${to}2`]);
   assert.equal(other.code, EXIT.ok, other.stderr);
   assert.equal((await stat(`${to}2`)).mode & 0o777, 0o600);
 });
 
-test("status is told although a power cut left nothing of the file that a running node writes", async () => {
+test("status works when a power failure has left status.json empty", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("my.db"), "");
   await mkdir(folder.file("my.db-marmot"));
@@ -283,14 +284,14 @@ test("status is told although a power cut left nothing of the file that a runnin
   assert.deepEqual({ node, broker, shards }, { node: null, broker: null, shards: [] });
 });
 
-test("who can't see whether a Marmot runs is not told that none does", async () => {
+test("reports an error if it cannot determine whether Marmot is running", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("my.db"), "");
-  // as unreadable as a folder of another user, for root as well
+  // A symlink loop is as unreadable as another user's directory, even for root.
   await symlink("my.db-marmot", folder.file("my.db-marmot"));
   for (const argv of [["status"], ["--cleanup"]]) {
     const { code, stderr } = await marmot([...argv, "--db-path", folder.file("my.db")]);
     assert.equal(code, EXIT.database, stderr);
-    assert.match(stderr, /^marmot: Cannot tell whether a Marmot runs on /);
+    assert.match(stderr, /^marmot: Cannot determine whether Marmot is running on /);
   }
 });

@@ -1,3 +1,4 @@
+/** Tests how the Marmot process starts, logs and responds to signals. */
 import assert from "node:assert/strict";
 import { chmod, readFile, writeFile } from "node:fs/promises";
 import { createServer } from "node:net";
@@ -9,11 +10,9 @@ import { EXIT } from "../../src/core/errors.ts";
 import { freePort, type NatsServer, natsServerFlags, startNatsServer } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const STOP_LIMIT_MS = 2_000;
-/** signals that are this far apart are two */
+/** Slightly longer than the window in which Marmot treats two signals as one. */
 const SAME_STOP_MS = 550;
 
 function environment(): Record<string, string | undefined> {
@@ -43,24 +42,26 @@ function alive(pid: number): boolean {
   }
 }
 
+/** Sends `signal` and expects exit code 0. A shutdown that exceeds Marmot's two-second timeout exits with code 1. */
+async function assertStopsCleanly(marmot: Program, signal: NodeJS.Signals): Promise<void> {
+  marmot.signal(signal);
+  assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
+}
+
 for (const signal of ["SIGTERM", "SIGINT"] as const) {
-  test(`${signal} stops a node and its embedded broker cleanly, within two seconds`, async () => {
+  test(`${signal} stops a node and its embedded broker cleanly, before the shutdown timeout`, async () => {
     await using folder = await tempFolder();
     await using marmot = await start("-db-path", folder.file("my.db"), "-create", ...await embedded());
     await marmot.waitFor("connected");
     const pid = Number((await readFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), "utf8")).trim());
     assert.ok(alive(pid));
-    const took = await measureAdjustedMs(async () => {
-      marmot.signal(signal);
-      assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
-    });
-    assert.ok(took < STOP_LIMIT_MS, marmot.output);
+    await assertStopsCleanly(marmot, signal);
     assert.equal(alive(pid), false);
     assert.equal(marmot.stdout, "");
   });
 }
 
-/** A Marmot whose stop will take a while: it has something to publish, and its broker does not answer any more. */
+/** Starts a node that will be slow to stop, because it has a pending change and its broker is unresponsive. */
 async function slowToStop(folder: TempFolder, server: NatsServer): Promise<Program> {
   const marmot = await start("--db-path", folder.file("my.db"), "--create", "--nats-url", server.url);
   await marmot.waitFor("connected");
@@ -71,26 +72,26 @@ async function slowToStop(folder: TempFolder, server: NatsServer): Promise<Progr
   return marmot;
 }
 
-test("a signal that comes twice at once, as to a process group, is one", async () => {
+test("treats two simultaneous signals as one, as when a process group is signaled", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   await using marmot = await slowToStop(folder, server);
-  // Both are there when it goes on, however late that is.
+  // Freezing the process makes it receive both signals together, however late it resumes.
   marmot.freeze();
   marmot.signal("SIGTERM");
   marmot.signal("SIGINT");
   marmot.signal("SIGCONT");
   assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
-  assert.match(marmot.output, /kept and published at the next start/);
+  assert.match(marmot.output, /pending changes; they will be published at the next start/);
 });
 
-test("a second signal ends a stop that takes too long for whoever waits", async () => {
+test("a second signal forces an exit during a slow shutdown", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   await using marmot = await slowToStop(folder, server);
   marmot.signal("SIGTERM");
-  await marmot.waitFor("Stopping");
-  // Its stop does not come to an end before the second signal, however late that is.
+  await marmot.waitFor("stopping signal=SIGTERM");
+  // Freezing the process prevents the shutdown from finishing before the second signal.
   marmot.freeze();
   await sleep(SAME_STOP_MS);
   marmot.signal("SIGTERM");
@@ -99,12 +100,12 @@ test("a second signal ends a stop that takes too long for whoever waits", async 
   assert.match(marmot.output, /second signal/);
 });
 
-test("the log says how another node joins, and join-command says it again after the node has stopped", async () => {
+test("logs the commands for adding a node, and join-command prints them after the node has stopped", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("it's my.db");
   const flags = await embedded();
   await using marmot = await start("--db-path", dbPath, "--create", "--exclude", "cache *", ...flags);
-  const [, commands = ""] = await marmot.waitFor(/Another node joins this one with\n((?:marmot .*\n){2})/);
+  const [, commands = ""] = await marmot.waitFor(/to add another node, run:\n((?:marmot .*\n){2})/);
   await marmot.stop();
   const again = await run("join-command", "--db-path", dbPath);
   assert.equal(again.code, EXIT.ok);
@@ -115,16 +116,16 @@ test("the log says how another node joins, and join-command says it again after 
   assert.equal((marmot.output + again.stdout + again.stderr).includes(seed), false);
 });
 
-test("a JSON log is JSON to the last line, also of a start that fails", async () => {
+test("every line of a JSON log is valid JSON, including a startup error", async () => {
   await using folder = await tempFolder();
   const { code, stderr } = await run("--db-path", folder.file("none.db"), "--log-format", "json");
   assert.equal(code, EXIT.database);
   const lines = stderr.trim().split("\n").map((line) => JSON.parse(line));
-  assert.match(lines.at(-1).message, /^Cannot open .*none\.db: there is no such file/);
+  assert.match(lines.at(-1).message, /^Cannot open .*none\.db: the file does not exist/);
   assert.equal(lines.at(-1).level, "ERROR");
 });
 
-test("a first start without its NATS server ends with exit code 4, and says where it looked", async () => {
+test("a first start with an unreachable NATS server exits with code 4 and reports the address", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   const { code, stderr } = await run(
@@ -135,10 +136,10 @@ test("a first start without its NATS server ends with exit code 4, and says wher
     `nats://127.0.0.1:${port}`,
   );
   assert.equal(code, EXIT.broker, stderr);
-  assert.match(stderr, new RegExp(`ERROR Cannot connect to NATS at 127\\.0\\.0\\.1:${port}: nothing listens there\\.`));
+  assert.match(stderr, new RegExp(`ERROR Cannot connect to NATS at 127\\.0\\.0\\.1:${port}: connection refused\\.`));
 });
 
-test("a first start without its NATS server leaves the database as it was", async () => {
+test("a first start with an unreachable NATS server leaves the database unchanged", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("my.db");
   const db = new DatabaseSync(dbPath);
@@ -156,7 +157,7 @@ test("a first start without its NATS server leaves the database as it was", asyn
   assert.deepEqual(await readFile(dbPath), before);
 });
 
-test("a password comes from its file, and a wrong one ends with exit code 4 without being shown", async () => {
+test("reads the password from a file, exits with code 4 if it is wrong, and never prints it", async () => {
   await using folder = await tempFolder();
   await using nats = await startNatsServer({ config: `authorization { user: joe, password: "right one" }` });
   const common = ["--db-path", folder.file("my.db"), "--create", "--nats-url", nats.url, "--nats-user", "joe"];
@@ -169,16 +170,16 @@ test("a password comes from its file, and a wrong one ends with exit code 4 with
 
   const missing = await run(...common, "--nats-password-file", folder.file("none"));
   assert.equal(missing.code, EXIT.usage);
-  assert.match(missing.stderr, /none: there is no such file\. Check the path given with --nats-password-file\.\n$/);
+  assert.match(missing.stderr, /none: no such file\. Check the path given with --nats-password-file\.\n$/);
 
   await writeFile(file, "right one\n");
   await using marmot = await start(...common, "--nats-password-file", file);
-  const [, commands = ""] = await marmot.waitFor(/Another node joins this one with\n((?:marmot .*\n){2})/);
+  const [, commands = ""] = await marmot.waitFor(/to add another node, run:\n((?:marmot .*\n){2})/);
   assert.ok(commands.includes(`--nats-user joe --nats-password-file ${file}`), commands);
   assert.doesNotMatch(marmot.output, /right one/);
 });
 
-test("a start that waits for a server which never answers is stopped at once", async () => {
+test("SIGTERM interrupts a start that is waiting for an unresponsive server", async () => {
   await using folder = await tempFolder();
   const silent = createServer();
   const called = new Promise((resolve) => silent.once("connection", resolve));
@@ -189,11 +190,7 @@ test("a start that waits for a server which never answers is stopped at once", a
     const url = `nats://127.0.0.1:${address.port}`;
     await using marmot = await start("--db-path", folder.file("my.db"), "--create", "--nats-url", url);
     await called;
-    const took = await measureAdjustedMs(async () => {
-      marmot.signal("SIGTERM");
-      assert.deepEqual(await marmot.exited, { code: EXIT.ok, signal: null }, marmot.output);
-    });
-    assert.ok(took < STOP_LIMIT_MS, marmot.output);
+    await assertStopsCleanly(marmot, "SIGTERM");
   } finally {
     silent.close();
   }

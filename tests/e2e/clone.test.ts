@@ -1,4 +1,4 @@
-/** `marmot clone` of a database that is in use, and large enough to be copied in a thread of its own. */
+/** Tests `marmot clone` on a database that is in use and large enough to be copied in a worker thread. */
 import assert from "node:assert/strict";
 import { readdirSync, statSync, writeFileSync } from "node:fs";
 import { App } from "../harness/app.ts";
@@ -7,7 +7,6 @@ import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const FAILURE = 1;
-const AT_ONCE_MS = 1_500;
 const ROWS = 60_000;
 const MEGABYTE = 1024 * 1024;
 
@@ -20,7 +19,7 @@ const test = clusterTests({
 
 const cloneCommand = (node: TestNode, to: string) => [...marmotCommand(), "clone", "--db-path", node.path, "--to", to];
 
-test("a clone ends while the application commits all the time, and is whole and in WAL mode", async (cluster) => {
+test("clones a database under continuous writes into a consistent copy in WAL mode", async (cluster) => {
   const { a, folder } = cluster;
   await using writer = await a.startExtraApp();
   const ended = folder.file("ended");
@@ -31,7 +30,7 @@ while not os.path.exists(${JSON.stringify(ended)}):
     i += 1
     time.sleep(0.001)
 result = i`);
-  await waitUntil("it writes", async () => await a.app.value("SELECT sum(visits) FROM page") !== 0, { nodes: [a] });
+  await waitUntil("it writes", async () => await a.app.value("the application is writing") !== 0, { nodes: [a] });
   const before = Number(await a.app.value("SELECT sum(visits) FROM page"));
   const made = await runProgram(cloneCommand(a, folder.file("clone.db")));
   writeFileSync(ended, "");
@@ -44,18 +43,18 @@ result = i`);
   assert.ok(visits >= before && visits <= written, `${before} ≤ ${visits} ≤ ${written}`);
 });
 
-test("SIGTERM and Ctrl-C end a clone at once, and leave nothing of it", async ({ a, folder }) => {
+test("SIGTERM and SIGINT interrupt a clone and leave no files behind", async ({ a, folder }) => {
   for (const signal of ["SIGTERM", "SIGINT"] as const) {
     await using cloning = await startProgram(cloneCommand(a, folder.file("ended.db")));
     const draft = folder.file("ended.db.marmot-clone");
     const copied = () => statSync(draft, { throwIfNoEntry: false })?.size ?? 0;
-    await waitUntil("it copies", () => Promise.resolve(copied() > MEGABYTE));
-    const from = performance.now();
+    await waitUntil("the copy is in progress", () => Promise.resolve(copied() > MEGABYTE));
     cloning.signal(signal);
     const { code } = await cloning.exited;
-    const took = performance.now() - from;
     assert.equal(code, FAILURE, cloning.output);
-    assert.ok(took < AT_ONCE_MS, `it took ${took} ms`);
+    // The signal must abort the copy. Reaching the shutdown timeout would give the same exit code.
+    assert.match(cloning.output, new RegExp(`Stopped by ${signal}`));
+    assert.doesNotMatch(cloning.output, /forcing exit/);
     assert.deepEqual(readdirSync(folder.path).filter((name) => name.startsWith("ended.db")), []);
   }
 });

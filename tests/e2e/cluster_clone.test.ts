@@ -1,4 +1,4 @@
-/** `marmot clone` on a machine that has no database: a node of the cluster hands over its own. */
+/** Tests `marmot clone` on a machine without a database, which downloads a snapshot from a running node. */
 import assert from "node:assert/strict";
 import { existsSync, readdirSync } from "node:fs";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
@@ -33,10 +33,10 @@ async function joined(cluster: Cluster, name: string): Promise<TestNode> {
   return node;
 }
 
-const GIVEN = /a new node is given a snapshot of this database/g;
+const GIVEN = /creating snapshot for another node/g;
 const isGiving = (node: TestNode) => node.log.match(GIVEN) !== null;
 
-test("a new node gets its database from the cluster while all nodes write, and is equal to them", async (cluster) => {
+test("a node cloned from the cluster under concurrent writes converges with the others", async (cluster) => {
   const { a, b, folder } = cluster;
   const update = `for i in range(400):
     db.execute("UPDATE page SET visits = visits + 1 WHERE id = ?", (i % 50 + 1,))
@@ -53,16 +53,16 @@ test("a new node gets its database from the cluster while all nodes write, and i
   const broker = await connectBroker({ urls: [cluster.server!.url] }, createRecordingLog());
   try {
     const kept = () => broker.handover!.list("snapshots", AbortSignal.timeout(20_000));
-    await waitUntil("the broker keeps the last two only", async () => (await kept()).length === 2);
+    await waitUntil("the broker retains only the last two snapshots", async () => (await kept()).length === 2);
   } finally {
     await broker.close();
   }
 });
 
-test("when the node that hands over its database dies, another one does", async (cluster) => {
+test("another node provides the snapshot when the source node crashes", async (cluster) => {
   const { folder, nodes } = cluster;
   await using cloning: Program = await startProgram(command(cluster, folder.file("c.db")));
-  await waitUntil("one of them answers", () => Promise.resolve(nodes.some(isGiving)));
+  await waitUntil("a node starts creating the snapshot", () => Promise.resolve(nodes.some(isGiving)));
   const giver = nodes.find(isGiving)!;
   await giver.kill();
   assert.equal((await cloning.exited).code, 0, cloning.output);
@@ -71,7 +71,7 @@ test("when the node that hands over its database dies, another one does", async 
   await cluster.converged();
 });
 
-test("one that asks while the only node that runs makes a snapshot for another one gets that", async (cluster) => {
+test("a request that arrives while the only running node creates a snapshot shares that snapshot", async (cluster) => {
   const { a, b, folder, server } = cluster;
   await b.stop();
   const clone = async (name: string) => {
@@ -82,19 +82,19 @@ test("one that asks while the only node that runs makes a snapshot for another o
     );
   };
   const first = clone("c.db");
-  await waitUntil("it answers", () => Promise.resolve(isGiving(a)));
+  await waitUntil("the node starts creating the snapshot", () => Promise.resolve(isGiving(a)));
   await Promise.all([first, clone("d.db")]);
   assert.equal(a.log.match(GIVEN)?.length, 1);
 });
 
-test("an application that has made the new file meanwhile gets the database, and loses no row of its own", async (cluster) => {
+test("installs the database in a file that an application created during the clone, unless that would lose rows", async (cluster) => {
   const { a, b, folder } = cluster;
   await b.stop();
   const clone = async (name: string, meanwhile: string) => {
     await a.stop();
     const to = folder.file(name);
     await using cloning = await startProgram(command(cluster, to));
-    await cloning.waitFor("asking the cluster");
+    await cloning.waitFor("requesting database from the cluster");
     const app = await App.start(to);
     await app.script(meanwhile);
     assert.equal(existsSync(to), true);
@@ -113,7 +113,7 @@ test("an application that has made the new file meanwhile gets the database, and
   );
   await using _ = app;
   assert.equal(code, REFUSED, output);
-  assert.match(output, /written there meanwhile what the cluster does not have \(own\)/);
+  assert.match(output, /written data there that the cluster does not have \(own\)/);
   assert.equal(await app.value("SELECT id FROM own"), 7);
   assert.deepEqual(
     readdirSync(folder.path).filter((name) => name.startsWith("own.db-") || name.includes("fetched")),
@@ -121,16 +121,18 @@ test("an application that has made the new file meanwhile gets the database, and
   );
 });
 
-test("without a node that runs it waits for one, and a signal ends it", async (cluster) => {
+test("a clone waits for a node to start, and a signal interrupts the wait", async (cluster) => {
   const { a, b, folder } = cluster;
   await a.stop();
   await b.stop();
   await using ended = await startProgram(command(cluster, folder.file("ended.db")));
-  await ended.waitFor("asking the cluster");
+  await ended.waitFor("requesting database from the cluster");
   ended.signal("SIGTERM");
   assert.equal((await ended.exited).code, FAILURE);
   await using cloning = await startProgram(command(cluster, folder.file("c.db")));
-  await cloning.waitFor("no node answers: start one that has the database", { timeoutMs: 60_000 });
+  await cloning.waitFor("no node responded to the snapshot request; start a node that has the database", {
+    timeoutMs: 60_000,
+  });
   await a.start();
   assert.equal((await cloning.exited).code, 0, cloning.output);
   assert.equal(existsSync(folder.file("ended.db")), false);

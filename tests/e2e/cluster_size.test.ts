@@ -1,4 +1,4 @@
-/** Operators who want different things of one cluster. */
+/** Tests conflicting `marmot cluster` commands that run concurrently. */
 import assert from "node:assert/strict";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { readTopology, updateTopology } from "../../src/broker/server/cluster_topology.ts";
@@ -9,16 +9,16 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const test = clusterTests({ nodes: 1 });
 
-test("`marmot cluster shrink` ends when somebody wants several brokers again", async ({ a, server }) => {
+test("`marmot cluster grow` cancels a `marmot cluster shrink` that is in progress", async ({ a, server }) => {
   const { registry, close } = await connectBroker({ urls: [server!.url] }, createRecordingLog());
   const cluster = { id: "x", digest: "", members: [], users: [], ready: true };
   await updateTopology(registry, (fact) => ({ ...fact, cluster }));
   const marmot = (word: string) => runProgram([...marmotCommand(), "cluster", word, a.path]);
   const shrinking = marmot("shrink");
-  await waitUntil("one broker is wanted", async () => (await readTopology(registry)).single);
+  await waitUntil("the shrink request is in the registry", async () => (await readTopology(registry)).single);
   assert.equal((await marmot("grow")).code, 0);
   const { code, stdout, stderr } = await shrinking;
   assert.equal(code, 0, stderr);
-  assert.match(stdout, /The cluster is to have several brokers again: `marmot cluster grow` was run meanwhile/);
+  assert.match(stdout, /The shrink was canceled by a concurrent `marmot cluster grow`/);
   await close();
 });

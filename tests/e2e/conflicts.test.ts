@@ -1,3 +1,4 @@
+/** Tests listing and restoring conflicts with `marmot conflicts`. */
 import assert from "node:assert/strict";
 import type { ConflictReport } from "../../src/node/admin/conflicts.ts";
 import { isolatedClusterTests, type TestNode } from "../harness/cluster.ts";
@@ -21,7 +22,7 @@ async function listed(node: TestNode, ...args: string[]): Promise<readonly Confl
   return JSON.parse(stdout);
 }
 
-test("two guests under one id: every node lists the same conflict, and the one that lost comes back as a new row", async ({ a, b, whileFrozen, converged }) => {
+test("every node lists the same conflicts, and a row that lost an ID collision is restored as a new row", async ({ a, b, whileFrozen, converged }) => {
   assert.match((await conflicts(a)).stdout, /^No conflicts\.$/m);
   await whileFrozen(async () => {
     await a.app.script(
@@ -40,7 +41,7 @@ test("two guests under one id: every node lists the same conflict, and the one t
   assert.ok(lost?.loser.row && lost.winner.row);
   assert.deepEqual(lost.loser.row.photo, { hex: "00ff" });
   assert.deepEqual([lost.loser.row.name, lost.winner.row.name].sort(), ["Ann", "Bob"]);
-  assert.match((await conflicts(a)).stdout, /one of two records is gone from the table/);
+  assert.match((await conflicts(a)).stdout, /same ID; one row was overwritten/);
 
   const restored = await conflicts(b, "--restore", lost.id);
   assert.equal(restored.code, 0, restored.stderr);
@@ -49,10 +50,10 @@ test("two guests under one id: every node lists the same conflict, and the one t
   assert.equal(await a.app.value(names), "Ann00FF,Bob00FF");
 });
 
-test("what can't be listed or restored is refused by name", async ({ a }) => {
+test("rejects an unknown conflict ID and an invalid --since value", async ({ a }) => {
   const unknown = await conflicts(a, "--restore", "12-34");
   assert.equal(unknown.code, REFUSED);
-  assert.match(unknown.stderr, /there is no such conflict/);
+  assert.match(unknown.stderr, /no such conflict/);
   const when = await conflicts(a, "--since", "yesterday");
   assert.equal(when.code, USAGE);
   assert.match(when.stderr, /such as 2h/);

@@ -1,3 +1,4 @@
+/** Tests that nodes converge when they write the same rows concurrently. */
 import assert from "node:assert/strict";
 import { type Cluster, clusterTests } from "../harness/cluster.ts";
 
@@ -13,7 +14,7 @@ const TABLES = `
   CREATE UNIQUE INDEX IF NOT EXISTS uniques_y ON uniques(lower(y)) WHERE y IS NOT NULL;
   CREATE TABLE IF NOT EXISTS pairs(x, y, v, PRIMARY KEY (x, y)) WITHOUT ROWID;`;
 
-/** Random transactions over few rows, so that all nodes write the same ones all the time. */
+/** Returns a Python script that runs random transactions on so few rows that the nodes conflict constantly. */
 const writer = (seed: number, name: string) => `
 import random
 r = random.Random(${seed})
@@ -47,17 +48,20 @@ const one = clusterTests({ nodes: NODES });
 const several = clusterTests({ nodes: NODES, args: ["--shards", "4"] });
 
 for (const seed of SEEDS) {
-  one(`three nodes that write the same rows at once end equal (seed ${seed})`, (cluster) => fight(cluster, seed));
+  one(
+    `three nodes converge after concurrent writes to the same rows (seed ${seed})`,
+    (cluster) => fight(cluster, seed),
+  );
 }
 for (const seed of SEEDS) {
   several(
-    `three nodes that write the same rows at once end equal with 4 shards (seed ${seed})`,
+    `three nodes with 4 shards converge after concurrent writes to the same rows (seed ${seed})`,
     (cluster) => fight(cluster, seed),
   );
 }
 
 several(
-  "with 4 shards, rows spread over the streams and all of them arrive",
+  "distributes rows across 4 shards and replicates all of them",
   async ({ a, b, c, schema, converged }) => {
     await schema(
       "CREATE TABLE IF NOT EXISTS spread(id INTEGER PRIMARY KEY, v); CREATE TABLE IF NOT EXISTS spread_unique(id INTEGER PRIMARY KEY, v UNIQUE)",

@@ -1,3 +1,4 @@
+/** Tests recovery after Marmot is killed or its database is replaced by an older copy. */
 import assert from "node:assert/strict";
 import { copyFile, rename, rm } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -7,7 +8,7 @@ const KILLS = 12;
 const PREPARE =
   "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, n INTEGER, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v UNIQUE)";
 
-/** A small random generator with a seed (mulberry32), so that a failing run can be had again. */
+/** Returns a seeded random number generator (mulberry32), so that a failing run can be reproduced. */
 function randomOf(seed: number): () => number {
   let state = seed;
   return () => {
@@ -30,7 +31,7 @@ const writer = (name: string, rows: number) =>
 const test = clusterTests({ prepare: PREPARE, serverConfig: "max_payload: 20000" });
 
 for (const seed of [11, 12]) {
-  test(`Marmots killed at random moments under writes lose nothing and double nothing (seed ${seed})`, async (cluster) => {
+  test(`killing Marmot at random times under writes loses and duplicates no rows (seed ${seed})`, async (cluster) => {
     const { nodes, converged } = cluster;
     const random = randomOf(seed);
     const before = Number(await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'"));
@@ -47,7 +48,7 @@ for (const seed of [11, 12]) {
   });
 }
 
-test("a Marmot killed in the middle of a large batch, at either end, finishes it", async ({ a, b, converged }) => {
+test("completes a large batch after the sender and the receiver are killed partway through", async ({ a, b, converged }) => {
   const big =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 4000) INSERT INTO t SELECT 'big' || i, i, randomblob(500) FROM n";
   await a.app.script(big);
@@ -61,13 +62,13 @@ test("a Marmot killed in the middle of a large batch, at either end, finishes it
   assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id LIKE 'big%'"), 4000);
 });
 
-/** A copy of a database as a backup program makes it. */
+/** Copies a node's database the way a backup tool would. */
 async function backup(node: TestNode, to: string): Promise<void> {
   await rm(to, { force: true });
   await node.app.run("VACUUM INTO ?", to);
 }
 
-/** Puts a copy in the place of a database: the application ends before and starts again after it. */
+/** Replaces a node's database with `copy` while its application is stopped. */
 async function putBack(node: TestNode, copy: string): Promise<void> {
   await node.restartApp(async () => {
     for (const suffix of ["-wal", "-shm", "-journal"]) await rm(node.path + suffix, { force: true });
@@ -78,13 +79,13 @@ async function putBack(node: TestNode, copy: string): Promise<void> {
 
 const restored = isolatedClusterTests({ prepare: PREPARE });
 
-async function rows({ nodes }: Cluster, where: string): Promise<number[]> {
+async function countRows({ nodes }: Cluster, where: string): Promise<number[]> {
   return await Promise.all(
     nodes.map(async ({ app }) => Number(await app.value(`SELECT count(*) FROM t WHERE ${where}`))),
   );
 }
 
-restored("a database put back to an older copy while Marmot is down catches up again", async (cluster) => {
+restored("a database restored from an older copy while Marmot is stopped catches up", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
@@ -97,15 +98,15 @@ restored("a database put back to an older copy while Marmot is down catches up a
   await a.stop();
   await putBack(a, folder.file("old.db"));
   assert.equal(await a.app.value("SELECT count(*) FROM t"), 1);
-  // The same numbers of entries are used again, for other rows.
+  // These rows reuse change log sequence numbers that were already published for other rows.
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL); INSERT INTO t VALUES ('anew 2', 1, NULL)");
   await a.start();
   await converged();
-  assert.deepEqual(await rows(cluster, "id IN ('before', 'of a', 'also of a', 'of b', 'anew', 'anew 2')"), [6, 6]);
+  assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'also of a', 'of b', 'anew', 'anew 2')"), [6, 6]);
   assert.equal(await a.app.value("SELECT n FROM t WHERE id = 'before'"), 10);
 });
 
-restored("what was pending in an older copy is published when it is put back", async (cluster) => {
+restored("changes pending in a restored copy do not overwrite newer values", async (cluster) => {
   const { a, b, folder, server, converged } = cluster;
   await converged();
   await server!.stop();
@@ -119,12 +120,12 @@ restored("what was pending in an older copy is published when it is put back", a
   await putBack(a, folder.file("old.db"));
   await a.start();
   await converged();
-  assert.deepEqual(await rows(cluster, "id IN ('pending', 'of b')"), [2, 2]);
-  // Its own messages acknowledge those entries, so that b's newer value stays.
+  assert.deepEqual(await countRows(cluster, "id IN ('pending', 'of b')"), [2, 2]);
+  // The node's earlier messages acknowledge the restored entries, so b's newer value is kept.
   assert.equal(await a.app.value("SELECT n FROM t WHERE id = 'pending'"), 3);
 });
 
-restored("a database file replaced by an older copy while Marmot runs is taken for a new start", async (cluster) => {
+restored("reinitializes when the database file is replaced by an older copy while Marmot runs", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
@@ -134,14 +135,14 @@ restored("a database file replaced by an older copy while Marmot runs is taken f
   await converged();
   await putBack(a, folder.file("old.db"));
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await waitUntil("b has it", async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1, {
+  await waitUntil("b has it", async () => await b.app.value("b has the new row") === 1, {
     nodes: [a, b],
   });
   await converged();
-  assert.deepEqual(await rows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
+  assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
 });
 
-restored("older rows written over the file by SQLite's own backup while Marmot runs are noticed", async (cluster) => {
+restored("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
@@ -154,9 +155,9 @@ source = sqlite3.connect("${folder.file("old.db")}")
 source.backup(db)
 source.close()`);
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await waitUntil("b has it", async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1, {
+  await waitUntil("b has it", async () => await b.app.value("b has the new row") === 1, {
     nodes: [a, b],
   });
   await converged();
-  assert.deepEqual(await rows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
+  assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
 });

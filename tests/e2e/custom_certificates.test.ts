@@ -1,4 +1,4 @@
-/** Nodes whose broker has a certificate of the user's. */
+/** Tests an embedded broker that uses a TLS certificate supplied by the user. */
 import assert from "node:assert/strict";
 import { copyFile } from "node:fs/promises";
 import { test } from "node:test";
@@ -15,7 +15,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("nodes replicate by TLS, one without the right authority is refused, and a renewed certificate needs no restart", async (context) => {
+test("replicates over TLS, fails with the wrong CA, and reloads a renewed certificate without a restart", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   if (!await haveProgram(context, ["openssl", "version"])) return;
   const folder = await tempFolder();
@@ -50,21 +50,21 @@ test("nodes replicate by TLS, one without the right authority is refused, and a 
   await b.start();
   await a.app.run("INSERT INTO note VALUES ('encrypted')");
   await cluster.converged();
-  // commands beside the node find their way, too
+  // Commands that run on the node's machine can also connect.
   const listed = await runProgram([...marmotCommand(), "nodes", a.path]);
   assert.equal(listed.code, 0, listed.stderr);
 
-  // what comes in by an invitation is handed on to the same broker
+  // The gateway forwards an invited node to the same broker.
   await joinNode(cluster, "invited");
   await cluster.converged();
 
   const stranger = ["--db-path", folder.file("c.db"), "--create", ...joining, another.cert];
   const refused = await runProgram([...marmotCommand(), ...stranger]);
   assert.notEqual(refused.code, 0);
-  assert.match(refused.stderr, /certificate is not signed by a CA that is trusted here.*--nats-ca/);
+  assert.match(refused.stderr, /certificate is not signed by a trusted CA.*--nats-ca/);
 
   await use(another, await makeLeaf(folder, "second", another));
-  await waitForLog(a, /The embedded broker uses the renewed certificate/);
+  await waitForLog(a, /embedded broker certificate reloaded/);
   const auth = { kind: "credentials", file: credentials } as const;
   const link = await eventually(() =>
     connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, createRecordingLog())

@@ -1,4 +1,4 @@
-/** The file itself: who may write to it, its journal mode, and what users do to it under a running Marmot. */
+/** Tests the database file's permissions and journal mode, and external changes to it while Marmot runs. */
 import assert from "node:assert/strict";
 import { chmodSync, chownSync, statSync } from "node:fs";
 import process from "node:process";
@@ -15,7 +15,7 @@ const ROWS = 400;
 const PREPARE = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const clustered = clusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
 
-/** Nobody has committed for a moment: until then it holds what a new file would be read together with. */
+/** Waits until Marmot truncates the idle WAL. Until then, SQLite would apply the old WAL to a replacement file. */
 function emptied(node: TestNode): Promise<void> {
   const isEmpty = () => Promise.resolve(statSync(`${node.path}-wal`).size === 0);
   return waitUntil("the WAL is empty", isEmpty, { nodes: [node] });
@@ -28,7 +28,7 @@ function rows(from: number): string {
 
 for (const command of ["mv", "cp"]) {
   clustered(
-    `a backup that is put back by ${command} under a running Marmot is whole, and goes on from there`,
+    `a backup restored with ${command} while Marmot runs is intact and resumes replicating`,
     async (cluster) => {
       const { a, b, folder, converged } = cluster;
       const backup = folder.file("backup.db");
@@ -60,7 +60,7 @@ for (const command of ["mv", "cp"]) {
 }
 
 clustered(
-  "a backup program that checkpoints, and then writes a number, comes to rest beside Marmot",
+  "does not provoke endless writes from a backup tool that writes after each checkpoint",
   async (cluster) => {
     const { a, converged } = cluster;
     await a.app.script(
@@ -73,15 +73,15 @@ for i in range(30):
         db.execute("INSERT INTO _litestream_seq VALUES (1, 1) ON CONFLICT(id) DO UPDATE SET seq = seq + 1")
         result.append(i)
     time.sleep(0.1)`);
-    assert.ok((numbers as number[]).every((i) => i < 15), `it writes again and again: ${numbers}`);
+    assert.ok((numbers as number[]).every((i) => i < 15), `the backup tool kept writing, in rounds ${numbers}`);
   },
 );
 
 const [OWNER, OTHER, GROUP] = [2001, 2002, 2100];
-/** Whoever it is may read the programs, wherever they are installed. */
+/** Lets the test users read the executables, wherever they are installed. */
 const MAY_READ = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
 
-test("who may write to a database by its group can write beside Marmot", async (context) => {
+test("a user with group write permission can write to the database while Marmot runs", async (context) => {
   if (process.getuid?.() !== 0 || !await haveProgram(context, ["setpriv", "--version"])) return;
   await using folder = await tempFolder();
   await using server = await startNatsServer();
@@ -106,7 +106,7 @@ db.execute("INSERT INTO t VALUES (1)")`;
   assert.equal(written.code, 0, written.stderr);
 });
 
-test("a database that Marmot makes is in WAL mode", async () => {
+test("creates a new database in WAL mode", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const path = folder.file("my.db");

@@ -1,3 +1,4 @@
+/** Tests that applying remote changes rarely makes an application's deferred transactions fail. */
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
@@ -6,10 +7,16 @@ import { haveProgram, skipTest } from "../harness/skip.ts";
 
 const TRANSACTIONS = 200;
 const SECONDS = 4;
-/** Marmot's own pace refuses more than half. The promise is one of a hundred; a crowded machine has bad moments. */
+/**
+ * Without Marmot's precautions, more than half of the transactions fail. The target is 1%; this limit allows 5% for a
+ * busy machine.
+ */
 const REFUSED = TRANSACTIONS / 20;
 
-/** What most frameworks do by default, without a pause in between. @returns how many were refused */
+/**
+ * Runs back-to-back deferred transactions that read and then write, as most frameworks do by default. The script's
+ * result is the number of failures.
+ */
 const READS_THEN_WRITES = `
 import sqlite3
 result = 0
@@ -29,8 +36,8 @@ for i in range(${50 * SECONDS}):
     db.execute("INSERT INTO visit(at) VALUES ('now')")
     time.sleep(0.02)`;
 
-test("an application that reads before it writes is not refused because of another node", async (context) => {
-  if (process.platform !== "linux") return skipTest(context, "only Linux tells who is inside a transaction");
+test("deferred read-then-write transactions rarely fail while remote changes are applied", async (context) => {
+  if (process.platform !== "linux") return skipTest(context, "open transactions can only be detected on Linux");
   if (!await haveProgram(context, ["python3", "--version"])) return;
   await using cluster = await startCluster();
   const { a, b, schema, converged } = cluster;
@@ -38,7 +45,7 @@ test("an application that reads before it writes is not refused because of anoth
   await a.app.script("INSERT INTO stock VALUES (1, 0)");
   await converged();
   const [refused] = await Promise.all([b.app.python(READS_THEN_WRITES), a.app.python(WRITES)]);
-  assert.ok(Number(refused) <= REFUSED, `${refused} of ${TRANSACTIONS} were refused`);
+  assert.ok(Number(refused) <= REFUSED, `${refused} of ${TRANSACTIONS} transactions failed`);
   await converged();
   assert.equal(await a.app.value("SELECT amount FROM stock"), TRANSACTIONS - Number(refused));
 });

@@ -13,7 +13,6 @@ import { natsServerFlags, natsServerProgram } from "../harness/nats.ts";
 import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand, PROJECT, scriptCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
-import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const DOCS = [
@@ -22,7 +21,6 @@ const DOCS = [
   "CONTRIBUTING.md",
   ...readdirSync(join(PROJECT, "docs"), { recursive: true, encoding: "utf8" }).map((name) => `docs/${name}`),
 ].filter((name) => name.endsWith(".md"));
-const STOP_TIMEOUT_MS = 2_000;
 const START = "npx -y deno@2.9.6 task start ";
 const INVARIANTS = 8;
 const RELEASE_WORKFLOW = ".github/workflows/release.yml";
@@ -38,12 +36,10 @@ async function run(command: readonly string[], folder: TempFolder): Promise<stri
   return stdout.trimEnd();
 }
 
+/** Sends SIGINT and expects exit code 0. A shutdown that exceeds Marmot's two-second timeout exits with code 1. */
 async function assertStopsOnCtrlC(marmot: Program): Promise<void> {
-  const took = await measureAdjustedMs(async () => {
-    marmot.signal("SIGINT");
-    assert.equal((await marmot.exited).code, 0, marmot.output);
-  });
-  assert.ok(took < STOP_TIMEOUT_MS, "shutdown took too long");
+  marmot.signal("SIGINT");
+  assert.equal((await marmot.exited).code, 0, marmot.output);
 }
 
 test("the README's quick start creates two nodes and replicates a row", async (context) => {

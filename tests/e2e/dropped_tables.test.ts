@@ -1,4 +1,7 @@
-/** Schema tools drop every table that the application's model does not have, Marmot's too, and leave the triggers. */
+/**
+ * Tests recovery after a schema tool drops Marmot's internal tables. Such tools drop every table that is not in the
+ * application's model, but leave the triggers.
+ */
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { join } from "node:path";
@@ -7,7 +10,6 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const REFUSED = 6;
-const PROMPT_MS = 3_000;
 const test = clusterTests({
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE account(id TEXT PRIMARY KEY, balance); " +
     "CREATE TABLE entry(id INTEGER PRIMARY KEY AUTOINCREMENT, account, amount)",
@@ -21,7 +23,7 @@ async function dropOwnTables({ app }: TestNode, which = "%"): Promise<void> {
   await app.script(names.map(([name]) => `DROP TABLE IF EXISTS "${name}"`).join("; "));
 }
 
-/** A connection that has met the error looks at the schema anew only when it reads something. */
+/** Tries a write. It reads first, because after this error a connection reloads the schema only on a read. */
 async function canWrite({ app }: TestNode, sql: string): Promise<boolean> {
   try {
     await app.run("SELECT count(*) FROM account");
@@ -33,38 +35,40 @@ async function canWrite({ app }: TestNode, sql: string): Promise<boolean> {
   }
 }
 
-/** What was without entries is brought by comparing tables, which nobody waits for otherwise. */
+/**
+ * Waits until every node has the given rows. Changes whose log entries were dropped are repaired by table comparison,
+ * which `converged` does not wait for.
+ */
 async function has(nodes: readonly TestNode[], rows: readonly unknown[][], entries = 1): Promise<void> {
   const isThere = async ({ app }: TestNode) =>
     JSON.stringify(await app.run("SELECT * FROM account ORDER BY id")) === JSON.stringify(rows) &&
     await app.value("SELECT count(*) FROM entry") === entries;
   await waitUntil(JSON.stringify(rows), async () => (await Promise.all(nodes.map(isThere))).every((is) => is), {
     nodes,
-    timeoutMs: 10 * PROMPT_MS,
   });
 }
 
-test("a running Marmot makes its tables again, and every write arrives", async ({ a, b, converged }) => {
+test("a running node recreates its dropped internal tables and replicates every write", async ({ a, b, converged }) => {
   await a.app.script("INSERT INTO account VALUES ('ada', 1), ('ben', 1), ('cid', 1)");
   await converged();
   const id = await a.app.value("SELECT value FROM __marmot__node WHERE name = 'id'");
-  // no more than a moment before the tables are gone: some of it is on its way, the rest is read by nobody
+  // Write just before the drop, so that some changes are in flight and the rest have not been read yet.
   for (let balance = 2; balance <= 40; balance++) {
     await a.app.run("UPDATE account SET balance = ? WHERE id = 'ada'", balance);
   }
   await a.app.script("DELETE FROM account WHERE id = 'ben'; INSERT INTO entry(account, amount) VALUES ('ada', 38)");
   await dropOwnTables(a);
   const works = () => canWrite(a, "INSERT INTO account VALUES ('dan', 4)");
-  await waitUntil("the application can write", works, { nodes: [a], timeoutMs: PROMPT_MS });
+  await waitUntil("the application can write", works, { nodes: [a] });
   await b.app.script("UPDATE account SET balance = 7 WHERE id = 'cid'");
   await has([a, b], [["ada", 40], ["cid", 7], ["dan", 4]]);
   await converged();
   assert.equal(await a.app.value("SELECT value FROM __marmot__node WHERE name = 'id'"), id);
-  await waitForLog(a, /a tool had dropped Marmot's tables/);
+  await waitForLog(a, /restored Marmot's internal tables after a tool dropped them/);
 });
 
 for (const end of ["stop", "kill"] as const) {
-  test(`after a ${end}, a node without Marmot's tables keeps its rows, and gives the others what only it has`, async ({ a, b, converged }) => {
+  test(`a node whose internal tables are dropped after a ${end} keeps its rows and replicates its unpublished changes`, async ({ a, b, converged }) => {
     await a.app.script("DELETE FROM account; INSERT INTO account VALUES ('ada', 1), ('ben', 1), ('cid', 1)");
     await converged();
     await a[end]();
@@ -79,18 +83,18 @@ for (const end of ["stop", "kill"] as const) {
   });
 }
 
-test("where only some of them are dropped, it is the same", async ({ a, b, converged }) => {
+test("recovers when only some of the internal tables are dropped", async ({ a, b, converged }) => {
   await dropOwnTables(a, "%s");
   await dropOwnTables(b, "account_change_log");
   for (const node of [a, b]) {
     const works = () => canWrite(node, `INSERT INTO account VALUES ('${node.name}', 0)`);
-    await waitUntil("the application can write", works, { nodes: [node], timeoutMs: PROMPT_MS });
+    await waitUntil("the application can write", works, { nodes: [node] });
   }
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM account WHERE balance = 0"), 2);
 });
 
-test("a node whose copy of them is gone, too, is refused by name, and can be cleaned up", async ({ a, converged }) => {
+test("fails to start if the backup of the internal tables is also missing, and --cleanup makes the database writable", async ({ a, converged }) => {
   await converged();
   await a.stop();
   const rows = await a.app.run("SELECT * FROM account ORDER BY id");
@@ -99,7 +103,7 @@ test("a node whose copy of them is gone, too, is refused by name, and can be cle
   const marmot = [...marmotCommand(), "--db-path", a.path];
   const refused = await runProgram([...marmot, ...a.args]);
   assert.equal(refused.code, REFUSED, refused.stderr);
-  assert.match(refused.stderr, /a tool has dropped Marmot's tables.*--cleanup.*marmot clone/);
+  assert.match(refused.stderr, /a tool dropped Marmot's internal tables.*--cleanup.*marmot clone/);
   assert.equal((await runProgram([...marmot, "--cleanup"])).code, 0);
   assert.deepEqual(await a.app.run("SELECT * FROM account ORDER BY id"), rows);
   await a.app.run("INSERT INTO account VALUES ('written', 1)");

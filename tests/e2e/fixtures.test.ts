@@ -1,3 +1,4 @@
+/** Tests that this version resumes from databases and streams written by each released version. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { VERSION } from "../../src/core/version.ts";
@@ -13,12 +14,12 @@ import { haveProgram } from "../harness/skip.ts";
 
 const VERSIONS = await fixtureVersions();
 
-test("there is a fixture of what this version writes", () => {
-  assert.ok(VERSIONS.includes(VERSION), `make it: deno run --allow-all scripts/fixture.ts`);
+test("a fixture exists for the current version", () => {
+  assert.ok(VERSIONS.includes(VERSION), "Create it with: deno run --allow-all scripts/fixture.ts");
 });
 
 for (const version of VERSIONS) {
-  test(`databases and streams of ${version}, with changes pending, parked and unseen, are taken up`, async (context) => {
+  test(`resumes from the databases and streams of ${version} with pending, parked and unapplied changes`, async (context) => {
     if (!await haveProgram(context, ["python3", "--version"])) return;
     const expected = await readExpected(version);
     assert.equal(expected.marmot, version);

@@ -1,4 +1,6 @@
-/** Two applications insert the same record while their nodes don't hear of each other, and rows that refer to it. */
+/**
+ * Tests foreign key repair after two disconnected nodes insert the same parent record, each with its own child rows.
+ */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { createEmptyCluster } from "../harness/applications.ts";
@@ -8,7 +10,7 @@ const MODELS = "CREATE TABLE model(id INTEGER PRIMARY KEY AUTOINCREMENT, name TE
 const PERMISSIONS = `CREATE TABLE permission(id INTEGER PRIMARY KEY AUTOINCREMENT,
   model INTEGER NOT NULL REFERENCES model(id), code TEXT NOT NULL, UNIQUE (model, code))`;
 
-test("what refers to either of two rows that are one record refers to the one that is left", async () => {
+test("repoints child rows to the surviving parent after a UNIQUE conflict", async () => {
   await using cluster = await createEmptyCluster(2, ["--create", "--wal", "--schema", "replicated"]);
   const [a, b] = cluster.nodes as [typeof cluster.nodes[0], typeof cluster.nodes[0]];
   for (const node of cluster.nodes) await node.start();
@@ -28,7 +30,7 @@ test("what refers to either of two rows that are one record refers to the one th
     const found = await Promise.all(cluster.nodes.map(({ app }) => app.run(all)));
     return found.every((rows) => rows.flat().join() === "order add,order view");
   };
-  await waitUntil("each permission is there once", areWhole, { nodes: cluster.nodes });
+  await waitUntil("each permission exists exactly once", areWhole, { nodes: cluster.nodes });
   await cluster.converged();
   for (const { app } of cluster.nodes) assert.deepEqual(await app.run("PRAGMA foreign_key_check"), []);
 });

@@ -1,9 +1,10 @@
+/** Tests replication of tables with foreign keys and referential actions. */
 import assert from "node:assert/strict";
 import { clusterTests } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
-test("ON DELETE CASCADE, SET NULL and SET DEFAULT arrive once and whole", async ({ a, b, schema, converged }) => {
+test("replicates the effects of ON DELETE CASCADE, SET NULL and SET DEFAULT", async ({ a, b, schema, converged }) => {
   await schema(`CREATE TABLE owner(id INTEGER PRIMARY KEY, name TEXT);
     CREATE TABLE pet(id INTEGER PRIMARY KEY, owner INTEGER REFERENCES owner ON DELETE CASCADE);
     CREATE TABLE visit(id INTEGER PRIMARY KEY, pet INTEGER REFERENCES pet ON DELETE SET NULL);
@@ -19,7 +20,7 @@ test("ON DELETE CASCADE, SET NULL and SET DEFAULT arrive once and whole", async 
   assert.deepEqual(await a.app.run("SELECT * FROM bill ORDER BY id"), [[1, 1], [2, 3]]);
 });
 
-test("ON UPDATE CASCADE moves the children everywhere", async ({ a, b, schema, converged }) => {
+test("replicates the effects of ON UPDATE CASCADE", async ({ a, b, schema, converged }) => {
   await schema(`CREATE TABLE country(code TEXT PRIMARY KEY, name TEXT);
     CREATE TABLE city(name TEXT PRIMARY KEY, code TEXT REFERENCES country ON UPDATE CASCADE ON DELETE CASCADE);
     CREATE TABLE street(city TEXT REFERENCES city(name) ON UPDATE CASCADE ON DELETE CASCADE, name TEXT, PRIMARY KEY (city, name)) WITHOUT ROWID;`);
@@ -41,7 +42,7 @@ test("ON UPDATE CASCADE moves the children everywhere", async ({ a, b, schema, c
   assert.equal(await b.app.value("SELECT count(*) FROM street"), 2);
 });
 
-test("a foreign key of a table on itself with ON UPDATE CASCADE arrives as the origin has it", async (cluster) => {
+test("replicates ON UPDATE CASCADE on a self-referencing table", async (cluster) => {
   const { a, b, schema, converged } = cluster;
   await schema(
     `CREATE TABLE tree(id INTEGER PRIMARY KEY, parent INTEGER REFERENCES tree(id) ON UPDATE CASCADE ON DELETE CASCADE, v);
@@ -63,7 +64,7 @@ test("a foreign key of a table on itself with ON UPDATE CASCADE arrives as the o
   assert.deepEqual(await b.app.run("SELECT * FROM tree"), [[7, 7, "moved"]]);
 });
 
-test("children arrive although their parents come later or were deleted elsewhere", async ({ a, b, schema, converged, whileFrozen }) => {
+test("replicates child rows whose parents are inserted later or deleted on another node", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(`CREATE TABLE zparent(id INTEGER PRIMARY KEY);
     CREATE TABLE achild(id INTEGER PRIMARY KEY, parent INTEGER NOT NULL REFERENCES zparent DEFERRABLE INITIALLY DEFERRED);`);
   for (const { app } of [a, b]) await app.script("PRAGMA foreign_keys = ON");

@@ -1,3 +1,4 @@
+/** Tests that FTS5 and R-Tree indexes maintained by triggers stay consistent with replicated tables. */
 import assert from "node:assert/strict";
 import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 
@@ -7,7 +8,7 @@ const table = (name: string) => `
   CREATE TABLE ${name}(id INTEGER PRIMARY KEY, title TEXT UNIQUE, body TEXT);
   CREATE VIRTUAL TABLE ${name}_index USING fts5(title, body, content='${name}', content_rowid='id');`;
 
-/** As the documentation of FTS5 keeps an external content index current. */
+/** Returns the triggers that the FTS5 documentation recommends for maintaining an external content index. */
 const upkeep = (name: string) => {
   const add = `INSERT INTO ${name}_index(rowid, title, body) VALUES (NEW.id, NEW.title, NEW.body);`;
   const remove =
@@ -23,15 +24,18 @@ async function found(node: TestNode, name: string, words: string) {
     .flat();
 }
 
-/** SQLite itself may refuse a statement that sets off an FTS5 table's first use while another process changes the schema. */
+/**
+ * Waits until Marmot has recreated its triggers after the application's. SQLite may fail the first statement that uses
+ * an FTS5 table if another process changes the schema concurrently.
+ */
 async function captureIsLast({ app }: TestNode, name: string): Promise<void> {
   const newest = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? ORDER BY rowid DESC LIMIT 1";
-  await waitUntil("capture's triggers are the newest", async () => {
+  await waitUntil("the capture triggers are the newest", async () => {
     return String((await app.run(newest, name)).flat()[0]).startsWith("__marmot__");
   });
 }
 
-/** Throws when the index is not what its table says. */
+/** Throws if the index does not match its content table on any node. */
 async function intact(nodes: readonly TestNode[], name: string): Promise<void> {
   for (const { app } of nodes) {
     await app.run(`INSERT INTO ${name}_index(${name}_index, rank) VALUES ('integrity-check', 1)`);
@@ -40,7 +44,7 @@ async function intact(nodes: readonly TestNode[], name: string): Promise<void> {
 
 for (const moment of ["before", "after"]) {
   const name = `article_${moment}`;
-  test(`an external content index is kept current at replicas (its triggers made ${moment} Marmot's)`, async (cluster) => {
+  test(`maintains an external content index on replicas (triggers created ${moment} Marmot's)`, async (cluster) => {
     const { a, b, nodes, schema, converged } = cluster;
     if (moment === "before") await schema(`BEGIN; ${table(name)} ${upkeep(name)} COMMIT`);
     else {
@@ -63,7 +67,7 @@ for (const moment of ["before", "after"]) {
   });
 }
 
-test("rows displaced by a clash of unique values leave the index everywhere", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
+test("removes rows displaced by a UNIQUE conflict from the index on every node", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
   await schema(`BEGIN; ${table("clash")} ${upkeep("clash")} COMMIT`);
   await whileFrozen(async () => {
     await a.app.script("INSERT INTO clash VALUES (1, 'same', 'from a'), (2, 'other', 'a')");
@@ -75,7 +79,7 @@ test("rows displaced by a clash of unique values leave the index everywhere", as
   await intact(nodes, "clash");
 });
 
-test("an application's REPLACE leaves the index right at replicas", async ({ a, b, nodes, schema, converged }) => {
+test("keeps the index consistent on replicas after an application's REPLACE", async ({ a, b, nodes, schema, converged }) => {
   await schema(`BEGIN; ${table("replaced")} ${upkeep("replaced")} COMMIT`);
   for (const { app } of nodes) await app.script("PRAGMA recursive_triggers = ON");
   await a.app.script("INSERT INTO replaced VALUES (1, 'x', 'one'), (2, 'y', 'two')");
@@ -88,7 +92,7 @@ test("an application's REPLACE leaves the index right at replicas", async ({ a, 
   for (const { app } of nodes) await app.script("PRAGMA recursive_triggers = OFF");
 });
 
-test("an index with its own content, and an R-Tree, follow their tables", async ({ a, b, nodes, schema, converged }) => {
+test("maintains an FTS5 table that stores its own content, and an R-Tree", async ({ a, b, nodes, schema, converged }) => {
   await schema(`BEGIN; CREATE TABLE place(id INTEGER PRIMARY KEY, name TEXT, x REAL, y REAL);
     CREATE VIRTUAL TABLE place_name USING fts5(name); CREATE VIRTUAL TABLE place_box USING rtree(id, x0, x1, y0, y1);
     CREATE TRIGGER place_i AFTER INSERT ON place BEGIN
@@ -111,7 +115,7 @@ test("an index with its own content, and an R-Tree, follow their tables", async 
   }
 });
 
-test("virtual tables are named as not replicated, and stay each node's own", async ({ a, b, schema, converged }) => {
+test("logs that a virtual table is not replicated and keeps its rows local", async ({ a, b, schema, converged }) => {
   await schema("CREATE VIRTUAL TABLE lone USING fts5(words); CREATE TABLE beside(id INTEGER PRIMARY KEY)");
   await a.app.script("INSERT INTO lone VALUES ('only here'); INSERT INTO beside VALUES (1)");
   await converged();
@@ -120,7 +124,7 @@ test("virtual tables are named as not replicated, and stay each node's own", asy
   assert.equal(await b.app.value("SELECT count(*) FROM lone"), 0);
 });
 
-test("an index made later on rows that are replicated is kept current", async ({ a, b, nodes, schema, converged }) => {
+test("maintains an index that is added to an already replicated table", async ({ a, b, nodes, schema, converged }) => {
   await schema("CREATE TABLE late(id INTEGER PRIMARY KEY, title TEXT, body TEXT)");
   await a.app.script("INSERT INTO late VALUES (1, 'first', 'words')");
   await converged();

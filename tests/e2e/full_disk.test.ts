@@ -1,3 +1,4 @@
+/** Tests that a node survives a full disk and resumes when space is freed. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -19,7 +20,9 @@ function write(path: string, sql: string): void {
   db.close();
 }
 
-/** Writes something while Marmot stands still. It holds no lock then: this writer has it before Marmot is frozen. */
+/**
+ * Freezes Marmot and commits `sql`. The write lock is taken first, so that Marmot cannot be frozen while holding it.
+ */
 function writeBesideFrozen(marmot: Program, path: string, sql: string): void {
   const db = new DatabaseSync(path, { timeout: PROMPT_MS });
   db.exec("BEGIN IMMEDIATE");
@@ -28,7 +31,7 @@ function writeBesideFrozen(marmot: Program, path: string, sql: string): void {
   db.close();
 }
 
-/** @returns false if somebody reads what is in it: it is not worth waiting for a frozen reader */
+/** Truncates the WAL. Returns false without waiting if a reader is using it, because that reader may be frozen. */
 function emptiesWal(path: string): boolean {
   const db = new DatabaseSync(path, { timeout: 0 });
   const done = db.prepare("PRAGMA wal_checkpoint(TRUNCATE)").get();
@@ -46,13 +49,13 @@ async function published(path: string): Promise<void> {
       await sleep(POLL_MS);
     }
   };
-  await withTimeout(PROMPT_MS, poll(), () => "something is still pending");
+  await withTimeout(PROMPT_MS, poll(), () => "changes are still pending");
 }
 
-test("a node whose disk is full waits, at its start and while it runs, and goes on once there is room", async (context) => {
+test("retries on a full disk, at startup and while running, and resumes when space is freed", async (context) => {
   await using folder = await tempFolder();
   await using disk = await LimitedDisk.mount(folder.file("disk"), DISK_BYTES) ?? null;
-  if (disk === null) return skipTest(context, "no file system of limited size can be mounted here");
+  if (disk === null) return skipTest(context, "cannot mount a size-limited file system");
   await using server = await startNatsServer();
   const path = `${disk.path}/my.db`;
   write(path, "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
@@ -65,24 +68,25 @@ test("a node whose disk is full waits, at its start and while it runs, and goes 
   write(path, "INSERT INTO t VALUES (1, 'while Marmot is down')");
   await disk.fill();
   await using marmot = await startProgram(command);
-  await marmot.waitFor(/the disk .*: waiting/);
+  await marmot.waitFor(/disk (is full|I\/O error); retrying/);
   await disk.free();
   await marmot.waitFor("connected");
   await published(path);
 
   for (;; await published(path)) {
     writeBesideFrozen(marmot, path, "INSERT INTO t(v) VALUES ('with room')");
-    // An acknowledgement needs room then. Frozen while it reads, Marmot keeps the WAL as it is.
+    // With an empty WAL, recording an acknowledgement needs disk space. If Marmot was frozen during a read, the WAL
+    // cannot be truncated, so try again.
     if (emptiesWal(path)) break;
     marmot.signal("SIGCONT");
   }
   await disk.fill();
   marmot.signal("SIGCONT");
-  await marmot.waitFor("cannot go on for now");
+  await marmot.waitFor("replication step failed; retrying");
   const said = marmot.output.length;
   assert.throws(() => write(path, "INSERT INTO t(v) VALUES ('without room')"), /full|I\/O/);
   await disk.free();
   write(path, "INSERT INTO t(v) VALUES ('with room again')");
   await published(path);
-  assert.doesNotMatch(marmot.output.slice(said), /ended|unexpected/);
+  assert.doesNotMatch(marmot.output.slice(said), /ended|exited|unexpected/);
 });

@@ -1,4 +1,4 @@
-/** The address of --http: health checks, Prometheus's metrics, and the page, in a real browser. */
+/** Tests the `--http` server: health checks, Prometheus metrics, and the dashboard in a real browser. */
 import assert from "node:assert/strict";
 import { request } from "node:http";
 import { test as plainTest } from "node:test";
@@ -18,7 +18,7 @@ interface Answer {
   readonly text: string;
 }
 
-/** Not fetch: it does not let go of the Host. */
+/** Sends a request with `node:http`, because `fetch` does not allow overriding the Host header. */
 function get(port: number, path: string, headers: Record<string, string> = {}, method = "GET"): Promise<Answer> {
   return new Promise((resolve, reject) => {
     const asking = request({ port, host: "127.0.0.1", path, headers, method }, (answer) => {
@@ -30,18 +30,18 @@ function get(port: number, path: string, headers: Record<string, string> = {}, m
   });
 }
 
-/** Starts the first node anew, with an address. */
+/** Restarts the first node with an HTTP server and returns its port. */
 async function watched({ a }: Cluster): Promise<number> {
   const port = await freePort();
   await a.stop();
   await a.start("--http", `127.0.0.1:${port}`);
-  // nobody listens there at first
+  // Connections are refused until the server is listening.
   const isReady = () => get(port, "/readyz").then(({ status }) => status === 200, () => false);
-  await waitUntil("it is ready", isReady, { nodes: [a] });
+  await waitUntil("the node is ready", isReady, { nodes: [a] });
   return port;
 }
 
-test("health checks tell a node that replicates from one that does not", async (cluster) => {
+test("/readyz fails during a broker outage while /healthz succeeds", async (cluster) => {
   const { a, b, server } = cluster;
   const port = await watched(cluster);
   assert.deepEqual(await get(port, "/healthz"), { status: 200, text: "ok\n" });
@@ -50,17 +50,17 @@ test("health checks tell a node that replicates from one that does not", async (
   assert.equal(await a.app.value("SELECT count(*) FROM page"), 1);
   await server!.stop();
   const isAway = async () => (await get(port, "/readyz")).status === 503;
-  await waitUntil("it says that the broker is away", isAway, { nodes: [a] });
-  assert.match((await get(port, "/readyz")).text, /the broker is away/);
+  await waitUntil("/readyz reports the outage", isAway, { nodes: [a] });
+  assert.match((await get(port, "/readyz")).text, /broker is unreachable/);
   assert.equal((await get(port, "/healthz")).status, 200);
   await a.app.run("INSERT INTO page VALUES (2, 'x')");
   const isPending = async () => /^marmot_pending_changes 1$/m.test((await get(port, "/metrics")).text);
-  await waitUntil("what waits is counted", isPending, { nodes: [a] });
+  await waitUntil("the metrics count the pending change", isPending, { nodes: [a] });
   await server!.restart();
-  await waitUntil("it is ready again", async () => !await isAway(), { nodes: [a] });
+  await waitUntil("the node is ready again", async () => !await isAway(), { nodes: [a] });
 });
 
-test("no other web page reads rows through it", async (cluster) => {
+test("rejects requests with a foreign Host or Origin, an unsupported method or an unknown path", async (cluster) => {
   const port = await watched(cluster);
   const refused = async (...args: [Record<string, string>, string?]) => (await get(port, "/state", ...args)).status;
   assert.equal((await get(port, "/state")).status, 200);
@@ -72,7 +72,7 @@ test("no other web page reads rows through it", async (cluster) => {
   assert.equal((await get(port, "/none")).status, 404);
 });
 
-plainTest("an address that other machines reach needs a token", async () => {
+plainTest("requires a token to listen on a non-loopback address", async () => {
   await using folder = await tempFolder();
   const command = [...marmotCommand(), "--db-path", folder.file("my.db"), "--create", "--http"];
   const open = await runProgram([...command, `0.0.0.0:${await freePort()}`]);
@@ -80,7 +80,7 @@ plainTest("an address that other machines reach needs a token", async () => {
   assert.match(open.stderr, /--http-token-file/);
 });
 
-plainTest("the page shows nodes and conflicts, and what rows contain stays text", async (context) => {
+plainTest("the dashboard shows nodes and conflicts, and escapes HTML in row values", async (context) => {
   if (!await haveProgram(context, ["chromium", "--version"])) return;
   await using cluster = await startCluster({ prepare: TABLE });
   const { a, b, whileFrozen, converged } = cluster;
@@ -100,8 +100,8 @@ plainTest("the page shows nodes and conflicts, and what rows contain stays text"
     ...["--virtual-time-budget=10000", "--dump-dom", `http://127.0.0.1:${port}/`],
   ]);
   assert.match(stdout, /<title>Marmot<\/title>/, stderr);
-  assert.match(stdout, /replicates/);
-  assert.match(stdout, /a\.db \(this one\)[\s\S]*b\.db/);
-  // which of the two was published last is not sure
+  assert.match(stdout, />replicating</);
+  assert.match(stdout, /a\.db \(this node\)[\s\S]*b\.db/);
+  // Either write may win, so accept the value in any cell.
   assert.match(stdout, /<td[^>]*>&lt;img src=x/);
 });
