@@ -1,4 +1,4 @@
-/** Snapshots in a bucket of S3: a real server that checks signatures. */
+/** Tests the S3 snapshot store against a real server that verifies request signatures. */
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -27,7 +27,7 @@ async function server(context: SkippableTest): Promise<S3Server | undefined> {
 const signal = () => AbortSignal.timeout(TIMEOUT_MS);
 const open = (address: string, login = S3_KEY) => openStore(address, { ...login, variables: {} });
 
-test("a bucket holds objects under their names, and lists them by folder, however many there are", async (context) => {
+test("stores objects by name and lists a directory across multiple result pages", async (context) => {
   const s3 = await server(context);
   if (s3 === undefined) return;
   const store = open(s3.store("a folder/of+mine"));
@@ -58,7 +58,7 @@ test("a bucket holds objects under their names, and lists them by folder, howeve
   assert.deepEqual(await store.list("pieces/c", signal()), names);
 });
 
-test("a connection that is lost in the middle of an object is tried again", async (context) => {
+test("retries an upload or download after the connection drops partway through", async (context) => {
   const s3 = await server(context);
   if (s3 === undefined) return;
   await using link = await SlowLink.to(s3.port, BYTES_PER_SECOND);
@@ -66,6 +66,7 @@ test("a connection that is lost in the middle of an object is tried again", asyn
   const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
   const object = new Uint8Array(OBJECT_BYTES).map((_, place) => data[place % data.length]!);
   const cutOnce = async <T>(working: Promise<T>): Promise<T> => {
+    // The throttled transfer takes at least 500 ms, so this interrupts it partway through.
     await sleep(200);
     link.cut();
     return await working;
@@ -74,11 +75,14 @@ test("a connection that is lost in the middle of an object is tried again", asyn
   assert.deepEqual(await cutOnce(store.get("large", signal())), object);
 });
 
-test("a wrong key, a bucket that is not there and a server that is away are told apart", async (context) => {
+test("reports different errors for a wrong key, a missing bucket and an unreachable server", async (context) => {
   const s3 = await server(context);
   if (s3 === undefined) return;
   const refusal = async (address: string, login = S3_KEY) => {
-    const error = await open(address, login).get("x", signal()).then(() => assert.fail("it was not refused"), (e) => e);
+    const error = await open(address, login).get("x", signal()).then(
+      () => assert.fail("expected the request to fail"),
+      (e) => e,
+    );
     return String(error.message);
   };
   assert.match(
@@ -94,7 +98,7 @@ test("a wrong key, a bucket that is not there and a server that is away are told
   assert.doesNotMatch(away, new RegExp(S3_KEY.secret));
 });
 
-test("a snapshot goes into a bucket and comes back, with a key from the variables that Amazon's tools use", async (context) => {
+test("stores and restores a snapshot with credentials from the AWS environment variables", async (context) => {
   const s3 = await server(context);
   if (s3 === undefined) return;
   await using cluster = await startCluster({ nodes: 1 });

@@ -1,16 +1,17 @@
+/** Tests replication across schema changes that each node applies locally. */
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
-/** Writes of an application that goes on while its schema changes; none of them may fail. */
+/** Returns a Python script that writes to a table continuously. The script fails if any write fails. */
 const writing = (table: string, rows: number, start: number) =>
   `for i in range(${rows}):
     db.execute("INSERT INTO ${table}(id, v) VALUES (?, ?)", (${start} + i, "row" + str(i)))
     if i % 3 == 0: db.execute("UPDATE ${table} SET v = v || '!' WHERE id = ?", (${start} + i,))
     time.sleep(0.001)`;
 
-test("a column added on all nodes while they write is captured from its first value on", async ({ a, b, nodes, schema, converged }) => {
+test("captures the first values of a column that is added while the nodes are running", async ({ a, b, nodes, schema, converged }) => {
   await schema("CREATE TABLE grown(id INTEGER PRIMARY KEY, v)");
   await a.app.script("INSERT INTO grown VALUES (1, 'x'), (2, 'y')");
   await converged();
@@ -25,7 +26,7 @@ test("a column added on all nodes while they write is captured from its first va
   ]]);
 });
 
-test("changes of a column that a node lacks wait for it, and the other tables go on", async ({ a, b, schema, converged }) => {
+test("parks changes to a column that a node lacks and keeps replicating other tables", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE early(id INTEGER PRIMARY KEY, v); CREATE TABLE beside_early(id INTEGER PRIMARY KEY)");
   await a.app.script("INSERT INTO early VALUES (1, 'x')");
   await converged();
@@ -34,11 +35,15 @@ test("changes of a column that a node lacks wait for it, and the other tables go
   );
   await a.app.script("INSERT INTO beside_early VALUES (1)");
   await b.app.script("INSERT INTO early VALUES (3, 'of b')");
-  await waitUntil("the other table goes on", async () => await b.app.value("SELECT count(*) FROM beside_early") === 1, {
-    nodes: [b],
-  });
+  await waitUntil(
+    "the other table goes on",
+    async () => await b.app.value("the row in the other table reaches b") === 1,
+    {
+      nodes: [b],
+    },
+  );
   await waitUntil("the table is parked", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
-  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM early") === 3, { nodes: [a] });
+  await waitUntil("b's row arrives", async () => await a.app.value("b's row reaches a") === 3, { nodes: [a] });
   await b.app.script("ALTER TABLE early ADD COLUMN extra");
   await converged();
   assert.deepEqual(await b.app.run("SELECT * FROM early ORDER BY id"), [[1, "x", "of a"], [2, "y", 2], [
@@ -48,18 +53,18 @@ test("changes of a column that a node lacks wait for it, and the other tables go
   ]]);
 });
 
-test("a table made on one node waits for the other's, rows that it had included", async ({ a, b, converged }) => {
+test("parks the rows of a new table, including its initial rows, until the other node creates it", async ({ a, b, converged }) => {
   await a.app.script(
     `BEGIN; CREATE TABLE later(id INTEGER PRIMARY KEY, v); INSERT INTO later VALUES (1, 'with the table'); COMMIT;
     INSERT INTO later VALUES (2, 'after it')`,
   );
-  await waitUntil("its changes are parked", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
+  await waitUntil("b has parked the changes", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
   await b.app.script("CREATE TABLE later(id INTEGER PRIMARY KEY, v)");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM later"), 2);
 });
 
-test("tables and columns made while Marmot was down are captured from then on", async ({ a, b, nodes, schema, converged }) => {
+test("captures tables and columns that were created while Marmot was stopped", async ({ a, b, nodes, schema, converged }) => {
   await schema("CREATE TABLE known(id INTEGER PRIMARY KEY, v)");
   await a.app.script("INSERT INTO known VALUES (1, 'x')");
   await converged();
@@ -75,7 +80,7 @@ test("tables and columns made while Marmot was down are captured from then on", 
   assert.equal(await a.app.value("SELECT count(*) FROM made_offline"), 2);
 });
 
-test("a renamed column goes on under its new name, also while the other node still has the old one", async (cluster) => {
+test("replicates a renamed column while the other node still uses the old name", async (cluster) => {
   const { a, b, schema, converged } = cluster;
   await schema("CREATE TABLE renaming(id INTEGER PRIMARY KEY, was TEXT, other)");
   await a.app.script("INSERT INTO renaming VALUES (1, 'x', 1)");
@@ -85,7 +90,7 @@ test("a renamed column goes on under its new name, also while the other node sti
   );
   await b.app.script("INSERT INTO renaming VALUES (3, 'of b', 3)");
   await waitUntil(
-    "the old name arrives under the new one",
+    "b's value arrives in a's renamed column",
     async () => await a.app.value("SELECT now FROM renaming WHERE id = 3") === "of b",
     { nodes: [a, b] },
   );
@@ -94,13 +99,13 @@ test("a renamed column goes on under its new name, also while the other node sti
   assert.deepEqual(await b.app.run("SELECT * FROM renaming ORDER BY id"), [[1, "xx", 1], [2, "y", 2], [3, "of b", 3]]);
 });
 
-test("a renamed table goes on under its new name", async ({ a, b, schema, converged, captured }) => {
+test("replicates a renamed table without a capture gap", async ({ a, b, schema, converged, captured }) => {
   await schema("CREATE TABLE former(id INTEGER PRIMARY KEY, v)");
   await a.app.script("INSERT INTO former VALUES (1, 'x')");
   await converged();
   await a.app.script("ALTER TABLE former RENAME TO present; INSERT INTO present VALUES (2, 'y')");
   await b.app.script("INSERT INTO former VALUES (3, 'of b')");
-  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM present WHERE id = 3") === 1, {
+  await waitUntil("b's row arrives", async () => await a.app.value("b's row reaches a") === 1, {
     nodes: [a, b],
   });
   await b.app.script("ALTER TABLE former RENAME TO present");
@@ -114,14 +119,14 @@ test("a renamed table goes on under its new name", async ({ a, b, schema, conver
   }
 });
 
-test("a dropped table ends quietly, and its name can be used again", async ({ a, b, nodes, schema, converged, captured }) => {
+test("drops a table with changes in flight and replicates a new table with the same name", async ({ a, b, nodes, schema, converged, captured }) => {
   await schema("CREATE TABLE dropped(id INTEGER PRIMARY KEY, v)");
   await a.app.script("INSERT INTO dropped VALUES (1, 'x')");
   await converged();
   await a.app.script("INSERT INTO dropped VALUES (2, 'y'); DROP TABLE dropped");
   await b.app.script("INSERT INTO dropped VALUES (3, 'z')");
   await waitUntil(
-    "b's change was published",
+    "b has published its change",
     async () => Object.keys((await b.app.replicationState()).pending).length === 0,
     {
       nodes: [a, b],
@@ -136,21 +141,21 @@ test("a dropped table ends quietly, and its name can be used again", async ({ a,
   assert.equal(await a.app.value("SELECT count(*) FROM dropped"), 1);
 });
 
-test("a dropped column is left out of changes that still carry it", async ({ a, b, nodes, schema, converged, captured }) => {
+test("ignores a dropped column in incoming changes that still contain it", async ({ a, b, nodes, schema, converged, captured }) => {
   await schema("CREATE TABLE shrunk(id INTEGER PRIMARY KEY, v, gone)");
   await a.app.script("INSERT INTO shrunk VALUES (1, 'x', 'old')");
   await converged();
   const drop = "ALTER TABLE shrunk DROP COLUMN gone";
   await a.app.script(`${drop}; INSERT INTO shrunk VALUES (3, 'at once')`);
   await b.app.script("INSERT INTO shrunk VALUES (2, 'y', 'still')");
-  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM shrunk") === 3, { nodes });
+  await waitUntil("b's row arrives", async () => await a.app.value("b's row reaches a") === 3, { nodes });
   await b.app.script(drop);
   await captured(["shrunk"]);
   await a.app.script("UPDATE shrunk SET v = 'new'");
   await converged();
 });
 
-test("dropped triggers are put back, and the gap is told", async ({ a, b, schema, converged, captured }) => {
+test("recreates dropped capture triggers and logs the affected table", async ({ a, b, schema, converged, captured }) => {
   await schema("CREATE TABLE untriggered(id INTEGER PRIMARY KEY, v)");
   await converged();
   const told = a.log.length;
@@ -158,13 +163,15 @@ test("dropped triggers are put back, and the gap is told", async ({ a, b, schema
     "DROP TRIGGER __marmot__untriggered_update; DROP TRIGGER __marmot__untriggered_delete; DROP TRIGGER __marmot__untriggered_key; DROP TRIGGER __marmot__untriggered_insert",
   );
   await captured(["untriggered"]);
-  await waitUntil("the log names it", () => Promise.resolve(/untriggered/.test(a.log.slice(told))), { nodes: [a] });
+  await waitUntil("the log mentions the table", () => Promise.resolve(/untriggered/.test(a.log.slice(told))), {
+    nodes: [a],
+  });
   await a.app.script("INSERT INTO untriggered VALUES (1, 'x')");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM untriggered"), 1);
 });
 
-test("constraints and indexes added on all nodes are followed", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
+test("converges after a unique index is created and dropped on all nodes", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
   await schema("CREATE TABLE indexed(id INTEGER PRIMARY KEY, name TEXT)");
   await a.app.script("INSERT INTO indexed VALUES (1, 'x'), (2, 'y')");
   await converged();
@@ -181,7 +188,7 @@ test("constraints and indexes added on all nodes are followed", async ({ a, b, n
   await converged();
 });
 
-test("an application that writes while its tables change never fails", async (cluster) => {
+test("application writes succeed during concurrent schema changes", async (cluster) => {
   const { a, b, nodes, schema, captured, converged } = cluster;
   await schema("CREATE TABLE busy(id INTEGER PRIMARY KEY, v)");
   const loops = [a.app.python(writing("busy", 400, 0)), b.app.python(writing("busy", 400, 10_000))];
@@ -192,7 +199,7 @@ test("an application that writes while its tables change never fails", async (cl
         `ALTER TABLE busy ADD COLUMN extra_${i} DEFAULT ${i}; CREATE TABLE busy_${i}(id INTEGER PRIMARY KEY)`,
       );
     }
-    // a column that comes and goes before Marmot has seen it is one that this node never had
+    // Wait until Marmot has seen extra_0. If it is renamed first, this node never learns the old name.
     await captured(["busy_4"], [node]);
     await other.script("CREATE INDEX busy_v ON busy(v); ALTER TABLE busy RENAME COLUMN extra_0 TO renamed_0");
   }
@@ -201,7 +208,7 @@ test("an application that writes while its tables change never fails", async (cl
   assert.equal(await a.app.value("SELECT count(*) FROM busy"), 800);
 });
 
-test("VACUUM and changed pragmas leave everything in place", async ({ a, b, schema, converged }) => {
+test("keeps replicating after VACUUM, ANALYZE, REINDEX and pragma changes", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE vacuumed(id TEXT PRIMARY KEY, v)");
   await a.app.script("INSERT INTO vacuumed VALUES ('a', randomblob(100000)), ('b', 1)");
   await converged();

@@ -1,3 +1,4 @@
+/** Tests automatic replication of schema changes with `--schema replicated`. */
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
@@ -6,7 +7,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const test = clusterTests({ args: ["--schema", "replicated"] });
 
-/** What `marmot COMMAND` says of a node's database. */
+/** Runs a command on the node's database, asserts that it succeeds and returns its standard output. */
 async function marmot({ path }: TestNode, command: string, ...args: string[]): Promise<string> {
   const { code, stdout, stderr } = await runProgram([...marmotCommand(), command, "--db-path", path, ...args]);
   assert.equal(code, 0, stderr);
@@ -15,9 +16,9 @@ async function marmot({ path }: TestNode, command: string, ...args: string[]): P
 
 const has = (node: TestNode, table: string) => async () => Object.keys(await node.app.dump()).includes(table);
 
-test("a table that is made on one node is there on the other, and no write fails while it changes", async ({ a, b, nodes, converged }) => {
+test("replicates a new table and a new column without failing concurrent writes", async ({ a, b, nodes, converged }) => {
   await a.app.script("CREATE TABLE notes(id TEXT PRIMARY KEY, body); INSERT INTO notes VALUES ('a', 'first')");
-  await waitUntil("the table has come", has(b, "notes"), { nodes });
+  await waitUntil("the table exists on b", has(b, "notes"), { nodes });
   const writing = (name: string) =>
     `for i in range(300):
     db.execute("INSERT INTO notes(id, body) VALUES (?, ?)", ("${name}" + str(i), i))
@@ -29,32 +30,32 @@ test("a table that is made on one node is there on the other, and no write fails
     migrating.script("ALTER TABLE notes ADD COLUMN tag TEXT DEFAULT 'none'; CREATE INDEX by_tag ON notes(tag)"),
   ]);
   const tagged = async () => await a.app.value("SELECT count(*) FROM pragma_table_info('notes')") === 3;
-  await waitUntil("the column has come", tagged, { nodes });
+  await waitUntil("the column exists on a", tagged, { nodes });
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM notes WHERE tag = 'none'"), 601);
 });
 
-test("`marmot schema` says how nodes differ, and changes how they come to one schema", async ({ a, b, nodes }) => {
+test("`marmot schema` reports differences, drops a table on all nodes and switches the schema mode", async ({ a, b, nodes }) => {
   await a.app.script("CREATE TABLE old(id INTEGER PRIMARY KEY); CREATE TABLE other(id INTEGER PRIMARY KEY)");
-  await waitUntil("the tables have come", has(b, "other"), { nodes });
+  await waitUntil("the tables exist on b", has(b, "other"), { nodes });
   await a.app.script("DROP TABLE old");
   const isDropped = async () => /old was dropped on one node/.test(await marmot(a, "schema"));
-  await waitUntil("the drop is known", isDropped, { nodes });
+  await waitUntil("`marmot schema` reports the dropped table", isDropped, { nodes });
   assert.equal(await has(b, "old")(), true);
   await marmot(b, "schema", "--drop", "old");
-  await waitUntil("it is dropped on both", async () => !await has(b, "old")(), { nodes });
+  await waitUntil("the table is dropped on b", async () => !await has(b, "old")(), { nodes });
   const areEqual = async () => JSON.parse(await marmot(b, "schema", "--json")).nodes.every(isEqual);
-  await waitUntil("both say that they are equal", areEqual, { nodes });
-  assert.match(await marmot(a, "schema", "local"), /each node migrates its own/);
+  await waitUntil("both nodes report equal schemas", areEqual, { nodes });
+  assert.match(await marmot(a, "schema", "local"), /each node runs its own migrations/);
   await a.app.script("CREATE TABLE alone(id INTEGER PRIMARY KEY); INSERT INTO alone VALUES (1)");
-  await b.marmot!.waitFor("lets later ones travel");
+  await b.marmot!.waitFor("to replicate future schema changes");
   await marmot(a, "schema", "replicated");
-  await waitUntil("what was made meanwhile comes", has(b, "alone"), { nodes });
+  await waitUntil("the table created in local mode exists on b", has(b, "alone"), { nodes });
 });
 
 const isEqual = ({ schema }: { readonly schema: string }) => schema === "equal";
 
-test("of nodes that are told to run a migration once, one does, and the others have what it made", async ({ nodes, folder }) => {
+test("`marmot run --once` runs a migration on one node and replicates the result to the others", async ({ nodes, folder }) => {
   for (const node of nodes) assert.equal(await node.stop(), 0);
   const ran = folder.file("ran");
   const migration = `import sqlite3, sys, time

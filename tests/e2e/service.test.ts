@@ -1,3 +1,4 @@
+/** Tests the packaged systemd unit and Marmot's notifications to systemd. */
 import assert from "node:assert/strict";
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -11,10 +12,10 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const UNIT = join(PROJECT, "packaging", "marmot@.service");
 const PROGRAM = "/usr/local/bin/marmot";
-/** of 10, by systemd's own measure; a unit without any protection has 9.6 */
+/** The maximum exposure score from `systemd-analyze security`, out of 10. A unit without sandboxing scores 9.6. */
 const EXPOSURE_LIMIT = 2.5;
 
-/** A line of the unit, for the instance `shop`. */
+/** Returns the value of a unit setting for the instance `shop`. */
 async function setting(name: string): Promise<string> {
   const [, value = ""] = new RegExp(`^${name}=(.*)$`, "m").exec(await readFile(UNIT, "utf8")) ?? [];
   return value.replaceAll("%i", "shop");
@@ -30,7 +31,7 @@ async function listen(folder: TempFolder): Promise<Program> {
   return listener;
 }
 
-/** Runs what the unit runs, with its files in `folder`. */
+/** Runs the unit's `ExecStart` command with its configuration, cache and database in `folder`. */
 async function startService(folder: TempFolder, env: Record<string, string> = {}): Promise<Program> {
   await mkdir(folder.file("etc"), { recursive: true });
   const nats = testedProgram() === undefined ? `nats_server = "${await natsServerProgram()}"\n` : "";
@@ -49,7 +50,7 @@ async function startService(folder: TempFolder, env: Record<string, string> = {}
   });
 }
 
-test("what the unit runs tells systemd when it captures, and when it stops", async (context) => {
+test("notifies systemd when capture starts and when the service stops", async (context) => {
   if (!await haveProgram(context, ["systemd-notify", "--version"])) return;
   await using folder = await tempFolder();
   await using listener = await listen(folder);
@@ -59,27 +60,28 @@ test("what the unit runs tells systemd when it captures, and when it stops", asy
   assert.doesNotMatch(listener.output, /STOPPING/);
   assert.deepEqual(await marmot.stop(), { code: EXIT.ok, signal: null }, marmot.output);
   await listener.waitFor("STOPPING=1 STATUS=Stopping\n");
-  assert.doesNotMatch(marmot.output, /systemd could not be told/);
+  assert.doesNotMatch(marmot.output, /cannot notify systemd/);
 });
 
-test("a service manager that can't be told is one warning, and replication goes on", async () => {
+test("logs a warning and keeps running if it cannot notify systemd", async () => {
   await using folder = await tempFolder();
   await using marmot = await startService(folder, { PATH: folder.path });
-  await marmot.waitFor(/WARN +systemd could not be told/);
+  await marmot.waitFor(/WARN +cannot notify systemd/);
   await marmot.waitFor("connected");
   assert.deepEqual(await marmot.stop(), { code: EXIT.ok, signal: null }, marmot.output);
 });
 
-test("the unit waits for a long start, and leaves the application's shared memory alone", async () => {
+test("the unit has no start timeout and preserves the application's IPC objects", async () => {
   assert.equal(await setting("TimeoutStartSec"), "infinity");
-  // the application has the same user: its shared memory, semaphores and queues would go when Marmot is restarted
+  // The application runs as the same user, so RemoveIPC would delete its shared memory, semaphores and message queues
+  // whenever Marmot restarts.
   assert.equal(await setting("RemoveIPC"), "no");
 });
 
-test("systemd finds nothing wrong with the unit, and calls it well protected", async (context) => {
+test("the unit passes the verification and security checks of systemd-analyze", async (context) => {
   if (!await haveProgram(context, ["systemd-analyze", "--version"])) return;
   await using folder = await tempFolder();
-  // It looks whether the program is there, and a test machine has none.
+  // systemd-analyze checks that the executable exists, and Marmot is not installed on test machines.
   const unit = folder.file("marmot@.service");
   await writeFile(unit, (await readFile(UNIT, "utf8")).replace(PROGRAM, "/bin/true"));
   const verified = await runProgram(["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit]);

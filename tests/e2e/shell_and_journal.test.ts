@@ -1,3 +1,4 @@
+/** Tests replication with each journal mode, and with the sqlite3 shell as the application. */
 import assert from "node:assert/strict";
 import { test as plainTest } from "node:test";
 import { sqliteShell } from "../harness/app.ts";
@@ -10,7 +11,7 @@ const SHORT_LIVED_WRITERS = 40;
 const rollback = clusterTests({ prepare: "PRAGMA journal_mode = DELETE; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
 
 rollback(
-  "databases with a rollback journal are replicated, and keep their journal mode",
+  "replicates databases with a rollback journal and preserves their journal mode",
   async ({ a, b, schema, converged }) => {
     await schema("CREATE TABLE other(id INTEGER PRIMARY KEY, v UNIQUE)");
     await a.app.script("INSERT INTO t VALUES (1, 'x'); INSERT INTO other VALUES (1, 'x')");
@@ -21,7 +22,7 @@ rollback(
 );
 
 rollback(
-  "with a rollback journal, writes of both nodes at once never fail and end equal",
+  "concurrent writes on two nodes succeed and converge with a rollback journal",
   async ({ a, b, converged }) => {
     const write = (name: string) =>
       `for i in range(300):
@@ -34,9 +35,9 @@ rollback(
   },
 );
 
-rollback("a database that changes to WAL and back while Marmot runs stays replicated", async ({ a, b, converged }) => {
+rollback("keeps replicating when the application changes the journal mode", async ({ a, b, converged }) => {
   for (const mode of ["WAL", "TRUNCATE", "PERSIST", "WAL"]) {
-    // Refused while Marmot reads; the application tries again, as for any other connection.
+    // The change fails while another connection, such as Marmot's, is reading, so the application retries.
     await a.app.python(`for i in range(400):
     try:
         if db.execute("PRAGMA journal_mode = ${mode}").fetchone()[0] == "${mode.toLowerCase()}": break
@@ -48,7 +49,7 @@ rollback("a database that changes to WAL and back while Marmot runs stays replic
   }
 });
 
-plainTest("with --wal the database is switched to WAL, without it the log recommends it once", async (context) => {
+plainTest("recommends --wal once, and switches the database to WAL mode if the flag is set", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   await using cluster = await startCluster({ nodes: 1, prepare: "CREATE TABLE t(id INTEGER PRIMARY KEY)" });
   const { a } = cluster;
@@ -57,12 +58,12 @@ plainTest("with --wal the database is switched to WAL, without it the log recomm
   assert.equal(await a.app.value("PRAGMA journal_mode"), "delete");
   await a.stop();
   await a.start("--wal");
-  // A connection tells the mode it saw when it last read.
+  // A connection reports the journal mode as of its last read, so read a table first.
   const mode = async () => (await a.app.run("SELECT * FROM t"), await a.app.value("PRAGMA journal_mode"));
-  await waitUntil("it is switched", async () => await mode() === "wal", { nodes: [a] });
+  await waitUntil("the database is in WAL mode", async () => await mode() === "wal", { nodes: [a] });
 });
 
-plainTest("the sqlite3 shell writes with trusted_schema off, and reads what others wrote", async (context) => {
+plainTest("replicates writes from the sqlite3 shell with trusted_schema off", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL)) return;
   await using cluster = await startCluster();
   const { a, b, schema, converged } = cluster;
@@ -77,13 +78,13 @@ plainTest("the sqlite3 shell writes with trusted_schema off, and reads what othe
   assert.equal(await sqliteShell(a.path, "SELECT id, v FROM shell;"), "4|y\n");
 });
 
-plainTest("writers that open the database for one statement only lose nothing", async (context) => {
+plainTest("replicates every write from processes that open the database for a single statement", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL)) return;
   await using cluster = await startCluster({
     prepare: "PRAGMA journal_mode = WAL; CREATE TABLE brief(id TEXT PRIMARY KEY, v)",
   });
   const { nodes, converged } = cluster;
-  // Nobody else has the files open: each shell that ends may think it is the last one.
+  // Close the applications' connections, so that each exiting shell may act as the database's last connection.
   for (const node of nodes) await node.app[Symbol.asyncDispose]();
   await Promise.all(nodes.map(async ({ path, name }) => {
     for (let i = 0; i < SHORT_LIVED_WRITERS; i++) {

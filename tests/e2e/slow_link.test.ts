@@ -1,4 +1,4 @@
-/** What takes long to cross a slow link crosses it all the same. */
+/** Tests replication of large transactions over a low-bandwidth connection. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { App } from "../harness/app.ts";
@@ -15,7 +15,7 @@ const rows = (name: string) =>
   `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
    INSERT INTO t SELECT '${name}' || i, randomblob(${ROW_BYTES}) FROM n`;
 
-test("transactions that take a slow link many seconds arrive through it, both ways, on one connection", async (context) => {
+test("sends and receives large transactions over a slow link without reconnecting", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${TABLE}` });
   await using link = await SlowLink.to(cluster.server!.port, BYTES_PER_SECOND);
@@ -32,5 +32,5 @@ test("transactions that take a slow link many seconds arrive through it, both wa
   await cluster.settled({ nodes: [cluster.a] });
   await far.start();
   await cluster.converged();
-  assert.doesNotMatch(far.log, /Connection to NATS lost/);
+  assert.doesNotMatch(far.log, /broker connection lost/);
 });

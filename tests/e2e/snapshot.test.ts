@@ -1,4 +1,4 @@
-/** `marmot snapshot`, `snapshots` and `restore`, with a folder as the store. */
+/** Tests `marmot snapshot`, `marmot snapshots` and `marmot restore` with a directory as the store. */
 import assert from "node:assert/strict";
 import {
   chmodSync,
@@ -62,7 +62,7 @@ async function refused(running: Promise<ProgramResult>, code: number, reason: Re
   assert.match(ended.stderr, reason);
 }
 
-/** A store with a snapshot of the node. */
+/** Creates a store that contains one snapshot of node a, and returns its path. */
 async function stored({ a, folder }: Cluster, name: string): Promise<string> {
   const store = folder.file(name);
   mkdirSync(store);
@@ -72,12 +72,12 @@ async function stored({ a, folder }: Cluster, name: string): Promise<string> {
 
 const snapshotOf = (store: string) => readdirSync(join(store, "pieces"))[0]!;
 
-test("a restored snapshot has the schema and the rows of all tables that are not excluded", async (cluster) => {
+test("restores the schema and the rows of every table that is not excluded", async (cluster) => {
   const { a, folder } = cluster;
   const store = await stored(cluster, "whole");
   const to = folder.file("restored.db");
   const said = await done(marmot("restore", "--store", store, "--to", to));
-  assert.match(said, /Empty in it, since they are not replicated: cache_page\n/);
+  assert.match(said, /not replicated and are empty in the snapshot: cache_page\n/);
   assert.match(said, /only as new as the snapshot .*: seen\n/);
   assert.equal(readFileSync(to).includes(SECRET), false);
   await using app = await App.start(to);
@@ -94,7 +94,7 @@ test("a restored snapshot has the schema and the rows of all tables that are not
   assert.ok(Number(await app.value("SELECT id FROM page WHERE title = 'fourth'")) > 3);
 });
 
-test("snapshots are listed, and one is chosen by its time or its name", async (cluster) => {
+test("lists snapshots and selects one by time or ID", async (cluster) => {
   const { a, folder } = cluster;
   const store = await stored(cluster, "several");
   const between = new Date().toISOString();
@@ -117,20 +117,20 @@ test("snapshots are listed, and one is chosen by its time or its name", async (c
   await refused(
     restore("--at", "2001-01-01"),
     REFUSED,
-    /there is no snapshot from before that time: the first is of 20/,
+    /there is no snapshot before that time; the earliest was taken at 20/,
   );
   await refused(restore("--snapshot", "none"), REFUSED, /there is no snapshot none/);
-  await refused(restore("--at", "yesterday"), USAGE, /--at yesterday: it is neither a time/);
+  await refused(restore("--at", "yesterday"), USAGE, /--at yesterday: it must be a time/);
 });
 
-test("a snapshot with a piece that is damaged or missing is refused, and leaves nothing behind", async (cluster) => {
+test("rejects a snapshot with a damaged or missing chunk and leaves no files behind", async (cluster) => {
   const store = await stored(cluster, "damaged");
   const to = cluster.folder.file("damaged.db");
   const piece = join(store, "pieces", snapshotOf(store), "000000");
   const whole = readFileSync(piece);
   const restore = () => marmot("restore", "--store", store, "--to", to);
   for (const place of [0, 9, whole.length >> 1, whole.length - 1]) {
-    // a single bit may mean nothing to the compression, and then the content is whole
+    // Invert several bytes, because flipping a single bit may not change the decompressed content.
     const damaged = whole.map((byte, at) => at >= place && at < place + DAMAGED_BYTES ? ~byte : byte);
     writeFileSync(piece, damaged);
     await refused(restore(), REFUSED, /000000 is damaged.*marmot snapshots/);
@@ -144,20 +144,20 @@ test("a snapshot with a piece that is damaged or missing is refused, and leaves 
   await done(restore());
 });
 
-test("a snapshot that was not finished is none, and one that can't be read hides no other", async (cluster) => {
+test("ignores an incomplete snapshot and still lists the others if a manifest is unreadable", async (cluster) => {
   const store = await stored(cluster, "unfinished");
   const id = snapshotOf(store);
   const manifest = join(store, "snapshots", `${id}.json`);
   writeFileSync(join(store, "snapshots", "20990101t000000000z-aaaaaa.json"), "{");
   const listed = await done(marmot("snapshots", "--store", store));
-  assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json can't be read: it is damaged`));
+  assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json cannot be read: it is damaged`));
   await done(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
   rmSync(manifest);
   const restore = marmot("restore", "--store", store, "--to", cluster.folder.file("none.db"));
   await refused(restore, REFUSED, /there is no snapshot/);
 });
 
-test("a restore that was interrupted fetches only the rest", async (cluster) => {
+test("resumes an interrupted restore without downloading earlier chunks again", async (cluster) => {
   const { a, folder } = cluster;
   await a.app.run(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
     INSERT INTO page(body) SELECT randomblob(1000) FROM n`);
@@ -165,7 +165,7 @@ test("a restore that was interrupted fetches only the rest", async (cluster) => 
   const to = folder.file("resumed.db");
   const piece = join(store, "pieces", snapshotOf(store), "000002");
   const kept = readFileSync(piece);
-  // a folder is no object that can be read: the store fails, which may pass
+  // Replace the chunk with a directory, which causes a read error that Marmot treats as transient.
   rmSync(piece);
   mkdirSync(piece);
   await refused(marmot("restore", "--store", store, "--to", to), FAILURE, /Cannot read the store/);
@@ -181,7 +181,7 @@ test("a restore that was interrupted fetches only the rest", async (cluster) => 
   assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
 });
 
-test("a database that is there is replaced only with --force, and not while anybody has it open", async (cluster) => {
+test("replaces an existing database only with --force and only if no process has it open", async (cluster) => {
   const { a, folder } = cluster;
   const store = await stored(cluster, "force");
   const to = folder.file("old.db");
@@ -190,7 +190,7 @@ test("a database that is there is replaced only with --force, and not while anyb
   await app.script("PRAGMA journal_mode = WAL; CREATE TABLE old(x); INSERT INTO old VALUES (1)");
   await refused(restore(), REFUSED, /old\.db exists.*--force/);
   await refused(restore("--force"), REFUSED, /an application has it open/);
-  await refused(marmot("restore", "--store", store, "--to", a.path, "--force"), REFUSED, /a Marmot runs on it/);
+  await refused(marmot("restore", "--store", store, "--to", a.path, "--force"), REFUSED, /Marmot is running on it/);
   assert.deepEqual(await app.run("SELECT x FROM old"), [[1]]);
   await app[Symbol.asyncDispose]();
   await done(restore("--force"));
@@ -198,8 +198,8 @@ test("a database that is there is replaced only with --force, and not while anyb
   assert.deepEqual(await restored.dump(["page"]), await a.app.dump(["page"]));
 });
 
-test("a restored database does not slip into the cluster that it is of, and begins one of its own", async (cluster) => {
-  // what a cluster began with may join it: that is no older state
+test("a restored database cannot join its original cluster but can start a new one", async (cluster) => {
+  // Change a row first, because a database that matches the cluster's initial rows is allowed to join.
   await cluster.a.app.run("INSERT INTO page(title) VALUES ('before the snapshot')");
   const store = await stored(cluster, "again");
   await cluster.a.app.run("INSERT INTO page(title) VALUES ('after the snapshot')");
@@ -219,7 +219,7 @@ test("a restored database does not slip into the cluster that it is of, and begi
   }
 });
 
-test("a snapshot made while the application writes is of one moment", async (cluster) => {
+test("takes a consistent snapshot while the application is writing", async (cluster) => {
   const { a, folder } = cluster;
   await cluster.schema(
     "CREATE TABLE account(id INTEGER PRIMARY KEY, amount); INSERT INTO account VALUES (1, 500), (2, 500)",
@@ -236,7 +236,7 @@ while not os.path.exists(${JSON.stringify(ended)}):
     i += 1
     time.sleep(0.001)
 result = i`);
-  await waitUntil("it writes", async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500);
+  await waitUntil("it writes", async () => await a.app.value("the application has started writing") !== 500);
   const store = await stored(cluster, "moment");
   writeFileSync(ended, "");
   await writing;
@@ -246,7 +246,7 @@ result = i`);
   assert.ok(Number(await app.value("SELECT amount FROM account WHERE id = 1")) < 500);
 });
 
-test("a table that Marmot has not taken up yet keeps its rows, and rows that break a constraint stay", async (cluster) => {
+test("preserves tables that are not captured yet and rows that violate a constraint", async (cluster) => {
   const { a, folder } = cluster;
   await cluster.schema(
     "CREATE TABLE priced(id INTEGER PRIMARY KEY, price CHECK (price > 0)); CREATE TABLE note(id INTEGER PRIMARY KEY)",
@@ -271,7 +271,7 @@ test("a table that Marmot has not taken up yet keeps its rows, and rows that bre
   await a.start();
 });
 
-test("what an old database left behind is not played into the restored one", async (cluster) => {
+test("does not replay a leftover WAL file into the restored database", async (cluster) => {
   const store = await stored(cluster, "left");
   const to = cluster.folder.file("left.db");
   {
@@ -290,7 +290,7 @@ test("what an old database left behind is not played into the restored one", asy
   await done(marmot("restore", "--store", store, "--to", cluster.folder.file("second.db")));
 });
 
-test("a link to a database stays one, and who could write to it still can", async (cluster) => {
+test("restores through a symbolic link and preserves the link and the file's permissions", async (cluster) => {
   const store = await stored(cluster, "linked");
   const [real, link] = [cluster.folder.file("real.db"), cluster.folder.file("link.db")];
   writeFileSync(real, "", { mode: 0o600 });
@@ -302,7 +302,7 @@ test("a link to a database stays one, and who could write to it still can", asyn
   assert.ok(statSync(real).size > 0);
 });
 
-test("nodes that use a new encrypted store at the same time can all read it", async ({ a, folder }) => {
+test("concurrent first snapshots in a new encrypted store can all be restored", async ({ a, folder }) => {
   const store = folder.file("together");
   mkdirSync(store);
   writeFileSync(folder.file("together-passphrase"), "together\n", { mode: 0o600 });
@@ -314,7 +314,7 @@ test("nodes that use a new encrypted store at the same time can all read it", as
   for (const id of ids) await done(marmot("restore", "--to", folder.file(`${id}.db`), "--snapshot", id, ...at));
 });
 
-test("an encrypted store tells nothing without its passphrase", async (cluster) => {
+test("an encrypted store cannot be read without its passphrase", async (cluster) => {
   const { a, folder } = cluster;
   await a.app.run("INSERT INTO page(title, body) VALUES ('secret page', ?)", SECRET.repeat(100));
   const store = folder.file("sealed");
@@ -323,23 +323,31 @@ test("an encrypted store tells nothing without its passphrase", async (cluster) 
   const at = (...args: string[]) => marmot(...args, "--store", store);
   const right = ["--store-passphrase-file", folder.file("right")];
   await done(at("snapshot", "--db-path", a.path, ...right));
-  await refused(at("snapshots"), REFUSED, /it is encrypted. Give --store-passphrase-file/);
+  await refused(at("snapshots"), REFUSED, /it is encrypted. Specify --store-passphrase-file/);
   const wrong = ["--store-passphrase-file", folder.file("wrong")];
-  await refused(at("snapshots", ...wrong), REFUSED, /the passphrase is not that of this store/);
+  await refused(at("snapshots", ...wrong), REFUSED, /the passphrase is incorrect/);
   await done(at("restore", "--to", folder.file("sealed.db"), ...right));
   await using app = await App.start(folder.file("sealed.db"));
   assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
   const manifest = readFileSync(join(store, "snapshots", readdirSync(join(store, "snapshots"))[0]!));
   assert.equal(manifest.includes("page"), false);
-  await refused(marmot("snapshots", "--store", await stored(cluster, "open"), ...right), REFUSED, /are not encrypted/);
+  await refused(
+    marmot("snapshots", "--store", await stored(cluster, "open"), ...right),
+    REFUSED,
+    /contains unencrypted snapshots/,
+  );
 });
 
-test("a store that is not there, or no store, is said at once", async ({ a, folder }) => {
+test("reports a missing, unspecified or invalid store and leaves no temporary files", async ({ a, folder }) => {
   const missing = folder.file("missing");
   const snapshot = (...args: string[]) => marmot("snapshot", "--db-path", a.path, ...args);
-  await refused(snapshot("--store", missing), FAILURE, /Cannot read the store .*missing.*Make the folder, or mount/);
-  await refused(snapshot(), USAGE, /no store is given/);
-  await refused(snapshot("--store", "ftp://host/x"), USAGE, /neither a folder nor s3/);
-  await refused(marmot("restore", "--store", missing), USAGE, /Give --to FILE/);
+  await refused(
+    snapshot("--store", missing),
+    FAILURE,
+    /Cannot read the store .*missing.*Create the directory or mount/,
+  );
+  await refused(snapshot(), USAGE, /no store is configured/);
+  await refused(snapshot("--store", "ftp://host/x"), USAGE, /expected a directory, s3/);
+  await refused(marmot("restore", "--store", missing), USAGE, /Use --to FILE/);
   assert.deepEqual(readdirSync(a.folder).filter((name) => name.startsWith("snapshot-")), []);
 });

@@ -1,4 +1,4 @@
-/** Nodes whose embedded brokers form a cluster: no machine is needed for the others to go on. */
+/** Tests a cluster of embedded brokers that is configured statically with `--cluster-peers`. */
 import assert from "node:assert/strict";
 import { mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -11,11 +11,11 @@ import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SECRET = "the-same-on-all-of-them";
-/** an election may be under way */
+/** Allows time for a leader election. */
 const PATIENT = { timeoutMs: 60_000 };
 const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";
 
-/** Three nodes that know each other's cluster addresses; none of them runs. */
+/** Creates three nodes that are configured as each other's broker peers. Does not start them. */
 async function threeNodes(): Promise<{ readonly cluster: Cluster; readonly addresses: readonly string[] }> {
   const folder = await tempFolder();
   const addresses = await Promise.all([1, 2, 3].map(async () => `127.0.0.1:${await freePort()}`));
@@ -39,23 +39,26 @@ async function marmot(...args: string[]): Promise<string> {
   return stdout;
 }
 
-test("nodes that form a cluster of brokers are started one by one, say whom they wait for, and lose nothing written meanwhile", async (context) => {
+test("nodes started one at a time report their missing peers and replicate writes made before the cluster formed", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   const { cluster, addresses: [, second = "", third = ""] } = await threeNodes();
   await using _ = cluster;
   const { a, b, c } = cluster;
   await a.start();
   await a.app.run("INSERT INTO note VALUES ('a', 'before there is another node')");
-  await a.marmot!.waitFor(`waits for the brokers at ${second} (nothing listens there), ${third} (nothing`, PATIENT);
+  await a.marmot!.waitFor(
+    `Waiting for the brokers at ${second} (connection refused), ${third} (connection refused)`,
+    PATIENT,
+  );
   await b.start();
   await b.app.run("INSERT INTO note VALUES ('b', 'before there is a third node')");
-  await b.marmot!.waitFor(`waits for the brokers at ${third} (nothing listens there).`, PATIENT);
+  await b.marmot!.waitFor(`Waiting for the brokers at ${third} (connection refused).`, PATIENT);
   await c.start();
   await cluster.converged();
   assert.equal(await c.app.value("SELECT count(*) FROM note"), 2);
 });
 
-test("a node that has lost the brokers of both others keeps what is written, says who is missing, and sends it once they are back", async (context) => {
+test("queues writes and reports the missing brokers after losing quorum, then recovers by restart or takeover", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   const { cluster, addresses: [, second = "", third = ""] } = await threeNodes();
   await using _ = cluster;
@@ -64,10 +67,10 @@ test("a node that has lost the brokers of both others keeps what is written, say
   await b.app.run("INSERT INTO note VALUES ('b', 'while all are there')");
   await cluster.converged();
   const listed = await marmot("nodes", a.path);
-  assert.match(listed, /^broker +node +state +leads +streams +copies$/m);
+  assert.match(listed, /^broker +node +state +leads +streams +replicas$/m);
   assert.equal(listed.match(/^marmot-\S+ +\w{8} +runs +\d +\d +complete$/gm)?.length, 3, listed);
 
-  // one of three may stop at any time
+  // Replication continues with two of three brokers.
   await c.stop();
   await a.app.run("INSERT INTO note VALUES ('a', 'while one is away')");
   await cluster.settled({ nodes: [a, b] });
@@ -75,19 +78,19 @@ test("a node that has lost the brokers of both others keeps what is written, say
 
   await b.kill();
   await a.app.run("INSERT INTO note VALUES ('alone', 'while two are away')");
-  const missing = `waits for the brokers at ${second} (nothing listens there), ${third} (nothing listens there)`;
+  const missing = `Waiting for the brokers at ${second} (connection refused), ${third} (connection refused)`;
   await a.marmot!.waitFor(missing, PATIENT);
-  // the log says it at once, the status up to half a second later
+  // The status can lag behind the log by up to half a second.
   const says = async () => (await marmot("status", a.path)).includes(missing);
-  await waitUntil("the status names them, too", says, { nodes: [a] });
+  await waitUntil("the status lists the missing brokers", says, { nodes: [a] });
   await Promise.all([b.start(), c.start()]);
   await cluster.converged();
   assert.equal(await c.app.value("SELECT count(*) FROM note"), 3);
 
   const shrinking = await runProgram([...marmotCommand(), "cluster", "shrink", a.path]);
-  assert.match(shrinking.stderr, /its brokers are those that --cluster-peers names/);
+  assert.match(shrinking.stderr, /its brokers are configured statically with --cluster-peers/);
   const reachable = await runProgram([...marmotCommand(), "cluster", "take-over", a.path, "--force"]);
-  assert.match(reachable.stderr, new RegExp(`${second} and ${third} can be reached`));
+  assert.match(reachable.stderr, new RegExp(`${second} and ${third} can still be reached`));
   for (const node of [b, c, a]) await node.kill();
   await a.app.run("INSERT INTO note VALUES ('last', 'two are gone for good')");
   await marmot("cluster", "take-over", a.path, "--force");

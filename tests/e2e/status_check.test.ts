@@ -1,3 +1,4 @@
+/** Tests the health check and the event and conflict counters of `marmot status`. */
 import assert from "node:assert/strict";
 import { readStatus, type StatusReport } from "../../src/state/status.ts";
 import { isolatedClusterTests, type TestNode, waitForLog, waitUntil } from "../harness/cluster.ts";
@@ -6,9 +7,9 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
 
-const WELL = /^\S+\.db is replicated\.\n$/;
+const WELL = /^\S+\.db is replicating\.\n$/;
 
-/** @returns exit code and output of what monitoring would run */
+/** Runs `marmot status --check` and returns its exit code and output. */
 async function check(node: TestNode, ...args: string[]): Promise<[number | null, string]> {
   const { code, stdout } = await runProgram([...marmotCommand(), "status", "--check", "--db-path", node.path, ...args]);
   return [code, stdout];
@@ -21,10 +22,10 @@ async function says(node: TestNode, code: number, line: RegExp): Promise<void> {
 }
 
 async function reports(node: TestNode, what: string, is: (report: StatusReport) => boolean): Promise<void> {
-  await waitUntil(`the status says ${what}`, async () => is(await readStatus(node.path)), { nodes: [node] });
+  await waitUntil(`the status reports ${what}`, async () => is(await readStatus(node.path)), { nodes: [node] });
 }
 
-test("status --check fails while a table waits, the broker is away or Marmot is down, and not otherwise", async (cluster) => {
+test("status --check fails only while a table is parked, the broker is unreachable or Marmot is stopped", async (cluster) => {
   const { a, b, server, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES (1, 'x')");
   await converged();
@@ -44,7 +45,7 @@ test("status --check fails while a table waits, the broker is away or Marmot is 
   await converged();
 
   await server!.kill();
-  await reports(a, "that the broker is away", ({ connected }) => !connected);
+  await reports(a, "that the broker is unreachable", ({ connected }) => !connected);
   await says(a, 1, /^broker: the connection was lost\n$/);
   await server!.restart();
   await says(a, 0, WELL);
@@ -53,7 +54,7 @@ test("status --check fails while a table waits, the broker is away or Marmot is 
   assert.deepEqual([code, (JSON.parse(json) as StatusReport).running], [1, false]);
 });
 
-test("status counts tables that were rebuilt each time, and rows that two nodes inserted with one id", async (cluster) => {
+test("status counts every table rebuild and every ID collision", async (cluster) => {
   const { a, b, server, converged } = cluster;
   const rebuild = "BEGIN; CREATE TABLE u(id INTEGER PRIMARY KEY, v); DROP TABLE t; ALTER TABLE u RENAME TO t; COMMIT";
   for (let times = 1; times <= 2; times++) {
@@ -61,7 +62,7 @@ test("status counts tables that were rebuilt each time, and rows that two nodes 
     const again = "table is captured again";
     await reports(
       a,
-      `it ${times} times`,
+      `${times} rebuilds`,
       ({ events }) => events?.find(({ event }) => event === again)?.times === times,
     );
     await waitForLog(a, /capture resumed for table/, times);
@@ -74,8 +75,12 @@ test("status counts tables that were rebuilt each time, and rows that two nodes 
     await reports(node, "a conflict", ({ conflicts }) => conflicts?.all === 1 && conflicts.sameId === 1);
   }
   const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
-  assert.match(stdout, /^conflicts {2}1 .*two nodes inserted a row with the same id/m);
-  await waitUntil("the log says so", () => Promise.resolve(/the same id: one of two records/.test(a.log + b.log)), {
-    nodes: [a, b],
-  });
+  assert.match(stdout, /^conflicts {2}1 .*two nodes inserted a row with the same ID/m);
+  await waitUntil(
+    "the ID collision is logged",
+    () => Promise.resolve(/the same ID; one row was overwritten/.test(a.log + b.log)),
+    {
+      nodes: [a, b],
+    },
+  );
 });

@@ -1,4 +1,4 @@
-/** A backup survives an empty disk and a cloned server. */
+/** Tests that a backup is not overwritten by a node that starts on an empty disk or by a cloned server. */
 import assert from "node:assert/strict";
 import { cpSync, existsSync, mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
@@ -56,7 +56,7 @@ async function marmot(exitCode: number, ...args: string[]): Promise<void> {
   assert.equal(code, exitCode, stderr);
 }
 
-test("restores the latest backup on each empty disk unless told to start over", async () => {
+test("restores the latest backup on each empty disk unless startOver is set", async () => {
   await using folder = await tempFolder();
   const { dbPath, store } = prepare(folder);
   await using first = await startCli(dbPath, store);
@@ -86,7 +86,10 @@ test("rejoins its cluster from the backup if the broker outlived the disk", asyn
   await marmot(EXIT.ok, "wait", dbPath);
   await first.kill();
   await using second = await startLibrary({ dbPath: newDisk(folder, "second"), store, natsUrl: server.url });
-  await waitUntil("it has caught up", () => Promise.resolve(query(second.node.dbPath, NOTES).join() === "a,b"));
+  await waitUntil(
+    "the restored node has caught up",
+    () => Promise.resolve(query(second.node.dbPath, NOTES).join() === "a,b"),
+  );
 });
 
 test("does not create a database while the store is unreachable", async () => {

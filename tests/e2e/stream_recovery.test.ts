@@ -1,4 +1,7 @@
-/** The broker has lost what nodes have applied already: it gets that back, or they keep it, and nobody applies anything from a wrong place. */
+/**
+ * Tests recovery after the broker loses changes that nodes have already applied. The nodes either reinitialize the
+ * streams or stop and keep their rows, and never resume from a wrong position.
+ */
 import assert from "node:assert/strict";
 import { cpSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -22,15 +25,18 @@ async function write(node: TestNode, name: string, count = 10): Promise<void> {
 const countOf = (node: TestNode, name: string) =>
   node.app.value("SELECT count(*) FROM note WHERE id GLOB ?", `${name} [0-9]*`);
 
-/** All nodes are the same, and nothing is to be brought back any more. */
+/** Waits until all capture gaps are repaired, then asserts that the nodes have the same rows. */
 async function whole({ nodes, settled, converged }: Cluster): Promise<void> {
   await settled();
   const open = () => Promise.all(nodes.map(({ app }) => app.value("SELECT count(*) FROM __marmot__gaps")));
-  await waitUntil("what was lost is back", async () => (await open()).every((count) => count === 0), { nodes });
+  await waitUntil("all capture gaps are repaired", async () => (await open()).every((count) => count === 0), { nodes });
   await converged();
 }
 
-/** Flips some bits, so that all behind them is lost once the server reads its blocks again. */
+/**
+ * Corrupts the middle of a message block and deletes the index. The server rescans the block at startup and discards
+ * everything after the corruption.
+ */
 function damage(store: string): void {
   const folder = join(store, "$G", "streams", "marmot-changes-1", "msgs");
   const block = join(folder, readdirSync(folder).find((name) => name.endsWith(".blk"))!);
@@ -40,7 +46,7 @@ function damage(store: string): void {
   rmSync(join(folder, "index.db"));
 }
 
-test("a broker whose store is an older copy, damaged or gone gets back what the nodes have", async (cluster) => {
+test("recovers all rows after the broker's store is rolled back, corrupted or deleted", async (cluster) => {
   const { a, b, converged } = cluster;
   await write(a, "first");
   await converged();
@@ -51,7 +57,7 @@ test("a broker whose store is an older copy, damaged or gone gets back what the 
   await write(b, "second");
   await converged();
 
-  // b is behind a
+  // Let b fall behind a.
   await b.stop();
   await write(a, "third");
   await converged({ nodes: [a] });
@@ -76,10 +82,10 @@ test("a broker whose store is an older copy, damaged or gone gets back what the 
 });
 
 testThree(
-  "nodes write all the time, one of them is away, and the broker's store is put back: no write is lost",
+  "loses no writes when the broker's store is rolled back under load while a node is offline",
   async (cluster) => {
     const { a, b, c, nodes } = cluster;
-    // each node counts up in rows of its own, and deletes and makes anew one of them
+    // Each node overwrites its own seven counter rows, inserts new rows and deletes every fifth one.
     const count = (from: number) => (node: TestNode) =>
       node.app.python(`for i in range(${from}, ${from + 300}):
     db.execute("INSERT OR REPLACE INTO note VALUES (?, ?)", ("${node.name} " + str(i % 7), i))
@@ -102,7 +108,7 @@ testThree(
     cpSync(old, storeOf(a), { recursive: true });
     await a.start();
     const hasBegun = () => [a, b].some(({ log }) => /reinitialized from this node's state/.test(log));
-    await waitUntil("the streams begin anew", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
+    await waitUntil("the streams are reinitialized", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
     await c.start();
     await Promise.all(later);
     await whole(cluster);
@@ -114,7 +120,7 @@ testThree(
   },
 );
 
-testBeside("all streams are deleted, while nodes run and while they are stopped", async (cluster) => {
+testBeside("recovers after all streams are deleted, whether the nodes are running or stopped", async (cluster) => {
   const { a, b, nodes } = cluster;
   const deleteAll = async () => {
     const link = await connectNats({ urls: [cluster.server!.url] }, createRecordingLog());
@@ -140,14 +146,14 @@ testBeside("all streams are deleted, while nodes run and while they are stopped"
   assert.deepEqual(await Promise.all(names.map((name) => countOf(b, name))), names.map(() => 10));
 });
 
-/** Its own application goes on there, and nothing of it is changed. */
+/** Asserts that the node stops the shard, keeps the rows written under `name` and still accepts local writes. */
 async function keepsItsRows(node: TestNode, name: string): Promise<void> {
-  await waitForLog(node, /shard stopped.* that this node has.*the rows here are kept/);
+  await waitForLog(node, /shard stopped.* that this node has.*this node's rows are left unchanged/);
   await write(node, "later");
   assert.deepEqual([await countOf(node, name), await countOf(node, "later")], [10, 10]);
 }
 
-test("a machine is put back to a backup: a node that has more stops by name, and keeps its rows", async (cluster) => {
+test("a node stops and keeps its newer rows when the broker's machine is restored from a backup", async (cluster) => {
   const { a, b, converged } = cluster;
   await write(a, "kept");
   await converged();
@@ -170,7 +176,7 @@ test("a machine is put back to a backup: a node that has more stops by name, and
   await keepsItsRows(b, "lost");
 });
 
-test("a node that was alone with old copies of itself and the broker keeps what it wrote there, and the others keep theirs", async (cluster) => {
+test("every node keeps its rows after one node ran in isolation on old copies of its database and broker store", async (cluster) => {
   const { a, b, converged } = cluster;
   await write(a, "first");
   await converged();
@@ -204,14 +210,14 @@ test("a node that was alone with old copies of itself and the broker keeps what 
   assert.deepEqual(await Promise.all(names.map((name) => countOf(b, name))), names.map(() => 10));
 });
 
-test("a node that has more than the streams, which began anew twice, stops by name and keeps its rows", async (cluster) => {
+test("a node with changes missing from twice-reinitialized streams stops, keeps its rows and can be recovered manually", async (cluster) => {
   const { a, b, converged } = cluster;
   await write(a, "both");
   await converged();
   await a.freezeWhenUnlocked();
   await write(b, "only b");
   const isBack = async () => (await readStatus(b.path)).pending.length === 0;
-  await waitUntil("b has read back what it wrote", isBack, { nodes: [b] });
+  await waitUntil("b has read its changes back from the stream", isBack, { nodes: [b] });
   await a.kill();
   await b.kill();
   for (const time of [1, 2]) {
@@ -226,7 +232,7 @@ test("a node that has more than the streams, which began anew twice, stops by na
   await b.start();
   await keepsItsRows(b, "only b");
 
-  // as docs/TROUBLESHOOTING.md has it
+  // Follow "Copy back rows that only one node has" in docs/guides/troubleshooting.md.
   const kept = cluster.folder.file("kept.db");
   await b.stop();
   await b.app.run("VACUUM INTO ?", kept);

@@ -1,3 +1,4 @@
+/** Tests which tables are replicated by default and with `--include`, `--exclude` and `--rowid-tables`. */
 import assert from "node:assert/strict";
 import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 
@@ -19,7 +20,7 @@ const LEDGERS = [
   "_sqlx_migrations",
   "_migrations",
 ];
-/** Each node's Litestream counts in them for itself. */
+/** Litestream keeps state in these tables that is specific to each node. */
 const BACKUPS = ["_litestream_seq", "_litestream_lock"];
 
 const create = (tables: readonly string[]) =>
@@ -29,7 +30,7 @@ const insert = (tables: readonly string[]) =>
 const prepare = (tables: readonly string[]) => `PRAGMA journal_mode = WAL; ${create(tables)}`;
 
 isolatedClusterTests({ prepare: prepare([...LEDGERS, ...BACKUPS, "users"]) })(
-  "migration ledgers and Litestream's tables stay each node's own, each named once in the log",
+  "excludes migration history and Litestream tables by default and logs each one once",
   async ({ a, b, converged }) => {
     await a.app.script(insert([...LEDGERS, ...BACKUPS, "users"]));
     await converged({ except: [...LEDGERS, ...BACKUPS] });
@@ -46,7 +47,7 @@ isolatedClusterTests({
   args: ["--include", "users", "--include", "Order*"],
   prepare: prepare(["users", "orders", "order_lines", "cache"]),
 })(
-  "with --include only those tables are replicated",
+  "replicates only the tables that match --include",
   async ({ a, b, converged }) => {
     await a.app.script(insert(["users", "orders", "order_lines", "cache"]));
     await converged({ except: ["cache"] });
@@ -59,7 +60,7 @@ isolatedClusterTests({
   args: ["--exclude", "cache_?", "--exclude", "*_log"],
   prepare: prepare(["users", "cache_1", "cache_10", "my_log"]),
 })(
-  "with --exclude those tables are not replicated, and made later neither",
+  "does not replicate tables that match --exclude, including tables created later",
   async ({ a, b, nodes, schema, converged }) => {
     await schema(create(["late_log", "late"]), { uncaptured: ["late_log"] });
     await a.app.script(insert(["users", "cache_1", "cache_10", "my_log", "late_log", "late"]));
@@ -82,7 +83,7 @@ isolatedClusterTests({
   args: ["--include", "django_migrations", "--include", "*"],
   prepare: prepare(["django_migrations", "users"]),
 })(
-  "a ledger is replicated when it is named by --include",
+  "replicates a migration history table that --include names explicitly",
   async ({ a, b, converged }) => {
     await a.app.script(insert(["django_migrations", "users"]));
     await converged();
@@ -94,7 +95,7 @@ isolatedClusterTests({
   args: ["--rowid-tables"],
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE keyless(v); CREATE TABLE odd(rowid TEXT, oid, v UNIQUE)",
 })(
-  "tables without a key are replicated by rowid with --rowid-tables",
+  "replicates tables without a primary key by rowid with --rowid-tables",
   async ({ a, b, converged }) => {
     await a.app.script(
       "INSERT INTO keyless VALUES ('a'), ('a'), (NULL); INSERT INTO odd VALUES ('x', 1, 2), ('x', 1, 3)",
@@ -113,7 +114,7 @@ isolatedClusterTests({
 );
 
 isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id INTEGER PRIMARY KEY, v)" })(
-  "a table excluded at a later start is not replicated any more, and again after the one that includes it",
+  "stops replicating a table after a restart with --exclude and resumes after a restart without it",
   async ({ a, b, nodes, converged, captured }) => {
     await a.app.script("INSERT INTO old VALUES (1, 'a')");
     await converged();
@@ -122,7 +123,11 @@ isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id 
       await node.start("--exclude", "old");
     }
     for (const { app } of nodes) {
-      await waitUntil("triggers are gone", async () => (await app.replicationState()).captured.length === 0, { nodes });
+      await waitUntil(
+        "the capture triggers are removed",
+        async () => (await app.replicationState()).captured.length === 0,
+        { nodes },
+      );
     }
     await a.app.script("INSERT INTO old VALUES (2, 'while excluded')");
     await converged({ except: ["old"] });
@@ -136,7 +141,10 @@ isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE old(id 
     await b.app.script("INSERT INTO old VALUES (3, 'b')");
     await converged();
     for (const { log } of nodes) {
-      assert.match(log, /previously excluded table table=old .*other nodes wrote meanwhile is not here/);
+      assert.match(
+        log,
+        /previously excluded table table=old .*other nodes made while it was excluded are missing on this node/,
+      );
     }
   },
 );

@@ -1,3 +1,4 @@
+/** Tests replication of tables with unusual columns, constraints, names and sizes. */
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
@@ -6,7 +7,7 @@ const MANY_TABLES = 500;
 const test = clusterTests();
 const names = (count: number, prefix: string) => Array.from({ length: count }, (_, i) => `${prefix}${i}`);
 
-test("generated columns are made again at each node", async ({ a, b, schema, converged }) => {
+test("recomputes generated columns on each node", async ({ a, b, schema, converged }) => {
   await schema(
     `CREATE TABLE generated(v1 AS (n * 2) VIRTUAL, id INTEGER PRIMARY KEY, s1 TEXT AS (name || '!') STORED, n INTEGER, name TEXT,
     v2 INTEGER GENERATED ALWAYS AS (length(name) + n))`,
@@ -18,7 +19,7 @@ test("generated columns are made again at each node", async ({ a, b, schema, con
   assert.deepEqual(await a.app.run("SELECT * FROM generated WHERE id = 1"), [[12, 1, "six!", 6, "six", 9]]);
 });
 
-test("STRICT tables, with ANY columns, arrive", async ({ a, b, schema, converged }) => {
+test("replicates STRICT tables with ANY columns", async ({ a, b, schema, converged }) => {
   await schema(`CREATE TABLE strict_table(id INTEGER PRIMARY KEY, i INT, r REAL, t TEXT, b BLOB, x ANY) STRICT;
     CREATE TABLE strict_any(k ANY PRIMARY KEY, v ANY) STRICT, WITHOUT ROWID`);
   await a.app.script(`INSERT INTO strict_table VALUES (1, 2, 3, '4', x'05', '006'), (2, NULL, NULL, NULL, NULL, 6.0);
@@ -28,7 +29,7 @@ test("STRICT tables, with ANY columns, arrive", async ({ a, b, schema, converged
   await converged();
 });
 
-test("CHECK and NOT NULL constraints and defaults don't stand in a change's way", async ({ a, b, schema, converged }) => {
+test("replicates rows with CHECK constraints, NOT NULL constraints and default values", async ({ a, b, schema, converged }) => {
   await schema(
     `CREATE TABLE checked(id INTEGER PRIMARY KEY, n INTEGER NOT NULL DEFAULT 7 CHECK (n > 0), made TEXT DEFAULT CURRENT_TIMESTAMP,
     r INTEGER DEFAULT (abs(random())), CHECK (length(made) > 5))`,
@@ -40,7 +41,7 @@ test("CHECK and NOT NULL constraints and defaults don't stand in a change's way"
   await converged();
 });
 
-test("rows written through a view's INSTEAD OF triggers arrive once", async ({ a, b, schema, converged }) => {
+test("replicates rows written by a view's INSTEAD OF triggers exactly once", async ({ a, b, schema, converged }) => {
   await schema(
     `CREATE TABLE person(id INTEGER PRIMARY KEY, first TEXT, last TEXT); CREATE TABLE renamings(id INTEGER PRIMARY KEY, was TEXT);
     CREATE VIEW people AS SELECT id, first || ' ' || last AS name FROM person;
@@ -83,7 +84,7 @@ const ODD_NAMES = [
   "trailing ",
 ];
 
-test("reserved words, spaces, hyphens, quotes and emojis are names of tables and columns", async ({ a, b, schema, converged }) => {
+test("supports reserved words, spaces, hyphens, quotes and emoji in table and column names", async ({ a, b, schema, converged }) => {
   const quoted = ODD_NAMES.map((name) => `"${name.replaceAll('"', '""')}"`);
   const columns = quoted.map((name) => `${name} DEFAULT 'x'`).join(", ");
   await schema(quoted.map((table, i) => `CREATE TABLE ${table}(${columns}, PRIMARY KEY (${quoted[i]}));`).join("\n"));
@@ -97,7 +98,7 @@ test("reserved words, spaces, hyphens, quotes and emojis are names of tables and
   for (const table of quoted) assert.equal(await a.app.value(`SELECT count(*) FROM ${table}`), 1);
 });
 
-test("columns named like those of the change log, or of a rowid, arrive", async ({ a, b, schema, converged }) => {
+test("replicates columns named after change log columns or rowid aliases", async ({ a, b, schema, converged }) => {
   await schema(
     `CREATE TABLE clashing(seq INTEGER, op, stamp, val_seq, rowid TEXT, oid, _rowid_, "NEW", "OLD", PRIMARY KEY (seq, rowid));
     CREATE TABLE rowid_key(rowid TEXT PRIMARY KEY, v)`,
@@ -111,7 +112,7 @@ test("columns named like those of the change log, or of a rowid, arrive", async 
   assert.deepEqual(await a.app.run("SELECT * FROM clashing"), [[1, 20, 3, 4, "s", 6, 7, 8, 9]]);
 });
 
-test("a table of 200 columns is replicated", async ({ a, b, schema, converged }) => {
+test("replicates a table with 200 columns", async ({ a, b, schema, converged }) => {
   const columns = names(WIDE_COLUMNS, "column_");
   await schema(`CREATE TABLE wide(id INTEGER PRIMARY KEY, ${columns.join(", ")})`);
   const row = columns.map((_, i) => i % 4 === 0 ? null : i % 4 === 1 ? i : i % 4 === 2 ? `text ${i}` : i / 8);
@@ -125,7 +126,7 @@ test("a table of 200 columns is replicated", async ({ a, b, schema, converged })
   await converged();
 });
 
-test("a transaction over 500 tables arrives", async ({ a, b, schema, converged }) => {
+test("replicates a transaction that spans 500 tables", async ({ a, b, schema, converged }) => {
   const tables = names(MANY_TABLES, "many_");
   await schema(
     `BEGIN; ${tables.map((table) => `CREATE TABLE ${table}(id INTEGER PRIMARY KEY, v);`).join("\n")} COMMIT`,
@@ -141,7 +142,7 @@ test("a transaction over 500 tables arrives", async ({ a, b, schema, converged }
   await converged();
 });
 
-test("rows of an AUTOINCREMENT table arrive under the ids that they were given, which no other node gives", async ({ a, b, schema, converged }) => {
+test("preserves AUTOINCREMENT IDs and assigns different IDs on each node", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE counted(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
   await a.app.script("INSERT INTO counted(v) VALUES ('a'), ('b')");
   await converged();
@@ -152,10 +153,10 @@ test("rows of an AUTOINCREMENT table arrive under the ids that they were given, 
   assert.deepEqual(counted, await b.app.run("SELECT * FROM counted ORDER BY id"));
 });
 
-test("tables without a key are named once and left alone", async ({ a, b, schema, converged }) => {
+test("logs a table without a primary key and does not replicate it", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE keyless(v); CREATE TABLE keyed(id INTEGER PRIMARY KEY)", { uncaptured: ["keyless"] });
   await a.app.script("INSERT INTO keyless VALUES (1); INSERT INTO keyed VALUES (1)");
-  await waitUntil("the table is named", () => Promise.resolve(/keyless/.test(a.log)), { nodes: [a] });
+  await waitUntil("the log mentions the table", () => Promise.resolve(/keyless/.test(a.log)), { nodes: [a] });
   await converged({ except: ["keyless"] });
   assert.equal(await b.app.value("SELECT count(*) FROM keyless"), 0);
   assert.equal(await b.app.value("SELECT count(*) FROM keyed"), 1);

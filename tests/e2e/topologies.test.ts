@@ -1,4 +1,4 @@
-/** docs/guides/topologies.md: its commands are run as they stand there, on folders instead of machines. */
+/** Runs the commands in docs/guides/topologies.md, with one directory standing in for each machine. */
 import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
@@ -13,13 +13,13 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const GUIDE = readDocument("docs/guides/topologies.md");
 
-/** The blocks of a chapter, each as its lines. */
+/** Returns the lines of each code block in a section of the guide. */
 function chapter(heading: string, language?: string): string[][] {
   const [, rest = ""] = GUIDE.split(`## ${heading}\n`);
   return blocksOf(rest.split(/^##+ /m)[0]!, language);
 }
 
-/** @param count of machines; the first one has a database */
+/** Creates one directory per machine, with a database in the first, and returns their paths. */
 function machines(folder: TempFolder, count: number): string[] {
   const paths = Array.from({ length: count }, (_, place) => folder.file(`machine-${place + 1}`));
   for (const path of paths) mkdirSync(path);
@@ -44,9 +44,12 @@ function notes(machine: string): string {
 }
 
 const have = (expected: string, ...paths: readonly string[]) =>
-  waitUntil(`all have ${expected}`, () => Promise.resolve(paths.every((path) => notes(path) === expected)));
+  waitUntil(
+    `all machines have the notes ${expected}`,
+    () => Promise.resolve(paths.every((path) => notes(path) === expected)),
+  );
 
-test("of one machine a store brings the database back, and of two the second one goes on and invites others", async () => {
+test("the one-machine, two-machine and edge procedures recover from the loss of the first machine", async () => {
   await using folder = await tempFolder();
   const [first, second, third, fourth] = machines(folder, 4) as [string, string, string, string];
   const inFolder = (line: string) => line.replace("/mnt/backup", folder.path);
@@ -72,7 +75,7 @@ test("of one machine a store brings the database back, and of two the second one
   await have("a b", first, second);
 
   await one.kill();
-  // its broker ends a moment later, and removes files, too
+  // The broker exits shortly after Marmot and also deletes files, so the removal may need retries.
   await rm(first, { recursive: true, force: true, maxRetries: 5, retryDelay: 50 });
   write(second, "INSERT INTO notes VALUES ('c')");
   await two.stop();
@@ -88,7 +91,7 @@ test("of one machine a store brings the database back, and of two the second one
   await using _fourth = await startLine(restore.at(-1)!, fourth);
 });
 
-test("three nodes are told of each other by flags that there are", async () => {
+test("the three-machine example uses valid flags and configures both peers", async () => {
   await using folder = await tempFolder();
   writeFileSync(folder.file("cluster-secret"), "0123456789abcdef");
   const [block] = chapter("Three machines") as [string[]];
@@ -96,7 +99,7 @@ test("three nodes are told of each other by flags that there are", async () => {
   assert.match(shown, /^cluster_peers = \[ "10\.0\.0\.2:6222", "10\.0\.0\.3:6222" \]/m);
 });
 
-test("a NATS server that is set up as the guide has it serves nodes, and leaf nodes at the edge", async () => {
+test("the example NATS configuration serves regular nodes and leaf nodes", async () => {
   await using folder = await tempFolder();
   const [first, second, edge] = machines(folder, 3) as [string, string, string];
   const [port, leafPort] = [await freePort(), await freePort()];

@@ -1,3 +1,4 @@
+/** Tests that replicated transactions become visible atomically. */
 import assert from "node:assert/strict";
 import { clusterTests, type TestNode } from "../harness/cluster.ts";
 
@@ -9,7 +10,10 @@ const READ_EVERY_S = 0.001;
 
 const test = clusterTests();
 
-/** Another process reads at a node, before `write` and until `until` holds, then tells every different result it saw. */
+/**
+ * Polls `query` on a node from a separate process, starting before `write` and ending when the `doneQuery` returns
+ * true. Returns the distinct results in sorted order.
+ */
 async function watched(node: TestNode, query: string, until: string, write: () => Promise<unknown>): Promise<unknown> {
   await using reader = await node.startExtraApp();
   const [before] = await reader.run(query);
@@ -27,24 +31,24 @@ result = sorted(seen)`);
   return await seen;
 }
 
-test("200,000 rows in transactions of 100 arrive whole and equal", async ({ a, b, nodes, schema, converged }) => {
+test("replicates 200,000 rows in atomic transactions of 100 rows", async ({ a, b, nodes, schema, converged }) => {
   await schema("CREATE TABLE many(id INTEGER PRIMARY KEY, t INTEGER, name TEXT, price REAL, bytes BLOB)");
   const write = () =>
     a.app.python(`for t in range(${TRANSACTIONS}):
     db.execute("BEGIN IMMEDIATE")
     db.executemany("INSERT INTO many VALUES (?, ?, ?, ?, ?)", [(t * ${ROWS_EACH} + i, t, "name " + str(i), i / 7, b"0123456789") for i in range(${ROWS_EACH})])
     db.execute("COMMIT")`);
-  // Ids grow with the transactions, so a part of one would end at another number.
+  // Each transaction inserts the next 100 IDs, so a partial transaction would leave a different remainder.
   const last = `SELECT coalesce(max(id) % ${ROWS_EACH}, ${ROWS_EACH - 1}) FROM many`;
   const everything = `SELECT max(id) = ${TRANSACTIONS * ROWS_EACH - 1} FROM many`;
   assert.deepEqual(await watched(b, last, everything, write), [[ROWS_EACH - 1]]);
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM many"), TRANSACTIONS * ROWS_EACH);
-  // The other tests need not compare them again.
+  // Drop the table so that later tests do not have to compare its rows.
   for (const { app } of nodes) await app.script("DROP TABLE many");
 });
 
-test("a transfer between two rows is never seen half done", async ({ a, b, schema, converged }) => {
+test("never exposes a partial transfer between two rows", async ({ a, b, schema, converged }) => {
   await schema(
     "CREATE TABLE account(id INTEGER PRIMARY KEY, balance INTEGER, transfers INTEGER DEFAULT 0); CREATE TABLE journal(id INTEGER PRIMARY KEY, amount INTEGER)",
   );
@@ -66,7 +70,7 @@ test("a transfer between two rows is never seen half done", async ({ a, b, schem
   await converged();
 });
 
-test("transfers made on both nodes at once are never seen half done", async ({ a, b, schema, converged }) => {
+test("never exposes a partial transfer when both nodes write concurrently", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE purse(id TEXT PRIMARY KEY, n INTEGER)");
   await a.app.script("INSERT INTO purse VALUES ('a1', 500), ('a2', 500), ('b1', 500), ('b2', 500)");
   await converged();
@@ -87,9 +91,9 @@ test("transfers made on both nodes at once are never seen half done", async ({ a
   await converged();
 });
 
-test("a transaction of 30,000 rows over two tables is visible at once", async ({ a, b, schema, converged }) => {
+test("applies a transaction of 30,000 rows in two tables atomically", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE one(id INTEGER PRIMARY KEY, v); CREATE TABLE two(id INTEGER PRIMARY KEY, v UNIQUE)");
-  // Random bytes can't be compressed: the batch takes many messages.
+  // Random bytes do not compress, so the batch spans many messages.
   const write = () =>
     a.app.python(`db.execute("BEGIN IMMEDIATE")
 for i in range(${LARGE_TRANSACTION_ROWS} // 2):
@@ -106,7 +110,7 @@ db.execute("COMMIT")`);
   await converged();
 });
 
-test("a transaction that is rolled back, and savepoints that are, leave nothing", async ({ a, b, schema, converged }) => {
+test("does not replicate rolled-back transactions or savepoints", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE undone(id INTEGER PRIMARY KEY, v)");
   await a.app.script(`BEGIN; INSERT INTO undone VALUES (1, 'x'); ROLLBACK;
     BEGIN; INSERT INTO undone VALUES (2, 'kept'); SAVEPOINT s; INSERT INTO undone VALUES (3, 'x'); UPDATE undone SET v = 'x'; ROLLBACK TO s; COMMIT;`);

@@ -1,9 +1,10 @@
+/** Tests that nodes converge on tables with UNIQUE constraints, including when concurrent writes violate them. */
 import assert from "node:assert/strict";
 import { clusterTests } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
-test("REPLACE that displaces another row displaces it everywhere", async ({ a, b, schema, converged }) => {
+test("deletes a row displaced by REPLACE on every node", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE replaced(id INTEGER PRIMARY KEY, name TEXT UNIQUE, v)");
   await a.app.script("INSERT INTO replaced VALUES (1, 'x', 1), (2, 'y', 2), (3, 'z', 3)");
   await converged();
@@ -13,7 +14,7 @@ test("REPLACE that displaces another row displaces it everywhere", async ({ a, b
   assert.deepEqual(await b.app.run("SELECT * FROM replaced ORDER BY id"), [[1, "y", 10], [4, "z", 40]]);
 });
 
-test("UPDATE OR REPLACE and INSERT … ON CONFLICT arrive as what they did", async ({ a, b, schema, converged }) => {
+test("replicates the effects of UPDATE OR REPLACE and INSERT … ON CONFLICT", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE upserted(id INTEGER PRIMARY KEY, name TEXT UNIQUE ON CONFLICT REPLACE, n INTEGER)");
   await a.app.script("INSERT INTO upserted VALUES (1, 'x', 1), (2, 'y', 1), (3, 'z', 1)");
   await converged();
@@ -25,7 +26,7 @@ test("UPDATE OR REPLACE and INSERT … ON CONFLICT arrive as what they did", asy
   assert.deepEqual(await a.app.run("SELECT * FROM upserted ORDER BY id"), [[3, "z", 6], [5, "y", 7]]);
 });
 
-test("unique values swapped inside a transaction arrive swapped", async ({ a, b, schema, converged }) => {
+test("replicates a transaction that swaps unique values", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE swapped(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE)");
   await a.app.script("INSERT INTO swapped VALUES (1, 'x'), (2, 'y'), (3, 'z')");
   await converged();
@@ -35,7 +36,7 @@ test("unique values swapped inside a transaction arrive swapped", async ({ a, b,
   assert.deepEqual(await a.app.run("SELECT * FROM swapped ORDER BY id"), [[1, "y"], [2, "x"], [3, "z"]]);
 });
 
-test("unique values handed on from row to row arrive so", async ({ a, b, schema, converged }) => {
+test("replicates a transaction that shifts unique values from row to row", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE shifted(id INTEGER PRIMARY KEY, place INTEGER UNIQUE)");
   const rows = Array.from({ length: 200 }, (_, i) => [i, i]);
   await a.app.runMany("INSERT INTO shifted VALUES (?, ?)", rows);
@@ -45,7 +46,7 @@ test("unique values handed on from row to row arrive so", async ({ a, b, schema,
   assert.equal(await a.app.value("SELECT count(*) FROM shifted WHERE place = id + 1"), rows.length);
 });
 
-test("the same unique value made on two nodes at once is left to one row, the same everywhere", async (cluster) => {
+test("keeps the same single row on every node when two nodes insert the same unique value concurrently", async (cluster) => {
   const { a, b, schema, converged } = cluster;
   await schema("CREATE TABLE clash(id TEXT PRIMARY KEY, email TEXT UNIQUE, v)");
   const write = (name: string) =>
@@ -56,7 +57,7 @@ test("the same unique value made on two nodes at once is left to one row, the sa
   assert.equal(await a.app.value("SELECT count(*) - count(DISTINCT email) FROM clash"), 0);
 });
 
-test("rows with several unique constraints displace each other alike everywhere", async ({ a, b, schema, converged }) => {
+test("converges under concurrent writes to a table with several unique constraints", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE tangle(id INTEGER PRIMARY KEY, x INTEGER UNIQUE, y INTEGER, z TEXT, UNIQUE (y, z))");
   const write = (seed: number) =>
     `import random
@@ -73,7 +74,7 @@ for i in range(250):
   await converged();
 });
 
-test("partial unique indexes count only for the rows they cover", async ({ a, b, schema, converged, whileFrozen }) => {
+test("enforces a partial unique index only on the rows that it covers", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(`CREATE TABLE partial(id INTEGER PRIMARY KEY, name TEXT, deleted INTEGER NOT NULL DEFAULT 0);
     CREATE UNIQUE INDEX partial_alive ON partial(name) WHERE deleted = 0;`);
   await a.app.script("INSERT INTO partial VALUES (1, 'x', 1), (2, 'x', 1), (3, 'x', 0)");
@@ -93,7 +94,7 @@ test("partial unique indexes count only for the rows they cover", async ({ a, b,
   assert.equal(await a.app.value("SELECT count(*) FROM partial WHERE name = 'clash' AND deleted = 0"), 1);
 });
 
-test("expression and NOCASE unique indexes displace what they compare as equal", async ({ a, b, schema, converged, whileFrozen }) => {
+test("displaces rows that are equal under an expression index or a NOCASE index", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(`CREATE TABLE folded(id INTEGER PRIMARY KEY, mail TEXT, name TEXT, price REAL);
     CREATE UNIQUE INDEX folded_mail ON folded(lower(mail));
     CREATE UNIQUE INDEX folded_name ON folded(name COLLATE NOCASE DESC);
@@ -129,7 +130,7 @@ test("expression and NOCASE unique indexes displace what they compare as equal",
   assert.equal(await b.app.value("SELECT count(*) FROM folded WHERE price > 7"), 1);
 });
 
-test("a unique index over a generated column displaces as well", async ({ a, b, schema, converged, whileFrozen }) => {
+test("displaces rows that conflict on an indexed generated column", async ({ a, b, schema, converged, whileFrozen }) => {
   await schema(
     `CREATE TABLE made(id INTEGER PRIMARY KEY, mail TEXT, folded TEXT AS (lower(mail)) VIRTUAL, day TEXT AS (substr(mail, 1, 3)) STORED);
     CREATE UNIQUE INDEX made_folded ON made(folded); CREATE INDEX made_day ON made(day);`,
@@ -142,7 +143,7 @@ test("a unique index over a generated column displaces as well", async ({ a, b, 
   assert.equal(await a.app.value("SELECT count(*) FROM made"), 3);
 });
 
-test("a NULL in a unique column displaces nothing", async ({ a, b, schema, converged }) => {
+test("does not treat NULLs in a unique column as conflicting", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE maybe(id INTEGER PRIMARY KEY, name TEXT UNIQUE, x, y, UNIQUE (x, y))");
   await a.app.script("INSERT INTO maybe VALUES (1, NULL, 1, NULL), (2, NULL, 1, NULL), (3, 'n', NULL, NULL)");
   await b.app.script("INSERT INTO maybe VALUES (4, NULL, 1, NULL), (5, NULL, NULL, NULL)");

@@ -1,3 +1,4 @@
+/** Tests that replication continues when status files in the data directory cannot be written. */
 import assert from "node:assert/strict";
 import { mkdir, readFile, rm } from "node:fs/promises";
 import { DatabaseSync } from "node:sqlite";
@@ -17,10 +18,10 @@ async function until(what: string, check: () => Promise<boolean>): Promise<void>
   const poll = async () => {
     while (!await check()) await sleep(POLL_MS);
   };
-  await withTimeout(PROMPT_MS, poll(), () => `not yet: ${what}`);
+  await withTimeout(PROMPT_MS, poll(), () => `Timed out waiting until ${what}`);
 }
 
-test("a node goes on when nothing can be written beside its database, and catches up on it later", async () => {
+test("keeps replicating while its status files are unwritable and updates the status afterwards", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const path = folder.file("my.db");
@@ -39,9 +40,9 @@ test("a node goes on when nothing can be written beside its database, and catche
   db.exec("INSERT INTO t VALUES (1, 'x')");
   const pending = db.prepare("SELECT count(*) AS entries FROM __marmot__t_change_log WHERE op > 0");
   await until("the row is published", () => Promise.resolve(pending.get()?.entries === 0));
-  await marmot.waitFor("the status can't be written for now");
-  assert.match(marmot.output, /join-command` will not know/);
-  assert.doesNotMatch(marmot.output, /cannot go on/);
+  await marmot.waitFor("cannot write the status file; will retry");
+  assert.match(marmot.output, /cannot save the join information for `marmot join-command`/);
+  assert.doesNotMatch(marmot.output, /replication step failed/);
 
   for (const name of IN_THE_WAY) await rm(place(name), { recursive: true });
   const status = () => readFile(place("status.json"), "utf8").catch(() => "");

@@ -1,3 +1,4 @@
+/** Tests that replication preserves values exactly, across storage classes, sizes and text encodings. */
 import assert from "node:assert/strict";
 import { type AppParam, Real } from "../harness/app.ts";
 import { clusterTests } from "../harness/cluster.ts";
@@ -5,11 +6,11 @@ import { clusterTests } from "../harness/cluster.ts";
 const LARGE_BLOB_BYTES = 5_000_000;
 const SMALL_MAX_PAYLOAD = "max_payload: 65536";
 
-/** A smaller message limit than the default lets rows of some hundred KB travel in parts. */
+/** Lowers the broker's message size limit so that rows of a few hundred KB are split across messages. */
 const test = clusterTests({ serverConfig: SMALL_MAX_PAYLOAD });
 const utf8 = (text: string) => new TextEncoder().encode(text);
 
-/** One row for each value that some layer between two databases is known to change. */
+/** Values that drivers, runtimes or serialization formats are known to alter. */
 const VALUES: readonly [name: string, sql: string, param: AppParam][] = [
   ["null", "?", null],
   ["largest integer", "?", 2n ** 63n - 1n],
@@ -42,7 +43,7 @@ const VALUES: readonly [name: string, sql: string, param: AppParam][] = [
   ["blob of all bytes", "?", Uint8Array.from({ length: 256 }, (_, i) => i)],
 ];
 
-test("every value arrives with its storage class and its bytes", async ({ a, b, schema, converged }) => {
+test("preserves the storage class and bytes of every value", async ({ a, b, schema, converged }) => {
   await schema(`CREATE TABLE "values"(name TEXT PRIMARY KEY, value)`);
   for (const [name, sql, param] of VALUES) {
     await a.app.run(`INSERT INTO "values" VALUES (?, ${sql})`, name, param);
@@ -54,7 +55,7 @@ test("every value arrives with its storage class and its bytes", async ({ a, b, 
   assert.equal((await b.app.run(`SELECT 1 FROM "values"`)).length, VALUES.length);
 });
 
-test("every value arrives when a row is changed from any other", async ({ a, schema, converged }) => {
+test("preserves every value when it overwrites a different value", async ({ a, schema, converged }) => {
   await schema("CREATE TABLE changed(id INTEGER PRIMARY KEY, value)");
   await a.app.script(
     "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 99) INSERT INTO changed SELECT i, i FROM n",
@@ -67,7 +68,7 @@ test("every value arrives when a row is changed from any other", async ({ a, sch
   }
 });
 
-test("columns with an affinity keep what SQLite stored in them", async ({ a, schema, converged }) => {
+test("preserves the values that SQLite stored in columns with a type affinity", async ({ a, schema, converged }) => {
   await schema("CREATE TABLE affine(id INTEGER PRIMARY KEY, i INTEGER, r REAL, t TEXT, n NUMERIC, b BLOB)");
   for (const [, sql, param] of VALUES) {
     const five = Array.from({ length: 5 }, () => sql).join(", ");
@@ -76,7 +77,7 @@ test("columns with an affinity keep what SQLite stored in them", async ({ a, sch
   await converged();
 });
 
-test("a blob of 5 MB and a text of 5 MB arrive, through messages of 64 KB", async ({ a, b, schema, converged }) => {
+test("replicates 5 MB blobs and text with a 64 KB message limit", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE large(id INTEGER PRIMARY KEY, value)");
   await a.app.run("INSERT INTO large VALUES (1, randomblob(?))", LARGE_BLOB_BYTES);
   await a.app.run("INSERT INTO large VALUES (2, hex(randomblob(?)))", LARGE_BLOB_BYTES / 2);
@@ -89,7 +90,7 @@ test("a blob of 5 MB and a text of 5 MB arrive, through messages of 64 KB", asyn
   ]);
 });
 
-test("large and small rows of one transaction arrive together, and the next ones after them", async (cluster) => {
+test("replicates a transaction that mixes large and small rows before the changes that follow it", async (cluster) => {
   const { a, b } = cluster;
   await cluster.schema("CREATE TABLE mixed(id INTEGER PRIMARY KEY, value)");
   await a.app.script(`BEGIN;
@@ -104,7 +105,7 @@ for (const encoding of ["UTF-16le", "UTF-16be"]) {
   clusterTests({
     prepare: `PRAGMA encoding = '${encoding}'; PRAGMA journal_mode = WAL; CREATE TABLE t(k TEXT PRIMARY KEY, v)`,
   })(
-    `texts of a ${encoding} database arrive to the bit`,
+    `preserves the bytes of text in a ${encoding} database`,
     async ({ a, b, converged }) => {
       await a.app.script(
         `INSERT INTO t VALUES ('ascii', 'abc'), ('äö 🦫', '🦫 äöü'), ('', ''), ('nul', 'a' || char(0) || 'b');
@@ -124,7 +125,7 @@ clusterTests({
   nodes: MIXED.length,
   prepare: (place) =>
     `PRAGMA encoding = '${MIXED[place]}'; PRAGMA journal_mode = WAL; CREATE TABLE t(k TEXT PRIMARY KEY, v)`,
-})("databases of different encodings hold the same texts", async ({ nodes, converged }) => {
+})("replicates text between databases with different encodings", async ({ nodes, converged }) => {
   for (const { name, app } of nodes) await app.run("INSERT INTO t VALUES (?, ?), (?, 'b')", `ä🦫 ${name}`, name, name);
   await converged();
 });

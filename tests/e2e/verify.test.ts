@@ -1,4 +1,4 @@
-/** `marmot verify`: rows that no trigger saw are found, named and repaired, on real nodes whose applications write meanwhile. */
+/** Tests that `marmot verify` finds and repairs uncaptured writes while applications keep writing. */
 import assert from "node:assert/strict";
 import { sqliteShell } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
@@ -6,7 +6,7 @@ import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const DIFFERS = 1;
-/** Nothing is promised of it: while all write, on a busy machine, each question waits for its turn */
+/** A generous timeout, because digest requests queue behind application writes on a busy machine. */
 const VERIFY_MS = 150_000;
 const ROWS = 5_000;
 const PREPARE = `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY, visits);
@@ -20,10 +20,10 @@ const three = isolatedClusterTests({ prepare: PREPARE, nodes: 3 });
 const verify = ({ path }: TestNode, ...args: string[]): Promise<ProgramResult> =>
   runProgram([...marmotCommand(), "verify", "--db-path", path, ...args], { timeoutMs: VERIFY_MS });
 
-/** As a tool does that turns triggers off. */
+/** Runs SQL with triggers disabled, so that Marmot does not capture the changes. */
 const unseen = ({ path }: TestNode, sql: string) => sqliteShell(path, `.dbconfig enable_trigger off\n${sql};\n`);
 
-/** All applications write while `body` runs, among others the rows next to those that differ. */
+/** Runs `body` while every node's application writes, including to rows near the ones that differ. */
 async function whileAllWrite({ nodes }: Cluster, body: () => Promise<void>): Promise<void> {
   const writing = `import threading
 over = connect.__self__.over = threading.Event()
@@ -43,7 +43,7 @@ writer.start()`;
   }
 }
 
-two("a row that no trigger saw is named while all write, and one node decides what becomes of it", async (cluster) => {
+two("finds uncaptured changes during concurrent writes and repairs them from the chosen node", async (cluster) => {
   const { a, b } = cluster;
   await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'; DELETE FROM page WHERE name = 'p4000'");
   await whileAllWrite(cluster, async () => {
@@ -61,7 +61,7 @@ two("a row that no trigger saw is named while all write, and one node decides wh
   assert.deepEqual(await a.app.run("SELECT * FROM page WHERE name IN ('p0100', 'p4000')"), [["p0100", -1]]);
   const compared = async () => {
     const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
-    return /^compared +\d+ rows at .*: the same on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
+    return /^compared +\d+ rows at .*: identical on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
   };
   const before = await compared();
 
@@ -70,22 +70,22 @@ two("a row that no trigger saw is named while all write, and one node decides wh
   assert.equal(alone.code, DIFFERS);
   assert.match(
     alone.stdout,
-    /b\.db did not answer\. If it is gone for good: marmot forget --db-path \S+ \w{8}\nNothing was compared/,
+    /b\.db did not respond\. If it is permanently lost, run: marmot forget --db-path \S+ \w{8}\nNothing was compared/,
   );
   assert.equal(await compared(), before);
 });
 
 three(
-  "a node that alone has another row is named, and its row stays where it is until somebody decides",
+  "identifies the only node with a different row and changes nothing until a repair is requested",
   async (cluster) => {
     const { a, b, c } = cluster;
     await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'");
     let name: string | undefined;
-    // on a busy machine a node may answer too late to be compared
-    await waitUntil("all have answered, and one is named", async () => {
+    // On a busy machine, a node may respond too late to be included in the comparison.
+    await waitUntil("all nodes have responded and the report identifies b", async () => {
       const { code, stdout } = await verify(a);
       assert.equal(code, DIFFERS);
-      name = /page: only (\S*b\.db) has other rows/.exec(stdout)?.[1];
+      name = /page: only (\S*b\.db) has different rows/.exec(stdout)?.[1];
       return name !== undefined;
     });
     assert.equal(await c.app.value("SELECT visits FROM page WHERE name = 'p0100'"), 0);
@@ -106,7 +106,7 @@ partlyReplicated("lists every table that was not compared, with the reason", asy
   const { a, b } = cluster;
   await a.app.run("CREATE TABLE Draft(name TEXT PRIMARY KEY)");
   await a.app.run("INSERT INTO page VALUES ('home')");
-  await waitUntil("the row has arrived", async () => await b.app.value("SELECT count(*) FROM page") === 1);
+  await waitUntil("the row has arrived", async () => await b.app.value("the row reaches b") === 1);
   const { code, stdout } = await verify(a);
   assert.equal(code, 0, stdout);
   assert.match(stdout, /^cache was not compared: excluded by --exclude$/m);

@@ -1,14 +1,15 @@
+/** Tests that replication does not prevent SQLite from resetting the WAL. */
 import assert from "node:assert/strict";
 import { clusterTests } from "../harness/cluster.ts";
 
 const COMMITS = 4_000;
-/** A WAL that is never begun anew grows by so many pages with each of them, and more */
+/** A WAL that is never reset grows by at least this many pages per commit. */
 const PAGES_PER_COMMIT = 4;
 const PAGE_BYTES = 4_096;
 
 const test = clusterTests();
 
-test("the WAL stays small under a writer that never pauses", async ({ a, b, schema, converged }) => {
+test("keeps the WAL small under continuous writes", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE restless(id INTEGER PRIMARY KEY, v BLOB)");
   const largest = await a.app.python(`
 import os
