@@ -1,4 +1,4 @@
-/** What a node's own messages do when they come back: acknowledge, and leave the rows alone unless they must be written. */
+/** Tests that reading back a node's own messages acknowledges them and rewrites rows only when necessary. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type CoreMember, corePair, withColumnOfB } from "../harness/core_pair.ts";
@@ -11,8 +11,8 @@ function take({ node }: CoreMember, messages = Infinity): void {
 }
 
 for (const parked of [false, true]) {
-  const when = parked ? "waits for it" : "comes before it";
-  test(`a row that is made anew on its way has nothing of a column that is added meanwhile, and what others said of it ${when}`, async () => {
+  const when = parked ? "is parked" : "arrives after the migration";
+  test(`a row reinserted before a column is added gets no value for that column when the remote value ${when}`, async () => {
     await using pair = await withColumnOfB();
     const { a, stream } = pair;
     await settle();
@@ -31,7 +31,7 @@ for (const parked of [false, true]) {
 }
 
 for (const parts of [1, 2]) {
-  test(`a row with NULL in its key does not displace the one that displaced it, in a batch of ${parts} parts`, async () => {
+  test(`a row with a NULL key does not displace the row that displaced it, in a ${parts}-part batch`, async () => {
     await using pair = await corePair("CREATE TABLE t(k TEXT PRIMARY KEY, u UNIQUE)");
     const { a, stream } = pair;
     await pair.converged("t");
@@ -46,8 +46,8 @@ for (const parts of [1, 2]) {
 }
 
 for (const parked of [false, true]) {
-  const how = parked ? "and is decoded for a table that is parked" : "and is not decoded";
-  test(`a batch that comes back with what others wrote before it is in the tables, ${how}`, async () => {
+  const how = parked ? "with a parked table that forces decoding" : "without being decoded";
+  test(`a local batch takes precedence over earlier remote writes when it is read back, ${how}`, async () => {
     const tables = ["t", "u"].map((name) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v UNIQUE)`);
     await using pair = await corePair(tables[0]!, parked ? { other: tables.join(";") } : {});
     const { a, b, stream } = pair;
@@ -70,7 +70,7 @@ for (const parked of [false, true]) {
   });
 }
 
-test("changes that wait are counted once although their transaction was undone for another table", async () => {
+test("counts parked changes once although another table caused their transaction to roll back", async () => {
   const t = "CREATE TABLE t(id INTEGER PRIMARY KEY, v";
   await using pair = await corePair(`${t}); CREATE TABLE missing(id INTEGER PRIMARY KEY)`, { other: `${t} NOT NULL)` });
   const { a, b, stream } = pair;
@@ -83,7 +83,7 @@ test("changes that wait are counted once although their transaction was undone f
   assert.deepEqual(waiting.sort(), [["missing", 1], ["t", 1]]);
 });
 
-test("a displaced row is as its pending entry says, which was made without the UNIQUE column that displaced it", async () => {
+test("restores a displaced row from a pending entry that predates the UNIQUE column that displaced it", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (5, 'old')");
@@ -110,11 +110,11 @@ test("a displaced row is as its pending entry says, which was made without the U
   assert.deepEqual(a.rows("SELECT * FROM t"), expected);
 });
 
-test("two rows that are pending both stay, although their keys have the same hash", async () => {
+test("preserves two pending rows whose keys have the same hash", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   const { collations } = a.node.installed.captured.get("t")!;
-  // of keys with random bits a hundred thousand are enough
+  // With pseudorandom keys, about 100,000 are enough to find a collision.
   const seen = new Map<number, bigint>();
   const keys: bigint[] = [];
   for (let key = 1n; keys.length === 0; key = BigInt.asUintN(52, key * 6364136223846793005n + 1n)) {

@@ -1,3 +1,4 @@
+/** Tests that the apply loop serves every shard and sizes its transactions to the backlog. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -14,7 +15,7 @@ const WRITE_EVERY_MS = 1;
 const ROWS = 40;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
-test("every shard goes on while an application writes to all of them without rest", async () => {
+test("every shard makes progress while an application writes to all shards continuously", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const app = new DatabaseSync(path);
@@ -39,7 +40,7 @@ test("every shard goes on while an application writes to all of them without res
   }
 });
 
-test("after a transaction that had little to do the next one takes all that waits", async () => {
+test("applies the whole backlog in one transaction after a small transaction", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { now: () => 0 });
   const { a, b, stream } = pair;
   const publishRows = async (first: number, last: number) => {

@@ -1,3 +1,4 @@
+/** Tests scanning, reading and deleting change log entries, and grouping them into batches. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { decodeMessage } from "../../src/wire/message_codec.ts";
@@ -11,7 +12,7 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const SHARDS = 16;
 
-test("a start keeps transactions whole, however high the numbers of what is pending are", async () => {
+test("keeps a transaction in one batch at startup when pending sequence numbers are high", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v)",
   );
@@ -26,7 +27,7 @@ test("a start keeps transactions whole, however high the numbers of what is pend
   assert.equal(batches.length, 1);
 });
 
-test("a start keeps transactions whole when little is pending, with a wide gap in the numbers", async () => {
+test("keeps a transaction in one batch at startup when a few pending entries span a wide sequence range", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v)",
   );
@@ -35,7 +36,7 @@ test("a start keeps transactions whole when little is pending, with a wide gap i
   a.crash();
   a.run("INSERT INTO t VALUES (1, 'a')");
   a.run("BEGIN; INSERT INTO t VALUES (2, 'b'); INSERT INTO u VALUES (2, 'b'); COMMIT");
-  // as another shard leaves them, whose entries came back
+  // Simulate the gap that remains after another shard's entries have been acknowledged.
   a.run("UPDATE __marmot__t_change_log SET seq = 200000 WHERE seq = 2");
   a.start();
   await pair.converged("t", "u");
@@ -43,7 +44,7 @@ test("a start keeps transactions whole when little is pending, with a wide gap i
   assert.equal(batches.length, 1);
 });
 
-test("entries written between an acknowledgement's commit and the next look are published", async () => {
+test("publishes entries written between the commit of an acknowledgement and the next scan", async () => {
   let between: (() => void) | undefined;
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", {
     wrap: (db) => ({
@@ -75,7 +76,7 @@ test("entries written between an acknowledgement's commit and the next look are 
   assert.deepEqual(b.rows("SELECT v FROM t"), [["a"], ["c"], ["a"], ["b"]]);
 });
 
-test("an older copy of the file is told by entries that a scan has seen and nobody read", async () => {
+test("detects an older copy of the file by missing entries that were scanned but not yet read", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a } = pair;
   await pair.converged("t");
@@ -89,10 +90,10 @@ test("an older copy of the file is told by entries that a scan has seen and nobo
   assert.ok(!capture.areLogsIntact());
 });
 
-/** What a start asks for to cut a backlog into pieces. */
+/** The query that a starting node uses to split a backlog into batches. */
 const OLDEST = 'SELECT seq FROM "__marmot__t_change_log" WHERE op > 0 ORDER BY seq LIMIT 1';
 
-test("what piled up is published although a lock is in the way when a start cuts it into pieces", async () => {
+test("publishes a backlog although the database is locked while it is being split at startup", async () => {
   let [inTransaction, locked] = [false, false];
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
   await using pair = await corePair(schema, {
@@ -134,7 +135,7 @@ test("what piled up is published although a lock is in the way when a start cuts
   assert.deepEqual(b.rows("SELECT v FROM t"), [["b"]]);
 });
 
-/** Of a table with a key and nothing else. */
+/** The change log layout of a table that has only a key column. */
 const KEY_ONLY = {
   table: "t",
   columns: ["id"],
@@ -146,7 +147,7 @@ const KEY_ONLY = {
   nullableKey: false,
 };
 
-test("a reader that takes one large row at a time has not several read each time", () => {
+test("does not repeatedly prefetch large rows when the caller consumes one at a time", () => {
   const db = openDatabase(":memory:");
   db.exec(`CREATE TABLE __marmot__t_change_log(seq INTEGER PRIMARY KEY, op, stamp, val_id);
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 40)
@@ -170,7 +171,7 @@ test("a reader that takes one large row at a time has not several read each time
   db.close();
 });
 
-test("entries are deleted by their numbers, neighbours or not, in any order, and no others", () => {
+test("deletes exactly the given entries, whether or not they are adjacent or sorted", () => {
   const db = openDatabase(":memory:");
   db.exec("CREATE TABLE __marmot__t_change_log(seq INTEGER PRIMARY KEY, op, stamp, val_id)");
   const log = new ChangeLog(db, KEY_ONLY, "UTF-8");
@@ -184,7 +185,7 @@ test("entries are deleted by their numbers, neighbours or not, in any order, and
   db.close();
 });
 
-test("numbers of entries only grow, whatever is acknowledged, and what remembers them is no entry", () => {
+test("never reuses sequence numbers after acknowledgement, and does not treat the high-water mark as an entry", () => {
   const db = openDatabase(":memory:");
   db.exec("CREATE TABLE __marmot__t_change_log(seq INTEGER PRIMARY KEY, op, stamp, val_id)");
   const log = new ChangeLog(db, KEY_ONLY, "UTF-8");
@@ -203,7 +204,7 @@ test("numbers of entries only grow, whatever is acknowledged, and what remembers
   db.close();
 });
 
-test("a batch of many shards is large, and that of a table that is on one of them as a whole is not", async () => {
+test("uses large batches for a table spread over many shards, and small batches for a table on a single shard", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const app = openDatabase(path);

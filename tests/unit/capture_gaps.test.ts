@@ -1,4 +1,4 @@
-/** What is written to a table while it has no triggers reaches the other nodes all the same. */
+/** Tests that rows written while a table has no capture triggers are still replicated. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { readGaps } from "../../src/sqlite/metadata/capture_gaps.ts";
@@ -8,7 +8,7 @@ const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
   "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT; ";
 
-test("rows that are written right after a table was rebuilt arrive, and so do updates and deletes", async () => {
+test("replicates inserts, updates and deletes made immediately after a table rebuild", async () => {
   await using pair = await corePair(SCHEMA);
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two'), (3, 'three')");
@@ -20,7 +20,7 @@ test("rows that are written right after a table was rebuilt arrive, and so do up
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "one"], [2, "zwei"], [4, "four"]]);
 });
 
-test("a table that was replaced by an import has the new rows everywhere, and the old ones nowhere", async () => {
+test("replaces a table's rows on every node when an import replaces the table", async () => {
   await using pair = await corePair(SCHEMA);
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'old'), (2, 'both')");
@@ -30,7 +30,7 @@ test("a table that was replaced by an import has the new rows everywhere, and th
   assert.deepEqual(b.rows("SELECT * FROM t"), [[2, "both"], [3, "new"]]);
 });
 
-/** a has rebuilt the table and written to it without triggers, and its question is in the stream. */
+/** Rebuilds the table on node a, updates it without triggers, and runs until the digest request is in the stream. */
 async function asked({ a, stream }: CorePair): Promise<void> {
   a.run(`${REBUILD} UPDATE t SET v = 'unseen'`);
   while (!stream.messages.some(({ data }) => data[0] === 3)) {
@@ -43,7 +43,7 @@ async function asked({ a, stream }: CorePair): Promise<void> {
   }
 }
 
-test("what another node wrote behind the question stays, also under a row that no trigger saw", async () => {
+test("a remote write made after the digest request takes precedence over an uncaptured write", async () => {
   await using pair = await corePair(SCHEMA);
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
@@ -54,8 +54,8 @@ test("what another node wrote behind the question stays, also under a row that n
   assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "unseen"], [2, "of b"]]);
 });
 
-test("it stays, too, where the table was renamed behind the question", async () => {
-  // slow enough for the first question to be answered
+test("a remote write made after the digest request survives when the table was renamed in between", async () => {
+  // The clock advances slowly enough for the first request to get its response.
   let time = 0;
   await using pair = await corePair(SCHEMA, { now: () => time += 2 });
   const { a, b } = pair;
@@ -74,7 +74,7 @@ test("it stays, too, where the table was renamed behind the question", async () 
   assert.deepEqual(b.rows("SELECT * FROM u"), [[1, "unseen"], [2, "of b"]]);
 });
 
-test("what was said under a table's next name stays, too, where the table was rebuilt and not renamed yet", async () => {
+test("preserves a write made under a table's new name when another node rebuilds the table before renaming it", async () => {
   await using pair = await corePair(SCHEMA);
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
@@ -91,7 +91,7 @@ test("what was said under a table's next name stays, too, where the table was re
   assert.deepEqual(b.rows("SELECT * FROM u"), [[1, "one"], [2, "of b"], [3, "unseen"]]);
 });
 
-test("a table that is dropped has no gap any more, and another one may take its name", async () => {
+test("dropping a table clears its capture gap, and another table can take its name", async () => {
   await using pair = await corePair(`${SCHEMA}; CREATE TABLE old(id INTEGER PRIMARY KEY, v)`);
   const { a } = pair;
   for (const change of [REBUILD.replaceAll("t;", "old;").replaceAll("TABLE t", "TABLE old"), "DROP TABLE old"]) {
@@ -107,7 +107,7 @@ test("a table that is dropped has no gap any more, and another one may take its 
   assert.deepEqual(readGaps(a.node.db).map(({ table }) => table), ["old"]);
 });
 
-test("a table that comes back empty takes no row from other nodes until it is decided there", async () => {
+test("a table recreated empty does not delete rows on other nodes until an operator decides there", async () => {
   for (const [decision, left] of [["DELETE FROM t", 0], ["UPDATE t SET id = id", 2]] as const) {
     await using pair = await corePair(SCHEMA);
     const { a, b } = pair;
@@ -120,7 +120,7 @@ test("a table that comes back empty takes no row from other nodes until it is de
     assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "one"], [2, "two"], [3, "new"]]);
     assert.match(
       a.node.problems.active.map(({ name, reason }) => `${name}: ${reason}`).join(),
-      /^t: other nodes have rows/,
+      /^t: other nodes still have rows/,
     );
     b.run(decision);
     await pair.converged("t");
@@ -129,7 +129,7 @@ test("a table that comes back empty takes no row from other nodes until it is de
   }
 });
 
-test("a table that came back empty is asked about again when something was decided, and not before", async () => {
+test("sends a new digest request for a table recreated empty only after another node changes it", async () => {
   await using pair = await corePair(SCHEMA);
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
@@ -148,7 +148,7 @@ test("a table that came back empty is asked about again when something was decid
   assert.deepEqual(a.node.problems.active, []);
 });
 
-test("a table that comes back empty on one node after the other needs no decision", async () => {
+test("a table recreated empty on each node in turn needs no operator decision", async () => {
   await using pair = await corePair(SCHEMA);
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");

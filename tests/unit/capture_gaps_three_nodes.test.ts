@@ -1,4 +1,4 @@
-/** A table that one node wrote to without triggers, where others know less of it than they seem to. */
+/** Tests capture gap repair with three nodes, some of which have an outdated copy or schema of the table. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
@@ -26,7 +26,7 @@ async function trio(schema = SCHEMA) {
     while (node.apply(0) !== undefined);
     node.applyParked();
   };
-  /** They go on for so many rounds, of half a second and more. */
+  /** Runs the nodes for `rounds` rounds, each of which advances the clock by at least 500 ms. */
   const go = async (members: readonly CoreMember[], rounds: number) => {
     for (let round = 0; round < rounds; round++) {
       time += 500;
@@ -40,12 +40,12 @@ async function trio(schema = SCHEMA) {
     }
   };
   const kinds = () => stream.messages.map(({ data }) => decodeMessage(data).kind);
-  /** Goes on until the node has asked so often. */
+  /** Runs `member` until the stream contains `times` digest requests. */
   const asked = async (member: CoreMember, times: number) => {
     while (kinds().filter((kind) => kind === "question").length < times) await go([member], 1);
   };
   const [c, copies] = [third(), [] as CoreMember[]];
-  /** A node on a copy of the database of another one. */
+  /** Starts a node on a clone of another node's database. */
   const copyOf = async ({ node }: CoreMember) => {
     const to = folder.file("copy.db");
     const clock = { now: () => 0, sleep: () => Promise.resolve() };
@@ -75,7 +75,7 @@ async function trio(schema = SCHEMA) {
   };
 }
 
-test("a copy that was made before a table was compared does not say that all nodes have its rows", async () => {
+test("a clone made before a table was compared does not confirm that all nodes have the table's rows", async () => {
   await using nodes = await trio();
   const { a, b, copyOf, go } = nodes;
   a.run("INSERT INTO t VALUES (1, 'one')");
@@ -90,7 +90,7 @@ test("a copy that was made before a table was compared does not say that all nod
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "one"], [2, "unseen"]]);
 });
 
-test("a node that has not renamed a table yet takes what is asked about it under the new name", async () => {
+test("a node that has not yet renamed a table accepts a repair under the table's new name", async () => {
   await using nodes = await trio();
   const { a, b, c, hear, go, asked } = nodes;
   a.run("INSERT INTO t VALUES (1, 'one')");
@@ -109,7 +109,7 @@ test("a node that has not renamed a table yet takes what is asked about it under
   assert.deepEqual([b, c].map((member) => member.rows("SELECT v FROM n")), [[["unseen"]], [["unseen"]]]);
 });
 
-test("what a node wrote under the old name behind such a question stays, and so does its UNIQUE value", async () => {
+test("preserves a row and its UNIQUE value written under a table's old name after a digest request for the new name", async () => {
   const unique = "id INTEGER PRIMARY KEY, v UNIQUE";
   await using nodes = await trio(`CREATE TABLE t(${unique})`);
   const { a, b, c, hear, go, kinds, asked } = nodes;
@@ -136,7 +136,7 @@ test("what a node wrote under the old name behind such a question stays, and so 
   assert.deepEqual([a, b, c].map((member) => member.rows("SELECT * FROM n ORDER BY id")), [rows, rows, rows]);
 });
 
-test("what another node writes behind such a question may have no UNIQUE value that this one can compute", async () => {
+test("tolerates a remote write after a digest request for which the local UNIQUE expression cannot be evaluated", async () => {
   await using nodes = await trio();
   const { a, b, hear, go, asked } = nodes;
   a.run("INSERT INTO t VALUES (1, '{}')");
@@ -156,7 +156,7 @@ test("what another node writes behind such a question may have no UNIQUE value t
   );
 });
 
-test("a question about a renamed table and one about the next that got its old name are two", async () => {
+test("distinguishes digest requests for a renamed table and for a new table that has its old name", async () => {
   await using nodes = await trio();
   const { a, b, c, go } = nodes;
   const other = "k TEXT PRIMARY KEY, w";

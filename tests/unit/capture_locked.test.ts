@@ -1,3 +1,4 @@
+/** Tests that capture recovers when a database lock or a table rename interrupts it. */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
@@ -15,9 +16,9 @@ import { tempFolder } from "../harness/tmp.ts";
 const PROMPT_MS = 20_000;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
-/** Another program's lock, in the way of one statement. */
+/** A node on which a single statement fails as if another process held the database lock. */
 class Locked extends RunningNode {
-  /** the one after: the next commit that is seen, or the next transaction that gives a log another name */
+  /** The event after which the next statement fails: a commit is detected, or a transaction renames a change log. */
   wanted: "commit seen" | "log renamed" | undefined;
   private renamed = false;
   private due = false;
@@ -100,7 +101,7 @@ async function withNode(sql: string, act: (scene: Scene) => Promise<void>): Prom
   }
 }
 
-test("a commit is published although a lock is in the way right after it was seen", () =>
+test("publishes a commit although the database is locked immediately after the commit is detected", () =>
   withNode("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'a')", async (scene) => {
     const { app, node, stream, limit } = scene;
     app.exec("INSERT INTO t VALUES (2, 'b')");
@@ -111,12 +112,12 @@ test("a commit is published although a lock is in the way right after it was see
     assert.equal(node.wanted, undefined);
   }));
 
-test("tables that changed names are taken up although a lock is in the way right after that was seen", () =>
+test("loads swapped table names although the database is locked immediately after their change logs are renamed", () =>
   withNode("CREATE TABLE a(id INTEGER PRIMARY KEY, v); CREATE TABLE b(id INTEGER PRIMARY KEY, v)", async (scene) => {
     const { app, node, stream, limit } = scene;
     app.exec("INSERT INTO b VALUES (1, 'x')");
     await node.settled(limit);
-    // on their way, and not back
+    // Keep these changes in flight, so that they are not read back.
     [stream.autoDeliver, stream.listens] = [false, true];
     app.exec("INSERT INTO a VALUES (1, 'a'), (2, 'a'), (3, 'a')");
     await untilAborted(stream.published.promise, limit);
@@ -137,7 +138,7 @@ test("tables that changed names are taken up although a lock is in the way right
     assert.deepEqual(ofA.at(-1), [2n, new SqlText(new TextEncoder().encode("new"))]);
   }));
 
-test("who waits until writes came back is told although their table is renamed meanwhile", () =>
+test("settled() resolves although the table is renamed while its changes are in flight", () =>
   withNode("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'a')", async (scene) => {
     const { app, node, stream, limit } = scene;
     await node.settled(limit);
@@ -146,7 +147,10 @@ test("who waits until writes came back is told although their table is renamed m
     await untilAborted(stream.published.promise, limit);
     const settled = node.settled(limit);
     const scans = systemRuntime(SILENT).clock;
-    await scans.sleep(50, limit);
+    // Once a later write has been published, settled() has seen a scan and is waiting for the acknowledgements.
+    const inFlight = stream.inFlight.length;
+    app.exec("INSERT INTO t VALUES (3, 'c')");
+    while (stream.inFlight.length === inFlight) await scans.sleep(1, limit);
     app.exec("ALTER TABLE t RENAME TO u");
     while (app.prepare("SELECT 1 FROM sqlite_schema WHERE name = '__marmot__u_change_log'").get() === undefined) {
       await scans.sleep(1, limit);

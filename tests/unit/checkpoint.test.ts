@@ -1,3 +1,4 @@
+/** Tests when the WAL checkpointer truncates the WAL, using a virtual clock. */
 import assert from "node:assert/strict";
 import { statSync } from "node:fs";
 import { test } from "node:test";
@@ -10,11 +11,11 @@ const LONG_AGO = { external: 0, own: 0 };
 const COMMITS = 100;
 const RESTS_MS = 100;
 
-test("the WAL is emptied once the application rests, but not if it commits while the pages are copied", async () => {
+test("truncates the WAL once the application is idle, unless it commits during the checkpoint", async () => {
   await using case_ = await start();
   case_.meanwhile = () => case_.app.exec("INSERT INTO t VALUES (2)");
   case_.wal.step(LONG_AGO, false);
-  // emptying it would have copied that commit, while nobody else can write
+  // Truncating now would copy the new commit while blocking all writers.
   assert.ok(case_.walBytes() > 0);
   case_.meanwhile = () => {};
   case_.now += case_.wal.step(LONG_AGO, false);
@@ -28,7 +29,7 @@ for (
     { disk: "a busy disk", takesMs: 500, least: 10, most: COMMITS / 4 },
   ]
 ) {
-  test(`beside an application that commits every other second, the WAL is emptied for ${least} to ${most} of ${COMMITS} commits with ${disk}`, async () => {
+  test(`truncates the WAL after ${least} to ${most} of ${COMMITS} commits made two seconds apart on ${disk}`, async () => {
     await using case_ = await start();
     case_.lookTakesMs = takesMs;
     let emptied = 0;
@@ -43,13 +44,13 @@ for (
   });
 }
 
-test("a busy disk does not keep the WAL full for long after the application was stopped", async () => {
+test("truncates the WAL soon after the application stops, even on a busy disk", async () => {
   await using case_ = await start();
   case_.lookTakesMs = 3_000;
   const stopped = case_.now;
   const last = { external: stopped, own: stopped };
   case_.now += RESTS_MS;
-  // its last commit comes while the ones before are copied
+  // The application's last commit arrives while the earlier commits are being checkpointed.
   case_.meanwhile = () => case_.app.exec("INSERT INTO t VALUES (2)");
   const pause = case_.wal.step(last, false);
   assert.ok(case_.walBytes() > 0);
@@ -60,7 +61,7 @@ test("a busy disk does not keep the WAL full for long after the application was 
   assert.ok(case_.now - stopped < 15_000, String(case_.now - stopped));
 });
 
-/** A database whose WAL has a commit that is not copied yet, and a clock that goes on when it is looked at. */
+/** Creates a database with one commit in its WAL, and a virtual clock that advances each time it is read. */
 async function start() {
   const folder = await tempFolder();
   const path = folder.file("app.db");
@@ -71,7 +72,7 @@ async function start() {
     app,
     now: 100_000,
     lookTakesMs: 0,
-    /** called between copying and emptying */
+    /** Called between the checkpoint and the truncation. */
     meanwhile: () => {},
     walBytes: () => statSync(`${path}-wal`).size,
   };

@@ -1,3 +1,4 @@
+/** Tests command line parsing and its usage errors. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { parseArguments } from "../../src/cli/args/parse.ts";
@@ -19,7 +20,7 @@ function refusal(...argv: string[]): string {
   return assert.fail(`${argv.join(" ")} was accepted`);
 }
 
-test("one dash does as well as two, with a blank or an equals sign before the value", () => {
+test("accepts flags with one or two dashes, and a space or an equals sign before the value", () => {
   const expected = { command: "run", flags: { dbPath: "a b.db" } };
   assert.deepEqual(parse("--db-path", "a b.db"), expected);
   assert.deepEqual(parse("--db-path=a b.db"), expected);
@@ -29,13 +30,13 @@ test("one dash does as well as two, with a blank or an equals sign before the va
   assert.deepEqual(parse("--cleanup", "-force"), { command: "cleanup", flags: {}, force: true });
 });
 
-test("a value is taken as it is, even when it looks like a flag that has one dash too few", () => {
+test("accepts a value verbatim, even if it starts with a single dash", () => {
   assert.deepEqual(parse("--db-path=-create"), { command: "run", flags: { dbPath: "-create" } });
   assert.deepEqual(parse("--db-path", "-x"), { command: "run", flags: { dbPath: "-x" } });
   assert.deepEqual(parse("--db-path", "a=b"), { command: "run", flags: { dbPath: "a=b" } });
 });
 
-test("every option has a flag, but for secrets", () => {
+test("every option except secrets has a flag", () => {
   const { command, ...rest } = parse("--help", "--all");
   assert.equal(command, "help");
   const text = "text" in rest ? rest.text : "";
@@ -48,7 +49,7 @@ test("every option has a flag, but for secrets", () => {
   for (const code of Object.values(EXIT)) assert.match(text, new RegExp(`^  ${code}  \\w`, "m"));
 });
 
-test("the help fits a screen, and names every command", () => {
+test("the short help fits on one screen and lists every command", () => {
   const help = (...argv: string[]) => {
     const invocation = parse(...argv);
     assert.equal(invocation.command, "help");
@@ -64,7 +65,7 @@ test("the help fits a screen, and names every command", () => {
   for (const name of names) assert.ok(name === "version" || short.includes(name), name);
 });
 
-test("cleanup and version are commands as well", () => {
+test("accepts cleanup and version as commands", () => {
   assert.deepEqual(parse("cleanup", "a/my.db", "--force"), {
     command: "cleanup",
     flags: { dbPath: "a/my.db" },
@@ -73,7 +74,7 @@ test("cleanup and version are commands as well", () => {
   assert.deepEqual(parse("version"), { command: "version" });
 });
 
-test("options stand before or after the command", () => {
+test("accepts options before or after the command", () => {
   const expected = {
     command: "status",
     flags: { dbPath: "x", logLevel: "debug" },
@@ -88,13 +89,13 @@ test("options stand before or after the command", () => {
   assert.deepEqual(parse("--db-path", "a", "clone", "-to=b"), clone);
 });
 
-test("a list is a flag given again, a switch is taken back with --no- or =false", () => {
+test("builds a list from a repeated flag, and disables a boolean with --no- or =false", () => {
   const flags = { include: ["a", "b,c"], wal: false, create: true, backfill: false };
   const argv = ["--include", "a", "-include=b,c", "--no-wal", "--create=true", "-backfill=false"];
   assert.deepEqual(parse(...argv), { command: "run", flags });
 });
 
-test("help and versions are given without a database, on every command", () => {
+test("shows help for any command, and the version, without a database", () => {
   assert.equal(parse("--version").command, "version");
   assert.equal(parse("-v").command, "version");
   for (const argv of [["-h"], ["help"], ["status", "--help"], ["help", "clone"], ["clone", "-h"]]) {
@@ -102,7 +103,7 @@ test("help and versions are given without a database, on every command", () => {
   }
 });
 
-test("an unknown flag or command is refused, with what was probably meant", () => {
+test("rejects an unknown flag or command and suggests the closest match", () => {
   const meant: [string[], RegExp][] = [
     [["--db-pth", "x"], /^Cannot use --db-pth: there is no such flag\. Did you mean --db-path\?$/],
     [["-db-pth=x"], /^Cannot use -db-pth: there is no such flag\. Did you mean --db-path\?$/],
@@ -112,7 +113,7 @@ test("an unknown flag or command is refused, with what was probably meant", () =
     [["status", "--jsno"], /Did you mean --json\?$/],
     [["--frobnicate"], /there is no such flag\. See marmot --help\.$/],
     [["statsu", "--db-path", "x"], /"statsu": it is neither a command nor a flag\. Did you mean status\?$/],
-    [["mydb"], /A database is given with --db-path mydb\.$/],
+    [["mydb"], /To name a database, use --db-path mydb\.$/],
     [["my.db", "other.db"], /"other\.db": it is neither a command nor a flag/],
     [["--json"], /belongs to another command/],
     [["help", "bogus"], /there is no such command\. See marmot --help\.$/],
@@ -120,7 +121,7 @@ test("an unknown flag or command is refused, with what was probably meant", () =
   for (const [argv, expected] of meant) assert.match(refusal(...argv), expected);
 });
 
-test("a database may stand without its flag, and an application behind --", () => {
+test("accepts the database as a positional argument, and an application after --", () => {
   const flags = { dbPath: "a/my.db" };
   assert.deepEqual(parse("a/my.db"), { command: "run", flags });
   assert.deepEqual(parse("status", "a/my.db"), { command: "status", flags, json: false, check: false, watch: false });
@@ -134,30 +135,33 @@ test("a database may stand without its flag, and an application behind --", () =
     node: "vm:/b.db",
     force: false,
   });
-  assert.match(refusal("status", "a/my.db", "--", "./app"), /an application is run with `marmot run`/);
+  assert.match(refusal("status", "a/my.db", "--", "./app"), /only `marmot run` starts an application/);
 });
 
-test("a flag without its value is refused, and says so", () => {
-  assert.match(refusal("--db-path"), /its value is missing\. Give --db-path FILE\.$/);
-  assert.match(refusal("--db-path", "--create"), /Give --db-path FILE, or --db-path=--create if that is meant/);
-  assert.match(refusal("clone", "--db-path", "a"), /Give --to FILE/);
+test("rejects a flag whose value is missing or invalid", () => {
+  assert.match(refusal("--db-path"), /its value is missing\. Use --db-path FILE\.$/);
+  assert.match(
+    refusal("--db-path", "--create"),
+    /Use --db-path FILE, or --db-path=--create if that is the intended value/,
+  );
+  assert.match(refusal("clone", "--db-path", "a"), /Use --to FILE/);
   assert.match(refusal("--create=maybe"), /must be true or false/);
 });
 
-test("flags that belong to another command are refused", () => {
-  assert.match(refusal("--db-path", "x", "--force"), /goes with --cleanup/);
-  assert.match(refusal("status", "--cleanup"), /give one of them/);
+test("rejects flags that belong to another command", () => {
+  assert.match(refusal("--db-path", "x", "--force"), /--force here: it applies only to cleanup/);
+  assert.match(refusal("status", "--cleanup"), /--cleanup with status: they are mutually exclusive/);
 });
 
-test("a password is not taken as a flag, and not repeated", () => {
+test("rejects a secret passed as a flag without printing it", () => {
   for (const argv of [["--nats-password", "geheim"], ["--nats-password=geheim"], ["-nats-token=geheim"]]) {
     const message = refusal(...argv);
-    assert.match(message, /every process of this machine can read a command line.* --nats-(password|token)-file/);
+    assert.match(message, /other processes can read secrets on a command line.* --nats-(password|token)-file/);
     assert.doesNotMatch(message, /geheim/);
   }
 });
 
-test("an option that takes one value refuses another one, and those that may be repeated keep all", () => {
+test("rejects conflicting values for a single-valued option, and collects the values of a repeatable option", () => {
   const conflicts = parse("conflicts", "a.db", "--restore", "1-2", "--restore=3-4");
   assert.deepEqual("restore" in conflicts && conflicts.restore, ["1-2", "3-4"]);
   const restore = parse("restore", "--cluster", "--table", "a", "--table", "b");
@@ -169,7 +173,9 @@ test("an option that takes one value refuses another one, and those that may be 
     ["restore", "--to", "one.db", "--to", "other.db"],
     ["a.db", "--join", "geheim", "--join", "secret"],
   ];
-  for (const argv of twice) assert.match(refusal(...argv), /^Cannot use --\w+ twice: .* Give one of them\.$/);
+  for (const argv of twice) {
+    assert.match(refusal(...argv), /^Cannot use --\w+ twice with different values\. Specify it once\.$/);
+  }
   assert.doesNotMatch(refusal(...twice.at(-1)!), /geheim|secret/);
   assert.deepEqual(parse("a.db", "--store", "s", "--store", "s"), {
     command: "run",
@@ -177,7 +183,7 @@ test("an option that takes one value refuses another one, and those that may be 
   });
 });
 
-test("of an option that version 0.1 had, the last value counts, as there", () => {
+test("uses the last value of an option that existed in version 0.1, as that version did", () => {
   const flags = { dbPath: "b", shards: "4", logLevel: "debug" };
   const argv = [
     "--db-path",

@@ -1,3 +1,4 @@
+/** Tests the commands that `marmot join-command` prints. */
 import assert from "node:assert/strict";
 import { mkdir, stat, writeFile } from "node:fs/promises";
 import { test } from "node:test";
@@ -10,7 +11,7 @@ function config(toml: string) {
   return loadConfig({ flags: {}, variables: {}, directory: "/w", file: { path: "/w/m.toml", text: toml } });
 }
 
-test("the commands that add a node are remembered beside the database, without any secret", async () => {
+test("saves the join commands in the data directory without secrets", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("it's my.db");
   await writeFile(dbPath, "");
@@ -26,12 +27,12 @@ test("the commands that add a node are remembered beside the database, without a
   ]);
   assert.match(
     notes.join("\n"),
-    /^That is for this machine\. Elsewhere a node joins with what `marmot invite` prints.*$/,
+    /^These commands work only on this machine\. For another machine, use `marmot invite`.*$/,
   );
   assert.equal((await stat(`${dbPath}-marmot/join.json`)).mode & 0o777, 0o600);
 });
 
-test("with a NATS server of one's own the same commands name it, and never a password", () => {
+test("the join commands for an external NATS server include its address but no password", () => {
   const toml = `nats_url = ["nats://joe:geheim@a:1", "b"]\nretention_age = "30d"\nretention_bytes = "1GiB"\nwal = true`;
   const { commands, notes } = joinCommand(config(toml), "/data/my.db");
   assert.deepEqual(commands.split("\n"), [
@@ -39,13 +40,13 @@ test("with a NATS server of one's own the same commands name it, and never a pas
     "marmot --db-path /data/my-2.db --retention-age 30d --retention-bytes 1GiB --nats-url nats://a:1 --nats-url b " +
     "--nats-user joe",
   ]);
-  assert.deepEqual(notes, ["Set MARMOT_NATS_PASSWORD there to the same secret as here."]);
+  assert.deepEqual(notes, ["Set MARMOT_NATS_PASSWORD on the new node to the same secret as on this node."]);
 });
 
-test("a database that no Marmot ran on has no join command yet", async () => {
+test("fails to print join commands for a database on which Marmot has never run", async () => {
   await using folder = await tempFolder();
   const ask = () => joinCommand(config(""), folder.file("my.db"));
   assert.throws(ask, (error) => error instanceof MarmotError && error.exitCode === EXIT.database);
   await writeFile(folder.file("my.db"), "");
-  assert.throws(ask, /no Marmot has run on it yet\. Start it first: marmot --db-path /);
+  assert.throws(ask, /Marmot has never run on .*my\.db\. Start it first: marmot --db-path /);
 });

@@ -1,4 +1,4 @@
-/** What a node says before it has a broker: one that joins, or whose broker is away. */
+/** Tests the warnings and errors of a joining node before it has a broker connection. */
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { mkdir } from "node:fs/promises";
@@ -21,7 +21,7 @@ function configured(flags: ConfigSources["flags"]): EffectiveConfig {
   return loadConfig({ flags, variables: {}, directory: "/" });
 }
 
-test("a node without a database says which broker does not answer, and waits for it", async () => {
+test("a node without a database logs which broker is unreachable and keeps retrying", async () => {
   await using folder = await tempFolder();
   const [log, stop, address] = [createRecordingLog(), new AbortController(), `127.0.0.1:${await freePort()}`];
   let now = 0;
@@ -29,7 +29,7 @@ test("a node without a database says which broker does not answer, and waits for
     now: () => now,
     sleep: (ms: number, signal: AbortSignal) => {
       now += ms;
-      // so long after the first word it still tries
+      // Stop after ten minutes of retries.
       if (now > 600_000) stop.abort(new Error("stopped"));
       return signal.aborted ? Promise.reject(signal.reason) : Promise.resolve();
     },
@@ -39,10 +39,10 @@ test("a node without a database says which broker does not answer, and waits for
   await assert.rejects(downloadMemberDatabase(effective, runtime, stop.signal), /stopped/);
   const said = log.entries.filter(({ level }) => level === "warn");
   assert.ok(said.length > 1 && said.length <= 11, `${said.length}`);
-  assert.match(String(said[0]!.fields.reason), new RegExp(`${address}: nothing listens there\\. Start the server`));
+  assert.match(String(said[0]!.fields.reason), new RegExp(`${address}: connection refused\\. Start the server`));
 });
 
-test("options of a broker of its own are refused before a node joins, in the words that were given", async () => {
+test("rejects embedded broker options before a node joins, naming them as the user specified them", async () => {
   await using folder = await tempFolder();
   const { authority } = await createGatewayCertificates(Date.now());
   const addresses = [`127.0.0.1:${await freePort()}`];
@@ -53,9 +53,9 @@ test("options of a broker of its own are refused before a node joins, in the wor
       resolveMembership(configured(flags), createRecordingLog(), NEVER),
       (error) => error instanceof MarmotError && error.exitCode === EXIT.usage && reason.test(error.message),
     );
-  await refused({ ...given, join }, /^Cannot use --listen together with --join: .* Leave --listen out\.$/);
+  await refused({ ...given, join }, /^Cannot use --listen with --join: .* Remove --listen\.$/);
   assert.equal(existsSync(folder.file("my.db-marmot")), false);
   await mkdir(folder.file("my.db-marmot"));
   writeMemberFile(folder.file("my.db-marmot"), { key: "", invitation: "", addresses, flags: [] });
-  await refused(given, /^Cannot use --listen: this node has joined a cluster by an invitation/);
+  await refused(given, /^Cannot use --listen: this node joined by invitation/);
 });

@@ -1,3 +1,4 @@
+/** Tests parsing of command line timestamps and ages. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { parseTimeArgument } from "../../src/cli/args/timestamps.ts";
@@ -19,7 +20,7 @@ function refusal(text: string): string {
   return assert.fail(`${text} was accepted`);
 }
 
-test("a time is in UTC, unless it names a zone", () => {
+test("interprets a time as UTC unless it has an offset", () => {
   const times: Record<string, string> = {
     "2026-01-31": "2026-01-31T00:00:00.000Z",
     "2026-01-31T12:00": "2026-01-31T12:00:00.000Z",
@@ -34,23 +35,23 @@ test("a time is in UTC, unless it names a zone", () => {
   for (const [text, expected] of Object.entries(times)) assert.equal(timeAt(text), expected, text);
 });
 
-test("a day, an hour or a zone that does not exist is refused", () => {
+test("rejects an out-of-range date, time or offset, and text that is not a time", () => {
   const times = ["2026-02-30T00:00", "2026-02-29", "2026-13-01", "2026-01-31T25:00", "2026-01-31T12:61"];
   for (const text of [...times, "2026-01-31T12:00+99:00"]) {
-    assert.match(refusal(text), /there is no such time\.$/, text);
+    assert.match(refusal(text), /the date, time or offset is out of range\.$/, text);
   }
   for (const text of ["yesterday", "5", "2026", "2026-01-31T12:00 or so", "2x"]) {
-    assert.match(refusal(text), /neither a time, such as/, text);
+    assert.match(refusal(text), /it must be a time such as .* or an age such as/, text);
   }
 });
 
-test("a time in the future is refused, and told what time it is", () => {
+test("rejects a time in the future and reports the current time", () => {
   assert.match(
     refusal("2027-01-31T12:00"),
-    /^Cannot use --at 2027-01-31T12:00: that is in the future\. It is 2026-06-15T12:00/,
+    /^Cannot use --at 2027-01-31T12:00: it is in the future\. The current time is 2026-06-15T12:00/,
   );
   assert.match(refusal("2026-06-15T14:00"), /in the future.* UTC/);
   assert.equal(timeAt("2026-06-15T14:00+02:00"), "2026-06-15T12:00:00.000Z");
-  // the broker's clock is ahead
+  // A slightly later time is accepted, because the broker's clock may be ahead.
   assert.equal(timeAt("2026-06-15T12:00:01"), "2026-06-15T12:00:01.000Z");
 });

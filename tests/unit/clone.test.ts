@@ -1,4 +1,4 @@
-/** What a clone waits for before it is handed out: the entries that its copy had. */
+/** Tests that a clone waits until the entries that were pending in the copy have been read back. */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { test } from "node:test";
@@ -13,7 +13,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("a clone waits for what was pending in its copy, also when tables take other names meanwhile, and for nothing else", async () => {
+test("a clone waits only for the entries that were pending in the copy, even if tables are renamed during the wait", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY); CREATE TABLE u(id INTEGER PRIMARY KEY)");
   const { a, b } = pair;
   await pair.converged();
@@ -26,12 +26,12 @@ test("a clone waits for what was pending in its copy, also when tables take othe
   assert.equal(countTablesStillPending(db, marks), 1);
   await pair.converged();
   assert.equal(countTablesStillPending(db, marks), 0);
-  // with the number of the one that was waited for
+  // A later entry in the same change log does not count as still pending.
   a.run("INSERT INTO v VALUES (2)");
   assert.equal(countTablesStillPending(db, marks), 0);
 });
 
-test("a clone looks at no more entries when a thousand are pending than when there is one", async () => {
+test("a clone reads the same number of rows whether one or a thousand entries are pending", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { a } = pair;
   const looked = (rows: number) => {
@@ -45,7 +45,7 @@ test("a clone looks at no more entries when a thousand are pending than when the
   assert.equal(looked(1), looked(1_000));
 });
 
-test("a clone waits for no more than what is pending in a file that was put back, though its numbers are given again", async () => {
+test("a clone does not wait for new entries that reuse sequence numbers after an older file is restored", async () => {
   await using folder = await tempFolder();
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { a } = pair;
@@ -59,7 +59,7 @@ test("a clone waits for no more than what is pending in a file that was put back
   older.close();
 });
 
-test("a clone waits for the tables of a Marmot that has just started, and is refused where none runs", async () => {
+test("a clone waits for a starting node to create its internal tables, and fails if Marmot has never run", async () => {
   await using folder = await tempFolder();
   const [path, to] = [folder.file("new.db"), folder.file("clone.db")];
   const app = openDatabase(path);
@@ -70,7 +70,7 @@ test("a clone waits for the tables of a Marmot that has just started, and is ref
   const clock = { now: () => performance.now(), sleep: () => Promise.resolve(void (node ??= start())) };
   const cloning = () =>
     cloneDatabase({ from: path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
-  await assert.rejects(cloning, /Marmot never ran on it/);
+  await assert.rejects(cloning, /Marmot has never run on this database/);
   const place = findDatabase(path, false);
   mkdirSync(place.folder);
   const lock = tryLockNode(place)!;

@@ -1,3 +1,4 @@
+/** Tests how the first node records the cluster's initial rows in the registry. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -14,7 +15,10 @@ function write(path: string, sql: string): void {
   app.close();
 }
 
-/** @param changed called after each change of what is said of the cluster */
+/**
+ * Creates a broker whose registry is stored in `entries`.
+ * @param onClusterChange called after each update of the `cluster` entry
+ */
 function withFacts(facts: Map<string, string>, changed: () => void): Broker {
   const broker = memoryBroker(new MemoryStream("changes-1"));
   const change = (key: string, change: (text: string | undefined) => string | undefined) => {
@@ -28,7 +32,7 @@ function withFacts(facts: Map<string, string>, changed: () => void): Broker {
   return { ...broker, registry: { ...broker.registry, change } };
 }
 
-test("what the application writes while the first node starts counts among the rows that the cluster began with", async () => {
+test("counts rows written while the first node starts among the cluster's initial rows", async () => {
   await using folder = await tempFolder();
   const path = folder.file("a.db");
   write(path, "CREATE TABLE t(id INTEGER PRIMARY KEY)");

@@ -1,4 +1,4 @@
-/** A running cluster goes back: what other nodes write in the same moment. The process test has the rest. */
+/** Tests restoring a running cluster while other nodes write. The end-to-end tests cover the other cases. */
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { test } from "node:test";
@@ -9,7 +9,7 @@ import { settle } from "../harness/core_node.ts";
 import { corePair } from "../harness/core_pair.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("what other nodes had written before they had the restored rows goes under them, and what they write then stays", async () => {
+test("a restore overrides writes that other nodes made before receiving it, and preserves their later writes", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
   await using folder = await tempFolder();
   const { a, b, stream } = pair;
@@ -18,13 +18,13 @@ test("what other nodes had written before they had the restored rows goes under 
   copyFileSync(a.node.db.path, folder.file("past.db"));
   a.run("UPDATE t SET v = 'wrong' WHERE id = 1");
   await pair.converged("t");
-  // two messages on their way; one is stored in front of the restored rows, the other one behind them
+  // Put two messages in flight. The stream stores one before the restored rows and one after them.
   for (const id of [2, 3]) {
     b.run(`UPDATE t SET v = 'late ${id}' WHERE id = ${id}`);
     b.node.publish(0);
   }
   assert.equal(stream.inFlight.length, 2);
-  // what has not been sent; one of the rows displaces another
+  // These changes are not published yet. The inserted row displaces another row.
   b.run("DELETE FROM t WHERE id = 5; INSERT OR REPLACE INTO t VALUES (6, 'four')");
   const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
   const send = async () => {
@@ -56,7 +56,7 @@ test("what other nodes had written before they had the restored rows goes under 
   }
 });
 
-test("a transaction of which a node has sent only a part is not waited for long, and goes under the restored rows", async () => {
+test("a restore waits only briefly for a partially published transaction, and overrides it", async () => {
   const rows = 2_000;
   const fill =
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t SELECT i, i FROM n`;

@@ -1,3 +1,4 @@
+/** Tests how the commit watcher adapts file watching and scan frequency to the write rate. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { CommitWatcher } from "../../src/replication/capture/commit_watcher.ts";
@@ -7,15 +8,15 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const COMMITS = 1_000;
 const CHANGES = 50;
-/** Commits after which it is clear whether somebody rests: fewer, and more than twice as many */
+/** The watcher notices a change in the write rate after more than this many commits, but fewer than twice as many. */
 const SOON = 20;
-/** Commits that nobody who writes by hand, or for a request, makes more of at once */
+/** The largest burst of commits expected from an interactive session or a single request. */
 const FEW = 5;
 const LONG_AFTER_MS = 60_000;
 const SLEPT_AT_LEAST_MS = 1;
 
 for (const who of ["an application", "the node itself"]) {
-  test(`nothing is watched while ${who} writes without rest, and again when it rests`, async () => {
+  test(`stops watching the file while ${who} writes continuously, and resumes when the writes stop`, async () => {
     await using folder = await tempFolder();
     const path = folder.file("app.db");
     const app = openDatabase(path);
@@ -47,7 +48,7 @@ for (const who of ["an application", "the node itself"]) {
   });
 }
 
-test("an idle node looks once a second, also after an application that wrote without rest", async () => {
+test("polls less often once the database is idle after a period of continuous writes", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const app = openDatabase(path);
@@ -80,7 +81,7 @@ test("an idle node looks once a second, also after an application that wrote wit
   app.close();
 });
 
-test("a few commits at once are each looked at at once, a writer without rest only now and then", async () => {
+test("scans immediately after each commit of a short burst, and throttles scans during continuous writes", async () => {
   await using folder = await tempFolder();
   const db = openDatabase(folder.file("app.db"));
   const observation = new CommitWatcher(db);

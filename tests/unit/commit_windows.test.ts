@@ -1,16 +1,17 @@
+/** Tests that Marmot schedules its commits between the application's transactions. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { CommitWindows } from "../../src/replication/apply/commit_windows.ts";
 import type { Runtime } from "../../src/core/runtime_interface.ts";
 import { openDatabase, transaction } from "../../src/sqlite/driver/connection.ts";
 
-/** What the design promises: whoever leaves a transaction open is waited for so long, ms */
+/** The maximum wait for an application transaction that stays open. */
 const PATIENCE_MS = 1_000;
-/** and of an application that begins the next one at once, one transaction of so many is refused at most */
+/** If an application runs transactions back to back, at most one in this many fails. */
 const AT_MOST_ONE_OF = 100;
 const TRANSACTION_MS = 20;
 
-/** An application whose transactions a test opens and ends, and a Marmot that wants to commit. */
+/** Simulates an application whose transactions the test controls, and a node that tries to commit. */
 function setting() {
   const state = {
     now: 0,
@@ -36,7 +37,7 @@ function setting() {
   return { state, commit, windows };
 }
 
-test("a transaction waits for whoever is inside of one, and for nothing else", () => {
+test("delays a commit only while the application is in a transaction", () => {
   const { state, commit } = setting();
   assert.ok(commit());
   state.reading = 1;
@@ -46,7 +47,7 @@ test("a transaction waits for whoever is inside of one, and for nothing else", (
   assert.ok(commit());
 });
 
-test("whoever comes before the commit is not refused: it is rolled back", () => {
+test("rolls back instead of failing an application transaction that starts before the commit", () => {
   const { state, commit } = setting();
   state.comes = 1;
   assert.ok(!commit());
@@ -55,14 +56,14 @@ test("whoever comes before the commit is not refused: it is rolled back", () => 
   assert.ok(commit());
 });
 
-test("a transaction that stays open no longer counts after a second", () => {
+test("stops waiting after one second for a transaction that stays open", () => {
   const { state, commit } = setting();
   state.reading = 1;
   for (; !commit(); state.now++) assert.ok(state.now <= PATIENCE_MS);
   assert.ok(state.now >= PATIENCE_MS - 1);
 });
 
-test("an application that begins its next transaction at once is refused once in a hundred times at most", () => {
+test("fails at most one in a hundred transactions of an application that runs them back to back", () => {
   const { state, commit } = setting();
   let refused = 0;
   const times = 20 * AT_MOST_ONE_OF;
@@ -75,7 +76,7 @@ test("an application that begins its next transaction at once is refused once in
   assert.ok(refused > 0 && refused <= times / AT_MOST_ONE_OF, `${refused} of ${times}`);
 });
 
-test("a backlog that one transaction can't take is not kept waiting", () => {
+test("does not delay a backlog that is too large for one transaction", () => {
   const { state, commit } = setting();
   let commits = 0;
   for (let time = 1; state.now < 20 * PATIENCE_MS; time++) {
@@ -83,7 +84,7 @@ test("a backlog that one transaction can't take is not kept waiting", () => {
     for (let ms = 0; ms < TRANSACTION_MS; ms++, state.now++) {
       if (!commit(true)) continue;
       commits++;
-      assert.ok(state.tookAll, "somebody was refused for little");
+      assert.ok(state.tookAll, "an application transaction failed for a throttled commit");
     }
   }
   assert.ok(commits > 20 * PATIENCE_MS / TRANSACTION_MS / 2, `${commits} commits`);

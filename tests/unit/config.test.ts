@@ -1,3 +1,4 @@
+/** Tests loading, validating and printing the configuration. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
@@ -23,7 +24,7 @@ function load(sources: Partial<ConfigSources> & { toml?: string } = {}) {
   return loadConfig({ flags: {}, variables: {}, directory: "/work", ...file, ...rest });
 }
 
-/** The message of a configuration that must be refused. */
+/** Asserts that loading the configuration fails with a usage error, and returns the error message. */
 function refusal(sources: Parameters<typeof load>[0]): string {
   try {
     load(sources);
@@ -35,7 +36,7 @@ function refusal(sources: Parameters<typeof load>[0]): string {
   return assert.fail("this configuration was accepted");
 }
 
-test("flags win over variables, variables over the file, the file over defaults", () => {
+test("flags override variables, variables override the file, and the file overrides defaults", () => {
   const toml = `stream_prefix = "file"\nsubject_prefix = "file"\nlog_level = "warn"\n`;
   const variables = { MARMOT_STREAM_PREFIX: "variable", MARMOT_SUBJECT_PREFIX: "variable", HOME: "/root" };
   const { config, origins } = load({ toml, variables, flags: { streamPrefix: "flag" } });
@@ -49,17 +50,17 @@ test("flags win over variables, variables over the file, the file over defaults"
   assert.equal(describeOrigin(origins.get("logFormat")), "default");
 });
 
-test("a flag takes back what the file or a variable switched on", () => {
+test("a flag or variable overrides a boolean that is enabled in the file", () => {
   assert.equal(load({ toml: "wal = true", flags: { wal: false } }).config.wal, false);
   assert.equal(load({ toml: "wal = true", variables: { MARMOT_WAL: "0" } }).config.wal, false);
   assert.equal(load({ variables: { MARMOT_WAL: "true" } }).config.wal, true);
 });
 
-test("an empty variable counts as not set", () => {
+test("treats an empty variable as unset", () => {
   assert.equal(load({ variables: { MARMOT_SHARDS: "", MARMOT_NATS_USER: "" } }).config.shards, 1);
 });
 
-test("variables that Kubernetes makes of services called marmot are left alone", () => {
+test("ignores the variables that Kubernetes creates for services named marmot", () => {
   const variables = {
     MARMOT_SERVICE_HOST: "10.0.0.1",
     MARMOT_SERVICE_PORT: "4222",
@@ -72,14 +73,14 @@ test("variables that Kubernetes makes of services called marmot are left alone",
   assert.equal(load({ variables }).config.shards, 2);
 });
 
-test("paths in the file start at the file, other paths at the working directory", () => {
+test("resolves paths in the file relative to the file, and other paths relative to the working directory", () => {
   const { config } = load({ toml: `db_path = "data/a b.db"\nnats_server = "/bin/nats-server"` });
   assert.equal(config.dbPath, "/etc/data/a b.db");
   assert.equal(config.natsServer, "/bin/nats-server");
   assert.equal(load({ flags: { dbPath: "my.db" } }).config.dbPath, "/work/my.db");
 });
 
-test("lists come from repeated flags, from commas in variables, and from one text in the file", () => {
+test("builds lists from repeated flags, comma-separated variables and a single string in the file", () => {
   assert.deepEqual(load({ flags: { include: ["a,b", "c"] } }).config.include, ["a,b", "c"]);
   assert.deepEqual(load({ flags: { natsUrl: ["nats://a,nats://b:1", "c"] } }).config.natsUrl, [
     "nats://a",
@@ -90,7 +91,7 @@ test("lists come from repeated flags, from commas in variables, and from one tex
   assert.deepEqual(load({ toml: `include = "a,b"` }).config.include, ["a,b"]);
 });
 
-test("an unknown key, variable or value names its place, the value and what is allowed, all at once", () => {
+test("reports all unknown keys, unknown variables and invalid values at once, with their location and allowed values", () => {
   const message = refusal({
     toml: [
       "retention_age = 90",
@@ -108,9 +109,9 @@ test("an unknown key, variable or value names its place, the value and what is a
   const expected = [
     "retension_bytes in /etc/marmot.toml, line 2, column 1: there is no such option. Did you mean retention_bytes?",
     "natz_url in /etc/marmot.toml, line 7, column 2: there is no such option. Did you mean nats_url?",
-    "the variable MARMOT_DB_PAHT: Marmot has none of that name. Did you mean MARMOT_DB_PATH?",
+    "the variable MARMOT_DB_PAHT: there is no such option. Did you mean MARMOT_DB_PATH?",
     "retention_age = 90 in /etc/marmot.toml, line 1, column 1: it must be a duration from 1m to 3650d, " +
-    "written like 7d, 12h, 30m, 45s or 500ms.",
+    "such as 7d, 12h, 30m, 45s or 500ms.",
     'stream_prefix = "shards=3\\n" in /etc/marmot.toml, line 3, column 1: ' +
     "it must be 1 to 32 letters, digits, dashes or underscores.",
     "shards = 3.5 in /etc/marmot.toml, line 6, column 3: it must be a whole number from 1 to 256.",
@@ -121,13 +122,13 @@ test("an unknown key, variable or value names its place, the value and what is a
   assert.deepEqual(message.split("\n"), expected.map((line) => `Cannot use ${line}`));
 });
 
-test("a TOML error names file, line and column, and no text of the file", () => {
+test("a TOML syntax error reports the file, line and column without quoting the file", () => {
   const message = refusal({ toml: `nats_user = "u"\nnats_password = "geheim\nshards = 1` });
   assert.match(message, /^Cannot read \/etc\/marmot\.toml, line 2, column \d+: .+\.$/);
   assert.doesNotMatch(message, /geheim/);
 });
 
-test("wrong types and ranges of every option are refused", () => {
+test("rejects values of the wrong type or range for every option", () => {
   for (const option of OPTIONS.filter((option) => !option.noFile)) {
     const wrong = { flag: ['"yes"', "1"], number: ["0", "-1", "1e9", '"1"', "1.5"], list: ["1", "[1]", '[""]'] };
     const texts = {
@@ -144,7 +145,7 @@ test("wrong types and ranges of every option are refused", () => {
   }
 });
 
-test("addresses and names that NATS would not take are refused", () => {
+test("rejects addresses and names that are invalid in NATS", () => {
   const wrong: Record<string, string[]> = {
     nats_url: ["http://a", "nats://", "nats://a:99999", "a b"],
     listen: ["4222", "localhost", "1.2.3.4:70000", "1.2.3.4:0", "::1:4222"],
@@ -158,7 +159,7 @@ test("addresses and names that NATS would not take are refused", () => {
   }
 });
 
-test("a user and password, or a token, in nats_url become options of their own", () => {
+test("moves a user and password, or a token, from nats_url into separate options", () => {
   const { config, origins } = load({ flags: { natsUrl: ["nats://joe:p%40ss@a:1,tls://b:2"] } });
   assert.deepEqual(config.natsUrl, ["nats://a:1", "tls://b:2"]);
   assert.equal(config.natsUser, "joe");
@@ -167,29 +168,29 @@ test("a user and password, or a token, in nats_url become options of their own",
   assert.equal(load({ toml: `nats_url = "nats://t0ken@a"` }).config.natsToken, "t0ken");
 });
 
-test("settings that contradict each other, or need another, are refused", () => {
+test("rejects options that conflict with each other or lack a required option", () => {
   const url = `nats_url = "nats://a"\n`;
   const cases: [string, RegExp][] = [
     [`${url}nats_user = "u"`, /nats_user \(\/etc\/marmot.toml line 2\) without a password/],
     [`${url}nats_password = "p"`, /without a user/],
-    [`${url}nats_user = "u"\nnats_password = "p"\nnats_token = "t"`, /one way to authenticate/],
-    [`${url}nats_user = "u"\nnats_password = "p"\nnats_password_file = "t"`, /one way to authenticate/],
-    [`nats_url = "nats://u:p@a"\nnats_token = "t"`, /with a user in it together with nats_token/],
-    [`nats_url = ["nats://u:p@a", "nats://v:p@b"]`, /different users/],
-    [`${url}nats_cert = "c"`, /nats_cert .* alone: give nats_key/],
-    [`listen = "127.0.0.1:1"\ntls_cert = "c"`, /tls_cert .* alone: give tls_key/],
-    [`tls_cert = "c"\ntls_key = "k"\ntls_ca = "a"`, /tls_cert .*no other machine.*--listen/],
-    [`nats_ca = "c"`, /no nats_url is given/],
-    [`${url}listen = "127.0.0.1:1"`, /for the embedded broker/],
-    [`${url}cluster_addr = "127.0.0.1:1"`, /for the embedded broker/],
-    [`nats_credentials = "c"`, /neither nats_url nor leaf_url is given/],
-    [`replicas = 3`, /one embedded broker stores one replica/],
-    [`cluster_peers = "nats://b:1"`, /give cluster_addr with it/],
+    [`${url}nats_user = "u"\nnats_password = "p"\nnats_token = "t"`, /choose one authentication method/],
+    [`${url}nats_user = "u"\nnats_password = "p"\nnats_password_file = "t"`, /choose one authentication method/],
+    [`nats_url = "nats://u:p@a"\nnats_token = "t"`, /credentials in nats_url .* with nats_token/],
+    [`nats_url = ["nats://u:p@a", "nats://v:p@b"]`, /different credentials/],
+    [`${url}nats_cert = "c"`, /nats_cert .* alone: it requires nats_key/],
+    [`listen = "127.0.0.1:1"\ntls_cert = "c"`, /tls_cert .* alone: it requires tls_key/],
+    [`tls_cert = "c"\ntls_key = "k"\ntls_ca = "a"`, /tls_cert .*no listener for other machines.*--listen/],
+    [`nats_ca = "c"`, /applies only to an external NATS server\. Set --nats-url/],
+    [`${url}listen = "127.0.0.1:1"`, /applies only to the embedded broker/],
+    [`${url}cluster_addr = "127.0.0.1:1"`, /applies only to the embedded broker/],
+    [`nats_credentials = "c"`, /it requires nats_url or leaf_url/],
+    [`replicas = 3`, /a single embedded broker can store only one replica/],
+    [`cluster_peers = "nats://b:1"`, /alone: it requires cluster_addr/],
   ];
   for (const [toml, expected] of cases) assert.match(refusal({ toml }), expected);
 });
 
-test("no message about a setting shows a secret", () => {
+test("configuration errors never contain secrets", () => {
   const wrong = [
     refusal({ toml: `nats_url = "nats://a"\nnats_password = ["geheim"]` }),
     refusal({ toml: `nats_url = ["http://joe:geheim@a"]` }),
@@ -200,7 +201,7 @@ test("no message about a setting shows a secret", () => {
   for (const message of wrong) assert.doesNotMatch(message, /geheim/);
 });
 
-test("the effective configuration is printed without secrets, loads again, and gives the same values", () => {
+test("prints the effective configuration without secrets, in a form that loads to the same values", () => {
   const effective = load({
     toml: `nats_url = "nats://joe:geheim@a"\nnats_ca = "ca.pem"\nretention_bytes = 5000000\nretention_age = "90s"`,
     variables: { MARMOT_DB_PATH: 'a "b".db', MARMOT_SHARDS: "3" },
@@ -211,27 +212,27 @@ test("the effective configuration is printed without secrets, loads again, and g
   assert.match(printed, /^shards = 3 # MARMOT_SHARDS$/m);
   assert.match(printed, /^retention_bytes = "5MB" # \/etc\/marmot.toml line 3$/m);
   assert.match(printed, /^create = false # default$/m);
-  assert.match(printed, /^# nats_password is set, and hidden here # \/etc\/marmot.toml line 1$/m);
+  assert.match(printed, /^# nats_password is set \(hidden\) # \/etc\/marmot.toml line 1$/m);
   const again = load({ toml: printed, variables: { MARMOT_NATS_PASSWORD: "geheim" } });
   assert.deepEqual(again.config, effective.config);
   for (const option of OPTIONS) assert.match(printed, new RegExp(`^(# )?${option.tomlKey} `, "m"));
 });
 
-test("every address with a password in it is printed without", () => {
+test("omits credentials from printed addresses", () => {
   const printed = printConfig(load({ toml: `leaf_url = "nats-leaf://joe:geheim@hub:7422"` }));
   assert.doesNotMatch(printed, /geheim/);
-  assert.match(printed, /^leaf_url = \[ "nats-leaf:\/\/hub:7422" \] # .*hidden here$/m);
+  assert.match(printed, /^leaf_url = \[ "nats-leaf:\/\/hub:7422" \] # .*credentials hidden$/m);
 });
 
-test("it is known which source brought a secret", () => {
+test("reports which source supplied a secret", () => {
   const origins = secretOrigins(load({ toml: `leaf_url = "nats-leaf://joe:geheim@hub:7422"` }));
   assert.deepEqual(origins.map(describeOrigin), ["/etc/marmot.toml line 1"]);
   assert.deepEqual(secretOrigins(load({ toml: `leaf_url = "nats-leaf://hub:7422"\nnats_credentials = "x"` })), []);
 });
 
-test("docs/config.toml loads, and names every option and its default", () => {
+test("docs/config.toml loads and lists every option with its default", () => {
   const text = readFileSync(new URL("../../docs/config.toml", import.meta.url), "utf8");
-  assert.equal(text, printTemplate(), "write it anew: marmot config --template > docs/config.toml");
+  assert.equal(text, printTemplate(), "regenerate the file: marmot config --template > docs/config.toml");
   assert.deepEqual(load({ toml: text }).config, load().config);
   const lines = text.split("\n").filter((line) => /^#\w/.test(line)).map((line) => line.slice(1));
   const options = OPTIONS.filter((option) => !option.noFile);
@@ -243,7 +244,7 @@ test("docs/config.toml loads, and names every option and its default", () => {
   }
 });
 
-test("durations and sizes are read exactly, and written in their shortest form", () => {
+test("parses durations and sizes exactly, and formats them in their shortest form", () => {
   const durations = { "7d": 604_800_000, "12h": 43_200_000, "90m": 5_400_000, "45s": 45_000, "500ms": 500 };
   for (const [text, ms] of Object.entries(durations)) {
     assert.equal(parseDuration(text), ms);
@@ -262,7 +263,7 @@ test("durations and sizes are read exactly, and written in their shortest form",
   for (const text of ["", "GiB", "-1GB", "1.5GiB", "4 eggs", "4G"]) assert.equal(parseSize(text), undefined, text);
 });
 
-test("an address keeps user and password apart, percent signs decoded", () => {
+test("extracts and percent-decodes the user and password of an address", () => {
   assert.deepEqual(parseServerUrl("nats://j:a%3Ab:c@[::1]:4222/"), {
     url: "nats://[::1]:4222",
     user: "j",
@@ -273,7 +274,7 @@ test("an address keeps user and password apart, percent signs decoded", () => {
   assert.equal(parseServerUrl("tls://a", ["nats"]), undefined);
 });
 
-test("a slip of the hand is recognised, something else is not", () => {
+test("suggests a name for a typo, but not for an unrelated word", () => {
   const names = ["db-path", "shards", "nats-url", "log-level", "include"];
   const slips = { "db-pth": "db-path", dbpath: "db-path", db: "db-path", shrads: "shards", "nast-url": "nats-url" };
   for (const [slip, name] of Object.entries(slips)) assert.equal(suggest(slip, names), name);

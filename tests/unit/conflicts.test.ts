@@ -1,4 +1,4 @@
-/** Of two nodes that change a row, neither having seen the other's change, the later one wins; the other's values are kept. */
+/** Tests conflict recording: of two concurrent changes to a row, the later one wins and the loser's values are kept. */
 import assert from "node:assert/strict";
 import { backup, DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -15,7 +15,7 @@ import { decodeFrame } from "../../src/wire/message_codec.ts";
 import { settle } from "../harness/core_node.ts";
 import { type CorePair, corePair, indexedOnOne } from "../harness/core_pair.ts";
 
-/** Both write; a's change is in the stream first. */
+/** Writes on both nodes concurrently. Node a's change reaches the stream first. */
 async function both(pair: CorePair, ofA: string, ofB: string): Promise<void> {
   const { a, b, stream } = pair;
   await pair.converged("t");
@@ -56,7 +56,7 @@ const CASES = {
 };
 
 for (const [conflict, [ofA, ofB]] of Object.entries(CASES)) {
-  test(`both nodes have the conflict ${conflict}`, async () => {
+  test(`both nodes record the conflict ${conflict}`, async () => {
     await using pair = await corePair(
       "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE); INSERT INTO t VALUES (1, 'old')",
     );
@@ -65,7 +65,7 @@ for (const [conflict, [ofA, ofB]] of Object.entries(CASES)) {
   });
 }
 
-test("what both write alike, or one after the other, is no conflict", async () => {
+test("identical or sequential writes are not conflicts", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   await both(pair, "INSERT INTO t VALUES (1, 'same')", "INSERT INTO t VALUES (1, 'same')");
   pair.a.run("UPDATE t SET v = 'a'");
@@ -75,7 +75,7 @@ test("what both write alike, or one after the other, is no conflict", async () =
   assert.deepEqual(conflictsOf(pair), []);
 });
 
-test("a row that waits for a UNIQUE value is kept as a conflict when the application writes the row that has it", async () => {
+test("records a row parked on a UNIQUE violation as a conflict when the application writes the row that holds the value", async () => {
   await using pair = await indexedOnOne("(1, 'same', 1)", ", w");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2)");
@@ -86,11 +86,11 @@ test("a row that waits for a UNIQUE value is kept as a conflict when the applica
   a.run("UPDATE t SET v = 'other' WHERE id = 1; CREATE UNIQUE INDEX t_v ON t(v)");
   await pair.converged("t");
   assert.deepEqual(a.rows("SELECT id FROM t"), [[1]]);
-  // neither node had seen what the other one said of the first row
+  // The nodes also updated the first row concurrently.
   assert.deepEqual(conflictsOf(pair), ["displaced: same,3 over same,2", "update/update: other,1 over same,3"]);
 });
 
-test("what both write of a row whose table waits for another row is no displaced row", async () => {
+test("concurrent writes to a row are not recorded as a displacement when another row has parked the table", async () => {
   await using pair = await indexedOnOne("(1, 'same', 1), (5, 'five', 1)", ", w");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2); UPDATE t SET w = 2 WHERE id = 5");
@@ -118,8 +118,8 @@ const WAITING = {
 for (const unique of ["", " UNIQUE"]) {
   for (const [conflict, [ofA, ofB]] of Object.entries(WAITING)) {
     for (const isBack of [true, false]) {
-      const when = isBack ? "when both wait" : "before it comes back";
-      test(`a change that waits for a migration and lost is a conflict, ${when}: ${conflict}${unique}`, async () => {
+      const when = isBack ? "after the winner is read back" : "before the winner is read back";
+      test(`records a losing change parked for a migration that runs ${when}: ${conflict}${unique}`, async () => {
         const schema = `CREATE TABLE t(id INTEGER PRIMARY KEY, v${unique}); INSERT INTO t VALUES (1, 'old')`;
         await using pair = await corePair(schema);
         const { a, b } = pair;
@@ -133,7 +133,7 @@ for (const unique of ["", " UNIQUE"]) {
         if (isBack) await pair.converged();
         b.run("ALTER TABLE t ADD COLUMN c DEFAULT 0");
         await pair.converged("t");
-        // notes follow
+        // The conflict records are replicated in a further round.
         await pair.converged("t");
         const found = conflictsOf(pair).map((one) => one.replace("b,0 over", "b over"));
         assert.deepEqual(found, [conflict.replace(", and written anew", "")]);
@@ -142,7 +142,7 @@ for (const unique of ["", " UNIQUE"]) {
   }
 }
 
-test("rows that lose their UNIQUE value to one of this node while their table waits for a migration are conflicts", async () => {
+test("records parked rows that lose their UNIQUE value to a local row as conflicts", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
   const { a, b } = pair;
   await pair.converged("t");
@@ -160,7 +160,7 @@ test("rows that lose their UNIQUE value to one of this node while their table wa
   assert.deepEqual(conflictsOf(pair), ["displaced: same, over same,1"]);
 });
 
-test("a change that lost is a conflict also when the node migrates in steps", async () => {
+test("records a losing change when the node migrates in several steps", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old'), (2, 'old')",
   );
@@ -179,7 +179,7 @@ test("a change that lost is a conflict also when the node migrates in steps", as
   assert.deepEqual(conflictsOf(pair).map((found) => found.slice(0, 14)), ["update/update:"]);
 });
 
-test("a change that lost is a conflict also under a schema that its origin had for a while only", async () => {
+test("records a losing change made under a schema that its origin had only temporarily", async () => {
   const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER) STRICT";
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)", { other });
   const { a, b } = pair;
@@ -197,7 +197,7 @@ test("a change that lost is a conflict also under a schema that its origin had f
   assert.deepEqual(conflictsOf(pair), ["update/update: 30 over 20"]);
 });
 
-test("a row that loses its UNIQUE value is a conflict, also when another one had that value for a while", async () => {
+test("records a row that loses its UNIQUE value, even if another row held that value temporarily", async () => {
   await using pair = await indexedOnOne("(1, 'same', 1)", ", w");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2), (4, 'same', 4); UPDATE t SET v = 'mended' WHERE id = 4");
@@ -210,7 +210,7 @@ test("a row that loses its UNIQUE value is a conflict, also when another one had
   assert.ok(conflictsOf(pair).includes("displaced: same,3 over same,2"));
 });
 
-test("what is read again after an older copy was put back is no conflict", async () => {
+test("changes replayed after an older copy is restored are not conflicts", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
   const { a, b } = pair;
   await pair.converged("t");
@@ -238,7 +238,7 @@ test("what is read again after an older copy was put back is no conflict", async
   assert.deepEqual(conflictsOf(pair), []);
 });
 
-test("what this node writes after it has the changes that waited is no conflict", async () => {
+test("a local write made after the parked changes are applied is not a conflict", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
   const { a, b } = pair;
   await pair.converged("t");
@@ -251,13 +251,13 @@ test("what this node writes after it has the changes that waited is no conflict"
   assert.deepEqual(conflictsOf(pair), []);
 });
 
-test("two rows that are displaced at once are two conflicts", async () => {
+test("records two conflicts when two rows are displaced at once", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
   await both(pair, "INSERT INTO t VALUES (2, 'x'), (3, 'y')", "INSERT INTO t VALUES (4, 'x'), (5, 'y')");
   assert.deepEqual(conflictsOf(pair), ["displaced: x over x", "displaced: y over y"]);
 });
 
-test("of two changes that lose against the same one, the later is kept, also when the first was told already", async () => {
+test("keeps the later of two changes that lose to the same change, even if the first was already published", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
   const { a, b, stream } = pair;
   await pair.converged("t");
@@ -278,12 +278,12 @@ test("of two changes that lose against the same one, the later is kept, also whe
   a.node.engine.publishControlMessages();
   await deliver();
   await pair.converged("t");
-  // the second note follows once the first one is back
+  // The second record is published after the first has been read back.
   await pair.converged("t");
   assert.deepEqual(conflictsOf(pair), ["update/update: of a over second"]);
 });
 
-test("a node that reads its old notes again, since its file went back, sends what it has once", async () => {
+test("publishes each conflict record once when a restored node reads its old records again", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { db, installed: { nodeId: origin } } = pair.a.node;
   const notes = new ConflictRecorder(db, origin, { now: () => 0, sleep: () => Promise.resolve() });
@@ -305,7 +305,7 @@ test("a node that reads its old notes again, since its file went back, sends wha
   assert.deepEqual(notes.store.unsent(1), []);
 });
 
-test("several changes that lost are written back in their order, or none of them", async () => {
+test("restores several losing changes atomically, in the given order", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
   await both(pair, "UPDATE t SET v = 'first'", "UPDATE t SET v = 'stays'");
   await both(pair, "UPDATE t SET v = 'second'", "UPDATE t SET v = 'stays, too'");
@@ -313,7 +313,7 @@ test("several changes that lost are written back in their order, or none of them
   const ids = (await listConflicts(path, { table: "T" })).map(({ id }) => id);
   assert.equal(ids.length, 2);
   const value = () => pair.a.rows("SELECT v FROM t")[0]![0];
-  await assert.rejects(async () => await restoreConflicts(path, [...ids, "12-34"]), /12-34: there is no such conflict/);
+  await assert.rejects(async () => await restoreConflicts(path, [...ids, "12-34"]), /12-34: no such conflict/);
   assert.equal(value(), "stays, too");
   assert.equal((await restoreConflicts(path, ids)).length, 2);
   assert.equal(value(), "second");
@@ -321,13 +321,13 @@ test("several changes that lost are written back in their order, or none of them
   assert.equal(value(), "first");
 });
 
-test("a table without conflicts has none, and one that is not replicated is refused", async () => {
+test("lists no conflicts for a table that has none, and rejects a table that is not replicated", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const path = String(pair.a.rows("SELECT file FROM pragma_database_list")[0]![0]);
   assert.deepEqual(await listConflicts(path, { table: "T" }), []);
   await assert.rejects(
     async () => await listConflicts(path, { table: "nosuch" }),
-    /nosuch is not a table that is replicated/,
+    /nosuch is not a replicated table/,
   );
 });
 

@@ -1,3 +1,4 @@
+/** Tests user-defined functions and error classification in the SQLite driver. */
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
@@ -6,7 +7,7 @@ import { openDatabase, sqliteProblem } from "../../src/sqlite/driver/connection.
 const CONNECTIONS = 300;
 const HELD_BYTES = 1_000_000;
 
-test("a closed connection lets go of what its functions held", () => {
+test("closing a connection releases the memory that its functions reference", () => {
   const before = process.memoryUsage().external;
   for (let i = 0; i < CONNECTIONS; i++) {
     const db = openDatabase(":memory:");
@@ -18,7 +19,7 @@ test("a closed connection lets go of what its functions held", () => {
   assert.ok(process.memoryUsage().external - before < CONNECTIONS * HELD_BYTES / 2);
 });
 
-test("a function takes the place of an older one of its name", () => {
+test("a function replaces an earlier function with the same name", () => {
   const db = openDatabase(":memory:");
   const answer = () => db.prepare("SELECT answer()");
   db.function("answer", { varargs: false, deterministic: false }, () => 1n);
@@ -28,7 +29,7 @@ test("a function takes the place of an older one of its name", () => {
   db.close();
 });
 
-test("without a code, as some runtimes give none, what a text of the application lacks is no damage of the file", () => {
+test("distinguishes malformed JSON from file corruption when the runtime provides no error code", () => {
   const kinds = ["malformed JSON", "database disk image is malformed", "malformed database schema (t)"];
   assert.deepEqual(kinds.map((message) => sqliteProblem(new Error(message))), ["other", "corrupt", "corrupt"]);
 });

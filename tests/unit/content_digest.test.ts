@@ -1,3 +1,4 @@
+/** Tests the digests that compare the contents of two databases. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
@@ -18,7 +19,7 @@ async function contentsOf(sql: string): Promise<TableDigests> {
 
 const MANY = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000)";
 
-test("the same rows are the same, in whatever order, encoding and order of columns they are stored", async () => {
+test("equal rows have the same digest regardless of row order, column order and encoding", async () => {
   const one = await contentsOf(
     `CREATE TABLE t(k TEXT PRIMARY KEY, v); ${MANY} INSERT INTO t SELECT 'ü' || i, i * 0.1 FROM n`,
   );
@@ -30,7 +31,7 @@ test("the same rows are the same, in whatever order, encoding and order of colum
   assert.deepEqual(other, one);
 });
 
-test("a value of another type or place is another row; tables without rows or a key don't count", async () => {
+test("the digest depends on each value's type and column, and omits tables without rows or a key", async () => {
   const table = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b); INSERT INTO t VALUES";
   const rows = ["(1, 1, 2)", "(1, 2, 1)", "(1, '1', 2)", "(1, x'31', 2)", "(1, 1.5, 2)", "(1, NULL, 2)", "(2, 1, 2)"];
   const digests = await Promise.all(rows.map(async (row) => JSON.stringify(await contentsOf(`${table} ${row}`))));

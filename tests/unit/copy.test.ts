@@ -1,4 +1,4 @@
-/** Copies of a database with a rollback journal, whose application does not pause. */
+/** Tests copying a database that uses a rollback journal while an application writes to it continuously. */
 import assert from "node:assert/strict";
 import { existsSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -16,7 +16,10 @@ const SCHEMA = `PRAGMA journal_mode = DELETE;
   CREATE TABLE pages(v); INSERT INTO pages SELECT v FROM filler;
   CREATE TABLE last(n); INSERT INTO last VALUES (0)`;
 
-/** Each transaction changes a page at the beginning of the file and one at its end, until the file `stop` is there. */
+/**
+ * Returns a script whose transactions each update a page near the start of the file and a page near its end, until the
+ * file `stop` exists.
+ */
 const writing = (stop: string) => `
 import os, sqlite3, time
 writer = sqlite3.connect(db.execute("PRAGMA database_list").fetchone()[2], timeout=5, isolation_level=None)
@@ -29,7 +32,7 @@ while not os.path.exists(${JSON.stringify(stop)}):
     time.sleep(0.002)
 `;
 
-test("a database with a rollback journal is copied as it is at one moment while an application commits all the time, which never fails", async () => {
+test("makes a consistent copy of a rollback journal database without failing a continuously committing application", async () => {
   await using folder = await tempFolder();
   const [path, to, stop] = [folder.file("app.db"), folder.file("copy.db"), folder.file("stop")];
   await using app = await App.start(path);
@@ -37,10 +40,16 @@ test("a database with a rollback journal is copied as it is at one moment while 
   const source = openDatabase(path, { readOnly: true, busyTimeoutMs: 5_000 });
   const commits = app.python(writing(stop));
   const count = () => Number(source.prepare("SELECT n FROM first").get()![0]);
-  // whoever reads without a pause keeps others from committing
+  // Pause between reads, because continuous reading would block the writer's commits.
   while (count() === 0) await sleep(LOOK_MS);
-  // too large to be held while SQLite copies
-  await copyDatabase(source, to, new AbortController().signal, () => assert.fail("it may not end"), 0);
+  // A limit of 0 bytes treats the database as too large to keep locked during the copy.
+  await copyDatabase(
+    source,
+    to,
+    new AbortController().signal,
+    () => assert.fail("the copy reported that it may stall"),
+    0,
+  );
   const [copied, before] = [openDatabase(to), count()];
   while (count() === before) await sleep(LOOK_MS);
   writeFileSync(stop, "");

@@ -1,3 +1,4 @@
+/** Tests the gradual removal of large database files. */
 import assert from "node:assert/strict";
 import { closeSync, existsSync, fstatSync, openSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -7,7 +8,7 @@ import { tempFolder } from "../harness/tmp.ts";
 const MEGABYTE = 1024 * 1024;
 const LARGE_BYTES = 200 * MEGABYTE;
 
-test("a large database goes piece by piece, and at once when somebody ends Marmot", async () => {
+test("truncates a large database in steps when removing it, and removes it at once on shutdown", async () => {
   await using folder = await tempFolder();
   const path = folder.file("copy.db");
   const sizes: number[] = [];
@@ -25,7 +26,7 @@ test("a large database goes piece by piece, and at once when somebody ends Marmo
     file = openSync(path, "r");
     const removed = removeDatabaseGradually(path, clock, stop.signal);
     assert.ok(!existsSync(path) && !existsSync(`${path}-wal`));
-    // another command begins with a file of that name
+    // Another command creates a file with the same name.
     writeFileSync(path, "another one");
     await removed;
     closeSync(file);

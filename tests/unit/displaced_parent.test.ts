@@ -1,4 +1,7 @@
-/** Rows that go with the row that they displace: SQLite runs a trigger for the one, and none for the other. */
+/**
+ * Tests updates that displace a row whose deletion cascades to the updated row. SQLite fires a trigger for the cascaded
+ * delete, but not for the displaced row.
+ */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
@@ -8,7 +11,7 @@ interface Case {
   readonly schema: string;
   readonly rows: string;
   readonly update: string;
-  /** what is left of the table t */
+  /** The rows that remain in table t. */
   readonly left: readonly unknown[][];
 }
 
@@ -30,7 +33,7 @@ const CASES: readonly Case[] = [
     left: [["d", null]],
   },
   {
-    what: "its parent, whose UNIQUE value it takes",
+    what: "its parent by taking the parent's UNIQUE value",
     schema: `CREATE TABLE t(id INTEGER PRIMARY KEY, slug TEXT, parent REFERENCES t ON DELETE CASCADE, g AS (id + 0));
       CREATE UNIQUE INDEX slugs ON t(lower(slug), g - id) WHERE slug <> ''`,
     rows: "INSERT INTO t VALUES (1, 'x', NULL), (2, 'y', 1), (3, 'z', NULL)",
@@ -38,14 +41,14 @@ const CASES: readonly Case[] = [
     left: [[3, "z", null, 3]],
   },
   {
-    what: "its parent, where its reference is to a UNIQUE column",
+    what: "its parent, which it references by a UNIQUE column",
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, code UNIQUE, parent REFERENCES t(code) ON DELETE CASCADE)",
     rows: "INSERT INTO t VALUES (1, 'x', NULL), (2, 'y', 'x'), (3, 'z', NULL)",
     update: "UPDATE OR REPLACE t SET code = 'x' WHERE id = 2",
     left: [[3, "z", null]],
   },
   {
-    what: "its parent, with a key of two columns",
+    what: "its parent, which has a two-column key",
     schema: `CREATE TABLE t(a, b COLLATE NOCASE, pa, pb, PRIMARY KEY (a, b), FOREIGN KEY (pa, pb) REFERENCES t
       ON DELETE CASCADE)`,
     rows: "INSERT INTO t VALUES (1, 'x', NULL, NULL), (1, 'y', 1, 'X'), (2, NULL, 1, NULL)",
@@ -53,7 +56,7 @@ const CASES: readonly Case[] = [
     left: [[2, null, 1, null]],
   },
   {
-    what: "its parent, which refers to it by another table",
+    what: "its parent, which it references through another table",
     schema: `CREATE TABLE t(id INTEGER PRIMARY KEY, via REFERENCES o ON DELETE CASCADE);
       CREATE TABLE o(id INTEGER PRIMARY KEY, via REFERENCES t ON DELETE CASCADE)`,
     rows: "INSERT INTO t VALUES (1, NULL), (3, NULL); INSERT INTO o VALUES (1, 1); INSERT INTO t VALUES (2, 1)",
@@ -61,7 +64,7 @@ const CASES: readonly Case[] = [
     left: [[3, null]],
   },
   {
-    what: "its parent, as the constraint says and not the statement",
+    what: "its parent through the constraint's ON CONFLICT clause",
     schema: `CREATE TABLE t(id INTEGER NOT NULL PRIMARY KEY ON CONFLICT REPLACE, parent REFERENCES t ON DELETE CASCADE)
       WITHOUT ROWID`,
     rows: "INSERT INTO t VALUES (1, NULL), (2, 1), (3, NULL)",
@@ -69,7 +72,7 @@ const CASES: readonly Case[] = [
     left: [[3, null]],
   },
   {
-    what: "its parent, after that changed it once more",
+    what: "its parent, whose deletion first updates the row again",
     schema: `CREATE TABLE t(id INTEGER PRIMARY KEY, parent REFERENCES t ON DELETE CASCADE,
       friend UNIQUE REFERENCES t ON DELETE SET NULL)`,
     rows: "INSERT INTO t VALUES (1, NULL, NULL), (2, 1, 1), (3, NULL, NULL)",
@@ -79,7 +82,7 @@ const CASES: readonly Case[] = [
 ];
 
 for (const { what, schema, rows, update, left } of CASES) {
-  test(`a row that goes with the row it displaces, ${what}, takes it along on every node`, async () => {
+  test(`replicates the cascading delete when a row displaces ${what}`, async () => {
     await using pair = await corePair(schema);
     const { a, b } = pair;
     a.run(`PRAGMA foreign_keys = ON; ${rows}`);
@@ -93,7 +96,7 @@ for (const { what, schema, rows, update, left } of CASES) {
   });
 }
 
-test("a row in the way of an UPDATE that did not displace it stays, whatever becomes of the other row", async () => {
+test("keeps a row that conflicted with an UPDATE but was not displaced, whatever happens to the updated row", async () => {
   await using pair = await corePair(TREE);
   const { a, b } = pair;
   a.run("PRAGMA foreign_keys = ON; INSERT INTO t VALUES ('a', NULL), ('b', 'a'), ('c', NULL)");
@@ -103,7 +106,7 @@ test("a row in the way of an UPDATE that did not displace it stays, whatever bec
   a.run("DELETE FROM t WHERE id = 'b'");
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [["a", null], ["c", null]]);
-  // a row that comes back elsewhere is not deleted by what was in the way of it once
+  // An earlier ignored conflict must not delete a row that another node has since reinserted.
   a.run("INSERT INTO t VALUES ('b', NULL); UPDATE OR IGNORE t SET id = 'a' WHERE id = 'b'");
   await pair.converged("t");
   b.run("DELETE FROM t WHERE id = 'a'");
@@ -119,7 +122,7 @@ const own = (member: CoreMember) =>
     "SELECT name FROM sqlite_schema WHERE name LIKE '%marmot%displace%' OR name LIKE '%marmot%gone' ORDER BY name",
   ).flat();
 
-test("triggers that an older Marmot made are made anew at the start", async () => {
+test("recreates the triggers of an older Marmot version at startup", async () => {
   await using pair = await corePair(TREE);
   const { a, b } = pair;
   const made = own(a);
@@ -135,7 +138,7 @@ test("triggers that an older Marmot made are made anew at the start", async () =
   assert.deepEqual(b.rows("SELECT * FROM t"), []);
 });
 
-test("what tables whose foreign keys lead back to them need follows their schema, and no other table has it", async () => {
+test("keeps displacement triggers only on tables with cascading foreign key cycles, across schema changes", async () => {
   await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, code, via REFERENCES o ON DELETE CASCADE);
     CREATE UNIQUE INDEX codes ON t(code, abs(id)); CREATE TABLE o(id INTEGER PRIMARY KEY);
     CREATE TABLE s(id INTEGER PRIMARY KEY, parent REFERENCES s ON DELETE SET NULL)`);

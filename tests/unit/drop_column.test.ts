@@ -1,4 +1,4 @@
-/** ALTER TABLE … DROP COLUMN beside Marmot's triggers, and what is written before Marmot has seen it. */
+/** Tests DROP COLUMN on tables with capture triggers, including writes made before Marmot detects the change. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -7,10 +7,10 @@ import { type CoreMember, type CorePair, corePair } from "../harness/core_pair.t
 
 const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, c)";
 
-/** Marmot's look at a migration, while it runs or when it is started after it. */
+/** Marmot detects a migration either while it is running or at its next start. */
 const LOOKS: readonly (readonly [when: string, before: (a: CoreMember) => void, after: (a: CoreMember) => void])[] = [
-  ["while Marmot runs", () => {}, (a) => a.node.install()],
-  ["while Marmot is down", (a) => a.crash(), (a) => a.start()],
+  ["while Marmot is running", () => {}, (a) => a.node.install()],
+  ["while Marmot is stopped", (a) => a.crash(), (a) => a.start()],
 ];
 
 async function withRow(schema = SCHEMA): Promise<CorePair> {
@@ -21,7 +21,7 @@ async function withRow(schema = SCHEMA): Promise<CorePair> {
 }
 
 for (const [when, before, after] of LOOKS) {
-  test(`a column is dropped ${when}, and the other node keeps its values until it migrates`, async () => {
+  test(`another node keeps its values, until it migrates, for a column dropped ${when}`, async () => {
     await using pair = await withRow();
     const { a, b } = pair;
     a.run("UPDATE t SET a = 'before'");
@@ -35,7 +35,7 @@ for (const [when, before, after] of LOOKS) {
     assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "before", "after"], [2, "of b", "c2"]]);
   });
 
-  test(`a column takes the name of one that was dropped ${when}`, async () => {
+  test(`replicates a column renamed to the name of a column dropped ${when}`, async () => {
     await using pair = await withRow();
     const { a, b } = pair;
     before(a);
@@ -50,7 +50,7 @@ for (const [when, before, after] of LOOKS) {
   });
 
   for (const column of ["b", "c"]) {
-    test(`column ${column} of a, b, c is dropped and added again ${when}: entries have what the rows have`, async () => {
+    test(`captured values match the rows when column ${column} is dropped and added again ${when}`, async () => {
       await using pair = await withRow();
       const { a, b } = pair;
       const migration = [`ALTER TABLE t DROP COLUMN ${column}`, `ALTER TABLE t ADD COLUMN ${column} DEFAULT 7`];
@@ -65,7 +65,7 @@ for (const [when, before, after] of LOOKS) {
     });
   }
 
-  test(`columns are dropped, renamed and added, and the table renamed, ${when}`, async () => {
+  test(`replicates writes between dropping, adding and renaming columns and renaming the table ${when}`, async () => {
     await using pair = await withRow();
     const { a, b } = pair;
     const steps = ["DROP COLUMN b", "ADD COLUMN d DEFAULT 'new'", "RENAME COLUMN a TO e", "RENAME TO u"];
@@ -79,12 +79,15 @@ for (const [when, before, after] of LOOKS) {
   });
 }
 
-test("a column that was renamed can be dropped once Marmot has seen its new name", async () => {
+test("a renamed column can be dropped once Marmot has detected the rename", async () => {
   await using pair = await withRow();
   const { a, b } = pair;
   a.run("ALTER TABLE t RENAME COLUMN b TO b2; INSERT INTO t VALUES (2, 'a2', 'b2', 'c2')");
   assert.throws(() => a.run("ALTER TABLE t DROP COLUMN b2"), /no such column: NEW.b2/);
-  assert.ok(needsReinstall(a.node.db, a.node.installed), "it does not wait until the migration is over");
+  assert.ok(
+    needsReinstall(a.node.db, a.node.installed),
+    "the triggers must be reinstalled without waiting for the migration to finish",
+  );
   b.run("ALTER TABLE t RENAME COLUMN b TO b2");
   await pair.converged("t");
   assert.ok(!needsReinstall(a.node.db, a.node.installed));
@@ -102,7 +105,7 @@ const TABLES = [
   "CREATE UNIQUE INDEX v ON t(lower(d), c) WHERE e > 0 --",
 ];
 
-test("whatever SQLite drops without Marmot, it drops beside its triggers, which go on logging", async () => {
+test("any column that plain SQLite can drop can also be dropped with capture triggers, and capture continues", async () => {
   for (const columns of TABLES) {
     const schema = `CREATE TABLE t(${columns}\n)`.replace(/--\n\)$/, "");
     await using pair = await corePair(schema);
@@ -110,7 +113,7 @@ test("whatever SQLite drops without Marmot, it drops beside its triggers, which 
     const bare = new DatabaseSync(":memory:");
     bare.exec(schema);
     let dropped = 0;
-    // twice: a column can go once the one whose CHECK or value needs it has gone
+    // Make two passes, because a column can be dropped only after the columns whose CHECK or expression uses it.
     for (const [column] of [...names, ...names]) {
       const sql = `DROP INDEX IF EXISTS u; DROP INDEX IF EXISTS v; ALTER TABLE t DROP COLUMN "${column}"`;
       const drop = (run: () => void) => {
@@ -135,7 +138,7 @@ test("whatever SQLite drops without Marmot, it drops beside its triggers, which 
   }
 });
 
-test("a table whose columns are fixed has the faster triggers, and SQLite refuses to drop a column of it", async () => {
+test("a table with fixed columns uses the faster triggers, which prevent DROP COLUMN", async () => {
   const patterns = { include: [], exclude: [], fixedColumns: ["t*"] };
   await using pair = await corePair(`${SCHEMA}; CREATE TABLE u(id INTEGER PRIMARY KEY, v, w)`, { patterns });
   const { a } = pair;
@@ -150,7 +153,7 @@ for (
     ["excluded", "", { include: [], exclude: ["t"] }],
   ] as const
 ) {
-  test(`what was written after a column was dropped leaves it alone elsewhere, also of a table that is ${what} then`, async () => {
+  test(`a write after DROP COLUMN preserves that column on other nodes, even if the table is then ${what}`, async () => {
     await using pair = await withRow();
     const { a, b } = pair;
     a.crash();

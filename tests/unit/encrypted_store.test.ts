@@ -1,4 +1,4 @@
-/** An encrypted store whose folder is emptied, or replaced, while a node writes to it. */
+/** Tests an encrypted store whose directory is emptied or replaced while a node writes to it. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { test } from "node:test";
@@ -13,7 +13,7 @@ const NAMES = ["snapshots/a.json", "messages/c/1"];
 const open = (path: string, passphrase?: string) => openStore(path, { passphrase, variables: {} });
 const read = async (store: Store, name: string) => new TextDecoder().decode(await store.get(name, SIGNAL));
 
-/** A process that has written to its store, and goes on. */
+/** Opens an encrypted store and writes to it, as a running node would have done. */
 async function running(folder: TempFolder): Promise<{ readonly path: string; readonly store: Store }> {
   const path = folder.file("store");
   mkdirSync(path);
@@ -22,7 +22,7 @@ async function running(folder: TempFolder): Promise<{ readonly path: string; rea
   return { path, store };
 }
 
-test("an encrypted store that is emptied gets its key again before anything else, and what was there stays readable", async () => {
+test("rewrites the key of an emptied store before other objects, so that earlier objects remain readable", async () => {
   await using folder = await tempFolder();
   const { path, store } = await running(folder);
   const keys = readdirSync(folder.file("store", "keys"));
@@ -38,7 +38,7 @@ test("an encrypted store that is emptied gets its key again before anything else
   for (const name of [...NAMES, "snapshots/b.json"]) assert.equal(await read(reader, name), "all rows");
 });
 
-test("a key that another node has made in the emptied store is taken", async () => {
+test("adopts the key that another node created in the emptied store", async () => {
   await using folder = await tempFolder();
   const { path, store } = await running(folder);
   rmSync(path, { recursive: true });
@@ -50,21 +50,21 @@ test("a key that another node has made in the emptied store is taken", async () 
   assert.equal(await read(other, "snapshots/own.json"), "all rows");
 });
 
-test("a store whose key is gone is not taken for one that is not encrypted, nor the other way round", async () => {
+test("distinguishes an encrypted store with a missing key from an unencrypted store", async () => {
   await using folder = await tempFolder();
   const { path, store } = await running(folder);
   rmSync(folder.file("store", "keys"), { recursive: true });
-  const isKeyless = /it is encrypted, and its key is gone\. Put the folder "keys" back/;
+  const isKeyless = /it is encrypted, but its key is missing\. Restore its "keys" directory/;
   const started = open(path, "secret");
   await assert.rejects(started.list("snapshots", SIGNAL), isKeyless);
   await assert.rejects(started.put("snapshots/b.json", DATA, SIGNAL), isKeyless);
   await assert.rejects(read(open(path), NAMES[0]!), isKeyless);
-  // who still knows it puts it back
+  // A process that still has the key in memory restores it.
   await store.put("snapshots/b.json", DATA, SIGNAL);
   assert.equal(await read(started, NAMES[0]!), "all rows");
   rmSync(path, { recursive: true });
   mkdirSync(path);
   await open(path).put(NAMES[0]!, DATA, SIGNAL);
-  await assert.rejects(store.put(NAMES[1]!, DATA, SIGNAL), /it has snapshots that are not encrypted/);
+  await assert.rejects(store.put(NAMES[1]!, DATA, SIGNAL), /it contains unencrypted snapshots/);
   assert.equal(await read(open(path), NAMES[0]!), "all rows");
 });

@@ -1,3 +1,4 @@
+/** Tests the cache that lets shards share one read of a change log range. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type Change, OP_INSERT } from "../../src/wire/change.ts";
@@ -23,26 +24,26 @@ function seqs(shared: EntryCache, shard: number, to: number, read: () => Change[
   return shared.getChanges(shard, "t", 0, to, read, shardOf)?.map(({ seq }) => seq);
 }
 
-test("a range is read once for all shards, and each gets its own entries", () => {
+test("reads a range once for all shards and returns each shard's own entries", () => {
   const [shared, entries] = [new EntryCache(), new Log(9)];
   assert.deepEqual(seqs(shared, 1, 9, entries.read), [1, 5, 9]);
   assert.deepEqual(seqs(shared, 2, 9, entries.read), [2, 6]);
   assert.equal(entries.reads, 1);
 });
 
-test("shards that are one range behind the others share that one, too", () => {
+test("also caches the previous range for shards that lag behind", () => {
   const [shared, entries] = [new EntryCache(), new Log(8)];
   for (const to of [8, 6, 8, 6]) seqs(shared, 1, to, entries.read);
   assert.equal(entries.reads, 2);
 });
 
-test("what is too large to be held is read by each shard for itself, and is held again once there is room", () => {
+test("does not cache an oversized range, and resumes caching when there is room", () => {
   const [shared, large, small] = [new EntryCache(), new Log(40, 256 * 1024), new Log(8)];
   assert.equal(seqs(shared, 1, 40, large.read), undefined);
   for (let i = 0; i < 3; i++) assert.deepEqual(seqs(shared, 1, 8 + i, small.read), [1, 5]);
 });
 
-test("a shard that goes on inside a range gets what is left of it", () => {
+test("returns the remaining entries to a shard that resumes inside a range", () => {
   const [shared, entries] = [new EntryCache(), new Log(12)];
   seqs(shared, 1, 12, entries.read);
   assert.deepEqual(shared.getChanges(1, "t", 5, 12, entries.read, shardOf)?.map(({ seq }) => seq), [9]);

@@ -1,3 +1,4 @@
+/** Tests that change log entries are read without altering their values. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { DatabaseSync } from "node:sqlite";
@@ -12,7 +13,9 @@ import { tempFolder } from "../harness/tmp.ts";
 const plainly: ReadRunner = (snapshot) => snapshot();
 
 const ENTRIES = 4_000;
-/** NUL, Latin-1, a surrogate, overlong and cut-off sequences, U+FFFD itself, a byte order mark: in hex */
+/**
+ * Hex byte sequences, including NUL, Latin-1, surrogates, overlong and truncated UTF-8, U+FFFD and a byte order mark.
+ */
 const PIECES = [
   "61",
   "7a7a",
@@ -36,7 +39,7 @@ function expected(value: SqlValue): unknown {
 }
 
 for (const encoding of ["UTF-8", "UTF-16le"]) {
-  test(`entries are read to the byte, whatever text they hold (${encoding})`, async () => {
+  test(`reads entries byte for byte, whatever text they contain (${encoding})`, async () => {
     await using folder = await tempFolder();
     const app = new DatabaseSync(folder.file("a.db"));
     app.exec(`PRAGMA encoding = '${encoding}'; CREATE TABLE log(seq INTEGER PRIMARY KEY, op, stamp, a, b)`);
@@ -61,7 +64,7 @@ for (const encoding of ["UTF-8", "UTF-16le"]) {
     app.exec("COMMIT");
     const db = openDatabase(folder.file("a.db"));
     const reader = new EntryReader(db, "log", ["l.a", "l.b"], encoding as "UTF-8");
-    // the first ones have no text in some column, so that what is known of the columns grows
+    // Start with small ranges, so that the reader discovers gradually which columns contain text.
     const entries = [[0, 2, 10], [2, 50, 48], [50, ENTRIES, ENTRIES]].flatMap(([after, to, limit]) =>
       reader.read(after!, to!, limit!, plainly)
     );
@@ -72,7 +75,7 @@ for (const encoding of ["UTF-8", "UTF-16le"]) {
   });
 }
 
-test("a lock that ends the read in which a text was seen first leaves nothing unread", async () => {
+test("reads all values after a lock interrupts the read that first found text in a column", async () => {
   await using folder = await tempFolder();
   const db = openDatabase(folder.file("a.db"));
   db.exec("CREATE TABLE log(seq INTEGER PRIMARY KEY, op, stamp, a, b)");
@@ -86,7 +89,7 @@ test("a lock that ends the read in which a text was seen first leaves nothing un
   const read = () => reader.read(0, 3, 3, plainly).map(({ values }) => values.map(expected));
   reader.read(2, 3, 1, plainly);
   locked = true;
-  // the first text of a column, and then one that is read again as bytes, which takes a statement more
+  // This range has a column's first text value, and a value that needs another statement to be reread as bytes.
   assert.throws(read, /locked/);
   locked = false;
   assert.deepEqual(read(), [[["text", "61"], ["text", "78"]], [7n, ["text", "610062"]], [7n, ["text", "62"]]]);

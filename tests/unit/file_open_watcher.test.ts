@@ -1,3 +1,4 @@
+/** Tests detection of other processes that open the database file. */
 import assert from "node:assert/strict";
 import process from "node:process";
 import { DatabaseSync } from "node:sqlite";
@@ -7,8 +8,8 @@ import { App } from "../harness/app.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("whoever opens a database is noticed, what is done with it afterwards is not, and when it is closed", async (context) => {
-  if (process.platform !== "linux") return skipTest(context, "only Linux tells who opens a file");
+test("detects when a process opens and closes the database, and ignores its reads and writes", async (context) => {
+  if (process.platform !== "linux") return skipTest(context, "only Linux reports file opens");
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   using own = new DatabaseSync(path);

@@ -1,3 +1,4 @@
+/** Tests a running node whose database file is replaced, restored or deleted. */
 import assert from "node:assert/strict";
 import { copyFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { backup, DatabaseSync } from "node:sqlite";
@@ -13,7 +14,7 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const PROMPT_MS = 20_000;
 
-/** What a node says, and a wait for it. */
+/** A log that records its lines and lets a test wait for a line. */
 class Told implements Log {
   private readonly lines: string[] = [];
   private heard = Promise.withResolvers<void>();
@@ -24,7 +25,7 @@ class Told implements Log {
       const place = this.lines.findIndex((line, i) => i >= from && line.includes(text));
       if (place >= 0) return place;
       const late = Promise.withResolvers<never>();
-      limit.onabort = () => late.reject(new Error(`not told: ${text}\n${this.lines.join("\n")}`));
+      limit.onabort = () => late.reject(new Error(`not logged: ${text}\n${this.lines.join("\n")}`));
       await Promise.race([this.heard.promise, late.promise]);
     }
   }
@@ -55,7 +56,7 @@ interface Started {
   readonly path: string;
   readonly leased: string[];
   readonly stream: MemoryStream;
-  /** puts another file in the place of the database, in one step */
+  /** Atomically replaces the database with the file that `make` creates. */
   put(make: (path: string) => void): void;
 }
 
@@ -81,7 +82,7 @@ async function withNode(body: (started: Started) => Promise<void>): Promise<void
   }
 }
 
-test("a file that is half restored is waited for, and the node goes on with the whole one", () =>
+test("waits while the file is partially restored, and resumes once it is complete", () =>
   withNode(async ({ node, told, path, put }) => {
     write(path, "INSERT INTO t VALUES (1, 'a')");
     await node.settled(AbortSignal.timeout(PROMPT_MS));
@@ -89,9 +90,9 @@ test("a file that is half restored is waited for, and the node goes on with the 
     write(path, "INSERT INTO t VALUES (2, 'b')");
     await node.settled(AbortSignal.timeout(PROMPT_MS));
     put((other) => writeFileSync(other, "half of a file, or less ".repeat(400)));
-    await told.until("waiting for a database that can be used");
+    await told.until("database is unusable; will retry");
     put((other) => copyFileSync(`${path}.backup`, other));
-    const again = await told.until("waiting for a database");
+    const again = await told.until("database is unusable");
     await told.until("capturing", again);
     write(path, "INSERT INTO t VALUES (3, 'c')");
     await node.settled(AbortSignal.timeout(PROMPT_MS));
@@ -100,7 +101,7 @@ test("a file that is half restored is waited for, and the node goes on with the 
     app.close();
   }));
 
-test("an older copy with the same cursor is noticed by the entries that are not there any more", () =>
+test("detects an older copy with the same cursor by its missing change log entries", () =>
   withNode(async ({ node, told, path, stream }) => {
     write(path, "INSERT INTO t VALUES (1, 'a')");
     await node.settled(AbortSignal.timeout(PROMPT_MS));
@@ -123,7 +124,7 @@ test("an older copy with the same cursor is noticed by the entries that are not 
     app.close();
   }));
 
-test("a file that was never replicated makes the node another one, with a lease of its own", () =>
+test("gets a new node ID and lease when the file is replaced by one that was never replicated", () =>
   withNode(async ({ node, told, put, leased }) => {
     const before = node.id;
     put((other) => write(other, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)"));
@@ -135,7 +136,7 @@ test("a file that was never replicated makes the node another one, with a lease 
     assert.deepEqual(leased, [before, node.id]);
   }));
 
-test("a file that is replaced while a start waits for a lock is the one that the node works on", async () => {
+test("uses the new file if the database is replaced while startup waits for a lock", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const schema = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
@@ -145,7 +146,7 @@ test("a file that is replaced while a start waits for a lock is the one that the
   const told = new Told();
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
   const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(told) });
-  await told.until("another process holds the database's lock");
+  await told.until("database is locked by another process");
   write(folder.file("other.db"), schema);
   for (const suffix of ["-wal", "-shm"]) rmSync(path + suffix, { force: true });
   renameSync(folder.file("other.db"), path);
@@ -166,14 +167,14 @@ test("a file that is replaced while a start waits for a lock is the one that the
   }
 });
 
-test("a node stops while it waits for its file", () =>
+test("stops while waiting for a missing database file", () =>
   withNode(async ({ node, told, path }) => {
     rmSync(path);
-    await told.until("waiting for a database that can be used");
+    await told.until("database is unusable; will retry");
     await node.stop();
   }));
 
-test("a file that is replaced while the lease is waited for is connected once, and the one before hears nothing more", async () => {
+test("subscribes only once, for the new file, if the database is replaced while waiting for the lease", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";

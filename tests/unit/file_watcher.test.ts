@@ -1,4 +1,4 @@
-/** Watching a database must not take away the locks that SQLite holds on it. */
+/** Tests the database file watcher, which must not release the locks that SQLite holds on the file. */
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { existsSync } from "node:fs";
@@ -11,7 +11,7 @@ import { PROJECT, scriptCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** Run in a user namespace of its own, whose limits it may set. */
+/** Disables inotify and runs a command. It needs its own user namespace, in which it can set that limit. */
 const WITHOUT_WATCHES = 'echo 0 >/proc/sys/user/max_inotify_instances && exec "$@"';
 const WAITS = 20;
 const QUIET_MS = 300;
@@ -25,7 +25,7 @@ for i in range(20): db.execute("INSERT INTO t VALUES (?)", (i,))
 db.close()
 `;
 
-test("a watched database keeps its WAL when an application closes it, and its commits are seen", async () => {
+test("detects commits, and keeps the WAL of a watched database when an application closes it", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const db = openDatabase(path);
@@ -43,13 +43,13 @@ test("a watched database keeps its WAL when an application closes it, and its co
   db.close();
 });
 
-test("other files of the folder ring nothing", async () => {
+test("ignores other files in the directory", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const db = openDatabase(path);
   db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t (x)");
   const watcher = watchDatabase(path);
-  while (await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000))); // what the lines above left
+  while (await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000))); // Drain the events from the setup.
   for (let i = 0; i < 20; i++) await writeFile(folder.file("application.log"), `line ${i}`, { flag: "a" });
   assert.equal(await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000)), false);
   execFileSync("python3", ["-c", WRITE, path]);
@@ -58,7 +58,7 @@ test("other files of the folder ring nothing", async () => {
   db.close();
 });
 
-test("a system that has no watches left is looked at every few milliseconds, and nothing else is held up", async (context) => {
+test("falls back to polling without blocking the event loop when inotify is exhausted", async (context) => {
   if (!await haveProgram(context, ["unshare", "-Ur", "sh", "-c", WITHOUT_WATCHES, "sh", "true"])) return;
   await using folder = await tempFolder();
   const path = folder.file("app.db");

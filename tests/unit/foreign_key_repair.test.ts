@@ -1,4 +1,4 @@
-/** Rows that refer to one that lost its place to the same row of another node. */
+/** Tests the repair of foreign keys that reference a row displaced by another node's duplicate. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { MessageHeader } from "../../src/wire/change.ts";
@@ -13,7 +13,7 @@ const THINGS = `CREATE TABLE model(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
   CREATE TABLE thing(id INTEGER PRIMARY KEY, model REFERENCES model)`;
 const ORPHANS = 'SELECT "table", rowid, parent FROM pragma_foreign_key_check';
 
-/** Goes on until a node's question is in the network. */
+/** Runs both nodes until a repair request is in flight, and returns its header. */
 async function asked({ a, b, stream }: CorePair): Promise<MessageHeader> {
   for (;;) {
     stream.flush();
@@ -31,7 +31,7 @@ async function asked({ a, b, stream }: CorePair): Promise<MessageHeader> {
   }
 }
 
-test("what two nodes have both inserted is one row in the end, and all that refers to either refers to it", async () => {
+test("merges a row that two nodes both inserted, and updates all references to the surviving row", async () => {
   await using pair = await corePair(MODELS);
   const { a, b } = pair;
   a.run(`INSERT INTO model VALUES (1, 'shop', 'order'); INSERT INTO permission VALUES (1, 1, 'add'), (2, 1, 'view');
@@ -48,7 +48,7 @@ test("what two nodes have both inserted is one row in the end, and all that refe
   assert.deepEqual(b.rows(granted), [["ann", "add"], ["ann", "view"], ["bob", "add"]]);
 });
 
-test("two records that refer to the same one are the same, too", async () => {
+test("treats rows as duplicates when they reference rows that were merged", async () => {
   await using pair = await corePair(`CREATE TABLE file(id INTEGER PRIMARY KEY, folder REFERENCES folder, text TEXT);
     CREATE TABLE folder(id INTEGER PRIMARY KEY, parent REFERENCES folder, path TEXT UNIQUE)`);
   const { a, b } = pair;
@@ -62,7 +62,7 @@ test("two records that refer to the same one are the same, too", async () => {
   assert.equal(a.rows("SELECT * FROM folder").length, 3);
 });
 
-test("what differs in anything else, or has no more than a number, is left as it is", async () => {
+test("does not merge rows that differ in another column or share only a number", async () => {
   await using pair = await corePair(`CREATE TABLE person(id INTEGER PRIMARY KEY, name TEXT UNIQUE, born INTEGER);
     CREATE TABLE basket(id INTEGER PRIMARY KEY, number INTEGER UNIQUE);
     CREATE TABLE thing(id INTEGER PRIMARY KEY, person REFERENCES person, basket REFERENCES basket);
@@ -82,7 +82,7 @@ test("what differs in anything else, or has no more than a number, is left as it
   assert.deepEqual(a.rows("SELECT text FROM about"), [["written by a"], ["written by b"]]);
 });
 
-test("a reference that is a part of the row's key stays, and one that fits no key stops nothing", async () => {
+test("leaves a foreign key that is part of the primary key unchanged, and tolerates one that matches no key", async () => {
   await using pair = await corePair(`CREATE TABLE tag(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
     CREATE TABLE tagged(note INTEGER, tag INTEGER REFERENCES tag, PRIMARY KEY (note, tag));
     CREATE TABLE place(a INTEGER, b INTEGER, name TEXT UNIQUE, PRIMARY KEY (a, b));
@@ -97,7 +97,7 @@ test("a reference that is a part of the row's key stays, and one that fits no ke
   assert.deepEqual(a.rows("SELECT * FROM visit"), [[1, 1], [2, 64]]);
 });
 
-test("a node that was away for an hour has inserted what others have, too", async () => {
+test("repairs references to a duplicate inserted by a node that was offline for an hour", async () => {
   await using pair = await corePair(THINGS);
   const { a, b, stream } = pair;
   const at = (hours: number) => stream.clock = () => hours * 3_600_000;
@@ -111,8 +111,8 @@ test("a node that was away for an hour has inserted what others have, too", asyn
   assert.deepEqual(a.rows(ORPHANS), []);
 });
 
-for (const place of ["in the network", "in the stream"]) {
-  test(`a node that is killed while its question is ${place} leaves none open`, async () => {
+for (const place of ["in flight", "in the stream"]) {
+  test(`leaves no open repair request when a node is killed while its request is ${place}`, async () => {
     await using pair = await corePair(THINGS);
     const { a, b, stream } = pair;
     a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (1, 1)");
@@ -122,14 +122,14 @@ for (const place of ["in the network", "in the stream"]) {
     const asking = a.node.id === question.origin ? a : b;
     asking.restart();
     asking.node.engine.advanceRepairs();
-    // nothing is left to do
+    // Delete the referencing rows, so that nothing is left to repair.
     for (const member of [a, b]) member.run("DELETE FROM thing");
     await pair.converged("model", "thing");
     for (const { node } of [a, b]) assert.deepEqual(node.applier.repairs.requests.listForShard(0), []);
   });
 }
 
-test("a record that is inserted while rows are being mended is the same, too", async () => {
+test("merges a duplicate that is inserted during a repair", async () => {
   await using pair = await corePair(MODELS);
   const { a, b, stream } = pair;
   a.run(
@@ -143,7 +143,7 @@ test("a record that is inserted while rows are being mended is the same, too", a
   a.run("INSERT INTO permission VALUES (2, 64, 'view')");
   a.node.publish(0);
   stream.flush();
-  // b sends its range before it hears of that
+  // Node b sends its repaired rows before it receives that insert.
   b.node.receive(0, stream.messages.length - 1 - b.node.shards[0]!.received);
   while (b.node.apply(0) !== undefined);
   b.node.engine.advanceRepairs();
@@ -154,13 +154,13 @@ test("a record that is inserted while rows are being mended is the same, too", a
   ]]);
 });
 
-test("a node that is away refers to a row that has become the same record as another one, and went", async () => {
+test("repairs an offline node's reference to a row that was merged into another row", async () => {
   await using pair = await corePair(MODELS);
   const { a, b, stream } = pair;
   a.run("INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view')");
   b.run("INSERT INTO model VALUES (64, 'shop', 'x'); INSERT INTO permission VALUES (64, 64, 'view')");
   await asked(pair);
-  // a is away from here on, and refers to both of them
+  // Node a is offline from here on, and references both duplicates.
   a.run("INSERT INTO granted VALUES (1, 'ann', 1), (2, 'bob', 64)");
   for (let round = 0; round < 3; round++) await converge([b.node], [stream]);
   b.restart();
@@ -168,7 +168,7 @@ test("a node that is away refers to a row that has become the same record as ano
   assert.deepEqual(a.rows(ORPHANS), []);
 });
 
-test("what was written without triggers while a node was down is not undone by rows that were mended meanwhile", async () => {
+test("a foreign key repair does not undo uncaptured writes made while a node was stopped", async () => {
   await using pair = await corePair(MODELS);
   const { a, b, stream } = pair;
   a.run("INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view')");
@@ -194,7 +194,7 @@ for (
     "DROP TABLE thing",
   ]]
 ) {
-  test(`a table may be ${what} while its rows are mended`, async () => {
+  test(`a table can be ${what} while its foreign keys are being repaired`, async () => {
     await using pair = await corePair(THINGS);
     const { a, b } = pair;
     a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (1, 1)");

@@ -1,4 +1,4 @@
-/** How long a node waits for others when it compares a table, and how much it does meanwhile. */
+/** Tests how long capture gap repair waits for digest responses, and how much work it does while waiting. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
@@ -11,7 +11,11 @@ const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT INTO new_t SELECT * FROM t; " +
   "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT; ";
 
-/** @param answerMs how long it takes the other node to answer. @returns how many questions were asked in `seconds` */
+/**
+ * Runs a capture gap repair for at most `seconds` of virtual time.
+ * @param responseDelayMs how long the other node's responses are delayed
+ * @returns the number of digest requests sent, and whether the gap was closed
+ */
 async function questionsIn(seconds: number, answerMs: number): Promise<{ questions: number; isSettled: boolean }> {
   let time = 0;
   await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });
@@ -39,11 +43,11 @@ async function questionsIn(seconds: number, answerMs: number): Promise<{ questio
   return { questions, isSettled: readGaps(a.node.db).length === 0 };
 }
 
-test("an answer that takes half a minute, as with a large table, is waited for", async () => {
+test("waits for a response that takes 30 seconds, as it may for a large table", async () => {
   assert.equal((await questionsIn(200, 30_000)).isSettled, true);
 });
 
-test("nodes that rebuilt a table all at once have each other's rows within seconds", async () => {
+test("nodes that rebuild a table at the same time exchange their rows within seconds", async () => {
   let time = 0;
   await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });
   const both = [pair.a, pair.b];
@@ -67,13 +71,13 @@ test("nodes that rebuilt a table all at once have each other's rows within secon
   assert.deepEqual(both.map((member) => member.rows("SELECT id FROM t").flat()), [[1, 2, 3], [1, 2, 3]]);
 });
 
-test("a table is not asked about all the time while nobody answers", async () => {
+test("backs off digest requests while no node responds", async () => {
   const { questions, isSettled } = await questionsIn(3_600, Infinity);
   assert.equal(isSettled, false);
   assert.ok(questions <= 14, `${questions} in an hour`);
 });
 
-test("of many tables that were replaced at once, one is read at a time", async () => {
+test("reads one table at a time when many tables are replaced at once", async () => {
   const names = Array.from({ length: 20 }, (_, i) => `t${i}`);
   const schema = names.map((name) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v);`).join(" ");
   let reads = 0;
@@ -84,7 +88,7 @@ test("of many tables that were replaced at once, one is read at a time", async (
         if (typeof value !== "function") return value;
         if (name !== "prepare") return value.bind(target);
         return (sql: string) => {
-          // the first rows of a table
+          // Count the queries that read a table's first rows.
           if (/^SELECT t\."?rowid.* ORDER BY t\."?rowid"? LIMIT \? \+ 0$/.test(sql) && !sql.includes("WHERE")) reads++;
           return target.prepare(sql);
         };

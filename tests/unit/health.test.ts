@@ -1,4 +1,4 @@
-/** What `marmot status --check` finds, on a clock that the test moves. */
+/** Tests the health check behind `marmot status --check`, using a virtual clock. */
 import assert from "node:assert/strict";
 import { utimesSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
@@ -22,9 +22,9 @@ interface Setting {
   readonly folder: TempFolder;
   readonly path: string;
   readonly node: Node;
-  /** @returns what is wrong, and how long it took to say so, ms */
+  /** Runs the health check. Returns its failure, if any, and the virtual time that it took in milliseconds. */
   check(meanwhile?: () => Promise<void> | void): Promise<[wrong: string | undefined, ms: number]>;
-  /** the broker is there, or not */
+  /** Reports the broker connection as established or lost. */
   connected(is: boolean): void;
 }
 
@@ -61,20 +61,20 @@ async function withNode(body: (setting: Setting) => Promise<void>, dbPath?: stri
   }
 }
 
-/** The node writes its status twice a second at most. */
+/** Polls until the condition holds, because the node writes its status at most twice per second. */
 async function until(what: () => Promise<boolean>): Promise<void> {
   for (const end = performance.now() + LIMIT_MS; !await what(); await sleep(50)) {
-    if (performance.now() > end) throw new Error(`it never came to ${what}`);
+    if (performance.now() > end) throw new Error(`timed out waiting for ${what}`);
   }
 }
 
-test("a node that replicates is well, at the first look", () =>
+test("passes on the first attempt for a node that is replicating", () =>
   withNode(async ({ check }) => {
     await until(async () => (await check())[1] === 0);
     assert.deepEqual(await check(), [undefined, 0]);
   }));
 
-test("a broker that comes back at once is not told; one that stays away is", () =>
+test("ignores a brief broker outage and reports a lasting one", () =>
   withNode(async ({ path, check, connected }) => {
     const says = (is: boolean) => until(async () => (await readStatus(path)).connected === is);
     await says(true);
@@ -90,24 +90,24 @@ test("a broker that comes back at once is not told; one that stays away is", () 
     assert.deepEqual(await check(), ["broker: the connection was lost", 5_000]);
   }));
 
-test("a Marmot that does not run is told after the time that a restart may take", () =>
+test("reports that Marmot is not running after allowing time for a restart", () =>
   withNode(async ({ path, node, check }) => {
     await node.stop();
-    assert.deepEqual(await check(), [`Marmot does not run on ${path}`, 5_000]);
+    assert.deepEqual(await check(), [`Marmot is not running on ${path}`, 5_000]);
   }));
 
-test("a Marmot that has not written its status for a minute hangs", () =>
+test("reports a node as unresponsive when it has not updated its status for a minute", () =>
   withNode(async ({ folder, check }) => {
     await until(async () => (await check())[1] === 0);
     const old = Date.now() / 1_000 - 90;
     utimesSync(folder.file("my.db-marmot", "status.json"), old, old);
-    assert.match((await check())[0] ?? "", /^Marmot has said nothing for 9\d s: it hangs$/);
+    assert.match((await check())[0] ?? "", /^Marmot is unresponsive: it has not updated its status for 9\d s$/);
   }));
 
 test("fails on a full disk although the status file shows no problem", async (context) => {
   await using folder = await tempFolder();
   await using disk = await LimitedDisk.mount(folder.file("disk"), 4 * 2 ** 20) ?? null;
-  if (disk === null) return skipTest(context, "no file system of limited size can be mounted here");
+  if (disk === null) return skipTest(context, "cannot mount a size-limited file system");
   await withNode(async ({ check }) => {
     await until(async () => (await check())[1] === 0);
     await disk.fill();

@@ -1,3 +1,4 @@
+/** Tests the allocation of ID partitions and the IDs that a node generates within its partition. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Registry } from "../../src/core/broker_interface.ts";
@@ -18,7 +19,7 @@ import { Random } from "../harness/random.ts";
 const HISTORIES = 40;
 const STEPS = 400;
 
-/** Time passes when nobody has anything else to do. */
+/** A virtual clock on which each `step` advances to the earliest pending sleep. */
 class SteppedClock implements Clock {
   private time = 0;
   private sleepers: { readonly at: number; readonly wake: () => void }[] = [];
@@ -43,17 +44,17 @@ class SteppedClock implements Clock {
   }
 }
 
-/** Loses questions, answers, and word of changes. */
+/** Creates a registry that randomly drops requests, responses and change notifications. */
 function weakRegistry(random: Random): Registry {
   const facts = new Map<string, string>();
   const listeners = new Set<() => void>();
   const change = async (key: string, change: (text: string | undefined) => string | undefined) => {
-    if (random.below(8) === 0) throw new Error("the question was lost");
+    if (random.below(8) === 0) throw new Error("the request was lost");
     await settle();
     const next = change(facts.get(key));
     if (next !== undefined) facts.set(key, next);
     for (const tell of next === undefined ? [] : listeners) if (random.below(8) !== 0) tell();
-    if (random.below(8) === 0) throw new Error("the answer was lost");
+    if (random.below(8) === 0) throw new Error("the response was lost");
     return facts.get(key);
   };
   const onChange = (_: string, listener: () => void) => {
@@ -111,12 +112,12 @@ async function history(seed: number): Promise<void> {
     clock,
     log: createRecordingLog(),
     random: { bytes: (length: number) => new Uint8Array(length) },
-    watch: () => assert.fail("nothing is watched"),
+    watch: () => assert.fail("unexpected call to watch"),
   };
   const holders: Holder[] = [];
   for (let step = 0; step < STEPS; step++) {
     if (random.below(40) === 0 && holders.length < 8) holders.push(new Holder(`n${holders.length}`, runtime, registry));
-    // its lane stays taken
+    // A stopped node keeps its partition.
     if (random.below(150) === 0) holders[random.below(holders.length)]?.end();
     clock.step();
     for (let i = 0; i < 4; i++) await settle();
@@ -131,19 +132,19 @@ async function history(seed: number): Promise<void> {
   for (const holder of holders) holder.end();
 }
 
-test("no two nodes ever hold the same lane, whatever the registry loses", async () => {
+test("never assigns overlapping partitions to two nodes, even if registry messages are lost", async () => {
   for (let seed = 1; seed <= HISTORIES; seed++) {
     await history(seed).catch((error) => assert.fail(`seed ${seed}: ${error}`));
   }
 });
 
-test("the next id of a lane is in one of its blocks, and leaves half a block", () => {
+test("the next ID lies in one of the partition's blocks, with at least half of the block remaining", () => {
   const lane = { place: 1, of: 4, block: 64, holder: "" };
   const cases = [[0n, 64n], [63n, 64n], [64n, 64n], [96n, 96n], [97n, 320n], [128n, 320n], [319n, 320n], [360n, 576n]];
   for (const [from, next] of cases) assert.equal(nextIdInPartition(from!, lane), next);
 });
 
-test("AUTOINCREMENT goes to where SQLite wants it", () => {
+test("inserts AUTOINCREMENT where SQLite's grammar requires it", () => {
   const cases = [
     ["CREATE TABLE t(id INTEGER PRIMARY KEY)", "CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT)"],
     [
@@ -165,7 +166,7 @@ test("AUTOINCREMENT goes to where SQLite wants it", () => {
   assert.equal(withAutoincrement("CREATE TABLE t(a)"), undefined);
 });
 
-test("ids are a node's own also right after a table came, and the rows that had waited for it", async () => {
+test("keeps IDs in the node's partition immediately after a table is created and its parked rows are applied", async () => {
   await using pair = await corePair("CREATE TABLE other(id INTEGER PRIMARY KEY)");
   const { a, b } = pair;
   for (const [place, { node }] of [a, b].entries()) {

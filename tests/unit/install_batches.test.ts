@@ -1,3 +1,4 @@
+/** Tests installing capture triggers in several batches. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { dropInternalObjects } from "../../src/sqlite/catalog/internal_tables.ts";

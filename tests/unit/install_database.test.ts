@@ -1,4 +1,4 @@
-/** The database of the cluster comes to a place where an application has made one meanwhile. */
+/** Tests installing the cluster's database at a path where an application has already created one. */
 import assert from "node:assert/strict";
 import { readdirSync, symlinkSync } from "node:fs";
 import { test } from "node:test";
@@ -16,7 +16,11 @@ const CLUSTER = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body ||
   CREATE TABLE temporary_key(id TEXT PRIMARY KEY) STRICT, WITHOUT ROWID; CREATE VIRTUAL TABLE found USING fts5(body);
   CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name, applied); INSERT INTO django_migrations VALUES (1, '0001', 'May')`;
 
-/** @param meanwhile what an application does, which has the file open. @returns why it was refused */
+/**
+ * Installs the cluster's database over a file that an application has open.
+ * @param prepare the application's activity before the installation
+ * @returns the error message, or undefined if the installation succeeded
+ */
 async function put(meanwhile: (app: Database) => unknown, check: (app: Database) => void): Promise<string | undefined> {
   await using folder = await tempFolder();
   const [fetched, to] = [folder.file("fetched.db"), folder.file("my.db")];
@@ -46,17 +50,18 @@ const hasPage = (app: Database) => {
   assert.deepEqual(app.prepare("SELECT rowid FROM large").all(), [[5n]]);
 };
 
-test("what an application commits at the last moment is not lost", async () => {
+test("preserves a transaction that the application commits during the installation", async () => {
   for (const mode of ["DELETE", "WAL"]) {
     const reason = await put((app) => {
       app.exec(`PRAGMA journal_mode = ${mode}; BEGIN IMMEDIATE; CREATE TABLE own(id); INSERT INTO own VALUES (7)`);
+      // Hold the write lock while the installation runs.
       sleep(1_500).then(() => app.exec("COMMIT"));
     }, (app) => assert.deepEqual(app.prepare("SELECT id FROM own").all(), [[7n]]));
-    assert.match(reason ?? "", /what the cluster does not have \(own\)/);
+    assert.match(reason ?? "", /data there that the cluster does not have \(own\)/);
   }
 });
 
-test("an application goes on with the cluster's database, whatever its file was like", async () => {
+test("an open connection sees the cluster's database, whatever the original file's settings and schema", async () => {
   const begun = [
     "",
     "PRAGMA page_size = 8192; PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY)",
@@ -68,7 +73,7 @@ test("an application goes on with the cluster's database, whatever its file was 
   for (const sql of begun) assert.equal(await put((app) => app.exec(sql), hasPage), undefined, sql);
 });
 
-test("nothing that only the application has is lost", async () => {
+test("refuses to overwrite data that only the application's database contains", async () => {
   const begun = {
     own: "CREATE TABLE own(id TEXT PRIMARY KEY) WITHOUT ROWID",
     page: "CREATE TABLE page(id INTEGER PRIMARY KEY, newer)",
@@ -83,7 +88,7 @@ test("nothing that only the application has is lost", async () => {
   }
 });
 
-test("a link to a file that is not there yet stays one", async () => {
+test("preserves a symbolic link to a file that does not exist yet", async () => {
   await using folder = await tempFolder();
   symlinkSync("disk.db", folder.file("my.db"));
   assert.equal(resolveDatabasePaths(folder.file("my.db")).dbPath, folder.file("disk.db"));

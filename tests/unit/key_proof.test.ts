@@ -1,9 +1,10 @@
+/** Tests the proof of key ownership that a node presents to a gateway. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { nkeys } from "@nats-io/transport-node";
 import { createKeyProof, verifyKeyProof } from "../../src/broker/gateway/key_proof.ts";
 
-test("a node proves that a key is its own, at one door only", () => {
+test("a key proof is valid only for its own key and gateway", () => {
   const [own, other] = [nkeys.createUser(), nkeys.createUser()];
   const proof = createKeyProof(new TextDecoder().decode(own.getSeed()), "door");
   assert.equal(verifyKeyProof(own.getPublicKey(), "door", proof), true);

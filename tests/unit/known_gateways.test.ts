@@ -1,3 +1,4 @@
+/** Tests how a member stores the addresses and certificate authorities of gateways. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
@@ -5,7 +6,7 @@ import { AUTHORITY_FILE, saveGateways, saveMembership } from "../../src/app/know
 import { readMemberFile } from "../../src/state/membership_file.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("a member keeps the addresses by which it joined, whatever doors it learns of", async () => {
+test("a member keeps the addresses through which it joined when it learns of other gateways", async () => {
   await using folder = await tempFolder();
   const invite = (address: string, authority: string) => {
     const invitation = { addresses: [address], authority, secret: "s", expires: 0 };

@@ -1,4 +1,4 @@
-/** Transactions of another node that would hold the write lock for longer than they may: they are applied in several. */
+/** Tests that a batch that would hold the write lock for too long is applied in several transactions. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cloneDatabase } from "../../src/backup/snapshot/clone.ts";
@@ -7,15 +7,15 @@ import { type CorePair, corePair, type CorePairOptions } from "../harness/core_p
 import { tempFolder } from "../harness/tmp.ts";
 
 const ROWS = 2_000;
-/** of a frame: the batch has many */
+/** Small enough that the batch spans many frames. */
 const FRAME_BYTES = 1_000;
 const FILL =
   `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS}) INSERT INTO t SELECT i, i FROM n`;
 const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY, v); ${FILL}`;
-/** With each look at the clock of a test 50 ms pass */
+/** The test clock advances by 50 ms each time it is read. */
 const MAX_LOCK_MS = 100;
 
-/** Two nodes with all rows; a has deleted them, and b has received that, and applied nothing of it. */
+/** Creates two nodes with all rows. Node a deletes the rows, and node b receives the batch without applying it. */
 async function emptied(options: CorePairOptions = {}): Promise<CorePair> {
   const pair = await corePair(SCHEMA, { maxLockMs: MAX_LOCK_MS, frameBytes: FRAME_BYTES, ...options });
   const { a, b, stream } = pair;
@@ -31,7 +31,7 @@ async function emptied(options: CorePairOptions = {}): Promise<CorePair> {
   return pair;
 }
 
-/** Applies until some rows are gone, and not all. */
+/** Applies the batch on node b until some of the rows, but not all, are deleted. */
 function applyHalf({ b }: CorePair): void {
   while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
   const [[left]] = b.rows("SELECT count(*) FROM t") as [[number]];
@@ -39,7 +39,7 @@ function applyHalf({ b }: CorePair): void {
   assert.ok(b.node.applier.isPartiallyApplied);
 }
 
-test("a batch that is applied by half goes on where it stood after a crash", async () => {
+test("resumes a partially applied batch after a crash", async () => {
   await using pair = await emptied();
   const { b } = pair;
   applyHalf(pair);
@@ -53,7 +53,7 @@ test("a batch that is applied by half goes on where it stood after a crash", asy
   assert.deepEqual(b.rows("SELECT count(*) FROM __marmot__parts"), [[0]]);
 });
 
-test("what the application writes between two parts of a batch stays", async () => {
+test("preserves application writes made between two parts of a batch", async () => {
   await using pair = await emptied();
   const { b } = pair;
   applyHalf(pair);
@@ -62,7 +62,7 @@ test("what the application writes between two parts of a batch stays", async () 
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, "anew"], [ROWS, "kept"]]);
 });
 
-test("a batch that comes back to its own node is acknowledged in several transactions, and nothing is published twice", async () => {
+test("acknowledges a large local batch in several transactions without publishing anything twice", async () => {
   await using pair = await emptied();
   const { a, stream } = pair;
   a.node.receive(0, Infinity);
@@ -73,18 +73,18 @@ test("a batch that comes back to its own node is acknowledged in several transac
   const before = stream.messages.length;
   await pair.converged("t");
   assert.equal(pending(), 0);
-  // markers of the new process
+  // The only new messages are the restarted node's markers.
   assert.ok(stream.messages.length - before < 3);
 });
 
-test("without a limit a batch takes effect in one transaction", async () => {
+test("applies a batch in one transaction when there is no lock limit", async () => {
   await using pair = await emptied({ maxLockMs: undefined });
   const { b } = pair;
   while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
   assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[0]]);
 });
 
-test("a clone of a node whose Marmot has stopped in the middle of a batch is refused", async () => {
+test("refuses to clone a node that stopped in the middle of a batch", async () => {
   await using pair = await emptied();
   await using folder = await tempFolder();
   applyHalf(pair);
@@ -92,5 +92,5 @@ test("a clone of a node whose Marmot has stopped in the middle of a batch is ref
   const clock = { now: () => performance.now(), sleep: () => Promise.resolve() };
   const { signal } = new AbortController();
   const cloning = cloneDatabase({ from: pair.b.node.db.path, to: folder.file("clone.db"), log, clock, signal });
-  await assert.rejects(cloning, /a large transaction of another node has not arrived as a whole, and no Marmot runs/);
+  await assert.rejects(cloning, /a large remote transaction is only partially applied, and Marmot is not running/);
 });

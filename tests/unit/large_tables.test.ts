@@ -1,4 +1,4 @@
-/** Tables that are compared may have many rows, and large ones: neither memory nor the lock is taken for all of them at once. */
+/** Tests that comparing a large table neither loads all its rows into memory nor holds the lock for all of them. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
@@ -13,13 +13,13 @@ const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT IN
   "DROP TABLE t; ALTER TABLE new_t RENAME TO t; COMMIT; ";
 const MIB = 1024 * 1024;
 
-/** `INSERT` of rows 1 to `count` */
+/** Returns a statement that inserts rows 1 to `count`. */
 function filled(count: number, value: string): string {
   return `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${count}) ` +
     `INSERT INTO t SELECT i, ${value} FROM n`;
 }
 
-/** Tells what is compiled on a connection. */
+/** Wraps a connection so that `onPrepare` receives every statement that is prepared. */
 function listening(db: Database, heard: (sql: string) => void): Database {
   return new Proxy(db, {
     get(target, name) {
@@ -35,7 +35,7 @@ function listening(db: Database, heard: (sql: string) => void): Database {
   });
 }
 
-/** How SQLite finds the rows of each statement that has a condition. */
+/** Returns the main query plan step of each statement that has a WHERE clause. */
 function plansOf(db: Database, statements: readonly string[]): string[] {
   return statements.filter((sql) => sql.includes("WHERE")).map((sql) => {
     const plan = db.prepare(`EXPLAIN QUERY PLAN ${sql}`).all(...sql.split("?").slice(1).map(() => 0n));
@@ -45,7 +45,7 @@ function plansOf(db: Database, statements: readonly string[]): string[] {
 }
 
 for (const key of ["id INTEGER PRIMARY KEY, v)", "id, v, PRIMARY KEY (v, id)) WITHOUT ROWID"]) {
-  test(`a table is read on from where the last step ended, not from its start: ${key}`, async () => {
+  test(`resumes reading a table where the previous step ended, without rescanning: ${key}`, async () => {
     await using folder = await tempFolder();
     const db = openDatabase(folder.file("large.db"));
     db.exec(`CREATE TABLE t(${key}; ${filled(1_000, "zeroblob(i)")}`);
@@ -62,7 +62,7 @@ for (const key of ["id INTEGER PRIMARY KEY, v)", "id, v, PRIMARY KEY (v, id)) WI
   });
 }
 
-test("pieces of a table are found by its index, also where NULL is in the keys, and hold large rows one by one", async () => {
+test("finds chunks through the index, even with NULL in keys, and reads large rows one at a time", async () => {
   await using folder = await tempFolder();
   const db = openDatabase(folder.file("large.db"));
   db.exec("CREATE TABLE t(id, v, part TEXT, other, PRIMARY KEY (part, other, id))");
@@ -91,7 +91,7 @@ test("pieces of a table are found by its index, also where NULL is in the keys, 
   db.close();
 });
 
-test("large rows are read and brought a few at a time", async () => {
+test("reads and sends large rows a few at a time", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (0, 'there')");
@@ -110,7 +110,7 @@ test("large rows are read and brought a few at a time", async () => {
   assert.ok(behindTheFirst.length > 5 && behindTheFirst.every((bytes) => bytes < MIB), behindTheFirst.join());
 });
 
-test("rows that a range brings are not written down as what was said since the question", async () => {
+test("does not record repaired rows as writes made after the digest request", async () => {
   const words: string[] = [];
   const wrap = (db: Database) =>
     listening(db, (sql) => void (sql.includes('INTO "__marmot__words"') && words.push(sql)));

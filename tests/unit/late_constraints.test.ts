@@ -1,9 +1,9 @@
-/** Nodes whose migrations bring constraints at different times: no table waits for ever once all have migrated. */
+/** Tests that no table stays parked after all nodes have added a constraint, at different times. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { corePair } from "../harness/core_pair.ts";
 
-/** As Django, Prisma and Drizzle change a column. */
+/** Returns SQL that rebuilds the table, which is how Django, Prisma and Drizzle alter a column. */
 const rebuild = (table: string, select: string) =>
   `BEGIN IMMEDIATE; CREATE TABLE new__t${table}; INSERT INTO new__t ${select};
   DROP TABLE t; ALTER TABLE new__t RENAME TO t; COMMIT`;
@@ -22,7 +22,7 @@ const MIGRATIONS = [
 ] as const;
 
 for (const [what, migration, row] of MIGRATIONS) {
-  test(`no table waits for ever once both nodes have migrated: ${what}`, async () => {
+  test(`no table stays parked once both nodes have migrated: ${what}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT, n INTEGER)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'one', 1)");
@@ -31,7 +31,7 @@ for (const [what, migration, row] of MIGRATIONS) {
     await pair.converged("t");
     a.run(`INSERT INTO t VALUES ${row}, (3, 'three', 3)`);
     await pair.converged();
-    assert.equal(b.node.applier.parkedTables.all.length, 1, "it waits for the migration of the other node");
+    assert.equal(b.node.applier.parkedTables.all.length, 1, "the table must be parked until the other node migrates");
     a.run(migration);
     await pair.converged();
     assert.deepEqual(b.node.applier.parkedTables.all, []);

@@ -1,3 +1,4 @@
+/** Tests how a node reports a database lock that another process holds for a long time. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -8,18 +9,18 @@ import { systemRuntime } from "../../src/runtime/system_runtime.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** The node's clock goes so many times as fast: ten seconds of it are half of one. */
+/** The node's clock runs this many times faster than real time, so ten seconds take half a second. */
 const TIMES = 20;
 const LOOK_MS = 10;
 const LIMIT_MS = 20_000;
 
 async function until(what: () => boolean): Promise<void> {
   for (const end = performance.now() + LIMIT_MS; !what(); await sleep(LOOK_MS)) {
-    if (performance.now() > end) throw new Error(`it never came to ${what}`);
+    if (performance.now() > end) throw new Error(`timed out waiting for ${what}`);
   }
 }
 
-test("a lock that only keeps acknowledgements waiting is named, too, and said once", async () => {
+test("reports a lock that blocks only acknowledgements, and logs it once", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const app = new DatabaseSync(path);
@@ -37,6 +38,7 @@ test("a lock that only keeps acknowledgements waiting is named, too, and said on
     await node.settled(AbortSignal.timeout(LIMIT_MS));
     app.exec("INSERT INTO t VALUES (2); BEGIN IMMEDIATE");
     await until(() => node.status().stops.length > 0);
+    // Allow time for an unwanted second warning.
     await sleep(LOOK_MS * TIMES);
     assert.equal(warnings.filter((line) => line.includes("lock")).length, 1);
     assert.equal(node.status().stops.length, 1);

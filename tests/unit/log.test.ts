@@ -1,3 +1,4 @@
+/** Tests the logger's text and JSON output. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { createLog, type LogOptions } from "../../src/runtime/logger.ts";
@@ -8,7 +9,7 @@ function logged(options: Partial<LogOptions>, use: (log: ReturnType<typeof creat
   return lines;
 }
 
-test("a line of text has time, level, message and fields, and is written when the call returns", () => {
+test("writes a text line with time, level, message and fields synchronously", () => {
   const [line, ...rest] = logged({}, (log) => log.warn("Disk is full", { free: 0, path: "/a b", big: 2n ** 63n }));
   assert.match(
     line ?? "",
@@ -17,16 +18,17 @@ test("a line of text has time, level, message and fields, and is written when th
   assert.deepEqual(rest, []);
 });
 
-test("a line of JSON has the same, and nothing else", () => {
+test("writes a JSON line with only the time, level, logger, message and fields", () => {
   const fields = { free: 0, path: 'a "b"\n', big: 2n ** 63n, none: undefined };
+  const before = Date.now();
   const [line] = logged({ format: "json" }, (log) => log.error("Disk is full {free}", fields));
   const { "@timestamp": time, ...rest } = JSON.parse(line ?? "");
-  assert.ok(Math.abs(Date.parse(time) - Date.now()) < 60_000);
+  assert.ok(before <= Date.parse(time) && Date.parse(time) <= Date.now(), time);
   const expected = { level: "ERROR", message: "Disk is full {free}", logger: "marmot", free: 0 };
   assert.deepEqual(rest, { ...expected, path: 'a "b"\n', big: "9223372036854775808" });
 });
 
-test("what is less grave than the level is not written", () => {
+test("omits messages below the configured level", () => {
   const use = (log: ReturnType<typeof createLog>) => {
     log.debug("1");
     log.info("2");
@@ -37,21 +39,21 @@ test("what is less grave than the level is not written", () => {
   assert.deepEqual(counts, [4, 3, 2, 1]);
 });
 
-test("text from outside can't move the cursor, end the line, or pass for another field", () => {
+test("escapes untrusted text so that it cannot move the cursor, end the line or forge a field", () => {
   const [line] = logged({}, (log) => log.info("Table", { name: "\x1b[2Jx\ny=1" }));
   // deno-lint-ignore no-control-regex
   assert.doesNotMatch(line?.slice(0, -1) ?? "", /[\x00-\x1f]/);
   assert.ok(line?.endsWith('name="\\u001b[2Jx\\ny=1"\n'), line);
 });
 
-test("colours appear only when asked for", () => {
+test("uses colors only when they are enabled", () => {
   // deno-lint-ignore no-control-regex
   const escapes = /\x1b\[/;
   assert.doesNotMatch(logged({}, (log) => log.info("a")).join(), escapes);
   assert.match(logged({ colors: true }, (log) => log.info("a")).join(), escapes);
 });
 
-test("two logs of one process don't share level or target", () => {
+test("two loggers in one process have independent levels and outputs", () => {
   const first: string[] = [];
   const second: string[] = [];
   const one = createLog({ format: "text", level: "error", colors: false, write: (line) => first.push(line) });

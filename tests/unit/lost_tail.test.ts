@@ -1,5 +1,6 @@
+/** Tests nodes whose stream loses its most recent messages. */
 import assert from "node:assert/strict";
-import { existsSync, mkdirSync } from "node:fs";
+import { mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
 import type { Subscription } from "../../src/core/change_stream_interface.ts";
@@ -15,9 +16,12 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const PROMPT_MS = 10_000;
 
-/** A stream whose leader dies, which its clients learn by their subscriptions only: they are connected to another server. */
+/**
+ * A stream whose leader can fail. Its clients are connected to another server, so they notice the failure only through
+ * their subscriptions.
+ */
 class Failing extends MemoryStream {
-  /** what is stored is not delivered */
+  /** While true, messages are stored but not delivered. */
   held = false;
   private life = Promise.withResolvers<never>();
 
@@ -35,12 +39,12 @@ class Failing extends MemoryStream {
   failOver(kept: number): void {
     this.messages.splice(kept);
     this.held = false;
-    this.life.reject(new SubscriptionLostError("the consumer fell silent"));
+    this.life.reject(new SubscriptionLostError("the consumer stopped sending heartbeats"));
     this.life = Promise.withResolvers();
   }
 }
 
-test("an entry whose message the stream acknowledged and lost is published again", async () => {
+test("republishes an entry whose message the stream acknowledged and then lost", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   using app = new DatabaseSync(path);
@@ -71,7 +75,7 @@ test("an entry whose message the stream acknowledged and lost is published again
   }
 });
 
-test("a clone whose stream lost messages that it has rows of stops by name, and goes no further", async () => {
+test("a clone stops with an error and publishes nothing if it has rows from messages that the stream lost", async () => {
   await using folder = await tempFolder();
   const [from, to] = [folder.file("app.db"), folder.file("clone.db")];
   using app = new DatabaseSync(from);
@@ -87,9 +91,20 @@ test("a clone whose stream lost messages that it has rows of stops by name, and 
   stream.autoDeliver = false;
   app.exec("INSERT INTO t VALUES (2, 'lost')");
   while (stream.inFlight.length === 0) await runtime.clock.sleep(5, signal);
-  const cloned = cloneDatabase({ from, to, log: runtime.log, clock: runtime.clock, signal });
-  while (!existsSync(`${to}.marmot-clone`)) await runtime.clock.sleep(5, signal);
-  await runtime.clock.sleep(50, signal);
+  // The clone first sleeps when it has copied the database and is waiting for the pending change to be read back.
+  const copied = Promise.withResolvers<void>();
+  const sleep = (ms: number) => {
+    copied.resolve();
+    return runtime.clock.sleep(ms, signal);
+  };
+  const cloned = cloneDatabase({
+    from,
+    to,
+    log: runtime.log,
+    clock: { now: () => runtime.clock.now(), sleep },
+    signal,
+  });
+  await Promise.race([copied.promise, cloned]);
   stream.flush();
   await cloned;
   await source.stop();
@@ -98,7 +113,7 @@ test("a clone whose stream lost messages that it has rows of stops by name, and 
   try {
     const stopped = () => clone.status().shards[0]?.stopped ?? undefined;
     while (stopped() === undefined) await runtime.clock.sleep(5, signal);
-    assert.match(stopped()!, /messages this node needs are gone/);
+    assert.match(stopped()!, /messages that this node needs are missing/);
     assert.equal(stream.messages.length, kept);
   } finally {
     await clone.stop();
