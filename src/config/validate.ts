@@ -62,7 +62,10 @@ export function findConflicts(effective: EffectiveConfig): string[] {
     found.push(`Cannot use ${name("store")} with a password in the URL: it would be printed. Use --store-secret-file.`);
   }
   for (const [key, needed] of DEPENDENCIES) {
-    if (isSet(key) && !isSet(needed)) found.push(`Cannot use ${name(key)} alone: it requires ${name(needed)}.`);
+    if (!isSet(key) || isSet(needed)) continue;
+    // Name the missing option by its flag, which the library translates to its own option name.
+    const { flag } = OPTIONS.find((option) => option.key === needed)!;
+    found.push(`Cannot use ${name(key)} alone: it requires --${flag}.`);
   }
   if (config.natsUrl.length === 0) {
     for (const key of EXTERNAL_ONLY.filter(isSet)) {
