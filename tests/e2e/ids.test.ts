@@ -1,3 +1,4 @@
+/** Tests that nodes assign distinct AUTOINCREMENT IDs, and the `marmot ids` command. */
 import assert from "node:assert/strict";
 import { App } from "../harness/app.ts";
 import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
@@ -24,7 +25,9 @@ async function clone(cluster: Cluster, name: string): Promise<TestNode> {
   return await cluster.addNode(name);
 }
 
-/** Inserts row by row and several at once. @returns the id that the application was told for each text */
+/**
+ * Runs single-row and multi-row inserts. Returns the last ID and text of each statement, as the application saw them.
+ */
 async function insert(app: App, who: string, count = 60): Promise<[id: number, text: string][]> {
   const told = await app.python(`told = []
 for i in range(${count}):
@@ -36,7 +39,7 @@ result = told`);
   return told as [number, string][];
 }
 
-test("rows keep the ids that the application was told, whoever writes, also on a clone before its Marmot starts", async (cluster) => {
+test("preserves the IDs that applications receive on every node, including a clone that has not started yet", async (cluster) => {
   const { a, converged } = cluster;
   const b = await clone(cluster, "b");
   const c = await clone(cluster, "c");
@@ -49,24 +52,24 @@ test("rows keep the ids that the application was told, whoever writes, also on a
   assert.equal(await a.app.value("SELECT count(*) FROM ticket"), 5 * (20 * 4 + 40));
 });
 
-test("--id-block is what the first node was given", async (cluster) => {
+test("rejects an --id-block that differs from the first node's", async (cluster) => {
   const b = await clone(cluster, "b");
   const refused = await marmot(b, ...b.args, "--id-block", "16");
   assert.equal(refused.code, REFUSED, refused.stderr);
-  assert.match(refused.stderr, /Give --id-block 64/);
+  assert.match(refused.stderr, /Use --id-block 64/);
 });
 
-test("marmot ids tells which tables may get one id twice, and ends that while all goes on", async (cluster) => {
+test("marmot ids lists tables whose IDs can collide, and adds AUTOINCREMENT while applications run", async (cluster) => {
   const { a, converged } = cluster;
   await a.app.script("INSERT INTO person(age) VALUES (17), (18)");
   const b = await clone(cluster, "b");
   await b.start();
   const isSaid = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
-  await waitUntil("b says which tables may get one id twice", isSaid, { nodes: [b] });
+  await waitUntil("b warns that IDs can collide", isSaid, { nodes: [b] });
   const before = await marmot(a, "ids");
   assert.match(
     before.stdout,
-    /^note +the application gives them\nperson +two nodes may give the same.*\nticket +each node/,
+    /^note +IDs are assigned by the application\nperson +IDs can collide across nodes.*\nticket +each node/,
   );
   await using open = await a.startExtraApp();
   assert.equal(await open.value("SELECT count(*) FROM adult"), 1);
@@ -80,16 +83,16 @@ test("marmot ids tells which tables may get one id twice, and ends that while al
   assert.equal(await a.app.value("SELECT count(DISTINCT id) FROM person"), 4);
   assert.equal(await a.app.value("SELECT count(*) FROM adult"), 1);
   assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
-  assert.match((await marmot(a, "ids")).stdout, /person +each node gives its own/);
+  assert.match((await marmot(a, "ids")).stdout, /person +each node assigns distinct IDs/);
   for (const table of ["person", "note", "none"]) {
     assert.equal((await marmot(a, "ids", "--autoincrement", table)).code, USAGE);
   }
 });
 
-test("status warns of ids that clients with 32-bit integers will not know for long", async ({ a }) => {
+test("status warns when IDs approach the 32-bit limit", async ({ a }) => {
   assert.doesNotMatch((await marmot(a, "status")).stdout, /32-bit/);
   await a.app.run("INSERT INTO ticket VALUES (?, 'imported')", LARGE);
-  await waitUntil("status says so", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), {
+  await waitUntil("status shows the warning", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), {
     nodes: [a],
   });
 });

@@ -1,3 +1,4 @@
+/** Tests which databases a cluster admits, based on their initial rows and their cluster ID. */
 import assert from "node:assert/strict";
 import { jetstreamManager } from "@nats-io/jetstream";
 import { Kvm } from "@nats-io/kv";
@@ -17,7 +18,7 @@ const ROWS = "INSERT INTO member VALUES ('a', 'Ann'), ('b', 'Ben')";
 const test = isolatedClusterTests({ nodes: 1, prepare: `${TABLE}; ${ROWS}` });
 const emptyTest = isolatedClusterTests({ nodes: 1, prepare: TABLE });
 
-/** A Marmot that must not run: its exit code is 6, and nothing was written to the database. */
+/** Asserts that Marmot rejects a new database with exit code 6 and leaves it unmodified. Returns standard error. */
 async function refused({ a, folder }: Cluster, name: string, sql: string, ...args: string[]): Promise<string> {
   const path = folder.file(`${name}.db`);
   await using app = await App.start(path);
@@ -37,28 +38,31 @@ async function joined(cluster: Cluster, name: string, sql: string): Promise<Test
 
 const idOf = ({ app }: TestNode) => app.value("SELECT value FROM __marmot__node WHERE name = 'cluster'");
 
-test("a database with other rows than the cluster began with is refused, and told what differs", async (cluster) => {
+test("rejects a database that does not match the cluster's initial rows, and reports the difference", async (cluster) => {
   const fewer = await refused(cluster, "empty", TABLE);
-  assert.match(fewer, /member has 0 rows here, and had 2 there.*marmot clone.*--stream-prefix.*--backfill/);
+  assert.match(
+    fewer,
+    /member has 0 rows in this database but initially had 2 in the cluster.*marmot clone.*--stream-prefix.*--backfill/,
+  );
   const other = await refused(cluster, "other", `${TABLE}; INSERT INTO member VALUES ('a', 'Zoe'), ('b', 'Zac')`);
-  assert.match(other, /the 2 rows of member are not the same/);
+  assert.match(other, /the 2 rows of member have different contents/);
   await refused(cluster, "published", `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`, "--backfill");
-  // two rows that exchanged a value
+  // The same values, swapped between the two rows.
   await refused(cluster, "exchanged", `${TABLE}; INSERT INTO member VALUES ('a', 'Ben'), ('b', 'Ann')`);
 });
 
-test("a database with the rows that the cluster began with joins later, and gets all changes", async (cluster) => {
+test("a database with the cluster's initial rows can join later and receives all changes", async (cluster) => {
   const { a, converged } = cluster;
   await a.app.script("DELETE FROM member WHERE id = 'a'; INSERT INTO member VALUES ('c', 'Cid')");
   await converged();
-  // in another order
+  // The insertion order does not matter.
   const b = await joined(cluster, "b", `${TABLE}; INSERT INTO member VALUES ('b', 'Ben'), ('a', 'Ann')`);
   await converged();
   assert.equal(await b.app.value("SELECT group_concat(id) FROM member ORDER BY id"), "b,c");
   assert.equal(await idOf(b), await idOf(a));
 });
 
-emptyTest("an empty database joins a cluster that began empty; one with rows does not", async (cluster) => {
+emptyTest("a cluster that started empty admits an empty database and rejects one with rows", async (cluster) => {
   await cluster.a.app.script(ROWS);
   await cluster.converged();
   const b = await joined(cluster, "b", "PRAGMA journal_mode = WAL");
@@ -66,10 +70,10 @@ emptyTest("an empty database joins a cluster that began empty; one with rows doe
   await cluster.converged();
   assert.equal(await b.app.value("SELECT count(*) FROM member"), 2);
   const message = await refused(cluster, "other", `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`, "--backfill");
-  assert.match(message, /or start with an empty database, which gets all rows/);
+  assert.match(message, /or start with an empty database, which will receive all rows/);
 });
 
-emptyTest("an empty database is refused once the streams have dropped changes", async (cluster) => {
+emptyTest("rejects an empty database once the streams have discarded changes", async (cluster) => {
   await cluster.a.app.script(ROWS);
   await cluster.converged();
   const link = await connectNats({ urls: [cluster.server!.url] }, createRecordingLog());
@@ -81,7 +85,7 @@ emptyTest("an empty database is refused once the streams have dropped changes", 
   assert.match(await refused(cluster, "empty", TABLE), /no longer contain all changes/);
 });
 
-test("a node's database is refused by the broker of another cluster", async ({ a, folder, converged }) => {
+test("rejects a database that belongs to a different cluster", async ({ a, folder, converged }) => {
   await using server = await startNatsServer();
   const path = folder.file("other.db");
   await using app = await App.start(path);
@@ -92,10 +96,10 @@ test("a node's database is refused by the broker of another cluster", async ({ a
   await a.stop();
   const result = await runProgram([...run, a.path]);
   assert.equal(result.code, REFUSED, result.stderr);
-  assert.match(result.stderr, /belongs to another one.* remove the file, and start again/);
+  assert.match(result.stderr, /belongs to a different cluster.* delete the file, and start the node again/);
   await a.start();
   await converged();
-  // its cluster is gone for good, and it does what it was told
+  // Follow the error's advice for a cluster that is permanently lost.
   await a.stop();
   removeDatabase(a.path);
   await using moved = await startProgram([...run, a.path]);
@@ -105,7 +109,7 @@ test("a node's database is refused by the broker of another cluster", async ({ a
   assert.equal(await its.value(cluster), await app.value(cluster));
 });
 
-test("databases and a broker from before there were ids get one when they start again", async (cluster) => {
+test("a cluster that predates cluster IDs receives an ID when its nodes restart", async (cluster) => {
   const { a, server, nodes, converged } = cluster;
   await joined(cluster, "b", `${TABLE}; ${ROWS}`);
   await converged();
@@ -119,11 +123,11 @@ test("databases and a broker from before there were ids get one when they start 
   } finally {
     await link.close();
   }
-  assert.match(await refused(cluster, "c", `${TABLE}; ${ROWS}`), /older than its id/);
+  assert.match(await refused(cluster, "c", `${TABLE}; ${ROWS}`), /the cluster predates cluster IDs/);
   for (const node of nodes) await node.start();
   await a.app.script("INSERT INTO member VALUES ('c', 'Cid')");
   await converged();
   assert.match(String(await idOf(a)), /^[0-9a-f]{32}$/);
   assert.equal(await idOf(nodes[1]!), await idOf(a));
-  assert.match(await refused(cluster, "d", `${TABLE}; ${ROWS}`), /is not known/);
+  assert.match(await refused(cluster, "d", `${TABLE}; ${ROWS}`), /the initial rows of the cluster are unknown/);
 });

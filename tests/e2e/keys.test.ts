@@ -1,10 +1,11 @@
+/** Tests replication with every kind of primary key, including collations, NULLs and key updates. */
 import assert from "node:assert/strict";
 import { Real } from "../harness/app.ts";
 import { clusterTests } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
-/** Inserts, changes and deletes rows, moves keys, and puts a deleted key back: whatever the kind of key. */
+/** For each kind of key: a table name, its column definitions and five distinct key values. */
 const KEYS: readonly [kind: string, table: string, declaration: string, literals: readonly string[]][] = [
   ["integer", "k_integer", "k INTEGER PRIMARY KEY, v", ["1", "-9223372036854775808", "9223372036854775807", "0", "7"]],
   ["descending integer", "k_desc", "k INTEGER PRIMARY KEY DESC, v", ["1", "2", "9223372036854775807", "0", "7"]],
@@ -17,7 +18,7 @@ const KEYS: readonly [kind: string, table: string, declaration: string, literals
 ];
 
 for (const [kind, table, declaration, literals] of KEYS) {
-  test(`rows with a ${kind} key are made, changed, moved, deleted and made again`, async ({ a, b, schema, converged }) => {
+  test(`replicates inserts, updates, key changes, deletes and reinserts with ${kind} keys`, async ({ a, b, schema, converged }) => {
     await schema(`CREATE TABLE ${table}(${declaration})${kind === "WITHOUT ROWID" ? " WITHOUT ROWID" : ""}`);
     const [first = "", second = "", third = "", fourth = "", fifth = ""] = literals;
     await a.app.script(literals.slice(0, 4).map((k) => `INSERT INTO ${table} VALUES (${k}, 'made');`).join("\n"));
@@ -34,7 +35,7 @@ for (const [kind, table, declaration, literals] of KEYS) {
   });
 }
 
-test("rows with a composite key, in another order than the columns, are told apart", async ({ a, b, schema, converged }) => {
+test("distinguishes rows by a composite key whose order differs from the column order", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE composite(v, x TEXT, y INTEGER, z BLOB, PRIMARY KEY (z, x, y))");
   await a.app.script(
     `INSERT INTO composite VALUES (1, 'a', 1, x'00'), (2, 'a', 2, x'00'), (3, 'b', 1, x'00'), (4, 'a', 1, x'01')`,
@@ -46,7 +47,7 @@ test("rows with a composite key, in another order than the columns, are told apa
   assert.equal(await a.app.value("SELECT group_concat(v) FROM (SELECT v FROM composite ORDER BY v)"), "1,2,4,5");
 });
 
-test("a NULL in a key is one row, not more at each change", async ({ a, b, schema, converged }) => {
+test("does not duplicate a row with a NULL key when it is updated", async ({ a, b, schema, converged }) => {
   await schema(
     "CREATE TABLE nulls(x TEXT, y TEXT, v, PRIMARY KEY (x, y)); CREATE TABLE null_text(k TEXT PRIMARY KEY, v)",
   );
@@ -61,7 +62,7 @@ test("a NULL in a key is one row, not more at each change", async ({ a, b, schem
   assert.deepEqual(await b.app.run("SELECT * FROM null_text"), [["known", 2]]);
 });
 
-test("a NOCASE key can change its case, also from the other node", async ({ a, b, schema, converged }) => {
+test("replicates a change to the case of a NOCASE key from either node", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE nocase(k TEXT PRIMARY KEY COLLATE NOCASE, v)");
   await a.app.script("INSERT INTO nocase VALUES ('abc', 1), ('def', 2)");
   await converged();
@@ -73,7 +74,7 @@ test("a NOCASE key can change its case, also from the other node", async ({ a, b
   assert.deepEqual(await b.app.run("SELECT * FROM nocase"), [["DeF", 3]]);
 });
 
-test("a key with RTRIM collation takes other trailing spaces", async ({ a, b, schema, converged }) => {
+test("replicates a change to the trailing spaces of an RTRIM key", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE rtrim(k TEXT COLLATE RTRIM, n INTEGER, v, PRIMARY KEY (n, k)) WITHOUT ROWID");
   await a.app.script("INSERT INTO rtrim VALUES ('x', 1, 1), ('y ', 1, 2)");
   await converged();
@@ -82,7 +83,7 @@ test("a key with RTRIM collation takes other trailing spaces", async ({ a, b, sc
   assert.deepEqual(await a.app.run("SELECT * FROM rtrim"), await b.app.run("SELECT * FROM rtrim"));
 });
 
-test("keys that SQLite compares as equal are one row: 1 and 1.0, 0 and -0.0", async ({ a, b, schema, converged }) => {
+test("treats keys that SQLite considers equal as one row: 1 and 1.0, 0 and -0.0", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE equal(k PRIMARY KEY, v)");
   await a.app.run("INSERT INTO equal VALUES (1, 'int'), (?, 'minus zero'), ('1', 'text')", new Real(-0));
   await converged();
@@ -98,7 +99,7 @@ test("keys that SQLite compares as equal are one row: 1 and 1.0, 0 and -0.0", as
   assert.equal(await b.app.value("SELECT count(*) FROM equal"), 1);
 });
 
-test("keys move in a chain and in a circle inside a transaction", async ({ a, b, schema, converged }) => {
+test("replicates chained key updates, and cyclic ones within a transaction", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE moved(k INTEGER PRIMARY KEY, v)");
   await a.app.script("INSERT INTO moved VALUES (1, 'one'), (2, 'two'), (3, 'three')");
   await converged();
@@ -114,7 +115,7 @@ test("keys move in a chain and in a circle inside a transaction", async ({ a, b,
   assert.deepEqual(await b.app.run("SELECT * FROM moved ORDER BY k"), [[2, "three"], [3, "one"], [4, "two"]]);
 });
 
-test("a table whose only column is its key is replicated", async ({ a, b, schema, converged }) => {
+test("replicates a table that has only key columns", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE tags(tag TEXT PRIMARY KEY); CREATE TABLE pairs(x, y, PRIMARY KEY (x, y)) WITHOUT ROWID");
   await a.app.script("INSERT INTO tags VALUES ('a'), ('b'); INSERT INTO pairs VALUES (1, 2), (2, 1)");
   await b.app.script("INSERT INTO tags VALUES ('c')");
@@ -126,7 +127,7 @@ test("a table whose only column is its key is replicated", async ({ a, b, schema
   assert.deepEqual(await b.app.run("SELECT tag FROM tags ORDER BY tag"), [["b"], ["d"]]);
 });
 
-test("a row deleted and made again by both nodes at once ends the same on both", async ({ a, b, schema, converged }) => {
+test("converges when both nodes delete and reinsert the same rows concurrently", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE both(k INTEGER PRIMARY KEY, v)");
   await a.app.script(
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50) INSERT INTO both SELECT i, 0 FROM n",

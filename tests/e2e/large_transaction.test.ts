@@ -1,4 +1,4 @@
-/** A DELETE of a large table on one node, and `--max-lock` on both. */
+/** Tests that `--max-lock` splits a large DELETE from another node into several transactions. */
 import assert from "node:assert/strict";
 import { App } from "../harness/app.ts";
 import { clusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
@@ -16,11 +16,11 @@ const test = clusterTests({
     INSERT INTO event SELECT i, 'text ' || i FROM n`,
 });
 
-test("another node's large transaction lets the application write in between, and a clone waits for all of it", async (cluster) => {
+test("the application can write while a large transaction is being applied, and a clone waits for all of it", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("DELETE FROM event");
   const left = async () => Number(await b.app.value("SELECT count(*) FROM event"));
-  await waitUntil("a part is gone", async () => await left() < ROWS, { nodes: [b] });
+  await waitUntil("b has deleted some of the rows", async () => await left() < ROWS, { nodes: [b] });
   assert.ok(await left() > 0);
   await b.app.script("INSERT INTO visit VALUES (1)");
   assert.ok(await left() > 0);

@@ -1,4 +1,4 @@
-/** A program that has its node inside itself. */
+/** Tests programs that embed a node through the library. */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { writeFile } from "node:fs/promises";
@@ -34,7 +34,7 @@ function bodies(path: string): unknown[] {
   }
 }
 
-test("a program joins by an invitation, answers health checks, and is told when every node has what it wrote", async () => {
+test("an embedded node joins by invitation, serves health checks and waits until all nodes have its writes", async () => {
   await using folder = await tempFolder();
   const marmot = marmotCommand();
   await using first = await startProgram([...marmot, "app.db", "--create", ...await natsServerFlags()], {
@@ -45,7 +45,7 @@ test("a program joins by an invitation, answers health checks, and is told when 
   db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'first')");
   db.close();
   const invitation = await run([...marmot, "invite", "app.db", "--address", `127.0.0.1:${await freePort()}`], folder);
-  // a machine of its own has a folder of its own
+  // A separate directory simulates a second machine.
   mkdirSync(folder.file("other"));
   const http = `127.0.0.1:${await freePort()}`;
   const printed = await runScript(
@@ -60,17 +60,17 @@ test("a program joins by an invitation, answers health checks, and is told when 
     console.log(first.prepare("SELECT count(*) AS n FROM notes").get().n);
     first.close();
     db.close();
-    const ask = () => fetch("http://${http}/readyz?sync").then((answer) => answer.text(), () => "nobody");
+    const ask = () => fetch("http://${http}/readyz?sync").then((response) => response.text(), () => "unreachable");
     console.log((await ask()).trim());
     await node.stop();
     console.log(await ask());`,
     folder,
   );
-  assert.equal(printed, "first\n2\nok\nnobody");
+  assert.equal(printed, "first\n2\nok\nunreachable");
   assert.deepEqual(bodies(folder.file("app.db")), ["first", "second"]);
 });
 
-test("a program that was written for the first release runs as it is", async () => {
+test("a program written for the first release runs unchanged", async () => {
   await using server = await startNatsServer();
   await using folder = await tempFolder();
   const printed = await runScript(
@@ -85,7 +85,7 @@ test("a program that was written for the first release runs as it is", async () 
     });
     const db = new DatabaseSync("my.db", { timeout: 5000 });
     db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'hello')");
-    await node.settled(); // what was written so far was ordered by the cluster and read back
+    await node.settled(); // Waits until the writes have been published and read back.
     console.log(node.status().shards);
     await node.stop();`,
     folder,
@@ -94,27 +94,28 @@ test("a program that was written for the first release runs as it is", async () 
   assert.deepEqual(bodies(folder.file("my.db")), ["hello"]);
 });
 
-test("errors speak of options, and say what to do", async () => {
+test("errors name library options instead of flags, and suggest a remedy", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("app.db");
+  const port = await freePort();
   const cases: readonly [Omit<StartOptions, "dbPath">, RegExp][] = [
     [
       { create: false },
-      /^Cannot open .*app\.db: there is no such file\. create: true starts with an empty database\.$/,
+      /^Cannot open .*app\.db: the file does not exist\. Use create: true to start with an empty database\.$/,
     ],
-    [{ tlsCert: folder.file("cert.pem"), snapshotEveryMs: 60_000 }, /^Cannot use tlsCert .* alone: it requires tlsKey/],
+    [{ tlsCert: folder.file("cert.pem"), snapshotEveryMs: 60_000 }, /^Cannot use tlsCert alone: it requires tlsKey\./],
     [{ shards: 0 }, /^Cannot use shards 0: it must be a whole number from 1 to 256\.$/],
-    [{ natsUser: "me", natsUrl: "nats://127.0.0.1:1" }, /give natsPasswordFile, or natsPassword\.$/],
-    [{ natsServer: folder.file("none") }, /natsServer .*none: there is no such file/],
+    [{ natsUser: "me", natsUrl: `nats://127.0.0.1:${port}` }, /Set natsPasswordFile or natsPassword\.$/],
+    [{ natsServer: folder.file("none") }, /natsServer .*none: no such file/],
     [
-      { natUrl: "nats://127.0.0.1:1" } as object,
+      { natUrl: `nats://127.0.0.1:${port}` } as object,
       /^Cannot use natUrl: there is no such option\. Did you mean natsUrl\?$/,
     ],
     [
-      { http: "0.0.0.0:9180" },
-      /^Cannot use http 0\.0\.0\.0:9180 without a token: .* Give httpTokenFile, or 127\.0\.0\.1\.$/,
+      { http: `0.0.0.0:${port}` },
+      /^Cannot use http 0\.0\.0\.0:\d+ without a token: .* Use httpTokenFile, or listen on 127\.0\.0\.1\.$/,
     ],
-    [{ connect: () => Promise.reject(), join: "x" }, /^Cannot use join together with connect/],
+    [{ connect: () => Promise.reject(), join: "x" }, /^Cannot use join with connect/],
   ];
   for (const [options, message] of cases) {
     await assert.rejects(startNode({ dbPath, ...options }), (error: MarmotError) => {

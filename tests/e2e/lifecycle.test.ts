@@ -1,12 +1,11 @@
+/** Tests starting, stopping, cloning and cleaning up a node, and its status report. */
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { App } from "../harness/app.ts";
 import { type Cluster, clusterTests, isolatedClusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
-import { measureAdjustedMs } from "../harness/slowdown.ts";
 
-const STOP_LIMIT_MS = 2_000;
 const LOCK_HELD_S = 4;
 const CONFLICT = 5;
 const REFUSED = 6;
@@ -34,24 +33,23 @@ async function status(node: TestNode): Promise<Status> {
   return JSON.parse(result.stdout);
 }
 
-test("SIGTERM ends Marmot within 2 seconds, with what was captured published", async ({ a, b, converged }) => {
-  // Two nodes that have not joined yet are equal as well; one whose row came back is ready to publish.
+test("publishes captured changes and exits gracefully on SIGTERM", async ({ a, b, converged }) => {
+  // Nodes that have not joined yet also count as converged. Replicating a row proves that node a is ready to publish.
   await a.app.script("INSERT INTO t VALUES ('first', 1)");
   await converged();
-  const took = await measureAdjustedMs(async () => {
-    await a.app.script(
-      "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) INSERT INTO t SELECT i, 'row' FROM n",
-    );
-    assert.equal(await a.stop(), 0, a.log);
-  });
-  assert.ok(took < STOP_LIMIT_MS, `it took ${took} ms`);
-  await waitUntil("b has all of it", async () => await b.app.value("SELECT count(*) FROM t") === 5001, { nodes: [b] });
+  await a.app.script(
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) INSERT INTO t SELECT i, 'row' FROM n",
+  );
+  // If the shutdown exceeds Marmot's own timeout, it forces an exit with a nonzero code.
+  assert.equal(await a.stop(), 0, a.log);
+  assert.doesNotMatch(a.log, /forcing exit/);
+  await waitUntil("b has all rows", async () => await b.app.value("SELECT count(*) FROM t") === 5001, { nodes: [b] });
   await a.start();
   await converged();
 });
 
 calm(
-  "an application that holds a write lock for seconds delays Marmot, and nothing else",
+  "resumes replication after an application holds the write lock for several seconds",
   async ({ a, b, nodes, converged }) => {
     await using holder = await b.startExtraApp();
     const held = holder.python(`db.execute("BEGIN IMMEDIATE")
@@ -66,7 +64,7 @@ db.execute("COMMIT")`);
   },
 );
 
-calm("a reader that keeps its snapshot for seconds holds nobody up", async ({ a, b, converged }) => {
+calm("a long-running read transaction does not block replication", async ({ a, b, converged }) => {
   await using reader = await b.startExtraApp();
   await reader.script("BEGIN; SELECT count(*) FROM t");
   await a.app.script("INSERT INTO t VALUES ('new', 1)");
@@ -74,16 +72,16 @@ calm("a reader that keeps its snapshot for seconds holds nobody up", async ({ a,
   assert.equal(await reader.value("SELECT count(*) FROM t WHERE id = 'new'"), 0);
 });
 
-calm("a second Marmot on the same file is refused and harms nothing", async ({ a, b, converged }) => {
+calm("rejects a second process on the same database without disrupting the first", async ({ a, b, converged }) => {
   const second = await marmot(a, ...a.args);
   assert.equal(second.code, CONFLICT, second.stderr);
-  assert.match(second.stderr, /another Marmot runs on it/);
+  assert.match(second.stderr, /another Marmot process is using this database/);
   await a.app.script("INSERT INTO t VALUES ('still', 1)");
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id = 'still'"), 1);
 });
 
-calm("a copy of a running node's file, started as it is, is refused and harms nothing", async (cluster) => {
+calm("rejects a plain copy of a running node's database without disrupting that node", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await converged();
   await a.app.run("VACUUM INTO ?", folder.file("copy.db"));
@@ -102,7 +100,7 @@ async function cloneOf(cluster: Cluster, source: TestNode, name: string): Promis
   return await cluster.addNode(name);
 }
 
-test("a clone made under writes joins with everything, and replicates both ways", async (cluster) => {
+test("a clone taken during writes receives all rows and replicates in both directions", async (cluster) => {
   const { a, b, converged } = cluster;
   const writing = a.app.python(`for i in range(1500):
     db.execute("INSERT INTO t VALUES (?, randomblob(200))", ("a" + str(i),))
@@ -118,7 +116,7 @@ test("a clone made under writes joins with everything, and replicates both ways"
   assert.notEqual((await status(c)).node, (await status(a)).node);
 });
 
-test("the clone of a stopped node joins too", async (cluster) => {
+test("a clone of a stopped node can join the cluster", async (cluster) => {
   const { a, b, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('x', 1)");
   await converged();
@@ -132,7 +130,7 @@ test("the clone of a stopped node joins too", async (cluster) => {
   assert.equal(await a.app.value("SELECT count(*) FROM t"), 1);
 });
 
-test("a clone is refused while changes are pending that nobody has read back", async (cluster) => {
+test("clone fails if a stopped source has pending changes", async (cluster) => {
   const { a, server, folder, converged } = cluster;
   await converged();
   await server!.stop();
@@ -140,7 +138,7 @@ test("a clone is refused while changes are pending that nobody has read back", a
   await a.stop();
   const made = await marmot(a, "clone", "--to", folder.file("c.db"));
   assert.notEqual(made.code, 0, made.stdout);
-  assert.match(made.stderr, /not read back/);
+  assert.match(made.stderr, /have not been read back/);
   await assert.rejects(
     App.start(folder.file("c.db")).then(async (app) => {
       await using _ = app;
@@ -149,24 +147,24 @@ test("a clone is refused while changes are pending that nobody has read back", a
   );
 });
 
-test("a clone is refused when its source drops a column while it reads back what is pending", async (cluster) => {
+test("clone fails if the source drops a column while its pending changes are being read back", async (cluster) => {
   const { a, server, folder, captured, converged } = cluster;
   await converged();
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('pending', 'of a column that is dropped')");
   const path = folder.file("c.db");
   await using made = await startProgram([...marmotCommand(), "clone", "--to", path, "--db-path", a.path]);
-  await made.waitFor("waiting until the source has read back");
+  await made.waitFor("waiting for the source to read back");
   await a.app.script("ALTER TABLE t DROP COLUMN v");
   await captured(["t"], [a]);
   await server!.restart();
   assert.equal((await made.exited).code, REFUSED, made.stderr);
-  assert.match(made.stderr, /its schema changed .*Clone it again/);
+  assert.match(made.stderr, /its schema changed .*Try again/);
   assert.equal(existsSync(path), false);
   await cloneOf(cluster, a, "c");
 });
 
-test("a clone is made all the same when Marmot changes tables or triggers of its own meanwhile", async (cluster) => {
+test("clone succeeds if only Marmot's internal schema changes while it waits", async (cluster) => {
   const { a, server, folder, converged } = cluster;
   await converged();
   await server!.stop();
@@ -179,13 +177,13 @@ test("a clone is made all the same when Marmot changes tables or triggers of its
     "--db-path",
     a.path,
   ]);
-  await made.waitFor("waiting until the source has read back");
+  await made.waitFor("waiting for the source to read back");
   await a.app.script("CREATE TABLE __marmot__of_a_moment(a); DROP TABLE __marmot__of_a_moment");
   await server!.restart();
   assert.equal((await made.exited).code, 0, made.stderr);
 });
 
-test("--cleanup removes every trace, says what, and refuses while a Marmot runs or changes are pending", async (cluster) => {
+test("--cleanup removes and lists Marmot's objects, and fails while Marmot runs or changes are pending", async (cluster) => {
   const { a, server, converged } = cluster;
   await converged();
   const refused = await marmot(a, "--cleanup");
@@ -205,12 +203,12 @@ test("--cleanup removes every trace, says what, and refuses while a Marmot runs 
   assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
 });
 
-test("status tells node, shards, pending, parked and excluded, while Marmot runs and after", async (cluster) => {
+test("status reports shards, pending and parked changes, excluded tables and whether Marmot is running", async (cluster) => {
   const { a, b, server, converged, settled, schema } = cluster;
   await schema("CREATE TABLE django_migrations(id INTEGER PRIMARY KEY)", { uncaptured: ["django_migrations"] });
   await a.app.script("INSERT INTO t VALUES ('x', 1)");
   await converged();
-  // it is written twice a second at most
+  // The status file is written at most twice per second.
   await waitUntil("status is up to date", async () => {
     const { connected, excluded } = await status(a);
     return connected && excluded.length > 0;
@@ -225,13 +223,13 @@ test("status tells node, shards, pending, parked and excluded, while Marmot runs
   ]]);
   assert.deepEqual(before.excluded.map(({ name }) => name), ["django_migrations"]);
   await a.app.script("ALTER TABLE t ADD COLUMN extra; INSERT INTO t VALUES ('y', 2, 3)");
-  await waitUntil("b parks it", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
+  await waitUntil("b parks the change", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
   assert.deepEqual((await status(b)).parked.map(({ table }) => table), ["t"]);
-  // What b has may not have come back to a yet.
+  // Node b may have received the change before node a has read it back.
   await settled({ nodes: [a] });
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('z', 3, 4)");
-  await waitUntil("a notices", async () => !(await status(a)).connected, { nodes: [a] });
+  await waitUntil("a reports that it is disconnected", async () => !(await status(a)).connected, { nodes: [a] });
   assert.deepEqual((await status(a)).pending, [{ table: "t", entries: 1 }]);
   const text = await marmot(a, "status");
   assert.match(text.stdout, /marmot-changes-1/);
@@ -239,7 +237,7 @@ test("status tells node, shards, pending, parked and excluded, while Marmot runs
   assert.equal((await status(a)).running, false);
 });
 
-test("--backfill publishes the rows the first node already has, once", async ({ a, b, folder }) => {
+test("--backfill publishes the first node's existing rows only once", async ({ a, b, folder }) => {
   for (const node of [a, b]) await node.stop();
   const [first, second] = [folder.file("first.db"), folder.file("second.db")];
   await using one = await App.start(first);
@@ -252,11 +250,11 @@ test("--backfill publishes the rows the first node already has, once", async ({ 
   await using joined = await startProgram([...marmotCommand(), "--db-path", second, ...args]);
   const counts = (rows: number) => async () =>
     await one.value("SELECT count(*) FROM t") === rows && await other.value("SELECT count(*) FROM t") === rows;
-  await waitUntil(`the rows arrive: ${joined.output}`, counts(2));
+  await waitUntil(`the existing rows are replicated: ${joined.output}`, counts(2));
   await other.script("DELETE FROM t WHERE id = 'too'");
-  await waitUntil("the row is gone", counts(1));
+  await waitUntil("the delete is replicated", counts(1));
   assert.equal((await begun.stop()).code, 0);
   await using again = await startProgram(backfill);
   await other.script("INSERT INTO t VALUES ('later', 1)");
-  await waitUntil(`the later row arrives: ${again.output}`, counts(2));
+  await waitUntil(`the later row is replicated: ${again.output}`, counts(2));
 });

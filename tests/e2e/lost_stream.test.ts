@@ -1,3 +1,4 @@
+/** Tests that a shard stops with a specific error when its stream is purged, recreated or unreadable. */
 import assert from "node:assert/strict";
 import { type JetStreamManager, jetstreamManager } from "@nats-io/jetstream";
 import { connectNats } from "../../src/nats/connection.ts";
@@ -14,7 +15,7 @@ const UNKNOWN_VERSION = 99;
 
 const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v)" });
 
-/** What somebody does to the stream behind Marmot's back. */
+/** Modifies the stream through a separate broker connection. */
 async function tamper(
   { server }: Cluster,
   action: (manager: JetStreamManager, publish: (data: Uint8Array) => Promise<void>) => Promise<void>,
@@ -30,17 +31,20 @@ async function tamper(
   }
 }
 
-/** The shard says why it stopped, in the log too; Marmot runs on, and so does the application, whose entries stay. */
+/**
+ * Asserts that the shard stops and that both the status and the log give the reason. Marmot must keep running and keep
+ * capturing the application's writes.
+ */
 async function stopsByName(node: TestNode, reason: RegExp): Promise<void> {
   const stopped = async () => (await readStatus(node.path)).shards[0]?.stopped ?? "";
   await waitUntil(`${node.name} stops its shard`, async () => reason.test(await stopped()), { nodes: [node] });
-  await waitUntil(`${node.name} logs why`, () => Promise.resolve(reason.test(node.log)), { nodes: [node] });
+  await waitUntil(`${node.name} logs the reason`, () => Promise.resolve(reason.test(node.log)), { nodes: [node] });
   await node.app.run("INSERT INTO t VALUES (?, 1)", `of ${node.name}, after it`);
   await node.assertRunning();
   assert.deepEqual((await readStatus(node.path)).pending, [{ table: "t", entries: 1 }]);
 }
 
-test("with --no-heal a node that missed messages which are gone stops by name, and a fresh clone takes its place", async (cluster) => {
+test("with --no-heal, a node that missed purged messages stops its shard, and a new clone can replace it", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1)");
   await converged();
@@ -49,10 +53,10 @@ test("with --no-heal a node that missed messages which are gone stops by name, a
   await converged({ nodes: [a] });
   await tamper(cluster, async (manager) => void await manager.streams.purge(STREAM));
   await b.start("--no-heal");
-  await stopsByName(b, /messages this node needs are gone.*marmot clone/);
+  await stopsByName(b, /messages that this node needs are missing.*marmot clone/);
   const [end] = (await readStatus(a.path)).shards.map(({ cursor }) => cursor);
   const known = async () => (await readStatus(b.path)).shards[0]?.end === end;
-  await waitUntil("b says how far the stream goes, though it receives nothing", known, { nodes: [b] });
+  await waitUntil("b reports the end of the stream although its shard is stopped", known, { nodes: [b] });
   const clone = [...marmotCommand(), "clone", "--db-path", a.path, "--to", folder.file("c.db")];
   assert.equal((await runProgram(clone)).code, 0);
   const c = await cluster.addNode("c");
@@ -62,7 +66,7 @@ test("with --no-heal a node that missed messages which are gone stops by name, a
   assert.equal(await a.app.value("SELECT group_concat(id) FROM t"), "before,missed,of c");
 });
 
-test("a stream that was made anew and has grown past the cursor stops the nodes by name", async (cluster) => {
+test("stops the shard if the stream was recreated and has grown past the cursor", async (cluster) => {
   const { a, b, nodes, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1)");
   await converged();
@@ -76,11 +80,11 @@ test("a stream that was made anew and has grown past the cursor stops the nodes 
   });
   for (const node of nodes) {
     await node.start();
-    await stopsByName(node, /another message at sequence \d+/);
+    await stopsByName(node, /the message at sequence \d+ in \S+ differs from the one that this node applied/);
   }
 });
 
-test("a message of a version that this Marmot does not know stops the shard by name", async (cluster) => {
+test("stops the shard at a message with an unknown format version", async (cluster) => {
   const { a, nodes, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1)");
   await converged();

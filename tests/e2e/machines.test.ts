@@ -1,4 +1,4 @@
-/** docs/guides/topologies.md on machines with addresses of their own: three of them become a cluster, and a cable is cut. */
+/** Runs the commands from docs/guides/topologies.md on three simulated machines, then partitions their network. */
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
@@ -25,12 +25,12 @@ const write = (machine: Machine, id: string) => query(machine, `INSERT INTO note
 async function have(expected: readonly string[], ...machines: readonly Machine[]): Promise<void> {
   const all = () =>
     machines.every((machine) => query(machine, "SELECT id FROM notes ORDER BY id").join() === expected.join());
-  await waitUntil(`all have ${expected}`, () => Promise.resolve(all()));
+  await waitUntil(`all machines have the rows ${expected}`, () => Promise.resolve(all()));
 }
 
-test("three machines become a cluster by the guide's commands as they stand, and one that is cut off misses nothing", async (context) => {
-  // a container may forbid networks, and nothing can be installed against that
-  if (!await Machines.isSupported()) return context.skip("no networks can be made here");
+test("three machines form a cluster with the guide's commands, and converge after a network partition", async (context) => {
+  // A container may forbid network namespaces. No installation can fix that, so this skip is always allowed.
+  if (!await Machines.isSupported()) return context.skip("network namespaces are not available");
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
   const [, chapter = ""] = readDocument("docs/guides/topologies.md").split("## Two machines\n");
@@ -47,7 +47,7 @@ test("three machines become a cluster by the guide's commands as they stand, and
   };
   await using _two = await joined(second);
   await using _three = await joined(third);
-  await one.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
+  await one.waitFor("cluster formed", { timeoutMs: GROWN_MS });
   assert.equal((await second.run("marmot nodes app.db")).match(/^marmot-.* complete$/gm)?.length, 3);
 
   await first.disconnect();

@@ -1,4 +1,4 @@
-/** docs/guides/monitoring.md: what it says, done as it says it. */
+/** Runs the examples in docs/guides/monitoring.md. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { mkdir, writeFile } from "node:fs/promises";
@@ -21,13 +21,13 @@ const USAGE = 2;
 
 const test = isolatedClusterTests({ prepare: NOTES });
 
-/** The blocks of one section. */
+/** Returns the code blocks of a language in one section of the guide. */
 function blocks(language: string, section: string): string[] {
   const text = GUIDE.split(/^## /m).find((part) => part.startsWith(section)) ?? "";
   return [...text.matchAll(new RegExp(`^\`\`\`${language}\\n(.*?)^\`\`\``, "gms"))].map(([, block]) => block!);
 }
 
-/** Starts the nodes anew, each with an address. */
+/** Restarts each node with an HTTP server and returns the ports. */
 async function watched({ nodes }: Cluster): Promise<number[]> {
   return await Promise.all(nodes.map(async (node) => {
     const port = await freePort();
@@ -39,7 +39,7 @@ async function watched({ nodes }: Cluster): Promise<number[]> {
   }));
 }
 
-/** The first shell block of a section, with these databases for its own. @returns what it printed */
+/** Runs a section's first shell block on the cluster's databases and returns its standard output. */
 async function shell(section: string, { a, b, folder }: Cluster): Promise<string> {
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
   const commands = blocks("sh", section)[0]!.replaceAll("my-2.db", b.path).replaceAll("my.db", a.path)
@@ -49,7 +49,7 @@ async function shell(section: string, { a, b, folder }: Cluster): Promise<string
   return done.stdout;
 }
 
-test("marmot wait ends once another node has what was written here, and not before", async (cluster) => {
+test("marmot wait returns only after the node has reached the given position", async (cluster) => {
   const { a, b } = cluster;
   const wait = (node: TestNode, ...args: string[]) =>
     runProgram([...marmotCommand(), "wait", "--db-path", node.path, ...args]);
@@ -60,34 +60,34 @@ test("marmot wait ends once another node has what was written here, and not befo
   const position = (await wait(a)).stdout.trim();
   const late = await wait(b, position, "--timeout", "1s");
   assert.deepEqual([late.code, late.stdout], [FAILURE, ""]);
-  assert.match(late.stderr, /Waited in vain: \S+b\.db is not so far after 1 s: it is at/);
+  assert.match(late.stderr, /Gave up waiting: timed out after 1 s on \S+b\.db: the node is at/);
   const waiting = wait(b, position);
   b.thaw();
   assert.equal((await waiting).code, 0);
   assert.equal(await b.app.value("SELECT body FROM notes"), "x");
 
-  assert.throws(() => parsePosition("yesterday"), /it is no position, such as/);
+  assert.throws(() => parsePosition("yesterday"), /expected a position such as/);
   const other = await wait(b, "00000000-1");
   assert.equal(other.code, USAGE, other.stderr);
   await b.stop();
   const stopped = wait(a, "--nodes", "all", "--timeout", "1s");
-  assert.match((await wait(b, position.replace(/\d+$/, "99999"))).stderr, /no Marmot runs on/);
-  assert.match((await stopped).stderr, /b\.db has stopped since/);
+  assert.match((await wait(b, position.replace(/\d+$/, "99999"))).stderr, /Marmot is not running on/);
+  assert.match((await stopped).stderr, /b\.db has been stopped since/);
 });
 
-test("a program that embeds Marmot reads what arrives, until its node stops", async ({ a, b, server }) => {
+test("the library's change feed yields changes from other nodes until the node stops", async ({ a, b, server }) => {
   await a.stop();
   const log = { debug() {}, info() {}, warn() {}, error() {} };
   const connect = () => connectBroker({ urls: [server!.url] }, log);
   const node = await startNode({ dbPath: a.path, connect, runtime: systemRuntime(log) });
   const said: unknown[][] = [];
-  const [example] = blocks("ts", "What arrives");
+  const [example] = blocks("ts", "Follow changes from other nodes");
   const AsyncFunction = Object.getPrototypeOf(async () => {}).constructor;
   const following: Promise<void> = new AsyncFunction("node", "console", example)(node, {
     log: (...words: unknown[]) => said.push(words),
   });
   await b.app.run("INSERT INTO notes VALUES (5, 'x')");
-  await waitUntil("it is told", () => Promise.resolve(said.length > 0), { nodes: [b] });
+  await waitUntil("the example prints the change", () => Promise.resolve(said.length > 0), { nodes: [b] });
   assert.deepEqual(said[0]!.slice(1), ["notes", { id: 5 }, { id: 5, body: "x" }]);
   await node.stop();
   await following;
@@ -112,7 +112,7 @@ print("listens on", server.server_port, flush=True)
 server.serve_forever()
 `;
 
-test("with the guide's cookie, whoever has written something reads it on every node", async (cluster) => {
+test("the guide's cookie middleware lets a client read its own writes on another node", async (cluster) => {
   const { a, b, folder } = cluster;
   const ports = await watched(cluster);
   await writeFile(folder.file("app.py"), blocks("python", "Read your own writes")[0]! + APPLICATION);
@@ -143,7 +143,7 @@ interface Rule {
   readonly state: string;
 }
 
-plainTest("Prometheus takes the alerts and the dashboard, and says when the broker is away", async (context) => {
+plainTest("Prometheus accepts the rules and dashboard, and alerts if the broker is down", async (context) => {
   if (!await haveProgram(context, ["prometheus", "--version"])) return;
   await using cluster = await startCluster({ prepare: NOTES });
   const { a, b, server, folder, converged } = cluster;
@@ -175,7 +175,9 @@ plainTest("Prometheus takes the alerts and the dashboard, and says when the brok
   };
   const query = async (text: string): Promise<unknown[]> =>
     (await ask(`query?query=${encodeURIComponent(text.replaceAll("$__rate_interval", "1m"))}`)).result;
-  await waitUntil("it has read the node", async () => (await query("marmot_ready == 1")).length > 0, { nodes: [a] });
+  await waitUntil("Prometheus has scraped the node", async () => (await query("marmot_ready == 1")).length > 0, {
+    nodes: [a],
+  });
 
   const dashboard: { panels: { title: string; targets: { expr: string }[] }[] } = JSON.parse(
     readFileSync(join(PROJECT, "packaging", "monitoring", "grafana.json"), "utf8"),
@@ -192,19 +194,20 @@ plainTest("Prometheus takes the alerts and the dashboard, and says when the brok
   const rules = async (): Promise<Rule[]> => (await ask("rules")).groups[0].rules;
   const isFiring = async () =>
     (await rules()).some(({ name, state }) => name === "MarmotNotReady" && state === "firing");
-  await waitUntil("it says that the node does not replicate", isFiring, { nodes: [a] });
+  await waitUntil("the MarmotNotReady alert fires", isFiring, { nodes: [a] });
   for (const { name, health } of await rules()) assert.equal(health, "ok", name);
 });
 
-test("marmot diagnose writes one file that has no rows and no secrets", async (cluster) => {
+test("marmot diagnose writes a report without rows or secrets", async (cluster) => {
   const { a, folder, converged } = cluster;
   await a.app.script("CREATE TABLE codes(id INTEGER PRIMARY KEY, code TEXT DEFAULT 'geheim-default')");
   await a.app.run("INSERT INTO notes VALUES (1, 'geheim-row')");
   await converged({ nodes: [a] });
-  assert.match(await shell("Check node health", cluster), /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicated\.\n$/);
+  assert.match(await shell("Check node health", cluster), /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicating\.\n$/);
   assert.match(await shell("Report a bug", cluster), /^Wrote \S+\/marmot-diagnosis\.json\. /);
   const file = folder.file("report.json");
-  const env = { MARMOT_STORE_SECRET: "geheim-secret", MARMOT_NATS_URL: "nats://me:geheim-password@127.0.0.1:1" };
+  const unreachable = `127.0.0.1:${await freePort()}`;
+  const env = { MARMOT_STORE_SECRET: "geheim-secret", MARMOT_NATS_URL: `nats://me:geheim-password@${unreachable}` };
   const command = [...marmotCommand(), "diagnose", "--db-path", a.path, "--to", file];
   const { code, stderr } = await runProgram(command, { env });
   assert.equal(code, 0, stderr);
@@ -214,7 +217,7 @@ test("marmot diagnose writes one file that has no rows and no secrets", async (c
   assert.match(report.versions.join(), /^marmot \d/);
   assert.deepEqual(report.database.tables.map(({ name }: { name: string }) => name).toSorted(), ["codes", "notes"]);
   assert.equal(report.status.running, true);
-  // nobody listens there: that is a part of the report, and not its end
-  assert.match(report.nodes.error, /127\.0\.0\.1:1/);
+  // The broker is unreachable. The report records the error and is still written.
+  assert.ok(report.nodes.error.includes(unreachable), report.nodes.error);
   assert.match((await runProgram(command)).stderr, /^marmot: Cannot write \S+report\.json: .*--to/);
 });

@@ -1,3 +1,4 @@
+/** Tests that no writes are lost when the broker is killed, frozen or restarted. */
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
@@ -14,7 +15,7 @@ const PREPARE =
 
 const test = clusterTests({ prepare: PREPARE });
 
-/** An application that writes every few milliseconds; tells how many rows it added. None of its writes may fail. */
+/** Returns a Python script that writes every few milliseconds and reports how many rows it added. No write may fail. */
 const writer = (name: string, forMs: number) =>
   `end = time.time() + ${forMs / 1000}
 i = 0
@@ -28,7 +29,7 @@ while time.time() < end:
     time.sleep(0.004)
 result = i`;
 
-/** All nodes write for `forMs` while `trouble` happens; then all is there, on all nodes. */
+/** Writes on all nodes for `forMs` while injecting a fault, then asserts that every node has every row. */
 async function duringWrites({ nodes, converged }: Cluster, forMs: number, trouble: () => Promise<void>): Promise<void> {
   const before = await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'");
   const writing = Promise.all(nodes.map(({ app, name }) => app.python(writer(name, forMs))));
@@ -39,7 +40,7 @@ async function duringWrites({ nodes, converged }: Cluster, forMs: number, troubl
   for (const node of nodes) await node.assertRunning();
 }
 
-test("writes during an outage of the broker that was killed arrive after it", async (cluster) => {
+test("replicates rows written during a broker outage", async (cluster) => {
   await duringWrites(cluster, OUTAGE_MS + 2_000, async () => {
     await sleep(500);
     await cluster.server!.kill();
@@ -48,7 +49,7 @@ test("writes during an outage of the broker that was killed arrive after it", as
   });
 });
 
-test("a broker that is killed again and again loses nothing and doubles nothing", async (cluster) => {
+test("neither loses nor duplicates rows when the broker is killed repeatedly", async (cluster) => {
   await duringWrites(cluster, 6_000, async () => {
     for (let i = 0; i < 5; i++) {
       await sleep(300 + 170 * i);
@@ -58,7 +59,7 @@ test("a broker that is killed again and again loses nothing and doubles nothing"
   });
 });
 
-test("a broker that hangs, with its connections open, holds nobody up for good", async (cluster) => {
+test("resumes replication after the broker hangs with its connections open", async (cluster) => {
   await duringWrites(cluster, FROZEN_MS, async () => {
     await sleep(500);
     cluster.server!.freeze();
@@ -67,7 +68,7 @@ test("a broker that hangs, with its connections open, holds nobody up for good",
   });
 });
 
-test("a node that starts while the broker is away captures at once and publishes later", async (cluster) => {
+test("a node that starts during a broker outage captures immediately and publishes later", async (cluster) => {
   const { a, b, server, nodes, converged } = cluster;
   await converged();
   await server!.stop();
@@ -82,11 +83,11 @@ test("a node that starts while the broker is away captures at once and publishes
   for (const node of nodes) await node.assertRunning();
 });
 
-test("an outage that outlasts a restart of Marmot loses nothing", async (cluster) => {
+test("keeps pending changes when Marmot is killed during a broker outage", async (cluster) => {
   const { a, b, server, converged } = cluster;
   await server!.kill();
   await a.app.script("INSERT INTO t VALUES ('first', 1, NULL)");
-  await waitUntil("it is pending", async () => (await a.app.replicationState()).pending.t !== undefined, {
+  await waitUntil("the change is pending", async () => (await a.app.replicationState()).pending.t !== undefined, {
     nodes: [a],
   });
   await a.kill();
@@ -98,10 +99,10 @@ test("an outage that outlasts a restart of Marmot loses nothing", async (cluster
   assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id IN ('first', 'second', 'third')"), 3);
 });
 
-test("a command asks a broker again that answers too late", async ({ a, server }) => {
+test("a command retries when its connection to the broker times out", async ({ a, server }) => {
   server!.freeze();
   const asking = runProgram([...marmotCommand(), "nodes", "--db-path", a.path]);
-  // a client gives up after five
+  // Keep the broker frozen for longer than the 5-second connection timeout.
   await sleep(6_500);
   server!.thaw();
   const { code, stdout, stderr } = await asking;
@@ -110,14 +111,14 @@ test("a command asks a broker again that answers too late", async ({ a, server }
 });
 
 isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
-  "a broker that is lost in the middle of a node's first start does not end that node",
+  "a new node survives a broker failure during its first start",
   async (cluster) => {
     const { server, converged } = cluster;
     for (const [place, name] of ["x", "y", "z"].entries()) {
       const node = await cluster.addNode(name);
       await node.app.script(PREPARE);
       await node.start();
-      // Its tables are there a moment before it has joined the others.
+      // `start` returns once the internal tables exist, which can be shortly before the node has joined the cluster.
       if (place % 2 === 0) await server!.kill();
       else server!.freeze();
       await node.app.run("INSERT INTO t VALUES (?, 1, NULL)", name);
@@ -130,17 +131,17 @@ isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
 );
 
 isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
-  "a new node waits for a broker that says nothing while the node reads its rows",
+  "a new node waits for a broker that hangs while the node reads its initial rows",
   async (cluster) => {
-    // a node that is alone, so that its rows are read for the cluster that it makes
+    // With its own prefixes, the node creates a new cluster and must compute the digests of its rows.
     const node = await cluster.addNode("x");
     await node.app.script(`${PREPARE}; WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200000)
       INSERT INTO t SELECT printf('%.100d', i), i, NULL FROM n`);
     const starting = node.start("--stream-prefix", "alone", "--subject-prefix", "alone");
-    starting.catch(() => {/* awaited below */});
-    await waitUntil("it has found the broker", () => Promise.resolve(node.log.includes("Another node joins this one")));
+    starting.catch(() => {/* Awaited below. */});
+    await waitUntil("the node has reached the broker", () => Promise.resolve(node.log.includes("to add another node")));
     cluster.server!.freeze();
-    await node.marmot!.waitFor("Connection to NATS lost");
+    await node.marmot!.waitFor("broker connection lost");
     cluster.server!.thaw();
     await starting;
   },
@@ -148,7 +149,7 @@ isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
 
 const embedded = clusterTests({ prepare: PREPARE, broker: "embedded" });
 
-embedded("an embedded broker that is killed is started again, and nothing is lost", async (cluster) => {
+embedded("restarts a killed embedded broker without losing rows", async (cluster) => {
   await duringWrites(cluster, 6_000, async () => {
     await sleep(500);
     process.kill(await brokerPid(cluster), "SIGKILL");
@@ -157,7 +158,7 @@ embedded("an embedded broker that is killed is started again, and nothing is los
   });
 });
 
-embedded("an embedded broker goes and comes with its Marmot, also when that is killed", async (cluster) => {
+embedded("the embedded broker restarts with its node, after both a graceful stop and a kill", async (cluster) => {
   const { a } = cluster;
   await duringWrites(cluster, 7_000, async () => {
     await sleep(500);
@@ -172,7 +173,7 @@ embedded("an embedded broker goes and comes with its Marmot, also when that is k
 
 async function brokerPid({ a }: Cluster): Promise<number> {
   let pid = 0;
-  await waitUntil("the broker's pid file names a living process", async () => {
+  await waitUntil("the broker's pid file identifies a running process", async () => {
     pid = Number(await readFile(join(a.folder, "nats", "nats-server.pid"), "utf8").catch(() => "0"));
     return pid > 0 && isAlive(pid);
   }, { nodes: [a] });

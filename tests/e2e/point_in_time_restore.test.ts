@@ -1,4 +1,4 @@
-/** The streams' messages in a store: any moment between snapshots comes back. */
+/** Tests restoring to a point in time from a snapshot and the change archive. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
@@ -17,7 +17,7 @@ const segments = (store: string): string[] => {
   return readdirSync(join(store, "messages", cluster!)).map((name) => join(store, "messages", cluster!, name)).sort();
 };
 
-/** Waits until the store has all that was said so far. */
+/** Waits until all changes so far are archived. */
 async function stored({ a }: Cluster, store: string): Promise<void> {
   await waitUntil("the store has all changes", async () => {
     const { pending, cursors } = await a.app.replicationState();
@@ -29,7 +29,7 @@ async function stored({ a }: Cluster, store: string): Promise<void> {
 
 const test = isolatedClusterTests({ nodes: 1, prepare: SCHEMA, args: ["--shards", "2"] });
 
-test("any moment between two snapshots comes back, also one of while the store was away", async (cluster) => {
+test("restores to any time after a snapshot, including a time when the store was unavailable", async (cluster) => {
   const { a, folder } = cluster;
   const store = folder.file("store");
   mkdirSync(store);
@@ -38,9 +38,12 @@ test("any moment between two snapshots comes back, also one of while the store w
   await a.stop();
   await a.start("--store", store);
   const isThere = async () => !/no snapshots/.test((await marmot("snapshots", "--store", store)).stdout);
-  await waitUntil("there is a snapshot", isThere, { nodes: [a] });
+  await waitUntil("the first snapshot is stored", isThere, { nodes: [a] });
   const { stdout: ofCluster } = await marmot("snapshots", a.path);
-  assert.match(ofCluster, /The nodes store snapshots in \S+store, the newest at 20\S+: --store lists them\.\n$/);
+  assert.match(
+    ofCluster,
+    /The nodes store snapshots in \S+store, most recently at 20\S+\. Use --store to list them\.\n$/,
+  );
   const times: string[] = [];
   const write = async (sql: string) => {
     await a.app.script(sql);
@@ -71,7 +74,7 @@ test("any moment between two snapshots comes back, also one of while the store w
     "written while the store was away",
   ]);
   assert.deepEqual(await restored("newest"), []);
-  // a stop stores the rest; nothing more is stored then
+  // A graceful stop archives the remaining changes. The archive ends there, so a later time causes a warning.
   await a.app.run("INSERT INTO note(body) VALUES ('last')");
   await a.stop();
   assert.deepEqual(await restored("last"), ["last"]);
@@ -88,13 +91,13 @@ test("any moment between two snapshots comes back, also one of while the store w
   );
   assert.match(
     stderr,
-    /nothing that was written between 20\S+ and 20\S+\. If something was, it is NOT in the restored/,
+    /the store has no changes between 20\S+ and 20\S+\. Any writes in that period are NOT in the restored/,
   );
   const { stdout: list } = await marmot("restore", "--store", store, "--list");
   assert.match(list, /^any time from 20\S+ to 20\S+\n$/);
-  // what is behind a gap can't be reached, which is said
+  // Changes after a gap in the archive cannot be restored, and the command must report that.
   rmSync(segments(store).at(-2)!);
   const { code, stderr: warned } = await marmot("restore", "--store", store, "--to", folder.file("gap.db"));
   assert.equal(code, EXIT.incomplete);
-  assert.match(warned, /the store lacks changes: what was written between 20\S+ and 20\S+ is NOT in the restored/);
+  assert.match(warned, /the archive has a gap: changes written between 20\S+ and 20\S+ are NOT in the restored/);
 });

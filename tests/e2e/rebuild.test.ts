@@ -1,12 +1,13 @@
+/** Tests that replication continues after a migration rebuilds a table. */
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
-/** The ways in which frameworks alter a column: a new table, a copy of the rows, the old one dropped, its name taken over. */
+/** The ways in which frameworks alter a column. Each copies the rows to a new table that replaces the old one. */
 const WAYS: readonly [way: string, steps: (table: string) => string[]][] = [
   [
-    "as Django does it",
+    "as Django does",
     (
       t,
     ) => [
@@ -17,7 +18,7 @@ const WAYS: readonly [way: string, steps: (table: string) => string[]][] = [
     ],
   ],
   [
-    "as SQLite's documentation does it",
+    "as SQLite recommends",
     (
       t,
     ) => [
@@ -28,7 +29,7 @@ const WAYS: readonly [way: string, steps: (table: string) => string[]][] = [
     ],
   ],
   [
-    "by moving the old table away",
+    "by renaming the old table first",
     (
       t,
     ) => [
@@ -41,19 +42,19 @@ const WAYS: readonly [way: string, steps: (table: string) => string[]][] = [
 ];
 
 /**
- * A table that only one node's Marmot sees before it is renamed is one that the other never had, and what was written to
- * it is parked there; one that both see is replicated, so that the second node's copy meets the rows of the first. So
- * nobody sees the steps, or all see them where the table in between has a name that is known.
+ * Either no node observes the intermediate steps, or all nodes do and Marmot recognizes the intermediate table's name.
+ * Other cases are not tested. If only one node observes the intermediate table, its changes are parked on the other
+ * node. If both observe it, it is replicated, and the second node's copy conflicts with the first node's rows.
  */
-const AT_ONCE = "several transactions at once";
-const ONE_BY_ONE = "several transactions that Marmot sees one by one";
+const AT_ONCE = "several transactions while Marmot is frozen";
+const ONE_BY_ONE = "several transactions that Marmot observes individually";
 const KINDS = ["one transaction", AT_ONCE, ONE_BY_ONE, "one transaction while Marmot is down"];
 
 for (const [place, [way, steps]] of WAYS.entries()) {
   for (const kind of KINDS) {
     if (kind === ONE_BY_ONE && way.startsWith("as SQLite")) continue;
     const table = `t${place}_${kind.replaceAll(" ", "_").slice(0, 30)}`;
-    test(`a table rebuilt ${way} in ${kind} is replicated again`, async ({ a, b, nodes, schema, converged, captured, settled }) => {
+    test(`replicates a table rebuilt ${way}, in ${kind}`, async ({ a, b, nodes, schema, converged, captured, settled }) => {
       await schema(`CREATE TABLE ${table}(id INTEGER PRIMARY KEY, v TEXT)`);
       await a.app.script(`INSERT INTO ${table} VALUES (1, 'x'), (2, NULL), (3, 'z')`);
       await converged();
@@ -75,7 +76,7 @@ for (const [place, [way, steps]] of WAYS.entries()) {
       }
       if (kind === ONE_BY_ONE) a.thaw();
       await captured([table]);
-      // The copies of the rows were writes too, where the new table was already captured: what is published last wins.
+      // If the new table was already captured, the copied rows are replicated too and could overwrite the writes below.
       await settled();
       await a.app.script(`INSERT INTO ${table} VALUES (4, 'of a', 1); UPDATE ${table} SET extra = 'a' WHERE id = 1`);
       await b.app.script(`DELETE FROM ${table} WHERE id = 3; UPDATE ${table} SET v = 'of b' WHERE id = 2`);
@@ -89,7 +90,7 @@ for (const [place, [way, steps]] of WAYS.entries()) {
   }
 }
 
-test("changes made on one node while the other rebuilds the table arrive after it", async ({ a, b, nodes, schema, converged, captured }) => {
+test("replicates changes made while only one node has rebuilt the table", async ({ a, b, nodes, schema, converged, captured }) => {
   await schema("CREATE TABLE uneven(id INTEGER PRIMARY KEY, v)");
   await a.app.script("INSERT INTO uneven VALUES (1, 'x'), (2, 'y')");
   await converged();
@@ -99,9 +100,13 @@ test("changes made on one node while the other rebuilds the table arrive after i
   await captured(["uneven"], [a]);
   await a.app.script("INSERT INTO uneven(id, v) VALUES (3, 'of a'); UPDATE uneven SET extra = 'set' WHERE id = 1");
   await b.app.script("UPDATE uneven SET v = 'of b' WHERE id = 2");
-  await waitUntil("b's change arrives", async () => await a.app.value("SELECT v FROM uneven WHERE id = 2") === "of b", {
-    nodes,
-  });
+  await waitUntil(
+    "a has applied b's change",
+    async () => await a.app.value("SELECT v FROM uneven WHERE id = 2") === "of b",
+    {
+      nodes,
+    },
+  );
   await b.app.script(rebuild);
   await converged();
   assert.deepEqual(await b.app.run("SELECT * FROM uneven ORDER BY id"), [[1, "x", "set"], [2, "of b", "made"], [
@@ -111,7 +116,7 @@ test("changes made on one node while the other rebuilds the table arrive after i
   ]]);
 });
 
-test("a column that gets another type on one node after the other keeps what both write meanwhile", async (cluster) => {
+test("keeps the writes of both nodes while they change a column's type one after the other", async (cluster) => {
   const { a, b, nodes, schema, converged, captured } = cluster;
   await schema("CREATE TABLE retyped(id INTEGER PRIMARY KEY, code INTEGER)");
   await a.app.script("INSERT INTO retyped VALUES (1, 1), (2, 2), (3, 3)");
@@ -122,14 +127,14 @@ test("a column that gets another type on one node after the other keeps what bot
   await captured(["retyped"], [a]);
   await b.app.script("UPDATE retyped SET code = '0020' WHERE id = 2; INSERT INTO retyped VALUES (5, '0050')");
   await waitUntil(
-    "b's changes arrive",
+    "a has applied b's changes",
     async () => await a.app.value("SELECT code FROM retyped WHERE id = 5") === "50",
     {
       nodes,
     },
   );
   await a.app.script("UPDATE retyped SET code = '007' WHERE id = 1; INSERT INTO retyped VALUES (4, '1e3')");
-  await waitUntil("a's are parked at b", async () => (await b.app.replicationState()).parked > 0, { nodes });
+  await waitUntil("b parks a's changes", async () => (await b.app.replicationState()).parked > 0, { nodes });
   await b.app.script("UPDATE retyped SET code = '0030' WHERE id = 3");
   await b.app.script(rebuild);
   await converged();
@@ -142,7 +147,7 @@ test("a column that gets another type on one node after the other keeps what bot
   ]);
 });
 
-test("a rebuild that changes the key or a unique constraint waits until all nodes have it", async (cluster) => {
+test("parks changes to a table with a new primary key until the receiving node has rebuilt it too", async (cluster) => {
   const { a, b, nodes, schema, converged, captured } = cluster;
   await schema("CREATE TABLE rekeyed(id INTEGER PRIMARY KEY, name TEXT)");
   await a.app.script("INSERT INTO rekeyed VALUES (1, 'x'), (2, 'y')");
@@ -153,7 +158,7 @@ test("a rebuild that changes the key or a unique constraint waits until all node
   await a.app.script(rebuild);
   await captured(["rekeyed"], [a]);
   await a.app.script("UPDATE rekeyed SET id = 10 WHERE name = 'x'; INSERT INTO rekeyed VALUES (1, 'z')");
-  await waitUntil("it is parked at b", async () => (await b.app.replicationState()).parked > 0, { nodes });
+  await waitUntil("b parks the changes", async () => (await b.app.replicationState()).parked > 0, { nodes });
   await b.app.script(rebuild);
   await captured(["rekeyed"]);
   await b.app.script("DELETE FROM rekeyed WHERE name = 'y'");
@@ -161,7 +166,7 @@ test("a rebuild that changes the key or a unique constraint waits until all node
   assert.deepEqual(await b.app.run("SELECT * FROM rekeyed ORDER BY name"), [[10, "x"], [1, "z"]]);
 });
 
-test("triggers and indexes of the application that are made again with the table still take effect once", async (cluster) => {
+test("application triggers and indexes that are recreated with the table still take effect once", async (cluster) => {
   const { a, b, nodes, schema, converged, captured } = cluster;
   const trigger =
     "CREATE TRIGGER styled_i AFTER INSERT ON styled BEGIN UPDATE styled SET slug = lower(NEW.v) WHERE id = NEW.id; END";

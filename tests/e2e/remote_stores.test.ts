@@ -1,4 +1,4 @@
-/** Snapshots on another machine, reached by SFTP and by WebDAV: real servers. */
+/** Tests the SFTP and WebDAV backup stores against real servers. */
 import assert from "node:assert/strict";
 import { chmodSync, mkdirSync, readdirSync, renameSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
@@ -20,6 +20,7 @@ import {
   WEBDAV_PROGRAM,
   writeWrongKnownHosts,
 } from "../harness/file_servers.ts";
+import { freePort } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram, type SkippableTest, skipTest } from "../harness/skip.ts";
@@ -57,12 +58,12 @@ async function server(kind: Kind, context: SkippableTest): Promise<FileServer | 
 const signal = () => AbortSignal.timeout(TIMEOUT_MS);
 const open = (address: string, login: Kind["login"]): Store => openStore(address, { ...login, variables: {} });
 const refusal = (asking: Promise<unknown>): Promise<string> =>
-  asking.then(() => assert.fail("it was not refused"), (error) => String(error.message));
+  asking.then(() => assert.fail("expected the request to fail"), (error) => String(error.message));
 
 for (const kind of [SFTP, WEBDAV]) {
   const { name, login } = kind;
 
-  test(`${name}: a folder holds objects under their names, and what is empty goes`, async (context) => {
+  test(`${name}: stores, lists and removes objects, and removes empty directories`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
     createStoreFolder(there, "a folder+of mine");
@@ -91,7 +92,7 @@ for (const kind of [SFTP, WEBDAV]) {
     assert.deepEqual(await store.list("pieces/b", signal()), ["000001"]);
   });
 
-  test(`${name}: a connection that is lost in the middle of an object is tried again`, async (context) => {
+  test(`${name}: retries when the connection is lost during a transfer`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
     createStoreFolder(there, "cut");
@@ -100,6 +101,7 @@ for (const kind of [SFTP, WEBDAV]) {
     const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
     const object = new Uint8Array(OBJECT_BYTES).map((_, place) => data[place % data.length]!);
     await store.list("large", signal());
+    // The slow link needs at least 500 ms for the object, so a cut after 200 ms interrupts the transfer.
     const cutOnce = async <T>(working: Promise<T>): Promise<T> => {
       await sleep(200);
       assert.deepEqual(readdirSync(join(there.folder, "cut")).filter((name) => name === "large"), []);
@@ -113,12 +115,15 @@ for (const kind of [SFTP, WEBDAV]) {
     assert.ok(Buffer.from(object).equals((await reading)!));
   });
 
-  test(`${name}: a folder that is missing, one that may not be written to, and a server that is away are told apart`, async (context) => {
+  test(`${name}: distinguishes a missing directory, a read-only directory and an unreachable server`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
     const missing = open(there.store("not mounted"), login);
-    assert.match(await refusal(missing.list("snapshots", signal())), /Cannot use .*Make the folder, or mount its disk/);
-    assert.match(await refusal(missing.put("pieces/a/0", new Uint8Array(1), signal())), /Make the folder/);
+    assert.match(
+      await refusal(missing.list("snapshots", signal())),
+      /Cannot use .*Create the directory or mount its disk/,
+    );
+    assert.match(await refusal(missing.put("pieces/a/0", new Uint8Array(1), signal())), /Create the directory/);
     createStoreFolder(there, "closed");
     chmodSync(join(there.folder, "closed"), 0o555);
     const closed = open(there.store("closed"), login);
@@ -129,12 +134,12 @@ for (const kind of [SFTP, WEBDAV]) {
     assert.match(await refusal(open(address, login).list("x", signal())), /Cannot reach the store .*Try again later/);
   });
 
-  test(`${name}: what does not fit on the disk is not there`, async (context) => {
+  test(`${name}: leaves no partial object when the disk is full`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
     const path = join(there.folder, "small");
     await using disk = await LimitedDisk.mount(path, DISK_BYTES);
-    if (disk === undefined) return skipTest(context, "no file system can be mounted here");
+    if (disk === undefined) return skipTest(context, "cannot mount a file system");
     chmodSync(path, 0o777);
     const store = open(there.store("small"), login);
     await store.put("pieces/a/0", new Uint8Array(9), signal());
@@ -143,7 +148,7 @@ for (const kind of [SFTP, WEBDAV]) {
     assert.deepEqual(await store.list("pieces/a", signal()), ["0"]);
   });
 
-  test(`${name}: a snapshot goes there and comes back`, async (context) => {
+  test(`${name}: stores and restores a snapshot`, async (context) => {
     const there = await server(kind, context);
     if (there === undefined) return;
     createStoreFolder(there, "db");
@@ -163,7 +168,7 @@ for (const kind of [SFTP, WEBDAV]) {
   });
 }
 
-test("SFTP: a server whose host key is unknown, or another one than before, gets nothing", async (context) => {
+test("SFTP: reports an unknown host key, a changed host key and a rejected user key", async (context) => {
   const there = await server(SFTP, context) as SftpServer | undefined;
   if (there === undefined) return;
   await using folder = await tempFolder();
@@ -171,40 +176,40 @@ test("SFTP: a server whose host key is unknown, or another one than before, gets
   const knowing = (file: string) => open(there.store("").replace(/known-hosts=.*/, `known-hosts=${file}`), {});
   assert.match(await refusal(knowing(folder.file("none")).list("x", signal())), /its host key is not known/);
   const strange = writeWrongKnownHosts(there, folder.file("strange"));
-  assert.match(await refusal(knowing(strange).list("x", signal())), /its host key is not the one that is known/);
+  assert.match(await refusal(knowing(strange).list("x", signal())), /its host key has changed/);
   mkdirSync(folder.file("other"));
   const key = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder.file("other", "key")]);
   assert.equal(key.code, 0, key.stderr);
   const stranger = open(there.store("").replace(/key=[^&]*/, `key=${folder.file("other", "key")}`), {});
-  assert.match(await refusal(stranger.list("x", signal())), /it refuses the user or the key/);
+  assert.match(await refusal(stranger.list("x", signal())), /the server rejected the user or key/);
 });
 
-test("SFTP: a machine without ssh is told so", async () => {
+test("SFTP: reports that ssh is not installed", async () => {
   await using folder = await tempFolder();
-  const command = [...marmotCommand(), "snapshots", "--store", "sftp://127.0.0.1/x"];
+  const command = [...marmotCommand(), "snapshots", "--store", `sftp://127.0.0.1:${await freePort()}/x`];
   const { stderr } = await runProgram(command, { env: { PATH: folder.path } });
-  assert.match(stderr, /this machine has no ssh program/);
+  assert.match(stderr, /ssh is not installed on this machine/);
 });
 
-test("WebDAV: a wrong password, and a server that speaks no WebDAV, are said", async (context) => {
+test("WebDAV: reports a wrong password and a directory that has disappeared", async (context) => {
   const there = await server(WEBDAV, context);
   if (there === undefined) return;
   const wrong = open(there.store(""), { ...WEBDAV_LOGIN, secret: "wrong" });
-  assert.match(await refusal(wrong.list("x", signal())), /status 401.*Check address, user and password/);
+  assert.match(await refusal(wrong.list("x", signal())), /status 401.*Check the address, user and password/);
   createStoreFolder(there, "moved");
   const store = open(there.store("moved"), WEBDAV_LOGIN);
   await store.put("pieces/a/0", new Uint8Array(1), signal());
-  // somebody has put the disk away while it is used
+  // Simulate a disk that is unmounted while in use.
   renameSync(join(there.folder, "moved"), join(there.folder, "away"));
-  assert.match(await refusal(store.put("pieces/a/1", new Uint8Array(1), signal())), /Make the folder/);
+  assert.match(await refusal(store.put("pieces/a/1", new Uint8Array(1), signal())), /Create the directory/);
 });
 
-test("a password in a store's address is refused, and not shown", async () => {
+test("rejects a store URL that contains a password, without printing the password", async () => {
   const { code, stderr } = await runProgram([
     ...marmotCommand(),
-    ...["snapshots", "--store", "webdavs://keeper:hidden@127.0.0.1/x"],
+    ...["snapshots", "--store", `webdavs://keeper:hidden@127.0.0.1:${await freePort()}/x`],
   ]);
   assert.equal(code, USAGE);
-  assert.match(stderr, /with a password in it.*--store-secret-file/);
+  assert.match(stderr, /with a password in the URL.*--store-secret-file/);
   assert.doesNotMatch(stderr, /hidden/);
 });

@@ -1,4 +1,4 @@
-/** `marmot restore --cluster`: a running cluster goes back to what it was, while its applications go on. */
+/** Tests `marmot restore --cluster`, which restores a running cluster without stopping its applications. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync } from "node:fs";
 import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
@@ -23,13 +23,13 @@ const NOTES = "SELECT id, title, body FROM note ORDER BY id";
 
 const test = isolatedClusterTests({ nodes: 2, prepare: SCHEMA, args: ["--exclude", "local_*"] });
 
-test("a cluster goes back to a time on all nodes, and goes on from there", async (cluster) => {
+test("restores all nodes to a point in time and continues replicating", async (cluster) => {
   const { a, b, folder } = cluster;
   const store = folder.file("store");
   mkdirSync(store);
   await a.stop();
   await a.start("--store", store);
-  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), {
+  await waitUntil("the first snapshot is stored", () => Promise.resolve(readdirSync(store).includes("snapshots")), {
     nodes: [a],
   });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
@@ -50,24 +50,24 @@ test("a cluster goes back to a time on all nodes, and goes on from there", async
     assert.match(stderr, reason);
   };
   const visits = await a.app.rows("visit");
-  await refused(/no_such is not a table that is replicated/, "--at", time, "--table", "no_such");
+  await refused(/no_such is not a replicated table/, "--at", time, "--table", "no_such");
   const { code, stdout, stderr } = await restore("--at", time, "--table", "note");
   assert.equal(code, 0, stderr);
-  assert.match(stdout, /Brought the cluster back to 20\S+\. Rows that were changed: note 4\.\n.*--snapshot 20/);
+  assert.match(stdout, /Restored the cluster to 20\S+\. Rows changed per table: note 4\.\n.*--snapshot 20/);
   await cluster.converged();
   assert.deepEqual(await b.app.run(NOTES), good);
-  // triggers of the application that write to replicated tables have had their say, full-text indexes follow
+  // Application triggers that write to replicated tables do not fire again, but full-text indexes are updated.
   assert.deepEqual(await a.app.rows("visit"), visits);
   for (const { app } of [a, b]) assert.deepEqual(await app.run("SELECT rowid FROM found('one')"), [[good[0]![0]!]]);
   await b.app.run("INSERT INTO note(title) VALUES ('five')");
   assert.ok(Number(await b.app.value("SELECT id FROM note WHERE title = 'five'")) > highest);
-  // what a node that is away has not sent yet goes under it, and can be had back
+  // The restore overrides an offline node's unpublished changes, which remain available in the conflict log.
   await b.stop();
   await b.app.script(
     "DELETE FROM note WHERE title = 'one'; INSERT OR REPLACE INTO note(title, body) VALUES ('two', 'away'), ('six', 6)",
   );
   const away = await restore("--at", time, "--table", "note");
-  assert.match(away.stderr, /some nodes do not run.*b\.db/, away.stderr);
+  assert.match(away.stderr, /some nodes are offline.*b\.db/, away.stderr);
   assert.equal(away.code, 0, away.stderr);
   await b.start();
   await cluster.converged();
@@ -75,16 +75,16 @@ test("a cluster goes back to a time on all nodes, and goes on from there", async
   const { stdout: lost } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
   assert.match(lost, /away/);
   await cluster.schema("ALTER TABLE visit ADD COLUMN place");
-  await refused(/the table visit has other columns or constraints than then/, "--at", time);
+  await refused(/the columns or constraints of table visit have changed since the recovery point/, "--at", time);
 });
 
-test("what a node wrote before goes under it, too, if the streams have left that node behind", async (cluster) => {
+test("the restore also overrides the earlier writes of a node that must resync", async (cluster) => {
   const { a, b, folder } = cluster;
   const store = folder.file("store");
   mkdirSync(store);
   await a.stop();
   await a.start("--store", store);
-  await waitUntil("there is a snapshot", () => Promise.resolve(readdirSync(store).includes("snapshots")), {
+  await waitUntil("the first snapshot is stored", () => Promise.resolve(readdirSync(store).includes("snapshots")), {
     nodes: [a],
   });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
@@ -101,14 +101,14 @@ test("what a node wrote before goes under it, too, if the streams have left that
   assert.equal(code, 0, stderr);
   await purgeStream(cluster.server!);
   await b.start();
-  await waitUntil("b has healed", () => Promise.resolve(/resync from another node completed/.test(b.log)), {
+  await waitUntil("b has resynced", () => Promise.resolve(/resync from another node completed/.test(b.log)), {
     nodes: [b],
   });
   await cluster.converged();
   assert.deepEqual(await b.app.run(NOTES), good);
   const { stdout: lost } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
   assert.match(lost, /away/);
-  // what it writes from now on stays
+  // Writes after the resync are not overridden.
   await b.app.run("UPDATE note SET body = 'new' WHERE title = 'two'");
   await cluster.converged();
   assert.equal(await a.app.value("SELECT body FROM note WHERE title = 'two'"), "new");

@@ -1,6 +1,7 @@
-/** A node that was away for longer than the streams keep messages gets the state of another one, and loses nothing. */
+/** Tests that a node behind the stream's retention window resyncs from another node without losing its own writes. */
 import assert from "node:assert/strict";
 import { renameSync, statSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
 import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
@@ -27,7 +28,7 @@ const test = isolatedClusterTests({
   args: ["--exclude", "local_*"],
 });
 
-test("it heals by itself, keeps what its application wrote, and the file stays the same", async (cluster) => {
+test("resyncs automatically into the same file and keeps local writes", async (cluster) => {
   const { a, b, converged } = cluster;
   await b.app.run("INSERT INTO local_note VALUES (1, 'its own')");
   await converged();
@@ -42,7 +43,7 @@ test("it heals by itself, keeps what its application wrote, and the file stays t
   await converged({ nodes: [a] });
   await purgeStream(cluster.server!);
   await b.start();
-  await waitUntil("b has healed", () => Promise.resolve(HEALED.test(b.log)), { nodes: [b] });
+  await waitUntil("b has resynced", () => Promise.resolve(HEALED.test(b.log)), { nodes: [b] });
   await converged();
   assert.equal(statSync(b.path).ino, ino);
   const of = (title: string) => a.app.value("SELECT count(*) FROM page WHERE title = ?", title);
@@ -56,7 +57,7 @@ test("it heals by itself, keeps what its application wrote, and the file stays t
   }
 });
 
-test("it heals while applications write, also when it is killed in the middle", async (cluster) => {
+test("completes a resync during writes, even if the node is killed repeatedly", async (cluster) => {
   const { a, b, converged } = cluster;
   await converged();
   await b.stop();
@@ -70,7 +71,7 @@ test("it heals while applications write, also when it is killed in the middle", 
   const writing = [a, b].map((node) => node.app.python(write.replaceAll("NAME", JSON.stringify(`${node.name} `))));
   for (const pause of [1_000, 1_400, 1_800]) {
     await b.start();
-    await new Promise((resolve) => setTimeout(resolve, pause));
+    await sleep(pause);
     await b.kill();
   }
   await b.start();
@@ -81,7 +82,7 @@ test("it heals while applications write, also when it is killed in the middle", 
   assert.match(b.log, HEALED);
 });
 
-test("a node whose database file is gone gets that of the others, unless it is told not to", async (cluster) => {
+test("downloads a missing database from the cluster unless --no-heal is set", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.run("UPDATE page SET body = 'new' WHERE id = 1");
   await converged();
@@ -93,5 +94,5 @@ test("a node whose database file is gone gets that of the others, unless it is t
   renameSync(b.path, folder.file("away.db"));
   const { code, stderr } = await runProgram([...marmotCommand(), "--db-path", b.path, ...b.args, "--no-heal"]);
   assert.equal(code, DATABASE, stderr);
-  assert.match(stderr, /there is no such file/);
+  assert.match(stderr, /the file does not exist/);
 });

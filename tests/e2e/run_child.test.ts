@@ -1,4 +1,4 @@
-/** `marmot run -- COMMAND`: an application that Marmot starts, and ends with. */
+/** Tests `marmot run -- COMMAND`, which runs an application as a child process and exits with it. */
 import assert from "node:assert/strict";
 import { writeFileSync } from "node:fs";
 import { type Cluster, isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
@@ -6,11 +6,11 @@ import { type Program, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const NOT_FOUND = 127;
-/** takes longer than an ordinary stop waits */
+/** Publishing this many rows takes longer than a normal shutdown waits. */
 const LARGE = 200_000;
 const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE page(id TEXT PRIMARY KEY)" });
 
-/** Writes a row when it starts, and another one when it is told to end, which takes it a while. */
+/** Writes one row at startup, and another half a second after it receives a signal. */
 const APPLICATION = `import os, signal, sqlite3, sys, time
 db = sqlite3.connect(sys.argv[1], timeout=30, isolation_level=None)
 db.execute("INSERT INTO page VALUES (?)", ("first " + os.environ["GREETING"],))
@@ -31,18 +31,18 @@ async function beside({ a, folder }: Cluster, ...command: string[]): Promise<Pro
 }
 
 for (const [signal, number] of [["SIGTERM", 15], ["SIGHUP", 1]] as const) {
-  test(`an application gets ${signal}, and what it writes last reaches the other node`, async (cluster) => {
+  test(`forwards ${signal} to the application and replicates its final write`, async (cluster) => {
     const { a, b, folder } = cluster;
     await using running = await beside(cluster, "python3", folder.file("app.py"), a.path);
     await running.waitFor("it runs");
     running.signal(signal);
     assert.deepEqual(await running.exited, { code: 7, signal: null }, running.output);
     const rows = async () => (await b.app.run("SELECT id FROM page ORDER BY id")).flat().join();
-    await waitUntil("all arrives", async () => await rows() === `first hello,last ${number}`, { nodes: [b] });
+    await waitUntil("b has both rows", async () => await rows() === `first hello,last ${number}`, { nodes: [b] });
   });
 }
 
-test("a large last change is on the other node before Marmot ends", async (cluster) => {
+test("publishes a large final transaction before exiting", async (cluster) => {
   const { a, b } = cluster;
   const write = `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${LARGE})
     INSERT INTO page SELECT 'row ' || i FROM n`;
@@ -50,17 +50,19 @@ test("a large last change is on the other node before Marmot ends", async (clust
     "import sqlite3, sys; db = sqlite3.connect(sys.argv[1], timeout=30); db.execute(sys.argv[2]); db.commit()";
   await using running = await beside(cluster, "python3", "-c", program, a.path, write);
   assert.deepEqual(await running.exited, { code: 0, signal: null }, running.output);
-  await waitUntil("all arrives", async () => await b.app.value("SELECT count(*) FROM page") === LARGE, { nodes: [b] });
+  await waitUntil("b has all rows", async () => await b.app.value("SELECT count(*) FROM page") === LARGE, {
+    nodes: [b],
+  });
 });
 
-test("its exit code is Marmot's, also when it can't be started", async (cluster) => {
+test("exits with the application's exit code, or 127 if the application cannot be started", async (cluster) => {
   for (const [command, code] of [[["sh", "-c", "exit 3"], 3], [["sh", "-c", "kill -9 $$"], 137]] as const) {
     await using running = await beside(cluster, ...command);
     assert.deepEqual(await running.exited, { code, signal: null }, running.output);
   }
   await using missing = await beside(cluster, "/no/such/program");
   assert.deepEqual(await missing.exited, { code: NOT_FOUND, signal: null }, missing.output);
-  assert.match(missing.output, /The application can't be started/);
+  assert.match(missing.output, /cannot start the application/);
   const without = await runProgram([...marmotCommand(), "run", "/no/such.db", "--", "echo", "it ran"]);
   assert.equal(without.code, 3, without.stderr);
   assert.doesNotMatch(without.stdout, /it ran/);
