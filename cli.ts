@@ -131,21 +131,12 @@ async function runClusterCommand(
     signal: createStopSignal(log),
   });
   switch (invocation.command) {
-    case "join-command": {
-      const { joinCommand } = await import("./src/app/join_info.ts");
-      const { commands, notes } = joinCommand(loaded, requireDatabase(loaded));
-      print(commands);
-      for (const note of notes) writeStdio(STDERR, `# ${note}\n`);
-      return EXIT.ok;
-    }
+    case "join-command":
+      return await printJoinCommand(loaded);
     case "invite": {
       if (invocation.list || invocation.revoke !== undefined) {
-        print(
-          await (await import("./src/cli/commands/invitations.ts")).manageInvitations(
-            createContext(),
-            invocation.revoke,
-          ),
-        );
+        const { manageInvitations } = await import("./src/cli/commands/invitations.ts");
+        print(await manageInvitations(createContext(), invocation.revoke));
         return EXIT.ok;
       }
       const { invite } = await import("./src/cli/commands/invite.ts");
@@ -165,10 +156,10 @@ async function runClusterCommand(
       return EXIT.ok;
     }
     case "verify": {
-      const { selectExitCode: exitCodeOf, formatReport, verify } = await import("./src/cli/commands/verify.ts");
+      const { selectExitCode, formatReport, verify } = await import("./src/cli/commands/verify.ts");
       const report = await verify(createContext(), invocation, (line) => writeStdio(STDERR, `# ${line}\n`));
       print(invocation.json ? toJson(report) : formatReport(report, requireDatabase(loaded)));
-      return exitCodeOf(report);
+      return selectExitCode(report);
     }
     case "forget": {
       requireBothOperands(loaded, invocation.node, "a database and a node, as in `marmot forget my.db NODE`");
@@ -194,6 +185,14 @@ async function runClusterCommand(
     case "restore":
       return await restoreRunningCluster(createContext(), invocation);
   }
+}
+
+async function printJoinCommand(loaded: LoadedConfig): Promise<ExitCode> {
+  const { joinCommand } = await import("./src/app/join_info.ts");
+  const { commands, notes } = joinCommand(loaded, requireDatabase(loaded));
+  print(commands);
+  for (const note of notes) writeStdio(STDERR, `# ${note}\n`);
+  return EXIT.ok;
 }
 
 async function restoreRunningCluster(

@@ -325,7 +325,7 @@ export function describeDroppedConflicts(count: number): string {
 
 /** Formats a report as the text that `marmot status` prints. */
 export function formatStatus(report: StatusReport): string {
-  const { problems = [], events = [], conflicts } = report;
+  const { problems = [], events = [] } = report;
   const unprinted = new Set(problems);
   const since = (wantedSubject: Problem["subject"], wantedName: string, wantedReason: string) => {
     const found = [...unprinted].find(({ subject, name, reason }) =>
@@ -373,6 +373,16 @@ export function formatStatus(report: StatusReport): string {
   for (const { subject, name, reason, since } of unprinted) {
     lines.push(`problem    ${subject}${name === null ? "" : ` ${name}`} since ${since}: ${reason}`);
   }
+  lines.push(...formatConsistencyLines(report));
+  for (const { event, times, last } of events) lines.push(`event      ${event}: ${times}, most recently at ${last}`);
+  for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
+  return lines.join("\n");
+}
+
+/** Formats the status lines for conflicts, the last restore test and the last comparison of the nodes. */
+function formatConsistencyLines(report: StatusReport): string[] {
+  const { conflicts } = report;
+  const lines: string[] = [];
   if (conflicts !== undefined && conflicts.all > 0) {
     const { sameId } = conflicts;
     const lost = "two nodes inserted a row with the same ID, and one of the two rows was overwritten";
@@ -394,7 +404,5 @@ export function formatStatus(report: StatusReport): string {
       : `${differences} differ (run marmot verify to list them)`;
     lines.push(`compared   ${rows} rows at ${finished}: ${found}`);
   }
-  for (const { event, times, last } of events) lines.push(`event      ${event}: ${times}, most recently at ${last}`);
-  for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
-  return lines.join("\n");
+  return lines;
 }

@@ -255,69 +255,7 @@ class Parser {
     if (program.length > 0 && command !== "run") {
       throw usage(`Cannot use ${JSON.stringify(program[0])} after --: only \`marmot run\` starts an application.`);
     }
-    switch (command) {
-      case "version":
-        return { command };
-      case "cleanup":
-        return { command, flags, force: globalOptions.force === true };
-      case "run":
-        if (globalOptions.cleanup === true) return { command: "cleanup", flags, force: globalOptions.force === true };
-        return { command, flags, ...parseApplication(program, commandOptions.once === true) };
-      case "status":
-        return {
-          command,
-          flags,
-          json: commandOptions.json === true,
-          check: commandOptions.check === true,
-          watch: commandOptions.watch === true,
-        };
-      case "config":
-        return { command, flags, template: commandOptions.template === true };
-      case "clone":
-        if (operand !== undefined || commandOptions.to) {
-          return { command, flags, to: String(commandOptions.to ?? operand) };
-        }
-        throw usage("Cannot clone: no destination. Use --to FILE.");
-      case "ids":
-        return { command, flags, autoincrement: commandOptions.autoincrement as string | undefined };
-      case "conflicts":
-        return { command, flags, ...parseConflictsRequest(commandOptions) };
-      case "forget":
-        if (operand === undefined) {
-          throw usage("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
-        }
-        return { command, flags, node: operand, force: globalOptions.force === true };
-      case "schema":
-        return { command, flags, ...parseSchemaRequest(operand, commandOptions) };
-      case "cluster":
-        return {
-          command,
-          flags,
-          ...parseClusterRequest(operand, globalOptions.force === true, pickStrings(commandOptions, ["brokers"])),
-        };
-      case "snapshot":
-        return {
-          command,
-          flags,
-          json: commandOptions.json === true,
-          ...globalOptions.force === true ? { force: true } : {},
-        };
-      case "snapshots":
-      case "nodes":
-        return { command, flags, json: commandOptions.json === true };
-      case "invite":
-        return { command, flags, ...parseInviteRequest(commandOptions) };
-      case "verify":
-        return { flags, ...parseVerifyInvocation(commandOptions) };
-      case "restore":
-        return { command, flags, ...parseRestoreRequest(commandOptions, globalOptions.force === true) };
-      case "diagnose":
-        return { command, flags, ...pickStrings(commandOptions, ["to"]) };
-      case "wait":
-        return { command, flags, position: operand, ...pickStrings(commandOptions, ["nodes", "timeout"]) };
-      case "join-command":
-        return { command, flags };
-    }
+    return createInvocation(command, { flags, operand, program, globalOptions, commandOptions });
   }
 
   #extraArgumentError(word: string, isRun: boolean): MarmotError {
@@ -339,6 +277,72 @@ class Parser {
       commandOptions: selected.opts(),
       operands: selected.args,
     };
+  }
+}
+
+/** The validated parts of a command line. */
+interface CommandArguments {
+  readonly flags: Flags;
+  /** The operand that remains after the database path, if the command takes one. */
+  readonly operand: string | undefined;
+  /** The arguments after `--`. */
+  readonly program: readonly string[];
+  readonly globalOptions: Record<string, unknown>;
+  readonly commandOptions: SelectedCommand["commandOptions"];
+}
+
+/** Converts the arguments of a command into its invocation. */
+function createInvocation(command: SelectedCommand["command"], args: CommandArguments): Invocation {
+  const { flags, operand, program, globalOptions, commandOptions } = args;
+  const force = globalOptions.force === true;
+  const json = commandOptions.json === true;
+  switch (command) {
+    case "version":
+      return { command };
+    case "cleanup":
+      return { command, flags, force };
+    case "run":
+      if (globalOptions.cleanup === true) return { command: "cleanup", flags, force };
+      return { command, flags, ...parseApplication(program, commandOptions.once === true) };
+    case "status":
+      return { command, flags, json, check: commandOptions.check === true, watch: commandOptions.watch === true };
+    case "config":
+      return { command, flags, template: commandOptions.template === true };
+    case "clone":
+      if (operand !== undefined || commandOptions.to) {
+        return { command, flags, to: String(commandOptions.to ?? operand) };
+      }
+      throw usage("Cannot clone: no destination. Use --to FILE.");
+    case "ids":
+      return { command, flags, autoincrement: commandOptions.autoincrement as string | undefined };
+    case "conflicts":
+      return { command, flags, ...parseConflictsRequest(commandOptions) };
+    case "forget":
+      if (operand === undefined) {
+        throw usage("Cannot forget a node: none was specified. Run `marmot nodes` to list them.");
+      }
+      return { command, flags, node: operand, force };
+    case "schema":
+      return { command, flags, ...parseSchemaRequest(operand, commandOptions) };
+    case "cluster":
+      return { command, flags, ...parseClusterRequest(operand, force, pickStrings(commandOptions, ["brokers"])) };
+    case "snapshot":
+      return { command, flags, json, ...force ? { force: true } : {} };
+    case "snapshots":
+    case "nodes":
+      return { command, flags, json };
+    case "invite":
+      return { command, flags, ...parseInviteRequest(commandOptions) };
+    case "verify":
+      return { flags, ...parseVerifyInvocation(commandOptions) };
+    case "restore":
+      return { command, flags, ...parseRestoreRequest(commandOptions, force) };
+    case "diagnose":
+      return { command, flags, ...pickStrings(commandOptions, ["to"]) };
+    case "wait":
+      return { command, flags, position: operand, ...pickStrings(commandOptions, ["nodes", "timeout"]) };
+    case "join-command":
+      return { command, flags };
   }
 }
 
