@@ -1,9 +1,8 @@
 /**
  * Restores random histories and compares them with copies made by SQLite: every table is equal or reported.
- * SEEDS sets the number of seeds, and SEED the first one.
+ * TEST_SCALE sets the number of seeds, and TEST_SEED the first one.
  */
 import assert from "node:assert/strict";
-import { env } from "node:process";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { replayArchive } from "../../src/backup/restore/replay.ts";
@@ -15,6 +14,7 @@ import { type Cluster, startCluster } from "../harness/cluster.ts";
 import { differingTables, dumpDatabase } from "../harness/database_dump.ts";
 import { Random } from "../harness/random.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
+import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const ROUNDS = 4;
@@ -95,9 +95,7 @@ async function checkHistory(seed: number, nodes: number): Promise<void> {
   }
 }
 
-const first = Number(env.SEED ?? 1);
-const last = first + Number(env.SEEDS ?? 1) - 1;
-for (let seed = first; seed <= last; seed++) {
+for (let seed = FIRST_SEED; seed < FIRST_SEED + SCALE; seed++) {
   test(`restores or reports every table, on one and two nodes (seed ${seed})`, async () => {
     const results = await Promise.allSettled([checkHistory(seed, 1), checkHistory(seed, 2)]);
     for (const result of results) if (result.status === "rejected") throw result.reason;
