@@ -1,3 +1,4 @@
+/** Tests replication of a Django project that runs its migrations separately on each node. */
 import assert from "node:assert/strict";
 import { cp } from "node:fs/promises";
 import { test } from "node:test";
@@ -6,15 +7,16 @@ import { createEmptyCluster, haveDjango, type Installed, runInstalled } from "..
 import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./django/", import.meta.url));
-/** each node's own, as Marmot says in its log */
+/** Django's migration history table. Marmot does not replicate it and reports that in its log. */
 const LEDGER = "django_migrations";
 const MIGRATE_TRIES = 5;
-/** On each node, and how many of all may be refused: hardly any is, but on a crowded machine one of ten */
+/** The number of sign-ups on each node. */
 const SIGN_UPS = 100;
+/** The number of sign-ups that may fail with "database is locked". Few do normally, but about 10% on a busy machine. */
 const REFUSED = 2 * SIGN_UPS / 5;
 const SHOP = ["shop_author", "shop_book", "shop_book_tags", "shop_review", "shop_tag"];
 
-/** The project on one node, in the version of its code that was deployed there. */
+/** The Django project on one node, at the code version that was deployed there. */
 class Site {
   #version = 0;
 
@@ -25,14 +27,14 @@ class Site {
     private readonly settings = "settings",
   ) {}
 
-  /** Puts this version of the code there: its models, and the migrations up to it. */
+  /** Deploys a version of the code: its models and the migrations up to that version. */
   async deploy(version: number): Promise<void> {
     const isThere = (path: string) => Number(/000(\d)_\w+\.py$/.exec(path)?.[1] ?? 0) <= version;
     await cp(PROJECT, this.folder, { recursive: true, filter: isThere });
     this.#version = version;
   }
 
-  /** @returns what it printed */
+  /** Runs manage.py and returns its output. */
   manage(...args: string[]): Promise<string> {
     const firstId = (1 + "abcdefgh".indexOf(this.node.name)) * 1_000_000;
     const env = {
@@ -44,7 +46,7 @@ class Site {
     return runInstalled(this.django, ["manage.py", ...args], { cwd: this.folder, env });
   }
 
-  /** Python code with all models at hand. @returns what it printed */
+  /** Runs Python code with all models in scope and returns its output. */
   async orm(code: string): Promise<string> {
     const imports = "from django.contrib.auth.models import Permission, User\nfrom shop.ids import own_id\n";
     return (await this.manage("shell", "--verbosity", "0", "--command", imports + code.replace(/^ {4}/gm, ""))).trim();
@@ -64,12 +66,12 @@ async function migrateAlone(site: Site, cluster: Cluster, version: number, migra
     `SELECT count(*) FROM ${LEDGER} WHERE app = 'shop' AND name = ?`,
     migration,
   );
-  assert.equal(applied, 0, "the other node's ledger came through");
+  assert.equal(applied, 0, "the other node's migration history must not be replicated");
   assert.match(await site.manage("migrate", "--no-color"), new RegExp(`Applying shop.${migration}... OK`));
   await cluster.captured(version >= 2 ? [...SHOP, "shop_order"] : SHOP, [site.node]);
 }
 
-test("a Django project is replicated, and goes on through migrations that add, alter, rename and remove columns", async (context) => {
+test("replicates a Django project through migrations that add, alter, rename and remove columns", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2);
@@ -129,7 +131,7 @@ async function writesOnBoth(cluster: Cluster, a: Site, b: Site): Promise<void> {
   assert.equal(await a.orm("print(Book.objects.count(), Review.objects.filter(user=None).count())"), "102 2");
 }
 
-/** Between the two migrations each node writes in its own version. */
+/** Adds columns on one node at a time. Between the two migrations, each node writes with its own schema version. */
 async function addsColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
   await migrateAlone(a, cluster, 2, "0002_add");
   await Promise.all([
@@ -144,7 +146,9 @@ async function addsColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
   ]);
   const cameThrough = async () =>
     await a.node.app.value("SELECT count(*) FROM shop_tag WHERE name = 'meanwhile'") === 1;
-  await waitUntil("the other tables go on", cameThrough, { nodes: cluster.nodes });
+  await waitUntil("a table that the migration did not change is still replicated", cameThrough, {
+    nodes: cluster.nodes,
+  });
   await migrateAlone(b, cluster, 2, "0002_add");
   await converged(cluster);
   await Promise.all([
@@ -192,7 +196,7 @@ async function removesColumn(cluster: Cluster, a: Site, b: Site): Promise<void> 
   assert.deepEqual(await schemaOf(a), await schemaOf(b));
 }
 
-test("Django's first migration runs on both nodes at once while Marmot does, from databases that it created", async (context) => {
+test("replicates after Django's first migration runs on both nodes at once, in databases that Marmot created", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2, ["--create"]);
@@ -221,7 +225,7 @@ test("Django's first migration runs on both nodes at once while Marmot does, fro
   for (const { node } of both) await node.assertRunning();
 });
 
-test("with Django's default settings two nodes take sign-ups at once: hardly any is refused, and none is lost", async (context) => {
+test("with Django's default settings, few concurrent sign-ups on two nodes fail and none is lost", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2);
@@ -251,7 +255,7 @@ test("with Django's default settings two nodes take sign-ups at once: hardly any
         time.sleep(0.02)
     print(refused)`));
   const count = refused.map(Number).reduce((sum, one) => sum + one);
-  assert.ok(count <= REFUSED, `${count} of ${2 * SIGN_UPS} were refused`);
+  assert.ok(count <= REFUSED, `${count} of ${2 * SIGN_UPS} sign-ups failed`);
   await converged(cluster);
   const left = 2 * SIGN_UPS - count;
   for (const site of both) {
@@ -260,8 +264,9 @@ test("with Django's default settings two nodes take sign-ups at once: hardly any
 });
 
 /**
- * Django looks which content types and permissions are missing, and then makes them. Where another node's arrive in
- * between it fails, as it would when two ran on one shared database, and is run again.
+ * Runs the migrations and retries if they race with another node's. Django checks which content types and permissions
+ * are missing and then inserts them. It fails if another node's rows arrive between these steps, as it would if two
+ * instances migrated one shared database.
  */
 async function migrateAgain(site: Site): Promise<void> {
   for (let tries = 1;; tries++) {
@@ -275,7 +280,7 @@ async function migrateAgain(site: Site): Promise<void> {
   }
 }
 
-/** What the application's tables are like, whatever Marmot adds. */
+/** Returns the application's schema without Marmot's internal objects. */
 async function schemaOf({ node }: Site): Promise<unknown> {
   return await node.app.run(
     "SELECT type, name, sql FROM sqlite_schema WHERE name NOT LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\' ORDER BY name",

@@ -1,3 +1,4 @@
+/** Tests replication of a database whose schema is managed by `drizzle-kit push`. */
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { test } from "node:test";
@@ -7,7 +8,7 @@ import { type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./schema_tools/", import.meta.url));
 
-/** Brings the database to the schema of the code, without a question. @returns what it did */
+/** Runs `drizzle-kit push` without confirmation prompts and returns its output. */
 function push(
   tools: Installed,
   { path }: TestNode,
@@ -20,7 +21,7 @@ function push(
   return runInstalled(tools, args, { cwd: PROJECT, env: all });
 }
 
-test("drizzle-kit push drops Marmot's tables, and the application goes on; with tablesFilter it leaves them", async (context) => {
+test("replication continues after drizzle-kit push drops Marmot's tables, and tablesFilter prevents the drop", async (context) => {
   const tools = await haveSchemaTools(context);
   if (tools === undefined) return;
   await using cluster = await createEmptyCluster(2);
@@ -35,12 +36,13 @@ test("drizzle-kit push drops Marmot's tables, and the application goes on; with 
   assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP/);
   assert.match(await push(tools, a, 2), /DROP TABLE `__marmot__cursors`/);
   const isBack = async () =>
-    (await a.app.replicationState()).ready && a.log.includes("a tool had dropped Marmot's tables");
-  await waitUntil("Marmot's tables are there again", isBack, { nodes });
+    (await a.app.replicationState()).ready &&
+    a.log.includes("restored Marmot's internal tables after a tool dropped them");
+  await waitUntil("Marmot's tables are restored", isBack, { nodes });
   await a.app.run("INSERT INTO account(id, balance, plan) VALUES ('ben', 2, 'free')");
   await b.app.run("UPDATE account SET plan = 'paid' WHERE id = 'ada'");
   const sql = "SELECT group_concat(id || balance || plan) FROM (SELECT * FROM account ORDER BY id)";
   const arrived = async ({ app }: TestNode) => await app.value(sql) === "ada1paid,ben2free";
-  await waitUntil("what both wrote is on both", async () => await arrived(a) && await arrived(b), { nodes });
+  await waitUntil("both nodes have both writes", async () => await arrived(a) && await arrived(b), { nodes });
   await cluster.converged();
 });

@@ -1,3 +1,4 @@
+/** Tests replication of a Knex application that runs its migrations separately on each node. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -5,34 +6,34 @@ import { createEmptyCluster, haveKnex, type Installed, runInstalled } from "../h
 import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./knex/shop.cjs", import.meta.url));
-/** each node's own */
+/** Knex's migration history tables, which are not replicated. */
 const LEDGERS = ["knex_migrations", "knex_migrations_lock"];
 const TABLES = ["customers", "orders", "order_lines"];
 
-/** The shop on one node: Node, better-sqlite3 and Knex. */
+/** The sample application on one node. It runs on Node.js with better-sqlite3 and Knex. */
 class Shop {
   version = 1;
 
   constructor(readonly node: TestNode, private readonly knex: Installed) {}
 
-  /** JavaScript that may use `knex`. @returns what it returned */
+  /** Runs JavaScript code with `knex` in scope and returns its result. */
   async run(code: string): Promise<unknown> {
     const env = { SHOP_DATABASE: this.node.path, SHOP_VERSION: String(this.version) };
     return JSON.parse(await runInstalled(this.knex, [PROGRAM], { env, input: code }));
   }
 
-  /** Takes up the code of this version, migrates this node alone, and waits until Marmot captures all tables. */
+  /** Switches to a version of the code, migrates only this node, and waits until Marmot captures all tables. */
   async migrate(cluster: Cluster, version: number, migration: string): Promise<void> {
     this.version = version;
     const [, applied] = await this.run("return await knex.migrate.latest()") as [number, string[]];
-    assert.deepEqual(applied, [migration], "the ledger of another node came through");
+    assert.deepEqual(applied, [migration], "the other node's migration history must not be replicated");
     await cluster.captured(version >= 2 ? [...TABLES, "coupons"] : TABLES, [this.node]);
   }
 }
 
 const converged = (cluster: Cluster) => cluster.converged({ except: LEDGERS });
 
-test("a Knex application is replicated, and goes on through migrations that add, alter, rename and remove columns", async (context) => {
+test("replicates a Knex application through migrations that add, alter, rename and remove columns", async (context) => {
   const knex = await haveKnex(context);
   if (knex === undefined) return;
   await using cluster = await createEmptyCluster(2, ["--create", "--wal"]);
@@ -67,14 +68,14 @@ async function writesOnBoth(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   ]);
   await converged(cluster);
   await Promise.all([
-    // Foreign keys are on: orders and their lines go along, or change with their customer.
+    // Foreign keys are enabled, so deleting or updating a customer cascades to the dependent rows.
     a.run(`await knex("customers").where({ id: "gone" }).del()`),
     b.run(`
       await knex("customers").where({ id: "ada" }).update({ id: "countess" });
       await knex("customers").insert({ id: "x", email: "grace@x", name: "G" }).onConflict("email").merge(["name"]);`),
   ]);
   await converged(cluster);
-  // Only now: they changed with their customer, and what is published last wins.
+  // This delete must wait for convergence: the cascade updated these orders, and the last published change wins.
   await a.run(`await knex("orders").where("id", "<", 10).del()`);
   await converged(cluster);
   assert.deepEqual(
@@ -86,7 +87,7 @@ async function writesOnBoth(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   );
 }
 
-/** Between the two migrations each node writes in its own version. */
+/** Adds columns on one node at a time. Between the two migrations, each node writes with its own schema version. */
 async function addsColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   await a.migrate(cluster, 2, "0002_add.cjs");
   await Promise.all([
@@ -98,7 +99,7 @@ async function addsColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
       await knex("orders").insert({ id: 2000, customer: "b1" });`),
   ]);
   const cameThrough = async () => await a.node.app.value("SELECT count(*) FROM orders WHERE id = 2000") === 1;
-  await waitUntil("what both know goes on", cameThrough, { nodes: cluster.nodes });
+  await waitUntil("a row written with the old schema is replicated", cameThrough, { nodes: cluster.nodes });
   await b.migrate(cluster, 2, "0002_add.cjs");
   await converged(cluster);
   await b.run(`

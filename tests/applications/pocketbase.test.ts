@@ -1,3 +1,4 @@
+/** Tests replication between two PocketBase servers. */
 import assert from "node:assert/strict";
 import { mkdir } from "node:fs/promises";
 import { join } from "node:path";
@@ -13,7 +14,7 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const RECORDS = 20;
 
-test("who signs up at one PocketBase logs in at the other, and records are on both", async (context) => {
+test("a user who signs up on one PocketBase server can log in on the other, and records reach both", async (context) => {
   const pocketbase = await havePocketBase(context);
   if (pocketbase === undefined) return;
   const folder = await tempFolder();
@@ -43,7 +44,7 @@ test("who signs up at one PocketBase logs in at the other, and records are on bo
   try {
     const user = { email: "ada@x.test", password: PASSWORD, passwordConfirm: PASSWORD };
     await a.request("collections/users/records", user);
-    await waitUntil("she can log in at b", () => b.logIn("users", user.email).then(() => true, () => false));
+    await waitUntil("the user can log in on node b", () => b.logIn("users", user.email).then(() => true, () => false));
     for (const server of [a, b]) await server.createCollection("notes");
     await cluster.captured(["notes"]);
     for (let i = 0; i < RECORDS; i++) {
@@ -51,7 +52,7 @@ test("who signs up at one PocketBase logs in at the other, and records are on bo
     }
     const isThere = async () =>
       await a.countRecords("notes") === 2 * RECORDS && await b.countRecords("notes") === 2 * RECORDS;
-    await waitUntil("all records are on both", isThere, { nodes: cluster.nodes });
+    await waitUntil("both nodes have all records", isThere, { nodes: cluster.nodes });
   } finally {
     await Promise.all([a, b].map(({ program }) => program.stop()));
   }

@@ -1,4 +1,4 @@
-/** Applications that migrate on one node of a cluster whose schema travels. */
+/** Tests applications that migrate on only one node of a cluster that uses `--schema replicated`. */
 import assert from "node:assert/strict";
 import { cp, mkdir } from "node:fs/promises";
 import { join } from "node:path";
@@ -26,7 +26,7 @@ const LOCK = "knex_migrations_lock";
 
 const file = (path: string) => fileURLToPath(new URL(path, import.meta.url));
 
-/** All nodes have as many migrations in their ledger as `node`, and its tables. */
+/** Waits until every node has the same schema object names and the same number of recorded migrations as `node`. */
 async function arrived({ nodes }: Cluster, ledger: string, node: TestNode): Promise<void> {
   const state = "SELECT (SELECT group_concat(name) FROM " +
     `(SELECT name FROM sqlite_schema WHERE name NOT GLOB '__marmot__*' ORDER BY 1)), (SELECT count(*) FROM ${ledger})`;
@@ -35,10 +35,10 @@ async function arrived({ nodes }: Cluster, ledger: string, node: TestNode): Prom
     const states = await Promise.all(nodes.map(({ app }) => app.run(state).then(String, () => "")));
     return states.every((one) => one === wanted);
   };
-  await waitUntil("the migration has come with its ledger", others, { nodes });
+  await waitUntil("the migration and its history are replicated", others, { nodes });
 }
 
-test("Knex migrates on one node while the other writes, and finds nothing to do there", async (context) => {
+test("a Knex migration on one node reaches another node that is writing, and leaves nothing to migrate there", async (context) => {
   const knex = await haveKnex(context);
   if (knex === undefined) return;
   await using cluster = await createEmptyCluster(2, ["--create", "--wal", ...REPLICATED]);
@@ -62,7 +62,7 @@ test("Knex migrates on one node while the other writes, and finds nothing to do 
   assert.equal(await a.app.value("SELECT count(*) FROM customers"), 1);
 });
 
-test("Django migrates on one node, and has no migrations to apply on the other", async (context) => {
+test("a Django migration on one node leaves no migrations to apply on the other", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2, ["--create", ...REPLICATED]);
@@ -82,7 +82,7 @@ test("Django migrates on one node, and has no migrations to apply on the other",
   await cluster.converged();
 });
 
-/** What TypeORM sends to change a column's type, by itself (`synchronize`) as in a migration. */
+/** The statements that TypeORM uses to change a column's type, both with `synchronize` and in a migration. */
 const TYPEORM = `BEGIN TRANSACTION; DROP INDEX "note_n";
   CREATE TABLE "temporary_note" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL, "n" text DEFAULT (0));
   INSERT INTO "temporary_note"("id", "title", "n") SELECT "id", "title", "n" FROM "note"; DROP TABLE "note";
@@ -91,7 +91,7 @@ const NOTE = `CREATE TABLE "note" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NU
   "n" integer DEFAULT (0)); CREATE INDEX "note_n" ON "note" ("n")`;
 const WRITTEN = 100;
 
-test("drizzle-kit push, Sequelize's sync, Alembic and TypeORM change tables on one node while both write", async (context) => {
+test("replicates schema changes by drizzle-kit push, Sequelize sync, Alembic and TypeORM while both nodes write", async (context) => {
   const [tools, alembic] = [await haveSchemaTools(context), await haveAlembic(context)];
   if (tools === undefined || alembic === undefined) return;
   await using cluster = await createEmptyCluster(2, ["--create", "--wal", ...REPLICATED]);
@@ -129,7 +129,8 @@ test("drizzle-kit push, Sequelize's sync, Alembic and TypeORM change tables on o
     for sql in ${tables}: db.execute(sql, ("${name}" + str(i),))
     time.sleep(0.05)`;
   const simple = '"INSERT INTO account(id) VALUES (?)", "INSERT INTO customer(email, name) VALUES (?, 1)"';
-  // Sequelize makes its table anew without a transaction: writes beside that would fail without Marmot, too
+  // Only node b writes to these extra tables. Sequelize rebuilds its table without a transaction, so concurrent writes
+  // on node a would fail even without Marmot.
   const all =
     `${simple}, "INSERT INTO customers(email, name, createdAt, updatedAt) VALUES (?, 1, 1, 1)", "INSERT INTO note(title) VALUES (?)"`;
   await using typeorm = await a.startExtraApp();
@@ -147,7 +148,7 @@ test("drizzle-kit push, Sequelize's sync, Alembic and TypeORM change tables on o
   assert.deepEqual(found, [[2 * WRITTEN, 2 * WRITTEN, WRITTEN, WRITTEN, "text"]]);
 });
 
-test("a PocketBase collection that is made, changed or deleted on one node is so on the other, once that has read it", async (context) => {
+test("replicates the creation, change and deletion of a PocketBase collection to a server that starts afterwards", async (context) => {
   const pocketbase = await havePocketBase(context);
   if (pocketbase === undefined) return;
   const folder = await tempFolder();
@@ -177,13 +178,15 @@ test("a PocketBase collection that is made, changed or deleted on one node is so
       await action(b).finally(() => b.program.stop());
     };
     await onOther((b) => b.request("collections/notes/records", { text: "of b" }));
-    await waitUntil("the record is on the other node", async () => await a.countRecords("notes") === 1, { nodes });
+    await waitUntil("the record is replicated to node a", async () => await a.countRecords("notes") === 1, { nodes });
     await a.addField("notes", "more");
     const columns = "SELECT count(*) FROM pragma_table_info('notes') WHERE name = 'more'";
-    await waitUntil("the column has come", async () => await cluster.b.app.value(columns) === 1, { nodes });
+    await waitUntil("the new column is replicated to node b", async () => await cluster.b.app.value(columns) === 1, {
+      nodes,
+    });
     await cluster.settled();
     await onOther((b) => b.request("collections/notes/records", { text: "of b", more: "than before" }));
-    await waitUntil("it has both", async () => await a.countRecords("notes") === 2, { nodes });
+    await waitUntil("node a has both records", async () => await a.countRecords("notes") === 2, { nodes });
     assert.equal(await cluster.a.app.value("SELECT max(more) FROM notes"), "than before");
     await a.deleteCollection("notes");
     await cluster.settled();

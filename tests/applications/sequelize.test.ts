@@ -1,3 +1,4 @@
+/** Tests replication while Sequelize's `sync({ alter: true })` rebuilds a table. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -6,14 +7,14 @@ import { type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./schema_tools/sequelize.cjs", import.meta.url));
 
-test("Sequelize alters a table without a transaction, and each row is whole on both nodes", async (context) => {
+test("both nodes keep complete rows after Sequelize alters a table without a transaction", async (context) => {
   const tools = await haveSchemaTools(context);
   if (tools === undefined) return;
   const run = ({ path }: TestNode, version: number, code: string, { program, env }: Installed = tools) => {
     const variables = { SHOP_DATABASE: path, SHOP_VERSION: String(version) };
     return runInstalled({ program, env }, [PROGRAM], { env: variables, input: code });
   };
-  // its copies of tables: other nodes would wait for tables of these names
+  // Exclude Sequelize's temporary table copies. Other nodes would park their changes and wait for those tables.
   await using cluster = await createEmptyCluster(2, ["--exclude", "*_backup"]);
   const { a, b, nodes } = cluster;
   for (const node of nodes) {
@@ -25,14 +26,14 @@ test("Sequelize alters a table without a transaction, and each row is whole on b
   await run(a, 1, many);
   await cluster.converged();
 
-  // it moves the rows into a copy, makes the table anew and moves them back, three times, each step on its own
+  // Sequelize copies the rows out, recreates the table and copies them back, three times. Each step commits separately.
   await run(a, 2, "await sequelize.sync({ alter: true })");
   await run(b, 1, "await Customer.create({ email: 'of b', name: 'B' })");
   await run(b, 2, "await sequelize.sync({ alter: true })");
   await run(a, 2, "await Customer.update({ plan: 'paid' }, { where: { email: '7@x' } })");
   const sql = "SELECT count(*) || ' ' || count(name) || ' ' || max(plan) FROM customers";
   const isWhole = async ({ app }: TestNode) => await app.value(sql) === "501 501 paid";
-  await waitUntil("all rows are on both, with their names", async () => await isWhole(a) && await isWhole(b), {
+  await waitUntil("both nodes have all rows, including their names", async () => await isWhole(a) && await isWhole(b), {
     nodes,
   });
   await cluster.converged();

@@ -1,4 +1,4 @@
-/** Blobs written by incremental I/O. The application is Python, because node:sqlite does not have that API. */
+/** Tests replication of blobs written by incremental I/O. The writer is Python, because node:sqlite lacks that API. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { BusyError } from "../../src/sqlite/driver/connection.ts";

@@ -1,7 +1,8 @@
 /**
- * Each writer does the same on both nodes at once. "make": rows of all storage classes, a transaction of a hundred, one
- * that is rolled back, a changed key, an upsert, and a REPLACE that displaces a row by its UNIQUE name (its moves go with
- * it). "change": writes to what the other node made.
+ * Tests that writes from several SQLite libraries are replicated. Each library runs the same two phases on both nodes
+ * at once. The "make" phase writes all storage classes, a 100-row transaction, a rolled-back transaction, a key change,
+ * an upsert, and a REPLACE that displaces a row by its UNIQUE name and cascades to its `move` rows. The "change" phase
+ * modifies the rows that the other node inserted.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -25,7 +26,7 @@ interface Writing {
   readonly firstId: number;
 }
 
-/** Both nodes make, both change what the other made, and both have the same in the end. */
+/** Runs both phases on two nodes and asserts that both nodes end up with the expected rows. */
 async function onTwoNodes(write: (writing: Writing) => Promise<void>): Promise<void> {
   await using cluster = await startCluster();
   const { a, b } = cluster;
@@ -70,7 +71,7 @@ function programArguments(program: string, { node, phase, own, other, firstId }:
   ];
 }
 
-test("what Node's better-sqlite3 writes on two nodes arrives", async (context) => {
+test("replicates writes by better-sqlite3 on two nodes", async (context) => {
   const node = await haveKnex(context);
   if (node === undefined) return;
   await onTwoNodes(async (writing) => {
@@ -78,7 +79,7 @@ test("what Node's better-sqlite3 writes on two nodes arrives", async (context) =
   });
 });
 
-test("what a program on bun:sqlite writes on two nodes arrives", async (context) => {
+test("replicates writes by bun:sqlite on two nodes", async (context) => {
   const bun = await haveBun(context);
   if (bun === undefined) return;
   await onTwoNodes(async (writing) => {
@@ -86,7 +87,7 @@ test("what a program on bun:sqlite writes on two nodes arrives", async (context)
   });
 });
 
-test("what the sqlite3 shell writes on two nodes arrives, with a schema that it does not trust", async (context) => {
+test("replicates writes by the sqlite3 shell on two nodes with trusted_schema off", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   await onTwoNodes(async ({ node, phase, own, other, firstId }) => {
@@ -118,7 +119,7 @@ function shellChanges(own: string, other: string): string {
     UPDATE item SET name = 'named by ${own}' WHERE id = '${other}-moved!';`;
 }
 
-test("what Python's sqlite3 writes on two nodes arrives", async (context) => {
+test("replicates writes by Python's sqlite3 module on two nodes", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   await onTwoNodes(async ({ node, phase, own, other, firstId }) => {
     const program = phase === "make" ? PYTHON_MAKES : PYTHON_CHANGES;
@@ -127,7 +128,7 @@ test("what Python's sqlite3 writes on two nodes arrives", async (context) => {
   });
 });
 
-/** With Python's own handling of transactions, and its context manager, not autocommit. */
+/** Opens a connection that uses Python's implicit transactions and context manager instead of autocommit. */
 const PYTHON_CONNECTS = `import sqlite3
 path = db.execute("SELECT file FROM pragma_database_list").fetchone()[0]
 own = sqlite3.connect(path, timeout=60)

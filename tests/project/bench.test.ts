@@ -1,3 +1,4 @@
+/** Tests the benchmark's regression check and tables, and that the published figures match the saved results. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";

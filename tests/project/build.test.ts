@@ -1,3 +1,4 @@
+/** Tests the parts of the build that select a target, validate an executable and list its components. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { readFile } from "node:fs/promises";
@@ -14,7 +15,7 @@ function component(name: string, licence: string, text: string): Component {
   return { name, version: "1.0", licence, purl: `pkg:generic/${name}@1.0`, text };
 }
 
-test("a program of Go tells its modules and how it was built; any other program tells nothing", async () => {
+test("reads the modules and build settings of a Go program, and returns undefined for other programs", async () => {
   const info = readGoBuildInfo(await readFile(await natsServerProgram()));
   assert.ok(info !== undefined);
   assert.match(info.go, /^go1\.\d+/);
@@ -27,7 +28,7 @@ test("a program of Go tells its modules and how it was built; any other program 
   assert.equal(readGoBuildInfo(Buffer.from("#!/bin/sh\n")), undefined);
 });
 
-test("an executable for another machine, or without its nats-server, is refused", async () => {
+test("rejects an executable that is built for another platform or lacks its nats-server", async () => {
   const program = await readFile(execPath);
   const natsServer = program.subarray(1_000, 2_000);
   const inside = program.subarray(2_000, 2_064).toString("latin1");
@@ -39,21 +40,24 @@ test("an executable for another machine, or without its nats-server, is refused"
   }
   assert.throws(
     check(native.name, Buffer.from("no such bytes are in any runtime: 7b0b1ac3")),
-    /nats-server is not whole/,
+    /does not contain the complete nats-server/,
   );
   assert.throws(
     () => checkExecutable(program, native, natsServer, { sha256: "no digest at all: 7b0b1ac3" }),
-    /does not know the digest/,
+    /does not contain the digest of its nats-server/,
   );
-  assert.throws(() => checkExecutable(Buffer.alloc(4_096), native, natsServer, { sha256: "" }), /it is no executable/);
+  assert.throws(
+    () => checkExecutable(Buffer.alloc(4_096), native, natsServer, { sha256: "" }),
+    /it is not an executable/,
+  );
 });
 
-test("a target that does not exist is answered with those that do", () => {
+test("the error for an unknown target lists the valid targets", () => {
   assert.throws(() => findTarget("amiga"), /Cannot build for amiga: .* linux-x64, .*, windows-x64\.$/);
   assert.equal(findTarget(undefined).arch, arch);
 });
 
-test("licences are listed once for all that have them, and the bill of materials has everything but the texts", () => {
+test("the notices contain each licence text once, and the bill of materials lists every dependency", () => {
   const parts = [
     component("marmot", "MIT", "the MIT licence\r\n"),
     component("other", "MIT", "the MIT licence\n"),

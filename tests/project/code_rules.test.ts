@@ -1,3 +1,4 @@
+/** Enforces the project's rules on function length, layering, imports and the use of runtime APIs. */
 import assert from "node:assert/strict";
 import { existsSync, readFileSync } from "node:fs";
 import { join, posix } from "node:path";
@@ -63,12 +64,12 @@ function isRelative(specifier: string): boolean {
   return specifier.startsWith(".");
 }
 
-/** Fails with all that was found, not the first only. */
+/** Asserts that there are no violations. A failure lists all of them. */
 function none(found: readonly string[]): void {
   assert.deepEqual(found, []);
 }
 
-/** Every line of code (comments and strings apart) that matches. */
+/** Returns the lines of code that match the pattern, ignoring comments and strings. */
 function linesLike(files: readonly SourceFile[], pattern: RegExp): string[] {
   return files.flatMap(({ path, code }) =>
     code.split("\n").flatMap((line, index) => pattern.test(line) ? [`${path}:${index + 1}: ${line.trim()}`] : [])
@@ -114,7 +115,7 @@ test("scripts import nothing from tests/ except the harness", () => {
   none(scripts.flatMap(importedFiles).filter((path) => /^tests\/(?!harness\/)/.test(path)));
 });
 
-test("the core needs nothing but what is built in; packages are for the adapters, configuration and command line", () => {
+test("only adapters, configuration and entry points import third-party packages", () => {
   const wrong = PROGRAM.flatMap(({ path, imports }) => {
     if (MAY_USE_PACKAGES.test(path)) return [];
     const outside = imports.filter((specifier) => !isRelative(specifier) && !specifier.startsWith("node:"));
@@ -123,7 +124,7 @@ test("the core needs nothing but what is built in; packages are for the adapters
   none(wrong);
 });
 
-test("the command line loads the broker's client, and all that runs a node, only for commands that need it", () => {
+test("the command line loads the NATS client, the broker and SQLite lazily", () => {
   const loaded = new Set(["cli.ts"]);
   for (const path of loaded) {
     for (const specifier of PROGRAM.find((file) => file.path === path)?.loads ?? []) {
@@ -137,7 +138,7 @@ test("the command line loads the broker's client, and all that runs a node, only
   );
 });
 
-test("what is imported is named in full: node: for what is built in, .ts for files", () => {
+test("relative imports end in .ts, and no import uses an npm:, jsr: or URL specifier", () => {
   none(
     ALL.flatMap(({ path, imports }) =>
       imports.filter((specifier) =>
@@ -148,7 +149,7 @@ test("what is imported is named in full: node: for what is built in, .ts for fil
   );
 });
 
-test("SQL is written in src/sqlite only", () => {
+test("SQL appears only in src/sqlite", () => {
   const sql =
     /^\s*(SELECT\s|INSERT\s|REPLACE\s+INTO|UPDATE\s+["$\w]+\s+SET|DELETE\s+FROM|CREATE\s|DROP\s|ALTER\s|PRAGMA\s|BEGIN(?:$|\s+(?:IMMEDIATE|EXCLUSIVE|DEFERRED))|COMMIT\b|ROLLBACK\b|SAVEPOINT\s|ATTACH\s|VACUUM\b|WITH\s+\w+\s+AS)/;
   const elsewhere = PROGRAM.filter(({ path }) => !path.startsWith("src/sqlite/"));
@@ -159,17 +160,20 @@ test("SQL is written in src/sqlite only", () => {
   );
 });
 
-test("types are told: no any, no default export, no enum, no namespace", () => {
+test("code uses no any type, default export, enum or namespace", () => {
   none(linesLike(ALL, /(?::|<|\bas|\||&|,|=)\s*any\b(?!\w)/));
   none(
-    linesLike(ALL, /^\s*export default\b|^\s*(export )?(const |declare )?enum\b|^\s*(export )?(declare )?namespace\b/),
+    linesLike(
+      ALL,
+      /^\s*export default\b|^\s*(export )?(const |declare )?enum\b|^\s*(export )?(declare )?namespace\s+[\w$]/,
+    ),
   );
 });
 
-/** Calls what `node:` does not have */
+/** The only file that may use the Deno and Bun globals. It needs native calls, which `node:` modules do not offer. */
 const NAMES_RUNTIMES = "src/runtime/libc.ts";
 
-test("the program speaks to its runtime by node: alone, but for one file", () => {
+test("only libc.ts uses runtime-specific APIs, and no code tests for a runtime with typeof", () => {
   none(
     linesLike(
       PROGRAM.filter(({ path }) => path !== NAMES_RUNTIMES),
@@ -179,7 +183,7 @@ test("the program speaks to its runtime by node: alone, but for one file", () =>
   none(linesLike(ALL, /\btypeof (Deno|Bun)\b/));
 });
 
-/** These tell people the time of day. */
+/** The files that need calendar time. All other code must use a monotonic clock. */
 const TIME_OF_DAY = [
   "src/runtime/logger.ts",
   "src/node/admin/conflicts.ts",
@@ -210,7 +214,7 @@ const TIME_OF_DAY = [
   "src/node/verify_scheduler.ts",
 ];
 
-test("time is measured by a clock that nobody can set", () => {
+test("only the listed files read the wall clock", () => {
   none(linesLike(PROGRAM.filter(({ path }) => !TIME_OF_DAY.includes(path)), /\bDate\.now\b|\bnew Date\b/));
 });
 
@@ -219,7 +223,7 @@ test("only the command line prints or exits", () => {
   none(linesLike(others, /\bconsole\.|\bprocess\.exit\(|\bprocess\.exitCode\b|\bstdout\.write\(/));
 });
 
-test("Deno and Bun get the same packages, and the lock file names no host", () => {
+test("Deno and Bun pin the same package versions, and the lock file contains no registry URL", () => {
   const read = (path: string) => readFileSync(join(PROJECT, path), "utf8");
   const deno: { imports: Record<string, string> } = JSON.parse(read("deno.json"));
   const bun: Record<"dependencies" | "devDependencies", Record<string, string>> = JSON.parse(read("package.json"));
@@ -229,7 +233,7 @@ test("Deno and Bun get the same packages, and the lock file names no host", () =
   assert.doesNotMatch(read("deno.lock"), /https?:|registry/);
 });
 
-test("the rules see through comments, strings, templates and regular expressions", () => {
+test("the source parser separates code from comments, strings, templates and regular expressions", () => {
   const text = 'a(/["`{]/); // "x" {\nconst b = `c ${d({ e: `f` })} g`; /* { */ const h = "i//j" + k / l / m;\n';
   const { code, strings } = parseSource("sample.ts", text);
   assert.equal(code.length, text.length);

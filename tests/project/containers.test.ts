@@ -1,4 +1,6 @@
-/** No container runs here: what the files in packaging/ tell Marmot is held against its command line, and linters read the rest. */
+/**
+ * Checks the container files in packaging/ with Marmot's argument parser and with linters, without running a container.
+ */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -15,7 +17,7 @@ function read(name: string): string {
   return readFileSync(join(PROJECT, "packaging", name), "utf8");
 }
 
-/** As words: those in brackets, and those of shell scripts. */
+/** Returns the arguments of each Marmot command in a file, whether it is a JSON array or a line of a shell script. */
 function commands(text: string): string[][] {
   const listed = [...text.matchAll(/(?:CMD|command:) (\[.*\])$/gm)].map(([, list]): string[] => JSON.parse(list!));
   const typed = [...text.matchAll(/\bmarmot ((?:\w+ )?\/data\/[^;>|\n]*)/g)].map(([, line]) => line!.trim().split(" "));
@@ -23,7 +25,7 @@ function commands(text: string): string[][] {
     .filter(([first]) => first !== "sh");
 }
 
-test("every command in the container files is one that Marmot takes", () => {
+test("every Marmot command in the container files is valid and uses the same database", () => {
   for (const name of FILES) {
     const found = commands(read(name));
     assert.ok(found.length >= 2, name);
@@ -34,11 +36,11 @@ test("every command in the container files is one that Marmot takes", () => {
   }
 });
 
-test("the image that the cluster starts has the version of Marmot", () => {
+test("the Kubernetes manifest uses the image of the current version", () => {
   assert.match(read("kubernetes.yaml"), new RegExp(`image: \\S+/marmot:${VERSION.replaceAll(".", "\\.")}\\n`));
 });
 
-test("linters find nothing wrong in the container files", async (context) => {
+test("the container files pass their linters", async (context) => {
   const linters = await haveLinters(context);
   if (linters === undefined) return;
   const lint = (name: string, ...args: string[]) => {

@@ -1,4 +1,6 @@
-/** `deno task demo`, up to the Ctrl-C of somebody who has seen enough. What it shows after that is tried by tests/cluster/. */
+/**
+ * Runs `deno task demo` until a node has joined, then interrupts it. tests/cluster/ covers the demo's later scenarios.
+ */
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { test } from "node:test";
@@ -10,10 +12,10 @@ import { tempFolder } from "../harness/tmp.ts";
 const INTERRUPTED = 130;
 const JOINED_MS = 120_000;
 
-test("the demo joins nodes, and leaves nothing behind when it is interrupted", async () => {
+test("the demo joins a node, and leaves no files or processes behind when interrupted", async () => {
   await using folder = await tempFolder();
   const env = { TMPDIR: folder.path, MARMOT_NATS_SERVER: await natsServerProgram() };
-  // a script of the project is not told what only the Marmots of tests must not know
+  // Pass the variables through `env`, because the harness removes MARMOT_* variables from a child's environment.
   const command = ["env", ...Object.entries(env).map((pair) => pair.join("=")), ...scriptCommand("scripts/demo.ts")];
   await using demo = await startProgram(command);
   await demo.waitFor("Node 2 has joined", { timeoutMs: JOINED_MS });

@@ -1,3 +1,4 @@
+/** Tests the harness's helpers for servers, processes, temporary folders and skipped tests. */
 import assert from "node:assert/strict";
 import { access } from "node:fs/promises";
 import process, { execPath } from "node:process";
@@ -10,7 +11,7 @@ import { scriptCommand } from "../harness/runtime.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("a test's nats-server keeps its streams when it is killed and started again", async () => {
+test("a test nats-server keeps its streams after it is killed and restarted", async () => {
   await using server = await startNatsServer();
   const before = await connect({ servers: server.url });
   await (await jetstreamManager(before)).streams.add({ name: "kept", subjects: ["kept"] });
@@ -24,7 +25,7 @@ test("a test's nats-server keeps its streams when it is killed and started again
   await after.close();
 });
 
-test("a test's nats-server takes more configuration, and says why it ends at start", async () => {
+test("a test nats-server accepts extra configuration and reports a failed startup", async () => {
   await using server = await startNatsServer({ config: "authorization { user: u, password: p }", jetstream: false });
   await assert.rejects(connect({ servers: server.url }), /Authorization/i);
   const connection = await connect({ servers: server.url, user: "u", pass: "p" });
@@ -32,7 +33,7 @@ test("a test's nats-server takes more configuration, and says why it ends at sta
   await assert.rejects(startNatsServer({ config: "no such thing" }), /nats-server exited during startup/);
 });
 
-test("a folder of a test is gone after it", async () => {
+test("a temporary folder is deleted when it is disposed", async () => {
   let path: string;
   {
     await using folder = await tempFolder();
@@ -42,7 +43,7 @@ test("a folder of a test is gone after it", async () => {
   await assert.rejects(access(path));
 });
 
-test("output of a program is awaited, and its end is told", async () => {
+test("waits for a program's output and reports how the program exited", async () => {
   const count = "let n = 0; setInterval(() => console.log('line', ++n), 5);";
   await using program = await startProgram([execPath, ...(evalArguments(count))]);
   const match = await program.waitFor(/line (3)/);
@@ -53,13 +54,13 @@ test("output of a program is awaited, and its end is told", async () => {
   await assert.rejects(startProgram(["/no/such/program"]));
 });
 
-test("scripts run on the runtime of the test", async () => {
+test("scripts run on the same runtime as the test", async () => {
   const found = await runProgram([...scriptCommand("scripts/nats_server.ts")]);
   assert.equal(found.code, 0, found.stderr);
   assert.match(found.stdout, /nats-server/);
 });
 
-test("a skip fails where everything is required", () => {
+test("skipping a test throws if MARMOT_REQUIRE_ALL is set", () => {
   const before = process.env.MARMOT_REQUIRE_ALL;
   process.env.MARMOT_REQUIRE_ALL = "1";
   try {

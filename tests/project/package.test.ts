@@ -1,4 +1,4 @@
-/** The packages as their users install them: in an empty project, on a machine without Go and without a nats-server. */
+/** Installs the packages as a user would: in an empty project, without Go or a nats-server on the PATH. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { readdir, writeFile } from "node:fs/promises";
@@ -16,7 +16,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 const INSTALL_TIMEOUT_MS = 200_000;
 const SYSTEM_PATH = ["/usr/local/bin", "/usr/bin", "/bin"];
 
-/** A runtime, and how its users type what they do. */
+/** A runtime and the commands that its users type to install Marmot, run it and run a script. */
 interface Habit {
   readonly name: string;
   readonly program: string;
@@ -49,7 +49,7 @@ async function habits(): Promise<Habit[]> {
   ];
 }
 
-/** Marmot writes a row, and a program with a node of its own gets it and writes another one. */
+/** A script that embeds a node, inserts a row and waits until all nodes have applied it. */
 const PROGRAM = `import { DatabaseSync } from "node:sqlite";
 import { startNode } from "marmot";
 const [dbPath = "", natsUrl = "", natsCredentials = ""] = process.argv.slice(2);
@@ -88,7 +88,7 @@ test("the packed files replicate a row in an empty project", async () => {
   }
 });
 
-/** Nothing of this machine but the runtime, and an empty cache. */
+/** Returns an environment with only the runtime and system programs on the PATH, and an empty cache. */
 function surroundings({ program }: Habit, project: TempFolder): Record<string, string> {
   return { PATH: [dirname(program), ...SYSTEM_PATH].join(delimiter), XDG_CACHE_HOME: project.file("cache") };
 }
@@ -113,20 +113,20 @@ async function replicates(
   assert.deepEqual(rows, ["first", "second"], name);
 }
 
-test("the address of a repository is enough for npm, which compiles it, and for Bun, which does not", async () => {
+test("the package installs from a Git URL, compiled by npm and as source by Bun", async () => {
   const [habit] = await habits();
   const { install, marmot } = habit!;
   await using project = await tempFolder();
   await writeFile(project.file("package.json"), "{}");
   const options = { cwd: project.path, env: surroundings(habit!, project), timeoutMs: INSTALL_TIMEOUT_MS };
-  // as it was committed last
+  // This installs the last commit, not the working tree.
   const installed = await runProgram([...install, `git+${pathToFileURL(PROJECT).href.replace(/\/$/, "")}`], options);
   assert.equal(installed.code, 0, installed.stderr);
   const { stdout, stderr } = await runProgram([...marmot, "version"], options);
   assert.match(stdout, /^marmot \d/, stderr);
 });
 
-test("the package has the version of Marmot, and asks npm for nothing that nobody has published", () => {
+test("package.json has Marmot's version and depends on no unpublished package", () => {
   const text = readFileSync(join(PROJECT, "package.json"), "utf8");
   const { version, optionalDependencies, ...rest } = JSON.parse(text);
   assert.equal(version, VERSION);

@@ -1,3 +1,4 @@
+/** Checks that the generated reference pages match the source code. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";

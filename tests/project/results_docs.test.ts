@@ -1,3 +1,4 @@
+/** Tests the table of saved test runs in docs/internals/testing.md. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";

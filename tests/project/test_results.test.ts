@@ -1,3 +1,4 @@
+/** Tests how the test runner counts and merges JUnit reports. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { describeTotals, joinJUnit, testCases, total } from "../../scripts/test_results.ts";
@@ -17,26 +18,26 @@ const JUNIT = `<?xml version="1.0" encoding="UTF-8"?>
   </testsuite>
 </testsuites>`;
 
-test("passed, failed and skipped tests are counted, also those that skipped themselves while they ran", () => {
+test("counts passed, failed and skipped tests, including tests that skip themselves at run time", () => {
   const cases = testCases({ junit: JUNIT, exitCode: 1, skips: ["skips itself"] });
   assert.deepEqual(cases.map((found) => found.outcome), ["passed", "skipped", "skipped", "failed"]);
   assert.equal(cases[0]?.name, 'runs "well" AB');
   assert.equal(describeTotals(total(cases)), "1 passed, 1 failed, 2 skipped");
 });
 
-test("a failing hook counts as a failure though no test failed", () => {
+test("counts an abnormal exit as a failure even if no test failed", () => {
   const junit = JUNIT.replace(/<failure.*<\/failure>/, "");
   assert.equal(describeTotals(total(testCases({ junit, exitCode: 0, skips: [] }))), "3 passed, 0 failed, 1 skipped");
   assert.equal(total(testCases({ junit, exitCode: 1, skips: [] })).failed, 1);
   assert.equal(total(testCases({ junit, exitCode: null, skips: [] })).failed, 1);
 });
 
-test("a file that runs no test, or whose runner writes no report, is a failure", () => {
+test("counts a file that runs no test or produces no report as a failure", () => {
   assert.equal(total(testCases({ junit: undefined, exitCode: 0, skips: [] })).failed, 1);
   assert.equal(total(testCases({ junit: "<testsuites></testsuites>", exitCode: 0, skips: [] })).failed, 1);
 });
 
-test("reports are joined into one", () => {
+test("merges several reports into one", () => {
   const joined = joinJUnit("bun", [JUNIT, JUNIT]);
   assert.equal(joined.match(/<testcase /g)?.length, 8);
   assert.equal(joined.match(/<testsuites /g)?.length, 1);

@@ -1,3 +1,4 @@
+/** Checks that every test file is assigned to a suite and a runtime. */
 import assert from "node:assert/strict";
 import { readdirSync } from "node:fs";
 import { join } from "node:path";

@@ -1,6 +1,6 @@
 /**
- * Ids that SQLite assigns by itself never collide, whatever the applications of a cluster do, and whatever becomes of its
- * nodes. Not judged: ids that an application chooses itself, and those that were lost with a file before anyone saw them.
+ * Checks that IDs assigned by SQLite never collide in random histories of writes, migrations, clones and restores. The
+ * check excludes IDs that the application chooses and IDs that a restore discarded before they were published.
  */
 import assert from "node:assert/strict";
 import { copyFileSync } from "node:fs";
@@ -24,10 +24,11 @@ const AT_EACH_INSERT = "CREATE TRIGGER app AFTER INSERT ON t BEGIN INSERT INTO u
 const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v TEXT UNIQUE, w INT);
   CREATE TABLE u(id INTEGER PRIMARY KEY AUTOINCREMENT, tid INT); ${AT_EACH_INSERT}`;
 const COLUMNS = ["x", "y", "z"];
-/** seen by the application's connection alone */
+/** Returns a temporary trigger that records assigned IDs. It fires only on the application's connection. */
 const note = (table: string) =>
   `CREATE TEMP TRIGGER note_${table} AFTER INSERT ON main.${table} BEGIN INSERT INTO given VALUES ('${table}', NEW.id); END`;
 
+/** The ID partition that the next cloned node receives. */
 interface Offer {
   readonly lane: IdPartition;
   readonly floor: HighestIds;
@@ -37,7 +38,7 @@ class Member {
   node!: CoreNode;
   app!: DatabaseSync;
   copy: { readonly path: string; readonly given: ReadonlySet<string>; readonly columns: number } | undefined;
-  /** cut off for so many events */
+  /** The number of this member's events for which it remains offline. */
   away = 0;
   columns = 0;
 
@@ -50,7 +51,7 @@ class Member {
     this.app.exec(`PRAGMA synchronous = OFF; CREATE TEMP TABLE given(name, id); ${note("t")}; ${note("u")}`);
   }
 
-  /** From the next install on. */
+  /** Adopts an ID partition and reinstalls the triggers so that it takes effect. */
   use(lane: IdPartition, floor: HighestIds = {}): void {
     this.lane = lane;
     this.node.ids.adopt(lane, floor);
@@ -62,7 +63,7 @@ class Member {
     this.app.close();
   }
 
-  /** Publishes all there is. A publisher that starts needs what the stream has. */
+  /** Publishes all pending changes. A publisher that is still starting must first read the stream to its end. */
   async publish(): Promise<void> {
     const { stream, given, published } = this.history;
     for (let quiet = 0; quiet < 2;) {
@@ -129,7 +130,7 @@ class History {
     else if (x < .91 && member.copy === undefined) this.copy(member);
     else if (x < .95 && member.copy !== undefined && member.away === 0) await this.putBack(member);
     else if (x < .96 && member.columns < COLUMNS.length) {
-      // what it writes from now on waits on the others for their column
+      // Other nodes park this node's later changes until they have the column too.
       member.app.exec(`ALTER TABLE t ADD COLUMN ${COLUMNS[member.columns++]}`);
       member.node.install();
     } else if (x < .97) member.app.exec("VACUUM");
@@ -147,7 +148,9 @@ class History {
     member.copy = { path, given, columns: member.columns };
   }
 
-  /** The stream is read to its end, and the lane is what the registry says. */
+  /**
+   * Replaces the database file with its earlier copy, catches up with the stream and adopts the current ID partition.
+   */
   private async putBack(member: Member): Promise<void> {
     const { path, given, columns } = member.copy!;
     member.close();
@@ -187,11 +190,11 @@ class History {
     app.exec(`BEGIN IMMEDIATE; CREATE TABLE new_t(id INTEGER PRIMARY KEY AUTOINCREMENT, v TEXT UNIQUE, w INT${added});
       INSERT INTO new_t SELECT * FROM t; DROP TABLE t; ALTER TABLE new_t RENAME TO t; ${AT_EACH_INSERT}; COMMIT;
       DROP TRIGGER IF EXISTS temp.note_t; ${note("t")}`);
-    // a migration's end: Marmot looks, and puts triggers and counter right
+    // After the migration, Marmot reinstalls its triggers and corrects the ID counter.
     node.install();
   }
 
-  /** One transaction of the application, after which Marmot mostly looks. */
+  /** Runs one application transaction. In 90% of cases, Marmot then checks the ID counters. */
   private write(member: Member): void {
     const { app } = member;
     app.exec("DELETE FROM given; BEGIN IMMEDIATE");
@@ -199,7 +202,7 @@ class History {
     app.exec(this.random.next() < .1 ? "ROLLBACK" : "COMMIT");
     for (const { name, id } of app.prepare("SELECT name, id FROM given").all()) {
       const key = `${name} ${id}`;
-      assert.ok(!this.given.has(key), `${key} was given twice, by ${this.given.get(key)?.path} and ${member.path}`);
+      assert.ok(!this.given.has(key), `${key} was assigned twice, by ${this.given.get(key)?.path} and ${member.path}`);
       this.given.set(key, member);
     }
     if (this.random.next() < .9) member.node.ids.checkCounters();
@@ -237,7 +240,7 @@ class History {
   }
 }
 
-test("no id that SQLite assigns is given twice", async () => {
+test("SQLite never assigns the same ID twice in a cluster", async () => {
   await forEachSeed(HISTORIES, async (seed) => {
     await using folder = await tempFolder();
     await new History(new Random(seed), folder).run();

@@ -1,7 +1,7 @@
 /**
- * Three nodes insert the same rows at random, each under ids of its own, and rows that refer to them, while messages come when
- * they like, nodes are killed and a table is rebuilt: in the end nobody refers to what is gone, and what was written last of each
- * row is there. SEED and SEEDS say which histories.
+ * Checks foreign key repair in random histories. Three nodes insert the same logical rows under different IDs, along
+ * with rows that reference them, while messages are delayed, nodes restart and a table is rebuilt. In the end, no
+ * reference may dangle and every row must have its last written value. TEST_SEED and TEST_SCALE select the histories.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -12,41 +12,44 @@ import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { forEachSeed } from "../harness/seeds.ts";
 
-/** Of each shape */
+/** The number of histories for each schema shape. */
 const HISTORIES = 4;
 const STEPS = 500;
-/** So long all nodes insert the same, and one of them is away */
+/** The number of steps in a phase. Within a phase, all nodes insert the same rows and at most one node is offline. */
 const TIME_STEPS = 100;
-/** Each node gives ids of its own, as lanes do */
+/** The size of each node's own ID range, which stands in for an ID partition. */
 const LANE = 1_000;
 
-/** Rows that all nodes insert, each of which refers to one of the table before, and in the end rows of one node alone. */
+/** A chain of parent rows that every node inserts. Rows of `granted`, each written by one node, reference the last. */
 interface Shape {
   readonly schema: string;
-  /** by table: how a row is known, but for its id; in it, $time and $code stand for what nodes agree about, $1 for what it refers to */
+  /**
+   * The parent rows in insertion order, each with its table, key columns and identifying values. In the values, $time
+   * and $code stand for data that is equal on all nodes, and $1 for the key of the previous row in the chain.
+   */
   readonly same: readonly (readonly [table: string, key: string, row: Readonly<Record<string, string>>])[];
-  /** what a row of one node refers to, as people would say it */
+  /** A subquery that returns the natural key of the parent that a `granted` row references. */
   readonly said: string;
 }
 
 const GRANTED = "granted(id INTEGER PRIMARY KEY, mark TEXT, said INTEGER";
 
 const SHAPES: Readonly<Record<string, Shape>> = {
-  "as Django has them": {
+  "Django's content types and permissions": {
     schema: `CREATE TABLE model(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
       CREATE TABLE permission(id INTEGER PRIMARY KEY, model INTEGER NOT NULL REFERENCES model, code TEXT, UNIQUE (model, code));
       CREATE TABLE ${GRANTED}, a INTEGER REFERENCES permission)`,
     same: [["model", "id", { name: "'$time'" }], ["permission", "id", { model: "$1", code: "'$code'" }]],
     said: "SELECT name || code FROM permission AS p JOIN model AS m ON m.id = model WHERE p.id = a",
   },
-  "a tree in one table": {
+  "a self-referencing table": {
     schema:
       `CREATE TABLE folder(id INTEGER PRIMARY KEY, parent INTEGER REFERENCES folder ON DELETE CASCADE, path TEXT UNIQUE);
       CREATE TABLE ${GRANTED}, a INTEGER REFERENCES folder(id) ON DELETE CASCADE)`,
     same: [["folder", "id", { path: "'$time'" }], ["folder", "id", { parent: "$1", path: "'$time$code'" }]],
     said: "SELECT f.path FROM folder AS f JOIN folder AS p ON p.id = f.parent WHERE f.id = a",
   },
-  "keys of two columns": {
+  "composite keys": {
     schema: `CREATE TABLE place(a INTEGER, b TEXT, name TEXT UNIQUE, PRIMARY KEY (b, a)) WITHOUT ROWID;
       CREATE TABLE part(a INTEGER, b TEXT, x INTEGER, y TEXT, name TEXT, PRIMARY KEY (a, b), UNIQUE (x, y, name),
         FOREIGN KEY (x, y) REFERENCES place(a, b));
@@ -59,7 +62,9 @@ const SHAPES: Readonly<Record<string, Shape>> = {
 
 class Application {
   private last = 0;
-  /** model and code of each permission that is granted, and what was said of it last, by its mark */
+  /**
+   * The expected rows of `granted` by mark: the natural key of the referenced permission and the last value written.
+   */
   readonly granted = new Map<string, readonly [permission: string, said: number]>();
   private said = 0;
 
@@ -73,11 +78,11 @@ class Application {
   }
 
   private insert(table: string, row: Readonly<Record<string, string>>): void {
-    // a row of that name may still refer to what was displaced
+    // A row with the same unique value may exist already and still reference a displaced parent.
     this.member.run(`INSERT OR IGNORE INTO ${table}(${Object.keys(row).join()}) VALUES (${Object.values(row).join()})`);
   }
 
-  /** The table is made anew, as migrations do: a gap beside what is being mended. */
+  /** Rebuilds the table as a migration does, which causes a capture gap while references are being repaired. */
   rebuild(): void {
     const [sql] = this.member.rows("SELECT sql FROM sqlite_schema WHERE name = 'granted'").flat();
     this.member.run(`PRAGMA foreign_keys = OFF; ${String(sql).replace(/"?granted"?/, "made")};
@@ -85,7 +90,7 @@ class Application {
       PRAGMA foreign_keys = ON`);
   }
 
-  /** Changes or deletes a row of its own, which refers to what any node has inserted. */
+  /** Updates or deletes one of this node's rows. The row may reference a parent that any node inserted. */
   private change(): void {
     const { member, random, granted } = this;
     const mark = random.pick([...granted.keys()]);
@@ -98,7 +103,10 @@ class Application {
     }
   }
 
-  /** As frameworks do: what is there already is not inserted. @param time all nodes insert the same at one time */
+  /**
+   * Changes a row or inserts the first missing row of the chain, like a framework's get-or-create.
+   * @param time the current phase, which determines the parent rows that all nodes insert
+   */
   step(time: number): void {
     const { member, random } = this;
     if (this.granted.size > 0 && random.below(3) > 0) return this.change();
@@ -164,7 +172,7 @@ async function history(seed: number, shape: Shape): Promise<void> {
       if (random.below(3) === 0) application.step(time);
       else if (!isAway) await act(application);
     }
-    // the last notes come behind what they are about
+    // Converge several times, because control messages are published after the changes that they refer to.
     const members = applications.map(({ member }) => member);
     for (let round = 0; round < 6; round++) await converge(members.map(({ node }) => node), streams);
     const granted = `SELECT mark, (${shape.said}), said FROM granted ORDER BY mark`;
@@ -184,7 +192,7 @@ async function history(seed: number, shape: Shape): Promise<void> {
 }
 
 for (const [name, shape] of Object.entries(SHAPES)) {
-  test(`rows that refer to what several nodes have inserted refer to the one that stays, in random histories: ${name}`, async () => {
+  test(`references follow the surviving row when several nodes insert the same parent: ${name}`, async () => {
     await forEachSeed(HISTORIES, (seed) => history(seed, shape));
   });
 }

@@ -1,7 +1,7 @@
 /**
- * Random migrations, made on one node and later on the other, while both go on writing: nothing stops, nothing is lost, and
- * in the end both are equal. Where tables are renamed the nodes write rows of their own: what one node says of a name that
- * the other does not know yet waits there, and comes late.
+ * Runs random migrations on one node and later on the other while both write, and checks that the nodes converge with
+ * no parked changes. In histories that rename tables, the nodes write disjoint rows, because changes to a table name
+ * that a node does not have yet are parked and applied late.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -13,7 +13,7 @@ import { forEachSeed } from "../harness/seeds.ts";
 const HISTORIES = 40;
 const STEPS = 60;
 
-/** Tables, and their columns besides id: name → whether it must be unique */
+/** Maps each table to its columns other than `id`, and each column to whether it is unique. */
 type Tables = Map<string, Map<string, boolean>>;
 
 interface Migration {
@@ -104,7 +104,7 @@ class Migrations {
     };
   }
 
-  /** As migrations do it: a new table, its rows copied, under the old name. A column is dropped, and one is new. */
+  /** Rebuilds a table as migration tools do: create, copy, drop and rename. Adds a column and may drop others. */
   private rebuild(table: string, columns: ReadonlyMap<string, boolean>): Migration {
     const kept = [...columns.keys()].filter((name) => columns.get(name) || this.random.below(3) > 0);
     const added = this.name();
@@ -140,7 +140,7 @@ class Migrations {
   }
 }
 
-/** Writes a row, or deletes it. */
+/** Inserts, updates or deletes the row with the given key in a random table. */
 function write(member: CoreMember, tables: Tables, random: Random, key: number): void {
   const table = random.pick([...tables.keys()]);
   const columns = [...tables.get(table)!];
@@ -158,7 +158,7 @@ function write(member: CoreMember, tables: Tables, random: Random, key: number):
   }
 }
 
-/** Marmot's turn, on one of the nodes. */
+/** Runs a random amount of publishing and applying on one node, and occasionally restarts it. */
 async function work(member: CoreMember, random: Random): Promise<void> {
   const { node } = member;
   node.publish(0);
@@ -182,7 +182,8 @@ async function history(seed: number): Promise<void> {
   const migrate = (place: number, migration: Migration) => {
     members[place]!.run(migration.sql);
     migration.apply(schemas[place]!);
-    // a rebuilt table has no triggers yet, and the rows of a new one are published as they are when Marmot sees it
+    // Write immediately only after a column change. A rebuilt table has no triggers yet, and the rows of a new table
+    // are published in the state in which Marmot first sees them.
     if (/^ALTER TABLE .* (ADD|DROP|RENAME) COLUMN /.test(migration.sql)) {
       write(members[place]!, schemas[place]!, random, 100 + place);
     }
@@ -218,6 +219,6 @@ async function history(seed: number): Promise<void> {
   }
 }
 
-test("whatever migrations there are, nodes that migrate at different times are equal in the end", async () => {
+test("nodes that run the same random migrations at different times converge", async () => {
   await forEachSeed(HISTORIES, history);
 });

@@ -1,6 +1,6 @@
 /**
- * Two nodes change one schema at random, each its own copy, while both write, and the changes travel: nothing is refused that
- * would not be refused alone, no row is lost, and in the end both are equal.
+ * Checks schema replication in random histories in which two nodes change their schemas and write rows. No valid
+ * statement may fail, no row may be lost, and the nodes must converge.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -14,9 +14,9 @@ const HISTORIES = 4;
 const STEPS = 30;
 const MOST_MS = 1_500;
 
-/** The application of a node: it knows its own schema only, as SQLite tells it. */
+/** The application on one node. It chooses its statements from the local schema only. */
 class Application {
-  /** keys of the rows that it wrote */
+  /** The keys of the rows that this application inserted. */
   readonly written: string[] = [];
 
   constructor(private readonly member: CoreMember, private readonly random: Random, private readonly name: string) {}
@@ -97,6 +97,6 @@ async function history(seed: number): Promise<void> {
   }
 }
 
-test("two nodes that change one schema at random end with all of it, and with all rows", async () => {
+test("two nodes that change the schema at random converge and keep all rows", async () => {
   await forEachSeed(HISTORIES, history);
 });

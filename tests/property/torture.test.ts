@@ -1,3 +1,4 @@
+/** Runs a short torture test: real nodes under a random workload and random faults. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { haveProgram } from "../harness/skip.ts";
@@ -6,15 +7,15 @@ import { formatTortureResult } from "../harness/torture/report.ts";
 import { runTorture } from "../harness/torture/run.ts";
 import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 
-/** On Deno the nodes are mixed, so that Bun's are tried as well. */
+/** The run is longer on Deno, where the cluster mixes Deno and Bun nodes. */
 const SECONDS = (RUNTIME === "deno" ? 60 : 20) * SCALE;
 const NODES = 3;
 
-test("whatever is killed, frozen, cut off or put back to an older copy, nothing is lost and all nodes end equal", async (context) => {
+test("nodes converge without losing rows under kills, freezes, partitions and restores of older copies", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
   const seed = FIRST_SEED;
-  const lines = [`Again: deno task torture --seconds ${SECONDS} --nodes ${NODES} --seed ${seed}`];
+  const lines = [`To reproduce: deno task torture --seconds ${SECONDS} --nodes ${NODES} --seed ${seed}`];
   console.log(lines[0]);
   const result = await runTorture({ seconds: SECONDS, seed, nodes: NODES, log: (line) => lines.push(line) });
   assert.deepEqual(result.violations, [], [...lines, formatTortureResult(result)].join("\n"));

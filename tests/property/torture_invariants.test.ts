@@ -1,3 +1,4 @@
+/** Tests that the torture test's final check detects lost and stale rows, and accepts valid outcomes. */
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { test } from "node:test";
@@ -14,6 +15,7 @@ function text(...lines: readonly unknown[]): string {
   return lines.map((line) => `${JSON.stringify(line)}\n`).join("");
 }
 
+/** Builds a journal from the contents of its files, one for each run of the application. */
 async function journalOf(lives: readonly string[], lapses: readonly LossWindow[] = []): Promise<Journal> {
   await using folder = await tempFolder();
   const files = lives.map((_, i) => folder.file(`${i + 1}`));
@@ -28,13 +30,13 @@ async function judged(state: Record<string, string>, journals: Record<string, st
   return { lost, stale, problems: problems.length };
 }
 
-test("a committed row that is gone is called lost", async () => {
+test("reports a missing committed row as lost", async () => {
   const journals = { a: [text(...committed("a-1-1", { "list/x": "1" }))] };
   assert.deepEqual(await judged({ "counter/a": "0" }, journals), { lost: 1, stale: 0, problems: 1 });
   assert.deepEqual(await judged({ "counter/a": "0", "list/x": "1" }, journals), { lost: 0, stale: 0, problems: 0 });
 });
 
-test("an older value, a deleted row that is back, and what nobody wrote are called wrong", async () => {
+test("reports an old value, a resurrected row and a value that was never written as stale", async () => {
   const a = text(
     ...committed("a-1-1", { "counter/a": "1", "task/x": "new" }),
     ...committed("a-1-2", { "counter/a": "2", "task/x": null }),
@@ -46,7 +48,7 @@ test("an older value, a deleted row that is back, and what nobody wrote are call
   assert.equal((await judged({ "counter/a": "2", "list/y": "nobody's" }, { a: [a] })).stale, 1);
 });
 
-test("of writes by several nodes, the last of any of them may stay, and no earlier one", async () => {
+test("accepts the last write of any node, but not an earlier write", async () => {
   const journals = {
     a: [text(...committed("a-1-1", { "register/1": "a1" }), ...committed("a-1-2", { "register/1": "a2" }))],
     b: [text(...committed("b-1-1", { "register/1": "b1" }))],
@@ -56,7 +58,7 @@ test("of writes by several nodes, the last of any of them may stay, and no earli
   }
 });
 
-test("a COMMIT whose end is not known may have happened or not; what was rolled back did not", async () => {
+test("accepts either outcome of an unacknowledged COMMIT, but not a rolled-back write", async () => {
   const life = text(...committed("a-1-1", { "register/1": "1" }), ...unanswered("a-1-2", { "register/1": "2" }));
   for (const [value, problems] of [["1", 0], ["2", 0], ["3", 1]] as const) {
     const state = { "counter/a": "0", "register/1": value };
@@ -66,7 +68,7 @@ test("a COMMIT whose end is not known may have happened or not; what was rolled 
   assert.equal((await judged({ "counter/a": "0", "list/x": "1" }, { a: [rolledBack] })).stale, 1);
 });
 
-test("what was committed after the copy that was put back may be gone, what was before it may not", async () => {
+test("after a restore from a copy, accepts only the loss of commits made between the copy and the restore", async () => {
   const [before, after] = [
     text(...committed("a-1-1", { "list/1": "1" })),
     text(...committed("a-1-2", { "list/2": "2" })),
@@ -82,7 +84,7 @@ test("what was committed after the copy that was put back may be gone, what was 
   assert.equal((await judged({ "counter/a": "0", "list/1": "1" }, { a: lives }, lapses)).lost, 1);
 });
 
-test("an application killed before its COMMIT, in it, and while it wrote its journal is told apart", async () => {
+test("distinguishes a kill during COMMIT from a kill before it or during a journal write", async () => {
   const { counts } = await journalOf([
     text({ begin: "a-1-1" }),
     text(...unanswered("a-2-1", { "list/x": "1" })),

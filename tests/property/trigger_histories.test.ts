@@ -1,6 +1,7 @@
 /**
- * Random triggers, and an application that writes on one node after the other. What a transaction left at its origin,
- * triggers included, is what every node must have: nothing twice, nothing echoed (I5).
+ * Checks replication with random application triggers while the nodes take turns writing. Every node must end up with
+ * the result that a transaction had on its origin, including trigger effects, which must be neither repeated nor
+ * republished.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -24,7 +25,11 @@ const SCHEMA = `
   CREATE TRIGGER into_view INSTEAD OF INSERT ON all_of_b BEGIN
     INSERT OR REPLACE INTO b VALUES (NEW.id, NEW.n, 'view'); UPDATE a SET s = 'view' WHERE id = NEW.id; END`;
 
-/** @param refusals may it refuse a change? Then no statement says OR, which compiles triggers inside themselves */
+/**
+ * Returns a random CREATE TRIGGER statement.
+ * @param mayAbort whether the trigger may use RAISE(ABORT). If so, it does not use UPDATE OR REPLACE, which makes
+ * SQLite compile triggers recursively.
+ */
 function trigger(random: Random, name: number, refusals: boolean): string {
   const table = random.pick(TABLES);
   const event = random.pick(["INSERT", "UPDATE", "DELETE", "UPDATE OF n"]);
@@ -75,7 +80,7 @@ function stateOf(member: CoreMember): unknown[] {
   return TABLES.map((table) => member.rows(`SELECT * FROM ${table} ORDER BY id`));
 }
 
-/** @returns whether it was committed: a trigger, or a constraint, may refuse it */
+/** Runs the statements in one transaction. Returns false if a trigger or a constraint rejected it. */
 function write(member: CoreMember, statements: readonly string[]): boolean {
   try {
     member.run(`BEGIN; ${statements.join("; ")}; COMMIT`);
@@ -84,7 +89,7 @@ function write(member: CoreMember, statements: readonly string[]): boolean {
     try {
       member.run("ROLLBACK");
     } catch {
-      // a RAISE ended the transaction by itself
+      // A RAISE has already ended the transaction.
     }
     assert.match(String(error), /no|UNIQUE|recursion/);
     return false;
@@ -117,6 +122,6 @@ async function history(seed: number): Promise<void> {
   }
 }
 
-test("whatever triggers there are, their effects arrive exactly once", async () => {
+test("the effects of random triggers are replicated exactly once", async () => {
   await forEachSeed(HISTORIES, history);
 });
