@@ -70,6 +70,6 @@ for (const [seed, showed, heldBy] of tried) {
     const command = [...scriptCommand("scripts/simulate.ts"), "--seed", `${seed}`];
     const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
     assert.equal(code, 0, `${stdout}${stderr}`);
-    assert.match(stdout, new RegExp(`^seed ${seed}: \\d+ actions, every promise held`));
+    assert.match(stdout, new RegExp(`^seed ${seed}: \\d+ actions, all invariants held`));
   });
 }

@@ -174,7 +174,7 @@ export class SimulatedNode {
       this.name,
       () => `${level} ${message} ${JSON.stringify(fields, (_, v) => typeof v === "bigint" ? `${v}` : v)}`,
     );
-    if (message === "the schema was changed as on another node") {
+    if (message === "applied schema change from another node") {
       this.world.counters.add("changes of a schema that came");
     }
     if (level === "error" && fields.problem === "other") {
