@@ -18,11 +18,11 @@ const LIMIT_MS = 400_000 * SCALE;
 const SIMULATE = [...scriptCommand("scripts/simulate.ts"), "--seed", String(FIRST_SEED), "--jobs", "1"];
 /** Of acceptance, pending entries, acknowledgements, capture and triggers one each that shows within a few histories */
 const SHOWN_SOON = [
-  "accepted numbers not kept",
-  "writes over pending",
-  "neighbours acknowledged",
-  "transactions cut between parts",
-  "all triggers silent",
+  "acceptance state not stored",
+  "pending change overwritten",
+  "adjacent entries acknowledged",
+  "transaction split across batches",
+  "all triggers silenced",
 ];
 const SOON = 200;
 
@@ -54,7 +54,7 @@ test("each rule that is broken stands in the source, once", () => {
 
 test("a history that fails is printed with the fewest actions that still fail, and with what replays them", async () => {
   await using folder = await tempFolder();
-  copyBroken(folder.path, MUTANTS.find(({ name }) => name === "writes over pending")!);
+  copyBroken(folder.path, MUTANTS.find(({ name }) => name === "pending change overwritten")!);
   const [runtime = ""] = scriptCommand("");
   const options = RUNTIME === "deno" ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
   const simulate = (args: readonly string[]) =>

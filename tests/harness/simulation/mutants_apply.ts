@@ -1,123 +1,132 @@
-/** What apply promises, broken one at a time. */
+/** Defines the mutants for applying changes and acknowledging entries. */
 import { type Mutant, mutant } from "./mutant.ts";
 
 export const APPLY: readonly Mutant[] = [
   mutant(
-    "cursor in a transaction of its own",
-    "the cursor moves in the transaction of the rows",
+    "cursor committed separately",
+    "the cursor and the rows commit in the same transaction",
     "replication/apply/applier",
-    `      this.moveCursors(work);
-      work.finish();
+    `      this.writeCursors(tx);
+      tx.finish();
     });
-    const obstacle = transaction(db, "IMMEDIATE", write, tries);
+    const abortReason = transaction(db, "IMMEDIATE", write, lockAttempts);
 `,
-    `      work.finish();
+    `      tx.finish();
     });
-    const obstacle = transaction(db, "IMMEDIATE", write, tries);
-    if (obstacle === undefined) this.moveCursors(work);
+    const abortReason = transaction(db, "IMMEDIATE", write, lockAttempts);
+    if (abortReason === undefined) this.writeCursors(tx);
 `,
   ),
   mutant(
-    "writes over pending",
-    "a change goes under what is pending about its row",
+    "pending change overwritten",
+    "a pending change supersedes incoming changes to its row",
     "replication/apply/row_applier",
     "if (this.openColumns(key) !== undefined) return true;",
     "",
   ),
   mutant(
-    "keeps what pending displaces",
-    "a row goes when something pending has one of its UNIQUE values",
+    "row displaced by a pending change kept",
+    "an incoming row is removed if a pending change has one of its UNIQUE values",
     "replication/apply/row_applier",
-    "if (open === undefined) writer.remove(key);\n    else if",
-    "if (open === undefined) this.write(change, key);\n    else if",
+    "if (unsetColumns === undefined) writer.remove(key);\n    else if",
+    "if (unsetColumns === undefined) this.write(change, key);\n    else if",
   ),
   mutant(
-    "displaces nothing under pending",
-    "a change that goes under a pending one has displaced others all the same",
+    "superseded change displaces nothing",
+    "a superseded change still displaces rows that have its UNIQUE values",
     "replication/apply/row_applier",
-    "if (table.uniques.length > 0) writer.displaceOthers(this.rowOf(change, key), this.displacing);",
+    "if (table.uniques.length > 0) writer.displaceOthers(this.computeRow(change, key), this.displacing);",
     "",
   ),
   mutant(
-    "pending rows displaced",
-    "a row that something pending speaks of is not displaced",
+    "pending row displaced",
+    "a row with a pending change is never displaced",
     "sqlite/writer/row_writer",
     "      const open = newer(key);\n",
     "      const open = key.length > 0 ? undefined : newer(key);\n",
   ),
   mutant(
-    "ack by number",
-    "an entry is acknowledged only if its stamp is equal, too",
+    "acknowledgement ignores the stamp",
+    "an entry is acknowledged only if both its number and its stamp match",
     "sqlite/changelog/change_log",
-    "return seqs.filter((seq, place) => there.get(seq) === stamps[place]);",
-    "return seqs.filter((seq) => there.has(seq));",
+    "return seqs.filter((seq, index) => storedStamps.get(seq) === stamps[index]);",
+    "return seqs.filter((seq) => storedStamps.has(seq));",
   ),
   mutant(
-    "own entries that are not found are forgotten",
-    "an own entry that is not in the log any more is applied like anyone's",
+    "unmatched local changes skipped",
+    "a local change without a pending entry is applied like a remote change",
     "replication/apply/acknowledgements",
-    "if (left > 0 || this.differing.size > 0) this.isAll = false;",
-    "if (this.differing.size > 0) this.isAll = false;",
+    "if (unmatched > 0 || this.differing.size > 0) this.isAckOnly = false;",
+    "if (this.differing.size > 0) this.isAckOnly = false;",
   ),
   mutant(
-    "numbers used again",
-    "numbers of entries only grow",
+    "entry numbers reused",
+    "entry numbers always increase",
     "sqlite/changelog/change_log",
     "if (this.highest() < newest) this.addBookmark.run(BigInt(newest));",
     "",
   ),
   mutant(
-    "neighbours acknowledged",
-    "a message acknowledges its own entries only",
+    "adjacent entries acknowledged",
+    "a message acknowledges only the entries that it contains",
     "sqlite/changelog/change_log",
-    "if (run !== undefined && run[1] >= seq - apart) run[1] = seq;",
+    "if (run !== undefined && run[1] >= seq - maxGap) run[1] = seq;",
     "if (run !== undefined) run[1] = seq;",
   ),
   mutant(
-    "index behind when rows are laid",
-    "what is pending is known when rows are laid",
+    "pending index out of date",
+    "the index of pending entries is complete before rows are applied",
     "replication/apply/transaction",
-    "if (isPending) { while (!local.pending.step()); }",
+    "if (isPending) { while (!local.pending.indexNextBatch()); }",
     "",
   ),
   mutant(
-    "pending ones looked up before entries are deleted",
-    "what a transaction has acknowledged is pending no more",
+    "acknowledged entries treated as pending",
+    "an entry stops being pending as soon as the transaction acknowledges it",
     "replication/apply/transaction",
-    "newestAbout(key, () => this.oldestIn(local))",
-    "newestAbout(key)",
+    "findNewestEntry(key, () => this.findOldestPending(local))",
+    "findNewestEntry(key)",
   ),
   mutant(
-    "ack at each part",
-    "a batch acknowledges at its last part",
+    "first part acknowledged early",
+    "a batch acknowledges its entries only at its last part",
     "replication/apply/applier",
     "    if (!message.last) {\n",
-    "    if (!message.last) {\n      if (message.origin === this.options.nodeId && message.part === 1 && !message.continues) {\n        for (const { own } of this.preparation.framesOf(shard, delivery)) {\n          for (const [log, { seqs }] of own.logs) work.delete(log, seqs);\n        }\n      }\n",
+    `    if (!message.last) {
+      if (message.origin === this.options.nodeId && message.kind === "changes" && message.part === 1 && !message.continues) {
+        for (const [log, { seqs }] of this.preparer["matchLocalEntries"](message.frame).logs) tx.acknowledge(log, seqs);
+      }
+`,
   ),
   mutant(
-    "own parts in memory",
-    "own parts are stored with the cursor, too",
+    "local parts not stored",
+    "parts of local batches are stored with the cursor, like those of remote batches",
     "replication/apply/applier",
     "      this.cursors.storePart(shard, message.origin, message);\n",
     "      if (message.origin !== this.options.nodeId) this.cursors.storePart(shard, message.origin, message);\n",
   ),
   mutant(
-    "parts kept over epoch",
-    "a higher epoch voids the origin's stored parts",
+    "parts survive a new epoch",
+    "a new epoch discards the origin's stored parts",
     "replication/apply/applier",
     "if (verdict.newEpoch) this.cursors.dropParts(shard, message.origin);",
     "",
   ),
   mutant(
-    "each part applied by itself",
+    "first part applied early",
     "a batch becomes visible in one transaction",
     "replication/apply/applier",
     "    if (!message.last) {\n",
-    "    if (!message.last && !message.continues && message.part === 1 && message.origin !== this.options.nodeId) {\n      this.applyFrame(shard, delivery, message.frame, { isRead: true }, work);\n    }\n    if (!message.last) {\n",
+    `    if (!message.last && !message.continues && message.part === 1 && message.origin !== this.options.nodeId) {
+      const prepared = { localEntries: undefined, needsDecoding: true, items: undefined, entries: 0, bytes: 0 };
+      this.applyFrame(shard, delivery, message.frame, prepared, tx);
+    }
+    if (!message.last) {
+`,
   ),
   mutant(
-    "parts of a cut batch kept",
-    "what is in the tables of a cut batch is not applied again",
+    "applied parts of a split batch kept",
+    "the applied parts of a split batch are not applied again",
     "sqlite/metadata/cursors",
     "    this.deleteParts.run(part, BigInt(shard), origin);\n",
     "",
@@ -126,42 +135,42 @@ export const APPLY: readonly Mutant[] = [
     "NULL keys never equal",
     "NULL equals NULL in a key",
     "sqlite/writer/row_writer",
-    "`${term} IS ${marks[i]}`",
-    "`${term} = ${marks[i]}`",
+    "`${term} IS ${placeholders[i]}`",
+    "`${term} = ${placeholders[i]}`",
   ),
   mutant(
-    "key's own bytes not written",
-    "the key of an upsert is written as well: 'A' takes the place of 'a'",
+    "upsert does not rewrite the key",
+    "an upsert also writes the key, so 'A' replaces 'a'",
     "sqlite/writer/row_writer",
-    `this.table.collations[i]!.toUpperCase() === "BINARY";`,
+    'this.table.collations[i]!.toUpperCase() === "BINARY";',
     "i >= 0;",
   ),
   mutant(
-    "wrong row displaced",
-    "the other rows that hold a UNIQUE value go, all of them",
+    "only one conflicting row displaced",
+    "an upsert displaces every row that has one of its UNIQUE values",
     "sqlite/writer/row_writer",
-    "for (const { key, constraints } of this.twin.conflicts(row)) {",
-    "for (const { key, constraints } of [...this.twin.conflicts(row)].slice(0, 1)) {",
+    "for (const { key, constraints } of this.probe.findConflicts(row)) {",
+    "for (const { key, constraints } of [...this.probe.findConflicts(row)].slice(0, 1)) {",
   ),
   mutant(
-    "older file not noticed",
-    "a cursor that is not where this process left it means another file",
+    "file rollback not detected",
+    "an unexpected cursor in the database means that the file was replaced",
     "replication/apply/applier",
-    "return this.cursors.standAt(this.shards);",
+    "return this.cursors.matchesStored(this.shards);",
     "return true;",
   ),
   mutant(
-    "commit forgotten at a lock",
-    "a commit that was seen is scanned, whatever is in the way of the next statement",
+    "commit lost on a lock error",
+    "a detected commit is scanned even if the next statement fails on a lock",
     "replication/capture_scheduler",
-    "if (commits.committed(now)) [this.isScanRequested, this.isFileChecked] = [true, false];",
-    "const seen = commits.committed(now) && engine.applier.isSameFile(); this.isScanRequested ||= seen;",
+    "if (commits.pollForCommit(now)) [this.isScanRequested, this.isFileChecked] = [true, false];",
+    "const seen = commits.pollForCommit(now) && engine.applier.isSameFile(); this.isScanRequested ||= seen;",
   ),
   mutant(
-    "new file not noticed",
-    "a path that leads to another file means another file",
+    "replaced file not detected",
+    "a different inode at the database path means that the file was replaced",
     "sqlite/driver/connection",
-    "return inodeOf(db.path) !== db.inode;",
+    "return readInode(db.path) !== db.inode || db.walGuard?.isWalDeleted() === true;",
     "return false;",
   ),
 ];
