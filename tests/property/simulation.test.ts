@@ -16,7 +16,7 @@ const COMPARED = 8;
 const RESYNC_SEEDS = 50 * SCALE;
 const LIMIT_MS = 400_000 * SCALE;
 const SIMULATE = [...scriptCommand("scripts/simulate.ts"), "--seed", String(FIRST_SEED), "--jobs", "1"];
-/** Of acceptance, pending entries, acknowledgements, capture and triggers one each that shows within a few histories */
+/** One quickly detected mutant each for acceptance, pending entries, acknowledgements, capture and triggers. */
 const SHOWN_SOON = [
   "acceptance state not stored",
   "pending change overwritten",
@@ -36,10 +36,10 @@ test("random histories with resyncs satisfy all invariants", async () => {
   const command = [...SIMULATE, "--heal", "--seeds", String(RESYNC_SEEDS)];
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
-  assert.match(stdout, /copies for nodes that were left behind \d/);
+  assert.match(stdout, /resync copies \d/);
 });
 
-test("random histories show a rule that is broken", async () => {
+test("random histories detect injected bugs", async () => {
   const only = SHOWN_SOON.flatMap((name) => ["--only", name]);
   const command = [...SIMULATE, "--mutants", "--seeds", String(SOON), ...only];
   const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
@@ -47,12 +47,12 @@ test("random histories show a rule that is broken", async () => {
   assert.match(stdout, new RegExp(`^${SHOWN_SOON.length} of ${SHOWN_SOON.length} mutants were found$`, "m"));
 });
 
-test("each rule that is broken stands in the source, once", () => {
+test("every mutant has a unique name and matches the source exactly once", () => {
   assert.equal(new Set(MUTANTS.map(({ name }) => name)).size, MUTANTS.length);
   for (const mutant of MUTANTS) mutate(readFileSync(`${PROJECT}${mutant.file}`, "utf8"), mutant);
 });
 
-test("a history that fails is printed with the fewest actions that still fail, and with what replays them", async () => {
+test("prints the shortest failing prefix of a history and the command that replays it", async () => {
   await using folder = await tempFolder();
   copyBroken(folder.path, MUTANTS.find(({ name }) => name === "pending change overwritten")!);
   const [runtime = ""] = scriptCommand("");
@@ -87,7 +87,7 @@ test("a saved run replaces the previous one and records its commit", async () =>
   }
 });
 
-test("a seed is one history, to the byte, on Deno and on Bun", async () => {
+test("a seed produces the same history on Deno and Bun", async () => {
   const args = ["--seeds", String(COMPARED), "--seed", String(FIRST_SEED), "--jobs", "1", "--digests"];
   const digests = async (command: readonly string[]) => {
     const { stdout, stderr } = await runProgram([...command, ...args], { timeoutMs: LIMIT_MS });

@@ -1,4 +1,4 @@
-/** What happens in a history, besides what Marmot does by itself: each action is drawn by its weight. */
+/** Defines the application writes, operator commands and faults of a history, and picks among them by weight. */
 import { MarmotError } from "../../../src/core/errors.ts";
 import { cloneNode } from "./cloning.ts";
 import { compareTables } from "./verification.ts";
@@ -9,21 +9,32 @@ import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
 const MOST_NODES = 8;
-/** Pauses between actions, ms */
+/** The upper bounds from which a pause between actions is drawn. */
 const PAUSES = [0, 0.5, 3, 3, 20, 20, 100, 100, 400, 1_500];
 const LONG_PAUSE_MS = 20_000;
-/** Longer than a lock may be held without a word, ms */
+/** Longer than a lock can be held before Marmot reports it. */
 const LONG_HOLD_MS = 12_000;
-/** Within so many statements a lock comes: any, those of a start, those with which a commit is noticed */
+/**
+ * The number of statements within which a lock error occurs: in general, during startup, and while detecting a commit.
+ */
 const STATEMENTS = 200;
 const START_STATEMENTS = 40;
 const NOTICING_STATEMENTS = 4;
-/** Within this, what was written is usually published, ms */
+/** A write is usually published within this time. */
 const SCANNED_MS = 30;
 const JUMPS_MS = [50, 2_000, 3_600_000];
 
 type Action = (world: World, node: SimulatedNode) => void | Promise<void>;
 
+/**
+ * The actions, by name. The names are part of a history's digest. The less obvious ones are:
+ * - `fuse` kills the process after a random number of statements or broker calls.
+ * - `part` disconnects nodes from the network, and `mend` reconnects them.
+ * - `busy` and `full` make an upcoming statement fail with a lock error or a full disk.
+ * - `save` copies a database file, and `travel` rolls the file back to such a copy.
+ * - `change` runs the node's next schema change.
+ * - `twin` starts Marmot on a plain copy of a running node's file.
+ */
 const ACTIONS: Readonly<Record<string, Action>> = {
   write: (_world, { application }) => void application.write(),
   hold: ({ random }, { application }) =>
@@ -56,7 +67,7 @@ const ACTIONS: Readonly<Record<string, Action>> = {
   busy({ random }, node) {
     const message = "database is locked";
     const [kind, most] = random.pick([["commit", 1], ["any", STATEMENTS], ["any", START_STATEMENTS]] as const);
-    // right behind what Marmot is about to notice
+    // Fail just after a commit that Marmot is about to detect.
     const after = most === START_STATEMENTS && node.application.write() ? NOTICING_STATEMENTS : most;
     node.fault = { kind, after: random.below(after), message };
   },
@@ -77,7 +88,7 @@ const ACTIONS: Readonly<Record<string, Action>> = {
   loseTail(world) {
     const stream = world.random.pick(world.broker.streams);
     if (!world.broker.up) return;
-    world.counters.add("tails of a stream lost");
+    world.counters.add("streams truncated");
     brokerRestarts(world);
     stream.loseTail(1 + world.random.below(6), world.random.below(2) === 0);
   },
@@ -94,7 +105,7 @@ const ACTIONS: Readonly<Record<string, Action>> = {
   },
   twin(world, node) {
     if (!node.alive?.started || node.application.holding || !world.broker.leases.has(node.alive.running.id)) return;
-    world.counters.add("copies started as they are");
+    world.counters.add("duplicate nodes started");
     const path = world.path(`twin${world.next()}.db`);
     node.file.copyTo(path);
     world.addTwin(path, node.changes);
@@ -105,7 +116,7 @@ const ACTIONS: Readonly<Record<string, Action>> = {
   restore,
 };
 
-/** What is written before a rename is on its way while what is written after it follows. */
+/** Writes before and after a table rename, so that changes under both names are in flight together. */
 function renameAmongWrites(world: World, node: SimulatedNode): void {
   node.application.write();
   world.time.after(world.random.below(SCANNED_MS), () => {
@@ -121,7 +132,7 @@ function brokerRestarts(world: World): void {
   world.time.after(world.random.pick([10, 500, 10_000]), () => brokerIsBack(world));
 }
 
-/** Does the next thing. @returns its name */
+/** Performs one random action and returns its description. */
 export async function act(world: World): Promise<string> {
   const { random, setting } = world;
   const { cloned } = world;
@@ -150,16 +161,16 @@ export function brokerIsBack(world: World): void {
   for (const node of [...world.nodes, ...world.twins]) node.alive?.link?.comeBack();
 }
 
-/** The file is put back to an older copy: while Marmot is down, under it as a new file, or in place. */
+/** Rolls a file back to an older copy: while Marmot is stopped, by replacing the open file, or in place. */
 async function travel(world: World, node: SimulatedNode): Promise<void> {
   const { random, counters, setting } = world;
-  // not to before a rename: docs/guides/migrations.md names that as a limit
+  // Rolling back past a rename is a known limitation (docs/guides/migrations.md).
   const copies = node.copies.filter(({ changes }) => !setting.migrations?.renames || changes === node.changes);
   if (copies.length === 0) return;
   const copy = random.pick(copies);
   const way = random.below(3);
-  counters.add("files put back to an older copy");
-  world.trace(node.name, () => `goes back to ${copy.path}, ${["while it is down", "as a new file", "in place"][way]}`);
+  counters.add("file rollbacks");
+  world.trace(node.name, () => `rolls back to ${copy.path}, ${["while stopped", "as a new file", "in place"][way]}`);
   if (way === 0) node.kill();
   node.application.letGo();
   if (way === 2) await node.file.restoreFrom(copy.path);
@@ -169,15 +180,15 @@ async function travel(world: World, node: SimulatedNode): Promise<void> {
   node.rebuilt = copy.rebuilt;
   node.wentBack = true;
   node.must = new Set(node.file.allPending().map(({ stamp }) => stamp));
-  node.endClones.abort(new Error("the source went back"));
+  node.endClones.abort(new Error("the source file was rolled back"));
   node.endClones = new AbortController();
   node.changed = true;
 }
 
-/** `marmot clone` makes a new node, once what is pending in the copy was read back by its source. */
+/** Adds a node as `marmot clone` does, once the source has read back the entries that are pending in the copy. */
 async function clone(world: World, node: SimulatedNode): Promise<void> {
   if (world.nodes.length >= MOST_NODES || node.application.holding || !node.isInstalled) return;
-  // it would join what it has with what was renamed since, as docs/DESIGN.md says
+  // A node that has not yet loaded a cluster schema would merge its tables with tables that were renamed since.
   if (world.setting.travels && takenBy(node.file) === 0) return;
   const { signal } = node.endClones;
   const to = world.path(`clone${world.next()}.db`);
@@ -192,9 +203,11 @@ async function clone(world: World, node: SimulatedNode): Promise<void> {
       world.cloned = node;
     },
     (error) => {
-      if (!(error instanceof MarmotError) && !signal.aborted) world.violated(new Violation(`no clone: ${error.stack}`));
+      if (!(error instanceof MarmotError) && !signal.aborted) {
+        world.violated(new Violation(`clone failed: ${error.stack}`));
+      }
     },
   );
-  // the copy itself is made in real time, while nothing else moves
+  // Copying takes real time, so virtual time must not advance until it is done.
   await still;
 }

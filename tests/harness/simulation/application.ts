@@ -1,27 +1,28 @@
-/** What the application of a node does: transactions of all shapes, while nobody asks it to wait for Marmot. */
+/** Simulates a node's application, which runs random transactions and migrations without waiting for Marmot. */
 import type { Random } from "../random.ts";
 import { migratingStatement, type Migrations, rebuiltTable } from "./migrations.ts";
 import type { SimulatedNode } from "./node.ts";
 import { isNext, mayMigrate } from "./operator.ts";
 import type { TableSpec } from "./tables.ts";
 
-/** A failure of a statement of Marmot's. */
+/** An error to inject into one of Marmot's statements. */
 export interface StatementFault {
-  /** the next COMMIT, that writes, that creates, or that is compiled or executed at all, after so many others */
+  /** Which statements can fail: a COMMIT, a write, a CREATE, or any statement that is prepared or executed. */
   readonly kind: "commit" | "write" | "create" | "any";
+  /** The number of matching statements that succeed first. */
   after: number;
   readonly message: string;
 }
 
-/** More than a cluster ever has */
+/** Exceeds the size of any simulated cluster. */
 const MOST_NODES = 16;
-/** Triggers that call each other may write a hundred thousand rows in one statement, and a history would take hours. */
+/** Limits the rows per transaction. Recursive triggers can write 100,000 rows, and a history would then take hours. */
 const MOST_CHANGES = 1_000;
 const REFUSED = /constraint failed|datatype mismatch|cannot store|trigger recursion|triggers nested too deep/;
 const LOCKED = /database (table )?is locked|database schema is locked/;
 
 export class Application {
-  /** a transaction that is open, and holds the write lock */
+  /** Identifies the open transaction that holds the write lock, if any. */
   held: object | undefined;
 
   constructor(private readonly node: SimulatedNode) {}
@@ -30,7 +31,7 @@ export class Application {
     return this.held !== undefined;
   }
 
-  /** One transaction. @returns whether it was committed */
+  /** Runs one random transaction. Returns true if it committed. */
   write(): boolean {
     const { world, file, changing } = this.node;
     if (this.holding) return false;
@@ -47,12 +48,12 @@ export class Application {
       return this.end();
     } catch (error) {
       this.giveUp(error);
-      world.counters.add("application transactions refused");
+      world.counters.add("application transactions rejected");
       return false;
     }
   }
 
-  /** A table was rebuilt, and Marmot has not seen that yet. */
+  /** True if a table was rebuilt and Marmot has not yet recreated its triggers. */
   private get awaitsCapture(): boolean {
     const { file, rebuilt } = this.node;
     if (rebuilt === undefined) return false;
@@ -60,7 +61,7 @@ export class Application {
     return this.node.rebuilt !== undefined;
   }
 
-  /** Takes the write lock, writes, and lets go of it later. */
+  /** Starts a write transaction and keeps it open for `ms` milliseconds. */
   hold(ms: number): void {
     const { world, file } = this.node;
     if (this.holding || this.awaitsCapture) return;
@@ -89,17 +90,17 @@ export class Application {
     });
   }
 
-  /** A change of the schema. */
+  /** Runs a schema change if the node is ready for it. Returns true if it was applied. */
   change(sql: string): boolean {
     const { world: { setting: { migrations, travels } }, file, changes } = this.node;
     if (this.holding || this.awaitsCapture || (travels && !isNext(this.node))) return false;
     if (migrations !== undefined && !mayMigrate(file, sql, migrations, changes)) return false;
     try {
-      // SQLite changes a table as the connection has it: one that has read nothing since another node's change fails
+      // SQLite alters its cached copy of the schema, so refresh that copy in case Marmot applied a remote change.
       if (travels) file.app.exec("SELECT 1 FROM sqlite_schema");
       file.app.exec(sql);
       this.node.world.trace(this.node.name, () => `  ${sql}`);
-      this.node.world.counters.add("changes of a schema");
+      this.node.world.counters.add("schema changes");
       this.node.changes = changes + 1;
       this.node.rebuilt = rebuiltTable(sql) ?? this.node.rebuilt;
       this.committed();
@@ -110,7 +111,7 @@ export class Application {
     }
   }
 
-  /** All rows as they are: so nodes that lack them get them. */
+  /** Updates every row without changing it, so that nodes that lack the rows receive them. */
   writeAgain(table: string): void {
     const { file } = this.node;
     const column = file.rows(`SELECT name FROM pragma_table_info('${table}') WHERE pk = 1`)[0]?.[0];
@@ -119,7 +120,7 @@ export class Application {
     this.committed();
   }
 
-  /** The file is replaced: the transaction that was open is gone with it. */
+  /** Rolls back the open transaction, if any, before the file is replaced. */
   letGo(): void {
     if (!this.holding) return;
     this.held = undefined;
@@ -155,12 +156,12 @@ export class Application {
     if (this.changesSoFar() - before > MOST_CHANGES) throw new Error("triggers nested too deep: too many changes");
   }
 
-  /** Those of triggers included. */
+  /** Counts the rows that this connection has changed, including those changed by triggers. */
   private changesSoFar(): number {
     return Number(this.node.file.app.prepare("SELECT total_changes() AS n").get()!.n);
   }
 
-  /** A constraint may refuse a statement; then the rest of the transaction goes on, as many applications do it. */
+  /** Runs a statement. If it violates a constraint, the transaction continues, as it does in many applications. */
   private run(sql: string): void {
     this.node.world.trace(this.node.name, () => `  ${sql}`);
     try {
@@ -194,7 +195,7 @@ export class Application {
     if (random.below(6) > 0) return statements;
     const place = random.below(statements.length);
     const end = random.below(2) === 0 ? "ROLLBACK TO s; RELEASE s" : "RELEASE s";
-    // both of the pair, or none
+    // The two `pair` rows must be written together, so neither may be rolled back alone.
     if (!statements[place]!.includes("pair")) statements[place] = `SAVEPOINT s; ${statements[place]}; ${end}`;
     return statements;
   }
@@ -217,7 +218,7 @@ function statement({ name, columns, key, value }: TableSpec, random: Random): st
   }
   if (x < 65) return `UPDATE OR REPLACE ${name} SET ${set} WHERE ${where}`;
   if (x < 71) return `UPDATE ${name} SET ${set} WHERE ${column} IS ${value(column, random)}`;
-  // a row that takes the place of its own parent goes with it
+  // A row that takes over its parent's key is deleted by the cascade from that parent.
   const taken = name === "tree" && random.below(2) === 0 ? "coalesce(v, id)" : value(keyColumn, random);
   if (x < 80) return `UPDATE OR REPLACE ${name} SET ${keyColumn} = ${taken} WHERE ${where}`;
   if (x < 92) return `DELETE FROM ${name} WHERE ${where}`;

@@ -1,4 +1,4 @@
-/** The promises, looked at from outside: with a connection of its own, in the file as it is. */
+/** Checks the invariants after every event, by reading each node's file through a separate connection. */
 import type { Stored } from "./cluster_broker.ts";
 import type { Entry } from "./entries.ts";
 import { type Glance, HALF_APPLIED, type NodeFile } from "./file.ts";
@@ -6,15 +6,15 @@ import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
-/** Is a batch in its tables by half? */
+/** Returns true if a batch is partially applied on the node. */
 export function isHalfApplied(node: SimulatedNode): boolean {
   return node.file.rows(HALF_APPLIED).length > 0;
 }
 
-/** What must hold for a node after everything that happens. */
+/** Checks the invariants of a node whose file has changed. */
 export function check(world: World, node: SimulatedNode): void {
   if (!node.isInstalled || !node.file.hasChanged()) return;
-  // where few statements read, a lock for each costs less than a transaction
+  // Without migrations the check needs few statements, and locking for each is cheaper than a transaction.
   if (node.changing === undefined) checkState(world, node);
   else node.file.reading(() => checkState(world, node));
 }
@@ -23,8 +23,8 @@ function checkState(world: World, node: SimulatedNode): void {
   world.counters.add("checks");
   const glance = node.file.glance();
   const pending = noEcho(world, node, glance);
-  // the law speaks of whole batches: what is there then must be as if this one had never been cut
-  if (glance.isHalfApplied) return world.counters.add("batches looked at by half");
+  // The reference model covers only whole batches. The state is compared once the rest of the batch is applied.
+  if (glance.isHalfApplied) return world.counters.add("partially applied batches observed");
   wholeTransactions(world, node, glance);
   triggersOnce(node, glance);
   const at = positions(world, node, glance);
@@ -32,23 +32,25 @@ function checkState(world: World, node: SimulatedNode): void {
   const late = world.setting.later.length > 0 && isOvertaken(node);
   if (isYoung(world, node, at) || late || world.isMended) return;
   lawful(world, node, at, pending);
-  if (node.changing?.check(node.file, at, node.changes)) world.counters.add("states of changing tables compared");
+  if (node.changing?.check(node.file, at, node.changes)) world.counters.add("states of migrating tables compared");
 }
 
-/** I3: the cursor is in the file, beside the rows. */
+/** Returns the message at each shard's cursor. The cursors are stored in the same file as the rows (I3). */
 function positions(world: World, node: SimulatedNode, { cursors }: Glance): (Stored | undefined)[] {
   return world.broker.streams.map((stream, shard) => {
     const cursor = cursors.get(shard);
     if (cursor === undefined || cursor.sequence === 0) return undefined;
     const stored = stream.at(cursor);
     if (stored === undefined) {
-      throw new Violation(`${node.name} stands at ${cursor.sequence} of shard ${shard}, which never was`);
+      throw new Violation(
+        `the cursor of ${node.name} is at message ${cursor.sequence} of shard ${shard}, which never existed`,
+      );
     }
     return stored;
   });
 }
 
-/** A clone holds accepted changes of its source ahead of its cursor, until it has passed them. */
+/** Returns true while a clone contains changes from its source that its cursors have not yet passed. */
 function isYoung(world: World, node: SimulatedNode, at: readonly (Stored | undefined)[]): boolean {
   if (node.ahead.size === 0) return false;
   const left = new Set(node.ahead);
@@ -69,13 +71,14 @@ function lawful(
 ): void {
   const wanted = node.file.lawful(at, pending);
   const found = node.file.dump(pending.length === 0);
-  if (found !== wanted) throw new Violation(`I1: ${node.name} is not what the law says\n${difference(wanted, found)}`);
-  world.counters.add("states compared with the law");
+  if (found !== wanted) throw new Violation(`I1: ${node.name} differs from the model\n${difference(wanted, found)}`);
+  world.counters.add("states compared with the reference model");
 }
 
 /**
- * I5: entries are made by the application's transactions, and by Marmot where it logs rows as they are.
- * @returns the entries of tables that the law speaks of, as they were made
+ * Checks that every new entry came from an application transaction, or from Marmot deliberately logging existing rows
+ * (I5).
+ * @returns the pending entries of the tables that do not migrate, with their original values
  */
 function noEcho(world: World, node: SimulatedNode, { stamps }: Glance): Entry[] {
   const others = node.file.otherPending();
@@ -84,7 +87,7 @@ function noEcho(world: World, node: SimulatedNode, { stamps }: Glance): Entry[] 
   const fresh = entries.filter(({ stamp }) => isNew(stamp));
   for (const entry of fresh) {
     if (!world.entries.isExpected(entry.stamp)) {
-      throw new Violation(`I5: ${node.name} logged ${entry.table} ${entry.values} by itself`);
+      throw new Violation(`I5: ${node.name} has an unexpected entry: ${entry.table} ${entry.values}`);
     }
     world.entries.record(entry);
     node.must.add(entry.stamp);
@@ -92,7 +95,7 @@ function noEcho(world: World, node: SimulatedNode, { stamps }: Glance): Entry[] 
   return stamps.map((stamp) => world.entries.of(stamp));
 }
 
-/** Until Marmot has put its triggers behind one that was made after them, entries may be in the wrong order. */
+/** Returns true if an application trigger is newer than the capture triggers, so entries may be out of order. */
 export function isOvertaken({ file }: SimulatedNode): boolean {
   return file.ofSchema(newerTriggers).length > 0;
 }
@@ -105,25 +108,28 @@ function newerTriggers(file: NodeFile): unknown[] {
   );
 }
 
-/** I4, as a reader sees it. With several shards the two rows may become visible apart, and at the end one of them may be removed by hand. */
+/**
+ * Checks that readers never see part of a transaction (I4). The check is skipped with several shards, where the two
+ * rows may appear separately, and after a row was deleted to test verification.
+ */
 function wholeTransactions(world: World, node: SimulatedNode, { pair }: Glance): void {
   if (world.shards > 1 || world.isMended) return;
   if (pair.length > 0 && (pair.length === 1 || pair[0] !== pair[1])) {
-    throw new Violation(`I4: ${node.name} shows half of a transaction: ${pair.join()}`);
+    throw new Violation(`I4: ${node.name} shows a partial transaction: ${pair.join()}`);
   }
 }
 
-/** I5: a trigger that writes outside of replication takes effect once for each change, on each node. */
+/** Checks that a trigger that writes to an unreplicated table takes effect once per change on each node (I5). */
 function triggersOnce(node: SimulatedNode, { audit, ledger }: Glance): void {
   if (audit === ledger) return;
   const wrong = node.file.rows(
     "SELECT what FROM audit GROUP BY what HAVING count(*) > 1 UNION ALL SELECT id FROM ledger WHERE id NOT IN (SELECT what FROM audit) " +
       "UNION ALL SELECT what FROM audit WHERE what NOT IN (SELECT id FROM ledger)",
   );
-  throw new Violation(`I5: on ${node.name} the trigger did not take effect once for ${wrong.join()}`);
+  throw new Violation(`I5: the trigger on ${node.name} did not take effect exactly once for ${wrong.join()}`);
 }
 
-/** Lines that only one of two texts has. */
+/** Lists the lines that occur in only one of two texts. */
 export function difference(wanted: string, found: string): string {
   const [some, others] = [new Set(wanted.split("\n")), new Set(found.split("\n"))];
   const only = (a: Set<string>, b: Set<string>) =>

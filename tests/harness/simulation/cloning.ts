@@ -1,4 +1,4 @@
-/** `marmot clone`, and what a healing node gets: a copy of a node's file, made in real time, while nothing else moves. */
+/** Copies a node's file for a clone or a resync. Virtual time is paused during the copy, which takes real time. */
 import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
 import { isHalfApplied } from "./checks.ts";
 import type { Position } from "./cluster_broker.ts";
@@ -6,15 +6,20 @@ import type { SimulatedNode } from "./node.ts";
 
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
-/** What a copy holds of its source that the streams have only behind its cursors. */
+/** Describes the changes that a copy contains although they come after its cursors in the streams. */
 export interface Cloned {
-  /** stamps of entries */
+  /** The stamps of those changes. */
   readonly ahead: ReadonlySet<string>;
+  /** The source's cursors when the copy was released, by shard. */
   readonly aheadTo: ReadonlyMap<number, Position>;
+  /** The number of schema changes that the copy has. */
   readonly changes: number;
 }
 
-/** Copies once what is pending in the copy was read back by its source. `still` resolves when only virtual time is left to pass. */
+/**
+ * Copies a node's file. `result` resolves once the source has read back the entries that are pending in the copy.
+ * `idle` resolves when the remaining work only waits for virtual time.
+ */
 export function cloneNode(
   node: SimulatedNode,
   to: string,
@@ -24,7 +29,7 @@ export function cloneNode(
   const asleep = Promise.withResolvers<void>();
   const ahead = new Set(node.ahead);
   let [isCopied, hasPending, changes] = [false, false, 0];
-  // of a batch that is there by half no clone is made: then it is copied again
+  // A copy with a partially applied batch is discarded and taken again, so record the state of each attempt.
   const copying = () => {
     if (isCopied) return;
     const pending = node.file.allPending();
@@ -40,7 +45,7 @@ export function cloneNode(
     return new Promise<void>((resolve, reject) =>
       void time.after(ms, () => {
         if (signal.aborted) return reject(signal.reason);
-        if (!isAble()) return reject(new Error("the other node stands still"));
+        if (!isAble()) return reject(new Error("the source node is stalled"));
         copying();
         resolve();
       })
@@ -57,11 +62,11 @@ export function cloneNode(
   return { made, still: Promise.race([made.catch(() => {}), asleep.promise]) };
 }
 
-/** A node that the streams have left behind gets the database of one that runs. Rejects when there is none. */
+/** Fetches the database of a healthy peer for a resync. Rejects if there is no such peer. */
 export async function cloneOther(node: SimulatedNode, to: string): Promise<void> {
   const { world } = node;
   const able = world.nodes.filter((other) => other !== node && !other.application.holding && goesOn(other));
-  if (able.length === 0) throw new Error("no other node runs");
+  if (able.length === 0) throw new Error("no healthy peer is running");
   const other = world.random.pick(able);
   const { made, still } = cloneNode(other, to, () => goesOn(other));
   world.time.outside = still;
@@ -69,7 +74,7 @@ export async function cloneOther(node: SimulatedNode, to: string): Promise<void>
   node.ahead = new Set([...node.ahead, ...ahead]);
   node.aheadTo = new Map(aheadTo);
   world.entries.copiedUnseen(other.changing, node.changing);
-  world.counters.add("copies for nodes that were left behind");
+  world.counters.add("resync copies");
 }
 
 function goesOn({ alive }: SimulatedNode): boolean {

@@ -1,4 +1,4 @@
-/** The broker of a simulated cluster: its streams, what was agreed, and who holds a lease. It knows nothing of networks. */
+/** Holds the state of the simulated broker: streams, registry entries and leases. The network is in link.ts. */
 import { createHash } from "node:crypto";
 import type { TablePlacement } from "../../../src/core/broker_interface.ts";
 import type { MessageIdentity, StreamMessage, StreamState } from "../../../src/core/change_stream_interface.ts";
@@ -6,13 +6,16 @@ import { StreamGapError } from "../../../src/core/errors.ts";
 import { SCHEMA_MODE_KEY } from "../../../src/schema/cluster_schema.ts";
 import { MemoryKeyValueStore } from "../memory_registry.ts";
 
-/** A message, and what was in front of it when it was stored: a stream that lost its tail has another history. */
+/**
+ * A stored message with a link to its predecessor. After a truncation, these links distinguish the old and new
+ * branches.
+ */
 export interface Stored extends StreamMessage {
   readonly before: Stored | undefined;
   readonly shard: number;
 }
 
-/** What a cursor says of the message it stands at. */
+/** Identifies the message at a cursor. */
 export interface Position {
   readonly sequence: number;
   readonly digest: string;
@@ -25,12 +28,12 @@ function nameOf({ sequence, digest, time }: Position): string {
 
 export class ClusterStream {
   readonly messages: Stored[] = [];
-  /** all that was ever stored, by what a cursor says of it */
+  /** Every message that was ever stored, including purged and truncated ones, by position. */
   private readonly known = new Map<string, Stored>();
   private first = 1;
   private last: Stored | undefined;
   private readonly listeners = new Set<() => void>();
-  /** a lost message, of which a double is still on its way, and comes in where the message was */
+  /** A truncated message whose duplicate is still in flight. It will be stored at its original sequence. */
   private double: Stored | undefined;
 
   constructor(readonly name: string, readonly shard: number) {}
@@ -43,7 +46,7 @@ export class ClusterStream {
     return this.last;
   }
 
-  /** @returns its sequence */
+  /** Appends a message and returns its sequence. */
   append(data: Uint8Array, time: number): number {
     const stored = { sequence: this.end + 1, time: Math.trunc(time), data, before: this.last, shard: this.shard };
     this.last = stored;
@@ -63,7 +66,10 @@ export class ClusterStream {
     return found === undefined ? undefined : { digest: digestOf(found.data), time: found.time };
   }
 
-  /** Messages from `sequence` on. @throws StreamGapError when the first of them is gone */
+  /**
+   * Returns the messages starting at `sequence`.
+   * @throws StreamGapError if that sequence is outside the stream
+   */
   from(sequence: number): Stored[] {
     if (sequence < this.first || sequence > this.end + 1) {
       throw new StreamGapError(this.name, sequence, this.first, this.end);
@@ -75,14 +81,14 @@ export class ClusterStream {
     return this.known.get(nameOf(position));
   }
 
-  /** Retention, or somebody, drops the oldest. */
+  /** Deletes the oldest messages, as retention or an operator would. */
   purge(count: number): void {
     this.first += this.messages.splice(0, count).length;
   }
 
   /**
-   * What was acknowledged is gone all the same.
-   * @param doubled comes the last of it again, once as many others are there as were in front of it?
+   * Truncates the stream, losing messages that were already acknowledged.
+   * @param doubled if true, the last lost message arrives again when the stream reaches its original sequence
    */
   loseTail(count: number, doubled: boolean): void {
     const gone = this.messages.splice(Math.max(0, this.messages.length - count));
@@ -105,12 +111,12 @@ export class ClusterBroker {
   readonly streams: readonly ClusterStream[];
   readonly placements = new Map<string, TablePlacement>();
   /**
-   * The place that holds each node's id, for good: a copy of a file that is started while its original is away for longer
-   * than a lease lasts has become that node, which is not tried here.
+   * The holder of each node ID. Leases never expire here. In production, a copy of a file takes over the node's
+   * identity if the original is offline for longer than a lease; the simulation does not test that case.
    */
   readonly leases = new Map<string, string>();
   up = true;
-  /** where the schema travels */
+  /** The registry's key-value store. It exists only if the schema is replicated. */
   readonly facts: MemoryKeyValueStore | undefined;
 
   constructor(shards: number, travels: boolean) {

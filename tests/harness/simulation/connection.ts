@@ -1,25 +1,28 @@
 /**
- * What a simulated process has for a connection: each statement is a place where the process may be killed, the
- * application may write in between, and the disk or a lock may be in the way.
+ * Wraps Marmot's database connection, so that before any statement the simulation can kill the process, run an
+ * application write, or inject a lock error or a full disk.
  */
 import type { Database, DriverValue, Row, Statement } from "../../../src/core/database_interface.ts";
 
 export class Killed extends Error {}
 
 export interface Surroundings {
-  /** called before each statement is compiled or executed; throws what is in the way */
+  /** Called before each statement is prepared or executed. Throws to inject a fault. */
   before(sql: string, executes: boolean): void;
-  /** called after COMMIT */
+  /** Called after each COMMIT. */
   committed(sql: string): void;
-  /** who holds the write lock; undefined: nobody does */
+  /** Identifies the holder of the write lock, or returns undefined if the lock is free. */
   holder(): unknown;
-  /** the stamp of an entry that is made by `sql` */
+  /** Returns the stamp for an entry that `sql` creates. */
   random(sql: string): bigint;
 }
 
 const BEGIN = "BEGIN IMMEDIATE";
 
-/** SQLite refuses a lock that somebody holds; asked again, a hundred times without a pause, it would say the same. */
+/**
+ * Returns a function that begins a write transaction. While the same holder has the lock, it rethrows the previous
+ * error without calling SQLite, because Marmot may retry a hundred times in a row.
+ */
 function beginning(db: Database, around: Surroundings): () => void {
   let refused: { readonly holder: unknown; readonly error: unknown } | undefined;
   return () => {

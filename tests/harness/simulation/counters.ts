@@ -1,4 +1,4 @@
-/** What a run did, by name. */
+/** Counts the events of a run by name. */
 export class Counters {
   readonly counts = new Map<string, number>();
 

@@ -1,31 +1,31 @@
-/** Every entry that an application's transaction made, as it stood in the change log when it was committed. */
+/** Records every change log entry of a history as it was when its transaction committed. */
 import { Violation } from "./violation.ts";
 
 export interface Entry {
   readonly stamp: string;
   readonly table: string;
-  /** as in the change log: 3 deletes */
+  /** The operation code from the change log. 3 is a delete. */
   readonly op: number;
-  /** of a delete only the key's, but where the table is a changing one */
+  /** For a delete, only the key columns, unless the table is one that migrates. */
   readonly columns: readonly string[];
-  /** SQL literals; none where the table is a changing one, until a message tells them */
+  /** The values as SQL literals. For a table that migrates, they are empty until a message supplies them. */
   readonly values: readonly string[];
-  /** the transaction that made it; 0 for what Marmot itself logged */
+  /** The transaction that created the entry, or 0 if Marmot logged it. */
   readonly transaction: number;
-  /** place among all entries of the history */
+  /** The entry's index among all entries of the history. */
   readonly order: number;
 }
 
-/** What becomes of a row that no trigger sees. */
+/** A change to a row while its table has no capture triggers. */
 export type Unseen = "made" | "deleted";
 
 export class Entries {
   private readonly byStamp = new Map<string, Entry>();
   private readonly expected = new Set<string>();
-  /** what became of a row, table and key → nodes where it did while the table had no triggers */
+  /** Maps an uncaptured change (kind, table and key) to the nodes on which it happened. */
   private readonly unseen = new Map<string, Set<unknown>>();
 
-  /** Marmot's own statement logs a row with this stamp. */
+  /** Declares that one of Marmot's own statements is about to log a row with this stamp. */
   expect(stamp: string): void {
     this.expected.add(stamp);
   }
@@ -34,18 +34,18 @@ export class Entries {
     return this.expected.has(stamp);
   }
 
-  /** A row was made or deleted without an entry. */
+  /** Records that a row was created or deleted without an entry. */
   happenedUnseen(change: Unseen, table: string, key: string, node: unknown): void {
     const name = `${change} ${table} ${key}`;
     this.unseen.set(name, (this.unseen.get(name) ?? new Set()).add(node));
   }
 
-  /** A node begins as a copy of another one, with what happened there. */
+  /** Records that a node, as a copy of another node, inherits its uncaptured changes. */
   copiedUnseen(from: unknown, to: unknown): void {
     for (const nodes of this.unseen.values()) if (nodes.has(from)) nodes.add(to);
   }
 
-  /** Have several nodes made or deleted a row without an entry? Then they agree about it, and no message says so. */
+  /** Returns true if several nodes made the same uncaptured change. They then agree on the row without any message. */
   isAgreedUnseen(change: Unseen, table: string, key: string): boolean {
     return (this.unseen.get(`${change} ${table} ${key}`)?.size ?? 0) > 1;
   }
@@ -65,16 +65,16 @@ export class Entries {
     return recorded;
   }
 
-  /** An entry as a message carries it. */
+  /** Returns the entry for a change in a message, and checks that the message carries its original values. */
   travelled(stamp: string, op: number, columns: readonly string[], values: readonly string[]): Entry {
     const entry = this.byStamp.get(stamp);
-    if (entry === undefined) throw new Violation("I5: a message holds an entry that no application made");
+    if (entry === undefined) throw new Violation("I5: a message contains an entry that no application created");
     if (entry.values.length === 0) return { ...entry, op, columns, values };
     const as = (names: readonly string[], some: readonly string[]) =>
       names.map((name, i) => `${name}=${some[i]}`).sort();
     const [sent, made] = [as(columns, values).join(), as(entry.columns, entry.values).join()];
     if (entry.op !== op || sent !== made) {
-      throw new Violation(`a change travels as another: ${sent} instead of ${made}`);
+      throw new Violation(`a change was published as ${sent} instead of ${made}`);
     }
     return entry;
   }

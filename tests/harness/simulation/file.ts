@@ -1,4 +1,4 @@
-/** A node's database file: the application's connection, a reader beside it, and what the law says of the file. */
+/** Manages a node's database file: the application's connection, a reader for the checks, and the expected contents. */
 import { copyFileSync, renameSync, rmSync } from "node:fs";
 import { backup, DatabaseSync, type StatementSync } from "node:sqlite";
 import type { Entry } from "./entries.ts";
@@ -14,9 +14,9 @@ export interface FileOptions {
   readonly shards: number;
   readonly law: StreamLaw;
   readonly pragmas: string;
-  /** has it tables besides `tables`, that change? */
+  /** True if the file also has tables that migrate, which are not listed in `tables`. */
   readonly changing: boolean;
-  /** of the stamps that the application's triggers give */
+  /** Generates the stamps for the entries of application writes. */
   readonly stamp: () => bigint;
 }
 
@@ -24,34 +24,37 @@ export interface Pending extends Entry {
   readonly seq: number;
 }
 
-/** What is looked at whenever somebody has committed, of one moment. */
+/** The state that is checked after every commit, read at a single point in time. */
 export interface Glance {
-  /** of the entries that have not come back, oldest first for each table */
+  /** The stamps of the pending entries, oldest first within each table. */
   readonly stamps: readonly string[];
-  /** by shard */
+  /** The cursors, by shard. */
   readonly cursors: ReadonlyMap<number, Position>;
-  /** the numbers in the rows of `pair` */
+  /** The values in the rows of `pair`. */
   readonly pair: readonly string[];
-  /** what the audit has, and what the ledger has, sorted */
+  /** The sorted contents of the `audit` and `ledger` tables. */
   readonly audit: unknown;
   readonly ledger: unknown;
-  /** is a batch in its tables by half? */
+  /** True if a batch is partially applied. */
   readonly isHalfApplied: boolean;
 }
 
-/** An application's triggers may set off each other without end: SQLite's own limit takes 10 ms to reach. */
+/** Application triggers can recurse indefinitely, and reaching SQLite's default limit takes 10 ms. */
 const TRIGGER_DEPTH = 40;
 
 interface Stamps {
   next?: (() => bigint) | undefined;
 }
 
-/** Deno keeps a function that SQLite calls for ever, and all that it holds: see src/sqlite/driver/connection.ts */
+/**
+ * Deno never frees a function that is registered with SQLite, or its closure. This indirection lets `close` release the
+ * generator. See src/sqlite/driver/connection.ts.
+ */
 function stampOf(stamps: Stamps): () => bigint {
   return () => stamps.next!();
 }
 
-/** What all nodes begin with. */
+/** Creates the database that all nodes start from. */
 export function makeFile(path: string, { wal, sql }: { readonly wal: boolean; readonly sql: readonly string[] }): void {
   const db = new DatabaseSync(path);
   db.exec(`PRAGMA journal_mode = ${wal ? "WAL" : "MEMORY"}; PRAGMA synchronous = OFF`);
@@ -65,7 +68,7 @@ export class NodeFile {
   private stamps: Stamps = {};
   private shadow: Shadow | undefined;
   private readonly statements = new Map<string, StatementSync>();
-  /** of the file as it was looked at last */
+  /** The file's `data_version` at the previous check. */
   private version: unknown;
   private schema: { readonly version: unknown; readonly known: Map<unknown, unknown> } | undefined;
 
@@ -88,7 +91,7 @@ export class NodeFile {
     this.schema = undefined;
   }
 
-  /** What `body` reads is of one moment. */
+  /** Runs `body` in a read transaction. */
   reading(body: () => void): void {
     this.reader.exec("BEGIN");
     try {
@@ -98,7 +101,7 @@ export class NodeFile {
     }
   }
 
-  /** Has anybody committed since the last call? */
+  /** Returns true if any connection has committed since the previous call. */
   hasChanged(): boolean {
     const before = this.version;
     this.version = this.rows("PRAGMA data_version")[0]![0];
@@ -132,7 +135,7 @@ export class NodeFile {
     return statement.all() as unknown as unknown[][];
   }
 
-  /** What `read` finds in the schema; it is called again once that has changed. */
+  /** Returns the result of `read`, cached until the schema changes. */
   ofSchema<T>(read: (file: NodeFile) => T): T {
     const version = this.rows("PRAGMA schema_version")[0]![0];
     if (this.schema?.version !== version) this.schema = { version, known: new Map() };
@@ -145,7 +148,7 @@ export class NodeFile {
     return this.rows(`SELECT 1 FROM sqlite_schema WHERE name = '${table.replaceAll("'", "''")}'`).length > 0;
   }
 
-  /** Entries that have not come back, oldest first for each table. */
+  /** Returns the pending entries of the tables that do not migrate, oldest first within each table. */
   pending(): Pending[] {
     const { tables } = this.options;
     const byName = new Map(tables.map((table) => [table.name, table]));
@@ -167,7 +170,9 @@ export class NodeFile {
     return entries.sort((a, b) => a.table === b.table ? a.seq - b.seq : a.table < b.table ? -1 : 1);
   }
 
-  /** One statement: what takes several costs several times as much, and is asked for after every event. */
+  /**
+   * Reads the summary in one statement. This runs after every event, and each additional statement costs as much again.
+   */
   glance(): Glance {
     const [cursors, pair, audit, ledger, half, ...stamps] = this.rows(glanceSql(this.options.tables))[0]!;
     return {
@@ -180,12 +185,12 @@ export class NodeFile {
     };
   }
 
-  /** Those of tables that change, too. */
+  /** Returns the pending entries of all tables. */
   allPending(): Pending[] {
     return [...this.pending(), ...this.otherPending()];
   }
 
-  /** Entries of tables that change, without their values. */
+  /** Returns the pending entries of the tables that migrate, without their values. */
   otherPending(): Pending[] {
     const { tables, changing } = this.options;
     if (!changing) return [];
@@ -205,7 +210,7 @@ export class NodeFile {
     });
   }
 
-  /** All rows of tables that change, with columns by name. */
+  /** Returns all rows as text with their column names, for comparing tables that migrate. */
   changingDump(): string {
     const tables = this.reader.prepare(
       "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND name NOT LIKE '\\_\\_marmot%' ESCAPE '\\' " +
@@ -219,7 +224,7 @@ export class NodeFile {
     }).join("");
   }
 
-  /** By shard. */
+  /** Returns the cursors, by shard. */
   cursors(): Map<number, Position> {
     const rows = this.rows("SELECT shard, cursor, digest, time FROM __marmot__cursors");
     return new Map(rows.map(([shard, cursor, digest, time]) => {
@@ -227,7 +232,7 @@ export class NodeFile {
     }));
   }
 
-  /** By shard, the last message of a batch that is in the tables by half: its other half must still come. */
+  /** Returns the position of the last message of each partially applied batch, by shard. */
   halfAppliedTo(): Map<number, Position> {
     const rows = this.rows(
       "SELECT substr(e.name, 7), e.value FROM __marmot__node AS h, __marmot__node AS e " +
@@ -237,14 +242,15 @@ export class NodeFile {
   }
 
   /**
-   * All rows of all tables, sorted, as text.
-   * @param nullKeys rows with NULL in their key too: what is pending may be two rows here, and one in the cluster
+   * Returns the sorted rows of the tables that do not migrate, as text.
+   * @param nullKeys includes rows with NULL in their key. While entries are pending, two such rows on this node can be
+   * one row in the cluster.
    */
   dump(nullKeys: boolean): string {
     return this.rows(dumpsOf(this.options.tables, nullKeys).all)[0]!.join("\n");
   }
 
-  /** What the law says at these messages. */
+  /** Returns the dump that the reference model expects for these cursor messages and pending entries. */
   lawful(at: readonly (Stored | undefined)[], pending: readonly Entry[]): string {
     const { tables, shards, law } = this.options;
     this.shadow ??= new Shadow(tables.flatMap(({ sql }) => sql), tables, shards, law);
@@ -252,13 +258,13 @@ export class NodeFile {
     return this.shadow.under(pending, dumpsOf(tables, pending.length === 0).each).join("\n");
   }
 
-  /** A copy of the file as it is now, while nobody writes. */
+  /** Copies the file. No write may be in progress. */
   copyTo(path: string): void {
     if (this.options.wal) this.app.exec("PRAGMA wal_checkpoint(TRUNCATE)");
     copyFileSync(this.path, path);
   }
 
-  /** The file is another one from now on. */
+  /** Replaces the file with a new one that has the contents of `copy`. */
   replaceBy(copy: string): void {
     this.close();
     copyFileSync(copy, `${this.path}.new`);
@@ -267,7 +273,7 @@ export class NodeFile {
     this.open();
   }
 
-  /** As SQLite's backup does it: in place, page by page, in one transaction. */
+  /** Overwrites the file in place, in one transaction, with SQLite's backup API. */
   async restoreFrom(copy: string): Promise<void> {
     const source = new DatabaseSync(copy);
     try {
@@ -286,7 +292,7 @@ export class NodeFile {
 const LOGS = "SELECT l.name, c.name FROM sqlite_schema AS l, pragma_table_info(l.name) AS c " +
   "WHERE l.type = 'table' AND l.name LIKE '\\_\\_marmot\\_\\_%\\_change\\_log' ESCAPE '\\' AND c.cid > 2";
 
-/** All change logs, each with the columns of its table. */
+/** Maps each change log to the columns of its table. */
 function changeLogs(file: NodeFile): Map<string, string[]> {
   const logs = new Map<string, string[]>();
   for (const [log, column] of file.rows(LOGS)) {
@@ -297,7 +303,7 @@ function changeLogs(file: NodeFile): Map<string, string[]> {
   return logs;
 }
 
-/** Between the values of a row; no literal holds it */
+/** Separates the values of a row. No literal contains it. */
 const BETWEEN = "|";
 
 const pendingSqls = new WeakMap<readonly TableSpec[], string>();
@@ -314,7 +320,7 @@ function pendingSql(tables: readonly TableSpec[]): string {
   return sql;
 }
 
-/** Of a batch that is in its tables by half */
+/** Returns a row if a batch is partially applied. */
 export const HALF_APPLIED = "SELECT 1 FROM __marmot__node WHERE name GLOB 'half *' LIMIT 1";
 
 const glanceSqls = new WeakMap<readonly TableSpec[], string>();
@@ -338,7 +344,7 @@ function glanceSql(tables: readonly TableSpec[]): string {
   return sql;
 }
 
-/** What group_concat made; nothing of no rows. */
+/** Splits the result of group_concat, which is NULL for no rows. */
 function listed(text: unknown, separator = ","): string[] {
   return text === null ? [] : String(text).split(separator);
 }
@@ -349,9 +355,9 @@ function positionOf(row: string): [number, Position] {
 }
 
 interface Dumps {
-  /** by table */
+  /** One query per table. */
   readonly each: ReadonlyMap<string, string>;
-  /** all in one statement: it is asked for after every event */
+  /** A single query for all tables, because it runs after every event. */
   readonly all: string;
 }
 

@@ -1,4 +1,4 @@
-/** What must hold when nothing is left to do. */
+/** Checks that the cluster has converged at the end of a history, with no write lost or reordered. */
 import type { ClusterStream, Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
 import { difference, isOvertaken } from "./checks.ts";
@@ -6,7 +6,7 @@ import { RANGE } from "./oracle.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
-/** @returns what is still going on; undefined once all is at rest, and as it must be */
+/** Returns the reason why the cluster has not yet settled. Once it has, runs the final checks and returns undefined. */
 export function atRest(world: World): string | undefined {
   const cutOffs = world.nodes.map((node) => cutOff(world, node));
   const whole = world.nodes.filter((_, place) => !cutOffs[place]!.includes(true));
@@ -15,7 +15,7 @@ export function atRest(world: World): string | undefined {
     if (unrest !== undefined) return `${node.name}: ${unrest}`;
   }
   const stopped = world.nodes.length - whole.length;
-  world.counters.add("nodes stopped by name", stopped);
+  world.counters.add("nodes stopped with a reported reason", stopped);
   allEqual(whole);
   for (const node of whole) fullTextAgrees(world, node);
   nothingLost(world, whole);
@@ -23,17 +23,17 @@ export function atRest(world: World): string | undefined {
   return undefined;
 }
 
-/** What a person does who is told of tables that came back empty: here their rows are to come back, too. */
+/** Acts as an operator who is notified of emptied tables and chooses to restore their rows. */
 export function decideEmptied(world: World): void {
   for (const node of world.nodes) {
     for (const [table] of node.file.rows("SELECT DISTINCT table_name FROM __marmot__gaps WHERE emptied")) {
-      world.counters.add("emptied tables decided");
+      world.counters.add("emptied tables restored");
       for (const other of world.nodes) if (other !== node) other.application.writeAgain(String(table));
     }
   }
 }
 
-/** By shard. */
+/** Returns, for each shard, whether the node can no longer follow the stream. */
 function cutOff(world: World, node: SimulatedNode): boolean[] {
   const [cursors, halves] = [node.file.cursors(), node.file.halfAppliedTo()];
   return world.broker.streams.map((stream, shard) => {
@@ -44,7 +44,10 @@ function cutOff(world: World, node: SimulatedNode): boolean[] {
   });
 }
 
-/** Messages it has passed are no longer there, or those that it needs: it must stop by name. */
+/**
+ * Returns true if the stream has lost messages that the node applied or still needs. The node must then stop and report
+ * it.
+ */
 function isCutOff(stream: ClusterStream, cursor: Position | undefined): boolean {
   const sequence = cursor?.sequence ?? 0;
   if (sequence + 1 < stream.state().firstSequence) return true;
@@ -52,7 +55,7 @@ function isCutOff(stream: ClusterStream, cursor: Position | undefined): boolean 
   return !holds(stream, cursor);
 }
 
-/** Is the message there that was there once? */
+/** Returns true if the message at `position` was not lost in a truncation. */
 function holds(stream: ClusterStream, position: Position): boolean {
   const passed = stream.at(position);
   let at = stream.tip;
@@ -67,34 +70,34 @@ function unrestOf(
   whole: readonly SimulatedNode[],
 ): string | undefined {
   const process = node.alive;
-  if (!process?.started) return "it has not started";
-  if (node.application.holding) return "its application is in the middle of a transaction";
+  if (!process?.started) return "not started";
+  if (node.application.holding) return "the application has an open transaction";
   const { migrations, later } = world.setting;
-  if (migrations !== undefined && node.changes < later.length) return "its schema is not the last one";
-  if (isOvertaken(node)) return "a trigger was made after Marmot's";
+  if (migrations !== undefined && node.changes < later.length) return "migrations remain to be run";
+  if (isOvertaken(node)) return "an application trigger is newer than the capture triggers";
   const status = process.running.status();
   if (status.parked.length > 0) return `parked: ${JSON.stringify(status.parked)}`;
   if (status.stops.length > 0) return `stopped: ${status.stops}`;
   if (!status.connected || status.shards.length < world.shards) return "not connected";
   const cursors = node.file.cursors();
   for (const [shard, { cursor, publisher, stopped }] of status.shards.entries()) {
-    if (cutOff[shard] && mayHeal(world, node, whole)) return "the streams have left it behind, and it has not healed";
+    if (cutOff[shard] && mayHeal(world, node, whole)) return "needs a resync that has not finished";
     if (cutOff[shard]) {
-      if (stopped === null) return `${status.shards[shard]!.stream} is cut off and does not say so`;
+      if (stopped === null) return `cannot follow ${status.shards[shard]!.stream} but does not report it`;
       continue;
     }
     if (stopped !== null) return `stopped: ${stopped}`;
     if (cursor !== world.broker.streams[shard]!.end) return `at ${cursor} of ${world.broker.streams[shard]!.end}`;
     if (publisher !== "ready") return `publisher ${publisher}`;
-    // until it starts again on another file, it shows where it stood with the last one
+    // After the file is replaced, the status shows the old file's cursor until replication restarts.
     const stored = cursors.get(shard)?.sequence ?? 0;
-    if (cursor !== stored) return `its file is at ${stored}, not at ${cursor}`;
+    if (cursor !== stored) return `the stored cursor is ${stored}, but the status reports ${cursor}`;
   }
   const owed = node.file.rows("SELECT table_name FROM __marmot__gaps");
   const isAlone = whole.every((other) => other === node);
-  if (owed.length > 0 && !cutOff.includes(true) && !isAlone) return `written without triggers: ${owed}`;
+  if (owed.length > 0 && !cutOff.includes(true) && !isAlone) return `unrepaired capture gaps: ${owed}`;
   if (node.file.rows("SELECT 1 FROM __marmot__conflicts WHERE NOT sent").length > 0 && !cutOff.includes(true)) {
-    return "conflicts that nobody was told of";
+    return "unpublished conflicts";
   }
   const pending = node.file.allPending();
   if (pending.length > 0 && !cutOff.includes(true)) {
@@ -103,20 +106,23 @@ function unrestOf(
   return undefined;
 }
 
-/** What it owes to the others is nowhere else: somebody has to look at it. */
+/**
+ * Returns true if the node should resync automatically. With a capture gap it has rows that exist nowhere else, so it
+ * needs an operator.
+ */
 function mayHeal({ heals }: World, { file }: SimulatedNode, whole: readonly SimulatedNode[]): boolean {
   const owes = ({ file }: Pick<SimulatedNode, "file">) => file.rows("SELECT 1 FROM __marmot__gaps").length > 0;
-  // one that has nobody to compare its tables with helps nobody
+  // A lone healthy node cannot repair its own capture gap, and cannot serve as a source while it has one.
   return heals && (whole.length > 1 || whole.some((other) => !owes(other))) && !owes({ file });
 }
 
-/** The full-text index that triggers keep says what its table says. */
+/** Checks that the full-text index, which triggers maintain, matches its table. */
 function fullTextAgrees({ setting }: World, { name, file }: SimulatedNode): void {
   if (!setting.tables.some((table) => table.name === "notes")) return;
   try {
     file.app.exec("BEGIN; INSERT INTO fts(fts, rank) VALUES ('integrity-check', 1); ROLLBACK");
   } catch (error) {
-    throw new Violation(`the full-text index of ${name} does not fit its table: ${error}`);
+    throw new Violation(`the full-text index of ${name} does not match its table: ${error}`);
   }
 }
 
@@ -127,21 +133,24 @@ function allEqual([first, ...others]: readonly SimulatedNode[]): void {
   for (const other of others) {
     const found = dump(other);
     if (found !== wanted) {
-      throw new Violation(`I1: ${other.name} is not equal to ${first?.name}\n${difference(wanted, found)}`);
+      throw new Violation(`I1: ${other.name} differs from ${first?.name}\n${difference(wanted, found)}`);
     }
   }
 }
 
-/** Every write that was committed, and not undone by going back in time, is in a stream as an accepted change. */
+/** Checks that every committed write is an accepted change in a stream, unless a file rollback undid it. */
 function nothingLost(world: World, nodes: readonly SimulatedNode[]): void {
   const accepted = new Set<string>();
   eachAccepted(world, (_origin, stamp) => accepted.add(stamp));
   for (const { name, must } of nodes) {
-    for (const stamp of must) if (!accepted.has(stamp)) throw new Violation(`a write of ${name} is lost: ${stamp}`);
+    for (const stamp of must) if (!accepted.has(stamp)) throw new Violation(`a write on ${name} was lost: ${stamp}`);
   }
 }
 
-/** No old value of an origin landed over a newer one. Of a file that went back what was pending then is published again. */
+/**
+ * Checks that each origin's changes to a table were accepted in order. Nodes whose file was rolled back are exempt,
+ * because they publish old pending entries again.
+ */
 function inOrder(world: World): void {
   const steady = world.nodes.filter(({ wentBack }) => !wentBack);
   const origins = new Set(
@@ -153,7 +162,7 @@ function inOrder(world: World): void {
     const { table, order } = world.entries.of(stamp);
     const of = `${stream} ${origin} ${table}`;
     if (order <= (last.get(of) ?? -1)) {
-      throw new Violation(`an old value of ${table} landed over a newer one of its origin`);
+      throw new Violation(`an older change to ${table} was accepted after a newer one from the same origin`);
     }
     last.set(of, order);
   });

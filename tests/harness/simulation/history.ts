@@ -1,4 +1,6 @@
-/** One history: a cluster begins, things happen to it, and in the end it must come to rest, with nothing lost. */
+/**
+ * Runs one history: starts a cluster, performs random actions, ends all faults and checks that the cluster converges.
+ */
 import { existsSync, mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -16,61 +18,64 @@ import { Violation } from "./violation.ts";
 import { settled } from "./virtual_time.ts";
 import { type Trace, World } from "./world.ts";
 
-/** A first start takes no longer, ms */
+/** The time limit for the first start of all nodes. */
 const START_MS = 60_000;
-/** Everything comes to rest within this, ms */
+/** The time limit for the cluster to settle after the last action. */
 const REST_MS = 600_000;
 const REST_POLL_MS = 500;
-/** In one of so many histories nodes compare their tables, which takes ten times as many messages; and the weight of that */
+/** One seed in this many runs verification, which needs ten times as many messages. */
 const COMPARED = 8;
 const COMPARISONS = 3;
-/** In another one of so many the cluster is brought back to what it was; and the weight of that */
+/** One seed in this many restores the cluster to an earlier state. */
 const RESTORED = 8;
 const RESTORES = 3;
-/** In one of so many of those whose tables change, the changes travel */
+/** One seed in this many replicates the schema, if its history has migrations. */
 const TRAVELLING = 12;
-/** Weight, where nodes heal */
+/** The weight of stream purges when resyncs are enabled. */
 const PURGES = 4;
 
 /**
- * The application writes so often between Marmot's statements before the next action: each such write makes all nodes execute
- * more of them, and where there are many the writes would never end.
+ * Limits the application writes that are interleaved with Marmot's statements between two actions. Each write makes all
+ * nodes run more statements, so without a limit a large cluster would never finish.
  */
 const BETWEEN = 3;
 
-/** What a failure begins with that is the simulation's own */
-export const BROKEN = "the simulation broke";
+/** The prefix of a failure that is an error in the simulation, as opposed to a violated invariant. */
+export const BROKEN = "simulation error";
 
 export interface HistoryOptions {
   readonly seed: number;
-  /** at most so many actions */
+  /** The maximum number of actions. */
   readonly steps?: number;
   readonly trace?: Trace;
-  /** streams are purged, and nodes that lack messages get the state of others */
+  /** Purges streams, and lets nodes that lack messages resync from a peer. */
   readonly heals?: boolean;
 }
 
 export interface HistoryResult {
   readonly seed: number;
   readonly steps: number;
-  /** of everything that happened */
+  /** A hash of everything that happened. */
   readonly digest: string;
   readonly counters: Counters;
   readonly failure: string | undefined;
-  /** how many actions it needs to fail as it did */
+  /** The number of actions that reproduce the failure. */
   readonly failedAt: number;
 }
 
-/** Nobody waits for a promise of a killed process; that of a living one would end it. */
+/**
+ * The running history. An unhandled rejection is a violation because it would end a real process, unless the process
+ * was already killed.
+ */
 let current: World | undefined;
 process.on("unhandledRejection", (error) => {
-  if (!(error instanceof Killed)) current?.violated(new Violation(`a process would end: ${(error as Error).stack}`));
+  if (!(error instanceof Killed)) current?.violated(new Violation(`unhandled rejection: ${(error as Error).stack}`));
 });
 
 export async function runHistory({ seed, steps, trace, heals = false }: HistoryOptions): Promise<HistoryResult> {
   const random = new Random(seed);
   const drawn = drawSetting(random, seed % TRAVELLING === 0);
-  // triggers and changes of the schema have their say about a restore, which the process test has
+  // Triggers and schema changes alter the result of a restore. The end-to-end tests cover those cases.
   const isRestored = seed % RESTORED === 1 && (drawn.kind === "rows" || drawn.kind === "stream");
   const weights = {
     ...drawn.weights,
@@ -107,7 +112,7 @@ export async function runHistory({ seed, steps, trace, heals = false }: HistoryO
     await settled();
     rmSync(folder, { recursive: true, force: true });
   }
-  // what failed while it waited for its next action does so again only if that one is to come
+  // A failure during the pause before an action recurs only if that action is included.
   const failedAt = Math.min(step + 1, setting.steps);
   return { seed, steps: step, digest: world.digest, counters: world.counters, failure, failedAt };
 }
@@ -115,12 +120,12 @@ export async function runHistory({ seed, steps, trace, heals = false }: HistoryO
 async function begin(world: World): Promise<void> {
   const limit = world.time.now + START_MS;
   while (!world.nodes.every(({ isInstalled, process }) => isInstalled && process?.started)) {
-    if (world.time.now >= limit) throw new Violation("the nodes do not start");
+    if (world.time.now >= limit) throw new Violation("the nodes did not start");
     await world.run(world.time.now + 10);
   }
 }
 
-/** All faults are over; what is still on its way arrives, or not. */
+/** Ends all faults and waits for the cluster to settle. Delayed messages may still arrive. */
 async function end(world: World): Promise<void> {
   world.ending = true;
   for (const twin of world.twins) twin.kill();
@@ -148,6 +153,6 @@ async function end(world: World): Promise<void> {
       decideEmptied(world);
       decision = Infinity;
     }
-    if (world.time.now >= limit) throw new Violation(`it does not come to rest: ${unrest}`);
+    if (world.time.now >= limit) throw new Violation(`the cluster did not settle: ${unrest}`);
   }
 }

@@ -1,4 +1,4 @@
-/** One process's connection to the broker, over a network that loses, delays and doubles as the history wants. */
+/** Simulates one process's broker connection over a network that loses, delays and duplicates messages. */
 import type { Broker, Lease, Registry } from "../../../src/core/broker_interface.ts";
 import type {
   ChangeStream,
@@ -19,25 +19,25 @@ import type { ClusterBroker, ClusterStream } from "./cluster_broker.ts";
 import type { Counters } from "./counters.ts";
 import { never, type VirtualTime } from "./virtual_time.ts";
 
-/** A request without an answer fails after this, ms */
+/** A request fails if it has no response after this time. */
 const TIMEOUT_MS = 5_000;
-/** A dead connection is noticed after this, and made again, ms */
+/** The time until a dead connection is detected. */
 const NOTICED_MS = 2_000;
 const RECONNECT_MS = 250;
-/** A late message comes up to this late, ms */
+/** The maximum delay of a late message. */
 const LATE_MS = 30_000;
 
-/** What the network does, as probabilities for each message; all 0: it works. */
+/** The probability of each network fault per message, and the latency. */
 export interface Weather {
   lost: number;
   answerLost: number;
   doubled: number;
   late: number;
-  /** usual delay, ms */
+  /** The typical delay in milliseconds. */
   latency: number;
 }
 
-/** Once all faults are over. */
+/** The fault probabilities of a healthy network. */
 export const CALM = { lost: 0, answerLost: 0, doubled: 0, late: 0 } as const;
 
 export interface LinkOptions {
@@ -45,11 +45,11 @@ export interface LinkOptions {
   readonly time: VirtualTime;
   readonly random: Random;
   readonly weather: Weather;
-  /** what the node's processes published and the network holds back */
+  /** Deliveries of the node's publishes that the network is holding back. They outlive the process that sent them. */
   readonly held: (() => void)[];
   readonly counters: Counters;
   readonly maxPayload: number;
-  /** the process may be killed here; throws then */
+  /** Marks a point at which the process can be killed. Throws if it is. */
   readonly crashPoint: () => void;
   readonly isDead: () => boolean;
 }
@@ -62,14 +62,14 @@ export class Link implements Broker {
   readonly description = "simulated";
   readonly streams: readonly ChangeStream[];
   connected = true;
-  /** nothing gets through in either direction */
+  /** True while the network is partitioned in both directions. */
   private cut = false;
   private readonly listeners = new Set<(connected: boolean) => void>();
   private readonly waiting = new Set<Waiting>();
   private readonly subscriptions = new Set<SimulatedSubscription>();
   private lastArrival = 0;
   private lastDelivery = 0;
-  /** what happened to the connection since makes older notices void */
+  /** Increases with each scheduled connection event, which cancels the earlier ones. */
   private life = 0;
 
   readonly registry: Registry;
@@ -113,7 +113,7 @@ export class Link implements Broker {
     return !this.cut && this.options.broker.up;
   }
 
-  /** Cuts the connection: it is noticed later, and what is under way is lost. */
+  /** Partitions the network. Messages in flight are lost, and the client detects the failure after a delay. */
   break(): void {
     if (this.cut) return;
     this.cut = true;
@@ -126,7 +126,7 @@ export class Link implements Broker {
     this.comeBack();
   }
 
-  /** The broker ended: its clients see it at once, and nothing comes on the old connection any more. */
+  /** Handles a broker shutdown. The client detects it immediately, and the old connection delivers nothing more. */
   brokerEnded(): void {
     for (const subscription of this.subscriptions) subscription.cutOff();
     this.noticeLoss();
@@ -165,12 +165,12 @@ export class Link implements Broker {
     this.options.time.after(delay, () => life === this.life && !this.options.isDead() && action());
   }
 
-  /** Asks the broker. An answer that does not come is an error, which says nothing of whether it was done. */
+  /** Sends a request to the broker. If it fails for lack of a response, the broker may still have executed it. */
   ask<T>(handle: () => T, isPublish = false): Promise<T> {
     const { time, isDead, crashPoint } = this.options;
     crashPoint();
     if (isDead()) return never();
-    if (!this.connected) return Promise.reject(new Error("the broker is away"));
+    if (!this.connected) return Promise.reject(new Error("the broker is unreachable"));
     const { promise, resolve, reject } = Promise.withResolvers<T>();
     const done = (settle: () => void) => {
       if (!this.waiting.delete(waiting) || isDead()) return;
@@ -179,7 +179,7 @@ export class Link implements Broker {
     };
     const waiting = { fail: (error: Error) => (timer.cancel(), isDead() || reject(error)) };
     this.waiting.add(waiting);
-    const timer = time.after(TIMEOUT_MS, () => done(() => reject(new Error("no answer"))));
+    const timer = time.after(TIMEOUT_MS, () => done(() => reject(new Error("request timed out"))));
     this.travel(isPublish, () => {
       let settle: () => void;
       try {
@@ -193,7 +193,7 @@ export class Link implements Broker {
     return promise;
   }
 
-  /** On the way to the broker. */
+  /** Carries a request to the broker. A publish may be lost, delayed or duplicated. */
   private travel(isPublish: boolean, arrive: () => void): void {
     const { time, random, weather, counters, held } = this.options;
     const reach = () => this.reachable && arrive();
@@ -205,7 +205,7 @@ export class Link implements Broker {
         return void (random.below(2) === 0 ? held.push(comes) : time.after(random.next() * LATE_MS, comes));
       }
       if (random.next() < weather.doubled) {
-        counters.add("publishes doubled");
+        counters.add("publishes duplicated");
         time.after(random.next() * random.pick([10, 1000, LATE_MS]), () => this.options.broker.up && arrive());
       }
     }
@@ -213,7 +213,7 @@ export class Link implements Broker {
     time.after(this.lastArrival - time.now, reach);
   }
 
-  /** What was held back comes about when somebody who starts to publish asks for the stream's end. */
+  /** Delivers the held publishes at about the time when a starting publisher requests the end of the stream. */
   letHeldCome(): void {
     const { time, random, weather, held } = this.options;
     for (const comes of held.splice(0)) time.after(weather.latency * random.next() * random.pick([1, 4, 20]), comes);
@@ -222,7 +222,7 @@ export class Link implements Broker {
   private answer(arrive: () => void): void {
     const { time, random, weather, counters } = this.options;
     if (!this.reachable) return;
-    if (random.next() < weather.answerLost) return void counters.add("answers lost");
+    if (random.next() < weather.answerLost) return void counters.add("responses lost");
     const slow = random.next() < weather.answerLost ? LATE_MS / 6 : 0;
     time.after(this.delay() + slow * random.next(), () => this.reachable && arrive());
   }
@@ -233,7 +233,7 @@ export class Link implements Broker {
     return weather.latency * (x < 0.9 ? x : 10 * x);
   }
 
-  /** The broker sends something by itself, in order. */
+  /** Delivers a message that the broker pushes to the client, preserving order. */
   deliver(arrive: () => void): void {
     const { time, isDead } = this.options;
     this.lastDelivery = Math.max(this.lastDelivery, time.now + this.delay());
@@ -255,7 +255,7 @@ export class Link implements Broker {
     });
   }
 
-  /** As the adapter for NATS does it: what may work later is an error of its own. */
+  /** Sends a registry request. Like the NATS adapter, it reports transient failures as BrokerUnreachableError. */
   private async registered<T>(handle: () => T): Promise<T> {
     try {
       return await this.ask(handle);
@@ -270,7 +270,7 @@ export class Link implements Broker {
     const lost = new AbortController();
     return this.registered(() => {
       const held = leases.get(nodeId) ?? holder;
-      if (held !== holder) throw new MarmotError(`Cannot run as node ${nodeId}: another does.`, EXIT.conflict);
+      if (held !== holder) throw new MarmotError(`Cannot run as node ${nodeId}: the ID is in use.`, EXIT.conflict);
       leases.set(nodeId, holder);
       return { lost: lost.signal, release: () => Promise.resolve() };
     });
@@ -299,7 +299,9 @@ class LinkStream implements ChangeStream {
 
   publish(data: Uint8Array): Promise<number> {
     const { time, counters } = this.link.options;
-    if (data.length > this.maxPayload) return Promise.reject(new Error(`${data.length} bytes are too many`));
+    if (data.length > this.maxPayload) {
+      return Promise.reject(new Error(`a message of ${data.length} bytes is too large`));
+    }
     const copy = data.slice();
     counters.add("publishes");
     return this.link.ask(() => this.stream.append(copy, time.now), true);
@@ -322,7 +324,7 @@ class SimulatedSubscription implements Subscription {
   private pumping = false;
   private isCutOff = false;
 
-  /** @param next the sequence that the broker sends next */
+  /** @param next the sequence of the next message to deliver */
   constructor(
     private readonly link: Link,
     private readonly stream: ClusterStream,
@@ -332,7 +334,7 @@ class SimulatedSubscription implements Subscription {
     this.silence = stream.listen(() => this.pump());
   }
 
-  /** The broker sends what there is. */
+  /** Delivers the available messages in batches of random size. */
   pump(): void {
     if (this.pumping || this.isCutOff || this.ended !== undefined || this.next > this.stream.end) return;
     this.pumping = true;
@@ -373,7 +375,7 @@ class SimulatedSubscription implements Subscription {
     return Promise.resolve();
   }
 
-  /** Its connection is gone; it ends when there is another one. */
+  /** Stops delivery because the connection was lost. The subscription ends when the client reconnects. */
   cutOff(): void {
     this.isCutOff = true;
   }

@@ -1,8 +1,8 @@
-/** Values as SQL text that gives them back to the bit: the same from SQLite itself and from a decoded message. */
+/** Formats values as exact SQL literals. SQLite and a decoded message produce the same text for the same value. */
 import { SqlText, type SqlValue } from "../../../src/wire/change.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
 
-/** SQL that gives the literal of an expression. */
+/** Returns SQL that formats the value of an expression as a literal. */
 export function literalOf(expression: string): string {
   return `CASE typeof(${expression}) WHEN 'text' THEN '(+CAST(X''' || hex(${expression}) || ''' AS TEXT))' ` +
     `ELSE quote(${expression}) END`;
@@ -17,7 +17,7 @@ export function literal(value: SqlValue): string {
 
 const REALS = new Map([[0.5, "0.5"], [1e300, "1.0e+300"]]);
 
-/** Of the few that histories write; SQLite prints -0.0 as it does 0.0. */
+/** Formats the few reals that histories write. SQLite prints -0.0 as 0.0. */
 function realLiteral(value: number): string {
   return REALS.get(value) ??
     (Number.isInteger(value) ? Math.abs(value) === 0 ? "0.0" : value.toFixed(1) : String(value));

@@ -1,7 +1,7 @@
 /**
- * What tables must hold that change (I1), computed apart from Marmot's own apply: by the names that tables and columns had
- * first, so that it does not matter which of their names a message has. What nobody has said of a column is not looked at:
- * migrations and defaults give it a value on each node.
+ * Computes the expected contents of tables that migrate (I1), independently of Marmot's apply code. Tables and columns
+ * are identified by their original names, so the name in a message does not matter. A column is compared only if a
+ * change has written it, because otherwise each node gets its value from a migration or a default.
  */
 import { DatabaseSync } from "node:sqlite";
 import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
@@ -17,10 +17,10 @@ import { Violation } from "./violation.ts";
 const DELETES = 3;
 const id = (name: string) => `"${name}"`;
 
-/** Key → column → literal; by first names. */
+/** Maps a key to a row, which maps original column names to literals. */
 type Rows = Map<string, Map<string, string>>;
 
-/** What tables and columns were called before any rename: no name is given twice. */
+/** Resolves tables and columns to their names before any rename. A history never reuses a name. */
 export class FirstNames {
   private readonly tables = new Map<string, string>();
   private readonly columns = new Map<string, string>();
@@ -42,12 +42,12 @@ export class FirstNames {
   }
 }
 
-/** What columns make of a value: SQLite itself is asked. */
+/** Uses SQLite to compute how a column type converts a value. */
 class Types {
   private readonly db = new DatabaseSync(":memory:");
   private readonly known = new Map<string, string>();
 
-  /** The literal of what a column of a type stores. */
+  /** Returns the literal of the value that a column of this type would store. */
   stored(literal: string, type: string): string {
     const name = `${type} ${literal}`;
     let stored = this.known.get(name);
@@ -61,13 +61,13 @@ class Types {
   }
 }
 
-/** The law for one node. */
+/** The reference model for one node's migrating tables. */
 export class ChangingLaw {
   private readonly names: FirstNames;
   private readonly tables = new Map<string, Rows>();
   private readonly types = new Types();
   private at: (Stored | undefined)[] = [];
-  /** what Marmot has taken up already */
+  /** The schema version that Marmot is known to have loaded. */
   private takenUp: { readonly reader: unknown; readonly schema: string } | undefined;
   /** Tables that gain a UNIQUE constraint. Their rows depend on migration order; see docs/internals/testing.md. */
   private readonly displacing: ReadonlySet<string>;
@@ -84,8 +84,9 @@ export class ChangingLaw {
   }
 
   /**
-   * @param changes how many migrations the node has made
-   * @returns whether anything could be compared: not before Marmot has taken up the schema
+   * Compares the node's migrating tables with the model.
+   * @param changes the number of migrations that the node has run
+   * @returns false if nothing was compared because Marmot has not yet loaded the schema
    */
   check(file: NodeFile, at: readonly (Stored | undefined)[], changes: number): boolean {
     const schema = `${file.rows("PRAGMA schema_version")}`;
@@ -95,7 +96,7 @@ export class ChangingLaw {
     }
     this.advance(at);
     const parked = file.rows("SELECT DISTINCT table_name FROM __marmot__parked").map(([name]) => String(name));
-    // what was written without triggers is compared with another node's first
+    // A table with a capture gap cannot match until it is repaired from another node.
     const owed = file.rows("SELECT table_name FROM __marmot__gaps").map(([name]) => String(name));
     const behind = new Set([...parked, ...owed].map((name) => this.firstOfFolded(name)));
     for (const [table, columns] of this.migrations.tables[changes]!) {
@@ -106,7 +107,7 @@ export class ChangingLaw {
     return true;
   }
 
-  /** Runs what writes to a table without triggers, and takes down which rows it makes and deletes. */
+  /** Runs a write while a table has no triggers, and records the rows that it creates and deletes. */
   withoutTriggers(file: NodeFile, table: string, write: () => boolean): boolean {
     const rows = () => file.has(table) ? file.rows(`SELECT id FROM ${id(table)}`) : [];
     const keys = () => new Set(rows().map(([key]) => String(key)));
@@ -138,7 +139,10 @@ export class ChangingLaw {
     this.at = [...at];
   }
 
-  /** Messages behind `from`, up to `to`; undefined if the one is not in front of the other: the file went back. */
+  /**
+   * Returns the messages after `from` up to `to`, or undefined if `from` does not precede `to` because the file was
+   * rolled back.
+   */
   private way(to: Stored | undefined, from: Stored | undefined): Stored[] | undefined {
     const way: Stored[] = [];
     let at = to;
@@ -191,7 +195,10 @@ export class ChangingLaw {
     }
   }
 
-  /** A pending entry says what it said when it was made; what was filled in since may be as it was, or as others said. */
+  /**
+   * Returns the expected rows with the pending entries applied. A column that was added after an entry is not compared,
+   * because it may hold either the backfilled value or a remote change.
+   */
   private withPending(file: NodeFile, table: string): Rows {
     const log = `__marmot__${table}_change_log`;
     const ofLog = `SELECT name FROM pragma_table_info('${log.replaceAll("'", "''")}') WHERE cid > 2`;
@@ -217,5 +224,5 @@ export class ChangingLaw {
 }
 
 function wrong(file: NodeFile, table: string, what: string): Violation {
-  return new Violation(`I1: ${file.path} is not what the law says of ${table}: ${what}`);
+  return new Violation(`I1: ${table} in ${file.path} differs from the reference model: ${what}`);
 }

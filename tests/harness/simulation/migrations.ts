@@ -1,36 +1,43 @@
-/** Changes of a schema, drawn one after the other: every node makes all of them, in this order, each at a time of its own. */
+/** Generates a random sequence of schema changes. Every node applies all of them in order, each at a different time. */
 import type { Random } from "../random.ts";
 
 export interface Column {
   readonly unique: boolean;
   readonly type: string;
-  /** its type was another one: it gets no third, since a node may be only one behind (docs/guides/migrations.md, Another type of a column) */
+  /**
+   * True if the type has changed. It changes only once, because a node may be at most one type change behind (see
+   * "Change a column's type" in docs/guides/migrations.md).
+   */
   readonly retyped: boolean;
 }
 
-/** Tables, and their columns besides id */
+/** Maps each table to its columns other than `id`. */
 export type Tables = ReadonlyMap<string, ReadonlyMap<string, Column>>;
 type Columns = Map<string, Column>;
 
 export interface Migrations {
-  /** what every file begins with */
+  /** The initial schema. */
   readonly sql: readonly string[];
+  /** The schema changes, in order. */
   readonly later: readonly string[];
-  /** the tables after so many of them */
+  /** The tables after each number of changes, starting with none. */
   readonly tables: readonly Tables[];
-  /** tables get other names: then nodes write rows of their own, since what one says of a name that another does not know comes late */
+  /**
+   * True if tables may be renamed. Each node then writes only its own rows, because changes under a name that another
+   * node does not know yet are applied late.
+   */
   readonly renames: boolean;
 }
 
 const NAMES = ["order", "a b", "x-y", "Ünï", "it's", "select", "n", "V", "(", "🐟", "a.b", "val_n"];
-/** A column that has one of them and gets another gets the next one. */
+/** The column types. A type change moves a column to a later entry, wrapping around. */
 const TYPES = ["", "TEXT", "INTEGER", "BLOB", "REAL", "DATETIME"];
-/** What a column of one type stores as it is, and one of another changes */
+/** Values that some column types store unchanged and others convert. */
 const ODD = ["'007'", "1.5", "'1e3'", "7.0", "'x'", "X'37'", "'-1.50'", "NULL"];
 const id = (name: string) => `"${name}"`;
 const columnOf = (type: string): Column => ({ unique: false, type, retyped: false });
 
-/** What tells these tables from others. */
+/** Returns a canonical description of the tables, for comparing schemas. */
 export function describe(tables: Tables): string {
   const lines = [...tables].flatMap(([table, columns]) => {
     return [`${table}.id INTEGER`, ...[...columns].map(([name, { type }]) => `${table}.${name} ${type}`)];
@@ -39,9 +46,11 @@ export function describe(tables: Tables): string {
 }
 
 /**
- * @param uniques may a column become UNIQUE?
- * @param most changes
- * @param travels Marmot makes them on other nodes: which of them a node has is then seen by its tables
+ * Generates the migrations of a history.
+ * @param allowsUnique whether a column may become UNIQUE
+ * @param replicatesSchema whether Marmot replicates the changes. Each change must then produce a distinct schema,
+ * because a node's progress is inferred from its tables.
+ * @param maxChanges the maximum number of changes
  */
 export function drawMigrations(random: Random, uniques: boolean, travels: boolean, most: number): Migrations {
   const renames = random.below(2) === 0;
@@ -52,7 +61,7 @@ export function drawMigrations(random: Random, uniques: boolean, travels: boolea
     const copied = () => new Map([...tables.at(-1)!].map(([name, columns]) => [name, new Map(columns)]));
     let next = copied();
     let sql = draw.change(next);
-    // other nodes keep a table that was dropped
+    // A replicated schema does not drop the table on other nodes.
     const isUnclear = sql.startsWith("DROP TABLE") || tables.some((known) => describe(known) === describe(next));
     if (travels && isUnclear) sql = draw.create(next = copied());
     later.push(sql);
@@ -66,11 +75,11 @@ class Draw {
   private readonly uniques: boolean;
 
   constructor(private readonly random: Random, private readonly renames: boolean, uniques: boolean) {
-    // a node that makes the values of a column unique writes rows of others
+    // Making a column's values unique updates every row, including the rows that belong to other nodes.
     this.uniques = uniques && !renames;
   }
 
-  /** Changes `tables`. @returns the SQL that does it */
+  /** Applies a random change to `tables` and returns its SQL. */
   change(tables: Map<string, Columns>): string {
     const { random } = this;
     const table = random.pick([...tables.keys()]);
@@ -123,8 +132,9 @@ class Draw {
   }
 
   /**
-   * As frameworks do it: a new table, its rows copied, under the old name. Columns are dropped, and get another type or a new
-   * one beside them, for which nodes that have not migrated would wait anyway.
+   * Rebuilds a table as frameworks do: creates a new table, copies the rows and renames it. The rebuild may drop
+   * columns. It also either changes column types or adds a column, both of which park changes on nodes that have not
+   * migrated.
    */
   private rebuild(tables: Map<string, Columns>, table: string, columns: Columns): string {
     const kept = [...columns].flatMap(([name, column]): [string, Column][] => {
@@ -162,7 +172,7 @@ class Draw {
   }
 }
 
-/** Writes a row, or deletes it. */
+/** Returns a random statement that writes or deletes a row. */
 export function migratingStatement(tables: Tables, row: number, random: Random): string {
   const table = random.pick([...tables.keys()]);
   const columns = [...tables.get(table)!];
@@ -182,7 +192,7 @@ function valueOf(number: number): string {
   return number < 50 ? String(number) : ODD[number % ODD.length]!;
 }
 
-/** The table that is without Marmot's triggers after a change. */
+/** Returns the table that `sql` rebuilds, if any. A rebuild drops the table's capture triggers. */
 export function rebuiltTable(sql: string): string | undefined {
   return sql.startsWith('BEGIN IMMEDIATE; CREATE TABLE "new__')
     ? /RENAME TO "([^"]+)"; COMMIT/.exec(sql)?.[1]

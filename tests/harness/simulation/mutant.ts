@@ -1,11 +1,11 @@
-/** A rule that is broken in a copy of src/, to show that the simulation notices. */
+/** Defines a mutant: an edit to a copy of src/ that injects a bug, to verify that the simulation detects it. */
 
 export interface Mutant {
   readonly name: string;
-  /** what holds when it is not broken */
+  /** The rule that the edit breaks. */
   readonly rule: string;
   readonly file: string;
-  /** stands in the file exactly once */
+  /** The text to replace. It must occur exactly once in the file. */
   readonly from: string;
   readonly to: string;
 }

@@ -1,4 +1,4 @@
-/** Runs histories against a copy of src/ in which one rule is broken, until one shows it. */
+/** Runs histories against a mutated copy of src/ until one of them fails. */
 import { spawn } from "node:child_process";
 import { cpSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -19,31 +19,34 @@ const COPIED = [
   "scripts/simulate.ts",
 ];
 
-/** Of what a history shows, characters */
+/** The maximum length of a failure summary. */
 const SHOWN = 120;
 
-/** Where a history has its files */
+/** Matches a history's temporary directory. */
 const FOLDER = /\S*marmot-sim-\w+\//g;
 
 export interface Found {
   readonly name: string;
   readonly rule: string;
   readonly firstSeed: number;
-  /** it took so many; null: none showed it */
+  /** The number of histories until the mutant was detected, or null if it survived. */
   readonly histories: number | null;
   readonly seconds: number;
-  /** what the history showed */
+  /** The first line of the failure. */
   readonly shown: string;
 }
 
-/** @throws when the mutant no longer fits the source */
+/**
+ * Applies a mutant to the text of its file.
+ * @throws if the excerpt does not occur exactly once
+ */
 export function mutate(text: string, { name, file, from, to }: Mutant): string {
   const parts = text.split(from);
-  if (parts.length !== 2) throw new Error(`The mutant "${name}" fits ${file} ${parts.length - 1} times, not once.`);
+  if (parts.length !== 2) throw new Error(`Mutant "${name}" matches ${file} ${parts.length - 1} times, not once.`);
   return parts.join(to);
 }
 
-/** Copies into a folder what histories need, with a rule broken. */
+/** Copies the files that the simulation needs into `folder` and applies the mutant. */
 export function copyBroken(folder: string, mutant: Mutant): void {
   for (const path of COPIED) cpSync(join(PROJECT, path), join(folder, path), { recursive: true });
   symlinkSync(join(PROJECT, "node_modules"), join(folder, "node_modules"));
@@ -85,7 +88,7 @@ async function firstFailure(
     child.once("close", resolve);
   });
   if (code === 0) return undefined;
-  if (code === null) throw new Error("the histories were killed");
+  if (code === null) throw new Error("The simulation was killed by a signal.");
   const line = output.split("\n").find((text) => text.startsWith("{"));
   if (line === undefined) throw new Error(`The simulation exited without a result: ${output.slice(0, 300)}`);
   return JSON.parse(line);

@@ -1,4 +1,4 @@
-/** A simulated node: its file, its application, and its Marmot process while there is one. */
+/** Simulates a node: its database file, its application and, while one is running, its Marmot process. */
 import { mkdirSync } from "node:fs";
 import type { LogFields } from "../../../src/core/runtime_interface.ts";
 import type { StatementFault } from "./application.ts";
@@ -25,33 +25,35 @@ export class SimulatedNode {
   process: SimulatedProcess | undefined;
   id = "";
   readonly copies: Copy[] = [];
-  /** stamps of entries that must be accepted in the end */
+  /** The stamps of the entries that must be accepted by the end of the history. */
   must = new Set<string>();
-  /** was made by clone: stamps of its source's entries that it holds ahead of its cursor */
+  /** For a clone, the stamps of its source's changes that it contains ahead of its cursors. */
   ahead: ReadonlySet<string> = new Set();
-  /** by shard, where its source stood when it was handed out: those messages must be there */
+  /**
+   * For a clone, its source's cursors when the copy was released, by shard. The streams must contain those messages.
+   */
   aheadTo = new Map<number, Position>();
-  /** no network */
+  /** True while the node is disconnected from the network. */
   away = false;
-  /** Marmot or the application committed since it was checked */
+  /** True if Marmot or the application has committed since the last check. */
   changed = false;
   wentBack = false;
-  /** for clones of this file that wait */
+  /** Aborts the clones of this file that are in progress. */
   endClones = new AbortController();
-  /** entries that Marmot's own connection may log */
+  /** True during an application write that is interleaved with Marmot's statements. */
   private inside = false;
   private installed = false;
   readonly weather: Weather;
   readonly held: (() => void)[] = [];
   readonly speed: Speed;
   private made = 0;
-  /** what the law says of tables that change, where there are some */
+  /** The reference model for tables that migrate, if the history has any. */
   readonly changing: ChangingLaw | undefined;
-  /** a table without Marmot's triggers, for now */
+  /** A rebuilt table whose capture triggers have not yet been recreated. */
   rebuilt: string | undefined;
-  /** a copy of another node's file, started as it is: it must not come to life */
+  /** True if the node runs on a plain copy of another node's file. It must fail to start. */
   isTwin = false;
-  /** what is in the way of the next statements */
+  /** The error to inject into an upcoming statement. */
   fault: StatementFault | undefined;
 
   constructor(readonly world: World, readonly name: string, readonly path: string) {
@@ -69,15 +71,15 @@ export class SimulatedNode {
     const { migrations } = setting;
     if (migrations !== undefined) this.changing = new ChangingLaw(migrations, world.law, world.entries);
     this.application = new Application(this);
-    // a cluster that agrees on more than placements is asked before a first start, which ends where no answer comes
+    // With a replicated schema, the first start queries the registry and fails if the request is lost.
     const calm = setting.travels && !world.begun ? { lost: 0, answerLost: 0 } : {};
-    // a clone may be ready only when all faults are over
+    // A clone may finish after all faults have ended.
     this.weather = { ...setting.weather, ...world.ending ? CALM : calm };
     this.speed = { statement: random.pick(setting.speeds) };
     mkdirSync(`${path}-marmot`, { recursive: true });
   }
 
-  /** how many of the later changes of the schema it has */
+  /** The number of the history's schema changes that this node has. */
   get changes(): number {
     return this.world.setting.travels ? this.file.ofSchema(this.countChanges) : this.made;
   }
@@ -88,7 +90,7 @@ export class SimulatedNode {
 
   private readonly countChanges = (file: NodeFile) => changesOf(file, this.world.setting.migrations!);
 
-  /** Marmot has put its triggers into the file. */
+  /** True once Marmot has installed its tables and triggers. */
   get isInstalled(): boolean {
     return this.installed ||= this.file.has("__marmot__cursors");
   }
@@ -109,13 +111,13 @@ export class SimulatedNode {
     });
   }
 
-  /** @returns the process that lives, if one does */
+  /** The running process, if any. */
   get alive(): SimulatedProcess | undefined {
     if (this.process?.dead) this.process = undefined;
     return this.process;
   }
 
-  /** Whether it has a network. */
+  /** Disconnects the node from the network, or reconnects it. */
   setAway(away: boolean): void {
     if (this.away === away) return;
     this.away = away;
@@ -131,11 +133,14 @@ export class SimulatedNode {
     this.process = undefined;
   }
 
-  /** Between Marmot's statements others write, hold locks, and disks are full. */
+  /**
+   * Runs before each of Marmot's statements. It may interleave an application write, or inject a lock error or a full
+   * disk.
+   */
   beforeStatement(sql: string, executes: boolean): void {
     if (this.inside || this.world.ending || !this.world.begun) return;
     const { random, setting, counters } = this.world;
-    // not while it only looks whether there is anything to do, or the two would keep each other going for ever
+    // Do not write during Marmot's poll for commits, or each write would cause another poll indefinitely.
     const mayWrite = executes && sql !== "PRAGMA main.data_version" && this.world.between > 0;
     if (mayWrite && random.next() < setting.interleaved) {
       this.world.between--;
@@ -152,7 +157,7 @@ export class SimulatedNode {
     const trouble = this.fault;
     if (trouble === undefined || !hits(trouble, sql, executes) || trouble.after-- > 0) return;
     this.fault = undefined;
-    counters.add(trouble.message.includes("full") ? "disks full" : "locks in the way");
+    counters.add(trouble.message.includes("full") ? "disks full" : "lock errors");
     throw new Error(trouble.message);
   }
 
@@ -161,11 +166,11 @@ export class SimulatedNode {
     this.alive?.fileChanged(true);
   }
 
-  /** Stamps that Marmot's connection gives: only where its own statements log something (I5). */
+  /** Generates a stamp on Marmot's connection. Only a direct insert into a change log may need one (I5). */
   marmotStamp(sql: string): bigint {
     const stamp = this.world.stamp();
     if (sql.startsWith(`INSERT INTO "__marmot__`)) this.world.entries.expect(String(stamp));
-    else this.world.violated(new Violation(`I5: ${this.name} captured what Marmot wrote: ${sql}`));
+    else this.world.violated(new Violation(`I5: ${this.name} captured Marmot's own write: ${sql}`));
     return stamp;
   }
 
@@ -175,7 +180,7 @@ export class SimulatedNode {
       () => `${level} ${message} ${JSON.stringify(fields, (_, v) => typeof v === "bigint" ? `${v}` : v)}`,
     );
     if (message === "applied schema change from another node") {
-      this.world.counters.add("changes of a schema that came");
+      this.world.counters.add("schema changes replicated");
     }
     if (level === "error" && fields.problem === "other") {
       this.world.violated(new Violation(`${this.name} ${message}: ${fields.reason} ${fields.stack}`));
@@ -188,7 +193,10 @@ export class SimulatedNode {
   }
 }
 
-/** An application that holds a lock is in the way of everything but the end of a transaction that failed. */
+/**
+ * Returns true if the fault applies to the statement. A lock error can affect anything but the end of a transaction and
+ * the preparation of a PRAGMA.
+ */
 function hits({ kind }: StatementFault, sql: string, executes: boolean): boolean {
   if (kind === "commit") return sql === "COMMIT" && executes;
   if (kind === "create") return executes && sql.startsWith("CREATE");

@@ -1,4 +1,4 @@
-/** What docs/guides/migrations.md asks of those who migrate a database under Marmot. */
+/** Makes simulated migrations follow the rules for operators in docs/guides/migrations.md. */
 import type { Database } from "../../../src/core/database_interface.ts";
 import { decodeSchema, SCHEMA_KEY } from "../../../src/schema/cluster_schema.ts";
 import { fold } from "../../../src/sqlite/driver/quote.ts";
@@ -8,20 +8,22 @@ import { describe, type Migrations } from "./migrations.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 
-/** Takes no name and no constraint away. */
+/** Matches schema changes that remove no name or constraint. */
 const ADDS = /^(CREATE TABLE|ALTER TABLE ".*" ADD COLUMN) /;
 
 /**
- * A table, column or constraint that comes and goes before Marmot has looked stays unknown to it, and what other nodes say
- * of it is parked for ever: so what takes something away waits until Marmot has taken up what was added.
+ * Returns true if the migration may run now. A migration that removes something waits until Marmot has loaded the
+ * current schema. Otherwise Marmot would never learn of a short-lived table, column or constraint, and remote changes
+ * that use it would be parked indefinitely.
  */
 export function mayMigrate(file: NodeFile, sql: string, migrations: Migrations, changes: number): boolean {
   return ADDS.test(sql) || isTakenUp(file, migrations, changes);
 }
 
 /**
- * Where the schema travels, each change is made on one node, which has all that were made before: those of others, and what
- * the cluster has agreed on. What is renamed or dropped before a node has agreed to anything would come back.
+ * Returns true if the node may make the next change to a replicated schema. It must have every earlier change and the
+ * current cluster schema. All nodes must also have loaded a cluster schema, or they would bring back whatever is
+ * renamed or dropped.
  */
 export function isNext({ world, file, changes }: SimulatedNode): boolean {
   const { version } = decodeSchema(world.broker.facts?.values.get(SCHEMA_KEY.name));
@@ -29,7 +31,7 @@ export function isNext({ world, file, changes }: SimulatedNode): boolean {
   return isReady && takenBy(file) === version;
 }
 
-/** Which agreement it has taken up; 0 for none. */
+/** Returns the version of the cluster schema that the node has loaded, or 0 if it has none. */
 export function takenBy(file: NodeFile): number {
   const taken = file.rows("SELECT value FROM __marmot__node WHERE name = 'schema_agreed'")[0]?.[0];
   return taken === undefined ? 0 : decodeSchema(String(taken)).version;
@@ -39,19 +41,19 @@ const COLUMNS =
   "SELECT t.name || '.' || c.name || ' ' || c.type FROM sqlite_schema AS t, pragma_table_info(t.name) AS c " +
   "WHERE t.type = 'table' AND t.name NOT GLOB '__marmot__*' AND t.name NOT GLOB 'sqlite_*' AND t.name NOT IN ";
 
-/** How many changes of the schema a file has, whoever made them. */
+/** Infers from a file's tables how many schema changes it has, whether local or replicated. */
 export function changesOf(file: NodeFile, { tables }: Migrations): number {
   const fixed = [...file.options.tables.map(({ name }) => name), "audit"].map((name) => `'${name}'`);
   const found = file.rows(`${COLUMNS}(${fixed})`).flat().map(String).sort().join("\n");
   const changes = tables.findIndex((known) => describe(known) === found);
-  if (changes < 0) throw new Violation(`${file.path} has a schema that no node was given:\n${found}`);
+  if (changes < 0) throw new Violation(`${file.path} has a schema that no migration produces:\n${found}`);
   return changes;
 }
 
-/** The tables after so many changes: the same on all nodes */
+/** Caches the tables after each number of changes, which are the same on all nodes. */
 const tablesAfter = new WeakMap<Migrations, Map<number, Schema["tables"]>>();
 
-/** Does Marmot know the schema as it is, after so many changes? */
+/** Returns true if Marmot has loaded the schema that results from this number of changes. */
 export function isTakenUp(file: NodeFile, migrations: Migrations, changes: number): boolean {
   let tables = tablesAfter.get(migrations);
   if (tables === undefined) tablesAfter.set(migrations, tables = new Map());

@@ -1,7 +1,8 @@
 /**
- * What a node's tables must be (I1), computed apart from Marmot's own apply: the accepted batches of each stream, in order, laid
- * with SQLite's own REPLACE into a database in memory, and the node's pending entries over them. The rows come from the change
- * logs as the application filled them; of a message only its order counts, and that it holds the same values.
+ * Implements the reference model, which computes a node's expected tables (I1) independently of Marmot's apply code. It
+ * applies each stream's accepted batches in order to an in-memory database with SQLite's REPLACE, followed by the
+ * node's pending entries. Row values come from the change logs as the application wrote them. Messages supply only the
+ * order, and must carry the same values.
  */
 import { Buffer } from "node:buffer";
 import { DatabaseSync, type StatementSync } from "node:sqlite";
@@ -21,15 +22,15 @@ interface Seen {
   readonly number: number;
 }
 
-/** What a shard has accepted with a message, and what is laid at it. */
+/** A shard's acceptance state after a message, and the changes that the message applies. */
 export interface Accepted {
   readonly origin: string;
   readonly seen: ReadonlyMap<string, Seen>;
-  /** pieces of unfinished batches, by origin */
+  /** The parts of incomplete batches, by origin. */
   readonly parts: ReadonlyMap<string, readonly Piece[]>;
-  /** takes effect here, in order */
+  /** The entries that take effect at this message, in order. */
   readonly entries: readonly Entry[];
-  /** a question about a table, by its first name */
+  /** Set if the message is a repair request. `table` is the table's original name. */
   readonly question?: { readonly id: string; readonly table: string };
 }
 
@@ -38,29 +39,32 @@ interface Piece {
   readonly continues: boolean;
 }
 
-/** What travels like a row, and is none */
+/** Pseudo-tables, whose messages are encoded like rows. */
 const NOT_OF_TABLES = [CONFLICT_SHAPE.table, VERIFY_SHAPE.table];
 
-/** What the stamps of rows begin with that no trigger saw */
+/** The prefix of the synthetic stamps of rows in a repair range, which no trigger captured. */
 export const RANGE = "range ";
 
 const NOTHING: Accepted = { origin: "", seen: new Map(), parts: new Map(), entries: [] };
 
-/** The acceptance rule, and which entries take effect where. */
+/** Implements the acceptance rule, and determines which entries take effect at each message. */
 export class StreamLaw {
   private readonly judged = new Map<Stored, Accepted>();
 
-  /** shard and transaction → the stamps of what it wrote there */
+  /** Maps a shard and a transaction to the stamps that the transaction wrote on that shard. */
   private readonly batches = new Map<string, string>();
   private readonly states = new Map<string, number>();
-  /** what was read of a table: by the statement, its state and what was laid over it, for all nodes */
+  /** Caches table dumps for all nodes, by query and then by table state and pending entries. */
   private readonly texts = new Map<string, Map<string, string>>();
 
-  /** @param whole are transactions seen whole in the stream? Where triggers are made anew, rows are logged anew, too */
+  /**
+   * @param checksAtomicity whether each transaction must be in one batch. This does not hold with schema changes,
+   * because Marmot logs rows again when it recreates triggers.
+   */
   constructor(
     private readonly entries: Entries,
     private readonly whole: boolean,
-    /** what a table was called before any rename */
+    /** Returns a table's name before any rename. */
     private readonly firstName: (table: string) => string,
   ) {}
 
@@ -74,7 +78,10 @@ export class StreamLaw {
     return before;
   }
 
-  /** @returns the state of a table that was in another one when this was laid; the same for each node that lays the same */
+  /**
+   * Returns the ID of the table state that results from applying an entry. Nodes that apply the same entries get the
+   * same ID.
+   */
   stateAfter(state: number, { stamp }: Entry): number {
     const way = `${state} ${stamp}`;
     let after = this.states.get(way);
@@ -111,7 +118,9 @@ export class StreamLaw {
     return { ...accepted, entries };
   }
 
-  /** The rows of a range whose last word behind its question is not another node's. */
+  /**
+   * Returns the rows of a repair range, except those that another node was the last to change since the repair request.
+   */
   private rangeOf({ before, sequence }: Stored, origin: string, payload: Uint8Array): Entry[] {
     const { head, body } = decodePayload(payload, isRepairRange);
     const rows = decodeFrame(body).flatMap(({ table, columns, key, changes }) =>
@@ -129,7 +138,7 @@ export class StreamLaw {
         if (!speakers.has(this.rowOf(entry))) speakers.set(this.rowOf(entry), speaker);
       }
     }
-    throw new Violation("a range has no question");
+    throw new Violation("a repair range has no matching request");
   }
 
   private rowOf({ table, columns, values }: Entry): string {
@@ -137,7 +146,7 @@ export class StreamLaw {
     return `${this.firstName(name)} ${values[columns.indexOf("id")]}`;
   }
 
-  /** I4: what a transaction wrote on a shard is in one batch. */
+  /** Checks that a transaction's writes on a shard are in a single batch (I4). */
   private requireWhole(shard: number, entries: readonly Entry[]): void {
     const batches = new Map<number, Map<string, string>>();
     for (const { transaction, table, stamp } of entries) {
@@ -146,11 +155,11 @@ export class StreamLaw {
       batches.set(transaction, tables.set(table, `${tables.get(table) ?? ""} ${stamp}`));
     }
     for (const [transaction, tables] of batches) {
-      // published again, after the stream lost it, its tables may come in another order
+      // A batch that is published again after a truncation may list its tables in a different order.
       const stamps = [...tables.values()].sort().join(", ");
       const key = `${shard} ${transaction}`;
       if ((this.batches.get(key) ?? stamps) !== stamps) {
-        throw new Violation("I4: a transaction is in several batches");
+        throw new Violation("I4: a transaction is split across batches");
       }
       this.batches.set(key, stamps);
     }
@@ -190,7 +199,7 @@ function joined(pieces: readonly Uint8Array[]): Uint8Array {
   return whole;
 }
 
-/** A table as the law sees it. */
+/** The description of a table that the reference model needs. */
 export interface LawTable {
   readonly name: string;
   readonly columns: readonly string[];
@@ -200,18 +209,18 @@ export interface LawTable {
 
 interface ShadowTable {
   readonly table: LawTable;
-  /** of what was accepted: see StreamLaw */
+  /** Identifies the accepted entries that the table contains. See `StreamModel.stateAfter`. */
   state: number;
-  /** what belongs to that state and is not in the database yet: nobody has asked for it */
+  /** Accepted entries that are not yet in the database. They are applied only when the table is read. */
   readonly waiting: Entry[];
 }
 
-/** The law's own database for one node. */
+/** The reference model's in-memory database for one node. */
 export class Shadow {
   private readonly db = new DatabaseSync(":memory:", { enableForeignKeyConstraints: false });
   private readonly tables: ReadonlyMap<string, ShadowTable>;
   private readonly statements = new Map<string, StatementSync>();
-  /** per shard, the last message that was laid */
+  /** The last applied message, by shard. */
   readonly at: (Stored | undefined)[];
 
   constructor(sql: readonly string[], tables: readonly LawTable[], shards: number, private readonly law: StreamLaw) {
@@ -220,7 +229,7 @@ export class Shadow {
     this.at = new Array(shards).fill(undefined);
   }
 
-  /** Goes on with what was accepted on the way to `target`, which must be ahead of where it stands. */
+  /** Applies the accepted messages up to `target`, which must not precede the current position. */
   advance(shard: number, target: Stored | undefined): void {
     const way: Stored[] = [];
     let at = target;
@@ -230,7 +239,7 @@ export class Shadow {
     }
     if (at !== this.at[shard]) {
       const [from, to] = [this.at[shard]?.sequence, target?.sequence];
-      throw new Violation(`a node went on at a wrong position of shard ${shard}: from ${from} to ${to}`);
+      throw new Violation(`a cursor on shard ${shard} moved from ${from} to ${to}, which does not follow it`);
     }
     for (const stored of way.reverse()) {
       for (const entry of this.law.of(stored).entries) {
@@ -243,7 +252,7 @@ export class Shadow {
     this.at[shard] = target;
   }
 
-  /** What these statements, by table, read with these entries laid over what was accepted. */
+  /** Runs each table's query on the accepted state with the pending entries applied on top. */
   under(pending: readonly Entry[], sqls: ReadonlyMap<string, string>): string[] {
     return [...sqls].map(([name, sql]) => {
       const shadow = this.tables.get(name)!;
@@ -290,7 +299,7 @@ interface Laying {
   readonly values: readonly (Uint8Array | bigint)[];
 }
 
-/** An entry is laid for several nodes, and again each time what is pending changes. */
+/** Caches the statements for each entry, which is applied for several nodes and whenever the pending entries change. */
 const layings = new WeakMap<Entry, readonly Laying[]>();
 
 function layingOf({ name, key, keyCollate }: LawTable, { op, columns, values }: Entry): Laying[] {
@@ -304,7 +313,10 @@ function layingOf({ name, key, keyCollate }: LawTable, { op, columns, values }: 
   return [remove, insert];
 }
 
-/** Bytes and integers, which are many, as values of one statement; of the rest there are few. Some driver binds no bytes as NULL. */
+/**
+ * Binds texts, blobs and integers, which have many distinct values, so that they share a prepared statement. Other
+ * values are inlined. So are empty blobs and texts, because some drivers bind them as NULL.
+ */
 function parameterOf(literal: string): Laying {
   const [, text, blob] = /^(?:\(\+CAST\(X'([0-9A-F]+)' AS TEXT\)\)|X'([0-9A-F]+)')$/.exec(literal) ?? [];
   if (text !== undefined) return { sql: "(+CAST(? AS TEXT))", values: [Buffer.from(text, "hex")] };

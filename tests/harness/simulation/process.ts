@@ -1,4 +1,4 @@
-/** A Marmot process of a simulated node: the real thing, with a clock, a network and a connection that the history holds. */
+/** Runs the production node code with a simulated clock, network, file watcher and database connection. */
 import type { Broker } from "../../../src/core/broker_interface.ts";
 import type { Database } from "../../../src/core/database_interface.ts";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../../src/core/errors.ts";
@@ -13,22 +13,23 @@ import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import { never } from "./virtual_time.ts";
 
-/** Answers of a broker that can't be reached, ms */
+/** The time until a connection attempt to an unreachable broker fails. */
 const UNREACHABLE_MS = 2_000;
-/** A turn of the event loop, and how late timers are, ms */
+/** The duration of one turn of the event loop. */
 const TURN_MS = 1;
+/** The maximum delay of a timer. */
 const LATE_TIMER_MS = 1;
 
-/** Somebody who reads comes so often, and stays so long, ms */
+/** A simulated reader starts a read transaction at this interval, and holds it for `READ_MS`. */
 const READ_APART_MS = 23;
 const READ_MS = 4;
 
-/** What one turn may need */
+/** A turn of the event loop with more statements than this is treated as an infinite loop. */
 const TURN_STATEMENTS = 200_000;
-/** Nodes whose messages are of this size cut the batches of others after each part. */
+/** Nodes with this frame size split remote batches after each part. */
 const CUTS_WITH_BYTES = 150;
 
-/** How long a process's own work takes, ms: a statement. */
+/** The virtual time that each statement takes, in milliseconds. */
 export interface Speed {
   readonly statement: number;
 }
@@ -70,16 +71,17 @@ export class SimulatedProcess {
   running: Running;
   link: Link | undefined;
   started = false;
-  /** until this many more statements and waits */
+  /** If set, the process is killed after this many more statements and broker calls. */
   fuse: number | undefined;
-  /** work of the present turn, and how far the clock jumped, ms */
+  /** The time spent on statements in the current turn, in milliseconds. */
   private work = 0;
   private turn = -1;
   private statements = 0;
+  /** The sum of all clock jumps, in milliseconds. */
   private jumped = 0;
   private readonly connections: Database[] = [];
   private lock: NodeLock | undefined;
-  /** of how late its timers are */
+  /** Seeds the delays of this process's timers. */
   private readonly salt: number;
   private readonly watchers = new Set<SimulatedWatcher>();
 
@@ -120,11 +122,13 @@ export class SimulatedProcess {
     if (this.dead) return;
     const { node } = this.options;
     const conflict = error instanceof MarmotError && error.exitCode === EXIT.conflict;
-    if (conflict && node.isTwin) node.world.counters.add("copies that stopped by name");
-    else node.world.violated(new Violation(`a process ended: ${detail(error)}`));
+    if (conflict && node.isTwin) node.world.counters.add("duplicate nodes rejected");
+    else node.world.violated(new Violation(`a process exited: ${detail(error)}`));
   }
 
-  /** As kill -9: its connections are gone, what it waits for never comes, and what it sent may still arrive. */
+  /**
+   * Simulates SIGKILL. Connections close and pending waits never finish, but messages already sent may still arrive.
+   */
   kill(): void {
     if (this.dead) return;
     this.dead = true;
@@ -141,18 +145,18 @@ export class SimulatedProcess {
   }
 
   async stop(): Promise<void> {
-    // what is left for it to do is not begun any more
+    // Prevent actions from starting new work on this process.
     this.started = false;
     try {
       await this.running.stop();
       this.dead = true;
     } catch (error) {
-      // killed while it stopped
+      // Ignore the error if the process was killed while it was stopping.
       if (!this.dead) throw error;
     }
   }
 
-  /** A place where it may be killed. */
+  /** Marks a point at which the process can be killed. */
   point(): void {
     if (this.dead) throw new Killed("killed");
     if (this.fuse !== undefined && --this.fuse <= 0) {
@@ -162,7 +166,7 @@ export class SimulatedProcess {
     }
   }
 
-  /** Somebody committed. Events of Marmot's own commits cost turns and tell nothing: most are left out. */
+  /** Sends a file event for a commit. Most events for Marmot's own commits are dropped, because they only cost time. */
   fileChanged(own: boolean): void {
     if (own && this.options.node.world.random.below(24) > 0) return;
     for (const watcher of this.watchers) watcher.notice();
@@ -179,7 +183,7 @@ export class SimulatedProcess {
         this.point();
         this.spend(speed.statement);
         node.world.counters.add("statements");
-        if (sql === "ROLLBACK") node.world.counters.add("transactions of Marmot rolled back");
+        if (sql === "ROLLBACK") node.world.counters.add("Marmot transactions rolled back");
         node.beforeStatement(sql, executes);
       },
       committed: () => node.marmotCommitted(),
@@ -194,7 +198,7 @@ export class SimulatedProcess {
     const { time } = this.options.node.world;
     if (this.turn !== time.events) [this.turn, this.work, this.statements] = [time.events, 0, 0];
     this.work += ms;
-    if (++this.statements > TURN_STATEMENTS) throw new Violation("one turn does not end");
+    if (++this.statements > TURN_STATEMENTS) throw new Violation("a turn of the event loop did not end");
   }
 
   private now(): number {
@@ -202,11 +206,11 @@ export class SimulatedProcess {
     return this.options.node.world.time.now + this.work + this.jumped;
   }
 
-  /** Another application reads now and then: at times that no random number decides, so that seeds stay what they are. */
+  /** Simulates a periodic reader. Its schedule uses no random numbers, so it does not affect what a seed draws. */
   private reader(): number | undefined {
     const now = this.now();
     if (now % READ_APART_MS >= READ_MS) return undefined;
-    this.options.node.world.counters.add("readers that Marmot waits for");
+    this.options.node.world.counters.add("waits for readers");
     return Math.floor(now / READ_APART_MS);
   }
 
@@ -229,7 +233,10 @@ export class SimulatedProcess {
     return promise;
   }
 
-  /** Runtimes differ in which of two waits of one turn begins first: so it depends on the moment and the wait, not on others. */
+  /**
+   * Derives a timer's delay from the time and its duration. Runtimes start the timers of one turn in different orders,
+   * so the shared generator cannot be used.
+   */
   private lateness(ms: number): number {
     const { time } = this.options.node.world;
     return new Random(this.salt + Math.floor(1_000 * time.now) + Math.floor(1_000 * ms)).next();
@@ -278,7 +285,7 @@ class SimulatedWatcher implements Watcher {
 
   constructor(private readonly process: SimulatedProcess, private readonly forget: () => void) {}
 
-  /** Most events come soon, some late, some never. */
+  /** Delivers a file event. Most arrive promptly, some late and some never. */
   notice(): void {
     const { time, random } = this.process.options.node.world;
     const x = random.below(20);
@@ -324,7 +331,7 @@ function close(db: Database): void {
   try {
     db.close();
   } catch {
-    // it was closed when its file was replaced
+    // The connection was already closed when its file was replaced.
   }
 }
 

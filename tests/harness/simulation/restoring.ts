@@ -1,4 +1,7 @@
-/** A running cluster is brought back to what it was, while all else happens; in the end nothing of before comes over that. */
+/**
+ * Restores a running cluster to an earlier state during a history, and checks that no older write overrides a final
+ * restore.
+ */
 import { ClusterRestore } from "../../../src/backup/restore/cluster_restore.ts";
 import type { ChangeStream } from "../../../src/core/change_stream_interface.ts";
 import { MarmotError } from "../../../src/core/errors.ts";
@@ -11,17 +14,20 @@ import { LEDGER } from "./tables.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
-/** All nodes have it, and are at rest, within this, ms */
+/** The time limit for all nodes to apply a restore and settle. */
 const REST_MS = 600_000;
 const STEP_MS = 500;
 
-/** It waits for so long, in which nothing else happens: a node may have died */
+/** The longest that a restore may wait. No events run during the wait, and the node that it waits for may be dead. */
 const PATIENCE_MS = 20_000;
 
-/** The command would have to wait: it is left. */
+/** Abandons a restore that has waited too long. */
 class WaitsError extends Error {}
 
-/** `marmot restore --cluster`, but for its last step. @returns whether it was done: a lock, or changes that wait, may be in the way */
+/**
+ * Runs `marmot restore --cluster` without its final wait for the other nodes.
+ * @returns false if the restore could not run, for example because of a lock or parked changes
+ */
 async function bringBack(world: World, node: SimulatedNode, path: string): Promise<boolean> {
   if (!node.alive?.started || node.application.holding || isHalfApplied(node)) return false;
   const opened = openDatabase(node.path, { busyTimeoutMs: 0 });
@@ -38,7 +44,7 @@ async function bringBack(world: World, node: SimulatedNode, path: string): Promi
     now: () => world.time.now + waited,
     sleep: (ms: number) => (waited += ms) > PATIENCE_MS ? Promise.reject(new WaitsError()) : Promise.resolve(),
   };
-  // what they hold is not read: nothing else happens meanwhile
+  // The restore never reads messages, because no events run while it is in progress.
   const streams = world.broker.streams as unknown as readonly ChangeStream[];
   const only = world.setting.tables.filter((table) => table !== LEDGER).map(({ name }) => name);
   try {
@@ -51,8 +57,8 @@ async function bringBack(world: World, node: SimulatedNode, path: string): Promi
     past.close();
     db.close();
   }
-  world.trace(node.name, () => `the cluster goes back to ${path}`);
-  world.counters.add("restores of the cluster");
+  world.trace(node.name, () => `restores the cluster to ${path}`);
+  world.counters.add("cluster restores");
   node.changed = true;
   world.record(node);
   node.alive?.fileChanged(false);
@@ -70,14 +76,19 @@ export async function restore(world: World, node: SimulatedNode): Promise<void> 
   }
 }
 
-/** The command ends when the restore has its place on all shards: the next one comes after that. */
+/**
+ * Returns true while a restore lacks its barrier on some shard. The command waits for that, so restores never overlap.
+ */
 function isGoingBack({ file }: SimulatedNode): boolean {
   const [own] = file.rows("SELECT value FROM __marmot__node WHERE name = 'restores'");
   const restores: { places: unknown[] }[] = own === undefined ? [] : JSON.parse(String(own[0]));
   return restores.some(({ places }) => places.includes(null));
 }
 
-/** @returns whether it was tried */
+/**
+ * Restores the cluster once at the end of a history, and checks that every node returns to the saved state.
+ * @returns false if the history has no final restore, or it has already run
+ */
 export async function goBack(world: World): Promise<boolean> {
   const { random, setting, nodes } = world;
   const stands = nodes.some(({ alive }) => alive?.running.status().shards.some(({ stopped }) => stopped !== null));
@@ -100,12 +111,12 @@ export async function goBack(world: World): Promise<boolean> {
   write(others);
   const limit = world.time.now + REST_MS;
   while (!await bringBack(world, first, path)) {
-    if (world.time.now > limit) throw new Violation("the cluster can't be brought back");
+    if (world.time.now > limit) throw new Violation("the cluster restore did not succeed in time");
     await world.run(world.time.now + STEP_MS);
   }
   write(others);
   await world.run(world.time.now + random.pick([0, 20, 2_000]));
-  // those that are away have not passed it
+  // Offline nodes have not reached the barrier, so the restore must override these writes too.
   write(others.filter(({ away }) => away));
   if (world.heals && random.below(2) === 0) leaveBehind(world, first);
   for (const node of others) node.setAway(false);
@@ -113,20 +124,20 @@ export async function goBack(world: World): Promise<boolean> {
     await world.run(world.time.now + STEP_MS);
     unrest = atRest(world);
     if (unrest === undefined) break;
-    if (world.time.now > limit) throw new Violation(`it does not come to rest after a restore: ${unrest}`);
+    if (world.time.now > limit) throw new Violation(`the cluster did not settle after a restore: ${unrest}`);
   }
   for (const node of nodes) {
     if (rowsOf(node) !== wanted) {
-      throw new Violation(`${node.name} is not what it was\n${difference(wanted, rowsOf(node))}`);
+      throw new Violation(`${node.name} differs from the restored state\n${difference(wanted, rowsOf(node))}`);
     }
   }
-  world.counters.add("clusters that were what they had been");
+  world.counters.add("final restores verified");
   return true;
 }
 
-/** The streams keep only what a node has not read: whoever is behind it gets its state. */
+/** Purges every message that the node has applied, so that nodes behind it must resync. */
 function leaveBehind({ broker, counters }: World, { file }: SimulatedNode): void {
-  counters.add("restores that the streams do not lead through");
+  counters.add("restores followed by a purge");
   for (const [shard, { sequence }] of file.cursors()) {
     const stream = broker.streams[shard]!;
     stream.purge(Math.max(0, sequence + 1 - stream.state().firstSequence));

@@ -1,4 +1,4 @@
-/** What a history is made of: drawn once from its seed. */
+/** Draws the parameters of a history from its seed. */
 import type { Random } from "../random.ts";
 import type { Weather } from "./link.ts";
 import { drawTriggerSchema, type TriggerSchema } from "./trigger_tables.ts";
@@ -13,33 +13,34 @@ export interface Setting {
   readonly shards: number;
   readonly steps: number;
   readonly wal: boolean;
-  /** of the application's connections */
+  /** The pragmas for the application's connections. */
   readonly pragmas: string;
   readonly tables: readonly TableSpec[];
-  /** what every node's file begins with */
+  /** The initial schema of every node. */
   readonly sql: readonly string[];
-  /** changes of the schema, on each node at a time of its own */
+  /** The schema changes, which each node runs at a different time. */
   readonly later: readonly string[];
-  /** where they change tables: those are not in `tables`, and have a law of their own */
+  /** Set if the schema changes alter tables. Those tables are not in `tables`, and have their own reference model. */
   readonly migrations: Migrations | undefined;
-  /** each is made on one node, and travels to the others */
+  /** True if each schema change runs on one node and Marmot replicates it. */
   readonly travels: boolean;
+  /** The network faults and latency. */
   readonly weather: Weather;
-  /** ms a statement takes, drawn for each node */
+  /** The durations of a statement in milliseconds. Each node draws one. */
   readonly speeds: readonly number[];
   readonly maxPayload: number;
   readonly frameBytes: readonly (number | undefined)[];
-  /** probability that the application writes before one of Marmot's statements */
+  /** The probability that the application writes before one of Marmot's statements. */
   readonly interleaved: number;
-  /** weights of what happens */
+  /** The relative frequency of each action. */
   readonly weights: Readonly<Record<string, number>>;
 }
 
 const HEADER_BYTES = 62;
-/** A message holds hardly a row */
+/** A payload limit that barely fits one row. */
 const TINY = HEADER_BYTES + 70;
 
-/** How much there is of everything: a small history takes a fraction of the time of a big one. */
+/** The ranges from which a history's dimensions are drawn. Small histories run much faster than big ones. */
 interface Size {
   readonly nodes: readonly number[];
   readonly shards: readonly number[];
@@ -68,26 +69,31 @@ const BIG: Size = {
   mostChanges: 6,
   payloads: [HEADER_BYTES + 300, 1e6, 1e6],
 };
-/** One history of so many is a big one */
+/** One history in this many is big. */
 const BIG_ONES = 16;
 
 type StreamLoss = "lost" | "purged" | "whole";
 const STREAMS: readonly StreamLoss[] = ["lost", "purged"];
-/** How often each is drawn, in 13 */
+/** The relative frequency of each kind of history. */
 const SHARES: Readonly<Record<Kind, number>> = { rows: 6, stream: 2, triggers: 3, schema: 2 };
 const KINDS = (Object.keys(SHARES) as Kind[]).flatMap((kind) => Array.from({ length: SHARES[kind] }, () => kind));
 
-/** Weight of a change of the schema: migrations have to be made while something else happens, one after the other */
+/**
+ * The weight of schema changes by kind. It must be high enough for successive migrations to overlap with other actions.
+ */
 const CHANGES: Readonly<Record<Kind, number>> = { rows: 0, stream: 0, triggers: 5, schema: 25 };
 
-/** @param mayTravel where tables change, do the changes travel? */
+/**
+ * Draws the parameters of a history.
+ * @param mayReplicateSchema whether the schema is replicated if the history has migrations
+ */
 export function drawSetting(random: Random, mayTravel: boolean): Setting {
   const kind = random.pick(KINDS);
   const size = random.below(BIG_ONES) === 0 ? BIG : SMALL;
   const trouble = random.pick([0, 0, 0.02, 0.1]);
   const latency = random.pick([0.5, 5, 60]);
   const shards = random.pick(size.shards);
-  // rows that are spread can't become UNIQUE: the node says so, and publishes nothing
+  // A table that is sharded by row cannot gain a UNIQUE constraint: the node would report it and stop publishing.
   const travels = kind === "schema" && mayTravel;
   const migrations = kind === "schema"
     ? drawMigrations(random, shards === 1 && !travels, travels, size.mostChanges)
@@ -111,7 +117,7 @@ export function drawSetting(random: Random, mayTravel: boolean): Setting {
     travels,
     weather: { lost: trouble, answerLost: trouble, doubled: trouble, late: trouble / 2, latency },
     speeds: random.below(4) === 0 ? [0.01, 2] : [0.01],
-    // where tables are compared, what describes them would take hundreds
+    // With tiny payloads, repairing a capture gap would take hundreds of messages.
     maxPayload: random.pick(size.payloads.filter((bytes) => kind !== "schema" || bytes > TINY)),
     frameBytes: [1, 150, 1900, 1900],
     interleaved: random.pick([0, 0.003, 0.01]),
@@ -127,10 +133,12 @@ function drawTables(random: Random, migrations: Migrations | undefined, most: nu
 
 function drawWeights(kind: Kind, random: Random): Record<string, number> {
   const travels = random.below(3) === 0 ? 8 : 0;
-  // purged or with a lost tail, not both: where the message at a cursor is purged, nothing is left to compare
+  // A stream is either purged or truncated. With both, the message at a cursor may be missing, so a truncation could
+  // not be detected.
   const drawn = kind === "stream" ? random.pick(STREAMS) : "whole";
   const kill = random.pick([0, 3, 10]);
-  // of those with other schemas, every third: a node that is cut off has less to be compared
+  // Only a third of the trigger and schema histories lose messages, because a node that is cut off leaves less to
+  // compare.
   const isOther = kill === 10 && (kind === "schema" || kind === "triggers");
   const stream: StreamLoss = isOther ? (travels > 0 ? "lost" : "purged") : drawn;
   return {
@@ -150,7 +158,7 @@ function drawWeights(kind: Kind, random: Random): Record<string, number> {
     jump: 1,
     save: travels,
     travel: travels,
-    // a source that goes back has lost what a clone may have of it
+    // Clone more often with rollbacks, because a source that rolls back loses changes that its clone may contain.
     clone: random.pick(travels > 0 ? [0, 3] : [0, 1]),
     twin: random.below(4) === 0 ? 1 : 0,
     change: CHANGES[kind],

@@ -1,16 +1,16 @@
-/** Schemas drawn at random: what SQLite is told, and which values its columns take. */
+/** Generates random table definitions and the values for their columns. */
 import type { Random } from "../random.ts";
 
 export interface TableSpec {
   readonly name: string;
-  /** CREATE TABLE, CREATE UNIQUE INDEX: what the law's own database gets as well */
+  /** The CREATE TABLE and CREATE UNIQUE INDEX statements. The reference model runs them too. */
   readonly sql: readonly string[];
-  /** columns that travel */
+  /** The replicated columns. */
   readonly columns: readonly string[];
   readonly key: readonly string[];
-  /** how the key compares where that is not as its columns do */
+  /** The key's COLLATE clause, if it differs from the collation of its columns. */
   readonly keyCollate: string;
-  /** SQL of a random value */
+  /** Returns a random value for a column, as SQL. */
   readonly value: (column: string, random: Random) => string;
 }
 
@@ -28,7 +28,7 @@ const mixed: Values = (random) => random.pick(["1", "1.0", "'1'", "X'31'", "NULL
 
 const orNull = (values: Values): Values => (random) => random.below(6) === 0 ? "NULL" : values(random);
 
-/** Bytes that nothing compresses; now and then more than a small message holds. */
+/** Occasionally returns an incompressible blob, which may exceed a small payload limit. */
 const large: Values = (random) => {
   if (random.below(12) > 0) return few(random);
   const bytes = random.pick([40, 300, 3_000]);
@@ -72,7 +72,7 @@ const KEYS: readonly Key[] = [
 ];
 
 interface Uniqueness {
-  /** of column v, of column w, of the table, statements of their own */
+  /** Constraints on column v, on column w and on the table, and a separate index statement. */
   readonly v?: string;
   readonly w?: string;
   readonly table?: string;
@@ -94,10 +94,11 @@ const UNIQUENESS: readonly Uniqueness[] = [
 
 const GENERATED = ["", "", "", ", g AS (coalesce(v, 'none') || w)", ", g AS (typeof(v) || w) STORED"];
 
-/** A table of its own key, columns v, w and perhaps more. */
+/** Generates a table with a random key, the columns v and w, and possibly further columns. */
 export function drawTable(name: string, random: Random): TableSpec {
   const key = random.pick(KEYS);
-  // rows that share a key with NULL in it are one row in the cluster and several here, each with UNIQUE values
+  // Rows with the same key containing NULL are one row in the cluster but several locally, each with its own UNIQUE
+  // values.
   const unique = random.below(2) === 0 || key.nulls ? NONE : random.pick(UNIQUENESS);
   const isUnique = unique !== NONE;
   const vValues = unique.values ?? (isUnique ? orNull(few) : random.pick(PLAIN));
@@ -125,7 +126,7 @@ export function drawTable(name: string, random: Random): TableSpec {
   };
 }
 
-/** A table with the columns id, v and w. */
+/** Describes a table with the columns id, v and w. */
 export function simpleTable(name: string, sql: string, values: Values, keys: Values = some): TableSpec {
   const value = (column: string, random: Random) => column === "id" ? keys(random) : values(random);
   return { name, sql: [sql], columns: ["id", "v", "w"], key: ["id"], keyCollate: "", value };
@@ -136,9 +137,9 @@ function twoColumns(name: string, type: string): TableSpec {
   return { name, sql, columns: ["id", "n"], key: ["id"], keyCollate: "", value: (_column, random) => few(random) };
 }
 
-/** Its two rows are always written together: readers must never see them differ. */
+/** Its two rows are always written together, so readers must never see them differ. */
 export const PAIR = twoColumns("pair", "INTEGER PRIMARY KEY");
-/** Each row is made once and never changed; a trigger notes it in `audit`, which is not replicated. */
+/** Its rows are inserted once and never changed. A trigger records each one in `audit`, which is not replicated. */
 export const LEDGER = twoColumns("ledger", "TEXT PRIMARY KEY NOT NULL");
 
 export const AUDIT = [

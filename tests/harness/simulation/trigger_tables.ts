@@ -1,12 +1,15 @@
-/** Tables with triggers of the application, foreign keys and a full-text index: what they set off at the origin is captured there. */
+/**
+ * Generates schemas with application triggers, foreign keys and a full-text index, whose effects are captured on the
+ * origin.
+ */
 import type { Random } from "../random.ts";
 import { drawTable, simpleTable, type TableSpec } from "./tables.ts";
 
 export interface TriggerSchema {
   readonly tables: readonly TableSpec[];
-  /** triggers and indexes that every file begins with */
+  /** The triggers and indexes in the initial schema. */
   readonly before: readonly string[];
-  /** made while Marmot runs, on each node at a time of its own */
+  /** The triggers that each node creates, at a different time, while Marmot is running. */
   readonly after: readonly string[];
 }
 
@@ -14,7 +17,7 @@ const letters = (random: Random) => `'${random.pick("abcd")}'`;
 const few = (random: Random) => random.below(8) === 0 ? "NULL" : String(random.below(5));
 
 export function drawTriggerSchema(random: Random): TriggerSchema {
-  // alone, so that enough happens to it: rows that take the place of their own parents are rare
+  // Sometimes use only the tree table. A row rarely replaces its own parent, so the table needs many writes.
   if (random.below(6) === 0) return { tables: [tree(random)], before: [], after: [] };
   const tables = [
     simpleTable("a", "CREATE TABLE a(id INTEGER PRIMARY KEY, v, w)", few),
@@ -31,7 +34,7 @@ export function drawTriggerSchema(random: Random): TriggerSchema {
   return { tables, before: [...others, ...before], after };
 }
 
-/** A parent whose key changes, and goes, with its children. */
+/** Adds parent and child tables whose foreign key has ON UPDATE and ON DELETE actions. */
 function family(tables: TableSpec[], random: Random): void {
   const onDelete = random.pick(["CASCADE", "SET NULL", "CASCADE", "SET DEFAULT"]);
   tables.push(
@@ -45,7 +48,7 @@ function family(tables: TableSpec[], random: Random): void {
   );
 }
 
-/** Its rows may be their own parents: then a key that changes, changes the row once more. */
+/** Returns a self-referencing table. If a row is its own parent, changing its key updates the row a second time. */
 function tree(random: Random): TableSpec {
   const onDelete = random.pick(["CASCADE", "SET NULL"]);
   const parent = `TEXT REFERENCES tree ON UPDATE CASCADE ON DELETE ${onDelete}`;
@@ -53,7 +56,7 @@ function tree(random: Random): TableSpec {
   return simpleTable("tree", `CREATE TABLE tree(id TEXT PRIMARY KEY NOT NULL, v ${parent}, w)`, values, letters);
 }
 
-/** As the documentation of FTS5 has it. */
+/** Adds a table with an external-content index, maintained by the triggers from the FTS5 documentation. */
 function notes(tables: TableSpec[], others: string[]): void {
   tables.push(
     simpleTable(
@@ -74,9 +77,9 @@ function notes(tables: TableSpec[], others: string[]): void {
 }
 
 /**
- * Over a and b; nothing in it depends on what only one node has.
- * @param refuses may it refuse a change? Then no UPDATE says OR, which compiles triggers inside themselves: a table whose
- * validation can't be told apart then is parked by name
+ * Generates a deterministic trigger on tables a and b.
+ * @param mayReject whether the trigger may reject a change. It then uses no UPDATE OR REPLACE, which compiles triggers
+ * recursively. Marmot would be unable to isolate the validation, and would park the table.
  */
 function trigger(name: string, random: Random, refuses: boolean): string {
   const table = random.pick(["a", "b"]);

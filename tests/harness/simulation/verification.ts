@@ -1,4 +1,4 @@
-/** Nodes compare their tables while all else happens, and find no difference; in the end they find one that is there, and mend it. */
+/** Checks that verification reports no false differences during a history, and repairs a real difference at the end. */
 import { DatabaseSync } from "node:sqlite";
 import type { VerificationResult } from "../../../src/replication/repair/verification.ts";
 import { Killed } from "./connection.ts";
@@ -6,17 +6,17 @@ import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
-/** One difference is found and mended within this, ms */
+/** The time limit for finding and repairing one difference. */
 const MEND_MS = 300_000;
 const STEP_MS = 100;
-/** Of SQLite's authorizer: an INSERT, and what leaves it out */
+/** SQLite's authorizer codes for an INSERT, and for allowing or ignoring an action. */
 const INSERT = 18;
 const [OK, IGNORE] = [0, 2];
 
-/** Engines that compare: a node does so once at a time */
+/** The engines with a verification in progress. A node runs only one at a time. */
 const busy = new WeakSet<object>();
 
-/** Undefined while the node has no broker, or compares already. */
+/** Starts a verification. Returns undefined if the node has no broker connection or is already verifying. */
 function comparing(world: World, node: SimulatedNode, from?: string): Promise<VerificationResult> | undefined {
   const running = world.nodes.flatMap(({ alive }) => alive?.started ? [alive.running] : []);
   const engine = node.alive?.running["active"]?.replication.engine;
@@ -28,25 +28,28 @@ function comparing(world: World, node: SimulatedNode, from?: string): Promise<Ve
   return run.finally(() => busy.delete(engine));
 }
 
-/** Whatever is on its way, pending or parked: the tables follow the law, so that there is no difference. */
+/** Runs a verification, which must find no difference, whatever changes are in flight, pending or parked. */
 export function compareTables(world: World, node: SimulatedNode): void {
   const running = node.alive?.running;
   const session = running?.["opened"];
   comparing(world, node)?.then(({ differing, rows }) => {
     if (world.isMended || world.closed) return;
-    world.counters.add("comparisons of all nodes' tables");
-    world.counters.add("rows compared by nodes", rows);
+    world.counters.add("verifications");
+    world.counters.add("rows verified", rows);
     if (differing.length === 0) return;
     const text = JSON.stringify(differing, (_, value) => typeof value === "bigint" ? `${value}` : value);
-    world.violated(new Violation(`nodes find a difference where there is none: ${text}`));
+    world.violated(new Violation(`verification reported a false difference: ${text}`));
   }, (error) => {
-    // the file was replaced meanwhile, and closed
+    // Errors are expected if the process was killed, or its file was replaced and closed.
     const isOver = world.closed || error instanceof Killed || running?.["opened"] !== session;
     if (!isOver) world.violated(error);
   });
 }
 
-/** A row of one node is changed without a trigger. Another node finds that, and the first one's row goes to all. */
+/**
+ * Deletes a row on one node without capturing it, and checks that verification repairs all nodes from that node.
+ * @returns false if the history is not suitable for this check
+ */
 export async function mendDifference(world: World): Promise<boolean> {
   const { random, setting: { tables, migrations, weights }, nodes } = world;
   if (weights.compare === 0) return false;
@@ -57,7 +60,7 @@ export async function mendDifference(world: World): Promise<boolean> {
     return writer.file.rows(triggers).length === 0 && writer.file.rows(`SELECT 1 FROM "${name}"`).length > 0;
   };
   const table = migrations === undefined ? tables.find(isPlain) : undefined;
-  // a node whose stream has lost something compares nothing any more, and says why
+  // A node with a stopped shard cannot verify.
   const stands = nodes.some(({ alive }) => alive?.running.status().shards.some(({ stopped }) => stopped !== null));
   if (table === undefined || nodes.length < 2 || stands) return false;
   world.isMended = true;
@@ -76,15 +79,15 @@ export async function mendDifference(world: World): Promise<boolean> {
   };
   let run: Promise<VerificationResult> | undefined;
   const begins = () => (run = comparing(world, finder, writer.alive!.running.id)) !== undefined;
-  await until(begins, "a node does not come to the end of an earlier comparison");
+  await until(begins, "an earlier verification did not finish");
   run!.then((verified) => found = verified, (error) => world.violated(error));
-  await until(() => found !== undefined, "nodes do not come to the end of comparing their tables");
+  await until(() => found !== undefined, "verification did not finish");
   const { differences, published } = found!;
   if (differences !== 1 || published !== 1) {
-    throw new Violation(`one row of ${table.name} differs, and nodes find ${differences}`);
+    throw new Violation(`one row of ${table.name} differs, but verification found ${differences}`);
   }
   const areEqual = () => new Set(nodes.map(({ file }) => file.dump(true))).size === 1;
-  await until(areEqual, `a row of ${table.name} that was found to differ stays as it is`);
-  world.counters.add("rows that no trigger saw were found");
+  await until(areEqual, `verification did not repair the differing row of ${table.name}`);
+  world.counters.add("uncaptured changes repaired");
   return true;
 }

@@ -1,4 +1,4 @@
-/** Marmot broke a promise. */
+/** Reports that Marmot violated an invariant. */
 export class Violation extends Error {
   override name = "Violation";
 }

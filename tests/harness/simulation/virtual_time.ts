@@ -1,6 +1,8 @@
-/** Time that passes only from one event to the next, so that nothing waits and one seed gives one order of events. */
+/**
+ * Implements a clock that jumps from event to event, so that nothing waits and a seed determines the order of events.
+ */
 
-/** A history has some thousands. */
+/** Stops a runaway history. A normal one has a few thousand events. */
 const MOST_EVENTS = 500_000;
 
 interface Event {
@@ -14,10 +16,10 @@ export interface Timer {
 }
 
 export class VirtualTime {
-  /** ms */
+  /** The current time in milliseconds. */
   now = 0;
   events = 0;
-  /** work that takes real time: until it is done, nothing else happens */
+  /** Work that takes real time. No event runs until it has finished. */
   outside: Promise<unknown> | undefined;
   private readonly heap: Event[] = [];
   private count = 0;
@@ -28,7 +30,10 @@ export class VirtualTime {
     return { cancel: () => event.action = undefined };
   }
 
-  /** Runs the next event that is due by `limit`, and all it sets off at once. @returns false, with the limit as time, if there is none */
+  /**
+   * Runs the next event that is due by `limit`, and the promise callbacks that it triggers.
+   * @returns false if no event is due, after advancing the time to `limit`
+   */
   async step(limit: number): Promise<boolean> {
     for (;;) {
       const event = this.heap[0];
@@ -39,7 +44,7 @@ export class VirtualTime {
       this.pop();
       if (event.action === undefined) continue;
       this.now = event.time;
-      if (++this.events > MOST_EVENTS) throw new Error("too much happens");
+      if (++this.events > MOST_EVENTS) throw new Error("the history exceeded the event limit");
       event.action();
       await settled();
       for (let work = this.outside; work !== undefined; work = this.outside) {
@@ -85,12 +90,12 @@ function before(a: Event, b: Event): boolean {
   return a.time < b.time || (a.time === b.time && a.order < b.order);
 }
 
-/** A turn of the real event loop comes only when no promise has anything left to do. */
+/** Resolves after all queued promise callbacks have run, by waiting for a turn of the real event loop. */
 export function settled(): Promise<void> {
   return new Promise((resolve) => setImmediate(resolve));
 }
 
-/** What a process that was killed waits for. */
+/** Returns a promise that never settles, for the waits of a killed process. */
 export function never<T>(): Promise<T> {
   return new Promise<T>(() => {});
 }

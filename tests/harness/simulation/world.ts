@@ -1,4 +1,4 @@
-/** A simulated cluster, and what is checked after every event. */
+/** Holds the state of a simulated cluster, and checks the invariants after every event. */
 import { createHash } from "node:crypto";
 import { copyFileSync } from "node:fs";
 import { join } from "node:path";
@@ -17,7 +17,7 @@ import { makeFile } from "./file.ts";
 import type { Setting } from "./scenario.ts";
 import { VirtualTime } from "./virtual_time.ts";
 
-/** The bytes of a message; what zstd made of them is not the same everywhere, so then what it made it of. */
+/** Formats a message for the digest. Compressed frames are decoded, because zstd output differs between runtimes. */
 function contentOf(data: Uint8Array): string {
   const { frame, ...header } = decodeMessage(data);
   if (header.kind !== "changes") return JSON.stringify(header);
@@ -26,10 +26,10 @@ function contentOf(data: Uint8Array): string {
   return `${JSON.stringify(header)} ${compressed ? JSON.stringify(decodeFrame(frame), text) : bytesToHex(frame)}`;
 }
 
-/** A message as a trace shows it; of a batch of several parts, the first. */
+/** Formats a message for the trace. It lists rows only for the first part of a batch. */
 function summaryOf(data: Uint8Array): string {
   const { kind, origin, epoch, number, base, part, last, continues, frame } = decodeMessage(data);
-  const header = `of ${origin.slice(0, 4)}, ${epoch}.${number} from ${base} on${last ? "" : ", and more"}`;
+  const header = `from ${origin.slice(0, 4)}, ${epoch}.${number}, base ${base}${last ? "" : ", more parts follow"}`;
   if (kind !== "changes") return `${kind} ${header}`;
   if (frame.length === 0 || part > 1 || continues) return header;
   const tables = decodeFrame(frame).map(({ table, columns, changes }) => {
@@ -39,7 +39,7 @@ function summaryOf(data: Uint8Array): string {
   return `${header}: ${tables.join(" | ")}`;
 }
 
-/** The kind of a frame: see src/wire/frame_codec.ts */
+/** The type byte of a compressed frame. See src/wire/frame_codec.ts. */
 const ZSTD = 2;
 
 export type Trace = (line: string) => void;
@@ -52,19 +52,19 @@ export class World {
   readonly broker: ClusterBroker;
   readonly nodes: SimulatedNode[] = [];
   readonly twins: SimulatedNode[] = [];
-  /** all nodes have started */
+  /** True once all nodes have started. */
   begun = false;
-  /** How often the application may still write between Marmot's statements before the next action */
+  /** How many more application writes may be interleaved with Marmot's statements before the next action. */
   between = 0;
-  /** what a clone was just made of: the worst moment to lose its file */
+  /** The node that was just cloned. This is the worst time for its file to be rolled back. */
   cloned: SimulatedNode | undefined;
-  /** all faults are over, and nobody writes */
+  /** True once faults and random writes have ended. */
   ending = false;
-  /** a row was changed without a trigger, so that the tables are not what the law says */
+  /** True once a row was deleted without being captured, after which the tables no longer match the reference model. */
   isMended = false;
-  /** the cluster was brought back in the end */
+  /** True once the final cluster restore has started. */
   isBack = false;
-  /** files as they were, to which the cluster may go back */
+  /** The paths of the saved databases to which the cluster can be restored. */
   readonly pasts: string[] = [];
   closed = false;
   private violation: unknown;
@@ -77,7 +77,7 @@ export class World {
     readonly setting: Setting,
     private readonly folder: string,
     private readonly tracing: Trace | undefined,
-    /** nodes that the streams have left behind get the state of others */
+    /** Whether nodes that lack messages resync from a peer. */
     readonly heals: boolean,
   ) {
     const names = setting.migrations && new FirstNames(setting.migrations);
@@ -106,7 +106,7 @@ export class World {
     return join(this.folder, name);
   }
 
-  /** A clone joins. */
+  /** Adds a clone to the cluster and starts it. */
   addNode(path: string, ahead: ReadonlySet<string>, changes: number): SimulatedNode {
     const node = this.makeNode(path);
     node.ahead = ahead;
@@ -121,7 +121,7 @@ export class World {
     return node;
   }
 
-  /** Somebody copies a node's file, and starts a Marmot on the copy. */
+  /** Starts Marmot on a plain copy of a node's file. */
   addTwin(path: string, changes: number): void {
     const twin = new SimulatedNode(this, "twin", path);
     twin.changes = changes;
@@ -143,7 +143,7 @@ export class World {
     this.violation ??= error;
   }
 
-  /** Each line goes into the digest, too. */
+  /** Writes a line to the trace, if tracing is enabled. */
   trace(who: string, line: () => string): void {
     this.tracing?.(`${this.time.now.toFixed(3).padStart(12)}  ${who.padEnd(4)} ${line()}`);
   }
@@ -156,7 +156,7 @@ export class World {
     return this.hash.digest("hex");
   }
 
-  /** Takes down what the application has just committed. */
+  /** Records the entries of the transaction that the application has just committed. */
   record(node: SimulatedNode): void {
     const transaction = ++this.transactions;
     if (!node.isInstalled) return;
@@ -168,7 +168,7 @@ export class World {
     }
   }
 
-  /** Events until `limit` of virtual time; after each, what it changed is checked. */
+  /** Runs events until the virtual time `limit`, checking the invariants after each one. */
   async run(limit: number): Promise<void> {
     while (await this.time.step(limit)) this.afterEvent();
   }
