@@ -1,4 +1,4 @@
-/** One of three brokers stops or stands still: who reads and writes goes on by the others. */
+/** Tests that readers and writers fail over when one of three brokers stops or hangs. */
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
@@ -10,7 +10,7 @@ import { JetStreamChangeStream } from "../../src/nats/change_stream.ts";
 import { eventually } from "../harness/embedded.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 
-/** Nothing moves by itself; and who stops waits until others have taken over */
+/** Disables leader balancing, and gives a stopping broker ample time to transfer leadership. */
 const TIMES = { lookMs: 3_600_000, restMs: 3_600_000, handOverMs: 60_000 };
 const STREAM = "changes";
 const SUBSCRIPTIONS = 8;
@@ -27,7 +27,7 @@ async function streamAt(broker: TestBroker) {
 const text = (data: Uint8Array | undefined) => new TextDecoder().decode(data);
 const next = (subscription: Subscription) => subscription.take(TAKE_BYTES, AbortSignal.timeout(TAKE_LIMIT_MS));
 
-/** @returns what the subscription brings next, or why it has ended */
+/** Returns the text of the subscription's next message, or the reason why the subscription ended. */
 async function fate(subscription: Subscription): Promise<string> {
   try {
     return text((await next(subscription))[0]?.data);
@@ -37,7 +37,7 @@ async function fate(subscription: Subscription): Promise<string> {
   }
 }
 
-test("a broker that stops has handed over all that it leads before, and says so to those who read from it", async () => {
+test("a stopping broker transfers its leadership and notifies its subscribers", async () => {
   await using brokers = await ThreeBrokers.start(TIMES);
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
@@ -55,12 +55,15 @@ test("a broker that stops has handed over all that it leads before, and says so 
   assert.notEqual(after.cluster?.leader, name);
   await eventually(() => other.stream.publish(new TextEncoder().encode("after"), "2"));
   const fates = await Promise.all(subscriptions.map(fate));
-  assert.equal(fates.filter((text) => /the server ended it: Server Shutdown/.test(text)).length, fed.length);
+  assert.equal(
+    fates.filter((text) => /the server ended the subscription: Server Shutdown/.test(text)).length,
+    fed.length,
+  );
   assert.equal(fates.filter((text) => text === "after").length, SUBSCRIPTIONS - fed.length);
   await Promise.all(subscriptions.map((subscription) => subscription.close()));
 });
 
-test("a broker that leads a stream stands still: it is read and written by the others", async () => {
+test("publishes and reads through the other brokers while the stream leader hangs", async () => {
   await using brokers = await ThreeBrokers.start(TIMES);
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
@@ -80,7 +83,7 @@ test("a broker that leads a stream stands still: it is read and written by the o
   }
 });
 
-test("a question that gets no answer is asked again; the first answer counts, and later ones are told apart", async () => {
+test("repeats an unanswered request, returns the first response and discards later ones", async () => {
   const questions: PromiseWithResolvers<string>[] = [];
   const late: string[] = [];
   const third = Promise.withResolvers<void>();
@@ -90,10 +93,10 @@ test("a question that gets no answer is asked again; the first answer counts, an
     return question.promise;
   }, (text) => late.push(text));
   await third.promise;
-  questions[1]!.resolve("of the second");
-  assert.equal(await answer, "of the second");
-  questions[0]!.resolve("of the first");
+  questions[1]!.resolve("second response");
+  assert.equal(await answer, "second response");
+  questions[0]!.resolve("first response");
   await questions[0]!.promise;
-  assert.deepEqual(late, ["of the first"]);
+  assert.deepEqual(late, ["first response"]);
   assert.equal(questions.length, 3);
 });

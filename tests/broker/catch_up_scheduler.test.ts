@@ -1,4 +1,4 @@
-/** Many shards on one connection: what is received of all of them together stays bounded. */
+/** Tests that the data buffered for all shards on one connection stays bounded. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
@@ -12,9 +12,11 @@ import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 
 const MIB = 1024 * 1024;
 const MESSAGE_BYTES = MIB / 4;
-/** messages: more than what needs no turn */
+/** A backlog that is large enough for its shard to be queued by the scheduler. */
 const MUCH = 12;
-/** messages of 20 MiB: three shards have more than may be held, each less than the server's window */
+/**
+ * 20 MiB of messages. This fits the server's flow control window, but three shards together exceed the buffer limit.
+ */
 const WINDOW = 80;
 const HELD_BYTES = 34 * MIB;
 const TAKE_LIMIT_MS = 30_000;
@@ -44,13 +46,13 @@ async function open(server: NatsServer, count: number): Promise<Opened> {
   return { link, streams, stream: (place) => streams[place]!, [Symbol.asyncDispose]: () => link.close() };
 }
 
-/** Messages `from` to `to`. */
+/** Publishes the messages numbered `from` to `to`. */
 async function fill(stream: ChangeStream, to: number, from = 1): Promise<void> {
   const data = new Uint8Array(MESSAGE_BYTES);
   for (let i = from; i <= to; i++) await stream.publish(data, `${i}`);
 }
 
-/** Takes messages `from` to `to`, as a subscriber does: subscribes again when a subscription is given up. */
+/** Reads messages `from` to `to`, and resubscribes whenever the subscription is lost, as a node does. */
 async function takeAll(
   stream: ChangeStream,
   to: number,
@@ -73,7 +75,7 @@ async function takeAll(
   return { lost, subscription: reading };
 }
 
-test("of shards that have much to catch up on one is read at a time, and those that have little don't wait", async () => {
+test("reads shards with a large backlog one at a time, without delaying shards with a small one", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server, 4);
   const { stream } = opened;
@@ -91,7 +93,7 @@ test("of shards that have much to catch up on one is read at a time, and those t
   await second;
 });
 
-test("a shard that has caught up lets others catch up while its subscription goes on", async () => {
+test("a shard that has caught up yields to other shards and stays subscribed", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server, 2);
   const [one, other] = [opened.stream(0), opened.stream(1)];
@@ -103,7 +105,7 @@ test("a shard that has caught up lets others catch up while its subscription goe
   assert.equal((await takeAll(one, MUCH + 1, { from: MUCH + 1, subscription })).lost, 0);
 });
 
-test("shards that wait for their turn when the connection goes get it on the next one", async () => {
+test("shards that were queued when the connection was lost catch up after it is restored", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server, 2);
   const [one, other] = [opened.stream(0), opened.stream(1)];
@@ -120,19 +122,22 @@ test("shards that wait for their turn when the connection goes get it on the nex
   assert.equal((await takeAll(one, MUCH)).lost, 0);
 });
 
-test("when nothing is taken for long, what is received of all shards stays bounded, and nothing is missed", async () => {
+test("bounds the data buffered for idle readers without losing messages", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server, 3);
   const { link, streams } = opened;
   const subscriptions = await Promise.all(streams.map((stream) => stream.subscribe(1)));
-  // the server's window for each grows, and lets all of what follows come at once
+  // Grow each subscription's flow control window, so that the server sends the next batch all at once.
   await Promise.all(streams.map(async (stream, place) => {
     const taken = takeAll(stream, WINDOW, { subscription: subscriptions[place]! });
     await fill(stream, WINDOW);
     assert.equal((await taken).lost, 0);
   }));
   await Promise.all(streams.map((stream) => fill(stream, 2 * WINDOW, WINDOW + 1)));
-  assert.ok(link.catchUpScheduler.bufferedBytes < HELD_BYTES, `${link.catchUpScheduler.bufferedBytes} bytes are held`);
+  assert.ok(
+    link.catchUpScheduler.bufferedBytes < HELD_BYTES,
+    `${link.catchUpScheduler.bufferedBytes} bytes are buffered`,
+  );
   let lost = 0;
   for (const [place, stream] of streams.entries()) {
     const all = await takeAll(stream, 2 * WINDOW, { from: WINDOW + 1, subscription: subscriptions[place]! });

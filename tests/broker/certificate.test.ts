@@ -1,3 +1,4 @@
+/** Tests the validation and use of the embedded broker's TLS certificate. */
 import assert from "node:assert/strict";
 import { copyFile, mkdir, writeFile } from "node:fs/promises";
 import { test } from "node:test";
@@ -16,7 +17,7 @@ function filesOf({ ca, server }: Certificates): CertificateFiles {
   return { caFile: ca, certFile: server.cert, keyFile: server.key };
 }
 
-test("a certificate that can't be used is refused with its file, the reason and the flag", async (context) => {
+test("rejects an unusable certificate, naming the file, the reason and the flag", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
   const made = await makeCertificates(folder);
@@ -32,16 +33,19 @@ test("a certificate that can't be used is refused with its file, the reason and 
   const damaged = folder.file("damaged.pem");
   await writeFile(damaged, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
   await refused({ certFile: folder.file("none.pem") }, /Cannot read .*none\.pem: ENOENT\. .*--tls-cert/);
-  await refused({ certFile: made.server.key }, /server\.key: it holds no certificate in PEM\. .*--tls-cert/);
-  await refused({ certFile: damaged }, /damaged\.pem: a certificate in it is damaged\. .*--tls-cert/);
-  await refused({ keyFile: made.client.key }, /client\.key: it is not the key of the certificate in .*server\.crt/);
-  await refused({ caFile: made.otherCa }, /server\.crt: no certificate in .*other-ca\.crt has signed it\. .*--tls-ca/);
-  await refused({}, /server\.crt: its certificate expired at \d{4}-.* Renew it/, Date.now() + 3 * DAY_MS);
-  await refused({}, /server\.crt: its certificate is valid from \d{4}-.* clock/, Date.now() - 3 * DAY_MS);
+  await refused({ certFile: made.server.key }, /server\.key: it contains no PEM certificate\. .*--tls-cert/);
+  await refused({ certFile: damaged }, /damaged\.pem: it contains a malformed certificate\. .*--tls-cert/);
+  await refused({ keyFile: made.client.key }, /client\.key: the key does not match the certificate in .*server\.crt/);
+  await refused(
+    { caFile: made.otherCa },
+    /server\.crt: the certificate is not signed by a CA in .*other-ca\.crt\. .*--tls-ca/,
+  );
+  await refused({}, /server\.crt: the certificate expired at \d{4}-.* Renew it/, Date.now() + 3 * DAY_MS);
+  await refused({}, /server\.crt: the certificate is not valid before \d{4}-.* clock/, Date.now() - 3 * DAY_MS);
   assert.equal((await BrokerCertificate.read(files, true)).isFor("127.0.0.1"), true);
 });
 
-test("brokers with certificates form a cluster, take leaf nodes by TLS, and are reached on their own machine", async (context) => {
+test("brokers with certificates form a cluster and accept leaf nodes and local clients over TLS", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
   const made = await makeCertificates(folder);
@@ -65,7 +69,7 @@ test("brokers with certificates form a cluster, take leaf nodes by TLS, and are 
   await using leaf = await startEmbedded({
     folder: folder.file("leaf.db-marmot"),
     listen: await reserveAddress(),
-    // for a name that leads elsewhere
+    // This certificate is for a name that does not resolve to this machine.
     tls: { ...filesOf(made), certFile: made.otherName.cert, keyFile: made.otherName.key },
     leaf: {
       urls: [`tls://127.0.0.1:${leafListen.port}`],

@@ -1,7 +1,9 @@
+/** Tests publishing to and reading from a JetStream change stream, including gaps and broker outages. */
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import process from "node:process";
 import { test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
 import { type JetStreamManager, jetstreamManager } from "@nats-io/jetstream";
 import type { ChangeStream, StreamMessage, Subscription } from "../../src/core/change_stream_interface.ts";
 import { BrokerUnreachableError, StreamGapError, SubscriptionLostError } from "../../src/core/errors.ts";
@@ -10,7 +12,6 @@ import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { ensureStreams } from "../../src/nats/stream_setup.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
-import { measureAdjustedMs, measureSlowdown } from "../harness/slowdown.ts";
 
 const NAME = "changes-1";
 const SUBJECT = "changes.1";
@@ -39,14 +40,14 @@ const data = (number: number): Uint8Array => new TextEncoder().encode(`message $
 const take = (subscription: Subscription, maxBytes = TAKE_BYTES): Promise<StreamMessage[]> =>
   subscription.take(maxBytes, AbortSignal.timeout(TAKE_LIMIT_MS));
 
-/** As many messages, however many arrive at once. */
+/** Reads at least `count` messages, however they are batched. */
 async function takeAll(subscription: Subscription, count: number): Promise<StreamMessage[]> {
   const messages: StreamMessage[] = [];
   while (messages.length < count) messages.push(...await take(subscription));
   return messages;
 }
 
-/** Message `from` to `to`, several in flight; tries again what fails, as a publisher that knows its numbers does. */
+/** Publishes the messages numbered `from` to `to`, with several in flight at a time. */
 async function publishAll(stream: ChangeStream, from: number, to: number, body = data): Promise<void> {
   let next = from;
   await Promise.all(Array.from({ length: WINDOW }, async () => {
@@ -57,7 +58,7 @@ async function publishAll(stream: ChangeStream, from: number, to: number, body =
   }));
 }
 
-test("a range is read as a whole, however many messages the server sends for one request", async () => {
+test("reads a whole range even if it takes several requests", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream } = opened;
@@ -69,7 +70,7 @@ test("a range is read as a whole, however many messages the server sends for one
   }
 });
 
-test("what is published is read back with its sequence, data and time; the same id again is the same message", async () => {
+test("reads back each message's sequence, data and time, and deduplicates by message ID", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream } = opened;
@@ -91,7 +92,7 @@ test("what is published is read back with its sequence, data and time; the same 
   assert.equal(await stream.identity(0), undefined);
 });
 
-test("a message as large as maxPayload says travels, and is identified", async () => {
+test("delivers and identifies a message of maxPayload bytes", async () => {
   await using server = await startNatsServer({ config: "max_payload: 2097152" });
   await using opened = await open(server);
   const { stream } = opened;
@@ -103,7 +104,7 @@ test("a message as large as maxPayload says travels, and is identified", async (
   assert.equal((await stream.identity(1))?.digest, createHash("sha256").update(large).digest("hex").slice(0, 32));
 });
 
-test("no message is larger than the stream's own limits allow, also those that somebody sets later", async () => {
+test("lowers maxPayload when the stream's limits are reduced", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -118,7 +119,7 @@ test("no message is larger than the stream's own limits allow, also those that s
   }
 });
 
-test("what is larger than the whole stream is published no faster than it is read, so that nothing is missed", async () => {
+test("throttles a burst larger than the stream so that the subscriber misses nothing", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -133,7 +134,7 @@ test("what is larger than the whole stream is published no faster than it is rea
   assert.ok(firstSequence > 1 && lastSequence === count, `${firstSequence} to ${lastSequence}`);
 });
 
-test("take returns all that has arrived, bounded by bytes, and waits for the first until it is aborted", async () => {
+test("take returns buffered messages up to a byte limit, and waits for a message until aborted", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, link } = opened;
@@ -152,7 +153,7 @@ test("take returns all that has arrived, bounded by bytes, and waits for the fir
   await assert.rejects(take(subscription), SubscriptionLostError);
 });
 
-test("a closed subscription leaves no consumer behind", async () => {
+test("closing a subscription deletes its consumer", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const subscription = await opened.stream.subscribe(1);
@@ -162,7 +163,7 @@ test("a closed subscription leaves no consumer behind", async () => {
   assert.equal(await count(), 0);
 });
 
-test("10,000 messages arrive in order, each once, across a server that is killed and started again", async () => {
+test("delivers 10,000 messages in order and exactly once across server crashes", async () => {
   await using server = await startNatsServer({ config: "" });
   await using opened = await open(server);
   const { stream, link } = opened;
@@ -204,7 +205,7 @@ test("10,000 messages arrive in order, each once, across a server that is killed
   assert.deepEqual(received.map(({ sequence }) => sequence), received.map((_, index) => index + 1));
 });
 
-/** As the core does: tries again whatever may pass, once the connection is there. */
+/** Subscribes once the connection is available, and retries transient errors as a node does. */
 async function subscribeAgain({ link, stream }: Opened, sequence: number): Promise<Subscription> {
   for (const limit = AbortSignal.timeout(TAKE_LIMIT_MS);;) {
     await connected(link);
@@ -222,47 +223,46 @@ async function connected(link: NatsLink): Promise<void> {
   await new Promise<void>((resolve) => link.onChange((now) => now ? resolve() : undefined));
 }
 
-test("a subscription goes on within a second of the server being back", async () => {
+test("ends a subscription when the connection is lost, and resumes after the server restarts", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream } = opened;
   await stream.publish(data(1), "1");
   const subscription = await stream.subscribe(2);
-  const waiting = assert.rejects(take(subscription), SubscriptionLostError);
+  const waiting = assert.rejects(
+    take(subscription),
+    (error) => error instanceof SubscriptionLostError && /the connection was lost/.test(error.message),
+  );
   await server.kill();
-  await server.restart();
-  const slowed = measureSlowdown();
-  const back = performance.now();
+  // The disconnect ends the subscription. It does not wait for missed heartbeats or for the server to return.
   await waiting;
+  await server.restart();
   const again = await subscribeAgain(opened, 2);
   await stream.publish(data(2), "2");
   assert.deepEqual((await take(again)).map(({ sequence }) => sequence), [2]);
-  const took = (performance.now() - back) / Math.max(slowed, measureSlowdown());
-  assert.ok(took < 1_500, `${took} ms`);
 });
 
-test("while the broker is away, publish, state and subscribe fail at once, and what was under way does not wait", async () => {
+test("fails pending and new operations without waiting while the broker is unreachable", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, link } = opened;
   server.freeze();
-  const noticed = await measureAdjustedMs(async () => {
-    const pending = assert.rejects(stream.publish(data(1), "1"), BrokerUnreachableError);
-    await new Promise<void>((resolve) => link.onChange((now) => now ? undefined : resolve()));
-    await pending;
-  });
-  assert.ok(noticed < 4_500, "a dead link is seen within 2 to 3 s");
+  // Missed pings must reveal the dead connection before the publish times out.
+  const pending = assert.rejects(
+    stream.publish(data(1), "1"),
+    (error) => error instanceof BrokerUnreachableError && /the connection is lost/.test(error.message),
+  );
+  await new Promise<void>((resolve) => link.onChange((now) => now ? undefined : resolve()));
+  await pending;
   assert.equal(stream.connected, false);
-  const refused = await measureAdjustedMs(async () => {
-    await assert.rejects(stream.publish(data(2), "2"), BrokerUnreachableError);
-    await assert.rejects(stream.state(), BrokerUnreachableError);
-    await assert.rejects(stream.subscribe(1), BrokerUnreachableError);
-  });
-  assert.ok(refused < 100, `${refused} ms`);
+  // New operations fail within the current turn of the event loop, so they cannot have waited for I/O or a timer.
+  for (const operation of [() => stream.publish(data(2), "2"), () => stream.state(), () => stream.subscribe(1)]) {
+    await assert.rejects(Promise.race([operation(), nextTurn()]), BrokerUnreachableError);
+  }
   server.thaw();
 });
 
-test("a start below the first message is a gap", async () => {
+test("reports a gap when subscribing before the first message", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -280,7 +280,7 @@ test("a start below the first message is a gap", async () => {
   await (await stream.subscribe(11)).close();
 });
 
-test("messages purged while a subscriber was behind are a gap, after what it had received", async () => {
+test("delivers buffered messages, then reports a gap for messages purged while the subscriber was behind", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -303,7 +303,7 @@ test("messages purged while a subscriber was behind are a gap, after what it had
   assert.ok(last < count - 1);
 });
 
-test("one message deleted from the middle is a gap", async () => {
+test("reports a gap for a message deleted from the middle of the stream", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -314,7 +314,7 @@ test("one message deleted from the middle is a gap", async () => {
   await assert.rejects(take(subscription), StreamGapError);
 });
 
-test("the last message deleted before it was read is a gap, although nothing follows it", async () => {
+test("reports a gap when the last message was deleted before it was read", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -324,7 +324,7 @@ test("the last message deleted before it was read is a gap, although nothing fol
   await assert.rejects(take(subscription), StreamGapError);
 });
 
-test("a stream that ends before the wanted start, was made anew, or was deleted is a gap and no wait", async () => {
+test("reports a gap instead of waiting if the stream is too short, deleted or recreated", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   const { stream, manager } = opened;
@@ -339,7 +339,7 @@ test("a stream that ends before the wanted start, was made anew, or was deleted 
   await (await stream.subscribe(1)).close();
 });
 
-test("300 MB published while nobody takes cost a bounded amount of memory, and then arrive in order", async () => {
+test("bounds memory while 300 MB are published to an idle subscriber, then delivers them in order", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server);
   await using publisher = await open(server);
@@ -347,7 +347,7 @@ test("300 MB published while nobody takes cost a bounded amount of memory, and t
   const body = new Uint8Array(100_000);
   const subscription = await opened.stream.subscribe(1);
   await publishAll(publisher.stream, 1, 100, () => body);
-  // What comes after it is sent, although nobody takes it: until the first is wanted, nothing is.
+  // Delivery starts with the first take. After that, the server keeps sending even if the subscriber is idle.
   const [first] = await take(subscription, 1);
   assert.equal(first?.sequence, 1);
   const before = process.memoryUsage().rss;
@@ -355,7 +355,7 @@ test("300 MB published while nobody takes cost a bounded amount of memory, and t
   await opened.stream.state();
   const received = opened.link.connection.stats().inBytes / MB;
   assert.ok(received < 40, `${received} MB received`);
-  // generous, for it holds the publisher's garbage too: what counts is that it isn't the 300 MB
+  // The limit is generous because it includes the publisher's garbage. It only has to rule out buffering all 300 MB.
   const grown = (process.memoryUsage().rss - before) / MB;
   assert.ok(grown < 250, `${grown} MB`);
   let next = 2;

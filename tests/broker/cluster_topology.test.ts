@@ -1,4 +1,4 @@
-/** What the registry says of the brokers that form a cluster by themselves. */
+/** Tests the registry entry that describes an automatically formed broker cluster. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
@@ -12,7 +12,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { BROKERS_KEY_NAME } from "../../src/nats/replica_count.ts";
 
-test("each of the three says where its door is by now, and one that offers no broker any more withdraws", async () => {
+test("updates a member's gateway addresses and withdraws a broker candidate", async () => {
   await using server = await startNatsServer();
   const broker = await connectBroker({ urls: [server.url] }, createRecordingLog());
   const { registry } = broker;

@@ -1,7 +1,8 @@
+/** Tests connecting to a NATS server: authentication, TLS, error messages and reconnects. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { writeFile } from "node:fs/promises";
-import { type AddressInfo, connect, createServer } from "node:net";
+import { type AddressInfo, connect, createServer, type Socket } from "node:net";
 import { test } from "node:test";
 import { nkeys, type Server } from "@nats-io/transport-node";
 import { BrokerUnreachableError, EXIT, MarmotError } from "../../src/core/errors.ts";
@@ -17,11 +18,9 @@ import { haveProgram, type SkippableTest } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-/** One address that does not answer takes so long, ms */
-const GIVES_UP_MS = 5_000;
 const decode = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
 
-/** Connects and closes; @returns what the connection calls itself */
+/** Opens and closes a connection, and returns its description. */
 async function connects(options: NatsOptions): Promise<string> {
   const link = await connectNats(options, createRecordingLog());
   assert.equal(link.connected, true);
@@ -37,7 +36,7 @@ async function fails(options: NatsOptions): Promise<MarmotError> {
     assert.ok(error instanceof MarmotError, String(error));
     return error;
   }
-  throw new assert.AssertionError({ message: "connected" });
+  throw new assert.AssertionError({ message: "expected the connection to fail" });
 }
 
 async function refuses(options: NatsOptions, exitCode: number, pattern: RegExp): Promise<string> {
@@ -48,7 +47,7 @@ async function refuses(options: NatsOptions, exitCode: number, pattern: RegExp):
   return error.message;
 }
 
-test("user and password are accepted, from options and from the URL, and the description doesn't show them", async () => {
+test("accepts a user and password from the options or the URL, and omits them from the description", async () => {
   await using server = await startNatsServer({ config: `authorization { user: ann, password: "p@ss/word" }` });
   const auth = { kind: "password", user: "ann", password: "p@ss/word" } as const;
   assert.equal(await connects({ urls: [server.url], auth }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
@@ -56,9 +55,9 @@ test("user and password are accepted, from options and from the URL, and the des
   assert.equal(await connects({ urls: [url] }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
 });
 
-test("a wrong password is refused for good, says which flags to check, and never crashes or shows it", async () => {
+test("reports a wrong password as a permanent error that names the flags but not the password", async () => {
   await using server = await startNatsServer({ config: "authorization { user: ann, password: right }" });
-  const pattern = /refuses the credentials\. Check --nats-user/;
+  const pattern = /rejected the credentials\. Check --nats-user/;
   for (let attempt = 0; attempt < 20; attempt++) {
     const message = await refuses({ urls: [`nats://ann:hush@127.0.0.1:${server.port}`] }, EXIT.broker, pattern);
     assert.doesNotMatch(message, /hush|ann:/);
@@ -66,11 +65,11 @@ test("a wrong password is refused for good, says which flags to check, and never
   await refuses({ urls: [server.url] }, EXIT.broker, pattern);
 });
 
-test("a server that reads its configuration anew turns away whoever is just logging in, who tries again", async () => {
+test("retries a login that the server rejects while reloading its configuration", async () => {
   await using server = await startNatsServer();
   let logins = 0;
   const front = createServer((client) => {
-    client.on("error", () => {/* it has gone */});
+    client.on("error", () => {/* The client has disconnected. */});
     const info = JSON.stringify({ server_id: "S", version: "2.14.5", max_payload: 1_048_576, headers: true });
     if (logins++ === 0) return void client.end(`INFO ${info}\r\n-ERR 'Authorization Violation'\r\n`);
     client.pipe(connect(server.port, "127.0.0.1").on("error", () => client.destroy())).pipe(client);
@@ -81,14 +80,14 @@ test("a server that reads its configuration anew turns away whoever is just logg
   assert.equal(logins, 2);
 });
 
-test("a token is accepted, from options and from the URL", async () => {
+test("accepts a token from the options or the URL", async () => {
   await using server = await startNatsServer({ config: "authorization { token: s3cret }" });
   await connects({ urls: [server.url], auth: { kind: "token", token: "s3cret" } });
   await connects({ urls: [`s3cret@127.0.0.1:${server.port}`] });
   await refuses({ urls: [server.url], auth: { kind: "token", token: "other" } }, EXIT.broker, /--nats-token-file/);
 });
 
-test("a credentials file may hold an nkey seed", async () => {
+test("accepts a credentials file with an nkey seed", async () => {
   await using folder = await tempFolder();
   const user = nkeys.createUser();
   await using server = await startNatsServer({ config: `authorization { users: [{ nkey: ${user.getPublicKey()} }] }` });
@@ -99,7 +98,7 @@ test("a credentials file may hold an nkey seed", async () => {
   await refuses({ urls: [server.url], auth: { kind: "credentials", file } }, EXIT.broker, /--nats-credentials/);
 });
 
-test("a credentials file may hold a user JWT", async () => {
+test("accepts a credentials file with a user JWT", async () => {
   await using folder = await tempFolder();
   const accounts = makeJwtAccounts();
   await using server = await startNatsServer({ config: accounts.config });
@@ -107,10 +106,10 @@ test("a credentials file may hold a user JWT", async () => {
   await writeFile(file, accounts.creds);
   await connects({ urls: [server.url], auth: { kind: "credentials", file } });
   await writeFile(file, makeJwtAccounts().creds);
-  await refuses({ urls: [server.url], auth: { kind: "credentials", file } }, EXIT.broker, /refuses the credentials/);
+  await refuses({ urls: [server.url], auth: { kind: "credentials", file } }, EXIT.broker, /rejected the credentials/);
 });
 
-test("a credentials file that is missing, damaged or something else is a usage error that doesn't show its content", async () => {
+test("reports a missing or invalid credentials file as a usage error without revealing its content", async () => {
   await using folder = await tempFolder();
   const file = folder.file("credentials");
   const options: NatsOptions = { urls: ["nats://127.0.0.1:1"], auth: { kind: "credentials", file } };
@@ -130,7 +129,7 @@ async function certificates(context: SkippableTest, folder: TempFolder): Promise
   return await makeCertificates(folder);
 }
 
-test("TLS is verified with the given CA, by name and by address, and refused with another or none", async (context) => {
+test("verifies the server's certificate by name or IP address, and rejects an untrusted CA", async (context) => {
   await using folder = await tempFolder();
   const made = await certificates(context, folder);
   if (made === undefined) return;
@@ -138,11 +137,15 @@ test("TLS is verified with the given CA, by name and by address, and refused wit
   await using server = await startNatsServer({ config: `tls { cert_file: "${cert}", key_file: "${key}" }` });
   await connects({ urls: [`tls://localhost:${server.port}`], tls: { caFile: made.ca } });
   await connects({ urls: [server.url], tls: { caFile: made.ca } });
-  await refuses({ urls: [server.url], tls: { caFile: made.otherCa } }, EXIT.broker, /not signed by a CA.*--nats-ca/);
-  await refuses({ urls: [server.url] }, EXIT.broker, /not signed by a CA.*--nats-ca/);
+  await refuses(
+    { urls: [server.url], tls: { caFile: made.otherCa } },
+    EXIT.broker,
+    /not signed by a trusted CA.*--nats-ca/,
+  );
+  await refuses({ urls: [server.url] }, EXIT.broker, /not signed by a trusted CA.*--nats-ca/);
 });
 
-test("a certificate for another name is refused, also when an address was called", async (context) => {
+test("rejects a certificate for another host, whether connecting by name or IP address", async (context) => {
   await using folder = await tempFolder();
   const made = await certificates(context, folder);
   if (made === undefined) return;
@@ -150,11 +153,11 @@ test("a certificate for another name is refused, also when an address was called
   await using server = await startNatsServer({ config: `tls { cert_file: "${cert}", key_file: "${key}" }` });
   for (const host of ["localhost", "127.0.0.1"]) {
     const options = { urls: [`${host}:${server.port}`], tls: { caFile: made.ca } };
-    await refuses(options, EXIT.broker, /for another name.*--nats-url/);
+    await refuses(options, EXIT.broker, /for another host name.*--nats-url/);
   }
 });
 
-test("a client certificate is shown to a server that wants one", async (context) => {
+test("presents a client certificate to a server that requires one", async (context) => {
   await using folder = await tempFolder();
   const made = await certificates(context, folder);
   if (made === undefined) return;
@@ -168,10 +171,10 @@ test("a client certificate is shown to a server that wants one", async (context)
     EXIT.usage,
     /both --nats-cert and --nats-key/,
   );
-  await refuses({ urls: [server.url], tls: { caFile: made.client.key } }, EXIT.usage, /no certificate.*--nats-ca/);
+  await refuses({ urls: [server.url], tls: { caFile: made.client.key } }, EXIT.usage, /no PEM certificate.*--nats-ca/);
 });
 
-test("certificates that were renewed in place, with another CA too, are used at the next connection", async (context) => {
+test("reloads renewed certificate and CA files when reconnecting", async (context) => {
   await using folder = await tempFolder();
   const made = await certificates(context, folder);
   if (made === undefined) return;
@@ -184,38 +187,38 @@ test("certificates that were renewed in place, with another CA too, are used at 
   await server.stop();
   await makeCertificates(folder);
   await server.restart();
-  await withTimeout(10_000, back, () => "it is not back");
+  await withTimeout(10_000, back, () => "the connection was not restored");
   await link.close();
 });
 
-test("TLS that was asked for is never left out", async () => {
+test("never falls back to plaintext when TLS is requested", async () => {
   await using server = await startNatsServer();
   const url = `tls://127.0.0.1:${server.port}`;
-  await refuses({ urls: [url] }, EXIT.broker, /offers no TLS/);
+  await refuses({ urls: [url] }, EXIT.broker, /does not support TLS/);
 });
 
-test("a server without JetStream is named as such, and may be a leaf node whose hub comes back", async () => {
+test("reports missing JetStream as retryable, because the server may be a leaf node whose hub is unreachable", async () => {
   await using server = await startNatsServer({ jetstream: false });
   const error = await fails({ urls: [server.url] });
   assert.match(
     error.message,
-    /version 2\.14\.5\).*no JetStream.*or is a leaf node whose hub is away.*2\.11\.0 or newer/,
+    /version 2\.14\.5\).*no JetStream.*or is a leaf node whose hub is unreachable.*2\.11\.0 or newer/,
   );
   assert.ok(error instanceof BrokerUnreachableError);
   assert.equal(error.exitCode, EXIT.broker);
 });
 
-test("a server that is too old is named with its version and the one wanted", async () => {
+test("rejects an old server, naming its version and the required one", async () => {
   await using server = await pretendServer("2.10.29");
-  await refuses({ urls: [server.url] }, EXIT.broker, /version 2\.10\.29, and 2\.11\.0 or newer is wanted/);
+  await refuses({ urls: [server.url] }, EXIT.broker, /version 2\.10\.29, but 2\.11\.0 or newer is required/);
 });
 
-test("a server whose messages are too small is named with its limit and the one wanted", async () => {
+test("rejects a server with a small max_payload, naming its limit and the required one", async () => {
   await using server = await startNatsServer({ config: "max_payload: 1024" });
-  await refuses({ urls: [server.url] }, EXIT.broker, /may have 1024 bytes, and 16384 are wanted/);
+  await refuses({ urls: [server.url] }, EXIT.broker, /limits messages to 1024 bytes, but at least 16384 are required/);
 });
 
-test("a server that refuses us for a while is said once, not at every try, and connected to again afterwards", async () => {
+test("logs repeated login rejections once, and reconnects when the server accepts the login again", async () => {
   const users = (password: string) => `authorization { user: ann, password: ${password} }`;
   await using server = await startNatsServer({ config: users("right") });
   const log = createRecordingLog();
@@ -230,50 +233,58 @@ test("a server that refuses us for a while is said once, not at every try, and c
   await server.restart(users("other"));
   await withTimeout(20_000, several, () => `${attempts} attempts`);
   await server.restart(users("right"));
-  await withTimeout(20_000, back, () => "it is not back");
+  await withTimeout(20_000, back, () => "the connection was not restored");
   await link.close();
   const said = log.entries.map(({ message }) => message);
   assert.deepEqual(said, [
-    "Connection to NATS lost, trying to get it back",
-    "NATS server reports an error",
-    "Connection to NATS is back",
+    "broker connection lost; reconnecting",
+    "broker reported an error",
+    "broker connection restored",
   ]);
 });
 
-test("what answers but is no NATS server is refused", async () => {
+test("rejects an endpoint that is not a NATS server", async () => {
   await using server = await pretendServer(undefined);
-  await refuses({ urls: [server.url] }, EXIT.broker, /no NATS server\. Check host and port/);
+  await refuses({ urls: [server.url] }, EXIT.broker, /not a NATS server\. Check the host and port/);
 });
 
-test("a server that can't be reached may be tried again; one of several that works is enough", async () => {
+test("reports an unreachable server as retryable, and connects if any of several servers works", async () => {
   const nobody = `nats://127.0.0.1:${await freePort()}`;
   const error = await fails({ urls: [nobody] });
   assert.ok(error instanceof BrokerUnreachableError);
-  assert.match(error.message, /127\.0\.0\.1:\d+: nothing listens there\. Start the server, or check --nats-url/);
+  assert.match(error.message, /127\.0\.0\.1:\d+: connection refused\. Start the server, or check --nats-url/);
   assert.ok(await fails({ urls: ["nobody.invalid"] }) instanceof BrokerUnreachableError);
   await using server = await startNatsServer({ config: "authorization { user: ann, password: right }" });
   await connects({ urls: [nobody, server.url], auth: { kind: "password", user: "ann", password: "right" } });
   const wrong = { kind: "password", user: "ann", password: "wrong" } as const;
-  await refuses({ urls: [nobody, server.url], auth: wrong }, EXIT.broker, /nothing listens there; .*refuses the cred/);
+  await refuses(
+    { urls: [nobody, server.url], auth: wrong },
+    EXIT.broker,
+    /connection refused; .*rejected the credentials/,
+  );
 });
 
-test("addresses that lead nowhere are tried together: the one that works is found before the first of them gives up", async () => {
-  const silent = Array.from({ length: 8 }, () => createServer((client) => void client.on("error", () => {})));
+test("finds the working address before attempts on unresponsive addresses time out", async () => {
+  let openAttempts = 0;
+  const accept = (client: Socket) => {
+    openAttempts++;
+    client.on("error", () => {}).on("close", () => openAttempts--).resume();
+  };
+  const silent = Array.from({ length: 8 }, () => createServer(accept));
   await using server = await startNatsServer();
   try {
     const urls = await Promise.all(silent.map(async (one) => {
       await once(one.listen(0, "127.0.0.1"), "listening");
       return `nats://127.0.0.1:${(one.address() as AddressInfo).port}`;
     }));
-    const start = performance.now();
     assert.match(await connects({ urls: [...urls, server.url] }), new RegExp(`:${server.port}$`));
-    assert.ok(performance.now() - start < GIVES_UP_MS, `${performance.now() - start} ms`);
+    assert.equal(openAttempts, silent.length);
   } finally {
     for (const one of silent) one.close();
   }
 });
 
-test("addresses that can't be right are usage errors without the password", async () => {
+test("reports an invalid address as a usage error without revealing the password", async () => {
   const bad = [
     "",
     "http://h:4222",
@@ -288,10 +299,10 @@ test("addresses that can't be right are usage errors without the password", asyn
     assert.doesNotMatch(message, /hush|zz/);
   }
   await refuses({ urls: [] }, EXIT.usage, /--nats-url/);
-  await refuses({ urls: ["a:b@h", "c:d@i"] }, EXIT.usage, /different users/);
+  await refuses({ urls: ["a:b@h", "c:d@i"] }, EXIT.usage, /different credentials/);
 });
 
-test("a connection tells when it is lost and when it is back", async () => {
+test("notifies listeners when the connection is lost and restored", async () => {
   await using server = await startNatsServer();
   const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const changes: boolean[] = [];
@@ -316,7 +327,7 @@ test("a connection tells when it is lost and when it is back", async () => {
   assert.deepEqual(changes, [false, true, false]);
 });
 
-test("a link that dies without a word, with much on its way, is given up within seconds", async () => {
+test("replaces a connection that silently drops traffic while much data is queued", async () => {
   await using server = await startNatsServer();
   await using way = await SlowLink.to(server.port, 100_000_000);
   const link = await connectNats({ urls: [way.url] }, createRecordingLog());
@@ -324,11 +335,11 @@ test("a link that dies without a word, with much on its way, is given up within 
   way.blackhole();
   const megabyte = new Uint8Array(1_000_000);
   for (let sent = 0; sent < 40; sent++) link.connection.publish("anything", megabyte);
-  await withTimeout(10_000, back, () => "it is not back");
+  await withTimeout(10_000, back, () => "the connection was not restored");
   await link.close();
 });
 
-/** A server that says hello as a NATS server of that version would, or as no NATS server at all. */
+/** Starts a server that greets clients as a NATS server of `version`, or as an HTTP server if it is undefined. */
 async function pretendServer(version: string | undefined): Promise<AsyncDisposable & { url: string }> {
   const hello = version === undefined
     ? "HTTP/1.1 400 Bad Request\r\n\r\n"
@@ -346,7 +357,7 @@ async function pretendServer(version: string | undefined): Promise<AsyncDisposab
   };
 }
 
-test("of many addresses that lead nowhere, a lost connection comes back by the one that worked", async () => {
+test("prefers the address that worked over many unresponsive ones when reconnecting", async () => {
   await using server = await startNatsServer();
   let tried = 0;
   const silent = Array.from({ length: 20 }, () => createServer(() => void tried++).listen(0, "127.0.0.1"));
@@ -362,19 +373,19 @@ test("of many addresses that lead nowhere, a lost connection comes back by the o
     const states = connection.status()[Symbol.asyncIterator]();
     await connection.reconnect();
     while ((await states.next()).value?.type !== "reconnect");
-    assert.ok(tried <= 1, `${tried} others were tried`);
+    assert.ok(tried <= 1, `${tried} unresponsive addresses were tried`);
   } finally {
     await connection.close();
     for (const other of silent) other.close();
   }
 });
 
-test("a lost connection tries each address in turn, besides those that worked", () => {
+test("alternates between known and untried addresses when reconnecting", () => {
   const names = ["known", "x", "other", "y"];
   const servers = names.map((src) => ({ src, didConnect: src === "known", lastConnect: 0 }));
   const tried = names.concat(names).map((_, attempt) => {
     servers.push(servers.shift()!);
-    // nats.js has the next one in front
+    // nats.js passes the next server first.
     const choice = preferKnownServers([servers.at(-1)!, ...servers.slice(0, -1)] as unknown as Server[], null);
     const picked = choice !== null && "server" in choice ? choice.server : choice;
     const server = servers.find(({ src }) => src === picked?.src) ?? servers.at(-1)!;

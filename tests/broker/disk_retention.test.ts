@@ -1,4 +1,4 @@
-/** Default stream retention follows the free space on the disks of embedded brokers. */
+/** Tests that default stream retention follows the free disk space of embedded brokers. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -45,7 +45,7 @@ test("lowers the default limit of existing streams and raises it when space retu
   assert.equal(await node.fit(100_000, "renamed"), 2048);
 });
 
-test("leaves a configured limit alone, also on nodes that were not given it", async () => {
+test("keeps a configured limit, even on nodes that do not have the setting", async () => {
   await using server = await startNatsServer();
   await using node = await connect(server.url);
   assert.equal(await node.fit(128), 32);
@@ -53,7 +53,7 @@ test("leaves a configured limit alone, also on nodes that were not given it", as
   assert.deepEqual([await configured.fit(10), await node.fit(10), await node.fit(100_000)], [100, 100, 100]);
 });
 
-test("the smallest disk among the brokers that store a stream decides", async () => {
+test("derives the limit from the smallest disk among the brokers that store a stream", async () => {
   await using brokers = await ThreeBrokers.start({ lookMs: 3_600_000, restMs: 3_600_000, handOverMs: 1_000 });
   await using client = await brokers.all[0]!.client();
   const { manager } = client;
@@ -76,7 +76,7 @@ test("the smallest disk among the brokers that store a stream decides", async ()
 test("the history of a small database does not fill a small volume", async (context) => {
   await using folder = await tempFolder();
   await using disk = await LimitedDisk.mount(folder.file("disk"), 64 * MIB) ?? null;
-  if (disk === null) return skipTest(context, "no file system of limited size can be mounted here");
+  if (disk === null) return skipTest(context, "cannot mount a size-limited file system");
   const dbPath = `${disk.path}/app.db`;
   const app = new DatabaseSync(dbPath, { timeout: 10_000 });
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, body)");

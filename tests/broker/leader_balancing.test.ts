@@ -1,3 +1,4 @@
+/** Tests that stream leadership is spread evenly across a cluster's brokers. */
 import { test } from "node:test";
 import assert from "node:assert/strict";
 import { eventually } from "../harness/embedded.ts";
@@ -6,7 +7,7 @@ import { ThreeBrokers } from "../harness/three_brokers.ts";
 const STREAMS = 6;
 const QUICK = { lookMs: 100, restMs: 500, handOverMs: 400 };
 
-test("three brokers come to lead equally many streams, and again when one of them was away", async () => {
+test("balances stream leaders across three brokers, and rebalances after a broker restarts", async () => {
   await using brokers = await ThreeBrokers.start(QUICK);
   const [first, , third] = brokers.all;
   await using client = await first!.client();

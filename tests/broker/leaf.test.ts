@@ -1,3 +1,4 @@
+/** Tests the embedded broker as a leaf node of an external hub. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { BrokerUnreachableError } from "../../src/core/errors.ts";
@@ -12,7 +13,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const MB = 1_000_000;
 
-/** @param more of its configuration, such as `leafnodes { … }` */
+/** Starts a hub with additional configuration, such as `leafnodes { … }`. */
 async function startHub(folder: TempFolder, more: string): Promise<NatsServer> {
   const jetstream = `jetstream { store_dir: ${JSON.stringify(folder.file("hub"))}, domain: hub }`;
   return await startNatsServer({ jetstream: false, config: `server_name: hub\n${jetstream}\n${more}` });
@@ -27,7 +28,7 @@ async function leafOf(folder: TempFolder, url: string, more: Partial<ServerOptio
 const connect = ({ url, credentialsFile }: EmbeddedServer) =>
   connectBroker({ urls: [url], auth: { kind: "credentials", file: credentialsFile } }, createRecordingLog());
 
-/** Its streams are the hub's, and it can be read from them more than the server sends at once. */
+/** Checks that the leaf node can publish to the hub's streams and read more than one flow control window from them. */
 async function usesHub(leaf: EmbeddedServer): Promise<void> {
   const broker = await eventually(() => connect(leaf));
   const [stream] = broker.streams;
@@ -41,16 +42,16 @@ async function usesHub(leaf: EmbeddedServer): Promise<void> {
   await broker.close();
 }
 
-test("a leaf node reaches its hub by WebSocket, also with TLS and behind a path", async (context) => {
+test("a leaf node reaches its hub over WebSocket, with or without TLS and with a URL path", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
   const made = await makeCertificates(folder);
   const tls = `tls { cert_file: "${made.server.cert}", key_file: "${made.server.key}" }`;
-  const secure = { url: "wss://localhost", door: tls, leaf: { tls: { caFile: made.ca } } };
-  for (const { url, door, leaf } of [{ url: "ws://127.0.0.1", door: "no_tls: true", leaf: {} }, secure]) {
+  const secure = { url: "wss://localhost", tlsConfig: tls, leaf: { tls: { caFile: made.ca } } };
+  for (const { url, tlsConfig, leaf } of [{ url: "ws://127.0.0.1", tlsConfig: "no_tls: true", leaf: {} }, secure]) {
     await using own = await tempFolder();
     const port = await freePort();
-    const more = `${listener(await freePort())}\nwebsocket { listen: "127.0.0.1:${port}", ${door} }`;
+    const more = `${listener(await freePort())}\nwebsocket { listen: "127.0.0.1:${port}", ${tlsConfig} }`;
     await using _ = await startHub(own, more);
     await using embedded = await startEmbedded(await leafOf(own, `${url}:${port}/path/`, leaf));
     await usesHub(embedded.server);
@@ -58,10 +59,10 @@ test("a leaf node reaches its hub by WebSocket, also with TLS and behind a path"
   await using hub = await startHub(folder, `websocket { listen: "127.0.0.1:${await freePort()}", ${tls} }`);
   const port = /Listening for websocket clients on wss:\/\/127\.0\.0\.1:(\d+)/.exec(hub.log)?.[1];
   const unknown = await leafOf(folder, `wss://localhost:${port}`, { tls: { caFile: made.otherCa } });
-  await assert.rejects(startEmbedded(unknown), /not signed by a CA that is trusted here\. Give.*--nats-ca/);
+  await assert.rejects(startEmbedded(unknown), /not signed by a trusted CA\. Set --nats-ca/);
 });
 
-test("a leaf node whose hub is away can be tried again, and works once the hub is back", async () => {
+test("a leaf node reports an unreachable hub as retryable, and works when the hub returns", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   await using hub = await startHub(folder, listener(port));
@@ -71,14 +72,14 @@ test("a leaf node whose hub is away can be tried again, and works once the hub i
   await using embedded = await startEmbedded(options);
   await assert.rejects(connect(embedded.server), (error) => {
     assert.ok(error instanceof BrokerUnreachableError, String(error));
-    assert.match(error.message, /is a leaf node whose hub is away/);
+    assert.match(error.message, /is a leaf node whose hub is unreachable/);
     return true;
   });
   await hub.restart();
   await usesHub(embedded.server);
 });
 
-test("a leaf node sends no message that is too large for its hub, which would cut it off", async () => {
+test("a leaf node adopts its hub's max_payload, because a larger message would disconnect it", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   const limit = 65_536;

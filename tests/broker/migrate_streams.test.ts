@@ -1,4 +1,4 @@
-/** Streams of one broker are brought to another one; what goes wrong meanwhile must end it, since all changes wait. */
+/** Tests copying streams between brokers. Any failure must end the copy, because replication is paused during it. */
 import assert from "node:assert/strict";
 import process from "node:process";
 import { test } from "node:test";
@@ -12,7 +12,7 @@ import { startEmbedded, type TestServer } from "../harness/embedded.ts";
 import { freePort } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-/** more than the server sends ahead */
+/** More messages than the server sends before it waits for an acknowledgement. */
 const MESSAGES = 48;
 const MESSAGE_BYTES = 512 * 1024;
 const LIMIT_MS = 60_000;
@@ -25,19 +25,19 @@ async function start(folder: TempFolder, name: string): Promise<TestServer> {
 async function filled(server: TestServer): Promise<JetStreamSession> {
   const place = await openJetStreamSession(server.server);
   await place.manager.streams.add({ name: "s", subjects: ["s"] });
-  // random bytes stay as many when they are compressed
+  // Random bytes do not compress.
   const data = new Uint8Array(MESSAGE_BYTES);
   for (let at = 0; at < data.length; at += 65_536) crypto.getRandomValues(data.subarray(at, at + 65_536));
   for (let i = 0; i < MESSAGES; i++) await place.connection.request("s", data);
   return place;
 }
 
-/** Resolves with the first piece that arrives. */
+/** Resolves when the first chunk of a stream snapshot arrives. */
 async function firstPiece({ connection }: JetStreamSession): Promise<void> {
   for await (const _ of connection.subscribe("$JS.SNAPSHOT.RESTORE.>", { max: 1 })) return;
 }
 
-test("streams arrive with all their messages, and copying ends with the server, the time or the pace", async () => {
+test("copies all messages, and fails if the copy is too slow, is aborted or loses its source", async () => {
   await using folder = await tempFolder();
   await using old = await start(folder, "old");
   await using fresh = await start(folder, "fresh");

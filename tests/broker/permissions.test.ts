@@ -1,3 +1,4 @@
+/** Tests nodes whose NATS user lacks permissions or is rejected by the server. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -10,13 +11,13 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-/** more than the server sends before it wants an answer to its flow control */
+/** More than the server sends before it waits for a flow control response. */
 const MUCH_BYTES = 12_000_000;
 const MESSAGE_BYTES = 500_000;
 const STREAM = "marmot.changes-1";
 const USER = { user: "marmot", password: "secret" };
 
-/** Lines for a server whose one user may use these subjects only. */
+/** Returns a server configuration with one user, who may only use `subjects`. */
 function only(subjects: readonly string[]): string {
   const rule = `{ allow: ${JSON.stringify(subjects)} }`;
   const permissions = `permissions: { publish: ${rule}, subscribe: ${rule} }`;
@@ -26,15 +27,15 @@ function only(subjects: readonly string[]): string {
 const connect = ({ url }: NatsServer) =>
   connectBroker({ urls: [url], auth: { kind: "password", ...USER } }, createRecordingLog());
 
-/** What a refusal says the user needs. */
+/** Returns the subjects that a permission error asks the operator to grant. */
 async function named(refusal: Promise<unknown>): Promise<string[]> {
-  const error = await refusal.then(() => assert.fail("it was not refused"), (reason: unknown) => reason);
+  const error = await refusal.then(() => assert.fail("expected a permission error"), (reason: unknown) => reason);
   assert.ok(error instanceof MarmotError, String(error));
-  const list = /Allow it (.*)\.$/.exec(error.message)?.[1] ?? assert.fail(error.message);
+  const list = /Grant access to (.*)\.$/.exec(error.message)?.[1] ?? assert.fail(error.message);
   return list.match(/[$\w]+(\.[$\w>]+)+/g) ?? [];
 }
 
-test("the permissions that a refusal names suffice, also to read more than the server sends at once", async () => {
+test("the permissions listed in the error are sufficient, including those for flow control", async () => {
   await using server = await startNatsServer({ config: only([STREAM]) });
   const allowed = [STREAM, ...await named(connect(server))];
   await server.restart(only(allowed));
@@ -62,7 +63,7 @@ async function start(folder: TempFolder, server: NatsServer): Promise<Node> {
   });
 }
 
-test("a permission that is taken away while a node runs is what stops it in its status, until it is given back", async () => {
+test("status reports a permission revoked at run time until it is granted again", async () => {
   const all = [STREAM, "$JS.API.>", "$JS.FC.>", "$KV.>", "_INBOX.>"];
   await using folder = await tempFolder();
   await using server = await startNatsServer({ config: only(all) });
@@ -77,7 +78,7 @@ test("a permission that is taken away while a node runs is what stops it in its 
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${MUCH_BYTES / MESSAGE_BYTES})
         SELECT randomblob(${MESSAGE_BYTES}) FROM n`);
       const subject = missing.replace(".>", ".").replaceAll(/[$.]/g, "\\$&");
-      const stopped = new RegExp(`the NATS user may not use ${subject}.*Allow it .*\\$JS\\.FC\\.>`);
+      const stopped = new RegExp(`the NATS user has no permission for ${subject}.*Grant access to .*\\$JS\\.FC\\.>`);
       await eventually(() => Promise.resolve(assert.match(node.status().shards[0]?.stopped ?? "", stopped)));
       await server.restart(only(all));
       await node.settled(AbortSignal.timeout(60_000));
@@ -89,17 +90,17 @@ test("a permission that is taken away while a node runs is what stops it in its 
   }
 });
 
-test("a server that refuses a node's password is named in its status, whether it ran before or waited for the server", async () => {
+test("status reports a rejected password, whether the node started before or after the server", async () => {
   await using folder = await tempFolder();
   const config = only([STREAM, "$JS.API.>", "$JS.FC.>", "$KV.>", "_INBOX.>"]);
   const changed = config.replace(USER.password, "another");
   await using server = await startNatsServer({ config });
-  for (const starts of ["with the server", "before it"]) {
-    if (starts === "before it") await server.stop();
+  for (const starts of ["after the server", "before the server"]) {
+    if (starts === "before the server") await server.stop();
     const node = await start(folder, server);
     try {
       await server.restart(changed);
-      const refused = /the server refuses the credentials\. Check --nats-user/;
+      const refused = /the server rejected the credentials\. Check --nats-user/;
       await eventually(() => {
         const { shards, stops } = node.status();
         assert.match([...stops, ...shards.map(({ stopped }) => stopped)].join(), refused);

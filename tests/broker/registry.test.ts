@@ -1,3 +1,4 @@
+/** Tests table placement, node leases and change notifications in the NATS registry. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { jetstreamManager } from "@nats-io/jetstream";
@@ -6,18 +7,17 @@ import type { Registry, TablePlacement } from "../../src/core/broker_interface.t
 import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { connectNats, type NatsLink } from "../../src/nats/connection.ts";
 import { openRegistry } from "../../src/nats/registry.ts";
-import { createRecordingLog } from "../harness/recording_log.ts";
+import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
 import { type NatsServer, startNatsServer } from "../harness/nats.ts";
-import { measureSlowdown } from "../harness/slowdown.ts";
 
-/** the server's unit is a second, and it sweeps about as often */
+/** The server's TTL resolution is one second, and it removes expired keys about as often. */
 const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100 };
-const AT_ONCE_MS = 1_000;
 const NODE = "00112233445566778899aabbccddeeff";
 
 interface Opened extends AsyncDisposable {
   readonly registry: Registry;
   readonly link: NatsLink;
+  readonly log: RecordingLog;
   close(): Promise<void>;
 }
 
@@ -25,8 +25,9 @@ async function open(server: NatsServer, leaseTimes = LEASE_TIMES): Promise<Opene
   const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
   const options = { streamPrefix: "orders", replicas: 1, updateStreams: false, leaseTimes };
-  const registry = await openRegistry(link, manager, options, createRecordingLog());
-  return { registry, link, close: () => link.close(), [Symbol.asyncDispose]: () => link.close() };
+  const log = createRecordingLog();
+  const registry = await openRegistry(link, manager, options, log);
+  return { registry, link, log, close: () => link.close(), [Symbol.asyncDispose]: () => link.close() };
 }
 
 function isConflict(error: unknown): boolean {
@@ -36,12 +37,16 @@ function isConflict(error: unknown): boolean {
   return true;
 }
 
-/** Resolves once the connection is back and somebody holds the lease. */
+/** Resolves when the connection is available and the lease has a holder. */
 async function leaseIsHeld(link: NatsLink): Promise<void> {
   if (!link.connected) await new Promise<void>((resolve) => link.onChange((now) => now ? resolve() : undefined));
   const kv = await new Kvm(link.connection).open("orders-registry");
   const changes = await kv.watch({ key: `lease.${NODE}` });
   for await (const entry of changes) if (entry.operation === "PUT") return;
+}
+
+function hasWaitedForLease({ log }: Opened): boolean {
+  return log.entries.some(({ message }) => message === "waiting for another holder's lease to expire");
 }
 
 function rowsOf(home: string): TablePlacement {
@@ -53,7 +58,7 @@ const aborted = (signal: AbortSignal): Promise<void> =>
     ? Promise.resolve()
     : new Promise((resolve) => signal.addEventListener("abort", () => resolve(), { once: true }));
 
-test("the first node decides a table's placement and home, and all nodes get that answer", async () => {
+test("all nodes adopt the first node's placement and home for a table", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   await using two = await open(server);
@@ -67,7 +72,7 @@ test("the first node decides a table's placement and home, and all nodes get tha
   assert.equal(new Set(answers.map(({ home }) => home)).size, 1);
 });
 
-test("tables of any name are placed: spaces, dots, wildcards, emojis, thousands of letters", async () => {
+test("places tables whose names contain spaces, dots, wildcards, emoji or thousands of characters", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   const names = ["", " ", "a.b", "a*", ">", "🦫", "é", "x".repeat(5_000), "a\nb", `"quoted"`, "x/y=z"];
@@ -75,7 +80,7 @@ test("tables of any name are placed: spaces, dots, wildcards, emojis, thousands 
   for (const name of names) assert.deepEqual(await one.registry.agreePlacement(name, rowsOf("other")), rowsOf(name));
 });
 
-test("a lease of another place that is renewed is a conflict", async () => {
+test("reports a conflict if a holder at another location keeps renewing the lease", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   await using two = await open(server);
@@ -88,39 +93,36 @@ test("a lease of another place that is renewed is a conflict", async () => {
   await lease.release();
 });
 
-test("a lease that was released is free at once", async () => {
+test("acquires a released lease without waiting", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   await using two = await open(server);
   await (await one.registry.lease(NODE, "nonce1", "a")).release();
-  const slowed = measureSlowdown();
-  const started = performance.now();
   const lease = await two.registry.lease(NODE, "nonce2", "b");
-  assert.ok((performance.now() - started) / Math.max(slowed, measureSlowdown()) < AT_ONCE_MS);
+  assert.equal(hasWaitedForLease(two), false);
   await lease.release();
   await lease.release();
 });
 
-test("a lease of another place that is not renewed is waited for", async () => {
+test("waits for an abandoned lease from another location to expire", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   await using two = await open(server);
   await one.registry.lease(NODE, "nonce1", "a");
   await one.close();
   const lease = await two.registry.lease(NODE, "nonce2", "b");
+  assert.equal(hasWaitedForLease(two), true);
   assert.equal(lease.lost.aborted, false);
   await lease.release();
 });
 
-test("a lease left by a process of the same place is taken over at once, and that process learns it if it still runs", async () => {
+test("takes over a lease from the same location without waiting, and notifies the previous holder", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   await using two = await open(server);
   const first = await one.registry.lease(NODE, "nonce1", "a");
-  const slowed = measureSlowdown();
-  const started = performance.now();
   const second = await two.registry.lease(NODE, "nonce2", "a");
-  assert.ok((performance.now() - started) / Math.max(slowed, measureSlowdown()) < AT_ONCE_MS);
+  assert.equal(hasWaitedForLease(two), false);
   await aborted(first.lost);
   isConflict(first.lost.reason);
   assert.equal(second.lost.aborted, false);
@@ -129,7 +131,7 @@ test("a lease left by a process of the same place is taken over at once, and tha
   await second.release();
 });
 
-test("a lease outlives a broker that was away for longer than its time", async () => {
+test("keeps a lease across a broker outage longer than its TTL", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   const lease = await one.registry.lease(NODE, "nonce1", "a");
@@ -144,7 +146,7 @@ test("a lease outlives a broker that was away for longer than its time", async (
   await lease.release();
 });
 
-test("whoever waits for a change looks again when the connection comes back: it may have missed one", async () => {
+test("calls change listeners after a reconnect, because they may have missed a change", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   let calls = 0;
@@ -155,9 +157,9 @@ test("whoever waits for a change looks again when the connection comes back: it 
   await called;
 });
 
-test("a process that was stopped while another took its lease learns it when it goes on", async () => {
+test("notifies a suspended process that another process has taken its lease", async () => {
   await using server = await startNatsServer();
-  // never renewed in time, as if the process had been stopped
+  // The lease expires before it is renewed, as if the process were suspended.
   await using sleeper = await open(server, { ...LEASE_TIMES, renewMs: 4_500 });
   await using other = await open(server);
   const first = await sleeper.registry.lease(NODE, "nonce1", "a");

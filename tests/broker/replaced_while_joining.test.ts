@@ -1,4 +1,4 @@
-/** A backup is put back in the moment in which a node joins its cluster. */
+/** Tests restoring a backup over the database file while the node is joining its cluster. */
 import assert from "node:assert/strict";
 import { copyFileSync, renameSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
@@ -12,10 +12,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** Until the node has noticed, and begun anew */
-const NOTICED_MS = 1_500;
-
-test("a file that is replaced while its node joins does not end the node", async () => {
+test("keeps running if the database file is replaced while the node joins", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const [path, copy] = [folder.file("my.db"), folder.file("copy.db")];
@@ -32,23 +29,28 @@ test("a file that is replaced while its node joins does not end the node", async
   write("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   await first.settled();
   await first.stop();
-  // in which readers wait for writers
+  // With a rollback journal, writers block readers.
   write("PRAGMA journal_mode = DELETE");
   copyFileSync(path, copy);
   const holder = new DatabaseSync(path);
+  const isReopening = () =>
+    log.entries.some(({ message }) => message === "reopening the database and restarting replication");
+  let unlocked: Promise<void> | undefined;
   const node = await start(async () => {
     const broker = await connect();
-    // the node waits for this lock, and the file is another one by the time it gets it
+    // The node blocks on this lock, and the file has been replaced by the time it is released.
     holder.exec("BEGIN EXCLUSIVE");
     renameSync(copy, path);
-    setTimeout(() => holder.close(), NOTICED_MS);
+    unlocked = waitUntil("the node notices the new file", () => Promise.resolve(isReopening()))
+      .finally(() => holder.close());
     return broker;
   });
   try {
     write("INSERT INTO t VALUES (1)");
-    await waitUntil("it replicates", () => Promise.resolve(node.status().connected));
+    await waitUntil("the node is connected", () => Promise.resolve(node.status().connected));
     await node.settled();
-    assert.ok(log.entries.some(({ message }) => message === "reopening the database and restarting replication"));
+    await unlocked;
+    assert.ok(isReopening());
   } finally {
     await node.stop();
   }

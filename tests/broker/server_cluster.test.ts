@@ -1,3 +1,4 @@
+/** Tests embedded brokers that are configured as cluster members or leaf nodes. */
 import assert from "node:assert/strict";
 import { copyFile, mkdir, readFile, stat } from "node:fs/promises";
 import process from "node:process";
@@ -10,7 +11,7 @@ import { connectAs, eventually, startEmbedded, type TestClient, type TestServer 
 import { freePort, startNatsServer } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-/** A member listens on a port of its own and knows the ports of `peers`. */
+/** Returns the options for a member that listens on `port` and has routes to `peers`. */
 function member(port: number, peers: readonly number[]): ClusterOptions {
   return { name: "c", listen: { host: "127.0.0.1", port }, peers: peers.map((peer) => `nats://127.0.0.1:${peer}`) };
 }
@@ -24,7 +25,7 @@ async function start(folder: TempFolder, name: string, cluster: ClusterOptions):
 
 const publish = (client: TestClient) => eventually(() => client.jetstream.publish("s", "x", { msgID: "same" }));
 
-test("three brokers form a cluster that stores each message three times, and does without one of them", async () => {
+test("three brokers replicate each message and tolerate the loss of one broker", async () => {
   await using folder = await tempFolder();
   const [first, second, third] = [await freePort(), await freePort(), await freePort()];
   await using a = await start(folder, "a", member(first, []));
@@ -36,9 +37,9 @@ test("three brokers form a cluster that stores each message three times, and doe
   assert.equal((await publish(client)).seq, 1);
 
   await client.manager.streams.add({ name: "once", subjects: ["once"] });
-  assert.match((await enforceReplicaCounts(b.server, 3)).join(), /^once: it was stored once, and is to be 3 times/);
+  assert.match((await enforceReplicaCounts(b.server, 3)).join(), /^once: it had one replica instead of 3/);
   await eventually(async () => assert.deepEqual(await enforceReplicaCounts(b.server, 3), []));
-  // the first broker gets the only copy
+  // Move the only replica to the first broker.
   const request = JSON.stringify({ placement: { preferred: a.server.name } });
   await eventually(async () => {
     await client.connection.request("$JS.API.STREAM.LEADER.STEPDOWN.once", request);
@@ -52,39 +53,40 @@ test("three brokers form a cluster that stores each message three times, and doe
 
   await a.server.stop();
   await eventually(() => client.jetstream.publish("s", "y", { msgID: "other" }));
-  // it has to come back, before another one may have its place
+  // The stopped broker has the only replica, so it cannot be replaced until it returns.
   const weak = await eventually(() => enforceReplicaCounts(b.server, 3, a.server.name));
   assert.match(weak.join(), /^once: \S/);
   await using elsewhere = await connectAs(c.server.url, c.server.credentialsFile);
   const { state } = await eventually(() => elsewhere.manager.streams.info("s"));
   assert.equal(state.messages, 2);
-  // Clients are not sent to brokers that don't know them.
+  // Brokers must not advertise their peers, which would reject this client's credentials.
   assert.equal(client.connection.info?.connect_urls, undefined);
 });
 
-test("the brokers of a cluster share a secret, which is on no command line", async () => {
+test("generates a private cluster secret and keeps it off the command line", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   await using a = await start(folder, "a", member(port, []));
   const file = folder.file("a.db-marmot", "cluster-secret");
-  await a.log.waitFor(new RegExp(`info Made the secret that all brokers of this cluster share.* file=${file}`));
+  await a.log.waitFor(new RegExp(`info cluster secret generated.* file=${file}`));
   assert.equal((await stat(file)).mode & 0o777, 0o600);
   if (process.platform !== "linux") return;
   const commandLine = await readFile(`/proc/${a.server.pid}/cmdline`, "utf8");
   assert.ok(!commandLine.includes((await readFile(file, "utf8")).trim()));
 });
 
-test("a broker with another secret is kept out, and both sides say which file to copy", async () => {
+test("rejects a broker with a different secret, and both brokers log which file to copy", async () => {
   await using folder = await tempFolder();
   const [first, second] = [await freePort(), await freePort()];
   await using a = await start(folder, "a", member(first, []));
   const stranger = { folder: folder.file("b.db-marmot"), cluster: member(second, [first]) };
   await using b = await startEmbedded({ ...stranger, listen: { host: "127.0.0.1", port: await freePort() } });
-  const advice = /error Another broker of the cluster has another secret\. Copy .*cluster-secret of a node/;
+  const advice =
+    /error cluster secret differs from another broker's; copy .*cluster-secret from an existing cluster node/;
   await Promise.all([a.log.waitFor(advice), b.log.waitFor(advice)]);
 });
 
-test("a busy cluster address is refused and names its flag", async () => {
+test("reports a cluster address that is in use, naming its flag", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   await using _ = await start(folder, "a", member(port, []));
@@ -92,14 +94,14 @@ test("a busy cluster address is refused and names its flag", async () => {
     assert.ok(error instanceof MarmotError);
     assert.match(
       error.message,
-      /another program listens on 127\.0\.0\.1:\d+\. Give a free address with --cluster-addr/,
+      /another process is listening on 127\.0\.0\.1:\d+\. Choose a free address with --cluster-addr/,
     );
     assert.equal(error.exitCode, EXIT.broker);
     return true;
   });
 });
 
-test("a broker that has streams is not turned into a member of a cluster, which would lose them", async () => {
+test("does not start a standalone broker with streams as a cluster member, which would lose them", async () => {
   await using folder = await tempFolder();
   const options = { folder: folder.file("my.db-marmot") };
   {
@@ -109,7 +111,7 @@ test("a broker that has streams is not turned into a member of a cluster, which 
   }
   await assert.rejects(startEmbedded({ ...options, cluster: member(await freePort(), []) }), (error) => {
     assert.ok(error instanceof MarmotError);
-    assert.match(error.message, /holds streams that it kept as a single broker, which would be lost/);
+    assert.match(error.message, /the streams that it stored as a standalone broker would be lost/);
     assert.equal(error.exitCode, EXIT.refused);
     return true;
   });
@@ -143,7 +145,7 @@ test("a leaf node's clients use the streams of its hub", async () => {
   assert.equal((await atHub.manager.streams.info("s")).state.messages, 1);
 });
 
-test("a leaf node says what its hub lacks, and starts without a hub that it has reached before", async () => {
+test("a leaf node reports a missing or misconfigured hub, and starts without a hub that it has reached before", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   const options = {
@@ -151,11 +153,11 @@ test("a leaf node says what its hub lacks, and starts without a hub that it has 
     listen: { host: "127.0.0.1", port: await freePort() },
     leaf: { urls: [`nats-leaf://127.0.0.1:${port}`] },
   };
-  await assert.rejects(startEmbedded(options), /nothing listens there\. Start the hub first/);
+  await assert.rejects(startEmbedded(options), /connection refused\. Start the hub first/);
   const leafnodes = `leafnodes {\n listen: "127.0.0.1:${port}"\n}`;
   {
     await using _ = await startNatsServer({ config: leafnodes });
-    await assert.rejects(startEmbedded(options), /its JetStream has no domain.*--nats-url/);
+    await assert.rejects(startEmbedded(options), /the hub has no JetStream domain.*--nats-url/);
   }
   {
     await using folder = await tempFolder();

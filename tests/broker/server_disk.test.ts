@@ -1,3 +1,4 @@
+/** Tests the embedded broker on a full disk. */
 import assert from "node:assert/strict";
 import { mkdir, rm, writeFile } from "node:fs/promises";
 import { test } from "node:test";
@@ -11,7 +12,7 @@ const DISK_BYTES = 32 * 1024 * 1024;
 const BALLAST_BYTES = 20 * 1024 * 1024;
 const MESSAGE_BYTES = 500_000;
 
-/** A small disk at `<folder>/disk`; undefined, and the test skipped, where one can't be mounted. */
+/** Mounts a small file system at `<folder>/disk`. If that fails, skips the test and returns undefined. */
 async function smallDisk(
   context: SkippableTest,
   folder: TempFolder,
@@ -20,13 +21,13 @@ async function smallDisk(
   await mkdir(path);
   const mount = await runProgram(["mount", "-t", "tmpfs", "-o", `size=${DISK_BYTES}`, "tmpfs", path]).catch(String);
   if (typeof mount === "string" || mount.code !== 0) {
-    skipTest(context, "a small disk can't be mounted here: that takes Linux and root");
+    skipTest(context, "cannot mount a small file system; this requires Linux and root");
     return undefined;
   }
   return { path, [Symbol.asyncDispose]: async () => void await runProgram(["umount", path]) };
 }
 
-/** Publishes until nothing more is acknowledged. @returns how many were */
+/** Publishes until the broker fails to acknowledge a message, and returns the number of acknowledged messages. */
 async function fill({ jetstream }: TestClient): Promise<number> {
   for (let count = 0;; count++) {
     const stored = await jetstream.publish("s", new Uint8Array(MESSAGE_BYTES)).then(() => true, () => false);
@@ -35,7 +36,7 @@ async function fill({ jetstream }: TestClient): Promise<number> {
   }
 }
 
-test("on a full disk the broker says so, and goes on once there is room, with all it acknowledged", async (context) => {
+test("logs a full disk, and resumes with all acknowledged messages when space is freed", async (context) => {
   await using folder = await tempFolder();
   await using disk = await smallDisk(context, folder);
   if (disk === undefined) return;
@@ -46,17 +47,17 @@ test("on a full disk the broker says so, and goes on once there is room, with al
     listen: await reserveAddress(),
   });
   await using client = await connectAs(embedded.server.url, embedded.server.credentialsFile);
-  // Larger than the disk: what a stream may hold is no reason to refuse it.
+  // The broker must accept a stream limit that exceeds the size of the disk.
   await client.manager.streams.add({ name: "s", subjects: ["s"], max_bytes: 4 * 1024 * 1024 * 1024 });
   const stored = await fill(client);
-  await embedded.log.waitFor(/error The embedded broker cannot store changes\. .* reason=.*no space left/);
+  await embedded.log.waitFor(/error embedded broker cannot store changes; .* reason=.*no space left/);
   await rm(ballast);
-  await embedded.log.waitFor(/info The embedded broker runs again/);
+  await embedded.log.waitFor(/info embedded broker restarted/);
   assert.equal((await eventually(() => client.manager.streams.info("s"))).state.messages, stored);
   assert.equal((await client.jetstream.publish("s", new Uint8Array(MESSAGE_BYTES))).seq, stored + 1);
 });
 
-test("a disk that is full at the start is named", async (context) => {
+test("reports a disk that is full at startup", async (context) => {
   await using folder = await tempFolder();
   await using disk = await smallDisk(context, folder);
   if (disk === undefined) return;
@@ -67,7 +68,7 @@ test("a disk that is full at the start is named", async (context) => {
       assert.ok(error instanceof MarmotError);
       assert.match(
         error.message,
-        /^Cannot start the embedded broker: .*disk.* (is full|can't be used: .*no space left)/i,
+        /^Cannot start the embedded broker: .*disk.* (is full|is not usable: .*no space left)/i,
       );
       return true;
     },

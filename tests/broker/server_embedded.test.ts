@@ -1,3 +1,4 @@
+/** Tests extracting the nats-server binary that is bundled in the Marmot executable. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { createHash } from "node:crypto";
@@ -9,14 +10,14 @@ import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { type BundledBinary, extractNatsServer } from "../../src/broker/server/bundled_binary.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** Says that it is a nats-server, which is all that is asked of it here. */
+/** Returns a script that only prints a nats-server version, which is all that extraction checks. */
 function program(text = "#!/bin/sh\necho 'nats-server: v2.14.5'\n"): BundledBinary {
   const bytes = new TextEncoder().encode(text);
   const sha256 = createHash("sha256").update(bytes).digest("hex");
   return { version: "2.14.5", sha256, bytes: () => Promise.resolve(bytes) };
 }
 
-/** Unpacks with this folder as the user's cache. */
+/** Extracts the binary with `cache` as the user's cache directory, and returns its path. */
 async function unpack(cache: string, beside: string, embedded = program()): Promise<string> {
   const before = env.XDG_CACHE_HOME;
   env.XDG_CACHE_HOME = cache;
@@ -28,7 +29,7 @@ async function unpack(cache: string, beside: string, embedded = program()): Prom
   }
 }
 
-test("the nats-server inside is unpacked once, for its owner only", async () => {
+test("extracts the bundled nats-server once, with owner-only permissions", async () => {
   await using folder = await tempFolder();
   const path = await unpack(folder.file("cache"), folder.file("beside"));
   assert.ok(path.startsWith(folder.file("cache", "marmot", "nats-server-2.14.5-")), path);
@@ -40,7 +41,7 @@ test("the nats-server inside is unpacked once, for its owner only", async () => 
   assert.deepEqual(await readdir(dirname(path)), ["nats-server"]);
 });
 
-test("a nats-server in the cache that is not the one inside is replaced before it runs", async () => {
+test("replaces a modified nats-server in the cache", async () => {
   await using folder = await tempFolder();
   const path = await unpack(folder.file("cache"), folder.file("beside"));
   await writeFile(path, "#!/bin/sh\necho 'nats-server: v2.14.5'\ntouch ran\n");
@@ -48,7 +49,7 @@ test("a nats-server in the cache that is not the one inside is replaced before i
   assert.deepEqual(await readFile(path), Buffer.from(await program().bytes()));
 });
 
-test("a cache that others may write to becomes its owner's alone", async () => {
+test("restricts a world-writable cache directory to its owner", async () => {
   await using folder = await tempFolder();
   const path = await unpack(folder.file("cache"), folder.file("beside"));
   for (const open of [dirname(path), dirname(dirname(path))]) {
@@ -58,7 +59,7 @@ test("a cache that others may write to becomes its owner's alone", async () => {
   }
 });
 
-test("many starts at once all get a whole nats-server, and leave nothing else behind", async () => {
+test("concurrent extractions yield the same binary and leave no temporary files", async () => {
   await using folder = await tempFolder();
   const starts = Array.from({ length: 20 }, () => unpack(folder.file("cache"), folder.file("beside")));
   const paths = new Set(await Promise.all(starts));
@@ -67,30 +68,33 @@ test("many starts at once all get a whole nats-server, and leave nothing else be
   assert.deepEqual(await readdir(dirname(path)), ["nats-server"]);
 });
 
-test("where the cache can't be used, the nats-server goes beside the database", async () => {
+test("falls back to the data directory if the cache is unusable", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("file"), "");
   const path = await unpack(folder.file("file"), folder.file("beside"));
   assert.ok(path.startsWith(folder.file("beside", "nats-server-2.14.5-")), path);
 });
 
-test("where nothing can be used, the error names each place, what is wrong there, and what to do", async () => {
+test("reports each unusable directory with its cause and a remedy", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("file"), "");
   await mkdir(folder.file("noexec"));
   const unusable = program("#!/bin/sh\nexit 126\n");
   await assert.rejects(unpack(folder.file("noexec"), folder.file("file", "beside"), unusable), (error) => {
     assert.ok(error instanceof MarmotError && error.exitCode === EXIT.broker);
-    const places = `${join(folder.file("noexec"), "marmot")}: programs can't be run from there (mounted noexec?); ` +
-      `${folder.file("file", "beside")}: a part of the path is a file`;
+    const places = `${join(folder.file("noexec"), "marmot")}: the binary cannot be executed; ` +
+      `the file system may be mounted noexec; ${folder.file("file", "beside")}: a path component is not a directory`;
     assert.ok(error.message.includes(`(${places})`), error.message);
     assert.match(error.message, /Set XDG_CACHE_HOME to .* --nats-server PATH\.$/);
     return true;
   });
 });
 
-test("a Marmot whose nats-server was damaged does not run it", async () => {
+test("rejects a corrupt bundled nats-server", async () => {
   await using folder = await tempFolder();
   const damaged = { ...program(), sha256: "0".repeat(64) };
-  await assert.rejects(unpack(folder.file("cache"), folder.file("beside"), damaged), /is damaged: download it again/);
+  await assert.rejects(
+    unpack(folder.file("cache"), folder.file("beside"), damaged),
+    /is corrupt; download Marmot again/,
+  );
 });

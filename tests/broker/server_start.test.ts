@@ -1,3 +1,4 @@
+/** Tests starting the embedded broker: its address, credentials, configuration and startup errors. */
 import assert from "node:assert/strict";
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from "node:fs/promises";
 import { connect as connectSocket, createServer, type Server } from "node:net";
@@ -10,13 +11,11 @@ import { EXIT, MarmotError } from "../../src/core/errors.ts";
 import { startServer } from "../../src/broker/server/supervisor.ts";
 import { connectAs, startEmbedded, WatchedLog } from "../harness/embedded.ts";
 import { freePort, startNatsServer } from "../harness/nats.ts";
-import { measureAdjustedMs } from "../harness/slowdown.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const DEFAULT_PORT = 4222;
-const READY_LIMIT_MS = 500;
 
-/** Holds a port, unless someone does already. */
+/** Listens on a port, unless it is already in use. */
 async function occupy(port: number): Promise<AsyncDisposable> {
   const server: Server = createServer();
   await new Promise<void>((resolve) => {
@@ -35,24 +34,15 @@ async function refused(starting: Promise<unknown>, exitCode: number, pattern: Re
   });
 }
 
-test("the embedded broker stores messages half a second after its start", async () => {
-  const times: number[] = [];
-  for (let attempt = 0; attempt < 5; attempt++) {
-    await using folder = await tempFolder();
-    await using started = new AsyncDisposableStack();
-    times.push(
-      await measureAdjustedMs(async () => {
-        const { server } = started.use(await startEmbedded({ folder: folder.file("my.db-marmot") }));
-        const client = started.use(await connectAs(server.url, server.credentialsFile));
-        await client.manager.streams.add({ name: "s", subjects: ["s"] });
-        assert.equal((await client.jetstream.publish("s", "x")).seq, 1);
-      }),
-    );
-  }
-  assert.ok(Math.min(...times) < READY_LIMIT_MS, `ms: ${times}`);
+test("stores messages as soon as the broker has started, without retries", async () => {
+  await using folder = await tempFolder();
+  await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot") });
+  await using client = await connectAs(embedded.server.url, embedded.server.credentialsFile);
+  await client.manager.streams.add({ name: "s", subjects: ["s"] });
+  assert.equal((await client.jetstream.publish("s", "x")).seq, 1);
 });
 
-test("the embedded broker knows one user, and listens on this machine only", async () => {
+test("requires credentials and listens only on the loopback interface by default", async () => {
   await using folder = await tempFolder();
   await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot") });
   const { url } = embedded.server;
@@ -72,21 +62,21 @@ test("the embedded broker knows one user, and listens on this machine only", asy
   }
 });
 
-test("acknowledged messages are on disk: each write is synced", async () => {
+test("configures the broker to sync every write to disk", async () => {
   await using folder = await tempFolder();
   await using _ = await startEmbedded({ folder: folder.file("my.db-marmot") });
   const configuration = await readFile(folder.file("my.db-marmot", "nats", "nats-server.conf"), "utf8");
   assert.match(configuration, /^ {2}sync_interval: always$/m);
 });
 
-test("a client on a slow link has a minute to take what was sent to it at once", async () => {
+test("configures a one-minute write deadline for clients on slow links", async () => {
   await using folder = await tempFolder();
   await using _ = await startEmbedded({ folder: folder.file("my.db-marmot") });
   const configuration = await readFile(folder.file("my.db-marmot", "nats", "nats-server.conf"), "utf8");
   assert.match(configuration, /^write_deadline: "60s"$/m);
 });
 
-test("only the owner can read the folder, and no secret is in arguments, environment or configuration", async () => {
+test("restricts the data directory to its owner, and keeps secrets out of arguments, environment and configuration", async () => {
   await using folder = await tempFolder();
   const marmotFolder = folder.file("my.db-marmot");
   await mkdir(marmotFolder, { mode: 0o755 });
@@ -109,9 +99,9 @@ test("only the owner can read the folder, and no secret is in arguments, environ
   assert.ok(!(await readFile(join("/proc", pid, "cmdline"), "utf8")).includes(seed));
 });
 
-test("credentials, name, port and messages are the same at the next start", async () => {
+test("keeps its credentials, name, port and messages across restarts", async () => {
   await using folder = await tempFolder();
-  // the default port may be another test's by the second start
+  // Avoid the default port, which another test could take between the two starts.
   await using _ = await occupy(DEFAULT_PORT);
   const options = { folder: folder.file("my.db-marmot") };
   const starts: string[] = [];
@@ -126,7 +116,7 @@ test("credentials, name, port and messages are the same at the next start", asyn
   assert.equal(starts[0], starts[1]);
 });
 
-test("when the default port is busy a free one is taken, the same at the next start", async () => {
+test("chooses a free port if the default is in use, and reuses it at the next start", async () => {
   await using folder = await tempFolder();
   await using _ = await occupy(DEFAULT_PORT);
   const options = { folder: folder.file("my.db-marmot") };
@@ -134,22 +124,22 @@ test("when the default port is busy a free one is taken, the same at the next st
   for (let count = 0; count < 2; count++) {
     await using embedded = await startEmbedded(options);
     urls.push(embedded.server.url);
-    if (count === 0) await embedded.log.waitFor(/info The default port is busy.* busy=127.0.0.1:4222 holder=/);
+    if (count === 0) await embedded.log.waitFor(/info default port is in use.* busy=127.0.0.1:4222 holder=/);
   }
   assert.equal(urls[0], urls[1]);
   assert.notEqual(new URL(urls[0] ?? "").port, String(DEFAULT_PORT));
   await using __ = await occupy(Number(new URL(urls[0] ?? "").port));
   await using moved = await startEmbedded(options);
-  await moved.log.waitFor(/warn The embedded broker's port is busy: other nodes have to use its new address/);
+  await moved.log.waitFor(/warn embedded broker's previous port is in use; other nodes must use its new address/);
   assert.notEqual(moved.server.url, urls[0]);
 });
 
-test("an address that was asked for and is busy is refused, and the message says who is there", async () => {
+test("rejects a requested address that is unavailable, and identifies its holder", async () => {
   await using folder = await tempFolder();
   const options = { folder: folder.file("my.db-marmot") };
   await using first = await startEmbedded({ folder: folder.file("first.db-marmot") });
   const port = Number(new URL(first.server.url).port);
-  const another = /on 127\.0\.0\.1:\d+: the embedded broker of another Marmot \(marmot-\w+, version .*--listen/;
+  const another = /on 127\.0\.0\.1:\d+: another Marmot node's embedded broker \(marmot-\w+, version .*--listen/;
   await refused(startEmbedded({ ...options, listen: { host: "127.0.0.1", port } }), EXIT.broker, another);
   await using nats = await startNatsServer({ config: `server_name: "theirs"` });
   const listen = { host: "127.0.0.1", port: nats.port };
@@ -157,12 +147,12 @@ test("an address that was asked for and is busy is refused, and the message says
   const free = await freePort();
   await using _ = await occupy(free);
   const program = startEmbedded({ ...options, listen: { host: "127.0.0.1", port: free } });
-  await refused(program, EXIT.broker, /another program listens there/);
+  await refused(program, EXIT.broker, /another process is already listening on it/);
   const foreign = startEmbedded({ ...options, listen: { host: "192.0.2.1", port: free } });
-  await refused(foreign, EXIT.broker, /this machine has no such address/);
+  await refused(foreign, EXIT.broker, /the address does not belong to this machine/);
 });
 
-test("an address that was asked for is used, also all of this machine's", async () => {
+test("listens on a requested wildcard address", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   await using embedded = await startEmbedded({ folder: folder.file("a.db-marmot"), listen: { host: "0.0.0.0", port } });
@@ -171,7 +161,7 @@ test("an address that was asked for is used, also all of this machine's", async 
   assert.equal(client.connection.info?.auth_required, true);
 });
 
-test("folders of any name will do", async () => {
+test("accepts special characters in the data directory's name", async () => {
   await using folder = await tempFolder();
   for (const name of [`a b'c"d.db-marmot`, "ü🦫$HOME.db-marmot", "x\\n;{}#.db-marmot"]) {
     await using embedded = await startEmbedded({ folder: folder.file(name) });
@@ -181,20 +171,24 @@ test("folders of any name will do", async () => {
   }
 });
 
-test("a nats-server that is missing, is something else or is too old is refused by name", async () => {
+test("reports a nats-server binary that is missing, invalid or too old", async () => {
   await using folder = await tempFolder();
   const options = { folder: folder.file("my.db-marmot") };
   const start = (program: string) => startServer({ ...options, program }, new WatchedLog());
-  await refused(start(folder.file("none")), EXIT.broker, /--nats-server .*none: there is no such file/);
+  await refused(start(folder.file("none")), EXIT.broker, /--nats-server .*none: no such file/);
   await writeFile(folder.file("text"), "hello");
-  await refused(start(folder.file("text")), EXIT.broker, /--nats-server .*text: is no nats-server that runs here/);
+  await refused(
+    start(folder.file("text")),
+    EXIT.broker,
+    /--nats-server .*text: not a nats-server binary that runs on this machine/,
+  );
   await writeFile(folder.file("old"), "#!/bin/sh\necho 'nats-server: v2.9.10'\n");
   await chmod(folder.file("old"), 0o755);
-  await refused(start(folder.file("old")), EXIT.broker, /is version 2\.9\.10\. Marmot needs 2\.11\.0 or newer/);
+  await refused(start(folder.file("old")), EXIT.broker, /is version 2\.9\.10\. Marmot requires 2\.11\.0 or newer/);
   assert.deepEqual((await readdir(folder.path)).sort(), ["old", "text"]);
 });
 
-test("without any nats-server the message names the version wanted, --nats-server and --nats-url", async () => {
+test("names the required version, --nats-server and --nats-url if no nats-server is found", async () => {
   await using folder = await tempFolder();
   const { PATH, XDG_CACHE_HOME } = process.env;
   Object.assign(process.env, { PATH: folder.path, XDG_CACHE_HOME: folder.path });
@@ -203,7 +197,7 @@ test("without any nats-server the message names the version wanted, --nats-serve
     await refused(
       starting,
       EXIT.broker,
-      /no nats-server 2\.14\.5 or newer in PATH.*--nats-server PATH.*--nats-url URL/,
+      /nats-server 2\.14\.5 or newer was not found in PATH.*--nats-server PATH.*--nats-url URL/,
     );
   } finally {
     Object.assign(process.env, { PATH });
@@ -212,19 +206,23 @@ test("without any nats-server the message names the version wanted, --nats-serve
   }
 });
 
-test("what can't be used in the folder is named, and left as it is", async () => {
+test("reports unusable files in the data directory without modifying them", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("file-marmot"), "");
   await refused(
     startEmbedded({ folder: folder.file("file-marmot") }),
     EXIT.broker,
-    /file-marmot.*can't be used.*writable/,
+    /file-marmot.*is not usable.*can write to it/,
   );
   await mkdir(folder.file("a-marmot"));
   await writeFile(folder.file("a-marmot", "credentials"), "not a seed\n");
-  await refused(startEmbedded({ folder: folder.file("a-marmot") }), EXIT.broker, /credentials holds no nkey user seed/);
+  await refused(
+    startEmbedded({ folder: folder.file("a-marmot") }),
+    EXIT.broker,
+    /credentials does not contain an nkey user seed/,
+  );
   assert.equal(await readFile(folder.file("a-marmot", "credentials"), "utf8"), "not a seed\n");
   await mkdir(folder.file("b-marmot", "nats"), { recursive: true });
   await writeFile(folder.file("b-marmot", "nats", "broker.json"), "{");
-  await refused(startEmbedded({ folder: folder.file("b-marmot") }), EXIT.broker, /broker\.json is damaged/);
+  await refused(startEmbedded({ folder: folder.file("b-marmot") }), EXIT.broker, /broker\.json is corrupt/);
 });

@@ -1,4 +1,4 @@
-/** Of three brokers one is to have everything. */
+/** Tests shrinking a three-broker cluster to a single broker. */
 import assert from "node:assert/strict";
 import { mkdir } from "node:fs/promises";
 import { dirname, join } from "node:path";
@@ -33,7 +33,7 @@ import { tempFolder } from "../harness/tmp.ts";
 const GATHERED_MS = 120_000;
 const GUEST = `U${"A".repeat(55)}`;
 
-test("a stream that is made while others move to one broker moves there, too", async () => {
+test("also moves a stream that is created during consolidation", async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [one, other] = brokers.all;
   await using client = await other!.client();
@@ -48,7 +48,7 @@ test("a stream that is made while others move to one broker moves there, too", a
   assert.deepEqual([config.num_replicas, cluster?.leader], [1, one!.server.name]);
 });
 
-test("what a broker held when it died takes messages again without it", async () => {
+test("resumes a stream that was paused when its broker died", async () => {
   await using folder = await tempFolder();
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [first, ...others] = brokers.all;
@@ -73,9 +73,9 @@ test("what a broker held when it died takes messages again without it", async ()
   const all = others.map(({ server }) =>
     new BrokerReplacer({ server, plans, replaceAfterMs: 600_000, signal }, createRecordingLog())
   );
-  await waitUntil("the stream takes messages", async () => {
+  await waitUntil("the stream accepts messages", async () => {
     for (const succession of all) {
-      await succession.reconcile(fact, broker.registry).catch(() => {/* a leader is elected */});
+      await succession.reconcile(fact, broker.registry).catch(() => {/* A leader election is in progress. */});
     }
     return await client.jetstream.publish("s", "two").then(() => true, () => false);
   });
@@ -83,14 +83,14 @@ test("what a broker held when it died takes messages again without it", async ()
   await broker.close();
 });
 
-/** @param file with the seed of the first node. @returns a cluster whose other nodes are "two" and "three" */
+/** Returns a plan for a cluster of the seed node, whose nkey seed is in `file`, and the nodes "two" and "three". */
 async function planOf(file: string): Promise<ClusterPlan> {
   const offer = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
   const members = [{ ...offer("one"), key: await loadOrCreatePublicKey(file) }, offer("two"), offer("three")];
   return { id: "x", digest: "", members, users: [], ready: true };
 }
 
-/** The part of the first node's Marmot that looks after the cluster. */
+/** Starts the component of the seed node that manages the cluster. */
 async function found(
   server: EmbeddedServer,
   registry: Registry,
@@ -116,7 +116,7 @@ function connected({ url, credentialsFile: file }: EmbeddedServer, replicas: num
   );
 }
 
-test("one broker is left though another was lost before it knew of the cluster, and lets in all nodes", async () => {
+test("shrinks although a broker was lost before it learned of the cluster, and keeps access for all nodes", async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [{ server }, , third] = brokers.all as [TestBroker, TestBroker, TestBroker];
   const folder = dirname(server.credentialsFile);
@@ -128,14 +128,14 @@ test("one broker is left though another was lost before it knew of the cluster, 
   await eventually(() => updateTopology(broker.registry, (fact) => ({ ...fact, ...known })));
   let isAlone = false;
   const founder = await found(server, broker.registry, () => Promise.resolve(void (isAlone = true)));
-  await waitUntil("the node goes on alone", () => Promise.resolve(isAlone));
+  await waitUntil("the seed node restarts its broker as standalone", () => Promise.resolve(isAlone));
   await founder.close();
-  // the second node had invited it
+  // This node was invited by the second node.
   assert.deepEqual(new GatewayStore(folder).members().map(({ key }) => key), [GUEST]);
   await broker.close();
 });
 
-test("a node that was away while one broker was left comes back when there are to be more again", async () => {
+test("a node that was offline during a shrink can return after the cluster is allowed to grow again", async () => {
   await using folder = await tempFolder();
   const [first, other] = [folder.file("a.db-marmot"), new ClusterPlanStore(folder.file("b.db-marmot"))];
   await mkdir(first);
@@ -147,8 +147,11 @@ test("a node that was away while one broker was left comes back when there are t
   const { registry, close } = await connected(one.server, 1);
   await updateTopology(registry, (fact) => ({ ...fact, cluster, single: true }));
   const founder = await found(one.server, registry);
-  await waitUntil("the cluster is over", async () => (await readTopology(registry)).cluster === undefined);
-  // marmot cluster grow
+  await waitUntil(
+    "the cluster is removed from the topology",
+    async () => (await readTopology(registry)).cluster === undefined,
+  );
+  // Equivalent to `marmot cluster grow`.
   await updateTopology(registry, (fact) => ({ ...fact, single: false }));
   assert.equal(await findGatewaysIfStale(other, registry, "one:1"), undefined);
   await founder.close();

@@ -1,4 +1,4 @@
-/** Without a store, the cluster's broker keeps the newest snapshots, and nodes begin with them. */
+/** Tests the broker's snapshot cache, which new and resyncing nodes use when no backup store is configured. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -18,10 +18,10 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 const EVERY_MS = 300;
 const RETENTION_BYTES = 64 * 1024 * 1024;
 const MADE = "snapshot stored";
-const GIVEN = "a new node is given a snapshot of this database";
-/** A broker that is killed is back after this, ms */
+const GIVEN = "creating snapshot for another node";
+/** How long a killed broker stays down. */
 const AWAY_MS = 1_500;
-/** of a clock for which a node's patience is over soon */
+/** The speed of a clock that makes a node's timeouts expire quickly. */
 const FASTER = 40;
 
 interface Started {
@@ -59,7 +59,7 @@ async function withBroker<T>({ url }: NatsServer, action: (broker: Broker) => Pr
 const kept = (server: NatsServer) =>
   withBroker(server, async ({ newest }) => (await readManifests(newest!, signal)).manifests);
 
-test("two stay, none is made where nothing changed, and a new node begins with the newest at once", async () => {
+test("caches two snapshots, creates none while idle, and clones a new node from the latest", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const nodes = [await start(folder, server, "a.db"), await start(folder, server, "b.db")];
@@ -68,12 +68,17 @@ test("two stay, none is made where nothing changed, and a new node begins with t
   try {
     for (const { app } of nodes) app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body)");
     for (let count = made(), round = 1; round <= 4; round++, count = made()) {
-      // as much as there was before
+      // Double the size of the database, so that a new snapshot is due.
       a.app.exec(`INSERT INTO t(body) VALUES (randomblob(${100_000 * 2 ** round}))`);
-      await waitUntil("a snapshot follows", () => Promise.resolve(made() > count));
+      await waitUntil("a new snapshot is cached", () => Promise.resolve(made() > count));
     }
     await Promise.all(nodes.map(({ node }) => node.settled()));
-    await sleep(3 * EVERY_MS);
+    const { cursor } = a.node.status().shards[0]!;
+    await waitUntil("the latest snapshot includes the last write", async () => {
+      const latest = (await kept(server)).at(-1);
+      const isLogged = nodes.flatMap((node) => says(node, MADE)).some(({ fields }) => fields.id === latest?.id);
+      return isLogged && latest!.whole![0]! >= cursor;
+    });
     const before = made();
     await sleep(6 * EVERY_MS);
     assert.equal(made(), before);
@@ -84,7 +89,7 @@ test("two stay, none is made where nothing changed, and a new node begins with t
       assert.deepEqual(await Promise.all(found), [true, false]);
     });
 
-    // less than what makes the next one worth while
+    // This change is too small to trigger another snapshot.
     b.app.exec("INSERT INTO t(id, body) VALUES (1000, 'later')");
     await b.node.settled();
     await withBroker(
@@ -95,11 +100,11 @@ test("two stay, none is made where nothing changed, and a new node begins with t
     nodes.push(await start(folder, server, "c.db"));
     const of = ({ app }: Started) => app.prepare("SELECT count(*), total(length(body)) FROM t").get();
     await waitUntil(
-      "the new node has what came later",
+      "the new node has the changes made after the snapshot",
       () => Promise.resolve(JSON.stringify(of(nodes[2]!)) === JSON.stringify(of(a))),
     );
 
-    // it would lack the new table
+    // The cached snapshot lacks the new table, so a node must create a new snapshot.
     for (const { app } of nodes) app.exec("CREATE TABLE IF NOT EXISTS u(id INTEGER PRIMARY KEY)");
     await withBroker(
       server,
@@ -111,7 +116,7 @@ test("two stay, none is made where nothing changed, and a new node begins with t
   }
 });
 
-test("a new node needs no other one that runs, and one that the streams have left behind heals from it", async () => {
+test("clones from the cache with no node running, and resyncs from it after a stream purge", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const a = await start(folder, server, "a.db");
@@ -123,20 +128,20 @@ test("a new node needs no other one that runs, and one that the streams have lef
   let b: Started | undefined;
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, 'first')");
-    await waitUntil("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
+    await waitUntil("a snapshot is cached", () => Promise.resolve(says(a, MADE).length > 0));
     await end(a);
     await withBroker(server, (broker) => cloneFromCluster(broker, folder.file("b.db"), { ...runtime, clock }, signal));
     b = await start(folder, server, "b.db");
     assert.equal(b.app.prepare("SELECT body FROM t").get()!.body, "first");
     const count = says(b, MADE).length;
     b.app.exec("INSERT INTO t VALUES (2, randomblob(100000)); DELETE FROM t WHERE id = 1");
-    await waitUntil("the next one is kept", () => Promise.resolve(says(b!, MADE).length > count));
+    await waitUntil("another snapshot is cached", () => Promise.resolve(says(b!, MADE).length > count));
     await b.node.settled();
     await purgeStream(server);
     const again = await start(folder, server, "a.db");
     try {
       const ids = () => JSON.stringify(again.app.prepare("SELECT id FROM t").all());
-      await waitUntil("it has healed", () => Promise.resolve(ids() === '[{"id":2}]'));
+      await waitUntil("the node has resynced", () => Promise.resolve(ids() === '[{"id":2}]'));
       assert.deepEqual(says(b, GIVEN), []);
     } finally {
       await end(again);
@@ -146,13 +151,13 @@ test("a new node needs no other one that runs, and one that the streams have lef
   }
 });
 
-test("a broker that is started anew while a new node reads its snapshot does not keep that from it", async () => {
+test("completes a clone although the broker restarts during the snapshot download", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const a = await start(folder, server, "a.db");
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, randomblob(10000000))");
-    await waitUntil("it is kept", () => Promise.resolve(says(a, MADE).length > 0));
+    await waitUntil("a snapshot is cached", () => Promise.resolve(says(a, MADE).length > 0));
     await a.node.settled();
     let restarted: Promise<void> | undefined;
     await withBroker(server, async (broker) => {
@@ -169,8 +174,8 @@ test("a broker that is started anew while a new node reads its snapshot does not
         get,
         has: (name, stop) => newest.has(name, stop),
         list: (name, stop) => newest.list(name, stop),
-        put: () => Promise.reject(new Error("a new node stores nothing")),
-        remove: () => Promise.reject(new Error("a new node removes nothing")),
+        put: () => Promise.reject(new Error("a clone must not write to the cache")),
+        remove: () => Promise.reject(new Error("a clone must not delete from the cache")),
       };
       await cloneFromCluster(
         { ...broker, newest: cut },
@@ -188,7 +193,7 @@ test("a broker that is started anew while a new node reads its snapshot does not
   }
 });
 
-test("an account without room for snapshots, or without the permission, is no trouble", async () => {
+test("reports no problem if the account lacks the storage or permission to cache snapshots", async () => {
   const user = "user: m, password: secret";
   const subjects = `["marmot.changes-1", "$JS.API.>", "$JS.FC.>", "$KV.>", "_INBOX.>"]`;
   const accounts = [
@@ -202,12 +207,12 @@ test("an account without room for snapshots, or without the permission, is no tr
     const a = await start(folder, server, "a.db", urls);
     try {
       a.app.exec("CREATE TABLE t(id TEXT PRIMARY KEY); INSERT INTO t VALUES ('one')");
-      const refused = "the broker keeps no snapshot for now";
-      await waitUntil("it is refused", () => Promise.resolve(says(a, refused).length > 0));
+      const refused = "cannot cache snapshot in the broker; will retry later";
+      await waitUntil("caching fails", () => Promise.resolve(says(a, refused).length > 0));
       assert.deepEqual(a.node.status().problems, []);
       assert.deepEqual(a.log.entries.filter(({ level }) => level === "warn" || level === "error"), []);
       if (place > 0) continue;
-      // one that joins gets its database as it did before
+      // A joining node still gets a snapshot on demand.
       const broker = await connectBroker({ urls, retentionBytes: RETENTION_BYTES }, createRecordingLog());
       await cloneFromCluster(broker, folder.file("b.db"), systemRuntime(createRecordingLog()), signal);
       await broker.close();

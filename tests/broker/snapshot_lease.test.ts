@@ -1,4 +1,4 @@
-/** The nodes of a cluster make snapshots in turns, by themselves. */
+/** Tests that the nodes of a cluster use a lease to share scheduled snapshots. */
 import assert from "node:assert/strict";
 import { existsSync, mkdirSync, readdirSync, renameSync, rmSync } from "node:fs";
 import { join } from "node:path";
@@ -8,6 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connectBroker } from "../../src/nats/jetstream_broker.ts";
 import { type Node, startNode } from "../../src/node/node.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
+import { readManifests } from "../../src/backup/snapshot/manifest.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog, type RecordingLog } from "../harness/recording_log.ts";
@@ -17,7 +18,7 @@ import { tempFolder } from "../harness/tmp.ts";
 const EVERY_MS = 400;
 const KEEP = 2;
 
-test("one node at a time makes a snapshot, none where nothing changed, and the old ones go", async () => {
+test("creates each snapshot on one node, creates none while idle, and removes old ones", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const store = folder.file("store");
@@ -45,8 +46,13 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
     const stored = () => readdirSync(join(store, "snapshots")).sort();
     await waitUntil("old snapshots are removed", () => Promise.resolve(stored().length === KEEP));
     await Promise.all(nodes.map((node) => node.settled()));
-    // what was written last may be in the next one only
-    await sleep(3 * EVERY_MS);
+    // The last write may only be included in the next snapshot.
+    await waitUntil("the latest snapshot includes the last write, and older ones are removed", async () => {
+      const latest = (await readManifests(new FilesystemStore(store), new AbortController().signal)).manifests.at(-1);
+      const isCurrent = nodes.every((node) => node.status().shards[0]!.cursor === latest?.positions[0]);
+      const isLogged = made().some(({ fields }) => fields.id === latest?.id);
+      return isCurrent && isLogged && readdirSync(join(store, "pieces")).length === KEEP;
+    });
     const before = made().length;
     await sleep(5 * EVERY_MS);
     assert.equal(made().length, before);
@@ -58,13 +64,16 @@ test("one node at a time makes a snapshot, none where nothing changed, and the o
     const problems = () => nodes.flatMap((node) => (node.status().problems ?? []).map(({ reason }) => reason));
     renameSync(store, `${store}-away`);
     app.exec("INSERT INTO t VALUES (100)");
-    await waitUntil("the store is named", () => Promise.resolve(/Cannot read the store/.test(problems().join())));
+    await waitUntil(
+      "status reports the missing store",
+      () => Promise.resolve(/Cannot read the store/.test(problems().join())),
+    );
     renameSync(`${store}-away`, store);
-    await waitUntil("it goes on", () => Promise.resolve(made().length > before && problems().length === 0));
+    await waitUntil("snapshots resume", () => Promise.resolve(made().length > before && problems().length === 0));
 
     rmSync(join(store, "snapshots"), { recursive: true });
     await waitUntil(
-      "a store that was emptied gets a new one",
+      "an emptied store receives a new snapshot",
       () => Promise.resolve(existsSync(join(store, "snapshots"))),
     );
   } finally {

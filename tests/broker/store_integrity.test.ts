@@ -1,4 +1,4 @@
-/** One of three brokers has damaged files: it finds them, and has all again from the others. */
+/** Tests that a clustered broker detects corrupt store files and resyncs from the other brokers. */
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { copyFileSync, mkdirSync, readdirSync, readFileSync, truncateSync, writeFileSync } from "node:fs";
@@ -15,7 +15,7 @@ const LOOK_MS = 200;
 const MESSAGES = 24;
 const MESSAGE_BYTES = 900_000;
 
-/** The others listen, and are read, while one of them starts again. */
+/** Starts three clustered brokers on fixed ports, and returns them with a function that restarts the third. */
 async function startThree(folder: (name: string) => string) {
   const routes = [await freePort(), await freePort(), await freePort()];
   const starts = await Promise.all(routes.map(async (port, place) => {
@@ -30,12 +30,12 @@ async function startThree(folder: (name: string) => string) {
   for (const place of [1, 2]) {
     copyFileSync(folder("0.db-marmot/cluster-secret"), folder(`${place}.db-marmot/cluster-secret`));
   }
-  return { first, second: await starts[1]!(), third: await starts[2]!(), again: starts[2]! };
+  return { first, second: await starts[1]!(), third: await starts[2]!(), restartThird: starts[2]! };
 }
 
-test("a block that was changed, or cut, while a broker was stopped is found, and comes again from the others", async () => {
+test("detects a block modified or truncated while the broker was stopped, and resyncs from the other brokers", async () => {
   await using folder = await tempFolder();
-  const { first, second, third, again } = await startThree((name) => folder.file(name));
+  const { first, second, third, restartThird } = await startThree((name) => folder.file(name));
   await using _first = first;
   await using _second = second;
   await using client = await connectAs(first.server.url, first.server.credentialsFile);
@@ -50,7 +50,7 @@ test("a block that was changed, or cut, while a broker was stopped is found, and
   } as const;
   const messages = Array.from({ length: MESSAGES }, (_, place) => {
     const frame = new Uint8Array(randomBytes(place % 5 === 0 ? 10 : MESSAGE_BYTES));
-    // those of others have no checksum of Marmot's
+    // Messages from other publishers have no Marmot checksum.
     if (place % 5 === 0) return frame;
     return encodeMessage({ ...header, number: place + 1, last: true, continues: false, frame });
   });
@@ -72,9 +72,9 @@ test("a block that was changed, or cut, while a broker was stopped is found, and
     const names = readdirSync(blocks).filter((name) => name.endsWith(".blk")).sort((a, b) => parseInt(a) - parseInt(b));
     assert.ok(names.length > 2, names.join());
     harm(join(blocks, names.at(place)!));
-    broker = await again();
-    await broker.log.waitFor(/warn The store of the embedded broker was damaged.* streams=s$/);
-    // the stream calls a copy current some time before it is
+    broker = await restartThird();
+    await broker.log.waitFor(/warn embedded broker store was corrupt.* streams=s$/);
+    // The stream reports a replica as current before it has caught up.
     while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
     const preferred = JSON.stringify({ placement: { preferred: broker.server.name } });
     await eventually(async () => {
@@ -90,7 +90,7 @@ test("a block that was changed, or cut, while a broker was stopped is found, and
   }
   await overview.close();
   await broker.server.stop();
-  broker = await again();
+  broker = await restartThird();
   await broker.server.stop();
-  assert.ok(!broker.log.lines.some((line) => line.includes("damaged")));
+  assert.ok(!broker.log.lines.some((line) => line.includes("corrupt")));
 });

@@ -1,4 +1,4 @@
-/** A stream takes nothing for a moment, and loses nothing by that. */
+/** Tests pausing a stream, which rejects new messages and keeps the existing ones. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { jetstream, jetstreamManager } from "@nats-io/jetstream";
@@ -9,13 +9,13 @@ import { buildPauseUpdate, buildResumeUpdate } from "../../src/nats/stream_pause
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 
-test("a stream that is held keeps its messages, takes no others, and is as before afterwards", async () => {
+test("a paused stream keeps its messages, rejects new ones, and regains its settings when resumed", async () => {
   await using server = await startNatsServer();
   const connection = await connect({ servers: server.url });
   const [client, { streams }] = [jetstream(connection), await jetstreamManager(connection)];
   const { config: before } = await streams.add({ name: "s", subjects: ["s"], metadata: { own: "kept" } });
   for (const text of ["one", "two", "three"]) await client.publish("s", text);
-  // once more, as after a crash
+  // Pause twice, as happens after a crash.
   for (let time = 0; time < 2; time++) await streams.update("s", buildPauseUpdate((await streams.info("s")).config));
   await assert.rejects(client.publish("s", "four"), /maximum messages exceeded/);
   assert.equal((await streams.info("s")).state.messages, 3);
@@ -27,7 +27,7 @@ test("a stream that is held keeps its messages, takes no others, and is as befor
   await connection.close();
 });
 
-test("a node starts while a stream is held", async () => {
+test("a node starts while a stream is paused", async () => {
   await using server = await startNatsServer();
   const options = { urls: [server.url] };
   await (await connectBroker(options, createRecordingLog())).close();

@@ -1,3 +1,4 @@
+/** Tests how a node creates, validates and updates its streams and registry at startup. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import {
@@ -34,7 +35,7 @@ function optionsFor(url: string, more: Partial<BrokerOptions> = {}): BrokerOptio
   };
 }
 
-/** Starts as a node would, and stops. @returns what it logged */
+/** Connects to the broker as a node does, disconnects, and returns the log. */
 async function start(options: BrokerOptions): Promise<RecordingLog> {
   const log = createRecordingLog();
   await (await connectBroker(options, log)).close();
@@ -61,7 +62,7 @@ async function streamNames(manager: JetStreamManager): Promise<string[]> {
   return names.sort();
 }
 
-test("missing streams are made as asked for: kept by age and bytes, oldest dropped first, on disk", async () => {
+test("creates missing streams with file storage, age and size limits, and the discard-old policy", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await start(optionsFor(server.url));
@@ -77,14 +78,14 @@ test("missing streams are made as asked for: kept by age and bytes, oldest dropp
   assert.equal(config.num_replicas, 1);
 });
 
-test("a second start finds nothing to change or to say", async () => {
+test("changes and logs nothing on a second start", async () => {
   await using server = await startNatsServer();
   await start(optionsFor(server.url));
   const log = await start(optionsFor(server.url));
   assert.deepEqual(log.entries, []);
 });
 
-test("another retention is only warned of, with both values and the flag, and changed with it", async () => {
+test("warns about different retention settings, and applies them with --update-streams", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await start(optionsFor(server.url));
@@ -107,21 +108,21 @@ test("another retention is only warned of, with both values and the flag, and ch
   assert.deepEqual((await start(other)).entries, []);
 });
 
-test("a stream that would drop or refuse messages in another way is refused, and changed with the flag where it can be", async () => {
+test("rejects a stream with unsafe settings, and fixes the mutable ones with --update-streams", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   const cases: [Partial<StreamConfig>, RegExp, boolean][] = [
     [
       { subjects: ["elsewhere"] },
-      /stream orders-1: its subject is elsewhere, and marmot\.orders-1.*--update-streams/,
+      /stream orders-1: its subject is elsewhere, but must be marmot\.orders-1.*--update-streams/,
       true,
     ],
-    [{ discard: DiscardPolicy.New }, /discard policy is new, and old is needed.*--update-streams/, true],
-    [{ max_msg_size: 1_000 }, /max_msg_size is 1000 bytes, and unlimited is needed.*--update-streams/, true],
-    [{ max_bytes: 1_000 }, /max_bytes is 1000 bytes, and 131072 bytes or more is needed.*--update-streams/, true],
-    [{ no_ack: true }, /no_ack is true, and false is needed.*--update-streams/, true],
-    [{ storage: StorageType.Memory }, /storage is memory, and file is needed. JetStream can't change this/, false],
-    [{ retention: RetentionPolicy.Workqueue }, /retention policy is workqueue, and limits is needed/, false],
+    [{ discard: DiscardPolicy.New }, /discard policy is new, but must be old.*--update-streams/, true],
+    [{ max_msg_size: 1_000 }, /max_msg_size is 1000 bytes, but must be unlimited.*--update-streams/, true],
+    [{ max_bytes: 1_000 }, /max_bytes is 1000 bytes, but must be 131072 bytes or more.*--update-streams/, true],
+    [{ no_ack: true }, /no_ack is true, but must be false.*--update-streams/, true],
+    [{ storage: StorageType.Memory }, /storage is memory, but must be file\. JetStream cannot change this/, false],
+    [{ retention: RetentionPolicy.Workqueue }, /retention policy is workqueue, but must be limits/, false],
   ];
   for (const [config, pattern, changeable] of cases) {
     await as.manager.streams.add({ name: "orders-1", subjects: ["marmot.orders-1"], ...config });
@@ -133,7 +134,7 @@ test("a stream that would drop or refuse messages in another way is refused, and
   }
 });
 
-test("changes can be kept for a minute only, and for longer again", async () => {
+test("lowers retention to one minute and raises it again", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await start(optionsFor(server.url));
@@ -145,7 +146,7 @@ test("changes can be kept for a minute only, and for longer again", async () => 
   }
 });
 
-test("an account in which everything must have a limit of its size is enough", async () => {
+test("starts in an account that requires a size limit on every stream", async () => {
   const limits = "max_memory: 1MB, max_store: 10GB, max_streams: 10, max_consumers: 10, max_bytes_required: true";
   const user = "users: [ { user: ann, password: right } ]";
   await using server = await startNatsServer({ config: `accounts { SHOP { ${user}, jetstream { ${limits} } } }` });
@@ -155,7 +156,7 @@ test("an account in which everything must have a limit of its size is enough", a
   assert.deepEqual(await streamNames(as.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
 });
 
-test("a registry without a limit, as older versions made it, goes on as it is", async () => {
+test("leaves an unlimited registry from an older version unchanged", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await start(optionsFor(server.url));
@@ -164,8 +165,8 @@ test("a registry without a limit, as older versions made it, goes on as it is", 
   assert.equal((await as.manager.streams.info("KV_orders-registry")).config.max_bytes, -1);
 });
 
-test("servers with too little room are named as that, alone and in a cluster, with what to do", async () => {
-  const pattern = /not enough storage left\. Give a smaller --retention-bytes, or more room/;
+test("reports insufficient storage on a standalone server and in a cluster", async () => {
+  const pattern = /insufficient storage\. Lower --retention-bytes, or add storage/;
   const store = await tempFolder();
   await using _ = store;
   const jetstream = (name: string) => `jetstream { store_dir: "${store.file(name)}", max_file_store: 100MB }`;
@@ -187,37 +188,37 @@ test("servers with too little room are named as that, alone and in a cluster, wi
   await refused(optionsFor(a!.url, { replicas: 3 }), pattern, EXIT.broker);
 });
 
-test("a subject that belongs to another stream is refused by name", async () => {
+test("reports a subject that another stream already uses", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await as.manager.streams.add({ name: "all", subjects: ["marmot.>"] });
   await refused(
     optionsFor(server.url),
-    /stream orders-1: its subject marmot\.orders-1 belongs to another.*--subject-prefix/,
+    /stream orders-1: another stream already uses the subject marmot\.orders-1.*--subject-prefix/,
   );
 });
 
-test("a node with another count of shards is refused with both counts and makes nothing", async () => {
+test("rejects a different shard count, naming both counts, and creates no streams", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await start(optionsFor(server.url));
-  const pattern = /Cannot start with 4 shards: the cluster with the stream prefix orders has 2 shards.*Give --shards 2/;
+  const pattern = /Cannot start with 4 shards: the cluster with the stream prefix orders has 2 shards.*Set --shards 2/;
   await refused(optionsFor(server.url, { shards: 4 }), pattern);
   await refused(optionsFor(server.url, { shards: 1 }), /has 2 shards/);
   assert.deepEqual(await streamNames(as.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
 });
 
-test("another count of shards is refused even when the registry was lost", async () => {
+test("rejects a different shard count even if the registry was lost", async () => {
   await using server = await startNatsServer();
   await using as = await admin(server.url);
   await start(optionsFor(server.url));
   await as.manager.streams.delete("KV_orders-registry");
-  await refused(optionsFor(server.url, { shards: 4 }), /has streams for another count/);
-  await refused(optionsFor(server.url, { shards: 1 }), /has streams for another count/);
+  await refused(optionsFor(server.url, { shards: 4 }), /has streams for a different shard count/);
+  await refused(optionsFor(server.url, { shards: 1 }), /has streams for a different shard count/);
   await start(optionsFor(server.url));
 });
 
-test("nodes that start at once agree, and each stream is made once", async () => {
+test("nodes that start concurrently agree on the shard count and create each stream once", async () => {
   await using server = await startNatsServer();
   const starts = [2, 3, 2, 3].map((shards) => start(optionsFor(server.url, { shards })));
   const results = await Promise.allSettled(starts);
@@ -228,17 +229,17 @@ test("nodes that start at once agree, and each stream is made once", async () =>
   assert.equal((await streamNames(as.manager)).length, 1 + count);
 });
 
-test("replicas on a single server are refused with the flag that helps", async () => {
+test("rejects multiple replicas on a standalone server and suggests --replicas 1", async () => {
   await using server = await startNatsServer();
-  await refused(optionsFor(server.url, { replicas: 3 }), /not part of a cluster.*--replicas 1/, EXIT.broker);
+  await refused(optionsFor(server.url, { replicas: 3 }), /require a NATS cluster.*--replicas 1/, EXIT.broker);
 });
 
-test("streams too small for a message, which would lose it at once, are a usage error", async () => {
+test("reports a retention size too small to hold a message as a usage error", async () => {
   const small = optionsFor("nats://127.0.0.1:1", { shards: 64, retentionBytes: 2 ** 20 });
-  await refused(small, /1048576 bytes in 64 streams.*--retention-bytes 64MiB/, EXIT.usage);
+  await refused(small, /1048576 bytes among 64 streams.*--retention-bytes to 64MiB/, EXIT.usage);
 });
 
-test("names that JetStream would not take are usage errors", async () => {
+test("reports an invalid stream or subject prefix as a usage error", async () => {
   const nobody = "nats://127.0.0.1:1";
   await refused(optionsFor(nobody, { streamPrefix: "a.b" }), /stream prefix "a\.b".*--stream-prefix/, EXIT.usage);
   await refused(optionsFor(nobody, { subjectPrefix: "a..b" }), /subject prefix.*--subject-prefix/, EXIT.usage);

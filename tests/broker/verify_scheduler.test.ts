@@ -1,4 +1,4 @@
-/** The nodes of a cluster compare their tables by themselves, one for all, and each of them says what was found. */
+/** Tests scheduled verification, which one node runs for the cluster and every node reports. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -13,19 +13,19 @@ import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const EVERY_MS = 300;
-/** Ten looks in each of these, of two nodes */
+/** The number of polls in three intervals. Each of the two nodes polls ten times per interval. */
 const LOOKS = 60;
-/** Of SQLite's authorizer: an INSERT, and what leaves it out */
+/** SQLite authorizer codes: the INSERT action, and the results that allow or skip an action. */
 const INSERT = 18;
 const [OK, IGNORE] = [0, 2];
 
-test("each node says when all tables were compared, and how many rows differ", async () => {
+test("every node reports the last verification and the number of differing rows", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const paths = ["a.db", "b.db"].map((name) => folder.file(name));
   const nodes: Node[] = [];
-  let looks = 0;
-  let end = () => Promise.resolve(0);
+  let polls = 0;
+  let readLastSequence = () => Promise.resolve(0);
   for (const dbPath of paths) {
     const app = new DatabaseSync(dbPath);
     app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
@@ -36,11 +36,11 @@ test("each node says when all tables were compared, and how many rows differ", a
       const { registry: { change }, streams: [stream] } = broker;
       Object.assign(broker.registry, {
         change: (...args: Parameters<NonNullable<typeof change>>) => {
-          if (args[0] === "verify") looks++;
+          if (args[0] === "verify") polls++;
           return change!.apply(broker.registry, args);
         },
       });
-      end = async () => (await stream!.state()).lastSequence;
+      readLastSequence = async () => (await stream!.state()).lastSequence;
       return broker;
     };
     nodes.push(await startNode({ dbPath, connect, runtime: systemRuntime(log), verifyEveryMs: EVERY_MS }));
@@ -52,19 +52,19 @@ test("each node says when all tables were compared, and how many rows differ", a
   };
   try {
     app.exec("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
-    await waitUntil("two rows are equal", () => says(2, 0));
-    // then they publish nothing until somebody writes again
-    let quiet = { end: 0, looks: 0 };
-    await waitUntil("nothing is published", async () => {
-      const at = await end();
-      if (at !== quiet.end) quiet = { end: at, looks };
-      return looks > quiet.looks + LOOKS;
+    await waitUntil("both nodes report two identical rows", () => says(2, 0));
+    // After that, the nodes publish nothing until the next write.
+    let quiet = { sequence: 0, polls: 0 };
+    await waitUntil("the stream is idle", async () => {
+      const at = await readLastSequence();
+      if (at !== quiet.sequence) quiet = { sequence: at, polls };
+      return polls > quiet.polls + LOOKS;
     });
     app.setAuthorizer((action, into) => action === INSERT && into?.startsWith("__marmot__") ? IGNORE : OK);
     app.exec("UPDATE t SET v = 'unseen' WHERE id = 2");
-    await waitUntil("one of them differs", () => says(2, 1));
+    await waitUntil("both nodes report one differing row", () => says(2, 1));
     const report = await readStatus(paths[1]!);
-    assert.match(formatStatus(report), /^compared +2 rows at .*: 1 differ \(marmot verify names them\)$/m);
+    assert.match(formatStatus(report), /^compared +2 rows at .*: 1 differ \(run marmot verify to list them\)$/m);
     assert.match((await renderMetrics(report, undefined)).text, /^marmot_verified_differences 1$/m);
   } finally {
     app.close();

@@ -1,4 +1,4 @@
-/** A node that knows the doors of several machines. */
+/** Tests a client that trusts the gateways of several machines. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { createGatewayCertificates } from "../../src/broker/gateway/certificate_authority.ts";
@@ -8,7 +8,7 @@ import { freePort } from "../harness/nats.ts";
 
 const host = "127.0.0.1";
 
-test("each of several doors is known by its certificate, among those of the others", async () => {
+test("verifies each gateway's certificate against a bundle of several CAs", async () => {
   const inside = { clients: { host, port: 1 }, routes: { host, port: 1 } };
   const doors = await Promise.all([1, 2, 3].map(async () => {
     const [certificates, port] = [await createGatewayCertificates(), await freePort()];

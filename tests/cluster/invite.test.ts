@@ -1,4 +1,4 @@
-/** A node of another machine joins by one command, through an encrypted door, with a key of its own. */
+/** Tests joining by invitation, in which a remote node connects through the TLS gateway with its own key. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { connect as connectPlain } from "node:net";
@@ -18,7 +18,7 @@ const CONFLICT = 5;
 const REFUSED = 6;
 const ROWS = 2_000;
 
-// that the brokers of three nodes become a cluster is another matter
+// Keep a single broker. Other files test automatic cluster formation.
 process.env.MARMOT_BROKER = "never";
 
 const test = isolatedClusterTests({
@@ -43,7 +43,7 @@ async function invited({ a }: Cluster, ...args: string[]): Promise<string> {
   return await done(runProgram([...marmotCommand(), "invite", "--db-path", a.path, ...door, ...args]));
 }
 
-/** A machine of its own has a folder of its own. */
+/** Returns a database path in a separate directory, which simulates another machine. */
 function databaseOf({ folder }: Cluster, name: string): string {
   mkdirSync(folder.file(name), { recursive: true });
   return folder.file(name, "my.db");
@@ -68,7 +68,7 @@ async function joined(path: string, ...args: string[]): Promise<Joined> {
 const hasPage = (app: App, id: number) => async () =>
   await app.value("SELECT count(*) FROM page WHERE id = ?", id) === 1;
 
-test("one line makes a node on another machine, and its later starts need nothing", async (cluster) => {
+test("joins with an invitation and restarts without one", async (cluster) => {
   const { a } = cluster;
   const line = await invited(cluster);
   const path = databaseOf(cluster, "other");
@@ -78,8 +78,8 @@ test("one line makes a node on another machine, and its later starts need nothin
     await a.app.run("INSERT INTO page VALUES (-1, 'from the first node')");
     await other.app.run("INSERT INTO page VALUES (-2, 'from the new node')");
     await other.app.run("INSERT INTO draft VALUES ('its own')");
-    await waitUntil("rows arrive", hasPage(other.app, -1));
-    await waitUntil("rows arrive", hasPage(a.app, -2));
+    await waitUntil("the new node receives the row", hasPage(other.app, -1));
+    await waitUntil("the inviting node receives the row", hasPage(a.app, -2));
     assert.equal(await a.app.value("SELECT count(*) FROM draft"), 0);
     const { secret } = parseInvitation(line);
     for (const log of [other.marmot.output, a.log]) assert.ok(!log.includes(line) && !log.includes(secret), log);
@@ -87,15 +87,15 @@ test("one line makes a node on another machine, and its later starts need nothin
   await a.app.run("INSERT INTO page VALUES (-3, 'while it was away')");
   {
     await using other = await joined(path);
-    await waitUntil("rows arrive", hasPage(other.app, -3));
+    await waitUntil("the restarted node catches up", hasPage(other.app, -3));
   }
-  // its disk was lost, but not Marmot's folder; a container starts with the same line each time
+  // The database is lost but the data directory survives. A container passes the same invitation at every start.
   rmSync(path);
   await using other = await joined(path, "--join", line);
   assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS + 3);
 });
 
-test("an invitation comes from a file, a variable or standard input, and an application may have the new file open", async (cluster) => {
+test("reads an invitation from a file, the environment or standard input, even if an application has the database open", async (cluster) => {
   const line = await invited(cluster, "--uses", "3");
   writeFileSync(cluster.folder.file("invitation"), `${line}\n`);
   await using _ = await joined(databaseOf(cluster, "file"), "--join", cluster.folder.file("invitation"));
@@ -115,7 +115,7 @@ test("an invitation comes from a file, a variable or standard input, and an appl
   assert.match(fourth.stderr, /the invitation was used already/);
 });
 
-test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves no database", async (cluster) => {
+test("rejects a truncated, expired or unknown invitation without creating a database", async (cluster) => {
   const refused = async (name: string, line: string, code: number, reason: RegExp) => {
     const path = databaseOf(cluster, name);
     const ended = await runProgram([...marmotCommand(), "--db-path", path, "--join", line]);
@@ -124,8 +124,8 @@ test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves
     assert.equal(readdirSync(cluster.folder.file(name)).includes("my.db"), false);
   };
   const line = await invited(cluster);
-  await refused("cut", line.slice(0, -20), USAGE, /no invitation, or only a part of one/);
-  await refused("other", "hello", USAGE, /no invitation/);
+  await refused("cut", line.slice(0, -20), USAGE, /the invitation is invalid or incomplete/);
+  await refused("other", "hello", USAGE, /the invitation is invalid/);
   await refused("expired", await invited(cluster, "--expires", "1ms"), REFUSED, /the invitation has expired/);
   await refused(
     "guessed",
@@ -133,7 +133,7 @@ test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves
     REFUSED,
     /there is no such invitation/,
   );
-  // a door of somebody else, at the same address: nothing is said to it
+  // The gateway's certificate is not signed by the invitation's CA, so the client must not send the secret.
   const foreign = parseInvitation(await invited(cluster));
   const { createGatewayCertificates: makeCertificates } = await import(
     "../../src/broker/gateway/certificate_authority.ts"
@@ -143,10 +143,10 @@ test("an invitation that is cut, expired, or nobody's lets nobody in, and leaves
     ...marmotCommand(),
     ...["--db-path", databaseOf(cluster, "foreign"), "--join", encodeInvitation({ ...foreign, authority })],
   ]);
-  assert.match((await stranger).stderr, /Cannot reach the node that invited.*certificate/i);
+  assert.match((await stranger).stderr, /Cannot reach the inviting node.*certificate/i);
 });
 
-test("a port that another program has is named by the invitation that needs it, and another one does", async (cluster) => {
+test("reports a gateway port that is in use, and invites on another port", async (cluster) => {
   await using other = await startNatsServer();
   const invite = (port: number) => {
     const address = `127.0.0.1:${port}`;
@@ -157,12 +157,12 @@ test("a port that another program has is named by the invitation that needs it, 
   assert.equal(taken.code, FAILURE, taken.stderr);
   assert.match(
     taken.stderr,
-    new RegExp(`on port ${other.port}: .*in use.*--address HOST:PORT takes another port`, "i"),
+    new RegExp(`on port ${other.port}: .*in use.*Choose another port with --address HOST:PORT`, "i"),
   );
   await done(invite(await freePort()));
 });
 
-test("the node that invites can't join by its own invitation, and goes on as it was", async (cluster) => {
+test("rejects a node's own invitation and leaves the node unchanged", async (cluster) => {
   const { a } = cluster;
   const line = await invited(cluster);
   const join = () => runProgram([...marmotCommand(), a.path, "--join", line]);
@@ -173,24 +173,24 @@ test("the node that invites can't join by its own invitation, and goes on as it 
   await a.stop();
   const alone = await join();
   assert.equal(alone.code, REFUSED, alone.stderr);
-  assert.match(alone.stderr, /runs the broker of a cluster itself/);
+  assert.match(alone.stderr, /already runs its own cluster's broker/);
   await a.start();
   await a.app.run("INSERT INTO page VALUES (-1, 'after all that')");
-  await waitUntil("the door is open again", hasPage(other.app, -1), { nodes: [a] });
+  await waitUntil("the gateway accepts connections again", hasPage(other.app, -1), { nodes: [a] });
 });
 
-test("the node that runs the broker gets its database back from those that it has invited", async (cluster) => {
+test("restores the inviting node's lost database from an invited node", async (cluster) => {
   const { a } = cluster;
   await using other = await joined(databaseOf(cluster, "other"), "--join", await invited(cluster));
   await other.app.run("INSERT INTO page VALUES (-1, 'from the new node')");
-  await waitUntil("it arrives", hasPage(a.app, -1));
+  await waitUntil("the inviting node receives the row", hasPage(a.app, -1));
   await a.restartWithoutDatabase();
   assert.equal(await a.app.value("SELECT count(*) FROM page"), ROWS + 1);
   await a.app.run("INSERT INTO page VALUES (-2, 'after that')");
-  await waitUntil("it arrives", hasPage(other.app, -2));
+  await waitUntil("the invited node receives the row", hasPage(other.app, -2));
 });
 
-test("a member can be moved, and gets its database again where only a WAL is left of it", async (cluster) => {
+test("downloads the database again after a member is moved and only a WAL file remains", async (cluster) => {
   const line = await invited(cluster);
   const path = databaseOf(cluster, "before");
   await (await joined(path, "--join", line))[Symbol.asyncDispose]();
@@ -202,7 +202,7 @@ test("a member can be moved, and gets its database again where only a WAL is lef
   assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS);
 });
 
-test("whoever is no member gets nothing through the door", async (cluster) => {
+test("rejects unauthenticated and plaintext clients at the gateway", async (cluster) => {
   const { addresses: [address = ""], authority: ca } = parseInvitation(await invited(cluster));
   const port = Number(address.split(":")[1]);
   const tls = { handshakeFirst: true, ca, servername: GATEWAY_SERVER_NAME };
@@ -218,7 +218,7 @@ test("whoever is no member gets nothing through the door", async (cluster) => {
   assert.doesNotMatch(said.join(""), /INFO|PONG/);
 });
 
-test("the nodes of a cluster are listed, and one that is forgotten is shut out", async (cluster) => {
+test("lists the cluster's nodes and locks out a forgotten node", async (cluster) => {
   const { a } = cluster;
   const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", a.path]);
   const path = databaseOf(cluster, "other");
@@ -227,16 +227,19 @@ test("the nodes of a cluster are listed, and one that is forgotten is shut out",
   const nodes = async () => JSON.parse(await done(marmot("nodes", "--json")));
   const of = async (name: string) => (await nodes()).find((node: { name: string }) => node.name.endsWith(name));
   assert.deepEqual([(await of("a.db")).state, (await of("other/my.db")).state], ["runs", "runs"]);
-  assert.match(await done(marmot("nodes")), /other\/my\.db +\d\S+ +runs +no +0 +same[^]*There is no snapshot yet/);
+  assert.match(
+    await done(marmot("nodes")),
+    /other\/my\.db +\d\S+ +runs +no +0 +same[^]*No snapshot has been taken yet/,
+  );
   await other.marmot.kill();
   await a.app.run("INSERT INTO page VALUES (-1, 'it does not get this')");
   const { state, behind, id } = await of("other/my.db");
   assert.deepEqual([state, behind.messages > 0], ["silent", true]);
   await using again = await startProgram([...marmotCommand(), "--db-path", path]);
   await again.waitFor(/ connected broker=/);
-  await waitUntil("it has caught up", hasPage(other.app, -1));
+  await waitUntil("the restarted node catches up", hasPage(other.app, -1));
   assert.match(await done(marmot("forget", id)), /Forgot .*other\/my\.db/);
-  await again.waitFor(/refuses the credentials\. .*join again with a new invitation/);
+  await again.waitFor(/rejected the credentials\. .*join again with a new invitation/);
   await again.stop();
   rmSync(`${path}-marmot/member.json`);
   const returning = await runProgram([...marmotCommand(), path, "--join", line]);
@@ -244,7 +247,7 @@ test("the nodes of a cluster are listed, and one that is forgotten is shut out",
   assert.match(returning.stderr, /this node was forgotten/);
   {
     await using invitedAgain = await joined(path, "--join", await invited(cluster));
-    await waitUntil("it is back", hasPage(invitedAgain.app, -1));
+    await waitUntil("the node has rejoined", hasPage(invitedAgain.app, -1));
   }
   assert.match(await done(marmot("forget", id)), /Forgot/);
   assert.equal(await of("other/my.db"), undefined);
@@ -253,13 +256,13 @@ test("the nodes of a cluster are listed, and one that is forgotten is shut out",
   assert.equal(readFileSync(path).length > 0, true);
 });
 
-test("others come in where the Marmot that runs was told, and `marmot invite` need not know it", async (cluster) => {
+test("uses the running node's --broker-addr in an invitation by default", async (cluster) => {
   const path = databaseOf(cluster, "told");
   const address = `127.0.0.1:${await freePort()}`;
   const told = await startProgram([...marmotCommand(), "--db-path", path, "--create", "--broker-addr", address]);
   await told.waitFor(/ connected broker=/);
   const line = await done(runProgram([...marmotCommand(), "invite", "--db-path", path]));
   assert.deepEqual(parseInvitation(line).addresses, [address]);
-  await told.waitFor(new RegExp(`let in listen=${address}`));
+  await told.waitFor(new RegExp(`gateway listening for remote nodes listen=${address}`));
   await told.stop();
 });

@@ -1,4 +1,4 @@
-/** Revocations reach every gateway, whichever node runs the command. */
+/** Tests that revocations reach every gateway, whichever node runs the command. */
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { resolveBrokerDirectory } from "../../src/broker/server/cluster_topology.ts";
@@ -49,9 +49,9 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROW_TIMEOUT_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
   const d = await joinNode(cluster, "d", c);
-  await waitForLog(d, /offers to run a broker/);
+  await waitForLog(d, /registered as a candidate/);
   await waitUntil("all brokers accept d", () => Promise.resolve([a, b, c].every((host) => accepts(host, d))));
   const idOf = await nodeIds(b);
   assert.match((await marmot(d.path, ["forget", idOf(c)], EXIT.refused)).stderr, /cluster shrink/);
@@ -65,10 +65,10 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
   await a.app.run("INSERT INTO note VALUES ('private', '')");
   await d.app.run("INSERT INTO note VALUES ('unwanted', '')");
   await c.start();
-  await c.marmot!.waitFor("The embedded broker runs");
+  await c.marmot!.waitFor("embedded broker started");
   assert.equal(accepts(c, d), false);
   await cluster.converged({ nodes: [a, b, c] });
-  await waitForLog(d, /refuses the credentials/);
+  await waitForLog(d, /rejected the credentials/);
   assert.equal(await d.app.value("SELECT count(*) FROM note WHERE id = 'private'"), 0);
   assert.equal(await a.app.value("SELECT count(*) FROM note WHERE id = 'unwanted'"), 0);
   await d.stop();

@@ -1,4 +1,4 @@
-/** How the broker of one machine reaches that of another one whose address changes. */
+/** Tests the outbound proxy that carries routes between the brokers of different machines. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { type AddressInfo, connect, createServer } from "node:net";
@@ -10,7 +10,7 @@ import { freePort } from "../harness/nats.ts";
 
 const host = "127.0.0.1";
 
-test("brokers reach one whose machine has another address by now", async () => {
+test("reaches a peer's broker after its address changes", async () => {
   const broker = createServer((socket) => void socket.on("error", () => {}).write("INFO")).listen(0, host);
   await once(broker, "listening");
   const [certificates, port] = [await createGatewayCertificates(), await freePort()];
@@ -21,7 +21,7 @@ test("brokers reach one whose machine has another address by now", async () => {
   const said = () =>
     new Promise<string>((resolve) => {
       const socket = connect(outlets.ports[0]!, host).setEncoding("utf8").on("data", resolve);
-      // Bun may not tell that it is closed
+      // Bun does not always emit the close event.
       socket.setTimeout(1_000, () => resolve("")).on("error", () => resolve("")).on("close", () => resolve(""));
     });
   try {

@@ -1,4 +1,4 @@
-/** The machine of the first node is put back to an image from when only one other node had joined. */
+/** Tests restoring the seed node from a disk image taken when only one other node had joined. */
 import assert from "node:assert/strict";
 import { existsSync } from "node:fs";
 import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
@@ -8,18 +8,22 @@ const GROWN_MS = 90_000;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
-test("a first node that knows of one other serves alone: the cluster passes it by until it is a part of it again", async (cluster) => {
+test("a restored seed node that knows only one peer runs standalone, and the cluster bypasses it until it rejoins", async (cluster) => {
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
-  await waitForLog(b, /This node offers to run a broker/);
-  await waitUntil("a has heard of it", () => Promise.resolve(existsSync(`${a.folder}/cluster/offers.json`)), {
-    nodes: [a],
-  });
+  await waitForLog(b, /registered as a candidate/);
+  await waitUntil(
+    "a has recorded the candidate",
+    () => Promise.resolve(existsSync(`${a.folder}/cluster/offers.json`)),
+    {
+      nodes: [a],
+    },
+  );
   await a.stop();
   const putBack = await takeDiskImage(a);
   await a.start();
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROWN_MS });
   await b.app.run("INSERT INTO note VALUES ('b', 'of the cluster')");
   await cluster.converged();
 
@@ -32,9 +36,12 @@ test("a first node that knows of one other serves alone: the cluster passes it b
   await Promise.all([b.start(), c.start()]);
   await c.app.run("INSERT INTO note VALUES ('c', 'of the cluster')");
   await cluster.converged({ nodes: [b, c] });
-  await waitForLog(a, /is a part of it again/, 1);
-  // its own broker had taken the row, which the others never see
-  await waitForLog(a, /marmot-changes-1 has lost changes that this node has.*the rows here are kept as they are/);
+  await waitForLog(a, /rejoining the cluster/, 1);
+  // Only the standalone broker stored a's row, so the other nodes never receive it.
+  await waitForLog(
+    a,
+    /marmot-changes-1 is missing changes that this node has applied.*this node's rows are left unchanged/,
+  );
   assert.equal(await a.app.value("SELECT count(*) FROM note WHERE id = 'a'"), 1);
   await b.app.run("INSERT INTO note VALUES ('b2', 'of the cluster')");
   await cluster.converged({ nodes: [b, c] });

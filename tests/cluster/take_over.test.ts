@@ -1,4 +1,4 @@
-/** Two of three brokers are gone for good: the third node goes on with the cluster. */
+/** Tests `marmot cluster take-over`, which recovers from the permanent loss of two of three brokers. */
 import assert from "node:assert/strict";
 import { renameSync, rmSync } from "node:fs";
 import { EXIT } from "../../src/core/errors.ts";
@@ -11,11 +11,11 @@ const GROWN_MS = 90_000;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
-test("a node takes over a cluster of which the other two brokers are lost, and it grows again", async (cluster) => {
+test("takes over a cluster that lost two brokers, and grows it again", async (cluster) => {
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("Three nodes are a cluster now", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROWN_MS });
   const d = await joinNode(cluster, "d", c);
   const takeOver = async (...words: string[]) =>
     await runProgram([...marmotCommand(), "cluster", "take-over", c.path, ...words]);
@@ -24,22 +24,22 @@ test("a node takes over a cluster of which the other two brokers are lost, and i
     assert.match(stderr, reason);
     assert.equal(code, exitCode);
   };
-  await refused(/a\.db and .*b\/my\.db can be reached/);
+  await refused(/a\.db and .*b\/my\.db can still be reached/);
   const writers = [startWriting(c), startWriting(d)];
   await waitUntil(
-    "c has rows of d",
+    "c has received rows from d",
     async () => Number(await c.app.value("SELECT count(*) FROM note WHERE id > 'd'")) > 9,
   );
   await Promise.all([a.kill(), b.kill()]);
   const away = (path: string) => `${path}.away`;
   for (const { folder } of [a, b]) renameSync(folder, away(folder));
 
-  await refused(/Marmot runs on/, EXIT.conflict);
+  await refused(/Marmot is running on/, EXIT.conflict);
   await c.stop();
-  await refused(/what only .*a\.db and .*b\/my\.db had stored is lost/);
+  await refused(/changes stored only on .*a\.db and .*b\/my\.db would be lost/);
   const { code, stderr, stdout } = await takeOver("--force");
   assert.equal(code, 0, stderr);
-  assert.match(stdout, /goes on alone/);
+  assert.match(stdout, /broker is now standalone/);
   await c.start();
   const alive = [c, d];
   const before = await Promise.all(writers.map((writer) => writer.stop()));
@@ -48,14 +48,14 @@ test("a node takes over a cluster of which the other two brokers are lost, and i
   assert.equal(await c.app.value("SELECT count(*) FROM note"), count);
 
   const e = await joinNode(cluster, "e", c);
-  await waitForLog(c, /Three nodes are a cluster now/);
+  await waitForLog(c, /broker cluster formed/);
   await e.app.run("INSERT INTO note VALUES ('e', 'new')");
   await cluster.converged({ nodes: [c, d, e] });
   assert.equal(await d.app.value("SELECT count(*) FROM note"), count + 1);
 
-  // they were not lost after all
+  // The machines that were presumed lost return.
   for (const { folder } of [a, b]) {
-    // their brokers may have written something when they ended
+    // The broker may have recreated the directory while it was exiting.
     rmSync(folder, { recursive: true, force: true });
     renameSync(away(folder), folder);
   }
@@ -64,5 +64,5 @@ test("a node takes over a cluster of which the other two brokers are lost, and i
   await cluster.converged({ nodes: [b, c, d, e] });
   const old = await runProgram([...marmotCommand(), "--db-path", a.path, ...a.args]);
   assert.equal(old.code, EXIT.refused, old.stderr);
-  assert.match(old.stderr, /is from before .*c\/my\.db took over its cluster/);
+  assert.match(old.stderr, /dates from before .*c\/my\.db took over the cluster/);
 });
