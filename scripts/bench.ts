@@ -29,6 +29,7 @@ import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
 import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
+import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
@@ -50,6 +51,7 @@ const QUICK_ROUNDS = 2;
 const SCENARIOS: readonly Scenario[] = [
   ...WRITES,
   LATENCY,
+  OVERLAPPING_READERS,
   CATCH_UP,
   BACKLOG,
   TOGETHER,

@@ -13,6 +13,7 @@ import os
 import random
 import sqlite3
 import sys
+import threading
 import time
 
 BUSY_TIMEOUT_S = 60
@@ -60,6 +61,7 @@ def summary(times):
 
 class App:
     def __init__(self, path):
+        self.path = path
         self.db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None)
         self.db.execute("PRAGMA synchronous = NORMAL")
         self.source = Source()
@@ -194,8 +196,10 @@ class App:
             if clock() > limit:
                 break
             try:
-                db.execute("BEGIN")
+                db.execute(request["begin"])
                 db.execute(f"SELECT number FROM {request['table']} WHERE id = ?", (row[0],)).fetchall()
+                if request["work"]:
+                    time.sleep(request["work"])
                 db.execute(sql, row)
                 db.execute("COMMIT")
             except sqlite3.OperationalError:
@@ -204,6 +208,19 @@ class App:
                     db.execute("ROLLBACK")
             done += 1
         return {"busy": busy, "done": done}
+
+    def start_reading(self, request):
+        """Runs read transactions of 11 to 19 ms back to back in a background thread, until the process exits."""
+
+        def read():
+            db, durations = sqlite3.connect(self.path, isolation_level=None), random.Random(request["seed"])
+            while True:
+                db.execute("BEGIN")
+                db.execute(f"SELECT max(id) FROM {request['table']}").fetchall()
+                time.sleep(durations.uniform(0.011, 0.019))
+                db.execute("COMMIT")
+
+        threading.Thread(target=read, daemon=True).start()
 
     def watch(self, request):
         """Polls a value until it is at least `until`. Returns each new value with the time it was first observed."""

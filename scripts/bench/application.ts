@@ -105,13 +105,26 @@ export class Application implements AsyncDisposable {
     return await this.#request("paced", { ...workload, pause, seconds }) as ThrottledWriteResult;
   }
 
-  /** Runs deferred transactions that read and then write. Of the `done` attempts, `busy` failed with SQLITE_BUSY. */
-  async runDeferredTransactions(
+  /**
+   * Runs transactions that read, work for `work` seconds and then write. Of the `done` attempts, `busy` failed with
+   * SQLITE_BUSY.
+   */
+  async runReadThenWrite(
     workload: Workload,
     pause: number,
     seconds: number,
+    begin: "BEGIN" | "BEGIN IMMEDIATE" = "BEGIN",
+    work: number = 0,
   ): Promise<{ busy: number; done: number }> {
-    return await this.#request("upgrading", { ...workload, pause, seconds }) as { busy: number; done: number };
+    return await this.#request("upgrading", { ...workload, pause, seconds, begin, work }) as {
+      busy: number;
+      done: number;
+    };
+  }
+
+  /** Starts running read transactions back to back until the application is disposed. */
+  async startReading(table: string, seed: number): Promise<void> {
+    await this.#request("start_reading", { table, seed });
   }
 
   /** Polls a numeric query every `pause` seconds until its value is at least `until`, or `seconds` have passed. */

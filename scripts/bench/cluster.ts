@@ -107,6 +107,8 @@ export interface ClusterOptions {
   readonly nodes?: number;
   /** Defaults to 1. */
   readonly shards?: number;
+  /** Additional flags for each node. */
+  readonly flags?: readonly string[];
   /** Defaults to SCHEMA. */
   readonly schema?: string;
   /** Runs on each database before replication starts, so its writes are not replicated. */
@@ -176,7 +178,7 @@ export async function createCluster(options: ClusterOptions): Promise<Cluster> {
       const database = await Database.create(path, schema);
       await options.prepare?.(database.app);
       const command = await system.command({ database: path, number, brokerUrl: broker.server.url, shards });
-      nodes.push(new Node(database, await Application.start(path), name, command));
+      nodes.push(new Node(database, await Application.start(path), name, [...command, ...options.flags ?? []]));
     }
   } catch (error) {
     await cluster[Symbol.asyncDispose]();

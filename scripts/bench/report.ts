@@ -63,6 +63,17 @@ const TABLES: Readonly<Record<string, Table>> = {
       syncP50: "One fsync, median",
     }),
   },
+  readers: {
+    scenarios: ["readers"],
+    heading: "Load",
+    columns: figures({
+      visibleP50: "Median",
+      latencyFactor: "Of no readers",
+      visibleP99: "p99",
+      catchUpShare: "Catch-up",
+      busy: "Rejected",
+    }),
+  },
   application: {
     scenarios: ["application"],
     heading: "Load",

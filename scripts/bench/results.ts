@@ -24,6 +24,8 @@ export const FIGURES = {
   visibleP50: { title: "commit to visible, p50", unit: "ms" },
   visibleP99: { title: "p99", unit: "ms" },
   visibleMax: { title: "max", unit: "ms" },
+  latencyFactor: { title: "p50 relative to no readers", unit: "share" },
+  catchUpShare: { title: "catch-up relative to no readers", unit: "share" },
   longest: { title: "maximum row delay", unit: "ms" },
   catchUp: { title: "catch-up throughput", unit: "rows/s" },
   catchUpRatio: { title: "… of bare", unit: "share" },

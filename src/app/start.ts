@@ -95,6 +95,7 @@ function buildNodeSettings(config: Config): Partial<NodeOptions> {
     idBlock: config.idBlock,
     schema: config.schema,
     maxLockMs: config.maxLock,
+    maxApplyDelayMs: config.maxApplyDelay,
     conflictLimit: config.conflictLimit,
     conflictBytes: config.conflictBytes,
     snapshotEveryMs: config.snapshotEvery,

@@ -26,6 +26,7 @@ import { formatDuration, formatSize } from "./value_parsers.ts";
 import {
   DEFAULT_CONFLICT_BYTES,
   DEFAULT_CONFLICT_LIMIT,
+  DEFAULT_MAX_APPLY_DELAY_MS,
   DEFAULT_REPLICAS,
   DEFAULT_RETENTION_AGE_MS,
   DEFAULT_RETENTION_BYTES,
@@ -40,6 +41,7 @@ const MIN_MAX_LOCK = "100ms";
 const MAX_MAX_LOCK = "1h";
 const MIN_CONFLICT_BYTES = "1MiB";
 const MAX_CONFLICT_BYTES = "4GiB";
+const MAX_APPLY_DELAY = "1m";
 const MAX_SHARDS = 256;
 const MIN_ID_BLOCK = 8;
 const MAX_ID_BLOCK = 65_536;
@@ -92,6 +94,10 @@ export const configSchema = v.object({
       "split a replicated transaction that would hold the write lock longer than this; readers can see it partly applied",
     unset: "no limit; transactions are never split",
     example: "1s",
+  }),
+  maxApplyDelay: option(duration("0ms", MAX_APPLY_DELAY, formatDuration(DEFAULT_MAX_APPLY_DELAY_MS)), {
+    group: DATABASE,
+    help: "how long replicated changes may wait for open transactions; use 0ms if all writes use BEGIN IMMEDIATE",
   }),
   heal: option(boolean(true), {
     group: DATABASE,

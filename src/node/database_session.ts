@@ -51,11 +51,20 @@ export class DatabaseSession {
     const { db } = this;
     const { settings, membership, nodeSignal, ...shared } = this.context;
     const { place, problems } = shared;
-    const { runtime, shards, maxLockMs } = settings;
+    const { runtime, shards, maxLockMs, maxApplyDelayMs } = settings;
     await this.retry(() => requireShards(db, shards));
     await this.retry(() => configureJournal(db, settings.wal || place.created, runtime.log));
     const nonce = this.nonce = bytesToHex(runtime.random.bytes(8));
-    const options: ReplicationOptions = { ...shared, db, nonce, runtime, tables: settings, shards, maxLockMs };
+    const options: ReplicationOptions = {
+      ...shared,
+      db,
+      nonce,
+      runtime,
+      tables: settings,
+      shards,
+      maxLockMs,
+      maxApplyDelayMs,
+    };
     // The constructor prepares statements, which reads the schema and can therefore hit a lock.
     const replication = this.replication = await this.retry(() => new Replication(options));
     const installBatch = () => {

@@ -70,6 +70,8 @@ export interface NodeOptions extends Partial<TablePatterns> {
    * Split an incoming batch that would hold the write lock longer than this. By default, a batch is one transaction.
    */
   readonly maxLockMs?: number | undefined;
+  /** The maximum time that applying changes waits for the application's open transactions. With 0 it never waits. */
+  readonly maxApplyDelayMs?: number | undefined;
   /** Maximum number of entries in the conflict log. */
   readonly conflictLimit?: number | undefined;
   /** Maximum total size of the rows in the conflict log. */
@@ -102,6 +104,7 @@ export type Settings =
       | "idBlock"
       | "schema"
       | "maxLockMs"
+      | "maxApplyDelayMs"
       | "snapshots"
       | "snapshotEveryMs"
       | "verifyEveryMs"

@@ -45,6 +45,7 @@ export interface ReplicationOptions {
   /** See `EngineOptions.frameBytes`. */
   readonly frameBytes: number | undefined;
   readonly maxLockMs: number | undefined;
+  readonly maxApplyDelayMs: number | undefined;
   /** Called when another process publishes with this node's ID. */
   readonly conflict: (reason: string) => void;
   /** Called when the database file was replaced or lost its internal tables. Replication must restart on it. */
@@ -85,7 +86,10 @@ export class Replication {
     const wake = () => this.alarm.ring();
     const agreement = this.agreement = new TablePlacements(shards, problems);
     const commits = this.commits = new CommitWatcher(db);
-    const windows = new CommitWindows(db, runtime);
+    const windows = new CommitWindows(db, runtime, {
+      maxDelayMs: options.maxApplyDelayMs,
+      lastAppCommitAt: () => commits.lastCommits.external,
+    });
     const between = this.between = <T>(action: () => T) => windows.run(action);
     const wal = this.wal = new WalCheckpointer(db, runtime);
     const file = new StatusFile(place, problems);

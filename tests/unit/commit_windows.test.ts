@@ -22,7 +22,9 @@ function setting() {
   const db = openDatabase(":memory:");
   const others = { reading: () => state.reading, writing: () => false };
   const clock = { now: () => state.now, sleep: () => Promise.resolve() };
-  const windows = new CommitWindows(db, { clock, openTransactions: () => others } as unknown as Runtime);
+  const windows = new CommitWindows(db, { clock, openTransactions: () => others } as unknown as Runtime, {
+    lastAppCommitAt: () => state.now,
+  });
   const commit = (isMore = false): boolean => {
     const done = windows.tryRun((takesAll) =>
       transaction(db, "IMMEDIATE", () => {

@@ -101,7 +101,7 @@ async function measureRound(result: Measurement, system: System, load: Load, sec
   // Lock upgrades fail against a local full-speed writer even without Marmot, so they are not measured in that case.
   const upgrades = load === "both nodes"
     ? undefined
-    : await upgrader.runDeferredTransactions(upgradeWorkload, SAMPLED_PAUSE_S, seconds);
+    : await upgrader.runReadThenWrite(upgradeWorkload, SAMPLED_PAUSE_S, seconds);
   const written = await Promise.all(stops.map((stop) => stop()));
   await cluster.waitUntilDrained();
   // A drained node has read back its own changes, but may not have applied the other node's changes yet.

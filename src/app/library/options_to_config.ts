@@ -14,7 +14,7 @@ const CLUSTER_OPTION_PATTERN =
 const NODE_OPTION_NAMES = [
   ...["dbPath", "create", "wal", "backfill", "rowidTables", "include", "exclude", "fixedColumns", "shards", "idBlock"],
   ...["schema", "maxLockMs", "heal", "snapshots", "verifyEveryMs", "connect", "runtime", "log", "signal"],
-  ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs"],
+  ...["http", "httpTokenFile", "startOver", "conflictLimit", "conflictBytes", "snapshotEveryMs", "maxApplyDelayMs"],
 ];
 
 /**

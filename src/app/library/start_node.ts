@@ -69,7 +69,8 @@ function createStderrLog(): Log {
 }
 
 function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
-  const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots, snapshotEveryMs } = options;
+  const { connect, dbPath, create = true, maxLockMs, verifyEveryMs, snapshots, snapshotEveryMs, maxApplyDelayMs } =
+    options;
   if (connect !== undefined) return startFromOptions({ ...options, connect, runtime });
   return startFromConfig({
     given: buildConfig(options),
@@ -78,6 +79,7 @@ function start(options: StartOptions, runtime: Runtime): Promise<StartedNode> {
       dbPath,
       create,
       maxLockMs,
+      maxApplyDelayMs,
       verifyEveryMs,
       snapshots,
       ...snapshotEveryMs !== undefined && { snapshotEveryMs },

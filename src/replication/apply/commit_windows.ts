@@ -4,8 +4,10 @@
  * busy timeout.
  */
 import type { Database } from "../../core/database_interface.ts";
+import { DEFAULT_MAX_APPLY_DELAY_MS } from "../../core/defaults.ts";
 import type { Clock, OpenTransactions, Runtime } from "../../core/runtime_interface.ts";
 import { BusyError } from "../../sqlite/driver/connection.ts";
+import { ReadOnlyDetector } from "./read_only_detector.ts";
 
 /**
  * The delay between checks for a window. It grows to POLL_BACKOFF_RATIO of the time already waited, because each
@@ -19,10 +21,9 @@ const SHORT_READ_PROBES = 15;
 const MAX_READER_WAIT_MS = 1_000;
 /**
  * An application that runs transactions back to back leaves no window. Marmot then commits anyway, failing one
- * transaction, after this many application commits or after MAX_TOTAL_WAIT_MS, whichever comes first.
+ * transaction, after this many application commits or after `maxDelayMs`, whichever comes first.
  */
 const MAX_WAIT_COMMITS = 200;
-const MAX_TOTAL_WAIT_MS = 5_000;
 /**
  * After waiting this long across several application transactions, Marmot applies as much as it can at once, and then
  * lets new messages accumulate for the same time.
@@ -58,10 +59,19 @@ interface WindowWait {
   readingSince: number;
 }
 
+export interface CommitWindowOptions {
+  /** The maximum wait for a window. With 0, Marmot never waits for readers. */
+  readonly maxDelayMs?: number | undefined;
+  /** Returns the time at which a commit by another process was last observed. */
+  readonly lastAppCommitAt: () => number;
+}
+
 export class CommitWindows {
   /** Undefined if the platform cannot detect other processes' transactions. */
   private readonly appTransactions: OpenTransactions | undefined;
   private readonly clock: Clock;
+  private readonly maxDelayMs: number;
+  private readonly readOnly: ReadOnlyDetector;
   private wait: WindowWait | undefined;
   /**
    * True if the wait has reached its limit, so the current transaction proceeds and may fail one of the application's.
@@ -76,7 +86,9 @@ export class CommitWindows {
   private cautionMs = 0;
   private cautiousUntil = -Infinity;
 
-  constructor(private readonly db: Database, { clock, openTransactions }: Runtime) {
+  constructor(private readonly db: Database, { clock, openTransactions }: Runtime, options: CommitWindowOptions) {
+    this.maxDelayMs = options.maxDelayMs ?? DEFAULT_MAX_APPLY_DELAY_MS;
+    this.readOnly = new ReadOnlyDetector(options.lastAppCommitAt);
     [this.clock, this.appTransactions] = [clock, openTransactions?.(db.path)];
   }
 
@@ -118,7 +130,7 @@ export class CommitWindows {
   run<T>(action: () => T): T {
     const result = this.tryRun(() => [action()] as const);
     if (result === undefined) throw new BusyError("the application is inside a transaction");
-    this.wait = undefined;
+    this.endWait();
     return result[0];
   }
 
@@ -137,7 +149,16 @@ export class CommitWindows {
     this.notBefore = hasWaitedLong && !hasMore ? this.clock.now() + ACCUMULATE_MS : -Infinity;
     if (!hasWaitedLong) this.cautionMs = 0;
     this.hasBacklog = hasMore && (this.hasBacklog || this.wasUnthrottled);
+    this.endWait();
+  }
+
+  private endWait(): void {
+    if (this.isOverdue && this.wait !== undefined) this.readOnly.recordExpiredWait(this.wait.since, this.clock.now());
     this.wait = undefined;
+  }
+
+  private maxWaitMs(now: number): number {
+    return Math.min(this.maxDelayMs, this.readOnly.maxWaitMs(now));
   }
 
   /** True if the wait has lasted at least ACCUMULATE_MS and the application has committed during it. */
@@ -149,6 +170,7 @@ export class CommitWindows {
 
   /** Like `mayCommit`, but after a recent interruption the window must also last for CAUTIOUS_PROBES. */
   private mayBegin(): boolean {
+    if (this.maxWaitMs(this.clock.now()) === 0) return true;
     if (!this.mayCommit()) return false;
     if (this.appTransactions === undefined || this.isOverdue || this.clock.now() >= this.cautiousUntil) return true;
     for (let probe = 0; probe < CAUTIOUS_PROBES; probe++) {
@@ -159,7 +181,7 @@ export class CommitWindows {
 
   /** Returns true if a commit would fail no application transaction, or if the wait has reached its limit. */
   private mayCommit(): boolean {
-    if (this.appTransactions === undefined) return true;
+    if (this.appTransactions === undefined || this.maxWaitMs(this.clock.now()) === 0) return true;
     let reading: number | undefined;
     for (let probe = 0; probe < SHORT_READ_PROBES; probe++) {
       reading = this.appTransactions.reading();
@@ -175,8 +197,8 @@ export class CommitWindows {
   private hasWaitExpired(reading: number, now: number): boolean {
     const wait = this.wait ??= { since: now, firstCommit: reading, reading, readingSince: now };
     if (wait.reading !== reading) [wait.reading, wait.readingSince] = [reading, now];
+    if (now - wait.since >= this.maxWaitMs(now)) return true;
     if (this.hasBacklog) return now - wait.since >= MAX_BACKLOG_WAIT_MS;
-    const isContinuous = reading - wait.firstCommit >= MAX_WAIT_COMMITS || now - wait.since >= MAX_TOTAL_WAIT_MS;
-    return isContinuous || now - wait.readingSince >= MAX_READER_WAIT_MS;
+    return reading - wait.firstCommit >= MAX_WAIT_COMMITS || now - wait.readingSince >= MAX_READER_WAIT_MS;
   }
 }
