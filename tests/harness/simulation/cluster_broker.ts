@@ -48,7 +48,13 @@ export class ClusterStream {
 
   /** Appends a message and returns its sequence. */
   append(data: Uint8Array, time: number): number {
-    const stored = { sequence: this.end + 1, time: Math.trunc(time), data, before: this.last, shard: this.shard };
+    const stored: Stored = {
+      sequence: this.end + 1,
+      time: Math.trunc(time),
+      data,
+      before: this.last,
+      shard: this.shard,
+    };
     this.last = stored;
     this.messages.push(stored);
     this.known.set(nameOf({ ...stored, digest: digestOf(data) }), stored);
