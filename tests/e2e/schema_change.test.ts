@@ -35,15 +35,10 @@ test("parks changes to a column that a node lacks and keeps replicating other ta
   );
   await a.app.script("INSERT INTO beside_early VALUES (1)");
   await b.app.script("INSERT INTO early VALUES (3, 'of b')");
-  await waitUntil(
-    "the other table goes on",
-    async () => await b.app.value("the row in the other table reaches b") === 1,
-    {
-      nodes: [b],
-    },
-  );
+  const hasRow = async () => await b.app.value("SELECT count(*) FROM beside_early") === 1;
+  await waitUntil("the row in the other table reaches b", hasRow, { nodes: [b] });
   await waitUntil("the table is parked", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
-  await waitUntil("b's row arrives", async () => await a.app.value("b's row reaches a") === 3, { nodes: [a] });
+  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM early") === 3, { nodes: [a] });
   await b.app.script("ALTER TABLE early ADD COLUMN extra");
   await converged();
   assert.deepEqual(await b.app.run("SELECT * FROM early ORDER BY id"), [[1, "x", "of a"], [2, "y", 2], [
@@ -105,7 +100,7 @@ test("replicates a renamed table without a capture gap", async ({ a, b, schema, 
   await converged();
   await a.app.script("ALTER TABLE former RENAME TO present; INSERT INTO present VALUES (2, 'y')");
   await b.app.script("INSERT INTO former VALUES (3, 'of b')");
-  await waitUntil("b's row arrives", async () => await a.app.value("b's row reaches a") === 1, {
+  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM present WHERE id = 3") === 1, {
     nodes: [a, b],
   });
   await b.app.script("ALTER TABLE former RENAME TO present");
@@ -148,7 +143,7 @@ test("ignores a dropped column in incoming changes that still contain it", async
   const drop = "ALTER TABLE shrunk DROP COLUMN gone";
   await a.app.script(`${drop}; INSERT INTO shrunk VALUES (3, 'at once')`);
   await b.app.script("INSERT INTO shrunk VALUES (2, 'y', 'still')");
-  await waitUntil("b's row arrives", async () => await a.app.value("b's row reaches a") === 3, { nodes });
+  await waitUntil("b's row arrives", async () => await a.app.value("SELECT count(*) FROM shrunk") === 3, { nodes });
   await b.app.script(drop);
   await captured(["shrunk"]);
   await a.app.script("UPDATE shrunk SET v = 'new'");

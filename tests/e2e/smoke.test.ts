@@ -250,8 +250,8 @@ test("connects only to loopback addresses", async (context) => {
   await startsAndStops(folder.file("my.db"), { env: cacheIn(folder), through });
   const calls = (await readFile(trace, "utf8")).split("\n").filter((line) => /sa_family=AF_INET/.test(line));
   assert.ok(
-    calls.some((line) => line.includes("the trace should contain a loopback connection")),
-    "nothing was traced",
+    calls.some((line) => line.includes(`inet_addr("127.0.0.1")`)),
+    "the trace should contain a loopback connection",
   );
   assert.deepEqual(calls.filter((line) => !/inet_addr\("127\.0\.0\.1"\)|"::1"/.test(line)), []);
 });

@@ -119,7 +119,7 @@ test("lists snapshots and selects one by time or ID", async (cluster) => {
     REFUSED,
     /there is no snapshot before that time; the earliest was taken at 20/,
   );
-  await refused(restore("--snapshot", "none"), REFUSED, /there is no snapshot none/);
+  await refused(restore("--snapshot", "none"), REFUSED, /snapshot none does not exist/);
   await refused(restore("--at", "yesterday"), USAGE, /--at yesterday: it must be a time/);
 });
 
@@ -236,7 +236,10 @@ while not os.path.exists(${JSON.stringify(ended)}):
     i += 1
     time.sleep(0.001)
 result = i`);
-  await waitUntil("it writes", async () => await a.app.value("the application has started writing") !== 500);
+  await waitUntil(
+    "writes have started",
+    async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500,
+  );
   const store = await stored(cluster, "moment");
   writeFileSync(ended, "");
   await writing;

@@ -106,7 +106,7 @@ partlyReplicated("lists every table that was not compared, with the reason", asy
   const { a, b } = cluster;
   await a.app.run("CREATE TABLE Draft(name TEXT PRIMARY KEY)");
   await a.app.run("INSERT INTO page VALUES ('home')");
-  await waitUntil("the row has arrived", async () => await b.app.value("the row reaches b") === 1);
+  await waitUntil("the row has arrived", async () => await b.app.value("SELECT count(*) FROM page") === 1);
   const { code, stdout } = await verify(a);
   assert.equal(code, 0, stdout);
   assert.match(stdout, /^cache was not compared: excluded by --exclude$/m);
