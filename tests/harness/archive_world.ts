@@ -1,4 +1,4 @@
-/** Streams whose messages say nothing, and a node that stores them. Nobody waits for a clock. */
+/** Runs the archiver against streams of placeholder messages, using a simulated clock. */
 import assert from "node:assert/strict";
 import { existsSync, readdirSync, renameSync } from "node:fs";
 import { runArchiver } from "../../src/backup/archive/archiver.ts";
@@ -15,12 +15,12 @@ export const CLUSTER = "c1";
 export const SIGNAL = new AbortController().signal;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
-/** Nodes of one cluster that write, and one of them that stores it. */
+/** The streams and backup store of a cluster, and one node that archives the streams. */
 export class World {
   readonly streams = [new MemoryStream("one"), new MemoryStream("two")];
   readonly store: FilesystemStore;
   readonly log = createRecordingLog();
-  /** of all that happens, ms */
+  /** The timestamp of the latest message or snapshot, in milliseconds. */
   now = 1_000;
   readonly facts = new Map<string, string>();
 
@@ -32,7 +32,7 @@ export class World {
     db.close();
   }
 
-  /** Both nodes' applications write. */
+  /** Appends a message to a shard's stream and returns its timestamp. */
   say(shard: number): number {
     const stream = this.streams[shard]!;
     this.now += 10;
@@ -48,7 +48,10 @@ export class World {
     return this.streams.map(({ messages }) => messages.length);
   }
 
-  /** @param pending messages of it that come back later */
+  /**
+   * Stores the manifest of a snapshot and returns its ID.
+   * @param pending the number of further messages per shard that are needed to make the snapshot consistent
+   */
   async snapshot(pending = 0, positions = this.positions, cluster = CLUSTER): Promise<string> {
     const time = new Date(this.now).toISOString();
     const id = `s${this.now}`;
@@ -73,7 +76,7 @@ export class World {
     return id;
   }
 
-  /** A node runs until it has looked so often, and stores what there is. */
+  /** Runs the archiver for the given number of polls, calling `callback` after each poll. */
   async run(looks: number, each: (look: number) => unknown = () => {}): Promise<void> {
     const end = new AbortController();
     let [clock, look] = [0, 0];
@@ -100,7 +103,7 @@ export class World {
     });
   }
 
-  /** Each change gets a segment of its own. */
+  /** Publishes one message to each listed shard and archives each message in its own segment. */
   async segmentsOf(shards: readonly number[]): Promise<void> {
     for (const shard of shards) {
       this.say(shard);
@@ -109,11 +112,12 @@ export class World {
   }
 
   /**
-   * @param each what happens while the messages are read
-   * @returns the sequences that a moment ends at, as its messages lead there
+   * Reads the archive up to the recovery point at `time`, or the latest one, and asserts that no message is skipped.
+   * @param callback called after each batch of messages
+   * @returns the last sequence on each shard
    */
-  async at(at?: number, each: () => unknown = () => {}): Promise<number[]> {
-    const { snapshot, messages } = await findRecoveryPoint(this.store, { at }, SIGNAL);
+  async at(time?: number, each: () => unknown = () => {}): Promise<number[]> {
+    const { snapshot, messages } = await findRecoveryPoint(this.store, { at: time }, SIGNAL);
     const ends = [...snapshot.positions];
     if (messages === undefined) return ends;
     for await (const entries of readArchivedMessages(messages, ends.map((sequence) => ({ sequence, digest: null })))) {
@@ -123,7 +127,7 @@ export class World {
     return ends;
   }
 
-  /** Another, empty folder stands in the store's place, or the store comes back. */
+  /** Replaces the store's contents with an empty directory, or swaps the original contents back in. */
   swap(): void {
     for (const name of ["snapshots", "pieces", "messages", "seen"]) {
       const [path, kept, other] = [name, `${name}-kept`, `${name}-other`].map((one) => this.folder.file(one));

@@ -1,4 +1,4 @@
-/** The engine of a node, driven one step at a time: no timers, no broker, no process. */
+/** Drives a node's replication engine one step at a time, without timers, a broker or a separate process. */
 import { Buffer } from "node:buffer";
 import { Acceptance, type Delivery } from "../../src/wire/acceptance.ts";
 import type { Applier, ApplyResult } from "../../src/replication/apply/applier.ts";
@@ -22,18 +22,18 @@ const SILENT: Log = { debug() {}, info() {}, warn() {}, error() {} };
 export interface CoreNodeOptions {
   readonly path: string;
   readonly streams: readonly MemoryStream[];
-  /** random hex digits */
+  /** Generates random hexadecimal digits. */
   readonly hex: (digits: number) => string;
-  /** ms */
+  /** Returns the current time in milliseconds. */
   readonly now?: () => number;
   readonly patterns?: TablePatterns;
   readonly rowidTables?: boolean;
   readonly backfill?: boolean;
   readonly maxLockMs?: number | undefined;
   readonly frameBytes?: number;
-  /** all rows of a table are on one shard, as where it has UNIQUE constraints; otherwise each has its own */
+  /** If true, all rows of a table use one shard, as with UNIQUE constraints. Otherwise, rows are sharded by key. */
   readonly whole?: boolean;
-  /** changes what the node's connection does: a test lets the application write in between, or locks fail */
+  /** Wraps the node's connection, for example to interleave application writes or to inject lock errors. */
   readonly wrap?: (db: Database) => Database;
 }
 
@@ -48,15 +48,16 @@ function agree({ logs, names }: InstalledState, placement: TablePlacement["place
   return new Map([...logs].map((name) => [name, { placement, home: names.getHomeName(name) }]));
 }
 
-/** One process of a node. A crash is `close`, and a new CoreNode on the same file. */
+/** One run of a node. To simulate a crash, call `close` and create another CoreNode on the same file. */
 export class CoreNode {
   readonly problems = createProblems(SILENT);
   readonly engine: Engine;
   readonly db: Database;
   readonly nonce: string;
   readonly shards: readonly CoreShard[];
-  /** table and reason of what was parked or skipped */
+  /** One "table: reason" entry for each time that changes were parked or skipped. */
   readonly notices: string[] = [];
+  /** Set when the publisher detects another process that uses this node's ID. */
   conflict: string | undefined;
 
   constructor(private readonly given: CoreNodeOptions) {
@@ -118,7 +119,7 @@ export class CoreNode {
     this.engine.install();
   }
 
-  /** Scans, and lets the publisher of a shard do what it can: start, or send `parts` pieces. */
+  /** Scans the change logs, then advances the shard's publisher by at most `parts` steps. */
   publish(shard: number, parts = Infinity): void {
     while (this.engine.scan().kind === "schema changed") this.install();
     for (let sent = 0; sent < parts && this.engine.publish(shard); sent++);
@@ -136,7 +137,7 @@ export class CoreNode {
     }
   }
 
-  /** Applies what was received, as far as it fits one transaction. */
+  /** Applies as many received messages as fit in one transaction. */
   apply(shard: number): ApplyResult | undefined {
     const { queue } = this.shards[shard]!;
     if (queue.length === 0) return undefined;
@@ -146,7 +147,7 @@ export class CoreNode {
     return applied;
   }
 
-  /** Lays on what is parked, as far as it can be. */
+  /** Retries parked changes until no more of them can be applied. */
   applyParked(): void {
     this.applier.parkedTables.clearFailures();
     while (this.applier.applyParked());
@@ -157,17 +158,17 @@ export class CoreNode {
   }
 }
 
-/** Lets promises that are settled run what waits for them. */
+/** Lets the continuations of settled promises run. */
 export async function settle(): Promise<void> {
   for (let i = 0; i < 8; i++) await Promise.resolve();
 }
 
-/** A gap can't be settled while no other node has the table's schema: rounds after which it is left. */
+/** Limits the wait for a capture gap, which cannot be repaired while no other node has the table's schema. */
 const GAP_ROUNDS = 60;
-/** Time goes fast here: with each look at the clock. */
+/** Repairs run several steps per round because the test clock advances only when it is read. */
 const GAP_STEPS = 10;
 
-/** Publishes, delivers and applies until no node has anything to do. */
+/** Publishes, delivers and applies changes until all nodes are idle. */
 export async function converge(nodes: readonly CoreNode[], streams: readonly MemoryStream[]): Promise<void> {
   let gapsAlone = 0;
   for (let round = 0; round < 400; round++) {
@@ -196,5 +197,5 @@ export async function converge(nodes: readonly CoreNode[], streams: readonly Mem
     if (quiet && owed) gapsAlone++;
     if (quiet && (!owed || gapsAlone > GAP_ROUNDS)) return;
   }
-  throw new Error("the nodes do not come to rest");
+  throw new Error("The nodes did not converge");
 }

@@ -1,4 +1,4 @@
-/** Two nodes of the core and their applications, with one stream between them, in files of a folder of their own. */
+/** Sets up two CoreNodes and their application connections, with one shared stream and a temporary directory. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { converge, CoreNode, type CoreNodeOptions } from "./core_node.ts";
@@ -9,11 +9,11 @@ export interface CorePair extends AsyncDisposable {
   readonly a: CoreMember;
   readonly b: CoreMember;
   readonly stream: MemoryStream;
-  /** publishes and applies until nothing is left to do; and then both are equal */
+  /** Replicates until both nodes are idle, then asserts that `tables` have the same rows on both. */
   converged(...tables: string[]): Promise<void>;
 }
 
-/** A node and its application, which has SQLite's default settings: foreign keys off, strings in double quotes. */
+/** A node and an application connection with SQLite's defaults: foreign keys off and double-quoted strings allowed. */
 export class CoreMember {
   node: CoreNode;
   readonly app: DatabaseSync;
@@ -36,7 +36,7 @@ export class CoreMember {
     return this.app.prepare(sql).all().map((row) => Object.values(row));
   }
 
-  /** Marmot is killed. */
+  /** Simulates a crash of Marmot. The application connection stays open. */
   crash(): void {
     this.node.close();
   }
@@ -57,13 +57,13 @@ export class CoreMember {
 }
 
 export interface CorePairOptions extends Partial<CoreNodeOptions> {
-  /** what only the application's connections have: functions */
+  /** Configures each application connection, for example with functions that Marmot does not have. */
   readonly prepare?: (app: DatabaseSync) => void;
-  /** the second node's schema, when it is another */
+  /** The schema of node b, if it differs from the schema of node a. */
   readonly other?: string;
 }
 
-/** `await using pair = await corePair("CREATE TABLE …")` */
+/** Creates a pair of nodes. Usage: `await using pair = await corePair("CREATE TABLE …")`. */
 export async function corePair(schema: string, options: CorePairOptions = {}): Promise<CorePair> {
   const folder = await tempFolder();
   const stream = new MemoryStream("changes-1");
@@ -98,7 +98,10 @@ export async function corePair(schema: string, options: CorePairOptions = {}): P
   };
 }
 
-/** Both have the rows of t, and then b has a UNIQUE index on v, t_v, that a lacks. @param more columns behind id and v */
+/**
+ * Creates a pair in which both nodes have `rows` in table t, but only b has the UNIQUE index t_v on column v.
+ * @param extraColumns column definitions to append after id and v
+ */
 export async function indexedOnOne(rows: string, more = ""): Promise<CorePair> {
   const prepare = (app: DatabaseSync) => app.exec("PRAGMA synchronous = OFF");
   const pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v${more})`, { prepare });
@@ -109,7 +112,7 @@ export async function indexedOnOne(rows: string, more = ""): Promise<CorePair> {
   return pair;
 }
 
-/** Two nodes with one row; b has added a column and published a value for it, which a has not received. */
+/** Creates a pair with one row. Node b has added column c and published a value that node a has not received yet. */
 export async function withColumnOfB(): Promise<CorePair> {
   const pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;

@@ -1,4 +1,4 @@
-/** Two nodes of the core whose schema travels, with a registry in memory. Time goes on with each step. */
+/** Sets up two CoreNodes with schema replication, an in-memory registry and a clock that advances with each step. */
 import type { Registry } from "../../src/core/broker_interface.ts";
 import { SCHEMA_MODE_KEY } from "../../src/schema/cluster_schema.ts";
 import { SchemaReplicator } from "../../src/schema/replicator.ts";
@@ -10,7 +10,7 @@ import { createRecordingLog } from "./recording_log.ts";
 const STEP_MS = 500;
 const ROUNDS = 32;
 
-/** The facts of a cluster. */
+/** Creates an in-memory registry whose entries a test can read and modify directly. */
 export function memoryRegistry(): Registry & { readonly facts: Map<string, string> } {
   const facts = new MemoryKeyValueStore();
   return {
@@ -25,20 +25,23 @@ export function memoryRegistry(): Registry & { readonly facts: Map<string, strin
 
 export interface SchemaPair extends CorePair {
   readonly registry: ReturnType<typeof memoryRegistry>;
-  /** takes steps of both nodes until neither has anything to tell, and then publishes and applies all */
+  /** Runs both schema replicators long enough to agree, then replicates rows and asserts that `tables` are equal. */
   travelled(...tables: string[]): Promise<void>;
-  /** one of them takes steps, for so long */
+  /** Runs one node's schema replicator for `ms` of simulated time. */
   alone(member: CoreMember, ms: number): Promise<void>;
-  /** how long rows of other nodes are to wait, ms */
+  /** Returns how long the node will delay applying rows from other nodes. */
   holds(member: CoreMember): number;
-  /** why a node can't follow */
+  /** Lists the node's active problems. */
   problems(member: CoreMember): string[];
 }
 
-/** `hasOpened`: has somebody opened the database since this was asked last? Nobody can tell where it is left out. */
+/**
+ * `hasOpened` reports whether another process has opened the database since the previous call. Omit it to simulate a
+ * platform that cannot detect this.
+ */
 export type SchemaPairOptions = CorePairOptions & { readonly hasOpened?: (member: CoreMember) => boolean };
 
-/** `await using pair = await schemaPair("CREATE TABLE …")` */
+/** Creates a pair of nodes. Usage: `await using pair = await schemaPair("CREATE TABLE …")`. */
 export async function schemaPair(schema: string, options: SchemaPairOptions = {}): Promise<SchemaPair> {
   const { hasOpened } = options;
   const pair = await corePair(schema, options);
@@ -90,7 +93,7 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
         await step(pair.a);
         await step(pair.b);
       }
-      // a connection that has not read the schema anew gives the columns that a table had
+      // Force each connection to reload the schema. Otherwise, its next query would return the old columns.
       for (const member of [pair.a, pair.b]) member.rows("SELECT count(*) FROM sqlite_schema");
       await pair.converged(...tables);
     },

@@ -1,3 +1,4 @@
+/** Tests the encoding and decoding of messages and frames, including malformed input. */
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
 import { test } from "node:test";
@@ -51,7 +52,7 @@ function bytes(...values: number[]): Uint8Array {
   return Uint8Array.from(values);
 }
 
-/** Every kind of value, each at the borders of its forms. */
+/** Values of every storage class, at the boundaries of each encoding. */
 const SAMPLES: readonly SqlValue[] = [
   null,
   ...[0n, -1n, 1n, -16n, -17n, 111n, 112n],
@@ -110,7 +111,7 @@ const tableChanges: fc.Arbitrary<TableChanges> = fc.array(name, { minLength: 1, 
 
 const frames = fc.array(tableChanges, { maxLength: 4 });
 
-/** Small, with every part of the format in it. */
+/** A small frame that uses every part of the format. */
 const smallTables: readonly TableChanges[] = [
   {
     table: "orders",
@@ -138,16 +139,16 @@ const largeTables = [tableOf(
   }),
 )];
 
-function attempt<T>(read: () => T): T | "refused" {
+function attempt<T>(read: () => T): T | "rejected" {
   try {
     return read();
   } catch (error) {
-    if (error instanceof MessageFormatError) return "refused";
+    if (error instanceof MessageFormatError) return "rejected";
     throw error;
   }
 }
 
-test("every SQLite value comes back with its class and its bits", () => {
+test("preserves the storage class and exact bits of every SQLite value", () => {
   const [table] = decodeFrame(encodeFrame([tableOf(SAMPLES)]));
   const values = table?.changes[0]?.values ?? [];
   assert.deepStrictEqual(values, SAMPLES);
@@ -155,7 +156,7 @@ test("every SQLite value comes back with its class and its bits", () => {
   doubles(SAMPLES).forEach((value, index) => assert.ok(Object.is(doubles(values)[index], value)));
 });
 
-test("random frames come back as they were", () => {
+test("round-trips random frames", () => {
   fc.assert(fc.property(frames, (tables) => {
     const frame = encodeFrame(tables);
     assert.deepStrictEqual(decodeFrame(frame), tables);
@@ -166,7 +167,7 @@ test("random frames come back as they were", () => {
   }));
 });
 
-test("random messages come back as they were", () => {
+test("round-trips random messages", () => {
   const hex = (size: number) => {
     return fc.uint8Array({ minLength: size, maxLength: size }).map((array) => Buffer.from(array).toString("hex"));
   };
@@ -190,7 +191,7 @@ test("random messages come back as they were", () => {
   }));
 });
 
-test("an encoder is ready for the next frame after finish and after a refused value", () => {
+test("an encoder is reusable after finishing a frame and after rejecting a value", () => {
   const encoder = new FrameEncoder();
   assert.deepStrictEqual(encoder.finish(), new Uint8Array(0));
   const table = tableOf([1n]);
@@ -211,7 +212,7 @@ test("an encoder is ready for the next frame after finish and after a refused va
   }
 });
 
-test("what SQLite can't hold, or the contract excludes, is refused when it is encoded", () => {
+test("rejects values that SQLite cannot store or that the format does not allow", () => {
   const encode = (change: Partial<Change>, shape: Partial<TableChanges> = {}) => () => {
     encodeFrame([{ ...tableOf([1n], [{ op: OP_INSERT, seq: 1, stamp: 0n, values: [1n], ...change }]), ...shape }]);
   };
@@ -237,7 +238,7 @@ test("what SQLite can't hold, or the contract excludes, is refused when it is en
   for (const refuse of refused) assert.throws(refuse, RangeError);
 });
 
-test("the format of a message with changes is the one of version 2", () => {
+test("encodes a changes message in the version 2 format", () => {
   const message = { ...header, frame: encodeFrame(smallTables) };
   const golden =
     "022be5cd7f0100112233445566778899aabbccddeefff1e2d3c4b5a6978803ac02959aef3a0101591602030602050f6f7264" +
@@ -248,7 +249,7 @@ test("the format of a message with changes is the one of version 2", () => {
   assert.deepStrictEqual(decodeFrame(decodeMessage(Buffer.from(golden, "hex")).frame), smallTables);
 });
 
-test("a message of version 1 is read: it says no affinities", () => {
+test("decodes a version 1 message, which has no affinities", () => {
   const golden =
     "01b01468510100112233445566778899aabbccddeefff1e2d3c4b5a6978803ac02959aef3a0101561601030602050f6f7264" +
     "65727369646772c3b6c39f650100efcdab896745230103000000110100000000000000a73efeffffffffffffff7103000000" +
@@ -257,7 +258,7 @@ test("a message of version 1 is read: it says no affinities", () => {
   assert.deepStrictEqual(decodeFrame(decodeMessage(Buffer.from(golden, "hex")).frame), expected);
 });
 
-test("a message of another version is refused, naming it and the one that is read", () => {
+test("rejects an unsupported message version and reports the supported versions", () => {
   const encoded = encodeMessage({ ...header, frame: bytes() });
   encoded[0] = 9;
   const expected = { name: "MessageFormatError", message: /version 9, .* reads versions 1 to 3\. Upgrade this node/ };
@@ -266,7 +267,7 @@ test("a message of another version is refused, naming it and the one that is rea
 });
 
 for (const kind of MESSAGE_KINDS) {
-  test(`a message with ${kind} that lost its end or has a flipped bit is refused`, () => {
+  test(`rejects a ${kind} message that is truncated or has a flipped bit`, () => {
     const encoded = encodeMessage({ ...header, kind, frame: encodeFrame(smallTables) });
     for (let size = 0; size < encoded.length; size++) {
       assert.throws(() => decodeMessage(encoded.subarray(0, size)), MessageFormatError);
@@ -280,17 +281,17 @@ for (const kind of MESSAGE_KINDS) {
   });
 }
 
-test("a frame that lost its end is refused, compressed or not", () => {
+test("rejects a truncated frame, whether compressed or not", () => {
   for (const frame of [encodeFrame(smallTables), encodeFrame(largeTables)]) {
     for (let size = 1; size < frame.length; size++) {
-      assert.equal(attempt(() => decodeFrame(frame.subarray(0, size))), "refused", `${size} bytes`);
-      assert.equal(attempt(() => readFrameSeqs(frame.subarray(0, size))), "refused", `${size} bytes`);
+      assert.equal(attempt(() => decodeFrame(frame.subarray(0, size))), "rejected", `${size} bytes`);
+      assert.equal(attempt(() => readFrameSeqs(frame.subarray(0, size))), "rejected", `${size} bytes`);
     }
-    assert.equal(attempt(() => decodeFrame(Buffer.concat([frame, bytes(0)]))), "refused");
+    assert.equal(attempt(() => decodeFrame(Buffer.concat([frame, bytes(0)]))), "rejected");
   }
 });
 
-test("a damaged frame is refused, or read as some frame, and never fails in another way", () => {
+test("decoding corrupt input either succeeds or throws MessageFormatError", () => {
   const damage = fc.array(fc.tuple(fc.nat(), fc.nat(255)), { minLength: 1, maxLength: 4 });
   for (const original of [encodeFrame(smallTables), encodeFrame(largeTables)]) {
     const property = fc.property(damage, (places) => {
@@ -298,8 +299,8 @@ test("a damaged frame is refused, or read as some frame, and never fails in anot
       for (const [place, value] of places) frame[place % frame.length] = value;
       const tables = attempt(() => decodeFrame(frame));
       attempt(() => readFrameSeqs(frame));
-      // Reads of each value must have stayed inside: encoding them again finds nothing odd.
-      if (tables !== "refused") encodeFrame(tables);
+      // If every read stayed in bounds, the decoded values are valid and can be encoded again.
+      if (tables !== "rejected") encodeFrame(tables);
     });
     fc.assert(property, { numRuns: 2000 });
   }
@@ -309,20 +310,20 @@ test("a damaged frame is refused, or read as some frame, and never fails in anot
   }));
 });
 
-test("sizes that a frame claims, and doesn't have, are refused before anything is allocated", () => {
+test("rejects declared sizes that exceed the frame before allocating memory", () => {
   const varint = [0xff, 0xff, 0xff, 0xff, 0x07];
   const claims = [
     bytes(1, 1, ...varint, 0),
     bytes(1, ...varint, 0, 0),
     bytes(2, 1, ...varint, 0, 0),
     bytes(1, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff),
-    // one table named "t" without columns, of 2^32 - 1 changes
+    // One table named "t" that has no columns and declares 2^32 - 1 changes.
     bytes(1, 19, 0, 1, 1, 1, 1, 0x74, 0, ...new Array<number>(8).fill(0), 0xff, 0xff, 0xff, 0xff, 0),
   ];
-  for (const frame of claims) assert.equal(attempt(() => decodeFrame(frame)), "refused");
+  for (const frame of claims) assert.equal(attempt(() => decodeFrame(frame)), "rejected");
 });
 
-test("a compressed frame unfolds to what it says and no further", () => {
+test("a compressed frame must decompress to exactly its declared size", () => {
   const frame = encodeFrame([tableOf([new Uint8Array(1_000_000)])]);
   assert.ok(frame.length < 1000);
   assert.equal(decodeFrame(frame)[0]?.changes[0]?.values[0] instanceof Uint8Array, true);
@@ -332,18 +333,18 @@ test("a compressed frame unfolds to what it says and no further", () => {
     const lying = frame.slice();
     lying[2] = a as number;
     lying[3] = b as number;
-    assert.equal(attempt(() => decodeFrame(lying)), "refused");
+    assert.equal(attempt(() => decodeFrame(lying)), "rejected");
   }
 });
 
-test("values travel compressed only where it pays", () => {
+test("compresses values only if they are large and compressible", () => {
   const noise = crypto.getRandomValues(new Uint8Array(20_000));
   assert.equal(encodeFrame([tableOf([noise])])[0], 1);
   assert.equal(encodeFrame([tableOf([new Uint8Array(500)])])[0], 1);
   assert.equal(encodeFrame([tableOf([new Uint8Array(20_000)])])[0], 2);
 });
 
-test("a value larger than what is compressed travels whole", () => {
+test("encodes a value above the compression limit without compressing it", () => {
   const blob = new Uint8Array(COMPRESS_MAX_BYTES + 1);
   blob[COMPRESS_MAX_BYTES] = 9;
   const frame = encodeFrame([tableOf([blob])]);
@@ -352,7 +353,7 @@ test("a value larger than what is compressed travels whole", () => {
   assert.ok(back instanceof Uint8Array && Buffer.compare(back, blob) === 0);
 });
 
-test("a table that comes twice, and one without changes, keep their places", () => {
+test("preserves the order of repeated tables and of tables without changes", () => {
   const tables = [...smallTables, ...smallTables];
   assert.deepStrictEqual(decodeFrame(encodeFrame(tables)), tables);
   assert.deepStrictEqual(readFrameSeqs(encodeFrame(tables)).map(({ table }) => table), [
@@ -365,7 +366,7 @@ test("a table that comes twice, and one without changes, keep their places", () 
   assert.deepStrictEqual(readFrameSeqs(bytes()), []);
 });
 
-test("a message inside a larger buffer is read where it lies, and its frame isn't copied", () => {
+test("decodes a message inside a larger buffer without copying its frame", () => {
   const encoded = encodeMessage({ ...header, frame: encodeFrame(smallTables) });
   const around = new Uint8Array(encoded.length + 20).fill(0xee);
   around.set(encoded, 13);

@@ -1,4 +1,4 @@
-/** The copy of Marmot's own tables that a node keeps beside its database. */
+/** Tests the backup of Marmot's internal tables that a node keeps in its data directory. */
 import assert from "node:assert/strict";
 import { copyFileSync, mkdirSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -59,7 +59,7 @@ function contentsIn(path: string): unknown {
   }
 }
 
-test("of a thousand changes that wait, the copy of Marmot's tables is given those that are new", async () => {
+test("copies only new parked changes, even if a thousand are already parked", async () => {
   await using folder = await tempFolder();
   const db = ownDatabase(folder.file("a.db"));
   const place = findDatabase(folder.file("a.db"), false);
@@ -87,7 +87,7 @@ test("of a thousand changes that wait, the copy of Marmot's tables is given thos
   db.close();
 });
 
-/** What waits comes and goes as WaitingTables has it; tables take each other's names, and conflicts are noted. */
+/** Performs one random operation: parks or removes changes, records a conflict, or swaps two table names. */
 function step(db: Database, parked: ParkedChangeStore, conflicts: ConflictStore, random: Random, stamp: number): void {
   const [table, origin] = [random.pick(["t", "u", "v"]), random.pick(["a", "b"])];
   const kind = random.below(10);
@@ -108,7 +108,7 @@ function step(db: Database, parked: ParkedChangeStore, conflicts: ConflictStore,
   }
 }
 
-/** As Deno has it for a program that may not do everything. */
+/** Makes ATTACH fail, as it does on Deno without full permissions. */
 function refusingAttach(db: Database): Database {
   const prepare = (sql: string) => {
     if (sql.startsWith("ATTACH")) throw new Error("too many attached databases - max 0");
@@ -117,7 +117,7 @@ function refusingAttach(db: Database): Database {
   return Object.assign(Object.create(db), { prepare });
 }
 
-test("the copy has what the tables have, whatever came, went or was renamed since the last one", async () => {
+test("the backup matches the internal tables after any inserts, deletes and renames", async () => {
   await using folder = await tempFolder();
   for (const seed of SEEDS) {
     const random = new Random(seed);
@@ -132,14 +132,14 @@ test("the copy has what the tables have, whatever came, went or was renamed sinc
       if (random.below(3) > 0) continue;
       backUpInternalTables(random.below(5) > 0 ? db : refusingAttach(db), copy, isFollowed);
       assert.deepEqual(contentsIn(copy), contentsOf(db), `seed ${seed}, step ${stamp}`);
-      // now and then another process goes on
+      // Occasionally simulate a restart, after which the backup cannot be updated incrementally.
       isFollowed = random.below(5) > 0;
     }
     db.close();
   }
 });
 
-test("who dies while the copy is written leaves the one from before", async () => {
+test("a crash during the backup leaves the previous backup intact", async () => {
   await using folder = await tempFolder();
   const db = ownDatabase(folder.file("a.db"));
   const [copy, left] = [folder.file("copy.db"), folder.file("left.db")];
@@ -148,7 +148,7 @@ test("who dies while the copy is written leaves the one from before", async () =
   add(1);
   backUpInternalTables(db, copy, false);
   const before = contentsOf(db);
-  // more than SQLite keeps in memory until the end
+  // Write more than SQLite's page cache holds, so that pages reach the file before the commit.
   transaction(db, "IMMEDIATE", () => [2, 3, 4, 5].forEach(add));
   const dying: Database = Object.assign(Object.create(db), {
     exec(sql: string) {
@@ -162,7 +162,7 @@ test("who dies while the copy is written leaves the one from before", async () =
   db.close();
 });
 
-test("a copy that an older Marmot has made, or that is damaged, is replaced by a whole one", async () => {
+test("replaces an outdated or corrupt backup with a complete one", async () => {
   await using folder = await tempFolder();
   const db = ownDatabase(folder.file("a.db"));
   const [older, damaged] = [folder.file("older.db"), folder.file("damaged.db")];

@@ -1,3 +1,4 @@
+/** Tests how long a node waits for an application's migration to finish before reinstalling its triggers. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { MigrationHold } from "../../src/replication/capture/migration_hold.ts";

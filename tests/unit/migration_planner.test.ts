@@ -1,4 +1,4 @@
-/** The statements that make one schema of another. */
+/** Tests the planning of statements that migrate one schema to another. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
@@ -11,7 +11,7 @@ function databaseWith(sql: string) {
   return db;
 }
 
-test("rows get in a new column what others' rows got, whatever its DEFAULT is by now", () => {
+test("fills a new column with the value that other nodes used, even if its DEFAULT has changed", () => {
   const fills = new Map([["tag", "'old'"], ["hits", "5"], ["same", "1"]]);
   const columns = new Map([["id", "id"], ["body", "body"]]);
   for (

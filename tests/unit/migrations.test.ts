@@ -1,4 +1,4 @@
-/** Migrations while changes are on their way, one step at a time. */
+/** Tests migrations that run while changes are pending or in flight. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
@@ -6,8 +6,8 @@ import { converge, settle } from "../harness/core_node.ts";
 import { type CorePair, corePair, withColumnOfB } from "../harness/core_pair.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
-for (const way of ["while Marmot runs", "while Marmot is down", "and renamed again"]) {
-  test(`a change on its way leaves a column alone that is added meanwhile ${way}`, async () => {
+for (const way of ["while Marmot runs", "while Marmot is down", "and then renamed"]) {
+  test(`an in-flight change does not overwrite a column that is added ${way}`, async () => {
     await using pair = await withColumnOfB();
     const { a, b, stream } = pair;
     a.run("UPDATE t SET v = 'of a'");
@@ -18,22 +18,22 @@ for (const way of ["while Marmot runs", "while Marmot is down", "and renamed aga
     a.run("ALTER TABLE t ADD COLUMN c");
     if (way === "while Marmot is down") a.start();
     else a.node.install();
-    if (way === "and renamed again") {
+    if (way === "and then renamed") {
       for (const { app, node } of [a, b]) {
         app.exec("ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME COLUMN c TO d");
         node.install();
       }
     }
-    // b's message alone: then a's entry is laid over what b said
+    // Apply only b's message, so that a's pending entry is reapplied on top of it.
     a.node.receive(0, 1);
     a.node.apply(0);
-    const table = way === "and renamed again" ? "u" : "t";
+    const table = way === "and then renamed" ? "u" : "t";
     await pair.converged(table);
     assert.deepEqual(a.rows(`SELECT * FROM ${table}`), [[1, "of a", "of b"]]);
   });
 }
 
-test("a change that was made before a column was added, and is published after it, takes effect alike everywhere", async () => {
+test("converges when a change is captured before a column is added and published afterwards", async () => {
   await using pair = await withColumnOfB();
   const { a } = pair;
   a.run("UPDATE t SET v = 'of a'; ALTER TABLE t ADD COLUMN c");
@@ -43,7 +43,7 @@ test("a change that was made before a column was added, and is published after i
   await pair.converged("t");
 });
 
-test("an entry with the number of one that is older than a column is laid whole", async () => {
+test("reapplies all columns of an entry that reuses a sequence number from before a column was added", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'first')");
@@ -64,7 +64,7 @@ test("an entry with the number of one that is older than a column is laid whole"
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "first", "of a"]]);
 });
 
-test("what an application wrote to a new column before Marmot looked is not taken for what the migration gave to its rows", async () => {
+test("does not mistake early writes to a new column for the migration's fill value", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   await pair.converged("t");
@@ -77,7 +77,7 @@ test("what an application wrote to a new column before Marmot looked is not take
   assert.deepEqual(a.rows("SELECT c FROM t WHERE id = 3"), [[null]]);
 });
 
-test("a renamed table's rows stay in their streams, however often it is renamed, and as one that takes its name", async () => {
+test("rows stay on their shards across repeated renames, and in a new table with the old name", async () => {
   const streams = [1, 2, 3].map((shard) => new MemoryStream(`changes-${shard}`));
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", { streams });
   const { a, b } = pair;
@@ -120,7 +120,7 @@ test("a renamed table's rows stay in their streams, however often it is renamed,
   await write("t");
 });
 
-test("tables that take each other's names keep their streams, and a new one under an old name has its own", async () => {
+test("tables that swap names keep their shards, and a new table with a reused name gets its own", async () => {
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v)";
   await using pair = await corePair(schema);
   const { node, app } = pair.a;
@@ -132,7 +132,7 @@ test("tables that take each other's names keep their streams, and a new one unde
   assert.deepEqual(["t", "u", "v"].map((table) => node.installed.names.getHomeName(table)), ["t", "t", "u"]);
 });
 
-test("a table that was rebuilt keeps its streams, whether it was looked at in between or not", async () => {
+test("a rebuilt table keeps its shards, whether or not Marmot sees the intermediate steps", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const rebuild = [
     "CREATE TABLE made(id INTEGER PRIMARY KEY, v, w)",
@@ -149,7 +149,7 @@ test("a table that was rebuilt keeps its streams, whether it was looked at in be
   assert.deepEqual([pair.a, pair.b].map(({ node }) => node.installed.names.getHomeName("t")), ["t", "t"]);
 });
 
-test("an entry that takes the number of one that a new key made useless is published", async () => {
+test("publishes an entry that reuses the sequence number of an entry made obsolete by a new primary key", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'a'), (2, 'b')");
@@ -172,7 +172,7 @@ test("an entry that takes the number of one that a new key made useless is publi
 
 const FILL = "AFTER INSERT ON t BEGIN UPDATE t SET s = 'filled' WHERE id = NEW.id; END";
 
-test("what a trigger fills arrives, made after its table was renamed and before Marmot saw that", async () => {
+test("replicates writes of a trigger that was created after a rename that Marmot had not yet seen", async () => {
   await using pair = await corePair("CREATE TABLE before(id INTEGER PRIMARY KEY, v, s)");
   const { a, b, stream } = pair;
   await pair.converged("before");
@@ -186,7 +186,7 @@ test("what a trigger fills arrives, made after its table was renamed and before 
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "on its way", null], [2, "new", "filled"]]);
 });
 
-test("what a trigger fills arrives, made anew after its table was rebuilt through a copy that Marmot had seen", async () => {
+test("replicates writes of a trigger that was recreated after a rebuild through a captured copy", async () => {
   await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v, s); CREATE TRIGGER fill ${FILL}`);
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a', NULL)");
@@ -202,12 +202,12 @@ test("what a trigger fills arrives, made anew after its table was rebuilt throug
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "a", "filled"], [2, "b", "filled"]]);
 });
 
-test("a transaction that is pending stays whole when one of its tables is renamed", async () => {
+test("keeps a pending transaction in one batch when one of its tables is renamed", async () => {
   const tables = ["t", "other"];
   await using pair = await corePair(tables.map((name) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY)`).join(";"));
   const { a, b, stream } = pair;
   await pair.converged();
-  // more than what is joined to one batch
+  // Use more rows than the limit for merging transactions into one batch.
   const rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300) SELECT i FROM n";
   a.run(`BEGIN; ${tables.map((name) => `INSERT INTO ${name} ${rows}`).join("; ")}; COMMIT`);
   a.node.capture.scan();
@@ -222,7 +222,7 @@ test("a transaction that is pending stays whole when one of its tables is rename
   assert.deepEqual(batches.map((names) => names.sort()), [["other", "u"]]);
 });
 
-/** a's row is on its way back to it, and b's newer one behind it. */
+/** Creates a pair in which a has published a row and b has overwritten it. Node a has received neither message. */
 async function overwritten(): Promise<CorePair> {
   const pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)");
   const { a, b, stream } = pair;
@@ -243,7 +243,7 @@ async function overwritten(): Promise<CorePair> {
 const marking = (table: string) =>
   `CREATE TRIGGER w AFTER INSERT ON ${table} BEGIN UPDATE ${table} SET w = 1 WHERE id = NEW.id; END`;
 
-test("a trigger that is made right after a rename does not let what is on its way be published twice", async () => {
+test("does not republish in-flight changes when a trigger is created right after a rename", async () => {
   await using pair = await overwritten();
   const { a, b } = pair;
   for (const sql of ["ALTER TABLE t RENAME TO u", marking("u")]) {
@@ -256,7 +256,7 @@ test("a trigger that is made right after a rename does not let what is on its wa
   assert.deepEqual(a.rows("SELECT v FROM u"), [["new"]]);
 });
 
-test("a trigger that is made after a crash does not let what is on its way be published twice", async () => {
+test("does not republish in-flight changes when a trigger is created after a crash", async () => {
   await using pair = await overwritten();
   const { a, b } = pair;
   a.crash();
@@ -267,7 +267,7 @@ test("a trigger that is made after a crash does not let what is on its way be pu
   assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "new", 0], [2, "of a", 1]]);
 });
 
-test("a displaced row that comes back from a node without one of its columns has the column's default, on all nodes", async () => {
+test("a displaced row that is rewritten by a node without one of its columns gets that column's default everywhere", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE)");
   const { a, b, stream } = pair;
   const migration = "ALTER TABLE t ADD COLUMN c DEFAULT 'none'";

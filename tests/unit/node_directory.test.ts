@@ -1,4 +1,4 @@
-/** What it costs a cluster that its nodes are looked at all the time. */
+/** Tests the node directory and the broker load that continuous monitoring causes. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -22,7 +22,7 @@ interface Watched {
   readonly nodes: readonly Node[];
   /** Starts a node on a new database of this name. */
   readonly start: (name: string) => Promise<Node>;
-  /** how often the roll was called, and a stream asked for its state */
+  /** Counts node status polls and requests for the stream's state. */
   readonly asked: { calls: number; states: number };
 }
 
@@ -56,11 +56,11 @@ async function withCluster(body: (watched: Watched) => Promise<void>): Promise<v
   }
 }
 
-test("when all nodes are scraped, they are asked once, and `marmot nodes` asks them anew", async () => {
+test("scraping all nodes triggers one status poll, and `marmot nodes` triggers a fresh one", async () => {
   await withCluster(async ({ nodes, asked }) => {
     for (const node of nodes) {
       const observer = new ClusterCache(node, undefined);
-      // it does not wait for long
+      // The cache waits only briefly for a result, so retry until the poll has completed.
       let found = await observer.nodes();
       while (found.length === 0) found = await observer.nodes();
       observer.close();
@@ -72,7 +72,7 @@ test("when all nodes are scraped, they are asked once, and `marmot nodes` asks t
   });
 });
 
-test("a node whose database was lost takes the place of what it was before", async () => {
+test("a node that lost its database replaces its previous directory entry", async () => {
   await withCluster(async ({ nodes: [a, b], start }) => {
     const { id, dbPath } = b!;
     await b!.stop();
@@ -93,7 +93,7 @@ test("a node whose database was lost takes the place of what it was before", asy
   });
 });
 
-test("a stream is asked once how long it is, however many nodes are listed", async () => {
+test("requests a stream's state once, regardless of the number of nodes", async () => {
   await withCluster(async ({ nodes: [node], asked }) => {
     const before = asked.states;
     assert.equal((await node!.nodes()).length, NAMES.length);
@@ -101,7 +101,7 @@ test("a stream is asked once how long it is, however many nodes are listed", asy
   });
 });
 
-test("the digest of a schema is computed when that has changed, and only then", async () => {
+test("recomputes the schema digest only after a schema change", async () => {
   await using folder = await tempFolder();
   const path = folder.file("my.db");
   using app = new DatabaseSync(path);

@@ -1,3 +1,4 @@
+/** Tests opening databases that were written by older or newer versions of Marmot. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -12,7 +13,7 @@ import { tempFolder } from "../harness/tmp.ts";
 const LIMIT_MS = 20_000;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
-test("a database that an older Marmot wrote can be cloned, and started again", async () => {
+test("clones and restarts a database written by an older version", async () => {
   await using folder = await tempFolder();
   const [from, to] = [folder.file("app.db"), folder.file("clone.db")];
   const app = new DatabaseSync(from);
@@ -39,7 +40,7 @@ test("a database that an older Marmot wrote can be cloned, and started again", a
   app.close();
 });
 
-test("a database of a newer Marmot is refused in a sentence, and left as it is", async () => {
+test("rejects a database written by a newer version and leaves it unchanged", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("app.db");
   using app = new DatabaseSync(dbPath);
@@ -51,13 +52,13 @@ test("a database of a newer Marmot is refused in a sentence, and left as it is",
   await assert.rejects(start(), (error) => {
     assert.ok(error instanceof MarmotError);
     assert.equal(error.exitCode, EXIT.refused);
-    assert.match(error.message, /format 1000, .*Use a newer Marmot/);
+    assert.match(error.message, /format version 1000, .*Upgrade Marmot/);
     return true;
   });
   assert.equal(app.prepare("SELECT count(*) AS n FROM sqlite_schema WHERE name LIKE '%later_change_log'").get()!.n, 0);
 });
 
-test("triggers that an older Marmot made are made anew, and what they logged is published", async () => {
+test("recreates an older version's triggers and publishes the changes that they captured", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, gone)");
   const { a, b } = pair;
   await pair.converged("t");

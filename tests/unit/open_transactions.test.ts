@@ -1,3 +1,4 @@
+/** Tests the detection of transactions that other processes have open on the database. */
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import process from "node:process";
@@ -12,10 +13,10 @@ import { waitUntil } from "../harness/cluster.ts";
 import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** Longer than a path is remembered */
+/** Longer than the interval at which the detector resolves the database's path again. */
 const LOOK_UP_MS = 300;
 
-/** A connection of this process, as Marmot has one, and what it is told of others. */
+/** Opens a connection in this process, as Marmot does, and a detector for the transactions of other processes. */
 function opened(path: string, tell = openTransactions) {
   const own = new DatabaseSync(path);
   own.exec("PRAGMA journal_mode = WAL; CREATE TABLE IF NOT EXISTS t(v); INSERT INTO t VALUES (1)");
@@ -23,20 +24,20 @@ function opened(path: string, tell = openTransactions) {
 }
 
 function canTell(context: TestContext): boolean {
-  if (process.platform !== "linux") skipTest(context, "only Linux tells who holds a lock");
+  if (process.platform !== "linux") skipTest(context, "only Linux reports which process holds a lock");
   return process.platform === "linux";
 }
 
-test("whoever has read and may still write is seen, and nobody else", async (context) => {
+test("detects only readers that can still upgrade to a write transaction", async (context) => {
   if (canTell(context)) await seesReaders(openTransactions);
 });
 
-test("the lists of locks, which Node has to do with, show the same once the process is known", async (context) => {
+test("the /proc fallback used on Node detects the same readers once it has found the process", async (context) => {
   if (!canTell(context)) return;
   await seesReaders(createDetectorFactory(createProcLocks()), async (app, others) => {
     await app.run("BEGIN");
     await app.run("SELECT * FROM t");
-    await waitUntil("the process is known", () => Promise.resolve(others.reading() !== undefined));
+    await waitUntil("the process is detected", () => Promise.resolve(others.reading() !== undefined));
     await app.run("COMMIT");
   });
 });
@@ -57,7 +58,7 @@ async function seesReaders(
   const first = others.reading();
   assert.notEqual(first, undefined);
   own.exec("INSERT INTO t VALUES (2)");
-  assert.equal(others.reading(), undefined, "SQLite refuses it from now on");
+  assert.equal(others.reading(), undefined, "a reader with a stale snapshot cannot write");
   await assert.rejects(app.run("INSERT INTO t VALUES (3)"), /locked/);
   await app.run("ROLLBACK");
   await app.run("BEGIN");
@@ -67,13 +68,13 @@ async function seesReaders(
   assert.ok(!others.writing());
   await app.run("INSERT INTO t VALUES (3)");
   assert.ok(others.writing());
-  assert.equal(others.reading(), undefined, "its own commit comes first");
+  assert.equal(others.reading(), undefined, "a writer is not reported as a reader");
   await app.run("COMMIT");
   assert.ok(!others.writing());
   own.close();
 }
 
-test("transactions of this process are not those of others", async (context) => {
+test("ignores the transactions of this process", async (context) => {
   if (!canTell(context)) return;
   await using folder = await tempFolder();
   const { own, others } = opened(folder.file("app.db"));
@@ -83,7 +84,7 @@ test("transactions of this process are not those of others", async (context) => 
   own.close();
 });
 
-test("asking never costs this process a lock, also when the database is made anew under the same name", async (context) => {
+test("detection never releases this process's locks, even if the database is recreated at the same path", async (context) => {
   if (!canTell(context)) return;
   await using folder = await tempFolder();
   const path = folder.file("app.db");
@@ -107,7 +108,7 @@ test("asking never costs this process a lock, also when the database is made ane
   }
 });
 
-test("a rollback journal tells nothing", async () => {
+test("detects no readers in rollback journal mode", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const own = new DatabaseSync(path);

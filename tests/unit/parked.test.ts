@@ -1,4 +1,4 @@
-/** Changes that wait for a schema: what is known of them in memory, whatever keeps a transaction from its end. */
+/** Tests parking changes that do not fit the local schema, and applying them after a migration. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database, DriverValue } from "../../src/core/database_interface.ts";
@@ -8,7 +8,7 @@ import { corePair } from "../harness/core_pair.ts";
 
 const WAITING = 400;
 
-/** The database is locked when a statement that holds the first of these is run, and then for the next of them. */
+/** Injects lock errors. A statement fails if it contains the first string in `failOn`, which is then removed. */
 function locking(db: Database, due: string[]): Database {
   const free = <T>(sql: string, run: () => T): T => {
     if (due.length === 0 || !sql.includes(due[0]!)) return run();
@@ -34,7 +34,7 @@ function locking(db: Database, due: string[]): Database {
   };
 }
 
-test("later changes wait behind those that are parked, also after a lock undid a transaction and what would be read then", async () => {
+test("keeps later changes behind parked ones when lock errors abort a transaction and the reload after it", async () => {
   const due: string[] = [];
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
   await using pair = await corePair(schema, { wrap: (db) => locking(db, due) });
@@ -91,20 +91,22 @@ test("reports a code and advice for parked tables, regardless of the stored reas
   assert.deepEqual(report(), expected);
 });
 
-test("a parked table that has its schema, and refuses a row, says why", async () => {
+test("reports the new reason when a parked table has been migrated but rejects a row", async () => {
   const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v ANY) STRICT";
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, c INTEGER)", { other });
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x', 'text')");
   await pair.converged();
-  assert.deepEqual(b.node.applier.parkedTables.all.map(({ reason }) => reason), ["this node has no column c"]);
+  assert.deepEqual(b.node.applier.parkedTables.all.map(({ reason }) => reason), [
+    "column c does not exist on this node",
+  ]);
   b.run("ALTER TABLE t ADD COLUMN c INTEGER");
   await pair.converged();
   assert.match(b.node.applier.parkedTables.all[0]!.reason, /cannot store TEXT value in INTEGER column/);
   assert.equal(b.node.applier.parkedTables.getProblemCode("t"), undefined);
 });
 
-test("what a node has written itself stays in its table between two migrations, and the second one finds it", async () => {
+test("keeps local writes in the table between two migrations, so that the second migration updates them", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x'), (2, 'y'), (3, 'z')");
@@ -123,7 +125,7 @@ test("what a node has written itself stays in its table between two migrations, 
   assert.deepEqual(b.rows("SELECT id, d FROM t"), [[1, "migrated"], [2, "migrated"], [3, "migrated"]]);
 });
 
-test("a change that comes when all that waited was just laid is laid over this node's own ones among it", async () => {
+test("a change that arrives right after the parked changes were applied supersedes local changes among them", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'first')");
@@ -145,7 +147,7 @@ test("a change that comes when all that waited was just laid is laid over this n
   assert.deepEqual(b.rows("SELECT v FROM t WHERE id = 1"), [["newest"]]);
 });
 
-test("what waits is read once, also while more comes", async () => {
+test("reads parked changes only once, even while more arrive", async () => {
   let read = 0;
   const counting = (db: Database): Database => {
     const plain = locking(db, []);
@@ -185,14 +187,14 @@ test("what waits is read once, also while more comes", async () => {
     b.node.receive(0, Infinity);
     b.node.apply(0);
     b.node.applier.applyParked();
-    assert.ok(arrived < WAITING, "it comes to an end");
+    assert.ok(arrived < WAITING, "the parked changes must drain");
   }
   await pair.converged("t");
-  assert.ok(read < 3 * WAITING, `${read} were read`);
+  assert.ok(read < 3 * WAITING, `${read} rows were read`);
 });
 
-test("what has waited is laid in transactions of some milliseconds, and the application writes in between", async () => {
-  // time goes on by more than that with each look at the clock
+test("applies parked changes in short transactions so that the application can write in between", async () => {
+  // Each read of the test clock advances it by more than the time limit of a transaction.
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("ALTER TABLE t ADD COLUMN c");
@@ -209,8 +211,8 @@ test("what has waited is laid in transactions of some milliseconds, and the appl
   await pair.converged("t");
 });
 
-/** It refuses the deletion of rows that it does not know: "database disk image is malformed". */
-test("a search table that was made without its rows stops its own table, by name, and no other, until it is filled", async () => {
+/** FTS5 fails with "database disk image is malformed" when it is asked to delete a row that it has not indexed. */
+test("an unpopulated full-text index parks only its own table until the index is rebuilt", async () => {
   await using pair = await corePair(
     "CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT); CREATE TABLE other(id INTEGER PRIMARY KEY, v)",
   );
@@ -226,7 +228,7 @@ test("a search table that was made without its rows stops its own table, by name
   a.run("UPDATE notes SET body = 'good day' WHERE id = 1; INSERT INTO other VALUES (1, 'arrives')");
   await pair.converged("other");
   assert.deepEqual(b.node.applier.parkedTables.all.map(({ table }) => table), ["notes"]);
-  assert.match(b.node.applier.parkedTables.all[0]!.reason, /lacks rows: fill it anew, .*'rebuild'/);
+  assert.match(b.node.applier.parkedTables.all[0]!.reason, /is missing rows; rebuild the index .*'rebuild'/);
   b.run("INSERT INTO found(found) VALUES ('rebuild')");
   await pair.converged("notes");
 });

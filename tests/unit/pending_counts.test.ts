@@ -1,4 +1,4 @@
-/** What waits for the broker is counted at each scrape, and may be millions of entries. */
+/** Tests that frequent monitoring stays cheap, even with millions of pending changes. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -31,7 +31,7 @@ async function withNode(body: (node: Node, path: string) => Promise<void> | void
   }
 }
 
-/** The database, and from where on its change log was counted last. */
+/** Wraps a database to record the sequence number at which the latest count started. */
 function counting(db: Database) {
   const last: { from: DriverValue | undefined } = { from: undefined };
   const counted: Database = Object.assign(Object.create(db), {
@@ -47,7 +47,7 @@ function counting(db: Database) {
   return { counted, last };
 }
 
-test("entries that were counted before are not read again, and the number is right whatever happened to them", async () => {
+test("counts only new entries, and recounts when older entries have changed", async () => {
   await withNode(async (node, path) => {
     await node.stop();
     const db = openDatabase(path);
@@ -66,12 +66,12 @@ test("entries that were counted before are not read again, and the number is rig
     write(10);
     assert.equal(entriesFrom(), MANY);
     assert.equal(entriesFrom(), MANY + 10);
-    // the cluster has got some from the middle
+    // Some entries in the middle of the log are acknowledged.
     db.exec(`DELETE FROM ${LOG} WHERE seq BETWEEN 100 AND 199`);
     sent.set("t", 100);
     assert.equal(entriesFrom(), 0);
     assert.equal(entriesFrom(), MANY + 10);
-    // the file is another one
+    // The database file is replaced with a different one.
     db.exec(`UPDATE ${LOG} SET stamp = 1 WHERE seq = ${MANY + 10}; DELETE FROM ${LOG} WHERE seq = 500`);
     assert.equal(entriesFrom(), 0);
     db.exec(`DELETE FROM ${LOG}`);
@@ -80,7 +80,7 @@ test("entries that were counted before are not read again, and the number is rig
   });
 });
 
-test("a node that is ready says so without a look at its database", async () => {
+test("a ready node reports readiness without accessing its database", async () => {
   await withNode(async (node, path) => {
     let looks = 0;
     Object.defineProperty(node, "dbPath", {

@@ -1,3 +1,4 @@
+/** Tests the index that finds pending changes by primary key and by UNIQUE values. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
@@ -7,13 +8,13 @@ import { type RowCountingDatabase, withRowCounter } from "../harness/counting.ts
 import { Random } from "../harness/random.ts";
 
 const UPDATES = 20_000;
-/** Of 20,000 updates of one row few have to be read */
+/** A lookup must read fewer rows than this, even after 20,000 updates of one row. */
 const FEW = 3;
 const HISTORIES = 100;
 const WRITES = 40;
 const ALL = Number.MAX_SAFE_INTEGER;
 
-/** The index of table t as apply has it, and the change log that it is about. */
+/** Returns the change log of table t and the pending index that the applier uses for it. */
 function indexOf({ node: { mapping } }: CoreMember) {
   const [{ table, columns, key, fingerprint, affinities }, log] = [
     mapping.logs.get("t")!.shape,
@@ -24,7 +25,7 @@ function indexOf({ node: { mapping } }: CoreMember) {
   return { log, index: target.local.pending };
 }
 
-/** Of all connections together. */
+/** Counts the rows accessed through all wrapped connections. */
 class Reads {
   private readonly databases: RowCountingDatabase[] = [];
   readonly wrap = (db: Database): Database => {
@@ -33,7 +34,7 @@ class Reads {
     return counted;
   };
 
-  /** @returns how many rows `action` read, or wrote */
+  /** Returns the number of rows that `action` read or wrote. */
   since(action: () => void): number {
     const sum = () => this.databases.reduce((rows, db) => rows + db.rows, 0);
     const before = sum();
@@ -42,7 +43,7 @@ class Reads {
   }
 }
 
-test("of a row that is updated for hours few entries are read", async () => {
+test("reads only a few entries for a row that has many pending updates", async () => {
   const reads = new Reads();
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v)", reads);
   const { a } = pair;
@@ -54,10 +55,10 @@ test("of a row that is updated for hours few entries are read", async () => {
   );
   while (!index.indexNextBatch());
   const read = reads.since(() => assert.equal(index.findNewestEntry([1n]), UPDATES + 2));
-  assert.ok(read < FEW, `${read} were read`);
+  assert.ok(read < FEW, `${read} rows were read`);
 });
 
-test("entries about a row that have come back are not looked up for each change of it", async () => {
+test("does not look up entries that have already been acknowledged", async () => {
   const reads = new Reads();
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 0)", reads);
   const { a } = pair;
@@ -71,7 +72,7 @@ test("entries about a row that have come back are not looked up for each change 
   assert.equal(read, 0);
 });
 
-/** The newest entry about a row, and whether an upsert holds a value of u, one entry after the other. */
+/** Uses a linear scan to find the newest entry for a row and to check whether any upsert holds the value `u`. */
 function byHand(entries: readonly Change[], id: SqlValue, u: SqlValue): [newest: number | undefined, holds: boolean] {
   const newest = entries.findLast(({ values }) => values[0] === id);
   return [newest?.seq, u !== null && entries.some(({ op, values }) => op !== OP_DELETE && values[1] === u)];
@@ -84,7 +85,7 @@ const SCHEMAS = {
 };
 
 for (const [what, schema] of Object.entries(SCHEMAS)) {
-  test(`what is pending is found by its key and by ${what}, however it came into the index`, async () => {
+  test(`finds pending changes by key and by ${what} after random writes and acknowledgements`, async () => {
     const first = Date.now() % 1_000_000;
     for (let seed = first; seed < first + HISTORIES; seed++) {
       const random = new Random(seed);
@@ -111,7 +112,7 @@ for (const [what, schema] of Object.entries(SCHEMAS)) {
   });
 }
 
-test("entries that a transaction deleted are found again when it was undone", async () => {
+test("finds deleted entries again after the transaction is rolled back", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a } = pair;
   const { log, index } = indexOf(a);

@@ -1,4 +1,6 @@
-/** A file system that tells of nothing (a network one, or no watches left): what is committed is found by looking. */
+/**
+ * Tests that polling detects commits without file events, as on a network file system or when watches are exhausted.
+ */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -11,12 +13,12 @@ import { withTimeout } from "../harness/process.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const COMMITS = 5;
-/** a look once a second, or four times once a commit came without an event, and a crowded machine */
+/** A node polls at least once a second without file events. The rest of the timeout allows for a loaded machine. */
 const FOUND_MS = 5_000;
 const POLL_MS = 10;
 
 for (const mode of ["WAL", "DELETE"]) {
-  test(`commits are published although no event tells of them, with journal mode ${mode}`, async () => {
+  test(`publishes commits without file events in journal mode ${mode}`, async () => {
     await using folder = await tempFolder();
     const dbPath = folder.file("app.db");
     const app = new DatabaseSync(dbPath, { timeout: 5_000 });
@@ -34,7 +36,7 @@ for (const mode of ["WAL", "DELETE"]) {
       for (let id = 1; id <= COMMITS; id++) {
         app.exec(`INSERT INTO t VALUES (${id})`);
         assert.equal(pending.get()?.entries, 1);
-        await withTimeout(FOUND_MS, published(), () => `commit ${id} is not found`);
+        await withTimeout(FOUND_MS, published(), () => `commit ${id} was not published`);
       }
     } finally {
       await node.stop();

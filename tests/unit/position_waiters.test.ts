@@ -1,4 +1,4 @@
-/** What requests that wait for a node cost it. */
+/** Tests the load caused by requests that wait for a node to reach a position. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -12,10 +12,10 @@ import { tempFolder } from "../harness/tmp.ts";
 const REQUESTS = 100;
 const WAIT_MS = 500;
 const LIMIT_MS = 20_000;
-/** Its status is asked at first, when a request is given up, and from time to time in between, for all of them. */
+/** Each request reads the status once when it starts. The periodic checks after that are shared by all requests. */
 const STATUSES = 2 * REQUESTS;
 
-test("requests that wait for a position don't each ask the node all the time, and end when it is there", async () => {
+test("waiting requests share status checks and complete when the position is reached", async () => {
   await using folder = await tempFolder();
   const path = folder.file("my.db");
   using app = new DatabaseSync(path);
@@ -39,7 +39,7 @@ test("requests that wait for a position don't each ask the node all the time, an
         Array.from({ length: REQUESTS }, () => waitUntilReached(node, position, AbortSignal.timeout(limitMs))),
       );
     for (const ended of await all(never, WAIT_MS)) {
-      assert.match(String(ended.status === "rejected" && ended.reason), /Waited in vain: this node is at \w+-\d+\./);
+      assert.match(String(ended.status === "rejected" && ended.reason), /Gave up waiting: this node is at \w+-\d+\./);
     }
     assert.ok(asked <= STATUSES, `the status was built ${asked} times`);
 

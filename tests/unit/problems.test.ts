@@ -1,4 +1,4 @@
-/** What the log says of problems and events, how often, and what `status` is told. */
+/** Tests how problems and events are logged, rate-limited and reported in the status. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { ConflictLogger, InstallLogger } from "../../src/replication/event_logging.ts";
@@ -12,7 +12,7 @@ import { MemoryStream } from "../harness/memory_stream.ts";
 
 const MINUTE_MS = 60_000;
 
-test("a problem is logged when it begins and when it comes back, and is in the status for as long as it lasts", () => {
+test("logs a problem when it starts or recurs, and lists it while it is active", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
   const cause = problems.condition({ subject: "shard", name: "changes-1", message: "shard stopped" });
@@ -31,12 +31,12 @@ test("a problem is logged when it begins and when it comes back, and is in the s
   assert.equal(problems.active[0]?.times, 2);
 });
 
-test("another reason is logged, too, but one that never stays the same does not fill the log", () => {
+test("logs each new reason, but rate-limits a reason that keeps changing", () => {
   const log = createRecordingLog();
   let time = 0;
   const cause = new Problems({ log, clock: { now: () => time } }).condition({
     subject: "node",
-    message: "cannot go on",
+    message: "replication step failed; retrying",
   });
   for (const reason of ["full", "locked", "full", "locked"]) cause.raise(reason);
   assert.deepEqual(log.entries.map(({ fields }) => fields.reason), ["full", "locked"]);
@@ -48,9 +48,9 @@ test("another reason is logged, too, but one that never stays the same does not 
   assert.equal(log.entries.length, 11);
 });
 
-test("what is said only once each time is logged each time, however often it comes", () => {
+test("does not rate-limit a condition that is reported once per occurrence", () => {
   const log = createRecordingLog();
-  const away = createProblems(log).condition({ subject: "broker", message: "broker is away", reportedOnce: true });
+  const away = createProblems(log).condition({ subject: "broker", message: "broker unreachable", reportedOnce: true });
   for (let times = 0; times < 50; times++) {
     away.raise("the connection was lost");
     away.clear();
@@ -58,7 +58,7 @@ test("what is said only once each time is logged each time, however often it com
   assert.equal(log.entries.length, 50);
 });
 
-test("a table is named when its changes wait, and again when they do so after they had been laid on", () => {
+test("logs a table when it is parked, and again when it is parked after having recovered", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
   const parked = (...tables: string[]) =>
@@ -72,7 +72,7 @@ test("a table is named when its changes wait, and again when they do so after th
   assert.deepEqual(log.entries.map(({ fields }) => fields.table), ["Users", "t", "Users"]);
 });
 
-test("each time a table is rebuilt is logged and counted; what is so at every look is logged once, until it is no more", () => {
+test("logs and counts every rebuild, but logs an exclusion only when it is new", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
   const notes = new InstallLogger(problems, log);
@@ -95,11 +95,11 @@ test("each time a table is rebuilt is logged and counted; what is so at every lo
   assert.deepEqual(problems.events.map(({ event, times }) => [event, times]), [["table is captured again", 2]]);
 });
 
-test("a table that SQLite refuses to capture is a problem, for as long as it does", () => {
+test("reports a problem for as long as SQLite rejects a table's capture triggers", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
   const notes = new InstallLogger(problems, log);
-  const reason = "SQLite refuses to capture it: malformed JSON";
+  const reason = "SQLite rejected its change log or capture triggers: malformed JSON";
   for (const installs of [1, 2, 3]) {
     if (installs < 3) notes.report({ code: "captureRejected", table: "t", reason });
     notes.finish();
@@ -108,7 +108,7 @@ test("a table that SQLite refuses to capture is a problem, for as long as it doe
   assert.deepEqual(log.entries.map(({ message }) => message), ["table is not replicated"]);
 });
 
-test("the log has one line a minute about conflicts, which names rows with one id that two nodes inserted", () => {
+test("logs conflicts once a minute and mentions ID collisions", () => {
   const log = createRecordingLog();
   const conflicts = new ConflictLogger(log);
   const met = new Map<ConflictKind, number>();
@@ -129,10 +129,10 @@ test("the log has one line a minute about conflicts, which names rows with one i
     { "update/update": 60 },
     { "update/update": 59, "insert/insert": 1 },
   ]);
-  assert.deepEqual(log.entries.map(({ message }) => message.includes("same id")), [false, false, true]);
+  assert.deepEqual(log.entries.map(({ message }) => message.includes("same ID")), [false, false, true]);
 });
 
-test("status says of each problem since when it lasts, once", () => {
+test("the status prints each problem once, with its start time", () => {
   const since = "2026-12-18T02:00:00.000Z";
   const problem = (subject: "node" | "shard" | "table", name: string | null, reason: string) =>
     ({ subject, name, reason, since, times: 1, stands: true }) as const;
@@ -165,9 +165,9 @@ test("status says of each problem since when it lasts, once", () => {
   assert.deepEqual(said(report).filter((line) => line.includes("since")), []);
 });
 
-test("a reason that holds up two things of a node is listed once, for as long as it is in the way of either", () => {
+test("lists a reason shared by two conditions once, until both have cleared it", () => {
   const problems = createProblems(createRecordingLog());
-  const causes = ["no snapshot can be stored", "the changes can't be stored"].map((says) =>
+  const causes = ["cannot store snapshots", "cannot archive changes"].map((says) =>
     problems.condition({ subject: "node", message: says, warnsOnly: true })
   );
   const reasons = () => problems.active.map(({ reason }) => reason);
@@ -179,7 +179,7 @@ test("a reason that holds up two things of a node is listed once, for as long as
   assert.deepEqual(reasons(), ["the disk is full", "the passphrase does not fit"]);
 });
 
-test("a stream that is nearly full is a warning, each time it gets there, and stops nothing", async () => {
+test("warns each time a stream becomes nearly full, without stopping replication", async () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
   const stream = new MemoryStream("changes-1");

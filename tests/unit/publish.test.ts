@@ -1,4 +1,4 @@
-/** A publisher that can't go on says so. */
+/** Tests the publisher's flow control, startup, error reporting and detection of duplicate nodes. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { Acceptance } from "../../src/wire/acceptance.ts";
@@ -10,7 +10,7 @@ import { MemoryStream } from "../harness/memory_stream.ts";
 
 const MIB = 1024 * 1024;
 
-/** It refuses what is larger, and keeps the rest. */
+/** A stream that rejects messages above a size limit. */
 class PickyStream extends MemoryStream {
   limit = 1_000;
 
@@ -20,7 +20,7 @@ class PickyStream extends MemoryStream {
   }
 }
 
-/** It keeps what is published to itself until it is told to answer. */
+/** A stream that holds each message until the test acknowledges it. */
 class SlowStream extends MemoryStream {
   readonly unanswered: (() => Promise<number>)[] = [];
   largest = 0;
@@ -36,7 +36,7 @@ class SlowStream extends MemoryStream {
   }
 }
 
-test("how much waits for an answer, and how large a message is, follow how soon answers come", async () => {
+test("adapts the send window and message size to the acknowledgement latency", async () => {
   const stream = new SlowStream("changes-1");
   stream.autoDeliver = true;
   let time = 0;
@@ -51,7 +51,7 @@ test("how much waits for an answer, and how large a message is, follow how soon 
     rewind: () => {},
     onDuplicateNode: assert.fail,
   });
-  /** Sends what may be sent; all is answered after so long. @returns how many bytes waited */
+  /** Fills the send window, acknowledges everything after `ms`, and returns the number of bytes that were in flight. */
   const round = async (ms: number) => {
     stream.largest = 0;
     while (publisher.canSend) publisher.send({ frame: new Uint8Array(MIB), base: 0, last: true });
@@ -70,16 +70,16 @@ test("how much waits for an answer, and how large a message is, follow how soon 
   };
   await start();
   const first = await round(1);
-  assert.ok(first < MIB, `${first} bytes at first`);
+  assert.ok(first < MIB, `${first} bytes in flight initially`);
   let most = 0;
   for (let rounds = 0; rounds < 20; rounds++) most = Math.max(most, await round(1));
-  assert.ok(most >= 8 * MIB && stream.largest > MIB / 2, `${most} bytes when answers are prompt`);
+  assert.ok(most >= 8 * MIB && stream.largest > MIB / 2, `${most} bytes in flight with fast acknowledgements`);
   let least = most;
   for (let rounds = 0; rounds < 400; rounds++) least = Math.min(least, await round(3_000));
-  assert.ok(least <= 32 * 1024 && stream.largest <= 8 * 1024, `${least} bytes when answers are late`);
+  assert.ok(least <= 32 * 1024 && stream.largest <= 8 * 1024, `${least} bytes in flight with slow acknowledgements`);
 });
 
-/** A process of a node: in a round it reads the stream to its end, and publishes where it may. */
+/** Simulates one process of a node. Each round publishes if possible and then reads the stream to its end. */
 function processOn(stream: MemoryStream, nonce = "b") {
   stream.autoDeliver = true;
   const log = createRecordingLog();
@@ -113,7 +113,7 @@ function processOn(stream: MemoryStream, nonce = "b") {
   return { publisher, log, conflicts, round };
 }
 
-test("a publisher sends nothing before apply has come to the stream's end, whatever was accepted", async () => {
+test("sends nothing until the applier has reached the end of the stream", async () => {
   const stream = new MemoryStream("changes-1");
   const { round } = processOn(stream, "c");
   for (let rounds = 0; rounds < 6; rounds++) await round([10]);
@@ -130,7 +130,7 @@ test("a publisher sends nothing before apply has come to the stream's end, whate
   assert.equal(decodeMessage(stream.messages[end]!.data).epoch, 2);
 });
 
-test("a stream that takes markers and small messages, and refuses a large one, is named, until it takes that one", async () => {
+test("reports a problem while the stream rejects a large message, even if it accepts small ones", async () => {
   const stream = new PickyStream("changes-1");
   const { publisher, log, round } = processOn(stream);
   for (let rounds = 0; rounds < 60; rounds++) await round([2_000, 10]);
@@ -141,7 +141,7 @@ test("a stream that takes markers and small messages, and refuses a large one, i
   assert.equal(publisher.failing.reason, undefined);
 });
 
-test("a message of an earlier process that a stream gets again, after it was lost, does not end the node", async () => {
+test("a late message from an earlier process restarts the publisher without stopping the node", async () => {
   const stream = new MemoryStream("changes-1");
   const { publisher, conflicts, round } = processOn(stream);
   for (let rounds = 0; rounds < 4; rounds++) await round();
@@ -157,7 +157,7 @@ test("a message of an earlier process that a stream gets again, after it was los
   assert.deepEqual(conflicts, []);
 });
 
-test("of two processes that publish as one node one ends", async () => {
+test("exactly one of two processes that publish with the same node ID stops", async () => {
   const stream = new MemoryStream("changes-1");
   const processes = [processOn(stream, "b"), processOn(stream, "c")];
   for (let rounds = 0; rounds < 40; rounds++) {

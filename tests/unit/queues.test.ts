@@ -1,3 +1,4 @@
+/** Tests the order in which the applier takes messages from the queues of several shards. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
@@ -14,21 +15,25 @@ function taken(...queues: Delivery[][]): string[] {
   return [...interleaveQueues(rotateQueues(queues, 0))].map(([shard, { sequence }]) => `${shard}:${sequence}`);
 }
 
-test("messages of all shards come in turn, each shard's in order", () => {
+test("interleaves shards round-robin and preserves the order within each shard", () => {
   const three = [delivery(1), delivery(2), delivery(3)];
   assert.deepEqual(taken(three, [], [delivery(7)]), ["0:1", "2:7", "0:2", "0:3"]);
 });
 
-test("the shard whose turn it is comes first, and one that has nothing is passed over", () => {
+test("starts with the given shard and skips empty queues", () => {
   const queues = [[delivery(1)], [], [delivery(3)], [delivery(4)]];
   assert.deepEqual([...rotateQueues(queues, 1).keys()], [2, 3, 0]);
   assert.deepEqual([...rotateQueues(queues, 4).keys()], [0, 2, 3]);
 });
 
-test("a batch in several parts takes effect as the first of a transaction only, and its shard waits until then", () => {
+test("a multi-part batch completes only at the start of a transaction, and blocks its shard until then", () => {
   const ends = delivery(9, 2);
   assert.deepEqual(taken([delivery(1)], [ends, delivery(10)]), ["0:1"]);
   assert.deepEqual(taken([ends, delivery(10)], [delivery(1)]), ["0:9", "1:1", "0:10"]);
-  assert.deepEqual(taken([delivery(1)], [delivery(8, 1, false), ends]), ["0:1", "1:8"], "parts before it are stored");
-  assert.deepEqual(taken([delivery(1)], [delivery(9, 2, true, false)]), ["0:1", "1:9"], "dropped, it has no effect");
+  assert.deepEqual(taken([delivery(1)], [delivery(8, 1, false), ends]), ["0:1", "1:8"], "earlier parts are stored");
+  assert.deepEqual(
+    taken([delivery(1)], [delivery(9, 2, true, false)]),
+    ["0:1", "1:9"],
+    "a rejected part does not block",
+  );
 });

@@ -1,4 +1,4 @@
-/** Which moments a store can bring back. */
+/** Tests which recovery points a store provides, and how the archive is merged and pruned. */
 import assert from "node:assert/strict";
 import { readdirSync, readFileSync, rmSync, statSync, utimesSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -11,13 +11,13 @@ import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-/** Segments between two looks at what is not needed any more, and some */
+/** Somewhat more segments than are written between two checks for unused segments. */
 const LONG = 200;
-/** Segments of a store that was kept for long: what looks at all of them for each one takes a quarter of an hour */
+/** The size of a long-lived archive. A quadratic algorithm takes about 15 minutes for this many segments. */
 const MANY = 100_000;
 const GAP = 40_000;
 
-test("any moment is found, whatever was merged, until the snapshots that it needs are removed", async () => {
+test("finds any recovery point after merges, until the snapshot that it needs is removed", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   const first = await world.snapshot();
@@ -36,12 +36,12 @@ test("any moment is found, whatever was merged, until the snapshots that it need
   await world.run(100 * LONG);
   assert.ok(world.segments.length < before);
   assert.deepEqual(await world.at(time), world.positions);
-  await assert.rejects(world.at(times[1]), /there is no snapshot from before that time/);
+  await assert.rejects(world.at(times[1]), /there is no snapshot before that time/);
   const [span] = await listRecoveryRanges(world.store, SIGNAL);
   assert.equal(span?.from, new Date(Number(second.slice(1))).toISOString());
 });
 
-test("a store says up to when it has all that was written, also while nobody writes", async () => {
+test("reports the time up to which the archive is complete, even without writes", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -50,12 +50,12 @@ test("a store says up to when it has all that was written, also while nobody wri
   const before = new Date().toISOString();
   await world.run(30);
   assert.ok(await until(Date.now()) >= before);
-  // a node that is behind knows nothing of that
+  // A lagging node writes no watermark, so only the time of the last message is known.
   rmSync(folder.file("seen"), { recursive: true });
   assert.equal(await until(Date.now()), new Date(time).toISOString());
 });
 
-test("a moment in a gap is refused by name, and those around it are there", async () => {
+test("rejects a time inside a gap, reports the gap, and restores the times around it", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -66,9 +66,9 @@ test("a moment in a gap is refused by name, and those around it are there", asyn
   }
   assert.equal(world.segments.length, 3);
   rmSync(folder.file("messages", CLUSTER, world.segments[1]!));
-  await assert.rejects(world.at(times[1]), /what was written between \S+ and \S+ is not in it/);
+  await assert.rejects(world.at(times[1]), /the changes between \S+ and \S+ are missing/);
   assert.deepEqual(await world.at(times[0]), [1, 0]);
-  // the newest state that is whole, and how much later there are changes that can't be reached
+  // The default is the last state before the gap. `cutOff` is the time of the latest unreachable change.
   assert.deepEqual(await world.at(), [1, 0]);
   assert.equal((await findRecoveryPoint(world.store, {}, SIGNAL)).cutOff, new Date(times[2]!).toISOString());
   await world.snapshot();
@@ -76,7 +76,7 @@ test("a moment in a gap is refused by name, and those around it are there", asyn
   assert.deepEqual([cutOff, isLast, await world.at()], [undefined, true, [2, 1]]);
 });
 
-test("of a store that two clusters use, one by one, each can be named", async () => {
+test("selects a cluster by ID if two clusters have used the same store", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -86,24 +86,24 @@ test("of a store that two clusters use, one by one, each can be named", async ()
   await world.snapshot(0, [9, 9], "d2");
   await assert.rejects(
     findRecoveryPoint(world.store, {}, SIGNAL),
-    /2 clusters\. Name one with --cluster-id: c1 \(a\.db, the newest of 1970-\S+\) and d2 \(a\.db, /,
+    /2 clusters\. Select one with --cluster-id: c1 \(a\.db, latest snapshot 1970-\S+\) and d2 \(a\.db, /,
   );
   const { time } = await findRecoveryPoint(world.store, { cluster: "c" }, SIGNAL);
   assert.equal(time, new Date(own).toISOString());
   assert.equal((await findRecoveryPoint(world.store, { cluster: "d2" }, SIGNAL)).snapshot.cluster, "d2");
   await assert.rejects(
     findRecoveryPoint(world.store, { cluster: "e" }, SIGNAL),
-    /no snapshot of the cluster e, but of c1 \(/,
+    /no snapshot of cluster e, only of c1 \(/,
   );
 });
 
-test("what no snapshot needs is removed while somebody writes all the time", async () => {
+test("removes unused segments under continuous writes", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   const first = await world.snapshot();
   let time = 0;
   await world.run(30 * LONG, async (look) => {
-    // every 4 seconds, and for 25 minutes
+    // Write every 4 seconds for 25 minutes.
     if (look % 16 === 0) world.say(0);
     if (look !== 10 * LONG) return;
     time = world.now;
@@ -115,7 +115,7 @@ test("what no snapshot needs is removed while somebody writes all the time", asy
   assert.deepEqual(world.log.entries, []);
 });
 
-test("where there is much to remove, changes are stored meanwhile, and can be restored", async () => {
+test("keeps archiving restorable changes while it removes many segments", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   const first = await world.snapshot();
@@ -139,7 +139,7 @@ test("where there is much to remove, changes are stored meanwhile, and can be re
   assert.deepEqual(left, [41, 21, 2, 2]);
 });
 
-test("changes are stored also where nothing can be removed", async () => {
+test("archives changes even if the store does not allow deletion", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   const first = await world.snapshot();
@@ -153,7 +153,7 @@ test("changes are stored also where nothing can be removed", async () => {
   assert.deepEqual(await world.at(), [2, 2]);
 });
 
-test("a damaged file at the end of what is stored is stored again, and nothing waits for it", async () => {
+test("replaces a damaged last segment without delaying new changes", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -169,14 +169,14 @@ test("a damaged file at the end of what is stored is stored again, and nothing w
   assert.equal((await listRecoveryRanges(world.store, SIGNAL)).length, 1);
 });
 
-test("a folder's names are not read for each file that is removed, and the last one takes the folder along", async () => {
+test("does not list a directory for each removed file, and removes the directory with its last file", async () => {
   await using folder = await tempFolder();
   const store = new FilesystemStore(folder.path);
   const names = ["a", "b", "c"].map((name) => `messages/${CLUSTER}/${name}`);
   for (const name of names) await store.put(name, new Uint8Array(1), SIGNAL);
   await store.list(`messages/${CLUSTER}`, SIGNAL);
   const path = folder.file("messages", CLUSTER);
-  // left by a process that was killed
+  // A temporary file left by a killed process.
   writeFileSync(`${path}/d.new`, "");
   utimesSync(path, 0, 0);
   for (const name of names.slice(1)) await store.remove(name, SIGNAL);
@@ -185,7 +185,7 @@ test("a folder's names are not read for each file that is removed, and the last 
   assert.deepEqual(readdirSync(folder.file("messages")), []);
 });
 
-test("a restore reads the names of all segments twice, however many there are, and again only where some were merged", async () => {
+test("a restore lists the segments twice, and lists them again only after a concurrent merge", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -212,7 +212,7 @@ test("a restore reads the names of all segments twice, however many there are, a
   assert.equal(listed, 1);
 });
 
-test("changes are laid on a snapshot that is ahead of the others in one shard", async () => {
+test("replays changes onto a snapshot that is ahead on one shard and behind on another", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -221,7 +221,7 @@ test("changes are laid on a snapshot that is ahead of the others in one shard", 
   assert.deepEqual(await world.at(), [3, 2]);
 });
 
-test("a store that was kept for long is put in order and read without much ado, with a gap in it", async () => {
+test("orders and reads a very large archive that contains a gap", async () => {
   const names = Array.from({ length: MANY }, (_, at) => {
     const [from, to] = [at, at + 1].map((place) => place.toString(16));
     return [at, at + 1, at, at + 1, from, to, 0, 1].join("-");

@@ -1,3 +1,4 @@
+/** Tests typed registry keys and the registry watch loop. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import {

@@ -1,4 +1,4 @@
-/** `marmot conflicts --restore`: what lost comes back, and nothing else goes for it. */
+/** Tests that `marmot conflicts --restore` restores the losing row without destroying other rows. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { readConflicts } from "../../src/sqlite/metadata/conflicts.ts";
@@ -9,7 +9,7 @@ interface Case {
   readonly schema: string;
   readonly ofA: string;
   readonly ofB: string;
-  /** on node b, before it restores there what a wrote */
+  /** SQL that runs on node b before it restores the row that node a wrote. */
   readonly since?: string;
   readonly refused?: RegExp;
   readonly left: readonly (readonly unknown[])[];
@@ -17,10 +17,10 @@ interface Case {
 
 const [INSERT_A, INSERT_B] = ["INSERT INTO t VALUES (1, 'x')", "INSERT INTO t VALUES (2, 'x')"];
 const IN_PAIRS = "CREATE TABLE t(a, b, v, PRIMARY KEY (a, b)) WITHOUT ROWID";
-const ANOTHER = /another one has its key/;
+const ANOTHER = /another row in t now has the same key/;
 
 const CASES: Readonly<Record<string, Case>> = {
-  "a displaced row does not replace the record that has its id by now": {
+  "a displaced row does not overwrite a newer row with the same ID": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)",
     ofA: INSERT_A,
     ofB: INSERT_B,
@@ -28,7 +28,7 @@ const CASES: Readonly<Record<string, Case>> = {
     refused: ANOTHER,
     left: [[1, "of somebody else"]],
   },
-  "a row that was deleted does not replace the record that has its key by now": {
+  "a deleted row does not overwrite a newer row with the same key": {
     schema: "CREATE TABLE t(id TEXT PRIMARY KEY, v); INSERT INTO t VALUES ('a', 0)",
     ofA: "UPDATE t SET v = 1",
     ofB: "DELETE FROM t",
@@ -36,35 +36,35 @@ const CASES: Readonly<Record<string, Case>> = {
     refused: ANOTHER,
     left: [["a", "new"]],
   },
-  "a row that was inserted beside another comes back once its key is free": {
+  "restores the loser of an insert conflict once its key is free": {
     schema: IN_PAIRS,
     ofA: "INSERT INTO t VALUES (1, 1, 'a')",
     ofB: "INSERT INTO t VALUES (1, 1, 'b')",
     since: "DELETE FROM t",
     left: [[1, 1, "a"]],
   },
-  "a row that was inserted beside another is refused while that one is there": {
+  "rejects the loser of an insert conflict while the winner still exists": {
     schema: IN_PAIRS,
     ofA: "INSERT INTO t VALUES (1, 1, 'a')",
     ofB: "INSERT INTO t VALUES (1, 1, 'b')",
     refused: ANOTHER,
     left: [[1, 1, "b"]],
   },
-  "a constraint that replaces rows deletes none for it": {
+  "does not delete rows through ON CONFLICT REPLACE": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE ON CONFLICT REPLACE)",
     ofA: INSERT_A,
     ofB: INSERT_B,
     refused: /UNIQUE constraint failed/,
     left: [[2, "x"]],
   },
-  "a constraint that ignores rows does not leave it out without a word": {
+  "does not silently skip the row through ON CONFLICT IGNORE": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE ON CONFLICT IGNORE)",
     ofA: INSERT_A,
     ofB: INSERT_B,
     refused: /UNIQUE constraint failed/,
     left: [[2, "x"]],
   },
-  "a value goes to its column and table, whatever they are called by now": {
+  "restores a value after its table and column were renamed": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v, g AS (v || '!')); INSERT INTO t VALUES (1, 0)",
     ofA: "UPDATE t SET v = 'a'",
     ofB: "UPDATE t SET v = 'b'",
@@ -93,7 +93,7 @@ for (const [promise, { schema, ofA, ofB, since, refused, left }] of Object.entri
   });
 }
 
-test("a table without a primary key takes its rows back, too", async () => {
+test("restores a row in a table without a primary key", async () => {
   await using pair = await corePair("CREATE TABLE t(v)", { rowidTables: true });
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES ('a')");

@@ -1,3 +1,4 @@
+/** Tests the retry and polling helpers with a simulated clock. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { BrokerUnreachableError } from "../../src/core/errors.ts";

@@ -1,4 +1,4 @@
-/** Stored revocations, and the conditions under which `marmot forget` reports success. */
+/** Tests stored revocations and the conditions under which `marmot forget` reports success. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import {

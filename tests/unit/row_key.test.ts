@@ -1,3 +1,4 @@
+/** Tests the canonical form and the hash of primary keys against SQLite's own comparison rules. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -15,7 +16,7 @@ function text(value: string): SqlText {
   return new SqlText(new TextEncoder().encode(value));
 }
 
-/** Few letters, so that equal texts come up: both cases, spaces, NUL, bytes that fold only outside ASCII, punctuation. */
+/** Uses a small alphabet so that equal strings are common: both cases, space, NUL, non-ASCII bytes and punctuation. */
 const keyText = fc.array(fc.constantFrom(0x41, 0x61, 0x5a, 0x7a, 0x20, 0x00, 0xc3, 0xa4, 0x84, 0x40, 0x60), {
   maxLength: 5,
 }).map((bytes) => Uint8Array.from(bytes));
@@ -33,7 +34,7 @@ const keyValue: fc.Arbitrary<SqlValue> = fc.oneof(
   keyText.map((bytes) => new SqlText(bytes)),
 );
 
-/** A pair of values that is often equal, or nearly so. */
+/** Generates pairs of values that are often equal or nearly equal. */
 const pair = fc.oneof(
   fc.tuple(keyValue, keyValue),
   integer.map((value): [SqlValue, SqlValue] => [value, Number(value)]),
@@ -44,7 +45,7 @@ const pair = fc.oneof(
   }),
 );
 
-/** SQLite's own answer, for stored values of columns without affinity. NULL equals NULL, as IS has it. */
+/** Compares values in SQLite, as if stored in columns without affinity. It uses IS, so NULL equals NULL. */
 function openComparison(): { equal(a: SqlValue, b: SqlValue, collation: string): boolean; close(): void } {
   const database = new DatabaseSync(":memory:");
   const place = (column: string) => `CASE WHEN ${column}_text THEN CAST(${column} AS TEXT) ELSE ${column} END`;
@@ -64,7 +65,7 @@ function openComparison(): { equal(a: SqlValue, b: SqlValue, collation: string):
   };
 }
 
-test("keys that SQLite compares equal hash alike and are one canonical key, and only those", () => {
+test("keys have the same hash and canonical form exactly when SQLite considers them equal", () => {
   const sqlite = openComparison();
   let equals = 0;
   const property = fc.property(pair, fc.constantFrom(...COLLATIONS), ([a, b], collation) => {
@@ -82,8 +83,8 @@ test("keys that SQLite compares equal hash alike and are one canonical key, and 
   assert.ok(equals > 500, `only ${equals} equal pairs were tried`);
 });
 
-// The values come from another implementation of murmur3 over the form that writeForm documents.
-test("the hash of a key is the same in every version", () => {
+// The expected values come from an independent implementation of murmur3, applied to the documented key encoding.
+test("key hashes are stable across versions", () => {
   const golden: [string, SqlValue[], string[], number][] = [
     ["t", [], [], 0x5b2a82e3],
     ["t", [1n], BINARY, 0xf6cdee41],
@@ -101,13 +102,13 @@ test("the hash of a key is the same in every version", () => {
   for (const [table, key, collations, hash] of golden) assert.equal(hashKey(table, key, collations), hash);
 });
 
-test("one table has one hash, however its name's ASCII letters are written", () => {
+test("the hash ignores the case of ASCII letters in the table name", () => {
   assert.equal(hashKey("Orders", [1n], BINARY), hashKey("oRDERS", [1n], BINARY));
   assert.notEqual(hashKey("größe", [1n], BINARY), hashKey("grÖße", [1n], BINARY));
   assert.notEqual(hashKey("orders", [1n], BINARY), hashKey("order", [1n], BINARY));
 });
 
-test("a collation's name is read in any case, and an unknown one as BINARY", () => {
+test("collation names are case-insensitive, and unknown collations are treated as BINARY", () => {
   const [upper, lower] = [[text("ABC")], [text("abc")]];
   assert.equal(hashKey("t", upper, ["nocase"]), hashKey("t", lower, ["NoCase"]));
   assert.equal(canonicalKey(upper, ["nocase"]), canonicalKey(lower, ["NOCASE"]));
@@ -116,7 +117,7 @@ test("a collation's name is read in any case, and an unknown one as BINARY", () 
   assert.notEqual(canonicalKey(upper, ["german"]), canonicalKey(lower, ["german"]));
 });
 
-test("the borders between a key's columns count", () => {
+test("distinguishes keys that differ only in column boundaries or storage classes", () => {
   const none: string[] = [];
   const pairs: [SqlValue[], SqlValue[]][] = [
     [[text("ab"), text("c")], [text("a"), text("bc")]],
@@ -132,7 +133,7 @@ test("the borders between a key's columns count", () => {
   }
 });
 
-test("long texts are told apart, also after a longer one", () => {
+test("distinguishes long strings, and hashes a short string consistently afterwards", () => {
   const long = text("A".repeat(3_000_000));
   assert.equal(hashKey("t", [long], ["NOCASE"]), hashKey("t", [text("a".repeat(3_000_000))], BINARY));
   assert.notEqual(hashKey("t", [long], BINARY), hashKey("t", [text("a".repeat(3_000_000))], BINARY));
@@ -140,7 +141,7 @@ test("long texts are told apart, also after a longer one", () => {
   assert.equal(hashKey("t", [text("b")], BINARY), hashKey("t", [text("b")], BINARY));
 });
 
-test("keys spread evenly over any number of shards", () => {
+test("distributes keys evenly across any number of shards", () => {
   const keys = 20_000;
   for (const shards of [1, 2, 3, 8, 16]) {
     const counts = new Array<number>(shards).fill(0);

@@ -1,10 +1,11 @@
+/** Tests applying rows under conflict clauses, collations, unusual keys and transient disk errors. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Database } from "../../src/core/database_interface.ts";
 import { corePair } from "../harness/core_pair.ts";
 
 for (const clause of ["REPLACE", "IGNORE", "ROLLBACK", "FAIL", "ABORT"]) {
-  test(`a clash is settled as everywhere where a table says UNIQUE ON CONFLICT ${clause}`, async () => {
+  test(`resolves a UNIQUE conflict normally despite ON CONFLICT ${clause}`, async () => {
     await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE ON CONFLICT ${clause}, w)`);
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a', 1), (2, 'b', 2)");
@@ -17,7 +18,7 @@ for (const clause of ["REPLACE", "IGNORE", "ROLLBACK", "FAIL", "ABORT"]) {
     assert.deepEqual([a.node.notices, b.node.notices], [[], []]);
   });
 
-  test(`the last published row wins where a table says PRIMARY KEY ON CONFLICT ${clause}`, async () => {
+  test(`the last published row wins despite PRIMARY KEY ON CONFLICT ${clause}`, async () => {
     await using pair = await corePair(`CREATE TABLE t(id TEXT NOT NULL PRIMARY KEY ON CONFLICT ${clause}, v)`);
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES ('1', 'a'), ('2', 'b')");
@@ -29,7 +30,7 @@ for (const clause of ["REPLACE", "IGNORE", "ROLLBACK", "FAIL", "ABORT"]) {
   });
 }
 
-test("a primary key may compare otherwise than its column", async () => {
+test("replicates a primary key whose collation differs from its column's", async () => {
   await using pair = await corePair(`
     CREATE TABLE loose(k TEXT NOT NULL, v, PRIMARY KEY (k COLLATE NOCASE));
     CREATE TABLE loose_too(k TEXT, v, PRIMARY KEY (k COLLATE NOCASE)) WITHOUT ROWID;
@@ -49,7 +50,7 @@ test("a primary key may compare otherwise than its column", async () => {
   assert.deepEqual([a.node.notices, b.node.notices], [[], []]);
 });
 
-test("strings in double quotes are strings, in triggers, defaults and checks", async () => {
+test("accepts double-quoted strings in triggers, defaults and CHECK constraints", async () => {
   await using pair = await corePair(`
     CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE, s DEFAULT "new" CHECK (s IN ("new", "old")));
     CREATE TABLE audit(x);
@@ -65,7 +66,7 @@ test("strings in double quotes are strings, in triggers, defaults and checks", a
   assert.deepEqual([a.node.notices, b.node.notices], [[], []]);
 });
 
-test("a CHECK with a function of the application stops nothing, beside UNIQUE either", async () => {
+test("a CHECK constraint that calls an application function does not block replication of a UNIQUE column", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE CHECK (app_ok(v)))", {
     prepare: (app) => app.function("app_ok", { varargs: true }, () => 1),
   });
@@ -78,7 +79,7 @@ test("a CHECK with a function of the application stops nothing, beside UNIQUE ei
   assert.deepEqual([a.node.notices, b.node.notices], [[], []]);
 });
 
-test("rows with NULL in their key are one row in the end", async () => {
+test("rows with a NULL primary key converge to a single row", async () => {
   await using pair = await corePair("CREATE TABLE t(k TEXT PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (NULL, 1), (NULL, 2)");
@@ -94,7 +95,7 @@ test("rows with NULL in their key are one row in the end", async () => {
   assert.deepEqual(b.rows("SELECT * FROM t"), []);
 });
 
-test("many rows of one transaction arrive in their order, with text and numbers mixed and rows displaced among them", async () => {
+test("applies a large transaction in order, with mixed value types and displaced rows", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE, w); CREATE TABLE k(k, v, PRIMARY KEY (k))",
   );
@@ -114,7 +115,7 @@ test("many rows of one transaction arrive in their order, with text and numbers 
   assert.deepEqual([a.node.notices, b.node.notices], [[], []]);
 });
 
-test("a key that changes leaves no old row behind, by whichever name or statement it is set", async () => {
+test("removes the old row when a primary key changes through any alias or statement", async () => {
   await using pair = await corePair(`
     CREATE TABLE t(id INTEGER PRIMARY KEY, v);
     CREATE TABLE named(rowid TEXT PRIMARY KEY, oid UNIQUE);
@@ -132,7 +133,7 @@ test("a key that changes leaves no old row behind, by whichever name or statemen
   assert.deepEqual(b.rows("SELECT parent FROM child WHERE n = 2"), [["c"]]);
 });
 
-/** The disk is full at the first statement that `hit` says yes to, as long as it says so. */
+/** Makes `exec` fail with a disk-full error whenever `shouldFail` returns true for the statement. */
 function fullDisk(db: Database, hit: (sql: string) => boolean): Database {
   return {
     path: db.path,
@@ -148,7 +149,7 @@ function fullDisk(db: Database, hit: (sql: string) => boolean): Database {
   };
 }
 
-test("a disk that is full for a moment parks no table", async () => {
+test("a transient disk-full error does not park a table", async () => {
   let full = true;
   const wrap = (db: Database) => fullDisk(db, (sql) => full && sql.startsWith("CREATE TABLE temp."));
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)", { wrap });
@@ -160,7 +161,7 @@ test("a disk that is full for a moment parks no table", async () => {
   assert.equal(pair.b.rows("SELECT * FROM t").length, 1);
 });
 
-test("a disk that is full for a moment lets no trigger take effect twice", async () => {
+test("a transient disk-full error does not make a trigger take effect twice", async () => {
   for (let left = 0; left < 2; left++) {
     let guards = -1;
     const wrap = (db: Database) =>
@@ -177,7 +178,7 @@ test("a disk that is full for a moment lets no trigger take effect twice", async
   }
 });
 
-test("a UNIQUE constraint with all of the key in it displaces nothing, and does not count", async () => {
+test("ignores a UNIQUE constraint that contains the whole primary key", async () => {
   await using pair = await corePair(`CREATE TABLE t(a TEXT, b TEXT COLLATE NOCASE, c UNIQUE, v, PRIMARY KEY (a, b),
     UNIQUE (v, b, a), UNIQUE (a, b COLLATE BINARY, c), UNIQUE (a COLLATE NOCASE, b), UNIQUE (a, v))`);
   const { captured } = pair.a.node.installed;

@@ -1,9 +1,9 @@
-/** A rebuild says nothing of a column that it renamed: rows that were kept before tell it. */
+/** Tests the row samples that identify a column renamed by a table rebuild. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { corePair } from "../harness/core_pair.ts";
 
-test("a column that a rebuild renames is known by its values, also behind many tables that stay empty", async () => {
+test("identifies a renamed column by its values, even if many empty tables precede its table", async () => {
   const empty = Array.from({ length: 30 }, (_, i) => `CREATE TABLE empty_${i}(id INTEGER PRIMARY KEY);`).join("");
   await using pair = await corePair(`${empty} CREATE TABLE t(id INTEGER PRIMARY KEY, name)`);
   const { a, b } = pair;
@@ -20,7 +20,7 @@ test("a column that a rebuild renames is known by its values, also behind many t
   assert.deepEqual(a.rows("SELECT title FROM t"), [["one"], ["of b"], ["three"]]);
 });
 
-test("what is kept of a table's rows is small, however large they are", async () => {
+test("keeps the sample small for large rows", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)");
   const { a } = pair;
   a.run("INSERT INTO t VALUES (1, randomblob(3000000), 'small')");

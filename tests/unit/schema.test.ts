@@ -1,9 +1,10 @@
+/** Tests that capture and apply follow schema changes that each node makes locally. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { corePair } from "../harness/core_pair.ts";
 
 for (const value of ['"active"', "active", "[act ive]", "`it's`", "'x'", "TRUE", "-5", "NULL", "x'00'", "+3.5"]) {
-  test(`a column is added with DEFAULT ${value} while entries are pending`, async () => {
+  test(`converges when a column with DEFAULT ${value} is added while changes are pending`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a'); INSERT INTO t VALUES (2, 'a'); DELETE FROM t WHERE id = 2");
@@ -12,7 +13,7 @@ for (const value of ['"active"', "active", "[act ive]", "`it's`", "'x'", "TRUE",
   });
 }
 
-test("what is pending in a table is published although it is excluded at the next start", async () => {
+test("publishes a table's pending changes even if it is excluded on the next start", async () => {
   let exclude: string[] = [];
   const patterns = {
     include: [],
@@ -32,8 +33,8 @@ test("what is pending in a table is published although it is excluded at the nex
 });
 
 for (const remade of [false, true]) {
-  const also = remade ? ", and another takes its place" : "";
-  test(`what is pending in a table is published although it gets a name that is not replicated${also}`, async () => {
+  const also = remade ? " and then recreated" : "";
+  test(`publishes the pending changes of a table that is renamed to an excluded name${also}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a')");
@@ -57,8 +58,8 @@ const REBUILD =
 const COPY = "CREATE TABLE t_copy(id INTEGER PRIMARY KEY, v, w)";
 
 for (const running of [true, false]) {
-  const when = running ? "before Marmot saw it" : "while Marmot was down";
-  test(`writes to a rebuilt table arrive, made ${when} through the triggers of its copy`, async () => {
+  const when = running ? "before Marmot saw the rebuild" : "while Marmot was stopped";
+  test(`replicates writes to a rebuilt table that the triggers of its copy captured ${when}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a')");
@@ -75,7 +76,7 @@ for (const running of [true, false]) {
   });
 }
 
-test("a table that is rebuilt with another primary key, and a new column before it, is followed", async () => {
+test("follows a rebuild that changes the primary key and adds a column before it", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a'), (2, 'b'); DELETE FROM t WHERE id = 2");
@@ -89,7 +90,7 @@ test("a table that is rebuilt with another primary key, and a new column before 
   assert.deepEqual(b.rows("SELECT * FROM t"), [["e", "u1", 1, "c"]]);
 });
 
-test("parked changes stay in front of later ones when their table is renamed", async () => {
+test("keeps parked changes ahead of later changes when their table is renamed", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a')");
@@ -110,7 +111,7 @@ test("parked changes stay in front of later ones when their table is renamed", a
   assert.deepEqual(b.rows("SELECT * FROM u"), [[1, "new", null], [2, "b", "c"]]);
 });
 
-test("a broken view, or a trigger with an unknown function, keeps no change of the schema from being followed", async () => {
+test("follows schema changes despite a broken view and a trigger that calls an unknown function", async () => {
   await using pair = await corePair(
     `CREATE TABLE t(id INTEGER PRIMARY KEY, v, w); CREATE TABLE gone(x); CREATE VIEW broken AS SELECT * FROM gone;
     DROP TABLE gone; CREATE TRIGGER told AFTER UPDATE ON t BEGIN SELECT app_tell(NEW.id); END`,
@@ -130,7 +131,7 @@ test("a broken view, or a trigger with an unknown function, keeps no change of t
   assert.equal(b.rows("SELECT * FROM u").length, 3);
 });
 
-test("a disk that is full while a log gets another name leaves the log as it was", async () => {
+test("leaves a change log intact if the disk fills up while it is renamed", async () => {
   let full = false;
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
   await using pair = await corePair(schema, {
@@ -140,7 +141,7 @@ test("a disk that is full while a log gets another name leaves the log as it was
       prepare: (sql) => db.prepare(sql),
       exec(sql) {
         if (!full || !sql.startsWith("ALTER TABLE")) return db.exec(sql);
-        // SQLite takes back the transaction by itself
+        // SQLite rolls back the transaction automatically when the disk is full.
         db.exec("ROLLBACK");
         throw new Error("database or disk is full");
       },
@@ -164,7 +165,7 @@ test("a disk that is full while a log gets another name leaves the log as it was
   assert.deepEqual(b.rows("SELECT v FROM u"), [["a"]]);
 });
 
-test("a table that triggers update is renamed, dropped and made again", async () => {
+test("replicates a table that triggers update after it is renamed, dropped and recreated", async () => {
   await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v);
     CREATE TABLE s(id INTEGER PRIMARY KEY, n, u UNIQUE);
     CREATE TRIGGER x AFTER INSERT ON t BEGIN UPDATE s SET n = n + 1; END; INSERT INTO s VALUES (1, 0, 0)`);
@@ -188,7 +189,7 @@ test("a table that triggers update is renamed, dropped and made again", async ()
   assert.deepEqual(b.rows("SELECT n FROM s"), [[1]]);
 });
 
-test("columns may take each other's names", async () => {
+test("follows columns that swap names", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 2, 3)");
@@ -200,7 +201,7 @@ test("columns may take each other's names", async () => {
   await pair.converged("t");
 });
 
-test("tables may take each other's names", async () => {
+test("follows tables that swap names", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v)",
   );
@@ -217,7 +218,7 @@ test("tables may take each other's names", async () => {
 
 for (const seen of [true, false]) {
   const when = seen ? "one step at a time" : "in one migration";
-  test(`tables are rotated ${when}: the last is dropped, and each takes the next one's name`, async () => {
+  test(`follows a rotation of table names performed ${when}`, async () => {
     const names = ["log_0", "log_1", "log_2"];
     const make = (name: string) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v)`;
     await using pair = await corePair(names.map(make).join(";"));
@@ -240,7 +241,7 @@ for (const seen of [true, false]) {
   });
 }
 
-test("a message from before a rename acknowledges nothing in the table that has the old name now", async () => {
+test("a message from before a rename does not acknowledge changes of a new table with the old name", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   await pair.converged();
@@ -260,7 +261,7 @@ test("a message from before a rename acknowledges nothing in the table that has 
   assert.deepEqual(b.rows("SELECT id FROM u"), [[1], [2]]);
 });
 
-test("tables that took each other's names keep what they publish apart", async () => {
+test("keeps the changes of two tables separate after they swap names", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v)",
   );
@@ -279,7 +280,7 @@ test("tables that took each other's names keep what they publish apart", async (
   assert.deepEqual(b.rows("SELECT id FROM u WHERE v = 'late'"), [[5]]);
 });
 
-test("changes under a UNIQUE constraint that a node never had are laid on once their origin has left it", async () => {
+test("applies changes parked for a missing UNIQUE constraint once the origin drops the constraint", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'first')");
@@ -298,7 +299,7 @@ test("changes under a UNIQUE constraint that a node never had are laid on once t
   assert.deepEqual(b.node.applier.parkedTables.all, []);
 });
 
-test("rows from a node without a UNIQUE column do not take each other's place", async () => {
+test("rows from a node that lacks a UNIQUE column do not displace each other", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a'), (2, 'b')");
@@ -326,7 +327,7 @@ for (
     "g",
   ]]
 ) {
-  test(`rows from a node without the column that ${what} under UNIQUE is made of do not take each other's place`, async () => {
+  test(`rows from a node that lacks a column do not displace each other if ${what} based on it is UNIQUE`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a'), (2, 'b')");
@@ -342,7 +343,7 @@ for (
   });
 }
 
-test("changes wait for a table that lost its primary key in a migration", async () => {
+test("parks changes while a migration leaves the table without a primary key", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a')");

@@ -1,4 +1,4 @@
-/** Changes of the schema that travel from one node to the other, one step at a time. */
+/** Tests the replication of schema changes between two nodes, one step at a time. */
 import assert from "node:assert/strict";
 import type { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -9,7 +9,7 @@ import { schemaPair } from "../harness/schema_pair.ts";
 
 const NOTES = "CREATE TABLE notes(id INTEGER PRIMARY KEY AUTOINCREMENT, body TEXT NOT NULL)";
 
-test("what is made on one node is there on the other, with its rows: tables, columns, indexes, views, triggers, search", async () => {
+test("replicates new tables, columns, indexes, views, triggers and full-text indexes along with their rows", async () => {
   await using pair = await schemaPair("");
   const { a, b } = pair;
   a.run(`${NOTES}; INSERT INTO notes(body) VALUES ('one')`);
@@ -25,12 +25,12 @@ test("what is made on one node is there on the other, with its rows: tables, col
   await pair.travelled("notes", "tagged");
   assert.deepEqual(a.rows("SELECT body, tag FROM tagged ORDER BY 1"), [["one", "none"], ["two", "x"]]);
   assert.deepEqual(a.rows("SELECT body FROM search WHERE search MATCH 'one OR two' ORDER BY 1"), [["one"], ["two"]]);
-  // what a search table with a content of its own had before does not travel
+  // The existing contents of a full-text table that stores its own content are not replicated.
   assert.deepEqual(a.rows("SELECT body FROM own WHERE own MATCH 'one OR two'"), [["two"]]);
   assert.equal(a.rows("SELECT 1 FROM sqlite_schema WHERE name = 'by_tag'").length, 1);
 });
 
-test("renamed, rebuilt and dropped columns keep their values, and what the other node writes meanwhile", async () => {
+test("replicates renames, rebuilds and dropped columns without losing values or concurrent writes", async () => {
   await using pair = await schemaPair(`${NOTES}; CREATE TABLE tags(name TEXT PRIMARY KEY, hits INTEGER)`);
   const { a, b } = pair;
   a.run("INSERT INTO notes(body) VALUES ('one'), ('two'); INSERT INTO tags VALUES ('x', 7), ('y', 8), ('z', 9)");
@@ -51,7 +51,7 @@ test("renamed, rebuilt and dropped columns keep their values, and what the other
   assert.deepEqual(a.rows("SELECT name FROM pragma_table_info('entries')"), [["id"]]);
 });
 
-test("a migration's ledger comes with its schema, and a migration of rows alone is known, too", async () => {
+test("replicates migration history atomically with the schema, and also for data-only migrations", async () => {
   const ledger =
     "CREATE TABLE knex_migrations(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT, batch INTEGER, migration_time)";
   await using pair = await schemaPair(ledger);
@@ -73,7 +73,7 @@ test("a migration's ledger comes with its schema, and a migration of rows alone 
   assert.deepEqual(b.rows("SELECT name FROM knex_migrations"), [["1_notes"]]);
 });
 
-/** As Rails 8 sends it to change a column's type: by a temporary table, in which the rows wait. */
+/** The SQL that Rails 8 runs to change a column's type. It copies the rows through a temporary table. */
 const RAILS = `PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE TRANSACTION; PRAGMA defer_foreign_keys = ON;
   CREATE TEMPORARY TABLE "anotes" ("id" integer NOT NULL PRIMARY KEY, "title" varchar NOT NULL, "n" integer DEFAULT 0);
   CREATE INDEX "tindex_anotes_on_n" ON "anotes" ("n"); INSERT INTO "anotes" ("id","title","n") SELECT "id","title","n" FROM "notes";
@@ -81,7 +81,7 @@ const RAILS = `PRAGMA foreign_keys = OFF; BEGIN IMMEDIATE TRANSACTION; PRAGMA de
   CREATE INDEX "index_notes_on_n" ON "notes" ("n"); INSERT INTO "notes" ("id","title","n") SELECT "id","title","n" FROM "anotes";
   DROP TABLE "anotes"; INSERT INTO "schema_migrations" ("version") VALUES ('20261222'); COMMIT TRANSACTION`;
 
-test("Rails changes a column on one node while the other writes, and its ledger comes along", async () => {
+test("replicates a Rails column change and its migration history while the other node writes", async () => {
   await using pair = await schemaPair(`CREATE TABLE "schema_migrations" ("version" varchar NOT NULL PRIMARY KEY);
     CREATE TABLE "notes" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL, "n" integer DEFAULT 0);
     CREATE INDEX "index_notes_on_n" ON "notes" ("n")`);
@@ -95,7 +95,7 @@ test("Rails changes a column on one node while the other writes, and its ledger 
   assert.deepEqual(b.rows("SELECT version FROM schema_migrations"), [["20261222"]]);
 });
 
-test("a node that was away takes rows of tables and columns that came and went meanwhile", async () => {
+test("an offline node catches up on rows of tables and columns that were added and dropped in its absence", async () => {
   await using pair = await schemaPair(`${NOTES}; CREATE TABLE tags(name TEXT PRIMARY KEY, hits INTEGER)`);
   const { a, b } = pair;
   await pair.travelled();
@@ -115,7 +115,7 @@ test("a node that was away takes rows of tables and columns that came and went m
   assert.deepEqual(pair.problems(b), []);
 });
 
-test("rows that got one value each after the column's DEFAULT don't get that on a node that missed it", async () => {
+test("a node that missed a backfill gets the backfilled values instead of the column's original DEFAULT", async () => {
   await using pair = await schemaPair("CREATE TABLE notes(id INTEGER PRIMARY KEY, body TEXT)");
   const { a, b } = pair;
   a.run("INSERT INTO notes(body) VALUES ('one'), ('two')");
@@ -138,7 +138,7 @@ test("rows that got one value each after the column's DEFAULT don't get that on 
   assert.deepEqual(b.rows("SELECT slug FROM notes"), [["one"], ["two"]]);
 });
 
-test("a column that is renamed while others are told of it is one column", async () => {
+test("does not duplicate a column that is renamed while its addition is being published", async () => {
   await using pair = await schemaPair(NOTES);
   const { a, b, registry } = pair;
   await pair.travelled();
@@ -159,7 +159,7 @@ test("a column that is renamed while others are told of it is one column", async
   }
 });
 
-test("a registry that has lost the schema, or answers late, takes nothing away", async () => {
+test("keeps the schema when the registry loses it or returns a stale version", async () => {
   await using pair = await schemaPair(NOTES);
   const { a, b, registry } = pair;
   await pair.travelled();
@@ -178,7 +178,7 @@ test("a registry that has lost the schema, or answers late, takes nothing away",
 });
 
 for (const first of ["a", "b"] as const) {
-  test(`what was renamed or dropped before schemas travelled does not come back, whoever tells its own first: ${first}`, async () => {
+  test(`does not revert renames and drops that predate schema replication when node ${first} publishes first`, async () => {
     await using pair = await schemaPair(`${NOTES}; CREATE TABLE tags(name TEXT PRIMARY KEY, old, hits)`);
     const { a, b } = pair;
     const migrate = (sql: string) => {
@@ -202,14 +202,14 @@ for (const first of ["a", "b"] as const) {
   });
 }
 
-test("a framework that has read which migrations ran makes the rest before those of the other node come", async () => {
+test("lets a framework run its pending migrations before applying another node's schema", async () => {
   await using pair = await schemaPair("CREATE TABLE schema_migrations(version TEXT PRIMARY KEY)");
   const { a, b } = pair;
   await pair.travelled();
   const migration = `${NOTES}; INSERT INTO schema_migrations VALUES ('1')`;
   a.run(migration);
   await pair.alone(a, 2_000);
-  // b's has read the ledger, and begins
+  // The framework on b has read its migration history and is about to migrate.
   await pair.alone(b, 2_000);
   b.run(migration);
   await pair.travelled("notes");
@@ -219,9 +219,9 @@ test("a framework that has read which migrations ran makes the rest before those
 });
 
 for (const ledger of ["schema_migrations", "no_ledger"]) {
-  test(`a framework that opens the database while a change from elsewhere is made there finds it as it was: ${ledger}`, async () => {
+  test(`rolls back a remote schema change if a framework opens the database while it is applied: ${ledger}`, async () => {
     let isComing = false;
-    // when Marmot has the lock
+    // Report the application as opening the database only while Marmot holds the write lock.
     const hasOpened = (member: CoreMember) => {
       try {
         member.run("BEGIN IMMEDIATE; ROLLBACK");
@@ -244,7 +244,7 @@ for (const ledger of ["schema_migrations", "no_ledger"]) {
   });
 }
 
-test("rows of other nodes wait while a framework migrates, and not for what comes from elsewhere", async () => {
+test("delays remote rows during a local framework migration, but not for a replicated schema change", async () => {
   await using pair = await schemaPair(NOTES);
   const { a, b } = pair;
   await pair.travelled();
@@ -260,7 +260,7 @@ test("rows of other nodes wait while a framework migrates, and not for what come
   await pair.alone(b, 12_000);
   assert.deepEqual(b.rows("SELECT * FROM schema_migrations"), [["1"]]);
   assert.equal(pair.holds(b), 0);
-  // a schema that changes all the time keeps nobody waiting for ever
+  // Continuous schema changes must not delay remote rows indefinitely.
   let longest = 0;
   for (let since = 0, round = 0; round < 40; round++) {
     a.run(`CREATE TABLE t${round}(id INTEGER PRIMARY KEY, v)`);
@@ -271,7 +271,7 @@ test("rows of other nodes wait while a framework migrates, and not for what come
   assert.ok(longest > 0 && longest <= 60_000, String(longest));
 });
 
-test("two nodes that make the same migration at once, or different ones, end with one schema that has all of it", async () => {
+test("merges identical and different migrations that run concurrently on two nodes", async () => {
   await using pair = await schemaPair(`${NOTES}; CREATE TABLE schema_migrations(version TEXT PRIMARY KEY)`);
   const { a, b } = pair;
   await pair.travelled();
@@ -290,7 +290,7 @@ test("two nodes that make the same migration at once, or different ones, end wit
   assert.deepEqual([...pair.problems(a), ...pair.problems(b)], []);
 });
 
-test("a dropped table goes on the other nodes when somebody confirms it", async () => {
+test("drops a table on other nodes only after confirmation", async () => {
   await using pair = await schemaPair(NOTES);
   const { a, b, registry } = pair;
   b.run("INSERT INTO notes(body) VALUES ('newer')");
@@ -299,19 +299,22 @@ test("a dropped table goes on the other nodes when somebody confirms it", async 
   await pair.travelled();
   assert.deepEqual(b.rows("SELECT body FROM notes"), [["newer"]]);
   assert.match(pair.problems(b).join(), /notes: .*marmot schema --drop/);
-  await assert.rejects(() => confirmDrop(registry, "users"), /first drop it on one.*These wait: notes/);
+  await assert.rejects(
+    () => confirmDrop(registry, "users"),
+    /DROP TABLE on one node first.*awaiting confirmation: notes/,
+  );
   await confirmDrop(registry, "Notes");
   await pair.travelled();
   assert.deepEqual(b.rows("SELECT name FROM sqlite_schema WHERE name = 'notes'"), []);
   assert.deepEqual(pair.problems(b), []);
 });
 
-test("a change that can't be made here waits by name, and one that contradicts another waits for a decision", async () => {
+test("reports a schema change that fails locally, and waits for a decision on conflicting changes", async () => {
   const prepare = (app: DatabaseSync) => app.function("half", { deterministic: true }, (value) => Number(value) / 2);
   await using pair = await schemaPair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)", { prepare });
   const { a, b, registry } = pair;
   await pair.travelled();
-  // a function that only the application has
+  // The index uses a function that only the application defines.
   a.run("CREATE INDEX halves ON t(half(v))");
   await pair.travelled();
   assert.match(pair.problems(b).join(), /no such function: half\. .*marmot schema --decide/);

@@ -1,4 +1,4 @@
-/** When a node makes a snapshot, if its store is not the one that the last one is in. */
+/** Tests snapshot scheduling when a node's store does not contain the cluster's latest snapshot. */
 import assert from "node:assert/strict";
 import { mkdirSync, readdirSync, rmSync } from "node:fs";
 import { test } from "node:test";
@@ -12,7 +12,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 const HOUR_MS = 3_600_000;
 
-/** A cluster whose nodes have their stores, and made a snapshot a moment ago. */
+/** A cluster in which each node has its own store, and whose registry records a recent snapshot in another store. */
 class World {
   readonly log = createRecordingLog();
   private text: string | undefined;
@@ -38,12 +38,12 @@ class World {
     return requestSnapshot(this.registry);
   }
 
-  /** The node of that name looks so often whether it is its turn. */
+  /** Runs a node's scheduler for the given number of polls, calling `callback` after each poll. */
   async run(name: string, looks: number, each: (look: number) => unknown = () => {}): Promise<void> {
     const end = new AbortController();
     let [clock, look] = [0, 0];
     const sleep = async (ms: number, signal?: AbortSignal) => {
-      // while one is made, others are told so from time to time
+      // Heartbeats during a snapshot sleep with a different signal and do not count as polls.
       if (signal !== end.signal) return await new Promise<void>((resolve) => setTimeout(resolve, 1));
       clock += ms;
       await each(++look);
@@ -72,7 +72,7 @@ class World {
   }
 }
 
-test("a new store gets its first snapshot at once, and where each node has one of its own, each gets one in its time", async () => {
+test("takes the first snapshot in each node's new store immediately, and no more before the next is due", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   for (let round = 0; round < 3; round++) {
@@ -81,7 +81,7 @@ test("a new store gets its first snapshot at once, and where each node has one o
   assert.deepEqual([world.made("a"), world.made("b")], [1, 1]);
 });
 
-test("a store that is emptied gets a snapshot soon once one is asked for", async () => {
+test("takes a requested snapshot promptly after the store is emptied", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   const made: number[] = [];

@@ -1,4 +1,4 @@
-/** A new node asks for the database. The process test has the rest. */
+/** Tests how a new node requests a snapshot and how a donor is chosen. End-to-end tests cover the transfer itself. */
 import assert from "node:assert/strict";
 import { truncateSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
@@ -9,8 +9,8 @@ import { requestTransfer, serveSnapshotRequests } from "../../src/backup/transfe
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("a new node waits on while a broker that stores its snapshot does not answer, and not for ever", async () => {
-  const silence = new BrokerUnreachableError("no answer in time");
+test("a new node keeps waiting for its snapshot during a broker outage, but eventually gives up", async () => {
+  const silence = new BrokerUnreachableError("timed out");
   const asking = (answers: (looks: number) => boolean) => {
     let [now, looks] = [0, 0];
     let text: string | undefined;
@@ -34,7 +34,7 @@ test("a new node waits on while a broker that stores its snapshot does not answe
   await assert.rejects(asking(() => false), silence);
 });
 
-test("a node whose applications would have to wait for the copy leaves a new node to others first", async () => {
+test("a donor defers to other nodes if copying its database would block its application", async () => {
   await using folder = await tempFolder();
   const path = folder.file("large.db");
   writeFileSync(path, "");
@@ -59,7 +59,7 @@ test("a node whose applications would have to wait for the copy leaves a new nod
   assert.equal(await answeredBy(), "this");
 });
 
-test("a node that catches up gives nothing before it has, and another one may be ready sooner", async () => {
+test("a lagging donor waits until it has caught up, so another node may respond first", async () => {
   await using folder = await tempFolder();
   const path = folder.file("small.db");
   writeFileSync(path, "");
@@ -91,7 +91,7 @@ test("a node that catches up gives nothing before it has, and another one may be
   assert.deepEqual(await answeredBy(false), { giver: "this", looks: 10 });
 });
 
-test("a node that falls behind while it makes a snapshot leaves that to others", async () => {
+test("a donor releases the request if it falls behind while taking the snapshot", async () => {
   await using folder = await tempFolder();
   const path = folder.file("small.db");
   writeFileSync(path, "");

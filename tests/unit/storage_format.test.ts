@@ -1,3 +1,4 @@
+/** Tests that a takeover rewrites only broker stores from tested nats-server versions. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { planTakeover } from "../../src/broker/autocluster/forced_takeover.ts";

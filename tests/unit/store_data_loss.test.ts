@@ -1,4 +1,4 @@
-/** A store that has lost something, or in whose place an empty folder stood: nothing is missing in it for long. */
+/** Tests that the archiver recovers when the store loses files or is temporarily replaced with an empty directory. */
 import assert from "node:assert/strict";
 import { rmSync } from "node:fs";
 import { test } from "node:test";
@@ -6,7 +6,7 @@ import { listRecoveryRanges } from "../../src/backup/restore/recovery_points.ts"
 import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-test("while an empty folder stands in the place of the store, changes wait, and none is missing in the store afterwards", async () => {
+test("archives every change even if the store is temporarily replaced with an empty directory", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -23,7 +23,7 @@ test("while an empty folder stands in the place of the store, changes wait, and 
   );
 });
 
-test("what the store has lost at its end is stored again, also while nobody writes", async () => {
+test("archives a lost last segment again, even without new writes", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -34,7 +34,7 @@ test("what the store has lost at its end is stored again, also while nobody writ
   assert.deepEqual(await world.at(), [2, 0]);
 });
 
-test("what is stored behind a gap is stored again from in front of it", async () => {
+test("fills a gap by archiving again from the position before it", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   await world.snapshot();
@@ -45,7 +45,7 @@ test("what is stored behind a gap is stored again from in front of it", async ()
   assert.equal((await listRecoveryRanges(world.store, SIGNAL)).length, 1);
 });
 
-test("a snapshot is asked for where the store has none of those that were made", async () => {
+test("requests a snapshot if the store contains none of the cluster's snapshots", async () => {
   await using folder = await tempFolder();
   const world = new World(folder);
   world.say(0);
@@ -55,5 +55,5 @@ test("a snapshot is asked for where the store has none of those that were made",
   world.facts.set("snapshots", JSON.stringify(made));
   await world.run(30);
   assert.deepEqual(JSON.parse(world.facts.get("snapshots")!), { ...made, isWanted: true });
-  assert.match(world.log.entries[0]!.fields.reason as string, /no snapshot that changes can be added to/);
+  assert.match(world.log.entries[0]!.fields.reason as string, /no snapshot that the archive can start from/);
 });

@@ -1,4 +1,4 @@
-/** How the S3 and WebDAV stores interpret responses. */
+/** Tests how the S3 and WebDAV stores interpret responses. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";
@@ -8,7 +8,7 @@ import { S3Store } from "../../src/backup/stores/s3.ts";
 import { WebDavStore } from "../../src/backup/stores/webdav.ts";
 
 const SIGNAL = new AbortController().signal;
-const INVALID = /did not return a valid S3 response|no WebDAV server/;
+const INVALID = /did not return a valid (S3|WebDAV) response/;
 
 /** Starts a server that sends the same response to every request. */
 async function respondWith(status: number, body: string) {

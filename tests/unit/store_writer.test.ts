@@ -1,4 +1,4 @@
-/** Which copy of a cluster may write to its store. */
+/** Tests the fencing that decides which copy of a cluster may write to its store. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { latestBackup } from "../../src/backup/restore/latest_backup.ts";

@@ -1,4 +1,4 @@
-/** Settings stored as command-line arguments. */
+/** Tests the parsing of settings that are stored as command-line arguments. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { parseArguments } from "../../src/cli/args/parse.ts";

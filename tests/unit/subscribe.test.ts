@@ -1,3 +1,4 @@
+/** Tests how a subscriber detects and reports unreadable messages, truncated streams and subscription errors. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Log } from "../../src/core/runtime_interface.ts";
@@ -7,7 +8,7 @@ import { settle } from "../harness/core_node.ts";
 import { createProblems, createRecordingLog } from "../harness/recording_log.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
-/** What a subscriber has come to when it waits for the first time. */
+/** Runs a subscriber until it first sleeps, then returns it. */
 async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscriber> {
   const enough = new AbortController();
   const sleep = () => Promise.resolve(enough.abort(new Error("enough")));
@@ -28,7 +29,7 @@ async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscri
   return subscriber;
 }
 
-test("a shard that met an unreadable message stays stopped, and says so once", async () => {
+test("an unreadable message stops the shard permanently and is logged once", async () => {
   const stream = new MemoryStream("changes-1");
   stream.autoDeliver = true;
   void stream.publish(Uint8Array.of(99, 1, 2, 3));
@@ -53,15 +54,15 @@ test("a shard that met an unreadable message stays stopped, and says so once", a
   assert.deepEqual(said, ["shard stopped"]);
 });
 
-test("the same message that came again, behind others, is no sign that the stream is the same", async () => {
+test("detects a changed stream if the message at the cursor has the same content but a different timestamp", async () => {
   const data = Uint8Array.of(1);
   const stream = new MemoryStream("changes-1");
   stream.messages.push({ sequence: 1, time: 2_000, data });
   const subscriber = await subscribed(stream, { sequence: 1, digest: computeMessageDigest(data), time: 1_000 });
-  assert.match(subscriber.stopped.reason ?? "", /holds another message at sequence 1/);
+  assert.match(subscriber.stopped.reason ?? "", /the message at sequence 1 in changes-1 differs/);
 });
 
-test("a stream that loses its tail just before a subscription begins is noticed", async () => {
+test("detects a stream that loses its tail just before the subscription starts", async () => {
   const old = Uint8Array.of(1);
   const stream = new MemoryStream("changes-1");
   const subscribe = stream.subscribe.bind(stream);
@@ -74,16 +75,16 @@ test("a stream that loses its tail just before a subscription begins is noticed"
   };
   stream.messages.push({ sequence: 1, time: 0, data: old });
   const subscriber = await subscribed(stream, { sequence: 1, digest: computeMessageDigest(old), time: 0 });
-  assert.match(subscriber.stopped.reason ?? "", /holds another message at sequence 1/);
+  assert.match(subscriber.stopped.reason ?? "", /the message at sequence 1 in changes-1 differs/);
   assert.equal(subscriber.received, 1);
 });
 
-test("a stream that can't be subscribed to, while the broker is there, is named, until it can", async () => {
+test("reports persistent subscription failures while the broker is reachable, and clears the problem on success", async () => {
   const stream = new MemoryStream("changes-1");
   const subscribe = stream.subscribe.bind(stream);
   const log = createRecordingLog();
   let [tries, pauses] = [0, 0];
-  // there is nothing to say then
+  // Failures during a broker outage do not count toward the problem.
   stream.connected = false;
   stream.subscribe = (sequence) =>
     tries++ < 30 ? Promise.reject(new Error("maximum consumers limit reached")) : subscribe(sequence);
@@ -111,7 +112,7 @@ test("a stream that can't be subscribed to, while the broker is there, is named,
   while (tries <= 30) await settle();
   await settle();
   assert.equal(subscriber.failing.reason, undefined);
-  assert.equal(said.indexOf("nothing is received, and it is tried again: Error: maximum consumers limit reached"), 24);
+  assert.equal(said.indexOf("Cannot receive from the stream (retrying): Error: maximum consumers limit reached"), 24);
   assert.equal(log.entries.filter(({ level }) => level === "warn").length, 1);
   enough.abort(new Error("enough"));
   await running;

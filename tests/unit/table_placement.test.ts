@@ -1,4 +1,4 @@
-/** Where tables' rows go, as the cluster agrees: what follows from an answer, from none, and from a schema that changes. */
+/** Tests how nodes agree on the shard placement of tables, including registry errors and schema changes. */
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { DatabaseSync } from "node:sqlite";
@@ -17,7 +17,7 @@ import { tempFolder } from "../harness/tmp.ts";
 const PROMPT_MS = 20_000;
 const TABLE = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 
-test("a renamed table keeps what the cluster agreed about its rows, also on a node that did not see the rename", async () => {
+test("a renamed table keeps its placement, even on a node that did not see the rename", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
   const { a } = pair;
   const registry = memoryRegistry();
@@ -29,7 +29,7 @@ test("a renamed table keeps what the cluster agreed about its rows, also on a no
   await placements.agreeMissing(registry, a.node.installed);
   assert.ok(placements.canPublish(a.node.installed));
   assert.deepEqual(placements.all.get("u"), { placement: "whole", home: "t" });
-  // set up with the table as it is called now
+  // This node starts with the table's new name.
   await using late = await corePair("CREATE TABLE u(id INTEGER PRIMARY KEY, v UNIQUE)");
   const others = new TablePlacements(2, createProblems(createRecordingLog()));
   await others.agreeMissing(registry, late.a.node.installed);
@@ -44,11 +44,11 @@ function memoryRegistry() {
       agreed.set(table, agreed.get(table) ?? proposal);
       return Promise.resolve(agreed.get(table)!);
     },
-    lease: () => Promise.reject(new Error("no lease is asked for")),
+    lease: () => Promise.reject(new Error("unexpected lease request")),
   };
 }
 
-test("a table that gets a UNIQUE constraint, while its rows are spread, is published again once that is gone", async () => {
+test("stops publishing while a table that is spread across shards has a UNIQUE constraint", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   using app = new DatabaseSync(path);
@@ -70,9 +70,12 @@ test("a table that gets a UNIQUE constraint, while its rows are spread, is publi
     const before = published();
     app.exec("BEGIN; CREATE UNIQUE INDEX i ON t(v); REPLACE INTO t VALUES (2, 'a'); COMMIT");
     while (node.status().stops.length === 0) await runtime.clock.sleep(5, limit);
-    assert.match(node.status().stops[0]!, /table t has a UNIQUE constraint .* spreads its rows over 2: nothing is/);
+    assert.match(
+      node.status().stops[0]!,
+      /Cannot publish changes: table t has a UNIQUE constraint .* spreads its rows across 2 shards/,
+    );
     assert.deepEqual(log.entries.filter(({ level }) => level === "error").map(({ message }) => message), [
-      "nothing is published",
+      "publishing blocked by shard placement",
     ]);
     assert.deepEqual(published(), before);
     app.exec("DROP INDEX i");
@@ -83,7 +86,7 @@ test("a table that gets a UNIQUE constraint, while its rows are spread, is publi
   }
 });
 
-test("what keeps the cluster from agreeing is said, and forgotten once it has agreed", async () => {
+test("reports a placement error once and clears it after agreement", async () => {
   await using pair = await corePair(TABLE);
   const { installed } = pair.a.node;
   const registry = memoryRegistry();
@@ -91,7 +94,7 @@ test("what keeps the cluster from agreeing is said, and forgotten once it has ag
   const placements = new TablePlacements(2, createProblems(log));
   const agreePlacement = () => Promise.reject(new MarmotError("Cannot place it: unknown.", EXIT.refused));
   await assert.rejects(placements.agreeMissing({ ...registry, agreePlacement }, installed));
-  assert.equal(placements.blocked.reason, "Cannot place it: unknown. Nothing is published until then.");
+  assert.equal(placements.blocked.reason, "Cannot place it: unknown. No changes are published until this is resolved.");
   await assert.rejects(placements.agreeMissing({ ...registry, agreePlacement }, installed));
   assert.equal(log.entries.length, 1);
   assert.equal(await placements.agreeMissing(registry, installed), true);
@@ -99,20 +102,20 @@ test("what keeps the cluster from agreeing is said, and forgotten once it has ag
   assert.equal(placements.blocked.reason, undefined);
 });
 
-test("a registry that does not answer is said when that does not pass", async () => {
+test("reports an unreachable registry only after repeated failures", async () => {
   await using pair = await corePair(TABLE);
   const placements = new TablePlacements(2, createProblems(createRecordingLog()));
-  const agreePlacement = () => Promise.reject(new BrokerUnreachableError("Cannot agree: no answer."));
+  const agreePlacement = () => Promise.reject(new BrokerUnreachableError("Cannot agree: timed out."));
   const registry = { ...memoryRegistry(), agreePlacement };
   await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
   assert.equal(placements.blocked.reason, undefined);
   for (let tries = 0; tries < 10; tries++) {
     await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
   }
-  assert.match(placements.blocked.reason ?? "", /no answer/);
+  assert.match(placements.blocked.reason ?? "", /timed out/);
 });
 
-test("entries of a table that was gone before anybody agreed about it don't spread it for those that have it", async () => {
+test("pending changes of a table that was dropped before its placement was agreed do not spread it across shards", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a'); DROP TABLE t");

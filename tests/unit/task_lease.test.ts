@@ -1,3 +1,4 @@
+/** Tests the leases and heartbeats that let one node at a time run a background task. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { withHeartbeat } from "../../src/core/heartbeat.ts";

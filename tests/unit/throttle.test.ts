@@ -1,3 +1,6 @@
+/**
+ * Tests the throttles that limit Marmot's use of the database: acknowledgement batching, read pauses and lock sharing.
+ */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { Delivery } from "../../src/wire/acceptance.ts";
@@ -6,7 +9,7 @@ import { AckBatcher, chooseLimits, computeNextStart, LagEstimator } from "../../
 import type { ShardQueues } from "../../src/replication/apply/shard_queues.ts";
 
 const OWN_BYTES = 100;
-/** Longer than an application that waits for it would notice, and long enough to bring many together */
+/** The acknowledgement delay must be long enough to batch many messages, but too short for an application to notice. */
 const [LEAST_MS, MOST_MS] = [20, 200];
 
 function queues(...shards: (readonly ("own" | "foreign")[])[]): ShardQueues {
@@ -17,7 +20,7 @@ function queues(...shards: (readonly ("own" | "foreign")[])[]): ShardQueues {
 
 const isOwn = (_: number, { message }: Delivery) => message.origin === "own";
 
-test("what only acknowledges is taken together, a moment later", () => {
+test("briefly delays acknowledgements in order to batch them", () => {
   const pace = new AckBatcher();
   const wait = pace.getDelayMs(1_000, queues(["own"]), isOwn);
   assert.ok(wait >= LEAST_MS && wait <= MOST_MS, `${wait} ms`);
@@ -25,7 +28,7 @@ test("what only acknowledges is taken together, a moment later", () => {
   assert.equal(pace.getDelayMs(1_000 + wait, queues(["own", "own"], ["own"]), isOwn), 0);
 });
 
-test("where a lock is in the way, what waited long enough is tried whenever it can be", () => {
+test("does not delay overdue acknowledgements again until the batcher is reset", () => {
   const pace = new AckBatcher();
   const wait = pace.getDelayMs(1_000, queues(["own"]), isOwn);
   for (let later = wait; later < 10 * wait; later++) {
@@ -35,13 +38,13 @@ test("where a lock is in the way, what waited long enough is tried whenever it c
   assert.equal(pace.getDelayMs(1_000 + 10 * wait, queues(["own"]), isOwn), wait);
 });
 
-test("rows of other nodes wait for nothing, and what was waiting goes with them", () => {
+test("applies remote rows immediately, together with any delayed acknowledgements", () => {
   const pace = new AckBatcher();
   assert.ok(pace.getDelayMs(1_000, queues(["own"]), isOwn) > 0);
   assert.equal(pace.getDelayMs(1_001, queues(["own"], ["own", "foreign"]), isOwn), 0);
 });
 
-test("much to acknowledge does not wait for more", () => {
+test("does not delay a large number or volume of acknowledgements", () => {
   const many = Array.from({ length: 1_000 }, () => "own" as const);
   assert.equal(new AckBatcher().getDelayMs(1_000, queues(many), isOwn), 0);
   const few = queues(["own"]);
@@ -49,7 +52,7 @@ test("much to acknowledge does not wait for more", () => {
   assert.equal(new AckBatcher().getDelayMs(1_000, new Map([...few, [1, [large]]]), isOwn), 0);
 });
 
-test("pauses between snapshots are as long as these: short ones together, long ones each", () => {
+test("pauses as long as the reads took, after each long read or after many short ones", () => {
   let now = 1_000;
   const pace = new ReadThrottle(() => now);
   const snapshot = (ms: number) => pace.read(() => now += ms);
@@ -68,7 +71,7 @@ test("pauses between snapshots are as long as these: short ones together, long o
   assert.ok(pace.getDelayMs(true) > 1);
 });
 
-test("while nobody else writes, snapshots need no pauses, and leave none for later", () => {
+test("does not pause or accumulate a delay while no other connection writes", () => {
   let now = 1_000;
   const pace = new ReadThrottle(() => now);
   for (let short = 0; short < 1_000; short++, now += 0.5) {
@@ -78,7 +81,7 @@ test("while nobody else writes, snapshots need no pauses, and leave none for lat
   assert.equal(pace.getDelayMs(true), 0);
 });
 
-test("beside an application that writes, a node gets more of the lock the longer something waits", () => {
+test("takes a larger share of the write lock from a busy application as the lag grows", () => {
   const shareAfter = (waitedMs: number) => {
     const pace = chooseLimits(true, waitedMs);
     return pace.maxDurationMs / computeNextStart(pace, 0, pace.maxDurationMs);
@@ -88,15 +91,15 @@ test("beside an application that writes, a node gets more of the lock the longer
   assert.ok(shares[0]! < 0.2 && shares[2]! > 0.4, `${shares}`);
 });
 
-test("the oldest message that waits counts, and not that there is always some other one", () => {
+test("measures lag from the oldest queued message, not from when the queue was last empty", () => {
   const backlog = new LagEstimator();
   const waiting = (first: number, last: number): ShardQueues => {
     const all = Array.from({ length: last - first + 1 }, (_, place) => ({ sequence: first + place }));
     return new Map([[0, []], [1, all as unknown as Delivery[]]]);
   };
-  // one comes each second, and is applied at once
+  // One message arrives per second and is applied immediately.
   for (let at = 1; at < 9; at++) assert.equal(backlog.measureLagMs(at * 1_000, waiting(at, at)), 0);
-  // none is applied, and then one each second while another one comes
+  // Applying stalls, then resumes at the rate at which messages arrive.
   for (let at = 9; at < 20; at++) assert.equal(backlog.measureLagMs(at * 1_000, waiting(9, at)), (at - 9) * 1_000);
   for (let at = 20; at < 60; at++) assert.equal(backlog.measureLagMs(at * 1_000, waiting(at - 10, at)), 10_000);
   assert.equal(backlog.measureLagMs(60_000, waiting(60, 60)), 0);

@@ -1,3 +1,4 @@
+/** Tests how application triggers are parsed and handled while replicated rows are applied. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
@@ -5,7 +6,7 @@ import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
 import { parseTriggerSql } from "../../src/sqlite/writer/trigger_selects.ts";
 import { TriggerPolicy } from "../../src/sqlite/writer/trigger_policy.ts";
 
-/** Validations of an application, each refusing every row in another way. */
+/** Validation triggers that each reject every row in a different way. */
 const REFUSALS: readonly string[] = [
   "BEFORE INSERT ON t BEGIN SELECT RAISE(ABORT, 'no'); END",
   "BEFORE INSERT ON t WHEN (SELECT count(*) FROM other) >= 0 BEGIN SELECT RAISE(ABORT, 'no'); END",
@@ -28,7 +29,7 @@ const REFUSALS: readonly string[] = [
 ];
 
 for (const [place, refusal] of REFUSALS.entries()) {
-  test(`validation that writes no uncaptured table lets replicated rows pass (${place + 1})`, () => {
+  test(`replicated rows bypass a validation trigger that writes to no uncaptured table (${place + 1})`, () => {
     const db = openDatabase(":memory:");
     db.exec(`CREATE TABLE t(id INTEGER PRIMARY KEY, v, begin); CREATE TABLE other(id INTEGER PRIMARY KEY, v);
       INSERT INTO other VALUES (1, 'as it was'); CREATE TRIGGER "a BEGIN b" ${refusal};`);
@@ -38,8 +39,8 @@ for (const [place, refusal] of REFUSALS.entries()) {
     } catch (error) {
       assert.match(String(error), /no/);
     }
-    assert.deepEqual(db.prepare("SELECT * FROM t").all(), [], "the validation refuses the application's row");
-    // RAISE(IGNORE) keeps what the trigger did before it, RAISE(ROLLBACK) has ended the transaction
+    assert.deepEqual(db.prepare("SELECT * FROM t").all(), [], "the trigger must reject the application's row");
+    // RAISE(IGNORE) keeps the trigger's earlier writes. RAISE(ROLLBACK) has already ended the transaction.
     if (!refusal.includes("ROLLBACK")) db.exec("ROLLBACK");
     const schema = readSchema(db, false);
     const policy = new TriggerPolicy(db, schema, schema.tables);
@@ -51,7 +52,7 @@ for (const [place, refusal] of REFUSALS.entries()) {
   });
 }
 
-test("a trigger's text is taken apart outside of quotes, comments and parentheses", () => {
+test("splits trigger SQL only outside quotes, comments and parentheses", () => {
   assert.deepEqual(
     parseTriggerSql(`CREATE TRIGGER [x BEGIN] AFTER UPDATE OF "BEGIN" ON t WHEN (CASE 1 WHEN 1 THEN ';' END) = ';'
       /* BEGIN */ BEGIN SELECT ';'; DELETE FROM t -- ;
@@ -65,7 +66,7 @@ test("a trigger's text is taken apart outside of quotes, comments and parenthese
   );
 });
 
-test("a trigger that can't be compiled stops its own table, by name, and no other", () => {
+test("a trigger that does not compile parks only its own table", () => {
   const db = openDatabase(":memory:");
   db.exec(`CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE other(id INTEGER PRIMARY KEY, v);
     CREATE TABLE side(x); CREATE TABLE gone(x);
@@ -100,7 +101,7 @@ test("an application function parks only the tables whose changes would call it"
     const schema = readSchema(db, false);
     const policy = new TriggerPolicy(db, schema, schema.tables);
     for (const name of order) {
-      const expected = parked.includes(name) ? "the function width() is known to the application only" : undefined;
+      const expected = parked.includes(name) ? "the function width() is defined only in the application" : undefined;
       assert.equal(policy.getTablePolicy(schema.tables.get(name)!).problem, expected, name);
     }
     db.exec("INSERT INTO via_captured VALUES (1, 'square')");

@@ -1,4 +1,4 @@
-/** Columns whose type is another one on some node for a while: what they store must be the same in the end. */
+/** Tests that values converge when a column temporarily has different types on different nodes. */
 import assert from "node:assert/strict";
 import { DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
@@ -9,7 +9,7 @@ const rebuilt = (type: string, others = "") =>
   `BEGIN IMMEDIATE; CREATE TABLE new__t(id INTEGER PRIMARY KEY, ${others}v ${type}); INSERT INTO new__t SELECT * FROM t;
   DROP TABLE t; ALTER TABLE new__t RENAME TO t; COMMIT`;
 
-test("a change waits where a column never had its origin's type, and keeps its value", async () => {
+test("parks a change until the column has the origin's type, and preserves its value", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 1)");
@@ -20,7 +20,7 @@ test("a change waits where a column never had its origin's type, and keeps its v
   await pair.converged();
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, 1]]);
   const reasons = b.node.applier.parkedTables.all.map(({ reason }) => reason);
-  assert.deepEqual(reasons, ["its column v is TEXT at the origin, and NUMERIC here"]);
+  assert.deepEqual(reasons, ["column v is TEXT on the origin node but NUMERIC on this node"]);
   b.run(rebuilt("TEXT"));
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "1"], [2, "007"]]);
@@ -28,7 +28,7 @@ test("a change waits where a column never had its origin's type, and keeps its v
 
 for (const restarted of [false, true]) {
   const when = restarted ? ", after a restart" : "";
-  test(`a node that has a column's next type takes what others store under the type before${when}`, async () => {
+  test(`a node that has changed a column's type applies values written with the previous type${when}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)");
     const { a, b } = pair;
     await pair.converged("t");
@@ -46,7 +46,7 @@ for (const restarted of [false, true]) {
   });
 }
 
-test("a column without a type takes what one with a type stores, and a key waits as any other column", async () => {
+test("an untyped column accepts typed values, and a type mismatch in the key parks the change", async () => {
   const pairs: readonly [schema: string, other: string][] = [
     ["CREATE TABLE t(id TEXT PRIMARY KEY, v REAL)", "CREATE TABLE t(id PRIMARY KEY, v BLOB)"],
     ["CREATE TABLE t(id PRIMARY KEY, v)", "CREATE TABLE t(id INT PRIMARY KEY, v)"],
@@ -56,29 +56,29 @@ test("a column without a type takes what one with a type stores, and a key waits
     pair.a.run("INSERT INTO t VALUES ('007', 7)");
     await pair.converged(...place === 0 ? ["t"] : []);
     const waits = pair.b.node.applier.parkedTables.all.map(({ reason }) => reason);
-    assert.deepEqual(waits, place === 0 ? [] : ["its column id is BLOB at the origin, and NUMERIC here"]);
+    assert.deepEqual(waits, place === 0 ? [] : ["column id is BLOB on the origin node but NUMERIC on this node"]);
   }
 });
 
 const DROP_V = "ALTER TABLE t DROP COLUMN v";
 
-/** All nodes take the first steps together, the others one after the other. */
+/** Both nodes run the `shared` steps first. Then each node runs the `staggered` steps in turn. */
 const RETURNS: readonly [what: string, together: readonly string[], apart: readonly string[]][] = [
-  ["a type that comes back", [rebuilt("INTEGER")], [rebuilt("TEXT")]],
+  ["a column returns to an earlier type", [rebuilt("INTEGER")], [rebuilt("TEXT")]],
   [
-    "the type of a column that was dropped and made again",
+    "a recreated column returns to the dropped column's type",
     [DROP_V, "ALTER TABLE t ADD COLUMN v INTEGER"],
     [rebuilt("TEXT")],
   ],
   [
-    "a column that another one takes the place of",
+    "a column is replaced by one with its earlier type",
     [rebuilt("INTEGER")],
     ["ALTER TABLE t ADD COLUMN v2 TEXT", "UPDATE t SET v2 = v", DROP_V, "ALTER TABLE t RENAME COLUMN v2 TO v"],
   ],
 ];
 
 for (const [what, together, apart] of RETURNS) {
-  test(`${what} is waited for`, async () => {
+  test(`waits for the local migration when ${what}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)");
     const { a, b } = pair;
     await pair.converged("t");
@@ -101,7 +101,7 @@ for (const [what, together, apart] of RETURNS) {
   });
 }
 
-test("a type that one node tried and gave up again keeps the others' changes from nothing", async () => {
+test("a type change that one node has reverted does not block replication", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)");
   const { a, b } = pair;
   await pair.converged("t");
@@ -115,7 +115,7 @@ test("a type that one node tried and gave up again keeps the others' changes fro
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "007"], [2, "008"]]);
 });
 
-test("a column that gets another type, and then the name of one that was dropped, takes what is late", async () => {
+test("applies late changes to a column that changed its type and then took a dropped column's name", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, w TEXT, v INTEGER)");
   const { a, b } = pair;
   for (const node of [a, b]) node.run(rebuilt("INTEGER").replace("SELECT *", "SELECT id, v"));
@@ -139,7 +139,7 @@ test("a column that gets another type, and then the name of one that was dropped
 
 for (const kept of ["", " DEFAULT 7"]) {
   const how = kept === "" ? "loses" : "keeps";
-  test(`rows from a node without a column get its DEFAULT as it was stored before a rebuild that ${how} it`, async () => {
+  test(`rows from a node that lacks a column get its DEFAULT as stored before a rebuild that ${how} the DEFAULT`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, w)");
     const { a, b } = pair;
     await pair.converged("t");
@@ -156,7 +156,7 @@ for (const kept of ["", " DEFAULT 7"]) {
   });
 }
 
-test("a table whose new column has a DEFAULT that fails is left out, and named", async () => {
+test("excludes and reports a table whose new column has a failing DEFAULT", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(id INTEGER PRIMARY KEY, w); CREATE TABLE u(id INTEGER PRIMARY KEY, w)",
   );
@@ -166,10 +166,10 @@ test("a table whose new column has a DEFAULT that fails is left out, and named",
   a.run("INSERT INTO u VALUES (1, 'w')");
   await pair.converged("u");
   const skipped = a.node.installed.schema.skipped.map(({ name, reason }) => `${name}: ${reason}`);
-  assert.match(skipped.join("\n"), /^t: SQLite refuses to capture it: malformed JSON$/m);
+  assert.match(skipped.join("\n"), /^t: SQLite rejected its change log or capture triggers: malformed JSON$/m);
 });
 
-test("affinities are those that SQLite gives to the types", () => {
+test("derives the same affinities from declared types as SQLite", () => {
   using db = new DatabaseSync(":memory:");
   const types = ["", "INT", "CHARINT", "VARCHAR(10)", "TEXTBLOB", "REALBLOB", "FLOATING POINT", "DOUBLE", "REAL"];
   types.push("NUMERIC", "BOOLEAN", "DATETIME", "STRING", "ANY", "BLOB", "NUMERIC BLOB", "CLOB", "int", "text");
@@ -182,7 +182,7 @@ test("affinities are those that SQLite gives to the types", () => {
     assert.equal(found, stored[determineAffinity(type, false) as keyof typeof stored], type);
     db.exec("DROP TABLE t");
   }
-  // STRICT tables refuse what does not become of their type; ANY keeps a text that looks like a number
+  // STRICT tables reject values that cannot be converted. ANY preserves text that looks like a number.
   for (const type of strict) {
     const [probe, affinity] = type === "ANY" ? ["'007'", "B"] : type === "BLOB" ? ["X'37'", "B"] : ["7", ""];
     db.exec(`CREATE TABLE t(v ${type}) STRICT; INSERT INTO t VALUES (${probe})`);

@@ -1,4 +1,4 @@
-/** A UNIQUE index that one node has first deletes no row there that the others hold side by side. */
+/** Tests that a UNIQUE index on only one node parks conflicting rows instead of deleting them. */
 import assert from "node:assert/strict";
 import { mock, test } from "node:test";
 import { ParkedChangeStore } from "../../src/sqlite/metadata/parked_changes.ts";
@@ -6,7 +6,7 @@ import { corePair, indexedOnOne } from "../harness/core_pair.ts";
 
 const INDEX = "CREATE UNIQUE INDEX account_email ON account(email)";
 
-test("rows that clash under an index which their origin lacks wait by name, until somebody mends them", async () => {
+test("parks rows that violate an index missing on their origin, and names the index, until they are fixed", async () => {
   await using pair = await corePair("CREATE TABLE account(id TEXT PRIMARY KEY, email)");
   const { a, b } = pair;
   a.run("INSERT INTO account VALUES ('ann', 'ann@example.com')");
@@ -24,7 +24,7 @@ test("rows that clash under an index which their origin lacks wait by name, unti
   assert.deepEqual(a.rows("SELECT id FROM account ORDER BY id"), [["ann"], ["anna"], ["bob"]]);
 });
 
-test("a row displaces others by the constraints that both nodes have, also beside a new one", async () => {
+test("a row still displaces others through a shared constraint when one node has an additional index", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x', 1)");
@@ -36,7 +36,7 @@ test("a row displaces others by the constraints that both nodes have, also besid
   assert.deepEqual(a.rows("SELECT * FROM t"), [[2, "x", 2]]);
 });
 
-test("two rows of one statement that clash under an index which their origin lacks both wait, and lose nothing", async () => {
+test("parks both rows of a statement that violate an index missing on their origin, and loses neither", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   await pair.converged("t");
@@ -52,7 +52,7 @@ test("two rows of one statement that clash under an index which their origin lac
   assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "same"]]);
 });
 
-test("rows that clashed and were mended before a UNIQUE index came stay, though all of that is published after it", async () => {
+test("keeps rows whose duplicates were fixed before the index was created but published afterwards", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, a, v)");
   const { a, b } = pair;
   b.run("INSERT INTO t VALUES (5, 'old', 'stays')");
@@ -66,7 +66,7 @@ test("rows that clashed and were mended before a UNIQUE index came stay, though 
 });
 
 for (const mend of ["UPDATE t SET v = 'other' WHERE id = 1", "DELETE FROM t WHERE id = 1"]) {
-  test(`a clash is mended by changing the row that was there before, too: ${mend}`, async () => {
+  test(`resolves a violation when the existing row is changed: ${mend}`, async () => {
     await using pair = await indexedOnOne("(1, 'same')");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (2, 'same')");
@@ -78,7 +78,7 @@ for (const mend of ["UPDATE t SET v = 'other' WHERE id = 1", "DELETE FROM t WHER
   });
 }
 
-test("a row that clashes with one which this node wrote before its UNIQUE index came waits, and is not lost", async () => {
+test("parks and keeps a local row that violates a UNIQUE index created after it was written", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u, v)");
   const { a, b } = pair;
   await pair.converged("t");
@@ -94,8 +94,8 @@ test("a row that clashes with one which this node wrote before its UNIQUE index 
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, 1, "same"], [2, 2, "other"]]);
 });
 
-for (const [what, mend] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["hand on", "v + 1"]]) {
-  test(`rows that ${what} their values under an index which their origin lacks do not wait`, async () => {
+for (const [what, mend] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["shift", "v + 1"]]) {
+  test(`applies rows that ${what} their values under an index missing on their origin`, async () => {
     await using pair = await indexedOnOne("(1, 1), (2, 2)");
     const { a, b } = pair;
     a.run(`UPDATE t SET v = ${mend}`);
@@ -104,7 +104,7 @@ for (const [what, mend] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["hand
   });
 }
 
-test("a clash is mended also when its table had thousands of changes since", async () => {
+test("resolves a violation after thousands of later changes to the table", async () => {
   await using pair = await indexedOnOne("(1, 'same')");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same')");
@@ -122,7 +122,7 @@ const STRICTER = [
   ["u UNIQUE, v INTEGER)", "CREATE UNIQUE INDEX name ON t(json_extract(v, '$.name'))", "'no JSON'"],
 ] as const;
 for (const [rules, index, value] of STRICTER) {
-  test(`a row that this table refuses is laid once it is mended, also beside UNIQUE values: ${rules} ${index}`, async () => {
+  test(`applies a rejected row with UNIQUE values once it is fixed: ${rules} ${index}`, async () => {
     const other = `CREATE TABLE t(id INTEGER PRIMARY KEY, ${rules}`;
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v INTEGER)", { other });
     const { a, b } = pair;
@@ -138,7 +138,7 @@ for (const [rules, index, value] of STRICTER) {
   });
 }
 
-test("rows that hand on their values under a new UNIQUE index are not read again for each of them", async () => {
+test("does not reread parked changes for each row that shifts its value under a new UNIQUE index", async () => {
   const rows = 300;
   await using pair = await indexedOnOne(Array.from({ length: rows }, (_, i) => `(${i + 1}, ${i + 1})`).join());
   const { a, b } = pair;
@@ -155,6 +155,6 @@ test("rows that hand on their values under a new UNIQUE index are not read again
   );
   await pair.converged("t");
   counted.mock.restore();
-  assert.ok(reads > 0 && reads < rows / 10, `what came at once was read ${reads} times`);
+  assert.ok(reads > 0 && reads < rows / 10, `the parked batch was read ${reads} times`);
   assert.deepEqual(b.rows("SELECT max(v) FROM t"), [[rows + 1]]);
 });

@@ -1,3 +1,4 @@
+/** Tests schemas with unusual names, comments, limits and application-defined features. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { openDatabase } from "../../src/sqlite/driver/connection.ts";
@@ -5,7 +6,7 @@ import { needsReinstall } from "../../src/sqlite/install/installed_state.ts";
 import { readSchema } from "../../src/sqlite/catalog/introspect.ts";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
 
-test("comments in UNIQUE indexes and keys are none of their conditions, and displace as without them", async () => {
+test("ignores SQL comments in UNIQUE indexes and primary keys", async () => {
   await using pair = await corePair(`
     CREATE TABLE t(id INTEGER PRIMARY KEY, v, w);
     CREATE UNIQUE INDEX live ON t(v) WHERE w IS NULL AND v <> '-- ' -- only those that are not deleted
@@ -23,7 +24,7 @@ test("comments in UNIQUE indexes and keys are none of their conditions, and disp
   assert.deepEqual(b.node.notices, []);
 });
 
-test("names that look like the SQL of a trigger, or are empty, are names", async () => {
+test("replicates tables and columns whose names are empty or resemble trigger SQL", async () => {
   const [table, column] = ['"the VALUES of ("', '"a VALUES (b"'];
   await using pair = await corePair(`CREATE TABLE ${table}(id INTEGER PRIMARY KEY, ${column});
     CREATE TABLE ""(id INTEGER PRIMARY KEY, "")`);
@@ -39,7 +40,7 @@ test("names that look like the SQL of a trigger, or are empty, are names", async
   assert.equal(b.rows('SELECT * FROM ""').length, 2);
 });
 
-test("rows that share a key with NULL in it are one row, beside a column that is called rowid", async () => {
+test("merges rows with a NULL key in a table that has a column named rowid", async () => {
   await using pair = await corePair("CREATE TABLE t(k TEXT PRIMARY KEY, rowid)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (NULL, NULL), (NULL, NULL)");
@@ -47,7 +48,7 @@ test("rows that share a key with NULL in it are one row, beside a column that is
   assert.equal(b.rows("SELECT * FROM t").length, 1);
 });
 
-test("a table of 1,900 columns, all with text, is replicated, and a wider one is named", async () => {
+test("replicates a table with 1,900 text columns and reports a wider one as excluded", async () => {
   const columns = Array.from({ length: 1_899 }, (_, i) => `c${i}`);
   await using pair = await corePair(
     `CREATE TABLE wide(id INTEGER PRIMARY KEY, ${columns}); CREATE TABLE wider(id INTEGER PRIMARY KEY, v, ${columns})`,
@@ -65,7 +66,7 @@ test("a table of 1,900 columns, all with text, is replicated, and a wider one is
   assert.deepEqual(a.node.installed.excluded, [{ name: "wide", reason }, { name: "wider", reason }]);
   assert.ok(
     !needsReinstall(a.node.db, a.node.installed),
-    "a migration of other tables is not met between two of its steps",
+    "an excluded table must not trigger a reinstall, which could interrupt the migration of other tables",
   );
   a.run("UPDATE wide SET c7 = 'later'");
   await pair.converged();
@@ -76,16 +77,19 @@ test("a table of 1,900 columns, all with text, is replicated, and a wider one is
   await pair.converged("wide");
 });
 
-test("a table without a key whose columns hide its rowid is named, with --rowid-tables too", () => {
+test("excludes a keyless table whose columns hide its rowid, even with --rowid-tables", () => {
   const db = openDatabase(":memory:");
   db.exec("CREATE TABLE hidden(oid, rowid, _rowid_); CREATE TABLE seen(rowid, v)");
   const { tables, skipped } = readSchema(db, true);
   assert.deepEqual([...tables.values()].map(({ key }) => key), [["_rowid_"]]);
-  assert.deepEqual(skipped, [{ name: "hidden", reason: "its columns have taken all names of its rowid" }]);
+  assert.deepEqual(skipped, [{
+    name: "hidden",
+    reason: "it has no primary key, and its column names hide all rowid aliases",
+  }]);
   db.close();
 });
 
-/** As if the application had made it so: what only the application knows can't be used here. */
+/** Edits the stored schema so that it refers to functions and collations that only the application would define. */
 function rewriteSchema(db: CoreMember, replacements: readonly (readonly [from: string, to: string])[]): void {
   db.app.enableDefensive(false);
   const [[version]] = db.rows("PRAGMA schema_version") as [[number]];
@@ -94,7 +98,7 @@ function rewriteSchema(db: CoreMember, replacements: readonly (readonly [from: s
     PRAGMA schema_version = ${version + 1}; PRAGMA writable_schema = OFF`);
 }
 
-test("what only the application can compute, in keys, indexes, columns and defaults, does not stop other tables", async () => {
+test("application-defined functions and collations in one table do not block other tables", async () => {
   await using pair = await corePair(`CREATE TABLE other(id INTEGER PRIMARY KEY);
     CREATE TABLE t(k TEXT COLLATE NOCASE PRIMARY KEY NOT NULL, v TEXT COLLATE NOCASE UNIQUE, w);
     CREATE UNIQUE INDEX i ON t(upper(v)) WHERE upper(v) > ''`);
@@ -112,7 +116,7 @@ test("what only the application can compute, in keys, indexes, columns and defau
   assert.deepEqual(b.node.notices.map((notice) => notice.slice(0, 2)), ["t:"]);
 });
 
-test("a trigger made after ours publishes no row that was not written, beside a UNIQUE generated column", async () => {
+test("a trigger created after the capture triggers does not publish unwritten rows with a UNIQUE generated column", async () => {
   await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v, w, g AS (upper(v)));
       CREATE UNIQUE INDEX i ON t(g)`);
   const { a, b, stream } = pair;
@@ -127,7 +131,7 @@ test("a trigger made after ours publishes no row that was not written, beside a 
   assert.deepEqual(a.rows("SELECT v, w FROM t"), [["one", null], ["newer", null], ["three", 1]]);
 });
 
-test("what a virtual table of the application's own module keeps is left alone, and named", async () => {
+test("excludes and reports possible shadow tables of a virtual table with an unknown module", async () => {
   const strange = 'CREATE VIRTUAL TABLE /* USING fts5 */ "my ""USING"" v"  USING vec0(a float[3])';
   await using pair = await corePair(
     `CREATE TABLE "my ""USING"" v_rowids"(rowid INTEGER PRIMARY KEY, id); CREATE TABLE docs_meta(id INTEGER PRIMARY KEY);
@@ -141,12 +145,12 @@ test("what a virtual table of the application's own module keeps is left alone, 
   await pair.converged("(SELECT id, id FROM docs_meta)");
   assert.deepEqual(b.rows('SELECT * FROM "my ""USING"" v_rowids"'), []);
   const reasons = new Map(a.node.installed.excluded.map(({ name, reason }) => [name, reason]));
-  const reason = 'it may belong to the virtual table my "USING" v, whose module is not known here';
+  const reason = 'it may be a shadow table of my "USING" v, a virtual table with an unknown module';
   assert.equal(reasons.get('my "USING" v_rowids'), reason);
   assert.deepEqual([...reasons.keys()].sort(), ["docs", 'my "USING" v', 'my "USING" v_rowids']);
 });
 
-test("a table that SQLite refuses to capture is named, and stops no other one; once it doesn't, its rows are published", async () => {
+test("reports a table that cannot be captured, replicates the others, and publishes its rows once it is fixed", async () => {
   const columns = Array.from({ length: 1_100 }, (_, i) => `c${i}`);
   await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v);
     CREATE TABLE wide(${columns}, PRIMARY KEY (${columns})) WITHOUT ROWID;
@@ -155,7 +159,7 @@ test("a table that SQLite refuses to capture is named, and stops no other one; o
   a.run("INSERT INTO t VALUES (1, 'one'); INSERT INTO other VALUES (1, 'one')");
   await pair.converged("t");
   const refused = () => a.node.installed.excluded.map(({ name, reason }) => `${name}: ${reason}`);
-  assert.match(refused().join("\n"), /^wide: SQLite refuses .*too large.*\nother: SQLite refuses .*already exists/);
+  assert.match(refused().join("\n"), /^wide: SQLite rejected .*too large.*\nother: SQLite rejected .*already exists/);
   assert.deepEqual(refused(), a.node.installed.schema.skipped.map(({ name, reason }) => `${name}: ${reason}`));
   for (const { app } of [a, b]) app.exec("DROP VIEW __marmot__other_change_log");
   await pair.converged("t", "other");
@@ -163,7 +167,7 @@ test("a table that SQLite refuses to capture is named, and stops no other one; o
   assert.deepEqual(b.rows("SELECT * FROM other"), [[1, "one"]]);
 });
 
-test("a table that was captured, and that SQLite refuses after a migration, goes on when it doesn't any more", async () => {
+test("resumes replicating a table that temporarily could not be captured after a migration", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'one', 1), (2, 'two', 2)");
@@ -175,10 +179,13 @@ test("a table that was captured, and that SQLite refuses after a migration, goes
   const migration = `ALTER TABLE t RENAME COLUMN w TO x; ALTER TABLE t ADD COLUMN y REFERENCES t ON DELETE CASCADE`;
   a.run(`${migration}; CREATE VIEW __marmot__t_displaced AS SELECT 1`);
   a.node.install();
-  assert.match(a.node.installed.excluded[0]!.reason, /^SQLite refuses to capture it: use DROP VIEW/);
+  assert.match(
+    a.node.installed.excluded[0]!.reason,
+    /^SQLite rejected its change log or capture triggers: use DROP VIEW/,
+  );
   assert.equal(needsReinstall(a.node.db, a.node.installed), false);
   await pair.converged();
-  // it remembers no column that it did not take up
+  // The failed installation must not leave column changes in the metadata.
   assert.equal(a.node.installed.names.resolveColumn("t", "w", new Set(["x"])), null);
   assert.deepEqual(a.rows("SELECT name FROM __marmot__columns WHERE name IN ('x', 'y') OR renamed_to = 'x'"), []);
   assert.deepEqual(a.rows("SELECT v FROM t"), [["pending"], ["two"]]);
@@ -190,7 +197,7 @@ test("a table that was captured, and that SQLite refuses after a migration, goes
   assert.deepEqual(b.rows("SELECT v, y FROM t"), [["pending", 1], ["of b", 1]]);
 });
 
-test("what was pending when a table was renamed arrives, although SQLite refuses to capture the table since then", async () => {
+test("publishes changes that were pending at a rename, even if the table can no longer be captured", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one')");
@@ -200,16 +207,19 @@ test("what was pending when a table was renamed arrives, although SQLite refuses
     CREATE VIEW __marmot__u_displaced AS SELECT 1`);
   b.run(migration);
   await pair.converged();
-  assert.match(a.node.installed.excluded[0]!.reason, /^SQLite refuses/);
+  assert.match(a.node.installed.excluded[0]!.reason, /^SQLite rejected/);
   assert.deepEqual(b.rows("SELECT w FROM u"), [["pending"]]);
 });
 
-test("a key that has a column twice is named", async () => {
+test("excludes and reports a table whose primary key repeats a column", async () => {
   await using pair = await corePair(
     "CREATE TABLE t(a TEXT, b, PRIMARY KEY (a, b, a COLLATE NOCASE)); CREATE TABLE w(a, v, PRIMARY KEY (a, a)) WITHOUT ROWID",
   );
   const { a } = pair;
   a.run("INSERT INTO w VALUES (1, 'one')");
   await pair.converged("w");
-  assert.deepEqual(a.node.installed.excluded, [{ name: "t", reason: "its primary key has a column twice" }]);
+  assert.deepEqual(a.node.installed.excluded, [{
+    name: "t",
+    reason: "its primary key contains the same column twice",
+  }]);
 });

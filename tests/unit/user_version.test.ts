@@ -1,4 +1,4 @@
-/** Replication of `PRAGMA user_version` with the schema. */
+/** Tests the replication of `PRAGMA user_version` with the schema. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { decodeSchema, EMPTY_SCHEMA, encodeSchema, SCHEMA_KEY } from "../../src/schema/cluster_schema.ts";

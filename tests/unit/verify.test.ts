@@ -1,4 +1,4 @@
-/** Nodes compare all their tables, and find rows that no trigger saw. */
+/** Tests verification, which compares tables between nodes to find and repair uncaptured writes. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import type { VerificationResult } from "../../src/replication/repair/verification.ts";
@@ -13,12 +13,12 @@ import { tempFolder } from "../harness/tmp.ts";
 const SCHEMA =
   "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE named(name TEXT, part, v, PRIMARY KEY (name, part))";
 
-/** Writes as a tool does that has turned triggers off: Marmot's are taken away and put back in one transaction. */
+/** Writes through Marmot's own connection, which bypasses capture like a tool that has disabled triggers. */
 function unseen({ node }: CorePair["a"], sql: string): void {
   node.db.exec(sql);
 }
 
-/** Pieces are read at once, and not in parts. */
+/** Creates a pair whose clock advances so slowly that each chunk is read in a single step. */
 function pairInTime(schema = SCHEMA): Promise<CorePair> {
   let time = 0;
   return corePair(schema, { now: () => time += 1 });
@@ -33,7 +33,7 @@ async function verified(pair: CorePair, more: { from?: string } = {}): Promise<V
   return await running;
 }
 
-test("equal tables are equal, whatever is in their keys, and also where a piece is read in parts", async () => {
+test("finds no differences in equal tables with unusual keys, even if chunks are read in several steps", async () => {
   await using pair = await corePair(SCHEMA);
   pair.a.run(
     "INSERT INTO named VALUES (NULL, 1, 'a'), ('x', NULL, 'b'), ('x', 2, 'c'), (x'00', 1.5, 'd'), ('', '', -0.0)",
@@ -50,7 +50,7 @@ test("equal tables are equal, whatever is in their keys, and also where a piece 
   assert.equal(rows, 2405);
 });
 
-test("a row that no trigger saw is found and named, and one node decides what becomes of it", async () => {
+test("reports uncaptured writes and repairs them from the chosen node", async () => {
   await using pair = await pairInTime();
   const { a, b } = pair;
   a.run(
@@ -75,7 +75,7 @@ test("a row that no trigger saw is found and named, and one node decides what be
   assert.equal((await verified(pair)).differences, 0);
 });
 
-test("rows go to all also if the message is lost that tells a node to send its own", async () => {
+test("completes a repair even if the request to publish the rows is lost", async () => {
   await using pair = await pairInTime();
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'old')");
@@ -86,7 +86,7 @@ test("rows go to all also if the message is lost that tells a node to send its o
   stream.publish = (data) => {
     if (lost > 0 || !kindsIn(data).includes("publish")) return publish(data);
     lost++;
-    return Promise.reject(new Error("no answer"));
+    return Promise.reject(new Error("timed out"));
   };
   assert.equal((await verified(pair, { from: b.node.id })).published, 1);
   const ofA = () => a.rows("SELECT v FROM t").flat()[0];
@@ -95,7 +95,7 @@ test("rows go to all also if the message is lost that tells a node to send its o
 });
 
 for (const who of ["a", "b"] as const) {
-  test(`rows go to all, and once, also if all lose the broker while ${who} is told to send its own`, async () => {
+  test(`repairs exactly once if the broker fails while node ${who} is asked to publish its rows`, async () => {
     await using pair = await pairInTime();
     const { a, b, stream } = pair;
     a.run("INSERT INTO t VALUES (1, 'old')");
@@ -105,11 +105,11 @@ for (const who of ["a", "b"] as const) {
     let orders = 0;
     stream.publish = (data) => {
       if (!kindsIn(data).includes("publish") || orders++ > 0) return publish(data);
-      // the broker has it, but its answer gets lost
+      // The broker stores the message, but its acknowledgement is lost.
       void publish(data);
-      b.node.engine.publishers[0]!.restart("the broker was away");
+      b.node.engine.publishers[0]!.restart("the broker was unreachable");
       void settle().then(() => a.node.engine.advanceRepairs());
-      return Promise.reject(new Error("no answer"));
+      return Promise.reject(new Error("timed out"));
     };
     assert.equal((await verified(pair, { from: pair[who].node.id })).published, 1);
     for (let round = 0; round < 50; round++) await pair.converged();
@@ -117,7 +117,7 @@ for (const who of ["a", "b"] as const) {
   });
 }
 
-/** Of what nodes say of pieces in a message. */
+/** Lists the kinds of the verification messages in a stream message. */
 function kindsIn(data: Uint8Array): (string | undefined)[] {
   const { frame } = decodeMessage(data);
   const tables = frame.length === 0 ? [] : decodeFrame(frame);
@@ -125,18 +125,18 @@ function kindsIn(data: Uint8Array): (string | undefined)[] {
   return notes.map((note) => decodeVerifyMessage(note)?.kind);
 }
 
-/** How often nodes were asked about rows one by one. */
+/** Counts the requests to compare individual rows. */
 function looksIn({ messages }: MemoryStream): number {
   return messages.flatMap(({ data }) => kindsIn(data)).filter((kind) => kind === "rows").length;
 }
 
 const ABSENCES: readonly [when: string, isAway: (looks: number) => boolean][] = [
-  ["goes away", (looks) => looks > 0],
-  ["comes back", (looks) => looks === 0],
+  ["goes offline", (looks) => looks > 0],
+  ["comes back online", (looks) => looks === 0],
 ];
 
 for (const [when, isAway] of ABSENCES) {
-  test(`a row that differs is found, also if a third node ${when} while it is looked at`, async () => {
+  test(`finds a differing row even if a third node ${when} during the comparison`, async () => {
     await using folder = await tempFolder();
     const stream = new MemoryStream("changes-1");
     let [count, time] = [0, 0];
@@ -172,11 +172,14 @@ for (const [when, isAway] of ABSENCES) {
   });
 }
 
-test("nodes of the first version skip what nodes say when they compare", () => {
-  assert.match(getExclusionReason(VERIFY_SHAPE.table, { include: [], exclude: [] }) ?? "", /temporary copy/);
+test("nodes of the first release skip verification messages", () => {
+  assert.match(
+    getExclusionReason(VERIFY_SHAPE.table, { include: [], exclude: [] }) ?? "",
+    /temporary table of a migration/,
+  );
 });
 
-test("a row that others have replaced is named where it stayed, since that node had dropped the constraint already", async () => {
+test("reports a displaced row that survived on a node that had already dropped the constraint", async () => {
   await using pair = await pairInTime("CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE UNIQUE INDEX t_v ON t(v)");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x')");

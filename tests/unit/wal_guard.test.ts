@@ -1,3 +1,4 @@
+/** Tests the protection against SQLite's WAL-reset bug and against a database file that is replaced while open. */
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
