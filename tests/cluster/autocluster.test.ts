@@ -4,7 +4,7 @@ import { once } from "node:events";
 import { cpSync, readFileSync, renameSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
 import { basename } from "node:path";
-import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
+import { type Cluster, isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
@@ -77,6 +77,12 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   assert.doesNotMatch(a.log, /stream updated|registry updated/);
   assert.equal(await a.app.value("SELECT count(*) FROM note"), all + 2);
 
+  await restoreSeedNode(cluster, backup);
+});
+
+/** Restores the seed node from a backup that predates the broker cluster, and waits until it replicates again. */
+async function restoreSeedNode(cluster: Cluster, backup: string): Promise<void> {
+  const { a } = cluster;
   await a.stop();
   rmSync(a.folder, { recursive: true });
   renameSync(backup, a.folder);
@@ -87,4 +93,4 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   );
   await a.app.run("INSERT INTO note VALUES ('back', 'again')");
   await cluster.converged();
-});
+}

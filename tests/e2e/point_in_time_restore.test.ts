@@ -79,16 +79,8 @@ test("restores to any time after a snapshot, including a time when the store was
   await a.stop();
   assert.deepEqual(await restored("last"), ["last"]);
   const later = new Date(Date.now() + 1).toISOString();
-  const { stderr } = await marmot(
-    "restore",
-    "--store",
-    store,
-    "--to",
-    folder.file("no.db"),
-    "--at",
-    later,
-    "--dry-run",
-  );
+  const dryRun = ["--to", folder.file("no.db"), "--at", later, "--dry-run"];
+  const { stderr } = await marmot("restore", "--store", store, ...dryRun);
   assert.match(
     stderr,
     /the store has no changes between 20\S+ and 20\S+\. Any writes in that period are NOT in the restored/,
