@@ -169,3 +169,8 @@ export const EVENTS = {
     message: "discarded pending changes that cannot be published",
   },
 } as const satisfies Record<string, EventDefinition>;
+
+/** Returns the text to show for an event name. A name from another version of Marmot is returned unchanged. */
+export function describeEvent(name: string): string {
+  return Object.values(EVENTS).find((event) => event.name === name)?.message ?? name;
+}

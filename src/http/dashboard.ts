@@ -175,7 +175,7 @@ function rateCard() {
   const legend = (direction, text) => element("span", text + " " + Math.round(now[direction]).toLocaleString("en"), direction);
   return element("div", [element("h3", [legend("in", "received"), legend("out", "sent")]), chart], "card");
 }
-function render({ report, nodes, conflicts, snapshots, ready }) {
+function render({ report, nodes, conflicts, events, snapshots, ready }) {
   find("state").textContent = report === null ? "starting" : ready ? "replicating" : "needs attention";
   find("state").className = "state " + (ready ? "good" : report === null ? "warn" : "bad");
   if (report === null) return;
@@ -189,8 +189,8 @@ function render({ report, nodes, conflicts, snapshots, ready }) {
   section("conflicts", "Conflicts", conflicts.map((conflict) => conflictCard(conflict, report.db)));
   const stored = snapshots.map(({ time, bytes, stored }) => [ago(time), formatBytes(bytes), formatBytes(stored)]);
   section("snapshots", "Snapshots", stored.length === 0 ? [] : [tableCard(["created", "database size", "stored size"], stored)]);
-  section("events", "Events since startup", report.events.length === 0 ? [] : [
-    tableCard(["event", "count", "last"], report.events.map(({ event, times, last }) => [event, String(times), ago(last)])),
+  section("events", "Events since startup", events.length === 0 ? [] : [
+    tableCard(["event", "count", "last"], events.map(({ description, times, last }) => [description, String(times), ago(last)])),
   ]);
   section("excluded", "Not replicated", report.excluded.length === 0 ? [] : [
     element("div", [list(report.excluded.map(({ name, reason }) => [name, reason]))], "card"),

@@ -2,6 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import { listConflicts } from "../node/admin/conflicts.ts";
 import { MarmotError } from "../core/errors.ts";
+import { describeEvent } from "../core/events.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
 import type { Node } from "../node/node.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
@@ -14,7 +15,7 @@ const MAX_SNAPSHOTS = 10;
 /** How long to keep retrying while an application has the database locked. */
 const LOCK_TIMEOUT_MS = 5_000;
 const LOCK_RETRY_MS = 50;
-const EMPTY_STATE = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [] };
+const EMPTY_STATE = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [], events: [] };
 
 export async function readReportIfStarted(node: Node | undefined): Promise<StatusReport | undefined> {
   return node === undefined ? undefined : await readReport(node);
@@ -50,6 +51,7 @@ export async function renderDashboardState(node: Node | undefined, cache: Cluste
   if (node === undefined || cache === undefined || report === undefined) return JSON.stringify(EMPTY_STATE);
   const state: Record<keyof typeof EMPTY_STATE, unknown> = {
     report,
+    events: report.events?.map((count) => ({ ...count, description: describeEvent(count.event) })) ?? [],
     ready: listNotReadyReasons(report).length === 0,
     nodes: await cache.nodes(),
     snapshots: (await cache.snapshots()).slice(-MAX_SNAPSHOTS).reverse(),

@@ -5,6 +5,7 @@ import { findDatabase, isRunning, type NodePlace, readIfExists, toCommandError }
 import { type Condition, type EventCount, msSince, type Problem, type Problems } from "../core/problems.ts";
 import type { Database } from "../core/database_interface.ts";
 import { EXIT, MarmotError } from "../core/errors.ts";
+import { describeEvent } from "../core/events.ts";
 import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables, LAST_RESTORE_TEST_KEY, readMetadata } from "../sqlite/catalog/internal_tables.ts";
@@ -374,7 +375,9 @@ export function formatStatus(report: StatusReport): string {
     lines.push(`problem    ${subject}${name === null ? "" : ` ${name}`} since ${since}: ${reason}`);
   }
   lines.push(...formatConsistencyLines(report));
-  for (const { event, times, last } of events) lines.push(`event      ${event}: ${times}, most recently at ${last}`);
+  for (const { event, times, last } of events) {
+    lines.push(`event      ${describeEvent(event)} (count ${times}, last at ${last})`);
+  }
   for (const { name, reason } of report.excluded) lines.push(`excluded   ${name}: ${reason}`);
   return lines.join("\n");
 }

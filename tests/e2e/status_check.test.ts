@@ -75,6 +75,7 @@ test("status counts every table rebuild and every ID collision", async (cluster)
     await reports(node, "a conflict", ({ conflicts }) => conflicts?.all === 1 && conflicts.sameId === 1);
   }
   const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
+  assert.match(stdout, /^event +capture resumed for table \(count 2,/m);
   assert.match(stdout, /^conflicts {2}1 .*two nodes inserted a row with the same ID/m);
   await waitUntil(
     "the ID collision is logged",
