@@ -30,7 +30,9 @@ while not os.path.exists(${JSON.stringify(ended)}):
     i += 1
     time.sleep(0.001)
 result = i`);
-  await waitUntil("it writes", async () => await a.app.value("the application is writing") !== 0, { nodes: [a] });
+  await waitUntil("the application is writing", async () => await a.app.value("SELECT sum(visits) FROM page") !== 0, {
+    nodes: [a],
+  });
   const before = Number(await a.app.value("SELECT sum(visits) FROM page"));
   const made = await runProgram(cloneCommand(a, folder.file("clone.db")));
   writeFileSync(ended, "");

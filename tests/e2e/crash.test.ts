@@ -135,9 +135,13 @@ restored("reinitializes when the database file is replaced by an older copy whil
   await converged();
   await putBack(a, folder.file("old.db"));
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await waitUntil("b has it", async () => await b.app.value("b has the new row") === 1, {
-    nodes: [a, b],
-  });
+  await waitUntil(
+    "b has the new row",
+    async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1,
+    {
+      nodes: [a, b],
+    },
+  );
   await converged();
   assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
 });
@@ -155,9 +159,13 @@ source = sqlite3.connect("${folder.file("old.db")}")
 source.backup(db)
 source.close()`);
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
-  await waitUntil("b has it", async () => await b.app.value("b has the new row") === 1, {
-    nodes: [a, b],
-  });
+  await waitUntil(
+    "b has the new row",
+    async () => await b.app.value("SELECT count(*) FROM t WHERE id = 'anew'") === 1,
+    {
+      nodes: [a, b],
+    },
+  );
   await converged();
   assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
 });
