@@ -133,7 +133,8 @@ test("rejects values of the wrong type or range for every option", () => {
     const wrong = { flag: ['"yes"', "1"], number: ["0", "-1", "1e9", '"1"', "1.5"], list: ["1", "[1]", '[""]'] };
     const texts = {
       text: ["1", "true", '""'],
-      duration: ["7", '"7"', '"0s"', '"9999d"'],
+      // Zero is valid only for max_apply_delay.
+      duration: ["7", '"7"', option.key === "maxApplyDelay" ? '"-1s"' : '"0s"', '"9999d"'],
       size: ["-5", '"4 eggs"', "true"],
     };
     for (const value of { ...wrong, ...texts }[option.kind]) {
@@ -177,15 +178,15 @@ test("rejects options that conflict with each other or lack a required option", 
     [`${url}nats_user = "u"\nnats_password = "p"\nnats_password_file = "t"`, /choose one authentication method/],
     [`nats_url = "nats://u:p@a"\nnats_token = "t"`, /credentials in nats_url .* with nats_token/],
     [`nats_url = ["nats://u:p@a", "nats://v:p@b"]`, /different credentials/],
-    [`${url}nats_cert = "c"`, /nats_cert .* alone: it requires nats_key/],
-    [`listen = "127.0.0.1:1"\ntls_cert = "c"`, /tls_cert .* alone: it requires tls_key/],
+    [`${url}nats_cert = "c"`, /nats_cert .* alone: it requires --nats-key/],
+    [`listen = "127.0.0.1:1"\ntls_cert = "c"`, /tls_cert .* alone: it requires --tls-key/],
     [`tls_cert = "c"\ntls_key = "k"\ntls_ca = "a"`, /tls_cert .*no listener for other machines.*--listen/],
     [`nats_ca = "c"`, /applies only to an external NATS server\. Set --nats-url/],
     [`${url}listen = "127.0.0.1:1"`, /applies only to the embedded broker/],
     [`${url}cluster_addr = "127.0.0.1:1"`, /applies only to the embedded broker/],
     [`nats_credentials = "c"`, /it requires nats_url or leaf_url/],
     [`replicas = 3`, /a single embedded broker can store only one replica/],
-    [`cluster_peers = "nats://b:1"`, /alone: it requires cluster_addr/],
+    [`cluster_peers = "nats://b:1"`, /alone: it requires --cluster-addr/],
   ];
   for (const [toml, expected] of cases) assert.match(refusal({ toml }), expected);
 });
