@@ -13,6 +13,11 @@ import { Samples, type SamplesByFormat } from "./samples.ts";
 
 /** The maximum retention, so that the messages in a fixture do not expire. */
 export const RETENTION_FLAGS = ["--retention-age", "3650d"];
+/**
+ * Makes every version list a table in a snapshot's `emptied` field. Release 7f7c8f1 emptied tables without a primary key
+ * by default, but later versions empty only the tables that the user excludes.
+ */
+const EXCLUDE_FLAGS = ["--exclude", "keyless"];
 
 export const SCHEMA = `PRAGMA journal_mode = WAL;
   CREATE TABLE note(id TEXT PRIMARY KEY, body);
@@ -33,9 +38,9 @@ interface Pair {
 /** Runs two nodes. Leaves `a.db`, `b.db`, their data directories and an unused `invitation` in the folder. */
 export async function replicationScenario(command: readonly string[], folder: TempFolder): Promise<SamplesByFormat> {
   const [samples, http, store] = [new Samples(), `127.0.0.1:${await freePort()}`, folder.file("store")];
-  await using a = await VersionedNode.createSeed(command, folder.file("a.db"), ...RETENTION_FLAGS);
+  await using a = await VersionedNode.createSeed(command, folder.file("a.db"), ...RETENTION_FLAGS, ...EXCLUDE_FLAGS);
   const flags = ["--broker", "never", "--http", http, "--store", store, "--log-format", "json"];
-  await using b = await VersionedNode.create(command, folder.file("b.db"), ...flags);
+  await using b = await VersionedNode.create(command, folder.file("b.db"), ...flags, ...EXCLUDE_FLAGS);
   mkdirSync(store);
   a.exec(SCHEMA);
   await a.start();
