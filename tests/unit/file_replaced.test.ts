@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { copyFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { backup, DatabaseSync } from "node:sqlite";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { type Node, startNode } from "../../src/node/node.ts";
 import type { Log, LogFields } from "../../src/core/runtime_interface.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
@@ -132,7 +133,10 @@ test("gets a new node ID and lease when the file is replaced by one that was nev
     await told.until("capturing", again);
     assert.notEqual(node.id, before);
     await told.until("connected");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    // The lease is exchanged after capture resumes, and settled() does not wait for it when nothing is pending.
+    const signal = AbortSignal.timeout(PROMPT_MS);
+    while (leased.length < 2) await sleep(5, undefined, { signal });
+    await node.settled(signal);
     assert.deepEqual(leased, [before, node.id]);
   }));
 
