@@ -5,6 +5,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { inspect } from "node:util";
 import { replayArchive } from "../../src/backup/restore/replay.ts";
 import { restoreToFile } from "../../src/backup/restore/restore.ts";
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
@@ -73,22 +74,26 @@ async function checkHistory(seed: number, nodes: number): Promise<void> {
   for (const [index, { at, copies }] of points.entries()) {
     const to = cluster.folder.file(`restored-${index}.db`);
     const options = { store, to, target: { at }, force: false, runtime, signal: SIGNAL };
-    const { incomplete } = await restoreToFile({
+    const { incomplete, snapshot, messages } = await restoreToFile({
       ...options,
-      replay: (draft, messages) => replayArchive(draft, messages, runtime),
+      replay: (draft, archived) => replayArchive(draft, archived, runtime),
     });
     const reported = incomplete.map(({ table }) => table);
-    const context = `seed ${seed}, ${nodes} nodes, point ${index}, reported: ${reported}`;
+    const context =
+      `seed ${seed}, ${nodes} nodes, point ${index} at ${new Date(at).toISOString()}, reported: ${reported}; ` +
+      `snapshot of ${snapshot.time} at sequence ${snapshot.positions} (${snapshot.whole}), replayed to ${messages?.to}`;
     const dumps = copies.map(dumpDatabase);
     for (const dump of dumps) {
       // An unreplicated table that is empty on this node is compared with the node that has rows in it.
       const isElsewhere = (table: string) =>
         UNREPLICATED.includes(table) && dump[table]!.rows.length === 0 &&
         dumps.some((other) => other[table]!.rows.length > 0);
-      const silent = differingTables(dump, dumpDatabase(to)).filter((table) =>
+      const restored = dumpDatabase(to);
+      const silent = differingTables(dump, restored).filter((table) =>
         !reported.includes(table) && !isElsewhere(table)
       );
-      assert.deepEqual(silent, [], `${silent} differs; ${context}`);
+      const details = silent.map((table) => ({ table, expected: dump[table], restored: restored[table] }));
+      assert.deepEqual(silent, [], `${context}\n${inspect(details, { depth: null })}`);
     }
     assert.ok(!reported.includes("stable"), context);
     if (index === ROUNDS) assert.ok(reported.every((table) => UNREPLICATED.includes(table)), context);
