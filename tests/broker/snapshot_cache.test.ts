@@ -75,9 +75,10 @@ test("caches two snapshots, creates none while idle, and clones a new node from 
     await Promise.all(nodes.map(({ node }) => node.settled()));
     const { cursor } = a.node.status().shards[0]!;
     await waitUntil("the latest snapshot includes the last write", async () => {
-      const latest = (await kept(server)).at(-1);
-      const isLogged = nodes.flatMap((node) => says(node, MADE)).some(({ fields }) => fields.id === latest?.id);
-      return isLogged && latest!.whole![0]! >= cursor;
+      const ids = nodes.flatMap((node) => says(node, MADE)).map(({ fields }) => String(fields.id));
+      const name = `snapshots/${ids.sort().at(-1)}.json`;
+      const latest = await withBroker(server, ({ newest }) => newest!.get(name, signal));
+      return latest !== undefined && JSON.parse(new TextDecoder().decode(latest)).whole[0] >= cursor;
     });
     const before = made();
     await sleep(6 * EVERY_MS);
@@ -243,8 +244,11 @@ test("creates no snapshot that would leave too little disk space, and removes sn
     assert.deepEqual(await kept(server), []);
     free = 2 ** 31;
     await waitUntil("a snapshot is cached", async () => (await kept(server)).length > 0);
+    // List the manifests without reading them. Reading an object that is being removed can block indefinitely.
+    const listManifests = () => withBroker(server, ({ newest }) => newest!.list("snapshots", signal));
+    assert.notDeepEqual(await listManifests(), []);
     free = 2 ** 29;
-    await waitUntil("the cache is empty", async () => (await kept(server)).length === 0);
+    await waitUntil("the cache is empty", async () => (await listManifests()).length === 0);
   } finally {
     await node.stop();
   }
