@@ -25,7 +25,8 @@ const CONTROL_STATUS = 100;
 const FLOW_CONTROL = "flowcontrol request";
 
 /**
- * The fields at the end of a delivery's reply subject: $JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<deliveries>.
+ * The fields that follow this prefix in a delivery's reply subject:
+ * `$JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<deliveries>.`
  */
 interface Delivery {
   readonly streamSequence: number;

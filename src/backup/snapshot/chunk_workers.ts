@@ -123,7 +123,7 @@ export function releaseBuffer({ buffer }: Uint8Array): void {
   if (buffer instanceof ArrayBuffer) buffer.transfer(0);
 }
 
-/** Reads, hashes and compresses a chunk. Runs in a `Thread`, so it must not refer to anything outside its body. */
+/** Reads, hashes and compresses a chunk. Runs in a `WorkerThread`, so it must be self-contained. */
 function packPiece({ path, at, bytes, options }: CompressJob): CompressedChunk {
   const { openSync, readSync, closeSync } = globalThis.process.getBuiltinModule("node:fs");
   const { zstdCompressSync } = globalThis.process.getBuiltinModule("node:zlib");
@@ -147,7 +147,7 @@ function packPiece({ path, at, bytes, options }: CompressJob): CompressedChunk {
   }
 }
 
-/** Verifies a chunk and, if `data` is set, writes it. Runs in a `Thread`, so it must be self-contained. */
+/** Verifies a chunk and, if `data` is set, writes it. Runs in a `WorkerThread`, so it must be self-contained. */
 function unpackPiece({ path, at, bytes, digest, data, options, isSynced }: DecompressJob): boolean {
   const { openSync, readSync, writeSync, fdatasyncSync, closeSync } = globalThis.process.getBuiltinModule("node:fs");
   const { zstdDecompressSync } = globalThis.process.getBuiltinModule("node:zlib");

@@ -157,7 +157,7 @@ export async function overwriteDatabase(
   }
 }
 
-/** Runs in a worker thread, so it must not refer to anything outside its body. */
+/** Makes one attempt of `overwriteDatabase`. Runs in a worker thread, so it must be self-contained. */
 async function fillPages({ from, to, seen, busyTimeoutMs }: OverwriteJob): Promise<boolean> {
   const { backup, DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { renameSync, statSync } = globalThis.process.getBuiltinModule("node:fs");
@@ -194,7 +194,7 @@ async function fillPages({ from, to, seen, busyTimeoutMs }: OverwriteJob): Promi
   }
 }
 
-/** Runs in a worker thread, so it must not refer to anything outside its body. */
+/** Runs `cp` under a read lock and returns true on success. Runs in a worker thread, so it must be self-contained. */
 function copyFile({ from, to, busyTimeoutMs, limitMs }: FileCopyJob): boolean {
   const { DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { spawnSync } = globalThis.process.getBuiltinModule("node:child_process");
@@ -219,7 +219,7 @@ function copyFile({ from, to, busyTimeoutMs, limitMs }: FileCopyJob): boolean {
   }
 }
 
-/** Runs in a worker thread, so it must not refer to anything outside its body. */
+/** Copies a database with SQLite's backup API. Runs in a worker thread, so it must be self-contained. */
 async function copyPages({ from, to, held, busyTimeoutMs, syncedBytes }: PageCopyJob): Promise<void> {
   const { backup, DatabaseSync } = globalThis.process.getBuiltinModule("node:sqlite");
   const { closeSync, fdatasyncSync, fstatSync, openSync } = globalThis.process.getBuiltinModule("node:fs");

@@ -1,6 +1,9 @@
 /**
- * Determines which of the SELECTs that SQLite compiles for a trigger are top-level statements. Only those can be
- * omitted safely. Omitting a subquery leaves its expression without an operand, which has caused an infinite loop.
+ * Determines which of the SELECTs that SQLite compiles for a trigger are top-level statements.
+ *
+ * While replicated changes are applied, trigger_policy.ts uses SQLite's authorizer to omit parts of application
+ * triggers. Only top-level SELECTs can be omitted safely. Omitting a subquery leaves its expression without an operand,
+ * which can cause an infinite loop.
  */
 import { findTopLevel, skipQuoted } from "../catalog/sql_scanner.ts";
 
