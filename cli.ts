@@ -83,19 +83,19 @@ async function runStoreCommand(
 ): Promise<ExitCode | undefined> {
   switch (invocation.command) {
     case "snapshots": {
-      const { snapshots, listBrokerSnapshots: snapshotsOfBroker } = await import("./src/cli/commands/snapshots.ts");
+      const { snapshots, listBrokerSnapshots } = await import("./src/cli/commands/snapshots.ts");
       const brokerListing = loaded.config.store === undefined
-        ? await snapshotsOfBroker(loaded, log, createStopSignal(log), selectFormatter(invocation))
+        ? await listBrokerSnapshots(loaded, log, createStopSignal(log), selectFormatter(invocation))
         : undefined;
       print(brokerListing ?? await snapshots(await createStoreContext(loaded, log), selectFormatter(invocation)));
       return EXIT.ok;
     }
     case "restore": {
       if (invocation.cluster && !invocation.list) return undefined;
-      const { formatRecoveryPoints: moments, restore } = await import("./src/cli/commands/snapshots.ts");
+      const { formatRecoveryPoints, restore } = await import("./src/cli/commands/snapshots.ts");
       const context = await createStoreContext(loaded, log);
       const { text, exitCode } = invocation.list
-        ? { text: await moments(context), exitCode: EXIT.ok }
+        ? { text: await formatRecoveryPoints(context), exitCode: EXIT.ok }
         : await restore(context, invocation);
       print(text);
       return exitCode;
@@ -111,8 +111,8 @@ async function runStoreCommand(
       }
       if (loaded.config.dbPath !== undefined) return undefined;
       const signal = createStopSignal(log);
-      const { downloadClone: cloneOfCluster } = await import("./src/cli/commands/snapshots.ts");
-      print(await cloneOfCluster(loaded, invocation.to, log, signal));
+      const { downloadClone } = await import("./src/cli/commands/snapshots.ts");
+      print(await downloadClone(loaded, invocation.to, log, signal));
       return EXIT.ok;
     }
   }
@@ -222,10 +222,10 @@ async function runDatabaseCommand(invocation: ConfiguredInvocation, loaded: Load
       break;
     }
     case "verify-restore": {
-      const { formatRestoreTest: formatVerified, verifyRestore } = await import("./src/cli/commands/verify_restore.ts");
+      const { formatRestoreTest, verifyRestore } = await import("./src/cli/commands/verify_restore.ts");
       const { store, signal } = await createStoreContext(loaded, log);
       const verified = await verifyRestore({ dbPath, store, runtime: systemRuntime(log), signal });
-      print(invocation.json ? toJson(verified) : formatVerified(verified, store));
+      print(invocation.json ? toJson(verified) : formatRestoreTest(verified, store));
       break;
     }
     case "status": {
@@ -242,8 +242,8 @@ async function runDatabaseCommand(invocation: ConfiguredInvocation, loaded: Load
       const [{ clock }, signal] = [systemRuntime(log), createStopSignal(log)];
       const { cloneDatabase } = await import("./src/backup/snapshot/clone.ts");
       const lane = async () => {
-        const { reserveClonePartition: laneOfClone } = await import("./src/cli/commands/clone_id_partition.ts");
-        return await laneOfClone(loaded, dbPath, log, signal);
+        const { reserveClonePartition } = await import("./src/cli/commands/clone_id_partition.ts");
+        return await reserveClonePartition(loaded, dbPath, log, signal);
       };
       await cloneDatabase({ from: dbPath, to: invocation.to, log, clock, signal, lane });
       break;

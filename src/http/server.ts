@@ -113,8 +113,8 @@ async function handleRequest(
     case "/metrics": {
       const report = await readReportIfStarted(attached?.node);
       // Imported on demand, because prom-client is slow to load and most runs never need it.
-      const { renderMetrics: metricsOf } = await import("./metrics.ts");
-      return { status: 200, ...await metricsOf(report, attached && await collectClusterMetrics(attached.cache)) };
+      const { renderMetrics } = await import("./metrics.ts");
+      return { status: 200, ...await renderMetrics(report, attached && await collectClusterMetrics(attached.cache)) };
     }
     case "/state":
       return {

@@ -49,7 +49,7 @@ marmot COMMAND --help                show help for a command
 
 export const EXIT_DESCRIPTIONS: Readonly<Record<keyof typeof EXIT, string>> = {
   ok: "success, or stopped on request",
-  failure: "unexpected failure or forced shutdown",
+  failure: "a failed check, an unexpected failure or a forced shutdown",
   usage: "invalid flags, environment variables or configuration file",
   database: "the database is missing, not SQLite, corrupt, read-only or locked",
   broker: "the broker rejected the node (credentials, certificate, version, no JetStream) or cannot start",
