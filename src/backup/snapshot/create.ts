@@ -62,8 +62,8 @@ export async function createSnapshot(
   removeAbandonedTempFiles(paths);
   await removeUnfinishedSnapshots(store, formatSnapshotId(new Date(Date.now() - ABANDONED_AFTER_MS), ""), signal);
   const earliest = await earliestIdTime(store, signal);
-  const time = new Date();
-  const id = formatSnapshotId(new Date(Math.max(time.getTime(), earliest)), bytesToHex(random.bytes(3)));
+  const startedAt = new Date();
+  const id = formatSnapshotId(new Date(Math.max(startedAt.getTime(), earliest)), bytesToHex(random.bytes(3)));
   const [copy, compacted] = ["copy", "whole"].map((kind) => join(paths.folder, `snapshot-${id}.${kind}.db`)) as [
     string,
     string,
@@ -77,12 +77,13 @@ export async function createSnapshot(
       signal,
       isStep: true,
     });
+    const times = { startedAt: startedAt.toISOString(), time: new Date().toISOString() };
     const excluded = readStatusFile(paths)?.excluded ?? [];
     const { about: metadata, path } = await prepareUpload(copy, compacted, isRebuilt, excluded, { ...runtime, signal });
     if (path !== copy) await removeDatabaseGradually(copy, clock, signal);
     const bytes = statSync(path).size;
     const { chunks, stored } = await uploadChunks(path, bytes, id, { store, clock, log, signal }, isThrottled);
-    const identity = { id, time: time.toISOString(), database: basename(paths.dbPath), node, marmot: VERSION, journal };
+    const identity = { id, ...times, database: basename(paths.dbPath), node, marmot: VERSION, journal };
     return await writeManifest(
       store,
       { ...identity, ...metadata, bytes, stored, ...unscheduled ? { unscheduled } : {} },

@@ -19,8 +19,10 @@ export interface Manifest {
   readonly format: number;
   /** IDs sort in creation order. An ID begins with the creation time, unless the clock was set back. */
   readonly id: string;
-  /** When the snapshot was started, in ISO 8601 format. The database was copied shortly afterward. */
+  /** When the copy was complete, in ISO 8601. The snapshot contains no later write. */
   readonly time: string;
+  /** When copying began. The snapshot contains every earlier write. Older snapshots store this value in `time`. */
+  readonly startedAt?: string;
   /** The file name of the source database. */
   readonly database: string;
   /** The cluster ID, or null if the node had not joined a cluster yet. */

@@ -46,7 +46,7 @@ export function compareWithSnapshot(
   report: Pick<TableReport, "node" | "tables" | "changed">,
 ): IncompleteTable[] {
   const changed = new Map(report.changed);
-  const changedLater = (table: string) => (changed.get(table) ?? 0) > Date.parse(snapshot.time);
+  const changedLater = (table: string) => (changed.get(table) ?? 0) > Date.parse(snapshot.startedAt ?? snapshot.time);
   if (snapshot.tables === undefined) {
     return [...changed.keys()].filter(changedLater).map((table) => ({ table, cause: "gap" }));
   }
@@ -97,7 +97,8 @@ export class TableReports {
   async findIncomplete(snapshot: Manifest, at: number): Promise<IncompleteTable[]> {
     const found: IncompleteTable[] = [];
     for (const [node, names] of await this.listByNode()) {
-      const earliest = Date.parse(snapshot.time) - (node === snapshot.node ? 0 : RETIRED_AFTER_MS);
+      const earliest = Date.parse(snapshot.startedAt ?? snapshot.time) -
+        (node === snapshot.node ? 0 : RETIRED_AFTER_MS);
       const current = names.findLastIndex(({ time }) => time <= at);
       // Later reports count too if their changes may have happened before `at`.
       for (const name of names.slice(Math.max(0, current))) {
