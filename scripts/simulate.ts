@@ -19,7 +19,7 @@ import { describeRevision } from "../tests/harness/commit.ts";
 import { Counters } from "../tests/harness/simulation/counters.ts";
 import { type HistoryOptions, type HistoryResult, runHistory } from "../tests/harness/simulation/history.ts";
 import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
-import { type Found, hunt } from "../tests/harness/simulation/mutation.ts";
+import { type MutantResult, testMutant } from "../tests/harness/simulation/mutation.ts";
 import { saveRun, type SeedReport } from "../tests/harness/simulation/report.ts";
 
 const DEFAULT_SEEDS = 1_000;
@@ -36,7 +36,7 @@ const TESTED_PATHS = ["src", "tests/harness/simulation"];
 const HEAL_FLAGS = process.argv.includes("--heal") ? ["--heal"] : [];
 
 const simulate = (options: HistoryOptions): Promise<HistoryResult> =>
-  runHistory({ ...options, heals: HEAL_FLAGS.length > 0 });
+  runHistory({ ...options, resyncs: HEAL_FLAGS.length > 0 });
 const print = (line: string) => void process.stdout.write(`${line}\n`);
 
 async function main(): Promise<number> {
@@ -111,13 +111,13 @@ async function testMutants(
 ): Promise<number> {
   const queue = MUTANTS.filter(({ name }) => only === undefined || only.some((part) => name.includes(part)));
   print(`${queue.length} mutants, starting at seed ${first}`);
-  const found: Found[] = [];
+  const found: MutantResult[] = [];
   const commit = describeRevision(...TESTED_PATHS);
   const worker = async () => {
     for (let mutant = queue.shift(); mutant !== undefined; mutant = queue.shift()) {
-      const result = await hunt(mutant, first, seeds);
+      const result = await testMutant(mutant, first, seeds);
       found.push(result);
-      print(`${result.name}: ${result.histories ?? "NOT FOUND"} (${result.seconds} s) ${result.shown}`);
+      print(`${result.name}: ${result.histories ?? "NOT FOUND"} (${result.seconds} s) ${result.summary}`);
     }
   };
   await Promise.all(Array.from({ length: Number(jobs ?? cpus().length) }, worker));

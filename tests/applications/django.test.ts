@@ -8,13 +8,13 @@ import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROJECT = fileURLToPath(new URL("./django/", import.meta.url));
 /** Django's migration history table. Marmot does not replicate it and reports that in its log. */
-const LEDGER = "django_migrations";
-const MIGRATE_TRIES = 5;
+const MIGRATION_TABLE = "django_migrations";
+const MAX_MIGRATE_ATTEMPTS = 5;
 /** The number of sign-ups on each node. */
-const SIGN_UPS = 100;
+const SIGN_UPS_PER_NODE = 100;
 /** The number of sign-ups that may fail with "database is locked". Few do normally, but about 10% on a busy machine. */
-const REFUSED = 2 * SIGN_UPS / 5;
-const SHOP = ["shop_author", "shop_book", "shop_book_tags", "shop_review", "shop_tag"];
+const MAX_FAILED_SIGN_UPS = 2 * SIGN_UPS_PER_NODE / 5;
+const SHOP_TABLES = ["shop_author", "shop_book", "shop_book_tags", "shop_review", "shop_tag"];
 
 /** The Django project on one node, at the code version that was deployed there. */
 class Site {
@@ -29,8 +29,8 @@ class Site {
 
   /** Deploys a version of the code: its models and the migrations up to that version. */
   async deploy(version: number): Promise<void> {
-    const isThere = (path: string) => Number(/000(\d)_\w+\.py$/.exec(path)?.[1] ?? 0) <= version;
-    await cp(PROJECT, this.folder, { recursive: true, filter: isThere });
+    const isInVersion = (path: string) => Number(/000(\d)_\w+\.py$/.exec(path)?.[1] ?? 0) <= version;
+    await cp(PROJECT, this.folder, { recursive: true, filter: isInVersion });
     this.#version = version;
   }
 
@@ -53,30 +53,30 @@ class Site {
   }
 }
 
-function sites(cluster: Cluster, django: Installed, settings?: string): Site[] {
+function createSites(cluster: Cluster, django: Installed, settings?: string): Site[] {
   return cluster.nodes.map((node) => new Site(node, django, cluster.folder.file(`site-${node.name}`), settings));
 }
 
-const everywhere = <T>(all: readonly Site[], action: (site: Site) => Promise<T>) => Promise.all(all.map(action));
-const converged = (cluster: Cluster) => cluster.converged({ except: [LEDGER] });
+const onEachSite = <T>(all: readonly Site[], action: (site: Site) => Promise<T>) => Promise.all(all.map(action));
+const converged = (cluster: Cluster) => cluster.converged({ except: [MIGRATION_TABLE] });
 
-async function migrateAlone(site: Site, cluster: Cluster, version: number, migration: string): Promise<void> {
+async function migrateOneSite(site: Site, cluster: Cluster, version: number, migration: string): Promise<void> {
   await site.deploy(version);
   const applied = await site.node.app.value(
-    `SELECT count(*) FROM ${LEDGER} WHERE app = 'shop' AND name = ?`,
+    `SELECT count(*) FROM ${MIGRATION_TABLE} WHERE app = 'shop' AND name = ?`,
     migration,
   );
   assert.equal(applied, 0, "the other node's migration history must not be replicated");
   assert.match(await site.manage("migrate", "--no-color"), new RegExp(`Applying shop.${migration}... OK`));
-  await cluster.captured(version >= 2 ? [...SHOP, "shop_order"] : SHOP, [site.node]);
+  await cluster.captured(version >= 2 ? [...SHOP_TABLES, "shop_order"] : SHOP_TABLES, [site.node]);
 }
 
 test("replicates a Django project through migrations that add, alter, rename and remove columns", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2);
-  const [a, b] = sites(cluster, django) as [Site, Site];
-  await everywhere([a, b], async (site) => {
+  const [a, b] = createSites(cluster, django) as [Site, Site];
+  await onEachSite([a, b], async (site) => {
     await site.deploy(1);
     await site.node.app.script("PRAGMA journal_mode = WAL");
     await site.manage("migrate");
@@ -84,14 +84,14 @@ test("replicates a Django project through migrations that add, alter, rename and
   for (const { node } of [a, b]) await node.start();
   await a.node.marmot!.waitFor("django_migrations");
 
-  await writesOnBoth(cluster, a, b);
-  await addsColumns(cluster, a, b);
-  await altersColumns(cluster, a, b);
-  await removesColumn(cluster, a, b);
+  await writeOnBothNodes(cluster, a, b);
+  await addColumns(cluster, a, b);
+  await alterColumns(cluster, a, b);
+  await removeColumn(cluster, a, b);
   for (const { node } of [a, b]) await node.assertRunning();
 });
 
-async function writesOnBoth(cluster: Cluster, a: Site, b: Site): Promise<void> {
+async function writeOnBothNodes(cluster: Cluster, a: Site, b: Site): Promise<void> {
   await Promise.all([
     a.orm(`
     ada = Author.objects.create(email="ada@x", name="Ada", born="1815-12-10")
@@ -132,8 +132,8 @@ async function writesOnBoth(cluster: Cluster, a: Site, b: Site): Promise<void> {
 }
 
 /** Adds columns on one node at a time. Between the two migrations, each node writes with its own schema version. */
-async function addsColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
-  await migrateAlone(a, cluster, 2, "0002_add");
+async function addColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
+  await migrateOneSite(a, cluster, 2, "0002_add");
   await Promise.all([
     a.orm(`
     Author.objects.filter(email="ada@x").update(biography="Countess")
@@ -144,12 +144,12 @@ async function addsColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
     Book.objects.filter(isbn="1").update(price="5.55")
     Tag.objects.create(name="meanwhile")`),
   ]);
-  const cameThrough = async () =>
+  const isReplicated = async () =>
     await a.node.app.value("SELECT count(*) FROM shop_tag WHERE name = 'meanwhile'") === 1;
-  await waitUntil("a table that the migration did not change is still replicated", cameThrough, {
+  await waitUntil("a table that the migration did not change is still replicated", isReplicated, {
     nodes: cluster.nodes,
   });
-  await migrateAlone(b, cluster, 2, "0002_add");
+  await migrateOneSite(b, cluster, 2, "0002_add");
   await converged(cluster);
   await Promise.all([
     a.orm(`Book.objects.filter(title="Written in version 1").update(stock=7)`),
@@ -162,8 +162,8 @@ async function addsColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
   await converged(cluster);
 }
 
-async function altersColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
-  await migrateAlone(a, cluster, 3, "0003_alter");
+async function alterColumns(cluster: Cluster, a: Site, b: Site): Promise<void> {
+  await migrateOneSite(a, cluster, 3, "0003_alter");
   await Promise.all([
     a.orm(`
     Author.objects.filter(email="ada@x").update(handle="ada")
@@ -174,7 +174,7 @@ async function altersColumns(cluster: Cluster, a: Site, b: Site): Promise<void> 
     Book.objects.get(isbn="1").reviews.create(text="as of version 2")
     Book.objects.filter(title="Two").update(stock=2)`),
   ]);
-  await migrateAlone(b, cluster, 3, "0003_alter");
+  await migrateOneSite(b, cluster, 3, "0003_alter");
   await converged(cluster);
   await Promise.all([
     a.orm(`Author.objects.get(email="late@x").books.create(title="Three of a", bestseller=True)`),
@@ -185,30 +185,30 @@ async function altersColumns(cluster: Cluster, a: Site, b: Site): Promise<void> 
   await converged(cluster);
 }
 
-async function removesColumn(cluster: Cluster, a: Site, b: Site): Promise<void> {
-  await migrateAlone(a, cluster, 4, "0004_remove");
+async function removeColumn(cluster: Cluster, a: Site, b: Site): Promise<void> {
+  await migrateOneSite(a, cluster, 4, "0004_remove");
   await Promise.all([
     a.orm(`Book.objects.filter(isbn="1").update(stock=4)`),
     b.orm(`Book.objects.filter(title="Letters").delete()`),
   ]);
-  await migrateAlone(b, cluster, 4, "0004_remove");
+  await migrateOneSite(b, cluster, 4, "0004_remove");
   await converged(cluster);
-  assert.deepEqual(await schemaOf(a), await schemaOf(b));
+  assert.deepEqual(await readSchema(a), await readSchema(b));
 }
 
 test("replicates after Django's first migration runs on both nodes at once, in databases that Marmot created", async (context) => {
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2, ["--create"]);
-  const both = sites(cluster, django) as [Site, Site];
+  const both = createSites(cluster, django) as [Site, Site];
   for (const { node } of both) await node.start();
-  await everywhere(both, async (site) => {
+  await onEachSite(both, async (site) => {
     await site.deploy(4);
-    await migrateAgain(site);
+    await migrateWithRetry(site);
   });
-  await cluster.captured([...SHOP, "shop_order", "auth_user", "auth_permission", "django_content_type"]);
+  await cluster.captured([...SHOP_TABLES, "shop_order", "auth_user", "auth_permission", "django_content_type"]);
   await converged(cluster);
-  await everywhere(both, (site) =>
+  await onEachSite(both, (site) =>
     site.orm(`
     for i in range(50):
         author = Author.objects.create(email=f"{i}@${site.node.name}", name="N")
@@ -218,8 +218,9 @@ test("replicates after Django's first migration runs on both nodes at once, in d
         if i % 5 == 0:
             author.delete()`));
   await converged(cluster);
-  const clash = (site: Site) => site.orm(`Author.objects.create(email="same@x", name="of ${site.node.name}")`);
-  await cluster.whileFrozen(() => everywhere(both, clash).then(() => {}));
+  const insertDuplicateEmail = (site: Site) =>
+    site.orm(`Author.objects.create(email="same@x", name="of ${site.node.name}")`);
+  await cluster.whileFrozen(() => onEachSite(both, insertDuplicateEmail).then(() => {}));
   await converged(cluster);
   assert.equal(await both[0].orm("print(Author.objects.count(), Book.objects.count())"), "81 160");
   for (const { node } of both) await node.assertRunning();
@@ -229,19 +230,19 @@ test("with Django's default settings, few concurrent sign-ups on two nodes fail 
   const django = await haveDjango(context);
   if (django === undefined) return;
   await using cluster = await createEmptyCluster(2);
-  const both = sites(cluster, django, "defaults");
-  await everywhere(both, async (site) => {
+  const both = createSites(cluster, django, "defaults");
+  await onEachSite(both, async (site) => {
     await site.deploy(4);
     await site.node.app.script("PRAGMA journal_mode = WAL");
     await site.manage("migrate");
   });
   for (const { node } of both) await node.start();
-  const refused = await everywhere(both, (site) =>
+  const failureCounts = await onEachSite(both, (site) =>
     site.orm(`
     import time
     from django.db import OperationalError, transaction
     refused = 0
-    for i in range(${SIGN_UPS}):
+    for i in range(${SIGN_UPS_PER_NODE}):
         name = f"{i}@${site.node.name}"
         try:
             with transaction.atomic():
@@ -254,12 +255,12 @@ test("with Django's default settings, few concurrent sign-ups on two nodes fail 
             refused += 1
         time.sleep(0.02)
     print(refused)`));
-  const count = refused.map(Number).reduce((sum, one) => sum + one);
-  assert.ok(count <= REFUSED, `${count} of ${2 * SIGN_UPS} sign-ups failed`);
+  const count = failureCounts.map(Number).reduce((sum, one) => sum + one);
+  assert.ok(count <= MAX_FAILED_SIGN_UPS, `${count} of ${2 * SIGN_UPS_PER_NODE} sign-ups failed`);
   await converged(cluster);
-  const left = 2 * SIGN_UPS - count;
+  const succeeded = 2 * SIGN_UPS_PER_NODE - count;
   for (const site of both) {
-    assert.equal(await site.orm("print(User.objects.count(), Author.objects.count())"), `${left} ${left}`);
+    assert.equal(await site.orm("print(User.objects.count(), Author.objects.count())"), `${succeeded} ${succeeded}`);
   }
 });
 
@@ -268,20 +269,20 @@ test("with Django's default settings, few concurrent sign-ups on two nodes fail 
  * are missing and then inserts them. It fails if another node's rows arrive between these steps, as it would if two
  * instances migrated one shared database.
  */
-async function migrateAgain(site: Site): Promise<void> {
-  for (let tries = 1;; tries++) {
+async function migrateWithRetry(site: Site): Promise<void> {
+  for (let attempt = 1;; attempt++) {
     try {
       await site.manage("migrate");
       return;
     } catch (error) {
       const raced = /UNIQUE constraint failed: (django_content_type|auth_permission)/.test(String(error));
-      if (!raced || tries >= MIGRATE_TRIES) throw error;
+      if (!raced || attempt >= MAX_MIGRATE_ATTEMPTS) throw error;
     }
   }
 }
 
 /** Returns the application's schema without Marmot's internal objects. */
-async function schemaOf({ node }: Site): Promise<unknown> {
+async function readSchema({ node }: Site): Promise<unknown> {
   return await node.app.run(
     "SELECT type, name, sql FROM sqlite_schema WHERE name NOT LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\' ORDER BY name",
   );

@@ -17,8 +17,8 @@ function push(
 ): Promise<string> {
   const program = join(tools.env.NODE_PATH!, "drizzle-kit", "bin.cjs");
   const args = [program, "push", "--force", "--verbose", "--config", "drizzle.config.cjs"];
-  const all = { SHOP_DATABASE: path, SHOP_VERSION: String(version), ...env };
-  return runInstalled(tools, args, { cwd: PROJECT, env: all });
+  const variables = { SHOP_DATABASE: path, SHOP_VERSION: String(version), ...env };
+  return runInstalled(tools, args, { cwd: PROJECT, env: variables });
 }
 
 test("replication continues after drizzle-kit push drops Marmot's tables, and tablesFilter prevents the drop", async (context) => {
@@ -35,14 +35,16 @@ test("replication continues after drizzle-kit push drops Marmot's tables, and ta
 
   assert.doesNotMatch(await push(tools, b, 2, { SHOP_KEEPS_MARMOT: "1" }), /DROP/);
   assert.match(await push(tools, a, 2), /DROP TABLE `__marmot__cursors`/);
-  const isBack = async () =>
+  const isRestored = async () =>
     (await a.app.replicationState()).ready &&
     a.log.includes("restored Marmot's internal tables after a tool dropped them");
-  await waitUntil("Marmot's tables are restored", isBack, { nodes });
+  await waitUntil("Marmot's tables are restored", isRestored, { nodes });
   await a.app.run("INSERT INTO account(id, balance, plan) VALUES ('ben', 2, 'free')");
   await b.app.run("UPDATE account SET plan = 'paid' WHERE id = 'ada'");
   const sql = "SELECT group_concat(id || balance || plan) FROM (SELECT * FROM account ORDER BY id)";
-  const arrived = async ({ app }: TestNode) => await app.value(sql) === "ada1paid,ben2free";
-  await waitUntil("both nodes have both writes", async () => await arrived(a) && await arrived(b), { nodes });
+  const hasBothWrites = async ({ app }: TestNode) => await app.value(sql) === "ada1paid,ben2free";
+  await waitUntil("both nodes have both writes", async () => await hasBothWrites(a) && await hasBothWrites(b), {
+    nodes,
+  });
   await cluster.converged();
 });

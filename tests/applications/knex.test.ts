@@ -7,7 +7,7 @@ import { type Cluster, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const PROGRAM = fileURLToPath(new URL("./knex/shop.cjs", import.meta.url));
 /** Knex's migration history tables, which are not replicated. */
-const LEDGERS = ["knex_migrations", "knex_migrations_lock"];
+const MIGRATION_TABLES = ["knex_migrations", "knex_migrations_lock"];
 const TABLES = ["customers", "orders", "order_lines"];
 
 /** The sample application on one node. It runs on Node.js with better-sqlite3 and Knex. */
@@ -31,7 +31,7 @@ class Shop {
   }
 }
 
-const converged = (cluster: Cluster) => cluster.converged({ except: LEDGERS });
+const converged = (cluster: Cluster) => cluster.converged({ except: MIGRATION_TABLES });
 
 test("replicates a Knex application through migrations that add, alter, rename and remove columns", async (context) => {
   const knex = await haveKnex(context);
@@ -43,14 +43,14 @@ test("replicates a Knex application through migrations that add, alter, rename a
     await shop.migrate(cluster, 1, "0001_shop.cjs");
   }
 
-  await writesOnBoth(cluster, a, b);
-  await addsColumns(cluster, a, b);
-  await altersColumns(cluster, a, b);
-  await removesColumn(cluster, a, b);
+  await writeOnBothNodes(cluster, a, b);
+  await addColumns(cluster, a, b);
+  await alterColumns(cluster, a, b);
+  await removeColumn(cluster, a, b);
   for (const node of cluster.nodes) await node.assertRunning();
 });
 
-async function writesOnBoth(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
+async function writeOnBothNodes(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   await Promise.all([
     a.run(`
       await knex("customers").insert({ id: "ada", email: "ada@x", name: "Ada", settings: JSON.stringify({ a: [1] }) });
@@ -88,7 +88,7 @@ async function writesOnBoth(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
 }
 
 /** Adds columns on one node at a time. Between the two migrations, each node writes with its own schema version. */
-async function addsColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
+async function addColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   await a.migrate(cluster, 2, "0002_add.cjs");
   await Promise.all([
     a.run(`
@@ -98,8 +98,8 @@ async function addsColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
       await knex("customers").insert({ id: "b1", email: "b1@x" });
       await knex("orders").insert({ id: 2000, customer: "b1" });`),
   ]);
-  const cameThrough = async () => await a.node.app.value("SELECT count(*) FROM orders WHERE id = 2000") === 1;
-  await waitUntil("a row written with the old schema is replicated", cameThrough, { nodes: cluster.nodes });
+  const isReplicated = async () => await a.node.app.value("SELECT count(*) FROM orders WHERE id = 2000") === 1;
+  await waitUntil("a row written with the old schema is replicated", isReplicated, { nodes: cluster.nodes });
   await b.migrate(cluster, 2, "0002_add.cjs");
   await converged(cluster);
   await b.run(`
@@ -108,7 +108,7 @@ async function addsColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   await converged(cluster);
 }
 
-async function altersColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
+async function alterColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   await a.migrate(cluster, 3, "0003_alter.cjs");
   await Promise.all([
     a.run(`
@@ -136,7 +136,7 @@ async function altersColumns(cluster: Cluster, a: Shop, b: Shop): Promise<void> 
   );
 }
 
-async function removesColumn(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
+async function removeColumn(cluster: Cluster, a: Shop, b: Shop): Promise<void> {
   for (const shop of [a, b]) await shop.migrate(cluster, 4, "0004_remove.cjs");
   await a.run(`await knex("orders").where({ id: 51 }).del()`);
   await b.run(`await knex("orders").insert({ id: 2001, customer: "b2", number: "N2001" })`);

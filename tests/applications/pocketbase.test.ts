@@ -12,7 +12,7 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const RECORDS = 20;
+const RECORDS_PER_NODE = 20;
 
 test("a user who signs up on one PocketBase server can log in on the other, and records reach both", async (context) => {
   const pocketbase = await havePocketBase(context);
@@ -20,7 +20,7 @@ test("a user who signs up on one PocketBase server can log in on the other, and 
   const folder = await tempFolder();
   const nats = await startNatsServer();
   await using cluster = new Cluster([], nats, folder);
-  const enter = async (name: string) => {
+  const addNode = async (name: string) => {
     const path = join(folder.file(name), "data.db");
     const node = new TestNode(
       name,
@@ -34,11 +34,11 @@ test("a user who signs up on one PocketBase server can log in on the other, and 
   };
   for (const name of ["a", "b"]) await mkdir(folder.file(name));
   await runInstalled(pocketbase, ["superuser", "upsert", ...SUPERUSER, "--dir", folder.file("a")]);
-  await enter("a");
+  await addNode("a");
   const [from, to] = ["a", "b"].map((name) => join(folder.file(name), "data.db")) as [string, string];
   const cloned = await runProgram([...marmotCommand(), "clone", "--db-path", from, "--to", to]);
   assert.equal(cloned.code, 0, cloned.stderr);
-  await enter("b");
+  await addNode("b");
   const a = await PocketBaseServer.start(pocketbase, folder.file("a"));
   const b = await PocketBaseServer.start(pocketbase, folder.file("b"));
   try {
@@ -47,12 +47,12 @@ test("a user who signs up on one PocketBase server can log in on the other, and 
     await waitUntil("the user can log in on node b", () => b.logIn("users", user.email).then(() => true, () => false));
     for (const server of [a, b]) await server.createCollection("notes");
     await cluster.captured(["notes"]);
-    for (let i = 0; i < RECORDS; i++) {
+    for (let i = 0; i < RECORDS_PER_NODE; i++) {
       await Promise.all([a, b].map((server) => server.request("collections/notes/records", { text: `${i}` })));
     }
-    const isThere = async () =>
-      await a.countRecords("notes") === 2 * RECORDS && await b.countRecords("notes") === 2 * RECORDS;
-    await waitUntil("both nodes have all records", isThere, { nodes: cluster.nodes });
+    const hasAllRecords = async () =>
+      await a.countRecords("notes") === 2 * RECORDS_PER_NODE && await b.countRecords("notes") === 2 * RECORDS_PER_NODE;
+    await waitUntil("both nodes have all records", hasAllRecords, { nodes: cluster.nodes });
   } finally {
     await Promise.all([a, b].map(({ program }) => program.stop()));
   }

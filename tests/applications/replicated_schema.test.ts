@@ -22,20 +22,20 @@ import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const REPLICATED = ["--schema", "replicated"];
-const LOCK = "knex_migrations_lock";
+const KNEX_LOCK_TABLE = "knex_migrations_lock";
 
 const file = (path: string) => fileURLToPath(new URL(path, import.meta.url));
 
 /** Waits until every node has the same schema object names and the same number of recorded migrations as `node`. */
-async function arrived({ nodes }: Cluster, ledger: string, node: TestNode): Promise<void> {
+async function waitForMigration({ nodes }: Cluster, migrationTable: string, node: TestNode): Promise<void> {
   const state = "SELECT (SELECT group_concat(name) FROM " +
-    `(SELECT name FROM sqlite_schema WHERE name NOT GLOB '__marmot__*' ORDER BY 1)), (SELECT count(*) FROM ${ledger})`;
-  const wanted = String(await node.app.run(state));
-  const others = async () => {
+    `(SELECT name FROM sqlite_schema WHERE name NOT GLOB '__marmot__*' ORDER BY 1)), (SELECT count(*) FROM ${migrationTable})`;
+  const expected = String(await node.app.run(state));
+  const allNodesMatch = async () => {
     const states = await Promise.all(nodes.map(({ app }) => app.run(state).then(String, () => "")));
-    return states.every((one) => one === wanted);
+    return states.every((one) => one === expected);
   };
-  await waitUntil("the migration and its history are replicated", others, { nodes });
+  await waitUntil("the migration and its history are replicated", allNodesMatch, { nodes });
 }
 
 test("a Knex migration on one node reaches another node that is writing, and leaves nothing to migrate there", async (context) => {
@@ -49,16 +49,16 @@ test("a Knex migration on one node reaches another node that is writing, and lea
   };
   for (const node of [a, b]) await node.start();
   for (const [version, count] of [[1, 1], [4, 3]] as const) {
-    const order = 'await knex("customers").insert({ id: "b", email: "b@x", name: "of b" })';
+    const insertCustomer = 'await knex("customers").insert({ id: "b", email: "b@x", name: "of b" })';
     const [[, applied]] = await Promise.all([
       run(a, version, "return await knex.migrate.latest()"),
-      version === 1 ? undefined : run(b, 1, order),
+      version === 1 ? undefined : run(b, 1, insertCustomer),
     ]);
     assert.equal(applied.length, count);
-    await arrived(cluster, "knex_migrations", a);
+    await waitForMigration(cluster, "knex_migrations", a);
     assert.deepEqual((await run(b, version, "return await knex.migrate.latest()"))[1], []);
   }
-  await cluster.converged({ except: [LOCK] });
+  await cluster.converged({ except: [KNEX_LOCK_TABLE] });
   assert.equal(await a.app.value("SELECT count(*) FROM customers"), 1);
 });
 
@@ -76,20 +76,20 @@ test("a Django migration on one node leaves no migrations to apply on the other"
   for (const node of [a, b]) await node.start();
   for (const migration of ["0002", "0004"]) {
     assert.match(await migrate(a, `shop ${migration}`), /Applying shop\..* OK/);
-    await arrived(cluster, "django_migrations", a);
+    await waitForMigration(cluster, "django_migrations", a);
     assert.match(await migrate(b, `shop ${migration}`), /No migrations to apply/);
   }
   await cluster.converged();
 });
 
 /** The statements that TypeORM uses to change a column's type, both with `synchronize` and in a migration. */
-const TYPEORM = `BEGIN TRANSACTION; DROP INDEX "note_n";
+const TYPEORM_MIGRATION = `BEGIN TRANSACTION; DROP INDEX "note_n";
   CREATE TABLE "temporary_note" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL, "n" text DEFAULT (0));
   INSERT INTO "temporary_note"("id", "title", "n") SELECT "id", "title", "n" FROM "note"; DROP TABLE "note";
   ALTER TABLE "temporary_note" RENAME TO "note"; CREATE INDEX "note_n" ON "note" ("n"); COMMIT`;
-const NOTE = `CREATE TABLE "note" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL,
+const NOTE_SCHEMA = `CREATE TABLE "note" ("id" integer PRIMARY KEY AUTOINCREMENT NOT NULL, "title" varchar NOT NULL,
   "n" integer DEFAULT (0)); CREATE INDEX "note_n" ON "note" ("n")`;
-const WRITTEN = 100;
+const ROWS_PER_WRITER = 100;
 
 test("replicates schema changes by drizzle-kit push, Sequelize sync, Alembic and TypeORM while both nodes write", async (context) => {
   const [tools, alembic] = [await haveSchemaTools(context), await haveAlembic(context)];
@@ -121,31 +121,31 @@ test("replicates schema changes by drizzle-kit push, Sequelize sync, Alembic and
     }
   };
   await run(1);
-  await a.app.script(NOTE);
+  await a.app.script(NOTE_SCHEMA);
   for (const node of nodes) await node.start();
-  await arrived(cluster, "alembic_version", a);
-  const writing = (name: string, tables: string) =>
-    `for i in range(${WRITTEN}):
+  await waitForMigration(cluster, "alembic_version", a);
+  const createWriterScript = (name: string, tables: string) =>
+    `for i in range(${ROWS_PER_WRITER}):
     for sql in ${tables}: db.execute(sql, ("${name}" + str(i),))
     time.sleep(0.05)`;
-  const simple = '"INSERT INTO account(id) VALUES (?)", "INSERT INTO customer(email, name) VALUES (?, 1)"';
+  const sharedInserts = '"INSERT INTO account(id) VALUES (?)", "INSERT INTO customer(email, name) VALUES (?, 1)"';
   // Only node b writes to these extra tables. Sequelize rebuilds its table without a transaction, so concurrent writes
   // on node a would fail even without Marmot.
-  const all =
-    `${simple}, "INSERT INTO customers(email, name, createdAt, updatedAt) VALUES (?, 1, 1, 1)", "INSERT INTO note(title) VALUES (?)"`;
+  const allInserts =
+    `${sharedInserts}, "INSERT INTO customers(email, name, createdAt, updatedAt) VALUES (?, 1, 1, 1)", "INSERT INTO note(title) VALUES (?)"`;
   await using typeorm = await a.startExtraApp();
   await Promise.all([
-    a.app.python(writing("a", `[${simple}]`)),
-    b.app.python(writing("b", `[${all}]`)),
-    run(2).then(() => typeorm.script(TYPEORM)),
+    a.app.python(createWriterScript("a", `[${sharedInserts}]`)),
+    b.app.python(createWriterScript("b", `[${allInserts}]`)),
+    run(2).then(() => typeorm.script(TYPEORM_MIGRATION)),
   ]);
-  await arrived(cluster, "alembic_version", a);
+  await waitForMigration(cluster, "alembic_version", a);
   const type = "SELECT lower(type) FROM pragma_table_info('note') WHERE name = 'n'";
   await waitUntil("the column has its new type", async () => await b.app.value(type) === "text", { nodes });
   await cluster.converged();
   const counts = "(SELECT count(*) FROM account), (SELECT count(*) FROM customer), (SELECT count(name) FROM customers)";
   const found = await b.app.run(`SELECT ${counts}, (SELECT count(*) FROM note), (SELECT max(typeof(n)) FROM note)`);
-  assert.deepEqual(found, [[2 * WRITTEN, 2 * WRITTEN, WRITTEN, WRITTEN, "text"]]);
+  assert.deepEqual(found, [[2 * ROWS_PER_WRITER, 2 * ROWS_PER_WRITER, ROWS_PER_WRITER, ROWS_PER_WRITER, "text"]]);
 });
 
 test("replicates the creation, change and deletion of a PocketBase collection to a server that starts afterwards", async (context) => {
@@ -154,30 +154,37 @@ test("replicates the creation, change and deletion of a PocketBase collection to
   const folder = await tempFolder();
   const nats = await startNatsServer();
   await using cluster = new Cluster([], nats, folder);
-  const pathOf = (name: string) => join(folder.file(name), "data.db");
-  const enter = async (name: string) => {
+  const databasePath = (name: string) => join(folder.file(name), "data.db");
+  const addNode = async (name: string) => {
     const flags = ["--nats-url", nats.url, ...REPLICATED];
-    const node = new TestNode(name, pathOf(name), await App.start(pathOf(name)), flags, false);
+    const node = new TestNode(name, databasePath(name), await App.start(databasePath(name)), flags, false);
     cluster.nodes.push(node);
     await node.start();
   };
   for (const name of ["a", "b"]) await mkdir(folder.file(name));
   await runInstalled(pocketbase, ["superuser", "upsert", ...SUPERUSER, "--dir", folder.file("a")]);
-  await enter("a");
-  const cloned = await runProgram([...marmotCommand(), "clone", "--db-path", pathOf("a"), "--to", pathOf("b")]);
+  await addNode("a");
+  const cloned = await runProgram([
+    ...marmotCommand(),
+    "clone",
+    "--db-path",
+    databasePath("a"),
+    "--to",
+    databasePath("b"),
+  ]);
   assert.equal(cloned.code, 0, cloned.stderr);
-  await enter("b");
+  await addNode("b");
   const a = await PocketBaseServer.start(pocketbase, folder.file("a"));
   try {
     await a.createCollection("notes");
-    await arrived(cluster, "_migrations", cluster.a);
+    await waitForMigration(cluster, "_migrations", cluster.a);
     await cluster.settled();
     const { nodes } = cluster;
-    const onOther = async (action: (b: PocketBaseServer) => Promise<unknown>) => {
+    const withSecondServer = async (action: (b: PocketBaseServer) => Promise<unknown>) => {
       const b = await PocketBaseServer.start(pocketbase, folder.file("b"));
       await action(b).finally(() => b.program.stop());
     };
-    await onOther((b) => b.request("collections/notes/records", { text: "of b" }));
+    await withSecondServer((b) => b.request("collections/notes/records", { text: "of b" }));
     await waitUntil("the record is replicated to node a", async () => await a.countRecords("notes") === 1, { nodes });
     await a.addField("notes", "more");
     const columns = "SELECT count(*) FROM pragma_table_info('notes') WHERE name = 'more'";
@@ -185,12 +192,12 @@ test("replicates the creation, change and deletion of a PocketBase collection to
       nodes,
     });
     await cluster.settled();
-    await onOther((b) => b.request("collections/notes/records", { text: "of b", more: "than before" }));
+    await withSecondServer((b) => b.request("collections/notes/records", { text: "of b", more: "than before" }));
     await waitUntil("node a has both records", async () => await a.countRecords("notes") === 2, { nodes });
     assert.equal(await cluster.a.app.value("SELECT max(more) FROM notes"), "than before");
     await a.deleteCollection("notes");
     await cluster.settled();
-    await onOther((b) => assert.rejects(() => b.countRecords("notes"), /Missing collection/));
+    await withSecondServer((b) => assert.rejects(() => b.countRecords("notes"), /Missing collection/));
   } finally {
     await a.program.stop();
   }

@@ -22,8 +22,9 @@ test("both nodes keep complete rows after Sequelize alters a table without a tra
     await run(node, 1, "await sequelize.sync()");
     await node.start();
   }
-  const many = "await Customer.bulkCreate(Array.from({ length: 500 }, (_, i) => ({ email: `${i}@x`, name: `N${i}` })))";
-  await run(a, 1, many);
+  const bulkInsert =
+    "await Customer.bulkCreate(Array.from({ length: 500 }, (_, i) => ({ email: `${i}@x`, name: `N${i}` })))";
+  await run(a, 1, bulkInsert);
   await cluster.converged();
 
   // Sequelize copies the rows out, recreates the table and copies them back, three times. Each step commits separately.
@@ -32,10 +33,14 @@ test("both nodes keep complete rows after Sequelize alters a table without a tra
   await run(b, 2, "await sequelize.sync({ alter: true })");
   await run(a, 2, "await Customer.update({ plan: 'paid' }, { where: { email: '7@x' } })");
   const sql = "SELECT count(*) || ' ' || count(name) || ' ' || max(plan) FROM customers";
-  const isWhole = async ({ app }: TestNode) => await app.value(sql) === "501 501 paid";
-  await waitUntil("both nodes have all rows, including their names", async () => await isWhole(a) && await isWhole(b), {
-    nodes,
-  });
+  const hasCompleteRows = async ({ app }: TestNode) => await app.value(sql) === "501 501 paid";
+  await waitUntil(
+    "both nodes have all rows, including their names",
+    async () => await hasCompleteRows(a) && await hasCompleteRows(b),
+    {
+      nodes,
+    },
+  );
   await cluster.converged();
   assert.equal(await run(b, 2, "return (await Customer.findByPk('7@x')).plan"), '"paid"');
 });

@@ -18,7 +18,7 @@ const SCHEMA =
 
 type Phase = "make" | "change";
 
-interface Writing {
+interface WriterOptions {
   readonly node: TestNode;
   readonly phase: Phase;
   readonly own: string;
@@ -27,7 +27,7 @@ interface Writing {
 }
 
 /** Runs both phases on two nodes and asserts that both nodes end up with the expected rows. */
-async function onTwoNodes(write: (writing: Writing) => Promise<void>): Promise<void> {
+async function runWriterOnTwoNodes(write: (options: WriterOptions) => Promise<void>): Promise<void> {
   await using cluster = await startCluster();
   const { a, b } = cluster;
   await cluster.schema(SCHEMA);
@@ -40,11 +40,11 @@ async function onTwoNodes(write: (writing: Writing) => Promise<void>): Promise<v
   }
   for (const node of cluster.nodes) {
     await node.assertRunning();
-    await assertWritten(node.app);
+    await assertExpectedRows(node.app);
   }
 }
 
-async function assertWritten(app: App): Promise<void> {
+async function assertExpectedRows(app: App): Promise<void> {
   const rows = await app.run("SELECT id, name, amount, length(picture), big FROM item ORDER BY id");
   assert.deepEqual(rows, [
     ["a-bare", null, 12, 0, 9007199254740993n],
@@ -60,7 +60,7 @@ async function assertWritten(app: App): Promise<void> {
   ]);
 }
 
-function programArguments(program: string, { node, phase, own, other, firstId }: Writing): string[] {
+function programArguments(program: string, { node, phase, own, other, firstId }: WriterOptions): string[] {
   return [
     fileURLToPath(new URL(`./writers/${program}`, import.meta.url)),
     node.path,
@@ -74,28 +74,31 @@ function programArguments(program: string, { node, phase, own, other, firstId }:
 test("replicates writes by better-sqlite3 on two nodes", async (context) => {
   const node = await haveKnex(context);
   if (node === undefined) return;
-  await onTwoNodes(async (writing) => {
-    await runInstalled(node, programArguments("better_sqlite3.cjs", writing));
+  await runWriterOnTwoNodes(async (options) => {
+    await runInstalled(node, programArguments("better_sqlite3.cjs", options));
   });
 });
 
 test("replicates writes by bun:sqlite on two nodes", async (context) => {
   const bun = await haveBun(context);
   if (bun === undefined) return;
-  await onTwoNodes(async (writing) => {
-    await runInstalled(bun, programArguments("bun_sqlite.js", writing));
+  await runWriterOnTwoNodes(async (options) => {
+    await runInstalled(bun, programArguments("bun_sqlite.js", options));
   });
 });
 
 test("replicates writes by the sqlite3 shell on two nodes with trusted_schema off", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
   if (!await haveProgram(context, ["sqlite3", "--version"])) return;
-  await onTwoNodes(async ({ node, phase, own, other, firstId }) => {
-    await sqliteShell(node.path, phase === "make" ? shellMakes(own, firstId) : shellChanges(own, other));
+  await runWriterOnTwoNodes(async ({ node, phase, own, other, firstId }) => {
+    await sqliteShell(
+      node.path,
+      phase === "make" ? createMakePhaseSql(own, firstId) : createChangePhaseSql(own, other),
+    );
   });
 });
 
-function shellMakes(own: string, firstId: number): string {
+function createMakePhaseSql(own: string, firstId: number): string {
   return `PRAGMA foreign_keys = ON;
     INSERT INTO item VALUES ('${own}-full', '${own} 🦫' || char(0) || 'nul', 1, 0.1, x'00ff', -9223372036854775808),
       ('${own}-bare', NULL, 2, -0.0, x'', 9007199254740993), ('${own}-moved', '${own} moved', 3, 1e300, NULL, NULL),
@@ -110,7 +113,7 @@ function shellMakes(own: string, firstId: number): string {
     REPLACE INTO item(id, name, amount) VALUES ('${own}-replaced', '${own} gone', 5);`;
 }
 
-function shellChanges(own: string, other: string): string {
+function createChangePhaseSql(own: string, other: string): string {
   return `PRAGMA foreign_keys = ON; BEGIN IMMEDIATE;
     UPDATE item SET amount = amount * 100, picture = CAST(replace(hex(zeroblob(50000)), '0', '${own}') AS BLOB) WHERE id = '${other}-full';
     DELETE FROM item WHERE id = '${other}-replaced';
@@ -121,21 +124,21 @@ function shellChanges(own: string, other: string): string {
 
 test("replicates writes by Python's sqlite3 module on two nodes", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
-  await onTwoNodes(async ({ node, phase, own, other, firstId }) => {
-    const program = phase === "make" ? PYTHON_MAKES : PYTHON_CHANGES;
-    const named = program.replaceAll("OWN", own).replaceAll("OTHER", other).replaceAll("FIRST_ID", String(firstId));
-    await node.app.python(named);
+  await runWriterOnTwoNodes(async ({ node, phase, own, other, firstId }) => {
+    const program = phase === "make" ? PYTHON_MAKE_PHASE : PYTHON_CHANGE_PHASE;
+    const script = program.replaceAll("OWN", own).replaceAll("OTHER", other).replaceAll("FIRST_ID", String(firstId));
+    await node.app.python(script);
   });
 });
 
 /** Opens a connection that uses Python's implicit transactions and context manager instead of autocommit. */
-const PYTHON_CONNECTS = `import sqlite3
+const PYTHON_CONNECT = `import sqlite3
 path = db.execute("SELECT file FROM pragma_database_list").fetchone()[0]
 own = sqlite3.connect(path, timeout=60)
 own.execute("PRAGMA foreign_keys = ON")
 `;
 
-const PYTHON_MAKES = `${PYTHON_CONNECTS}
+const PYTHON_MAKE_PHASE = `${PYTHON_CONNECT}
 with own:
     own.executemany("INSERT INTO item VALUES (?, ?, ?, ?, ?, ?)", [
         ("OWN-full", "OWN 🦫\\0nul", 1, 0.1, b"\\x00\\xff", -2**63), ("OWN-bare", None, 2, -0.0, b"", 2**53 + 1),
@@ -151,7 +154,7 @@ with own:
     own.execute("REPLACE INTO item(id, name, amount) VALUES ('OWN-replaced', 'OWN gone', 5)")
 own.close()`;
 
-const PYTHON_CHANGES = `${PYTHON_CONNECTS}
+const PYTHON_CHANGE_PHASE = `${PYTHON_CONNECT}
 with own:
     own.execute("UPDATE item SET amount = amount * 100, picture = ? WHERE id = 'OTHER-full'", (b"OWN" * 100_000,))
     own.execute("DELETE FROM item WHERE id = 'OTHER-replaced'")

@@ -11,13 +11,13 @@ import { eventually } from "../harness/embedded.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 
 /** Disables leader balancing, and gives a stopping broker ample time to transfer leadership. */
-const TIMES = { lookMs: 3_600_000, restMs: 3_600_000, handOverMs: 60_000 };
+const MONITOR_TIMINGS = { lookMs: 3_600_000, restMs: 3_600_000, handOverMs: 60_000 };
 const STREAM = "changes";
 const SUBSCRIPTIONS = 8;
 const TAKE_BYTES = 1_000_000;
-const TAKE_LIMIT_MS = 60_000;
+const TAKE_TIMEOUT_MS = 60_000;
 
-async function streamAt(broker: TestBroker) {
+async function openStream(broker: TestBroker) {
   const link = await broker.link();
   const manager = await jetstreamManager(link.connection, { checkAPI: false, timeout: 3_000 });
   const stream = new JetStreamChangeStream(link, manager, STREAM, STREAM, () => Promise.resolve());
@@ -25,10 +25,10 @@ async function streamAt(broker: TestBroker) {
 }
 
 const text = (data: Uint8Array | undefined) => new TextDecoder().decode(data);
-const next = (subscription: Subscription) => subscription.take(TAKE_BYTES, AbortSignal.timeout(TAKE_LIMIT_MS));
+const next = (subscription: Subscription) => subscription.take(TAKE_BYTES, AbortSignal.timeout(TAKE_TIMEOUT_MS));
 
 /** Returns the text of the subscription's next message, or the reason why the subscription ended. */
-async function fate(subscription: Subscription): Promise<string> {
+async function readOutcome(subscription: Subscription): Promise<string> {
   try {
     return text((await next(subscription))[0]?.data);
   } catch (error) {
@@ -38,45 +38,47 @@ async function fate(subscription: Subscription): Promise<string> {
 }
 
 test("a stopping broker transfers its leadership and notifies its subscribers", async () => {
-  await using brokers = await ThreeBrokers.start(TIMES);
+  await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
   const { cluster } = await eventually(() => client.manager.streams.add(config));
   const leader = brokers.byName(cluster?.leader);
-  await using other = await streamAt(brokers.all.find((broker) => broker !== leader)!);
+  await using other = await openStream(brokers.all.find((broker) => broker !== leader)!);
   await eventually(() => other.stream.publish(new TextEncoder().encode("before"), "1"));
   const subscriptions = await Promise.all(Array.from({ length: SUBSCRIPTIONS }, () => other.stream.subscribe(1)));
-  for (const subscription of subscriptions) assert.equal(await fate(subscription), "before");
+  for (const subscription of subscriptions) assert.equal(await readOutcome(subscription), "before");
   const { name } = leader.server;
-  const fed = (await other.manager.consumers.list(STREAM).next()).filter(({ cluster }) => cluster?.leader === name);
+  const leaderConsumers = (await other.manager.consumers.list(STREAM).next()).filter(({ cluster }) =>
+    cluster?.leader === name
+  );
 
   await leader.stop();
   const after = await eventually(() => other.manager.streams.info(STREAM));
   assert.notEqual(after.cluster?.leader, name);
   await eventually(() => other.stream.publish(new TextEncoder().encode("after"), "2"));
-  const fates = await Promise.all(subscriptions.map(fate));
+  const outcomes = await Promise.all(subscriptions.map(readOutcome));
   assert.equal(
-    fates.filter((text) => /the server ended the subscription: Server Shutdown/.test(text)).length,
-    fed.length,
+    outcomes.filter((text) => /the server ended the subscription: Server Shutdown/.test(text)).length,
+    leaderConsumers.length,
   );
-  assert.equal(fates.filter((text) => text === "after").length, SUBSCRIPTIONS - fed.length);
+  assert.equal(outcomes.filter((text) => text === "after").length, SUBSCRIPTIONS - leaderConsumers.length);
   await Promise.all(subscriptions.map((subscription) => subscription.close()));
 });
 
 test("publishes and reads through the other brokers while the stream leader hangs", async () => {
-  await using brokers = await ThreeBrokers.start(TIMES);
+  await using brokers = await ThreeBrokers.start(MONITOR_TIMINGS);
   await using client = await brokers.all[0]!.client();
   const config = { name: STREAM, subjects: [STREAM], num_replicas: 3 };
   const { cluster } = await eventually(() => client.manager.streams.add(config));
   const leader = brokers.byName(cluster?.leader);
-  await using other = await streamAt(brokers.all.find((broker) => broker !== leader)!);
+  await using other = await openStream(brokers.all.find((broker) => broker !== leader)!);
   const { pid } = leader.server;
   process.kill(pid!, "SIGSTOP");
   try {
     const sequence = await eventually(() => other.stream.publish(new TextEncoder().encode("meanwhile"), "1"));
     assert.equal(sequence, 1);
     const subscription = await eventually(() => other.stream.subscribe(1));
-    assert.equal(await fate(subscription), "meanwhile");
+    assert.equal(await readOutcome(subscription), "meanwhile");
     await subscription.close();
   } finally {
     process.kill(pid!, "SIGCONT");
@@ -84,19 +86,19 @@ test("publishes and reads through the other brokers while the stream leader hang
 });
 
 test("repeats an unanswered request, returns the first response and discards later ones", async () => {
-  const questions: PromiseWithResolvers<string>[] = [];
+  const requests: PromiseWithResolvers<string>[] = [];
   const late: string[] = [];
   const third = Promise.withResolvers<void>();
-  const answer = hedgedRequest(() => {
-    const question = Promise.withResolvers<string>();
-    if (questions.push(question) === 3) third.resolve();
-    return question.promise;
+  const response = hedgedRequest(() => {
+    const request = Promise.withResolvers<string>();
+    if (requests.push(request) === 3) third.resolve();
+    return request.promise;
   }, (text) => late.push(text));
   await third.promise;
-  questions[1]!.resolve("second response");
-  assert.equal(await answer, "second response");
-  questions[0]!.resolve("first response");
-  await questions[0]!.promise;
+  requests[1]!.resolve("second response");
+  assert.equal(await response, "second response");
+  requests[0]!.resolve("first response");
+  await requests[0]!.promise;
   assert.deepEqual(late, ["first response"]);
-  assert.equal(questions.length, 3);
+  assert.equal(requests.length, 3);
 });

@@ -13,28 +13,28 @@ import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 const MIB = 1024 * 1024;
 const MESSAGE_BYTES = MIB / 4;
 /** A backlog that is large enough for its shard to be queued by the scheduler. */
-const MUCH = 12;
+const BACKLOG_MESSAGES = 12;
 /**
  * 20 MiB of messages. This fits the server's flow control window, but three shards together exceed the buffer limit.
  */
-const WINDOW = 80;
-const HELD_BYTES = 34 * MIB;
-const TAKE_LIMIT_MS = 30_000;
+const WINDOW_MESSAGES = 80;
+const MAX_BUFFERED_BYTES = 34 * MIB;
+const TAKE_TIMEOUT_MS = 30_000;
 
-interface Opened extends AsyncDisposable {
+interface OpenStreams extends AsyncDisposable {
   readonly link: NatsLink;
   readonly streams: readonly JetStreamChangeStream[];
-  stream(place: number): JetStreamChangeStream;
+  stream(index: number): JetStreamChangeStream;
 }
 
-async function open(server: NatsServer, count: number): Promise<Opened> {
+async function open(server: NatsServer, count: number): Promise<OpenStreams> {
   const log = createRecordingLog();
   const link = await connectNats({ urls: [server.url] }, log);
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
-  const plans = Array.from({ length: count }, (_, place) => {
+  const plans = Array.from({ length: count }, (_, index) => {
     return {
-      name: `s-${place}`,
-      subject: `s.${place}`,
+      name: `s-${index}`,
+      subject: `s.${index}`,
       replicas: 1,
       retentionAgeMs: 86_400_000,
       retentionBytes: 2 ** 30,
@@ -43,7 +43,7 @@ async function open(server: NatsServer, count: number): Promise<Opened> {
   const prepare = () => ensureStreams(manager, plans, false, log);
   await prepare();
   const streams = plans.map(({ name, subject }) => new JetStreamChangeStream(link, manager, name, subject, prepare));
-  return { link, streams, stream: (place) => streams[place]!, [Symbol.asyncDispose]: () => link.close() };
+  return { link, streams, stream: (index) => streams[index]!, [Symbol.asyncDispose]: () => link.close() };
 }
 
 /** Publishes the messages numbered `from` to `to`. */
@@ -62,7 +62,7 @@ async function takeAll(
   let reading = subscription ?? await stream.subscribe(from);
   for (let next = from; next <= to;) {
     try {
-      for (const { sequence } of await reading.take(MIB, AbortSignal.timeout(TAKE_LIMIT_MS))) {
+      for (const { sequence } of await reading.take(MIB, AbortSignal.timeout(TAKE_TIMEOUT_MS))) {
         assert.equal(sequence, next++);
       }
     } catch (error) {
@@ -79,17 +79,17 @@ test("reads shards with a large backlog one at a time, without delaying shards w
   await using server = await startNatsServer();
   await using opened = await open(server, 4);
   const { stream } = opened;
-  const [large, other, little, empty] = [stream(0), stream(1), stream(2), stream(3)];
-  await fill(large, MUCH);
-  await fill(other, MUCH);
-  await fill(little, 1);
+  const [large, other, small, empty] = [stream(0), stream(1), stream(2), stream(3)];
+  await fill(large, BACKLOG_MESSAGES);
+  await fill(other, BACKLOG_MESSAGES);
+  await fill(small, 1);
   const subscription = await large.subscribe(1);
   let isRead = false;
-  const second = takeAll(other, MUCH).then(() => isRead = true);
-  assert.equal((await takeAll(little, 1)).lost, 0);
+  const second = takeAll(other, BACKLOG_MESSAGES).then(() => isRead = true);
+  assert.equal((await takeAll(small, 1)).lost, 0);
   await (await empty.subscribe(1)).close();
   assert.equal(isRead, false);
-  assert.equal((await takeAll(large, MUCH, { subscription })).lost, 0);
+  assert.equal((await takeAll(large, BACKLOG_MESSAGES, { subscription })).lost, 0);
   await second;
 });
 
@@ -97,29 +97,29 @@ test("a shard that has caught up yields to other shards and stays subscribed", a
   await using server = await startNatsServer();
   await using opened = await open(server, 2);
   const [one, other] = [opened.stream(0), opened.stream(1)];
-  await fill(one, MUCH);
-  await fill(other, MUCH);
-  const { subscription } = await takeAll(one, MUCH);
-  assert.equal((await takeAll(other, MUCH)).lost, 0);
-  await fill(one, MUCH + 1, MUCH + 1);
-  assert.equal((await takeAll(one, MUCH + 1, { from: MUCH + 1, subscription })).lost, 0);
+  await fill(one, BACKLOG_MESSAGES);
+  await fill(other, BACKLOG_MESSAGES);
+  const { subscription } = await takeAll(one, BACKLOG_MESSAGES);
+  assert.equal((await takeAll(other, BACKLOG_MESSAGES)).lost, 0);
+  await fill(one, BACKLOG_MESSAGES + 1, BACKLOG_MESSAGES + 1);
+  assert.equal((await takeAll(one, BACKLOG_MESSAGES + 1, { from: BACKLOG_MESSAGES + 1, subscription })).lost, 0);
 });
 
 test("shards that were queued when the connection was lost catch up after it is restored", async () => {
   await using server = await startNatsServer();
   await using opened = await open(server, 2);
   const [one, other] = [opened.stream(0), opened.stream(1)];
-  await fill(one, MUCH);
-  await fill(other, MUCH);
+  await fill(one, BACKLOG_MESSAGES);
+  await fill(other, BACKLOG_MESSAGES);
   const holding = await one.subscribe(1);
   const waiting = assert.rejects(other.subscribe(1), /the connection is lost/);
-  const back = new Promise<void>((resolve) => opened.link.onChange((connected) => connected && resolve()));
+  const reconnected = new Promise<void>((resolve) => opened.link.onChange((connected) => connected && resolve()));
   await server.restart();
-  await Promise.all([waiting, back]);
+  await Promise.all([waiting, reconnected]);
   await holding.close();
-  const { subscription } = await takeAll(other, MUCH);
+  const { subscription } = await takeAll(other, BACKLOG_MESSAGES);
   await subscription.close();
-  assert.equal((await takeAll(one, MUCH)).lost, 0);
+  assert.equal((await takeAll(one, BACKLOG_MESSAGES)).lost, 0);
 });
 
 test("bounds the data buffered for idle readers without losing messages", async () => {
@@ -128,19 +128,22 @@ test("bounds the data buffered for idle readers without losing messages", async 
   const { link, streams } = opened;
   const subscriptions = await Promise.all(streams.map((stream) => stream.subscribe(1)));
   // Grow each subscription's flow control window, so that the server sends the next batch all at once.
-  await Promise.all(streams.map(async (stream, place) => {
-    const taken = takeAll(stream, WINDOW, { subscription: subscriptions[place]! });
-    await fill(stream, WINDOW);
+  await Promise.all(streams.map(async (stream, index) => {
+    const taken = takeAll(stream, WINDOW_MESSAGES, { subscription: subscriptions[index]! });
+    await fill(stream, WINDOW_MESSAGES);
     assert.equal((await taken).lost, 0);
   }));
-  await Promise.all(streams.map((stream) => fill(stream, 2 * WINDOW, WINDOW + 1)));
+  await Promise.all(streams.map((stream) => fill(stream, 2 * WINDOW_MESSAGES, WINDOW_MESSAGES + 1)));
   assert.ok(
-    link.catchUpScheduler.bufferedBytes < HELD_BYTES,
+    link.catchUpScheduler.bufferedBytes < MAX_BUFFERED_BYTES,
     `${link.catchUpScheduler.bufferedBytes} bytes are buffered`,
   );
   let lost = 0;
-  for (const [place, stream] of streams.entries()) {
-    const all = await takeAll(stream, 2 * WINDOW, { from: WINDOW + 1, subscription: subscriptions[place]! });
+  for (const [index, stream] of streams.entries()) {
+    const all = await takeAll(stream, 2 * WINDOW_MESSAGES, {
+      from: WINDOW_MESSAGES + 1,
+      subscription: subscriptions[index]!,
+    });
     await all.subscription.close();
     lost += all.lost;
   }

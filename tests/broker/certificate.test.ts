@@ -13,17 +13,17 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const DAY_MS = 24 * 60 * 60 * 1_000;
 
-function filesOf({ ca, server }: Certificates): CertificateFiles {
+function toCertificateFiles({ ca, server }: Certificates): CertificateFiles {
   return { caFile: ca, certFile: server.cert, keyFile: server.key };
 }
 
 test("rejects an unusable certificate, naming the file, the reason and the flag", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
-  const made = await makeCertificates(folder);
-  const files = filesOf(made);
-  const refused = async (wrong: Partial<CertificateFiles>, pattern: RegExp, now = Date.now()) => {
-    await assert.rejects(BrokerCertificate.read({ ...files, ...wrong }, true, now), (error) => {
+  const certificates = await makeCertificates(folder);
+  const files = toCertificateFiles(certificates);
+  const assertRejected = async (overrides: Partial<CertificateFiles>, pattern: RegExp, now = Date.now()) => {
+    await assert.rejects(BrokerCertificate.read({ ...files, ...overrides }, true, now), (error) => {
       assert.ok(error instanceof MarmotError, String(error));
       assert.match(error.message, pattern);
       assert.equal(error.exitCode, EXIT.usage);
@@ -32,23 +32,29 @@ test("rejects an unusable certificate, naming the file, the reason and the flag"
   };
   const damaged = folder.file("damaged.pem");
   await writeFile(damaged, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n");
-  await refused({ certFile: folder.file("none.pem") }, /Cannot read .*none\.pem: ENOENT\. .*--tls-cert/);
-  await refused({ certFile: made.server.key }, /server\.key: it contains no PEM certificate\. .*--tls-cert/);
-  await refused({ certFile: damaged }, /damaged\.pem: it contains a malformed certificate\. .*--tls-cert/);
-  await refused({ keyFile: made.client.key }, /client\.key: the key does not match the certificate in .*server\.crt/);
-  await refused(
-    { caFile: made.otherCa },
+  await assertRejected({ certFile: folder.file("none.pem") }, /Cannot read .*none\.pem: ENOENT\. .*--tls-cert/);
+  await assertRejected(
+    { certFile: certificates.server.key },
+    /server\.key: it contains no PEM certificate\. .*--tls-cert/,
+  );
+  await assertRejected({ certFile: damaged }, /damaged\.pem: it contains a malformed certificate\. .*--tls-cert/);
+  await assertRejected(
+    { keyFile: certificates.client.key },
+    /client\.key: the key does not match the certificate in .*server\.crt/,
+  );
+  await assertRejected(
+    { caFile: certificates.otherCa },
     /server\.crt: the certificate is not signed by a CA in .*other-ca\.crt\. .*--tls-ca/,
   );
-  await refused({}, /server\.crt: the certificate expired at \d{4}-.* Renew it/, Date.now() + 3 * DAY_MS);
-  await refused({}, /server\.crt: the certificate is not valid before \d{4}-.* clock/, Date.now() - 3 * DAY_MS);
+  await assertRejected({}, /server\.crt: the certificate expired at \d{4}-.* Renew it/, Date.now() + 3 * DAY_MS);
+  await assertRejected({}, /server\.crt: the certificate is not valid before \d{4}-.* clock/, Date.now() - 3 * DAY_MS);
   assert.equal((await BrokerCertificate.read(files, true)).isFor("127.0.0.1"), true);
 });
 
 test("brokers with certificates form a cluster and accept leaf nodes and local clients over TLS", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
-  const made = await makeCertificates(folder);
+  const certificates = await makeCertificates(folder);
   const [first, second, leafListen] = [await reserveAddress(), await reserveAddress(), await reserveAddress()];
   const start = async (name: string, listen: typeof first, peer: typeof first) => {
     const path = folder.file(`${name}.db-marmot`);
@@ -60,7 +66,7 @@ test("brokers with certificates form a cluster and accept leaf nodes and local c
       folder: path,
       cluster,
       listen: await reserveAddress(),
-      tls: filesOf(made),
+      tls: toCertificateFiles(certificates),
       ...leaves,
     });
   };
@@ -70,11 +76,15 @@ test("brokers with certificates form a cluster and accept leaf nodes and local c
     folder: folder.file("leaf.db-marmot"),
     listen: await reserveAddress(),
     // This certificate is for a name that does not resolve to this machine.
-    tls: { ...filesOf(made), certFile: made.otherName.cert, keyFile: made.otherName.key },
+    tls: {
+      ...toCertificateFiles(certificates),
+      certFile: certificates.otherName.cert,
+      keyFile: certificates.otherName.key,
+    },
     leaf: {
       urls: [`tls://127.0.0.1:${leafListen.port}`],
       credentialsFile: a.server.credentialsFile,
-      tls: { caFile: made.ca },
+      tls: { caFile: certificates.ca },
     },
   });
   for (const { server: { url, credentialsFile: file, tls } } of [a, b, leaf]) {

@@ -17,17 +17,17 @@ const NAME = "changes-1";
 const SUBJECT = "changes.1";
 const PLAN = { name: NAME, subject: SUBJECT, replicas: 1, retentionAgeMs: 86_400_000, retentionBytes: 2 ** 30 };
 const TAKE_BYTES = 1_000_000;
-const TAKE_LIMIT_MS = 20_000;
-const WINDOW = 64;
+const TAKE_TIMEOUT_MS = 20_000;
+const MAX_IN_FLIGHT = 64;
 const MB = 1e6;
 
-interface Opened extends AsyncDisposable {
+interface OpenStream extends AsyncDisposable {
   readonly link: NatsLink;
   readonly manager: JetStreamManager;
   readonly stream: ChangeStream;
 }
 
-async function open(server: NatsServer): Promise<Opened> {
+async function open(server: NatsServer): Promise<OpenStream> {
   const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
   const prepare = () => ensureStreams(manager, [PLAN], false, createRecordingLog());
@@ -38,7 +38,7 @@ async function open(server: NatsServer): Promise<Opened> {
 
 const data = (number: number): Uint8Array => new TextEncoder().encode(`message ${number}`);
 const take = (subscription: Subscription, maxBytes = TAKE_BYTES): Promise<StreamMessage[]> =>
-  subscription.take(maxBytes, AbortSignal.timeout(TAKE_LIMIT_MS));
+  subscription.take(maxBytes, AbortSignal.timeout(TAKE_TIMEOUT_MS));
 
 /** Reads at least `count` messages, however they are batched. */
 async function takeAll(subscription: Subscription, count: number): Promise<StreamMessage[]> {
@@ -50,7 +50,7 @@ async function takeAll(subscription: Subscription, count: number): Promise<Strea
 /** Publishes the messages numbered `from` to `to`, with several in flight at a time. */
 async function publishAll(stream: ChangeStream, from: number, to: number, body = data): Promise<void> {
   let next = from;
-  await Promise.all(Array.from({ length: WINDOW }, async () => {
+  await Promise.all(Array.from({ length: MAX_IN_FLIGHT }, async () => {
     while (next <= to) {
       const number = next++;
       await stream.publish(body(number), `id-${number}`);
@@ -66,7 +66,7 @@ test("reads a whole range even if it takes several requests", async () => {
   await publishAll(stream, 1, last);
   for (const to of [100, 101, 250, last]) {
     const read = await stream.read!({ from: 1, to, maxBytes: MB });
-    assert.deepEqual(read.map(({ sequence }) => sequence), Array.from({ length: to }, (_, place) => place + 1));
+    assert.deepEqual(read.map(({ sequence }) => sequence), Array.from({ length: to }, (_, index) => index + 1));
   }
 });
 
@@ -171,10 +171,13 @@ test("delivers 10,000 messages in order and exactly once across server crashes",
   const published = (async () => {
     let accepted = 0;
     while (accepted < total) {
-      const batch = Array.from({ length: Math.min(WINDOW, total - accepted) }, (_, index) => accepted + index + 1);
+      const batch = Array.from(
+        { length: Math.min(MAX_IN_FLIGHT, total - accepted) },
+        (_, index) => accepted + index + 1,
+      );
       const results = await Promise.allSettled(batch.map((number) => stream.publish(data(number), `id-${number}`)));
       if (results.every(({ status }) => status === "fulfilled")) accepted += batch.length;
-      else await connected(link);
+      else await waitForConnection(link);
     }
   })();
   const received: StreamMessage[] = [];
@@ -191,7 +194,7 @@ test("delivers 10,000 messages in order and exactly once across server crashes",
     } catch (error) {
       assert.ok(error instanceof SubscriptionLostError, String(error));
       lost++;
-      subscription = await subscribeAgain(opened, received.length + 1);
+      subscription = await resubscribe(opened, received.length + 1);
     }
     if (kills < 2 && received.length > (kills + 1) * 3_000) {
       kills++;
@@ -206,9 +209,9 @@ test("delivers 10,000 messages in order and exactly once across server crashes",
 });
 
 /** Subscribes once the connection is available, and retries transient errors as a node does. */
-async function subscribeAgain({ link, stream }: Opened, sequence: number): Promise<Subscription> {
-  for (const limit = AbortSignal.timeout(TAKE_LIMIT_MS);;) {
-    await connected(link);
+async function resubscribe({ link, stream }: OpenStream, sequence: number): Promise<Subscription> {
+  for (const limit = AbortSignal.timeout(TAKE_TIMEOUT_MS);;) {
+    await waitForConnection(link);
     try {
       return await stream.subscribe(sequence);
     } catch (error) {
@@ -218,9 +221,9 @@ async function subscribeAgain({ link, stream }: Opened, sequence: number): Promi
   }
 }
 
-async function connected(link: NatsLink): Promise<void> {
+async function waitForConnection(link: NatsLink): Promise<void> {
   if (link.connected) return;
-  await new Promise<void>((resolve) => link.onChange((now) => now ? resolve() : undefined));
+  await new Promise<void>((resolve) => link.onChange((isConnected) => isConnected ? resolve() : undefined));
 }
 
 test("ends a subscription on reconnect, so that reading resumes after a server restart", async () => {
@@ -237,9 +240,9 @@ test("ends a subscription on reconnect, so that reading resumes after a server r
   await server.restart();
   // The reconnect itself ends the subscription, without waiting for missed heartbeats.
   await waiting;
-  const again = await subscribeAgain(opened, 2);
+  const resumed = await resubscribe(opened, 2);
   await stream.publish(data(2), "2");
-  assert.deepEqual((await take(again)).map(({ sequence }) => sequence), [2]);
+  assert.deepEqual((await take(resumed)).map(({ sequence }) => sequence), [2]);
 });
 
 test("fails pending and new operations without waiting while the broker is unreachable", async () => {
@@ -252,7 +255,7 @@ test("fails pending and new operations without waiting while the broker is unrea
     stream.publish(data(1), "1"),
     (error) => error instanceof BrokerUnreachableError && /the connection is lost/.test(error.message),
   );
-  await new Promise<void>((resolve) => link.onChange((now) => now ? undefined : resolve()));
+  await new Promise<void>((resolve) => link.onChange((isConnected) => isConnected ? undefined : resolve()));
   await pending;
   assert.equal(stream.connected, false);
   // New operations fail within the current turn of the event loop, so they cannot have waited for I/O or a timer.
@@ -356,8 +359,8 @@ test("bounds memory while 300 MB are published to an idle subscriber, then deliv
   const received = opened.link.connection.stats().inBytes / MB;
   assert.ok(received < 40, `${received} MB received`);
   // The limit is generous because it includes the publisher's garbage. It only has to rule out buffering all 300 MB.
-  const grown = (process.memoryUsage().rss - before) / MB;
-  assert.ok(grown < 250, `${grown} MB`);
+  const growthMb = (process.memoryUsage().rss - before) / MB;
+  assert.ok(growthMb < 250, `${growthMb} MB`);
   let next = 2;
   while (next <= count) {
     for (const message of await take(subscription)) {

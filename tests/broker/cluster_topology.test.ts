@@ -18,7 +18,7 @@ test("updates a member's gateway addresses and withdraws a broker candidate", as
   const { registry } = broker;
   const member = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
   const cluster = { id: "", digest: "", members: [member("a"), member("b")], users: [], ready: true };
-  const fact: BrokerTopology = {
+  const topology: BrokerTopology = {
     offers: [member("a"), member("b")],
     cluster,
     single: false,
@@ -27,8 +27,8 @@ test("updates a member's gateway addresses and withdraws a broker candidate", as
     admitted: {},
     servers: {},
   };
-  await registry.change!(BROKERS_KEY_NAME, () => JSON.stringify(fact));
-  const { cluster: known } = await publishMemberReport(registry, {
+  await registry.change!(BROKERS_KEY_NAME, () => JSON.stringify(topology));
+  const { cluster: updated } = await publishMemberReport(registry, {
     key: "b",
     admitted: [],
     server: "s",
@@ -38,5 +38,5 @@ test("updates a member's gateway addresses and withdraws a broker candidate", as
   const { offers } = parseTopology(await registry.change!(BROKERS_KEY_NAME, () => undefined));
   await broker.close();
   assert.deepEqual(offers.map(({ key }) => key), ["a"]);
-  assert.deepEqual(known!.members.map(({ addresses }) => addresses), [["a:1"], ["b:2"]]);
+  assert.deepEqual(updated!.members.map(({ addresses }) => addresses), [["a:1"], ["b:2"]]);
 });

@@ -21,7 +21,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 const decode = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
 
 /** Opens and closes a connection, and returns its description. */
-async function connects(options: NatsOptions): Promise<string> {
+async function assertConnects(options: NatsOptions): Promise<string> {
   const link = await connectNats(options, createRecordingLog());
   assert.equal(link.connected, true);
   await link.close();
@@ -29,9 +29,9 @@ async function connects(options: NatsOptions): Promise<string> {
   return link.description;
 }
 
-async function fails(options: NatsOptions): Promise<MarmotError> {
+async function getConnectError(options: NatsOptions): Promise<MarmotError> {
   try {
-    await connects(options);
+    await assertConnects(options);
   } catch (error) {
     assert.ok(error instanceof MarmotError, String(error));
     return error;
@@ -39,8 +39,8 @@ async function fails(options: NatsOptions): Promise<MarmotError> {
   throw new assert.AssertionError({ message: "expected the connection to fail" });
 }
 
-async function refuses(options: NatsOptions, exitCode: number, pattern: RegExp): Promise<string> {
-  const error = await fails(options);
+async function assertPermanentError(options: NatsOptions, exitCode: number, pattern: RegExp): Promise<string> {
+  const error = await getConnectError(options);
   assert.match(error.message, pattern);
   assert.ok(!(error instanceof BrokerUnreachableError), error.message);
   assert.equal(error.exitCode, exitCode);
@@ -50,41 +50,49 @@ async function refuses(options: NatsOptions, exitCode: number, pattern: RegExp):
 test("accepts a user and password from the options or the URL, and omits them from the description", async () => {
   await using server = await startNatsServer({ config: `authorization { user: ann, password: "p@ss/word" }` });
   const auth = { kind: "password", user: "ann", password: "p@ss/word" } as const;
-  assert.equal(await connects({ urls: [server.url], auth }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
+  assert.equal(await assertConnects({ urls: [server.url], auth }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
   const url = `nats://ann:p%40ss%2Fword@127.0.0.1:${server.port}`;
-  assert.equal(await connects({ urls: [url] }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
+  assert.equal(await assertConnects({ urls: [url] }), `nats-server 2.14.5 at 127.0.0.1:${server.port}`);
 });
 
 test("reports a wrong password as a permanent error that names the flags but not the password", async () => {
   await using server = await startNatsServer({ config: "authorization { user: ann, password: right }" });
   const pattern = /rejected the credentials\. Check --nats-user/;
   for (let attempt = 0; attempt < 20; attempt++) {
-    const message = await refuses({ urls: [`nats://ann:hush@127.0.0.1:${server.port}`] }, EXIT.broker, pattern);
+    const message = await assertPermanentError(
+      { urls: [`nats://ann:hush@127.0.0.1:${server.port}`] },
+      EXIT.broker,
+      pattern,
+    );
     assert.doesNotMatch(message, /hush|ann:/);
   }
-  await refuses({ urls: [server.url] }, EXIT.broker, pattern);
+  await assertPermanentError({ urls: [server.url] }, EXIT.broker, pattern);
 });
 
 test("retries a login that the server rejects while reloading its configuration", async () => {
   await using server = await startNatsServer();
   let logins = 0;
-  const front = createServer((client) => {
+  const proxy = createServer((client) => {
     client.on("error", () => {/* The client has disconnected. */});
     const info = JSON.stringify({ server_id: "S", version: "2.14.5", max_payload: 1_048_576, headers: true });
     if (logins++ === 0) return void client.end(`INFO ${info}\r\n-ERR 'Authorization Violation'\r\n`);
     client.pipe(connect(server.port, "127.0.0.1").on("error", () => client.destroy())).pipe(client);
   }).listen(0, "127.0.0.1");
-  await once(front, "listening");
-  await connects({ urls: [`nats://127.0.0.1:${(front.address() as AddressInfo).port}`] });
-  front.close();
+  await once(proxy, "listening");
+  await assertConnects({ urls: [`nats://127.0.0.1:${(proxy.address() as AddressInfo).port}`] });
+  proxy.close();
   assert.equal(logins, 2);
 });
 
 test("accepts a token from the options or the URL", async () => {
   await using server = await startNatsServer({ config: "authorization { token: s3cret }" });
-  await connects({ urls: [server.url], auth: { kind: "token", token: "s3cret" } });
-  await connects({ urls: [`s3cret@127.0.0.1:${server.port}`] });
-  await refuses({ urls: [server.url], auth: { kind: "token", token: "other" } }, EXIT.broker, /--nats-token-file/);
+  await assertConnects({ urls: [server.url], auth: { kind: "token", token: "s3cret" } });
+  await assertConnects({ urls: [`s3cret@127.0.0.1:${server.port}`] });
+  await assertPermanentError(
+    { urls: [server.url], auth: { kind: "token", token: "other" } },
+    EXIT.broker,
+    /--nats-token-file/,
+  );
 });
 
 test("accepts a credentials file with an nkey seed", async () => {
@@ -93,9 +101,13 @@ test("accepts a credentials file with an nkey seed", async () => {
   await using server = await startNatsServer({ config: `authorization { users: [{ nkey: ${user.getPublicKey()} }] }` });
   const file = folder.file("seed");
   await writeFile(file, `# made by nk\n${decode(user.getSeed())}\n`);
-  await connects({ urls: [server.url], auth: { kind: "credentials", file } });
+  await assertConnects({ urls: [server.url], auth: { kind: "credentials", file } });
   await writeFile(file, decode(nkeys.createUser().getSeed()));
-  await refuses({ urls: [server.url], auth: { kind: "credentials", file } }, EXIT.broker, /--nats-credentials/);
+  await assertPermanentError(
+    { urls: [server.url], auth: { kind: "credentials", file } },
+    EXIT.broker,
+    /--nats-credentials/,
+  );
 });
 
 test("accepts a credentials file with a user JWT", async () => {
@@ -104,102 +116,110 @@ test("accepts a credentials file with a user JWT", async () => {
   await using server = await startNatsServer({ config: accounts.config });
   const file = folder.file("user.creds");
   await writeFile(file, accounts.creds);
-  await connects({ urls: [server.url], auth: { kind: "credentials", file } });
+  await assertConnects({ urls: [server.url], auth: { kind: "credentials", file } });
   await writeFile(file, makeJwtAccounts().creds);
-  await refuses({ urls: [server.url], auth: { kind: "credentials", file } }, EXIT.broker, /rejected the credentials/);
+  await assertPermanentError(
+    { urls: [server.url], auth: { kind: "credentials", file } },
+    EXIT.broker,
+    /rejected the credentials/,
+  );
 });
 
 test("reports a missing or invalid credentials file as a usage error without revealing its content", async () => {
   await using folder = await tempFolder();
   const file = folder.file("credentials");
   const options: NatsOptions = { urls: ["nats://127.0.0.1:1"], auth: { kind: "credentials", file } };
-  await refuses(options, EXIT.usage, /ENOENT.*--nats-credentials/);
+  await assertPermanentError(options, EXIT.usage, /ENOENT.*--nats-credentials/);
   const seed = decode(nkeys.createUser().getSeed());
   for (
     const content of ["", "password", seed.slice(0, 40), `${seed.slice(0, -4)}AAAA`, "-----BEGIN NATS USER JWT-----\nx"]
   ) {
     await writeFile(file, content);
-    const message = await refuses(options, EXIT.usage, /Cannot use the credentials file/);
+    const message = await assertPermanentError(options, EXIT.usage, /Cannot use the credentials file/);
     assert.ok(content === "" || !message.includes(content));
   }
 });
 
-async function certificates(context: SkippableTest, folder: TempFolder): Promise<Certificates | undefined> {
+async function tryMakeCertificates(context: SkippableTest, folder: TempFolder): Promise<Certificates | undefined> {
   if (!await haveProgram(context, ["openssl", "version"])) return undefined;
   return await makeCertificates(folder);
 }
 
 test("verifies the server's certificate by name or IP address, and rejects an untrusted CA", async (context) => {
   await using folder = await tempFolder();
-  const made = await certificates(context, folder);
-  if (made === undefined) return;
-  const { cert, key } = made.server;
+  const certs = await tryMakeCertificates(context, folder);
+  if (certs === undefined) return;
+  const { cert, key } = certs.server;
   await using server = await startNatsServer({ config: `tls { cert_file: "${cert}", key_file: "${key}" }` });
-  await connects({ urls: [`tls://localhost:${server.port}`], tls: { caFile: made.ca } });
-  await connects({ urls: [server.url], tls: { caFile: made.ca } });
-  await refuses(
-    { urls: [server.url], tls: { caFile: made.otherCa } },
+  await assertConnects({ urls: [`tls://localhost:${server.port}`], tls: { caFile: certs.ca } });
+  await assertConnects({ urls: [server.url], tls: { caFile: certs.ca } });
+  await assertPermanentError(
+    { urls: [server.url], tls: { caFile: certs.otherCa } },
     EXIT.broker,
     /not signed by a trusted CA.*--nats-ca/,
   );
-  await refuses({ urls: [server.url] }, EXIT.broker, /not signed by a trusted CA.*--nats-ca/);
+  await assertPermanentError({ urls: [server.url] }, EXIT.broker, /not signed by a trusted CA.*--nats-ca/);
 });
 
 test("rejects a certificate for another host, whether connecting by name or IP address", async (context) => {
   await using folder = await tempFolder();
-  const made = await certificates(context, folder);
-  if (made === undefined) return;
-  const { cert, key } = made.otherName;
+  const certs = await tryMakeCertificates(context, folder);
+  if (certs === undefined) return;
+  const { cert, key } = certs.otherName;
   await using server = await startNatsServer({ config: `tls { cert_file: "${cert}", key_file: "${key}" }` });
   for (const host of ["localhost", "127.0.0.1"]) {
-    const options = { urls: [`${host}:${server.port}`], tls: { caFile: made.ca } };
-    await refuses(options, EXIT.broker, /for another host name.*--nats-url/);
+    const options = { urls: [`${host}:${server.port}`], tls: { caFile: certs.ca } };
+    await assertPermanentError(options, EXIT.broker, /for another host name.*--nats-url/);
   }
 });
 
 test("presents a client certificate to a server that requires one", async (context) => {
   await using folder = await tempFolder();
-  const made = await certificates(context, folder);
-  if (made === undefined) return;
-  const { cert, key } = made.server;
-  const config = `tls { cert_file: "${cert}", key_file: "${key}", ca_file: "${made.ca}", verify: true }`;
+  const certs = await tryMakeCertificates(context, folder);
+  if (certs === undefined) return;
+  const { cert, key } = certs.server;
+  const config = `tls { cert_file: "${cert}", key_file: "${key}", ca_file: "${certs.ca}", verify: true }`;
   await using server = await startNatsServer({ config });
-  const tls = { caFile: made.ca, certFile: made.client.cert, keyFile: made.client.key };
-  await connects({ urls: [server.url], tls });
-  await refuses(
-    { urls: [server.url], tls: { certFile: made.client.cert } },
+  const tls = { caFile: certs.ca, certFile: certs.client.cert, keyFile: certs.client.key };
+  await assertConnects({ urls: [server.url], tls });
+  await assertPermanentError(
+    { urls: [server.url], tls: { certFile: certs.client.cert } },
     EXIT.usage,
     /both --nats-cert and --nats-key/,
   );
-  await refuses({ urls: [server.url], tls: { caFile: made.client.key } }, EXIT.usage, /no PEM certificate.*--nats-ca/);
+  await assertPermanentError(
+    { urls: [server.url], tls: { caFile: certs.client.key } },
+    EXIT.usage,
+    /no PEM certificate.*--nats-ca/,
+  );
 });
 
 test("reloads renewed certificate and CA files when reconnecting", async (context) => {
   await using folder = await tempFolder();
-  const made = await certificates(context, folder);
-  if (made === undefined) return;
-  const { cert, key } = made.server;
-  const config = `tls { cert_file: "${cert}", key_file: "${key}", ca_file: "${made.ca}", verify: true }`;
+  const certs = await tryMakeCertificates(context, folder);
+  if (certs === undefined) return;
+  const { cert, key } = certs.server;
+  const config = `tls { cert_file: "${cert}", key_file: "${key}", ca_file: "${certs.ca}", verify: true }`;
   await using server = await startNatsServer({ config });
-  const tls = { caFile: made.ca, certFile: made.client.cert, keyFile: made.client.key };
+  const tls = { caFile: certs.ca, certFile: certs.client.cert, keyFile: certs.client.key };
   const link = await connectNats({ urls: [server.url], tls }, createRecordingLog());
-  const back = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
+  const reconnected = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
   await server.stop();
   await makeCertificates(folder);
   await server.restart();
-  await withTimeout(10_000, back, () => "the connection was not restored");
+  await withTimeout(10_000, reconnected, () => "the connection was not restored");
   await link.close();
 });
 
 test("never falls back to plaintext when TLS is requested", async () => {
   await using server = await startNatsServer();
   const url = `tls://127.0.0.1:${server.port}`;
-  await refuses({ urls: [url] }, EXIT.broker, /does not support TLS/);
+  await assertPermanentError({ urls: [url] }, EXIT.broker, /does not support TLS/);
 });
 
 test("reports missing JetStream as retryable, because the server may be a leaf node whose hub is unreachable", async () => {
   await using server = await startNatsServer({ jetstream: false });
-  const error = await fails({ urls: [server.url] });
+  const error = await getConnectError({ urls: [server.url] });
   assert.match(
     error.message,
     /version 2\.14\.5\).*no JetStream.*or is a leaf node whose hub is unreachable.*2\.11\.0 or newer/,
@@ -209,13 +229,21 @@ test("reports missing JetStream as retryable, because the server may be a leaf n
 });
 
 test("rejects an old server, naming its version and the required one", async () => {
-  await using server = await pretendServer("2.10.29");
-  await refuses({ urls: [server.url] }, EXIT.broker, /version 2\.10\.29, but 2\.11\.0 or newer is required/);
+  await using server = await startFakeServer("2.10.29");
+  await assertPermanentError(
+    { urls: [server.url] },
+    EXIT.broker,
+    /version 2\.10\.29, but 2\.11\.0 or newer is required/,
+  );
 });
 
 test("rejects a server with a small max_payload, naming its limit and the required one", async () => {
   await using server = await startNatsServer({ config: "max_payload: 1024" });
-  await refuses({ urls: [server.url] }, EXIT.broker, /limits messages to 1024 bytes, but at least 16384 are required/);
+  await assertPermanentError(
+    { urls: [server.url] },
+    EXIT.broker,
+    /limits messages to 1024 bytes, but at least 16384 are required/,
+  );
 });
 
 test("logs repeated login rejections once, and reconnects when the server accepts the login again", async () => {
@@ -224,19 +252,19 @@ test("logs repeated login rejections once, and reconnects when the server accept
   const log = createRecordingLog();
   const link = await connectNats({ urls: [`nats://ann:right@127.0.0.1:${server.port}`] }, log);
   let attempts = 0;
-  const several = new Promise<void>((resolve) => {
+  const rejectedRepeatedly = new Promise<void>((resolve) => {
     void (async () => {
       for await (const { type } of link.connection.status()) if (type === "error" && ++attempts === 5) resolve();
     })();
   });
-  const back = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
+  const reconnected = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
   await server.restart(users("other"));
-  await withTimeout(20_000, several, () => `${attempts} attempts`);
+  await withTimeout(20_000, rejectedRepeatedly, () => `${attempts} attempts`);
   await server.restart(users("right"));
-  await withTimeout(20_000, back, () => "the connection was not restored");
+  await withTimeout(20_000, reconnected, () => "the connection was not restored");
   await link.close();
-  const said = log.entries.map(({ message }) => message);
-  assert.deepEqual(said, [
+  const messages = log.entries.map(({ message }) => message);
+  assert.deepEqual(messages, [
     "broker connection lost; reconnecting",
     "broker reported an error",
     "broker connection restored",
@@ -244,21 +272,24 @@ test("logs repeated login rejections once, and reconnects when the server accept
 });
 
 test("rejects an endpoint that is not a NATS server", async () => {
-  await using server = await pretendServer(undefined);
-  await refuses({ urls: [server.url] }, EXIT.broker, /not a NATS server\. Check the host and port/);
+  await using server = await startFakeServer(undefined);
+  await assertPermanentError({ urls: [server.url] }, EXIT.broker, /not a NATS server\. Check the host and port/);
 });
 
 test("reports an unreachable server as retryable, and connects if any of several servers works", async () => {
-  const nobody = `nats://127.0.0.1:${await freePort()}`;
-  const error = await fails({ urls: [nobody] });
+  const closedPortUrl = `nats://127.0.0.1:${await freePort()}`;
+  const error = await getConnectError({ urls: [closedPortUrl] });
   assert.ok(error instanceof BrokerUnreachableError);
   assert.match(error.message, /127\.0\.0\.1:\d+: connection refused\. Start the server, or check --nats-url/);
-  assert.ok(await fails({ urls: ["nobody.invalid"] }) instanceof BrokerUnreachableError);
+  assert.ok(await getConnectError({ urls: ["nobody.invalid"] }) instanceof BrokerUnreachableError);
   await using server = await startNatsServer({ config: "authorization { user: ann, password: right }" });
-  await connects({ urls: [nobody, server.url], auth: { kind: "password", user: "ann", password: "right" } });
+  await assertConnects({
+    urls: [closedPortUrl, server.url],
+    auth: { kind: "password", user: "ann", password: "right" },
+  });
   const wrong = { kind: "password", user: "ann", password: "wrong" } as const;
-  await refuses(
-    { urls: [nobody, server.url], auth: wrong },
+  await assertPermanentError(
+    { urls: [closedPortUrl, server.url], auth: wrong },
     EXIT.broker,
     /connection refused; .*rejected the credentials/,
   );
@@ -277,7 +308,7 @@ test("finds the working address before attempts on unresponsive addresses time o
       await once(one.listen(0, "127.0.0.1"), "listening");
       return `nats://127.0.0.1:${(one.address() as AddressInfo).port}`;
     }));
-    assert.match(await connects({ urls: [...urls, server.url] }), new RegExp(`:${server.port}$`));
+    assert.match(await assertConnects({ urls: [...urls, server.url] }), new RegExp(`:${server.port}$`));
     assert.equal(openAttempts, silent.length);
   } finally {
     for (const one of silent) one.close();
@@ -295,11 +326,11 @@ test("reports an invalid address as a usage error without revealing the password
     "u:%zz@h",
   ];
   for (const url of bad) {
-    const message = await refuses({ urls: [url] }, EXIT.usage, /Cannot use the NATS address/);
+    const message = await assertPermanentError({ urls: [url] }, EXIT.usage, /Cannot use the NATS address/);
     assert.doesNotMatch(message, /hush|zz/);
   }
-  await refuses({ urls: [] }, EXIT.usage, /--nats-url/);
-  await refuses({ urls: ["a:b@h", "c:d@i"] }, EXIT.usage, /different credentials/);
+  await assertPermanentError({ urls: [] }, EXIT.usage, /--nats-url/);
+  await assertPermanentError({ urls: ["a:b@h", "c:d@i"] }, EXIT.usage, /different credentials/);
 });
 
 test("notifies listeners when the connection is lost and restored", async () => {
@@ -319,9 +350,9 @@ test("notifies listeners when the connection is lost and restored", async () => 
   await pending;
   assert.equal(link.connected, false);
   await assert.rejects(link.request(() => Promise.resolve(1)), BrokerUnreachableError);
-  const back = next();
+  const reconnected = next();
   await server.restart();
-  await back;
+  await reconnected;
   assert.equal(await link.request(() => Promise.resolve(1)), 1);
   await link.close();
   assert.deepEqual(changes, [false, true, false]);
@@ -329,25 +360,25 @@ test("notifies listeners when the connection is lost and restored", async () => 
 
 test("replaces a connection that silently drops traffic while much data is queued", async () => {
   await using server = await startNatsServer();
-  await using way = await SlowLink.to(server.port, 100_000_000);
-  const link = await connectNats({ urls: [way.url] }, createRecordingLog());
-  const back = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
-  way.blackhole();
+  await using slowLink = await SlowLink.to(server.port, 100_000_000);
+  const link = await connectNats({ urls: [slowLink.url] }, createRecordingLog());
+  const reconnected = new Promise<void>((resolve) => link.onChange((connected) => connected && resolve()));
+  slowLink.blackhole();
   const megabyte = new Uint8Array(1_000_000);
   for (let sent = 0; sent < 40; sent++) link.connection.publish("anything", megabyte);
-  await withTimeout(10_000, back, () => "the connection was not restored");
+  await withTimeout(10_000, reconnected, () => "the connection was not restored");
   await link.close();
 });
 
 /** Starts a server that greets clients as a NATS server of `version`, or as an HTTP server if it is undefined. */
-async function pretendServer(version: string | undefined): Promise<AsyncDisposable & { url: string }> {
-  const hello = version === undefined
+async function startFakeServer(version: string | undefined): Promise<AsyncDisposable & { url: string }> {
+  const greeting = version === undefined
     ? "HTTP/1.1 400 Bad Request\r\n\r\n"
     : `INFO ${JSON.stringify({ server_id: "x", version, proto: 1, headers: true, max_payload: 1_048_576 })}\r\n`;
   const server = createServer((socket) => {
     socket.on("error", () => {});
     socket.on("data", (data) => data.includes("PING") ? socket.write("PONG\r\n") : undefined);
-    socket.write(hello);
+    socket.write(greeting);
   });
   const port = await freePort();
   await new Promise<void>((resolve) => server.listen(port, "127.0.0.1", resolve));
@@ -368,8 +399,8 @@ test("prefers the address that worked over many unresponsive ones when reconnect
     reconnectToServer: preferKnownServers,
   });
   try {
-    const nowhere = silent.map((other) => `127.0.0.1:${(other.address() as AddressInfo).port}`);
-    connection.setServers([...nowhere, `127.0.0.1:${server.port}`]);
+    const silentAddresses = silent.map((other) => `127.0.0.1:${(other.address() as AddressInfo).port}`);
+    connection.setServers([...silentAddresses, `127.0.0.1:${server.port}`]);
     const states = connection.status()[Symbol.asyncIterator]();
     await connection.reconnect();
     while ((await states.next()).value?.type !== "reconnect");

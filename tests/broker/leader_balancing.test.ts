@@ -5,10 +5,10 @@ import { eventually } from "../harness/embedded.ts";
 import { ThreeBrokers } from "../harness/three_brokers.ts";
 
 const STREAMS = 6;
-const QUICK = { lookMs: 100, restMs: 500, handOverMs: 400 };
+const FAST_TIMINGS = { lookMs: 100, restMs: 500, handOverMs: 400 };
 
 test("balances stream leaders across three brokers, and rebalances after a broker restarts", async () => {
-  await using brokers = await ThreeBrokers.start(QUICK);
+  await using brokers = await ThreeBrokers.start(FAST_TIMINGS);
   const [first, , third] = brokers.all;
   await using client = await first!.client();
   for (let number = 1; number <= STREAMS; number++) {
@@ -16,17 +16,17 @@ test("balances stream leaders across three brokers, and rebalances after a broke
     await eventually(() => client.manager.streams.add({ name, subjects: [name], num_replicas: 3 }));
   }
   const names = brokers.all.map(({ server }) => server.name);
-  const leads = async () => {
+  const countLeaders = async () => {
     const streams = await Promise.all(
       Array.from({ length: STREAMS }, (_, index) => client.manager.streams.info(`s${index + 1}`)),
     );
     const leaders = streams.map(({ cluster }) => cluster?.leader);
     return names.map((name) => leaders.filter((leader) => leader === name).length);
   };
-  const spread = () => eventually(async () => assert.deepEqual(await leads(), [2, 2, 2]));
-  await spread();
+  const waitUntilBalanced = () => eventually(async () => assert.deepEqual(await countLeaders(), [2, 2, 2]));
+  await waitUntilBalanced();
   await third!.stop();
-  await eventually(async () => assert.deepEqual(await leads(), [3, 3, 0]));
+  await eventually(async () => assert.deepEqual(await countLeaders(), [3, 3, 0]));
   await third!.start();
-  await spread();
+  await waitUntilBalanced();
 });

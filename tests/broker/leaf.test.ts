@@ -14,22 +14,22 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 const MB = 1_000_000;
 
 /** Starts a hub with additional configuration, such as `leafnodes { … }`. */
-async function startHub(folder: TempFolder, more: string): Promise<NatsServer> {
+async function startHub(folder: TempFolder, extra: string): Promise<NatsServer> {
   const jetstream = `jetstream { store_dir: ${JSON.stringify(folder.file("hub"))}, domain: hub }`;
-  return await startNatsServer({ jetstream: false, config: `server_name: hub\n${jetstream}\n${more}` });
+  return await startNatsServer({ jetstream: false, config: `server_name: hub\n${jetstream}\n${extra}` });
 }
 
 const listener = (port: number) => `leafnodes { listen: "127.0.0.1:${port}" }`;
 
-async function leafOf(folder: TempFolder, url: string, more: Partial<ServerOptions["leaf"]> = {}) {
-  return { folder: folder.file("leaf.db-marmot"), listen: await reserveAddress(), leaf: { urls: [url], ...more } };
+async function buildLeafOptions(folder: TempFolder, url: string, extra: Partial<ServerOptions["leaf"]> = {}) {
+  return { folder: folder.file("leaf.db-marmot"), listen: await reserveAddress(), leaf: { urls: [url], ...extra } };
 }
 
 const connect = ({ url, credentialsFile }: EmbeddedServer) =>
   connectBroker({ urls: [url], auth: { kind: "credentials", file: credentialsFile } }, createRecordingLog());
 
 /** Checks that the leaf node can publish to the hub's streams and read more than one flow control window from them. */
-async function usesHub(leaf: EmbeddedServer): Promise<void> {
+async function assertUsesHub(leaf: EmbeddedServer): Promise<void> {
   const broker = await eventually(() => connect(leaf));
   const [stream] = broker.streams;
   assert.ok(stream !== undefined);
@@ -45,28 +45,30 @@ async function usesHub(leaf: EmbeddedServer): Promise<void> {
 test("a leaf node reaches its hub over WebSocket, with or without TLS and with a URL path", async (context) => {
   if (!await haveProgram(context, ["openssl", "version"])) return;
   await using folder = await tempFolder();
-  const made = await makeCertificates(folder);
-  const tls = `tls { cert_file: "${made.server.cert}", key_file: "${made.server.key}" }`;
-  const secure = { url: "wss://localhost", tlsConfig: tls, leaf: { tls: { caFile: made.ca } } };
+  const certificates = await makeCertificates(folder);
+  const tls = `tls { cert_file: "${certificates.server.cert}", key_file: "${certificates.server.key}" }`;
+  const secure = { url: "wss://localhost", tlsConfig: tls, leaf: { tls: { caFile: certificates.ca } } };
   for (const { url, tlsConfig, leaf } of [{ url: "ws://127.0.0.1", tlsConfig: "no_tls: true", leaf: {} }, secure]) {
-    await using own = await tempFolder();
+    await using hubFolder = await tempFolder();
     const port = await freePort();
-    const more = `${listener(await freePort())}\nwebsocket { listen: "127.0.0.1:${port}", ${tlsConfig} }`;
-    await using _ = await startHub(own, more);
-    await using embedded = await startEmbedded(await leafOf(own, `${url}:${port}/path/`, leaf));
-    await usesHub(embedded.server);
+    const extra = `${listener(await freePort())}\nwebsocket { listen: "127.0.0.1:${port}", ${tlsConfig} }`;
+    await using _ = await startHub(hubFolder, extra);
+    await using embedded = await startEmbedded(await buildLeafOptions(hubFolder, `${url}:${port}/path/`, leaf));
+    await assertUsesHub(embedded.server);
   }
   await using hub = await startHub(folder, `websocket { listen: "127.0.0.1:${await freePort()}", ${tls} }`);
   const port = /Listening for websocket clients on wss:\/\/127\.0\.0\.1:(\d+)/.exec(hub.log)?.[1];
-  const unknown = await leafOf(folder, `wss://localhost:${port}`, { tls: { caFile: made.otherCa } });
-  await assert.rejects(startEmbedded(unknown), /not signed by a trusted CA\. Set --nats-ca/);
+  const untrusted = await buildLeafOptions(folder, `wss://localhost:${port}`, {
+    tls: { caFile: certificates.otherCa },
+  });
+  await assert.rejects(startEmbedded(untrusted), /not signed by a trusted CA\. Set --nats-ca/);
 });
 
 test("a leaf node reports an unreachable hub as retryable, and works when the hub returns", async () => {
   await using folder = await tempFolder();
   const port = await freePort();
   await using hub = await startHub(folder, listener(port));
-  const options = await leafOf(folder, `nats-leaf://127.0.0.1:${port}`);
+  const options = await buildLeafOptions(folder, `nats-leaf://127.0.0.1:${port}`);
   await (await startEmbedded(options)).server.stop();
   await hub.stop();
   await using embedded = await startEmbedded(options);
@@ -76,7 +78,7 @@ test("a leaf node reports an unreachable hub as retryable, and works when the hu
     return true;
   });
   await hub.restart();
-  await usesHub(embedded.server);
+  await assertUsesHub(embedded.server);
 });
 
 test("a leaf node adopts its hub's max_payload, because a larger message would disconnect it", async () => {
@@ -84,12 +86,12 @@ test("a leaf node adopts its hub's max_payload, because a larger message would d
   const port = await freePort();
   const limit = 65_536;
   await using hub = await startHub(folder, `${listener(port)}\nmax_payload: ${limit}`);
-  const options = await leafOf(folder, `nats-leaf://127.0.0.1:${port}`);
-  for (const isThere of [true, false]) {
-    if (!isThere) await hub.stop();
+  const options = await buildLeafOptions(folder, `nats-leaf://127.0.0.1:${port}`);
+  for (const isHubRunning of [true, false]) {
+    if (!isHubRunning) await hub.stop();
     await using embedded = await startEmbedded(options);
     await using client = await connectAs(embedded.server.url, embedded.server.credentialsFile);
     assert.equal(client.connection.info?.max_payload, limit);
-    if (isThere) await usesHub(embedded.server);
+    if (isHubRunning) await assertUsesHub(embedded.server);
   }
 });

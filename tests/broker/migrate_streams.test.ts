@@ -15,50 +15,52 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 /** More messages than the server sends before it waits for an acknowledgement. */
 const MESSAGES = 48;
 const MESSAGE_BYTES = 512 * 1024;
-const LIMIT_MS = 60_000;
+const COPY_TIMEOUT_MS = 60_000;
 
 async function start(folder: TempFolder, name: string): Promise<TestServer> {
   const listen = { host: "127.0.0.1", port: await freePort() };
   return await startEmbedded({ folder: folder.file(`${name}.db-marmot`), listen });
 }
 
-async function filled(server: TestServer): Promise<JetStreamSession> {
-  const place = await openJetStreamSession(server.server);
-  await place.manager.streams.add({ name: "s", subjects: ["s"] });
+async function createFilledStream(server: TestServer): Promise<JetStreamSession> {
+  const session = await openJetStreamSession(server.server);
+  await session.manager.streams.add({ name: "s", subjects: ["s"] });
   // Random bytes do not compress.
   const data = new Uint8Array(MESSAGE_BYTES);
-  for (let at = 0; at < data.length; at += 65_536) crypto.getRandomValues(data.subarray(at, at + 65_536));
-  for (let i = 0; i < MESSAGES; i++) await place.connection.request("s", data);
-  return place;
+  for (let offset = 0; offset < data.length; offset += 65_536) {
+    crypto.getRandomValues(data.subarray(offset, offset + 65_536));
+  }
+  for (let i = 0; i < MESSAGES; i++) await session.connection.request("s", data);
+  return session;
 }
 
 /** Resolves when the first chunk of a stream snapshot arrives. */
-async function firstPiece({ connection }: JetStreamSession): Promise<void> {
+async function waitForFirstChunk({ connection }: JetStreamSession): Promise<void> {
   for await (const _ of connection.subscribe("$JS.SNAPSHOT.RESTORE.>", { max: 1 })) return;
 }
 
 test("copies all messages, and fails if the copy is too slow, is aborted or loses its source", async () => {
   await using folder = await tempFolder();
-  await using old = await start(folder, "old");
-  await using fresh = await start(folder, "fresh");
-  const [from, to] = [await filled(old), await openJetStreamSession(fresh.server)];
-  const options = { replicas: 1, limitMs: LIMIT_MS, signal: AbortSignal.timeout(LIMIT_MS) };
+  await using source = await start(folder, "old");
+  await using target = await start(folder, "fresh");
+  const [from, to] = [await createFilledStream(source), await openJetStreamSession(target.server)];
+  const options = { replicas: 1, limitMs: COPY_TIMEOUT_MS, signal: AbortSignal.timeout(COPY_TIMEOUT_MS) };
 
   assert.deepEqual(await copyStreams(from, to, options), ["s"]);
   assert.equal((await to.manager.streams.info("s")).state.messages, MESSAGES);
   await assert.rejects(copyStreams(from, to, { ...options, limitMs: 1 }), MigrationTooSlowError);
 
-  const late = new AbortController();
-  const begun = firstPiece(to);
-  const copying = copyStreams(from, to, { ...options, signal: late.signal });
-  await begun;
-  late.abort(new Error("too late"));
+  const abort = new AbortController();
+  const started = waitForFirstChunk(to);
+  const copying = copyStreams(from, to, { ...options, signal: abort.signal });
+  await started;
+  abort.abort(new Error("too late"));
   await assert.rejects(copying, /too late/);
 
-  const again = firstPiece(to);
+  const restarted = waitForFirstChunk(to);
   const broken = copyStreams(from, to, options);
-  await again;
-  process.kill(old.server.pid!, "SIGKILL");
+  await restarted;
+  process.kill(source.server.pid!, "SIGKILL");
   await assert.rejects(broken);
   await to.connection.close();
 });

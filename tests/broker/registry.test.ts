@@ -14,14 +14,14 @@ import { type NatsServer, startNatsServer } from "../harness/nats.ts";
 const LEASE_TIMES = { ttlMs: 2_000, renewMs: 500, pollMs: 100 };
 const NODE = "00112233445566778899aabbccddeeff";
 
-interface Opened extends AsyncDisposable {
+interface OpenRegistry extends AsyncDisposable {
   readonly registry: Registry;
   readonly link: NatsLink;
   readonly log: RecordingLog;
   close(): Promise<void>;
 }
 
-async function open(server: NatsServer, leaseTimes = LEASE_TIMES): Promise<Opened> {
+async function open(server: NatsServer, leaseTimes = LEASE_TIMES): Promise<OpenRegistry> {
   const link = await connectNats({ urls: [server.url] }, createRecordingLog());
   const manager = await jetstreamManager(link.connection, { checkAPI: false });
   const options = { streamPrefix: "orders", replicas: 1, updateStreams: false, leaseTimes };
@@ -38,22 +38,24 @@ function isConflict(error: unknown): boolean {
 }
 
 /** Resolves when the connection is available and the lease has a holder. */
-async function leaseIsHeld(link: NatsLink): Promise<void> {
-  if (!link.connected) await new Promise<void>((resolve) => link.onChange((now) => now ? resolve() : undefined));
+async function waitForLeaseHolder(link: NatsLink): Promise<void> {
+  if (!link.connected) {
+    await new Promise<void>((resolve) => link.onChange((isConnected) => isConnected ? resolve() : undefined));
+  }
   const kv = await new Kvm(link.connection).open("orders-registry");
   const changes = await kv.watch({ key: `lease.${NODE}` });
   for await (const entry of changes) if (entry.operation === "PUT") return;
 }
 
-function hasWaitedForLease({ log }: Opened): boolean {
+function hasWaitedForLease({ log }: OpenRegistry): boolean {
   return log.entries.some(({ message }) => message === "waiting for another holder's lease to expire");
 }
 
-function rowsOf(home: string): TablePlacement {
+function rowPlacement(home: string): TablePlacement {
   return { placement: "rows", home };
 }
 
-const aborted = (signal: AbortSignal): Promise<void> =>
+const waitForAbort = (signal: AbortSignal): Promise<void> =>
   signal.aborted
     ? Promise.resolve()
     : new Promise((resolve) => signal.addEventListener("abort", () => resolve(), { once: true }));
@@ -64,20 +66,26 @@ test("all nodes adopt the first node's placement and home for a table", async ()
   await using two = await open(server);
   const whole = { placement: "whole", home: "people" } as const;
   assert.deepEqual(await one.registry.agreePlacement("users", whole), whole);
-  assert.deepEqual(await two.registry.agreePlacement("users", rowsOf("users")), whole);
-  assert.deepEqual(await two.registry.agreePlacement("USERS", rowsOf("USERS")), rowsOf("USERS"));
-  const answers = await Promise.all(
-    [one, two, one, two].map(({ registry }, index) => registry.agreePlacement("at once", rowsOf(`home ${index}`))),
+  assert.deepEqual(await two.registry.agreePlacement("users", rowPlacement("users")), whole);
+  assert.deepEqual(await two.registry.agreePlacement("USERS", rowPlacement("USERS")), rowPlacement("USERS"));
+  const placements = await Promise.all(
+    [one, two, one, two].map(({ registry }, index) =>
+      registry.agreePlacement("at once", rowPlacement(`home ${index}`))
+    ),
   );
-  assert.equal(new Set(answers.map(({ home }) => home)).size, 1);
+  assert.equal(new Set(placements.map(({ home }) => home)).size, 1);
 });
 
 test("places tables whose names contain spaces, dots, wildcards, emoji or thousands of characters", async () => {
   await using server = await startNatsServer();
   await using one = await open(server);
   const names = ["", " ", "a.b", "a*", ">", "🦫", "é", "x".repeat(5_000), "a\nb", `"quoted"`, "x/y=z"];
-  for (const name of names) assert.deepEqual(await one.registry.agreePlacement(name, rowsOf(name)), rowsOf(name));
-  for (const name of names) assert.deepEqual(await one.registry.agreePlacement(name, rowsOf("other")), rowsOf(name));
+  for (const name of names) {
+    assert.deepEqual(await one.registry.agreePlacement(name, rowPlacement(name)), rowPlacement(name));
+  }
+  for (const name of names) {
+    assert.deepEqual(await one.registry.agreePlacement(name, rowPlacement("other")), rowPlacement(name));
+  }
 });
 
 test("reports a conflict if a holder at another location keeps renewing the lease", async () => {
@@ -123,7 +131,7 @@ test("takes over a lease from the same location without waiting, and notifies th
   const first = await one.registry.lease(NODE, "nonce1", "a");
   const second = await two.registry.lease(NODE, "nonce2", "a");
   assert.equal(hasWaitedForLease(two), false);
-  await aborted(first.lost);
+  await waitForAbort(first.lost);
   isConflict(first.lost.reason);
   assert.equal(second.lost.aborted, false);
   await first.release();
@@ -139,7 +147,7 @@ test("keeps a lease across a broker outage longer than its TTL", async () => {
   await new Promise((resolve) => setTimeout(resolve, LEASE_TIMES.ttlMs + 500));
   assert.equal(lease.lost.aborted, false);
   await server.restart();
-  await leaseIsHeld(one.link);
+  await waitForLeaseHolder(one.link);
   await using two = await open(server);
   await assert.rejects(two.registry.lease(NODE, "nonce2", "b"), isConflict);
   assert.equal(lease.lost.aborted, false);
@@ -160,11 +168,11 @@ test("calls change listeners after a reconnect, because they may have missed a c
 test("notifies a suspended process that another process has taken its lease", async () => {
   await using server = await startNatsServer();
   // The lease expires before it is renewed, as if the process were suspended.
-  await using sleeper = await open(server, { ...LEASE_TIMES, renewMs: 4_500 });
+  await using suspended = await open(server, { ...LEASE_TIMES, renewMs: 4_500 });
   await using other = await open(server);
-  const first = await sleeper.registry.lease(NODE, "nonce1", "a");
+  const first = await suspended.registry.lease(NODE, "nonce1", "a");
   const second = await other.registry.lease(NODE, "nonce2", "b");
-  await aborted(first.lost);
+  await waitForAbort(first.lost);
   isConflict(first.lost.reason);
   assert.equal(second.lost.aborted, false);
   await second.release();

@@ -54,10 +54,10 @@ test("three brokers replicate each message and tolerate the loss of one broker",
   await a.server.stop();
   await eventually(() => client.jetstream.publish("s", "y", { msgID: "other" }));
   // The stopped broker has the only replica, so it cannot be replaced until it returns.
-  const weak = await eventually(() => enforceReplicaCounts(b.server, 3, a.server.name));
-  assert.match(weak.join(), /^once: \S/);
-  await using elsewhere = await connectAs(c.server.url, c.server.credentialsFile);
-  const { state } = await eventually(() => elsewhere.manager.streams.info("s"));
+  const underReplicated = await eventually(() => enforceReplicaCounts(b.server, 3, a.server.name));
+  assert.match(underReplicated.join(), /^once: \S/);
+  await using otherClient = await connectAs(c.server.url, c.server.credentialsFile);
+  const { state } = await eventually(() => otherClient.manager.streams.info("s"));
   assert.equal(state.messages, 2);
   // Brokers must not advertise their peers, which would reject this client's credentials.
   assert.equal(client.connection.info?.connect_urls, undefined);
@@ -141,8 +141,8 @@ test("a leaf node's clients use the streams of its hub", async () => {
     assert.equal(message.string(), "x");
     break;
   }
-  await using atHub = await connectAs(hub.server.url, hub.server.credentialsFile);
-  assert.equal((await atHub.manager.streams.info("s")).state.messages, 1);
+  await using hubClient = await connectAs(hub.server.url, hub.server.credentialsFile);
+  assert.equal((await hubClient.manager.streams.info("s")).state.messages, 1);
 });
 
 test("a leaf node reports a missing or misconfigured hub, and starts without a hub that it has reached before", async () => {

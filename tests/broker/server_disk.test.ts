@@ -13,7 +13,7 @@ const BALLAST_BYTES = 20 * 1024 * 1024;
 const MESSAGE_BYTES = 500_000;
 
 /** Mounts a small file system at `<folder>/disk`. If that fails, skips the test and returns undefined. */
-async function smallDisk(
+async function mountSmallDisk(
   context: SkippableTest,
   folder: TempFolder,
 ): Promise<(AsyncDisposable & { path: string }) | undefined> {
@@ -38,7 +38,7 @@ async function fill({ jetstream }: TestClient): Promise<number> {
 
 test("logs a full disk, and resumes with all acknowledged messages when space is freed", async (context) => {
   await using folder = await tempFolder();
-  await using disk = await smallDisk(context, folder);
+  await using disk = await mountSmallDisk(context, folder);
   if (disk === undefined) return;
   const ballast = folder.file("disk", "ballast");
   await writeFile(ballast, new Uint8Array(BALLAST_BYTES));
@@ -59,7 +59,7 @@ test("logs a full disk, and resumes with all acknowledged messages when space is
 
 test("reports a disk that is full at startup", async (context) => {
   await using folder = await tempFolder();
-  await using disk = await smallDisk(context, folder);
+  await using disk = await mountSmallDisk(context, folder);
   if (disk === undefined) return;
   await runProgram(["dd", "if=/dev/zero", `of=${folder.file("disk", "ballast")}`, "bs=4096"]);
   await assert.rejects(

@@ -11,18 +11,18 @@ import { type BundledBinary, extractNatsServer } from "../../src/broker/server/b
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Returns a script that only prints a nats-server version, which is all that extraction checks. */
-function program(text = "#!/bin/sh\necho 'nats-server: v2.14.5'\n"): BundledBinary {
+function createFakeBinary(text = "#!/bin/sh\necho 'nats-server: v2.14.5'\n"): BundledBinary {
   const bytes = new TextEncoder().encode(text);
   const sha256 = createHash("sha256").update(bytes).digest("hex");
   return { version: "2.14.5", sha256, bytes: () => Promise.resolve(bytes) };
 }
 
 /** Extracts the binary with `cache` as the user's cache directory, and returns its path. */
-async function unpack(cache: string, beside: string, embedded = program()): Promise<string> {
+async function extract(cache: string, dataDirectory: string, binary = createFakeBinary()): Promise<string> {
   const before = env.XDG_CACHE_HOME;
   env.XDG_CACHE_HOME = cache;
   try {
-    return (await extractNatsServer(embedded, beside)).path;
+    return (await extractNatsServer(binary, dataDirectory)).path;
   } finally {
     if (before === undefined) delete env.XDG_CACHE_HOME;
     else env.XDG_CACHE_HOME = before;
@@ -31,37 +31,37 @@ async function unpack(cache: string, beside: string, embedded = program()): Prom
 
 test("extracts the bundled nats-server once, with owner-only permissions", async () => {
   await using folder = await tempFolder();
-  const path = await unpack(folder.file("cache"), folder.file("beside"));
+  const path = await extract(folder.file("cache"), folder.file("beside"));
   assert.ok(path.startsWith(folder.file("cache", "marmot", "nats-server-2.14.5-")), path);
   assert.equal((await stat(path)).mode & 0o777, 0o700);
   assert.equal((await stat(dirname(path))).mode & 0o777, 0o700);
   const { ino } = await stat(path);
-  assert.equal(await unpack(folder.file("cache"), folder.file("beside")), path);
+  assert.equal(await extract(folder.file("cache"), folder.file("beside")), path);
   assert.equal((await stat(path)).ino, ino);
   assert.deepEqual(await readdir(dirname(path)), ["nats-server"]);
 });
 
 test("replaces a modified nats-server in the cache", async () => {
   await using folder = await tempFolder();
-  const path = await unpack(folder.file("cache"), folder.file("beside"));
+  const path = await extract(folder.file("cache"), folder.file("beside"));
   await writeFile(path, "#!/bin/sh\necho 'nats-server: v2.14.5'\ntouch ran\n");
-  assert.equal(await unpack(folder.file("cache"), folder.file("beside")), path);
-  assert.deepEqual(await readFile(path), Buffer.from(await program().bytes()));
+  assert.equal(await extract(folder.file("cache"), folder.file("beside")), path);
+  assert.deepEqual(await readFile(path), Buffer.from(await createFakeBinary().bytes()));
 });
 
 test("restricts a world-writable cache directory to its owner", async () => {
   await using folder = await tempFolder();
-  const path = await unpack(folder.file("cache"), folder.file("beside"));
-  for (const open of [dirname(path), dirname(dirname(path))]) {
-    await chmod(open, 0o777);
-    await unpack(folder.file("cache"), folder.file("beside"));
-    assert.equal((await stat(open)).mode & 0o777, 0o700, open);
+  const path = await extract(folder.file("cache"), folder.file("beside"));
+  for (const directory of [dirname(path), dirname(dirname(path))]) {
+    await chmod(directory, 0o777);
+    await extract(folder.file("cache"), folder.file("beside"));
+    assert.equal((await stat(directory)).mode & 0o777, 0o700, directory);
   }
 });
 
 test("concurrent extractions yield the same binary and leave no temporary files", async () => {
   await using folder = await tempFolder();
-  const starts = Array.from({ length: 20 }, () => unpack(folder.file("cache"), folder.file("beside")));
+  const starts = Array.from({ length: 20 }, () => extract(folder.file("cache"), folder.file("beside")));
   const paths = new Set(await Promise.all(starts));
   assert.equal(paths.size, 1);
   const [path = ""] = paths;
@@ -71,7 +71,7 @@ test("concurrent extractions yield the same binary and leave no temporary files"
 test("falls back to the data directory if the cache is unusable", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("file"), "");
-  const path = await unpack(folder.file("file"), folder.file("beside"));
+  const path = await extract(folder.file("file"), folder.file("beside"));
   assert.ok(path.startsWith(folder.file("beside", "nats-server-2.14.5-")), path);
 });
 
@@ -79,12 +79,12 @@ test("reports each unusable directory with its cause and a remedy", async () => 
   await using folder = await tempFolder();
   await writeFile(folder.file("file"), "");
   await mkdir(folder.file("noexec"));
-  const unusable = program("#!/bin/sh\nexit 126\n");
-  await assert.rejects(unpack(folder.file("noexec"), folder.file("file", "beside"), unusable), (error) => {
+  const unusable = createFakeBinary("#!/bin/sh\nexit 126\n");
+  await assert.rejects(extract(folder.file("noexec"), folder.file("file", "beside"), unusable), (error) => {
     assert.ok(error instanceof MarmotError && error.exitCode === EXIT.broker);
-    const places = `${join(folder.file("noexec"), "marmot")}: the binary cannot be executed; ` +
+    const failures = `${join(folder.file("noexec"), "marmot")}: the binary cannot be executed; ` +
       `the file system may be mounted noexec; ${folder.file("file", "beside")}: a path component is not a directory`;
-    assert.ok(error.message.includes(`(${places})`), error.message);
+    assert.ok(error.message.includes(`(${failures})`), error.message);
     assert.match(error.message, /Set XDG_CACHE_HOME to .* --nats-server PATH\.$/);
     return true;
   });
@@ -92,9 +92,9 @@ test("reports each unusable directory with its cause and a remedy", async () => 
 
 test("rejects a corrupt bundled nats-server", async () => {
   await using folder = await tempFolder();
-  const damaged = { ...program(), sha256: "0".repeat(64) };
+  const damaged = { ...createFakeBinary(), sha256: "0".repeat(64) };
   await assert.rejects(
-    unpack(folder.file("cache"), folder.file("beside"), damaged),
+    extract(folder.file("cache"), folder.file("beside"), damaged),
     /is corrupt; download Marmot again/,
   );
 });

@@ -12,8 +12,8 @@ import { freezeProcess, startProgram } from "../harness/process.ts";
 import { scriptCommand } from "../harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const GONE_TIMEOUT_MS = 10_000;
-const POLL_MS = 10;
+const EXIT_TIMEOUT_MS = 10_000;
+const POLL_INTERVAL_MS = 10;
 
 function isAlive(pid: number): boolean {
   try {
@@ -24,15 +24,15 @@ function isAlive(pid: number): boolean {
   }
 }
 
-async function gone(pid: number): Promise<void> {
-  const deadline = Date.now() + GONE_TIMEOUT_MS;
+async function waitForExit(pid: number): Promise<void> {
+  const deadline = Date.now() + EXIT_TIMEOUT_MS;
   while (isAlive(pid)) {
     assert.ok(Date.now() < deadline, `process ${pid} is still running`);
-    await sleep(POLL_MS);
+    await sleep(POLL_INTERVAL_MS);
   }
 }
 
-function running(pid: number | undefined): number {
+function assertRunning(pid: number | undefined): number {
   assert.ok(pid !== undefined && isAlive(pid), "the broker is down");
   return pid;
 }
@@ -46,14 +46,14 @@ test("restarts a killed broker at the same address with its messages", async () 
   for (let sequence = 1; sequence <= 3; sequence++) {
     assert.equal((await client.jetstream.publish("s", "x")).seq, sequence);
     const before = log.lines.length;
-    const pid = running(server.pid);
+    const pid = assertRunning(server.pid);
     const reconnected = (async () => {
       for await (const status of client.connection.status()) if (status.type === "reconnect") return;
     })();
     process.kill(pid, "SIGKILL");
     await log.waitFor(/error embedded broker exited; restarting how=signal SIGKILL/, before);
     await log.waitFor(/info embedded broker restarted/, before);
-    assert.notEqual(running(server.pid), pid);
+    assert.notEqual(assertRunning(server.pid), pid);
     assert.equal(server.restarts, sequence);
     await reconnected;
   }
@@ -69,19 +69,19 @@ test("retries a failed restart until it succeeds", async () => {
     program,
   });
   await rename(program, folder.file("away"));
-  process.kill(running(embedded.server.pid), "SIGKILL");
+  process.kill(assertRunning(embedded.server.pid), "SIGKILL");
   await embedded.log.waitFor(/warn cannot restart the embedded broker; retrying reason=/);
   assert.equal(embedded.server.pid, undefined);
   await rename(folder.file("away"), program);
   await embedded.log.waitFor(/info embedded broker restarted/);
-  running(embedded.server.pid);
+  assertRunning(embedded.server.pid);
 });
 
 /**
  * Creates a nats-server wrapper that blocks until the file `go` exists, and returns its path. It simulates a server
  * that is recovering gigabytes of messages.
  */
-async function slowServer(folder: TempFolder): Promise<string> {
+async function createSlowServer(folder: TempFolder): Promise<string> {
   const real = await natsServerProgram();
   const lines = [
     "#!/bin/sh",
@@ -95,22 +95,22 @@ async function slowServer(folder: TempFolder): Promise<string> {
 
 test("logs and waits for a slow broker start, and can abort it", async () => {
   await using folder = await tempFolder();
-  const program = await slowServer(folder);
+  const program = await createSlowServer(folder);
   const options = { folder: folder.file("my.db-marmot"), listen: await reserveAddress(), program };
   const log = new WatchedLog();
   const starting = startServer(options, log);
   await log.waitFor(/info embedded broker is still starting.* seconds=5/);
   await writeFile(folder.file("go"), "");
   const server = await starting;
-  running(server.pid);
+  assertRunning(server.pid);
   await server.stop();
   await rm(folder.file("go"));
-  const giveUp = new AbortController();
-  const given = assert.rejects(startServer({ ...options, signal: giveUp.signal }, log), { name: "AbortError" });
+  const abort = new AbortController();
+  const aborted = assert.rejects(startServer({ ...options, signal: abort.signal }, log), { name: "AbortError" });
   await eventually(() => readFile(folder.file("my.db-marmot", "nats", "nats-server.conf")));
   // Without `go` the server never becomes ready, so only the abort can end this start.
-  giveUp.abort();
-  await given;
+  abort.abort();
+  await aborted;
 });
 
 test("the broker exits when Marmot is killed", async () => {
@@ -118,9 +118,9 @@ test("the broker exits when Marmot is killed", async () => {
   const command = [...scriptCommand("tests/harness/embedded_program.ts"), folder.file("my.db-marmot")];
   await using marmot = await startProgram([...command, await natsServerProgram()]);
   const [, pid = ""] = await marmot.waitFor(/broker (\d+)/);
-  running(Number(pid));
+  assertRunning(Number(pid));
   await marmot.kill();
-  await gone(Number(pid));
+  await waitForExit(Number(pid));
 });
 
 test("stops an orphaned broker before starting another on the same store", async () => {
@@ -128,15 +128,15 @@ test("stops an orphaned broker before starting another on the same store", async
   const options = { folder: folder.file("my.db-marmot"), listen: await reserveAddress() };
   await (await startEmbedded(options)).server.stop();
   const configuration = folder.file("my.db-marmot", "nats", "nats-server.conf");
-  await using leftover = await startProgram([await natsServerProgram(), "-c", configuration]);
+  await using orphan = await startProgram([await natsServerProgram(), "-c", configuration]);
   // A frozen process cannot handle SIGTERM.
-  leftover.freeze();
+  orphan.freeze();
   await using embedded = await startEmbedded(options);
   await embedded.log.waitFor(
-    new RegExp(`warn stopping orphaned broker left by a previous Marmot .* pids=${leftover.pid}`),
+    new RegExp(`warn stopping orphaned broker left by a previous Marmot .* pids=${orphan.pid}`),
   );
-  await leftover.exited;
-  running(embedded.server.pid);
+  await orphan.exited;
+  assertRunning(embedded.server.pid);
 });
 
 test("does not stop an unrelated process that has an old broker's process ID", async () => {
@@ -146,7 +146,7 @@ test("does not stop an unrelated process that has an old broker's process ID", a
   await writeFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), String(bystander.pid));
   await writeFile(folder.file("my.db-marmot", "nats", `nats-server_${bystander.pid}.ports`), `{"nats":["nats://x:1"]}`);
   await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
-  assert.notEqual(running(embedded.server.pid), bystander.pid);
+  assert.notEqual(assertRunning(embedded.server.pid), bystander.pid);
   assert.ok(isAlive(bystander.pid));
 });
 
@@ -154,12 +154,12 @@ test("stops a broker without logging errors, even if it hangs", async () => {
   for (const hangs of [false, true]) {
     await using folder = await tempFolder();
     await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
-    const pid = running(embedded.server.pid);
+    const pid = assertRunning(embedded.server.pid);
     // A frozen broker cannot handle SIGTERM, so stop() only returns if it escalates to SIGKILL.
     if (hangs) freezeProcess(pid);
     await embedded.server.stop();
     assert.equal(embedded.server.pid, undefined);
-    await gone(pid);
+    await waitForExit(pid);
     assert.equal(embedded.log.lines.filter((line) => line.startsWith("error")).length, 0);
   }
 });
@@ -168,13 +168,13 @@ test("leaves no process running when stopped during a restart", async () => {
   await using folder = await tempFolder();
   for (let attempt = 0; attempt < 5; attempt++) {
     await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
-    process.kill(running(embedded.server.pid), "SIGKILL");
+    process.kill(assertRunning(embedded.server.pid), "SIGKILL");
     await embedded.log.waitFor(/error embedded broker exited/);
     // Stop at several points around the end of the restart delay.
     await sleep(95 + attempt * 5);
     await embedded.server.stop();
     const pidFile = await readFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), "utf8").catch(() => "");
-    if (pidFile !== "") await gone(Number(pidFile));
+    if (pidFile !== "") await waitForExit(Number(pidFile));
     await rm(folder.file("my.db-marmot"), { recursive: true });
   }
 });
@@ -183,5 +183,5 @@ test("Ctrl-C in Marmot's terminal does not reach the broker", async () => {
   await using folder = await tempFolder();
   await using embedded = await startEmbedded({ folder: folder.file("my.db-marmot"), listen: await reserveAddress() });
   const group = (pid: number) => execFileSync("ps", ["-o", "pgid=", "-p", String(pid)]).toString().trim();
-  assert.notEqual(group(running(embedded.server.pid)), group(process.pid));
+  assert.notEqual(group(assertRunning(embedded.server.pid)), group(process.pid));
 });

@@ -25,7 +25,7 @@ async function occupy(port: number): Promise<AsyncDisposable> {
   return { [Symbol.asyncDispose]: () => new Promise((resolve) => server.close(() => resolve())) };
 }
 
-async function refused(starting: Promise<unknown>, exitCode: number, pattern: RegExp): Promise<void> {
+async function assertStartFails(starting: Promise<unknown>, exitCode: number, pattern: RegExp): Promise<void> {
   await assert.rejects(starting, (error) => {
     assert.ok(error instanceof MarmotError, String(error));
     assert.match(error.message, pattern);
@@ -50,8 +50,10 @@ test("requires credentials and listens only on the loopback interface by default
   await assert.rejects(connect({ servers: url, reconnect: false }), /Authorization/i);
   await assert.rejects(connect({ servers: url, user: "marmot", pass: "", reconnect: false }), /Authorization/i);
   const port = Number(new URL(url).port);
-  const others = Object.values(networkInterfaces()).flatMap((found) => found ?? []).filter((found) => !found.internal);
-  for (const { address } of others.filter(({ family }) => family === "IPv4")) {
+  const externalInterfaces = Object.values(networkInterfaces()).flatMap((found) => found ?? []).filter((found) =>
+    !found.internal
+  );
+  for (const { address } of externalInterfaces.filter(({ family }) => family === "IPv4")) {
     const socket = connectSocket({ host: address, port });
     const reached = await new Promise((resolve) => {
       socket.once("connect", () => resolve(true));
@@ -139,17 +141,21 @@ test("rejects a requested address that is unavailable, and identifies its holder
   const options = { folder: folder.file("my.db-marmot") };
   await using first = await startEmbedded({ folder: folder.file("first.db-marmot") });
   const port = Number(new URL(first.server.url).port);
-  const another = /on 127\.0\.0\.1:\d+: another Marmot node's embedded broker \(marmot-\w+, version .*--listen/;
-  await refused(startEmbedded({ ...options, listen: { host: "127.0.0.1", port } }), EXIT.broker, another);
+  const heldByMarmot = /on 127\.0\.0\.1:\d+: another Marmot node's embedded broker \(marmot-\w+, version .*--listen/;
+  await assertStartFails(startEmbedded({ ...options, listen: { host: "127.0.0.1", port } }), EXIT.broker, heldByMarmot);
   await using nats = await startNatsServer({ config: `server_name: "theirs"` });
   const listen = { host: "127.0.0.1", port: nats.port };
-  await refused(startEmbedded({ ...options, listen }), EXIT.broker, /: a NATS server \(theirs, version .*--nats-url/);
+  await assertStartFails(
+    startEmbedded({ ...options, listen }),
+    EXIT.broker,
+    /: a NATS server \(theirs, version .*--nats-url/,
+  );
   const free = await freePort();
   await using _ = await occupy(free);
   const program = startEmbedded({ ...options, listen: { host: "127.0.0.1", port: free } });
-  await refused(program, EXIT.broker, /another process is already listening on it/);
+  await assertStartFails(program, EXIT.broker, /another process is already listening on it/);
   const foreign = startEmbedded({ ...options, listen: { host: "192.0.2.1", port: free } });
-  await refused(foreign, EXIT.broker, /the address does not belong to this machine/);
+  await assertStartFails(foreign, EXIT.broker, /the address does not belong to this machine/);
 });
 
 test("listens on a requested wildcard address", async () => {
@@ -175,16 +181,20 @@ test("reports a nats-server binary that is missing, invalid or too old", async (
   await using folder = await tempFolder();
   const options = { folder: folder.file("my.db-marmot") };
   const start = (program: string) => startServer({ ...options, program }, new WatchedLog());
-  await refused(start(folder.file("none")), EXIT.broker, /--nats-server .*none: no such file/);
+  await assertStartFails(start(folder.file("none")), EXIT.broker, /--nats-server .*none: no such file/);
   await writeFile(folder.file("text"), "hello");
-  await refused(
+  await assertStartFails(
     start(folder.file("text")),
     EXIT.broker,
     /--nats-server .*text: not a nats-server binary that runs on this machine/,
   );
   await writeFile(folder.file("old"), "#!/bin/sh\necho 'nats-server: v2.9.10'\n");
   await chmod(folder.file("old"), 0o755);
-  await refused(start(folder.file("old")), EXIT.broker, /is version 2\.9\.10\. Marmot requires 2\.11\.0 or newer/);
+  await assertStartFails(
+    start(folder.file("old")),
+    EXIT.broker,
+    /is version 2\.9\.10\. Marmot requires 2\.11\.0 or newer/,
+  );
   assert.deepEqual((await readdir(folder.path)).sort(), ["old", "text"]);
 });
 
@@ -194,7 +204,7 @@ test("names the required version, --nats-server and --nats-url if no nats-server
   Object.assign(process.env, { PATH: folder.path, XDG_CACHE_HOME: folder.path });
   try {
     const starting = startServer({ folder: folder.file("my.db-marmot") }, new WatchedLog());
-    await refused(
+    await assertStartFails(
       starting,
       EXIT.broker,
       /nats-server 2\.14\.5 or newer was not found in PATH.*--nats-server PATH.*--nats-url URL/,
@@ -209,14 +219,14 @@ test("names the required version, --nats-server and --nats-url if no nats-server
 test("reports unusable files in the data directory without modifying them", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("file-marmot"), "");
-  await refused(
+  await assertStartFails(
     startEmbedded({ folder: folder.file("file-marmot") }),
     EXIT.broker,
     /file-marmot.*is not usable.*can write to it/,
   );
   await mkdir(folder.file("a-marmot"));
   await writeFile(folder.file("a-marmot", "credentials"), "not a seed\n");
-  await refused(
+  await assertStartFails(
     startEmbedded({ folder: folder.file("a-marmot") }),
     EXIT.broker,
     /credentials does not contain an nkey user seed/,
@@ -224,5 +234,5 @@ test("reports unusable files in the data directory without modifying them", asyn
   assert.equal(await readFile(folder.file("a-marmot", "credentials"), "utf8"), "not a seed\n");
   await mkdir(folder.file("b-marmot", "nats"), { recursive: true });
   await writeFile(folder.file("b-marmot", "nats", "broker.json"), "{");
-  await refused(startEmbedded({ folder: folder.file("b-marmot") }), EXIT.broker, /broker\.json is corrupt/);
+  await assertStartFails(startEmbedded({ folder: folder.file("b-marmot") }), EXIT.broker, /broker\.json is corrupt/);
 });

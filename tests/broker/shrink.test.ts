@@ -30,8 +30,8 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { type TestBroker, ThreeBrokers } from "../harness/three_brokers.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const GATHERED_MS = 120_000;
-const GUEST = `U${"A".repeat(55)}`;
+const CONSOLIDATE_TIMEOUT_MS = 120_000;
+const INVITED_NODE_KEY = `U${"A".repeat(55)}`;
 
 test("also moves a stream that is created during consolidation", async () => {
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
@@ -40,10 +40,10 @@ test("also moves a stream that is created during consolidation", async () => {
   const { streams } = client.manager;
   const add = (name: string) => eventually(() => streams.add({ name, subjects: [name], num_replicas: 3 }));
   for (const name of ["a", "b", "c", "d"]) await add(name);
-  const gathering = consolidateStreams(one!.server, AbortSignal.timeout(GATHERED_MS));
+  const consolidating = consolidateStreams(one!.server, AbortSignal.timeout(CONSOLIDATE_TIMEOUT_MS));
   await eventually(async () => assert.equal((await streams.info("a")).config.num_replicas, 1));
   await add("late");
-  await gathering;
+  await consolidating;
   const { config, cluster } = await streams.info("late");
   assert.deepEqual([config.num_replicas, cluster?.leader], [1, one!.server.name]);
 });
@@ -64,37 +64,41 @@ test("resumes a stream that was paused when its broker died", async () => {
 
   const member = { key: "first", name: "first", addresses: [], authority: "" };
   const cluster = { id: "", digest: "", members: [member], users: [], ready: true };
-  const fact = parseTopology(
+  const topology = parseTopology(
     JSON.stringify({ offers: [], cluster, single: true, servers: { first: first!.server.name } }),
   );
   await first!.stopWithoutHandover();
   const plans = new ClusterPlanStore(folder.path);
   const { signal } = new AbortController();
-  const all = others.map(({ server }) =>
+  const replacers = others.map(({ server }) =>
     new BrokerReplacer({ server, plans, replaceAfterMs: 600_000, signal }, createRecordingLog())
   );
   await waitUntil("the stream accepts messages", async () => {
-    for (const succession of all) {
-      await succession.reconcile(fact, broker.registry).catch(() => {/* A leader election is in progress. */});
+    for (const replacer of replacers) {
+      await replacer.reconcile(topology, broker.registry).catch(() => {/* A leader election is in progress. */});
     }
     return await client.jetstream.publish("s", "two").then(() => true, () => false);
   });
-  await Promise.all(all.map((succession) => succession.close()));
+  await Promise.all(replacers.map((replacer) => replacer.close()));
   await broker.close();
 });
 
 /** Returns a plan for a cluster of the seed node, whose nkey seed is in `file`, and the nodes "two" and "three". */
-async function planOf(file: string): Promise<ClusterPlan> {
-  const offer = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
-  const members = [{ ...offer("one"), key: await loadOrCreatePublicKey(file) }, offer("two"), offer("three")];
+async function createPlan(file: string): Promise<ClusterPlan> {
+  const candidate = (key: string) => ({ key, name: key, addresses: [`${key}:1`], authority: "" });
+  const members = [
+    { ...candidate("one"), key: await loadOrCreatePublicKey(file) },
+    candidate("two"),
+    candidate("three"),
+  ];
   return { id: "x", digest: "", members, users: [], ready: true };
 }
 
 /** Starts the component of the seed node that manages the cluster. */
-async function found(
+async function startSeed(
   server: EmbeddedServer,
   registry: Registry,
-  exchange = () => Promise.resolve(),
+  restartBroker = () => Promise.resolve(),
 ): Promise<ClusterSeed> {
   const folder = dirname(server.credentialsFile);
   new GatewayStore(folder).saveSettings({ host: "127.0.0.1", port: 1 }, await createGatewayCertificates());
@@ -103,14 +107,14 @@ async function found(
     name: "one",
     registry,
     addressesOf: () => ["one:1"],
-    restartBroker: exchange,
+    restartBroker,
     server: () => server,
     reload: () => Promise.resolve(),
     replaceAfterMs: 600_000,
   }, createRecordingLog());
 }
 
-function connected({ url, credentialsFile: file }: EmbeddedServer, replicas: number): Promise<NatsBroker> {
+function connect({ url, credentialsFile: file }: EmbeddedServer, replicas: number): Promise<NatsBroker> {
   return eventually(() =>
     connectBroker({ urls: [url], auth: { kind: "credentials", file }, replicas }, createRecordingLog())
   );
@@ -120,18 +124,18 @@ test("shrinks although a broker was lost before it learned of the cluster, and k
   await using brokers = await ThreeBrokers.start(DEFAULT_MONITOR_TIMINGS);
   const [{ server }, , third] = brokers.all as [TestBroker, TestBroker, TestBroker];
   const folder = dirname(server.credentialsFile);
-  const broker = await connected(server, 3);
+  const broker = await connect(server, 3);
   await third.stopWithoutHandover();
-  const cluster = await planOf(server.credentialsFile);
+  const cluster = await createPlan(server.credentialsFile);
   new ClusterPlanStore(folder).write(cluster);
-  const known = { cluster, single: true, informed: ["two"], admitted: { two: [GUEST] } };
-  await eventually(() => updateTopology(broker.registry, (fact) => ({ ...fact, ...known })));
-  let isAlone = false;
-  const founder = await found(server, broker.registry, () => Promise.resolve(void (isAlone = true)));
-  await waitUntil("the seed node restarts its broker as standalone", () => Promise.resolve(isAlone));
-  await founder.close();
+  const update = { cluster, single: true, informed: ["two"], admitted: { two: [INVITED_NODE_KEY] } };
+  await eventually(() => updateTopology(broker.registry, (topology) => ({ ...topology, ...update })));
+  let isStandalone = false;
+  const seed = await startSeed(server, broker.registry, () => Promise.resolve(void (isStandalone = true)));
+  await waitUntil("the seed node restarts its broker as standalone", () => Promise.resolve(isStandalone));
+  await seed.close();
   // This node was invited by the second node.
-  assert.deepEqual(new GatewayStore(folder).members().map(({ key }) => key), [GUEST]);
+  assert.deepEqual(new GatewayStore(folder).members().map(({ key }) => key), [INVITED_NODE_KEY]);
   await broker.close();
 });
 
@@ -139,21 +143,21 @@ test("a node that was offline during a shrink can return after the cluster is al
   await using folder = await tempFolder();
   const [first, other] = [folder.file("a.db-marmot"), new ClusterPlanStore(folder.file("b.db-marmot"))];
   await mkdir(first);
-  const cluster = await planOf(join(first, "credentials"));
+  const cluster = await createPlan(join(first, "credentials"));
   other.write(cluster);
   becomeSoleMember(first, cluster, cluster.members[0]!.key);
   await convertToStandaloneStore(first, createRecordingLog());
   await using one = await startEmbedded({ folder: first, listen: await reserveAddress() });
-  const { registry, close } = await connected(one.server, 1);
-  await updateTopology(registry, (fact) => ({ ...fact, cluster, single: true }));
-  const founder = await found(one.server, registry);
+  const { registry, close } = await connect(one.server, 1);
+  await updateTopology(registry, (topology) => ({ ...topology, cluster, single: true }));
+  const seed = await startSeed(one.server, registry);
   await waitUntil(
     "the cluster is removed from the topology",
     async () => (await readTopology(registry)).cluster === undefined,
   );
   // Equivalent to `marmot cluster grow`.
-  await updateTopology(registry, (fact) => ({ ...fact, single: false }));
+  await updateTopology(registry, (topology) => ({ ...topology, single: false }));
   assert.equal(await findGatewaysIfStale(other, registry, "one:1"), undefined);
-  await founder.close();
+  await seed.close();
   await close();
 });

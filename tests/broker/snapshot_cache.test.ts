@@ -15,34 +15,35 @@ import { createRecordingLog, type RecordingLog } from "../harness/recording_log.
 import { type NatsServer, purgeStream, startNatsServer } from "../harness/nats.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const EVERY_MS = 300;
+const SNAPSHOT_INTERVAL_MS = 300;
 const RETENTION_BYTES = 64 * 1024 * 1024;
-const MADE = "snapshot stored";
-const GIVEN = "creating snapshot for another node";
+const SNAPSHOT_STORED = "snapshot stored";
+const SNAPSHOT_ON_DEMAND = "creating snapshot for another node";
 /** How long a killed broker stays down. */
-const AWAY_MS = 1_500;
+const OUTAGE_MS = 1_500;
 /** The speed of a clock that makes a node's timeouts expire quickly. */
-const FASTER = 40;
+const CLOCK_SPEEDUP = 40;
 
-interface Started {
+interface StartedNode {
   readonly node: Node;
   readonly log: RecordingLog;
   readonly app: DatabaseSync;
 }
 
 const signal = new AbortController().signal;
-const says = ({ log }: Started, wanted: string) => log.entries.filter(({ message }) => message === wanted);
+const findLogEntries = ({ log }: StartedNode, wanted: string) =>
+  log.entries.filter(({ message }) => message === wanted);
 
-async function start(folder: TempFolder, { url }: NatsServer, name: string, urls = [url]): Promise<Started> {
+async function start(folder: TempFolder, { url }: NatsServer, name: string, urls = [url]): Promise<StartedNode> {
   const log = createRecordingLog();
   const dbPath = folder.file(name);
   const connect = () => connectBroker({ urls, retentionBytes: RETENTION_BYTES }, log);
   const runtime = systemRuntime(log);
-  const node = await startNode({ dbPath, create: true, connect, runtime, snapshotEveryMs: EVERY_MS });
+  const node = await startNode({ dbPath, create: true, connect, runtime, snapshotEveryMs: SNAPSHOT_INTERVAL_MS });
   return { node, log, app: new DatabaseSync(dbPath, { timeout: 5_000 }) };
 }
 
-async function end(...all: readonly Started[]): Promise<void> {
+async function stopAll(...all: readonly StartedNode[]): Promise<void> {
   for (const { app } of all) if (app.isOpen) app.close();
   await Promise.all(all.map(({ node }) => node.stop()));
 }
@@ -56,37 +57,37 @@ async function withBroker<T>({ url }: NatsServer, action: (broker: Broker) => Pr
   }
 }
 
-const kept = (server: NatsServer) =>
+const listCachedSnapshots = (server: NatsServer) =>
   withBroker(server, async ({ newest }) => (await readManifests(newest!, signal)).manifests);
 
 test("caches two snapshots, creates none while idle, and clones a new node from the latest", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const nodes = [await start(folder, server, "a.db"), await start(folder, server, "b.db")];
-  const [a, b] = nodes as [Started, Started];
-  const made = () => nodes.flatMap((node) => says(node, MADE)).length;
+  const [a, b] = nodes as [StartedNode, StartedNode];
+  const countSnapshots = () => nodes.flatMap((node) => findLogEntries(node, SNAPSHOT_STORED)).length;
   try {
     for (const { app } of nodes) app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body)");
-    for (let count = made(), round = 1; round <= 4; round++, count = made()) {
+    for (let count = countSnapshots(), round = 1; round <= 4; round++, count = countSnapshots()) {
       // Double the size of the database, so that a new snapshot is due.
       a.app.exec(`INSERT INTO t(body) VALUES (randomblob(${100_000 * 2 ** round}))`);
-      await waitUntil("a new snapshot is cached", () => Promise.resolve(made() > count));
+      await waitUntil("a new snapshot is cached", () => Promise.resolve(countSnapshots() > count));
     }
     await Promise.all(nodes.map(({ node }) => node.settled()));
     const { cursor } = a.node.status().shards[0]!;
     await waitUntil("the latest snapshot includes the last write", async () => {
-      const ids = nodes.flatMap((node) => says(node, MADE)).map(({ fields }) => String(fields.id));
+      const ids = nodes.flatMap((node) => findLogEntries(node, SNAPSHOT_STORED)).map(({ fields }) => String(fields.id));
       const name = `snapshots/${ids.sort().at(-1)}.json`;
       const latest = await withBroker(server, ({ newest }) => newest!.get(name, signal));
       return latest !== undefined && JSON.parse(new TextDecoder().decode(latest)).whole[0] >= cursor;
     });
-    const before = made();
-    await sleep(6 * EVERY_MS);
-    assert.equal(made(), before);
-    const both = await kept(server);
-    assert.equal(both.length, 2);
+    const before = countSnapshots();
+    await sleep(6 * SNAPSHOT_INTERVAL_MS);
+    assert.equal(countSnapshots(), before);
+    const cached = await listCachedSnapshots(server);
+    assert.equal(cached.length, 2);
     await withBroker(server, async ({ newest }) => {
-      const found = [both[0]!.id, "other"].map((id) => newest!.has(`snapshots/${id}.json`, signal));
+      const found = [cached[0]!.id, "other"].map((id) => newest!.has(`snapshots/${id}.json`, signal));
       assert.deepEqual(await Promise.all(found), [true, false]);
     });
 
@@ -97,12 +98,12 @@ test("caches two snapshots, creates none while idle, and clones a new node from 
       server,
       (broker) => cloneFromCluster(broker, folder.file("c.db"), systemRuntime(createRecordingLog()), signal),
     );
-    assert.deepEqual([a, b].flatMap((node) => says(node, GIVEN)), []);
+    assert.deepEqual([a, b].flatMap((node) => findLogEntries(node, SNAPSHOT_ON_DEMAND)), []);
     nodes.push(await start(folder, server, "c.db"));
-    const of = ({ app }: Started) => app.prepare("SELECT count(*), total(length(body)) FROM t").get();
+    const summarize = ({ app }: StartedNode) => app.prepare("SELECT count(*), total(length(body)) FROM t").get();
     await waitUntil(
       "the new node has the changes made after the snapshot",
-      () => Promise.resolve(JSON.stringify(of(nodes[2]!)) === JSON.stringify(of(a))),
+      () => Promise.resolve(JSON.stringify(summarize(nodes[2]!)) === JSON.stringify(summarize(a))),
     );
 
     // The cached snapshot lacks the new table, so a node must create a new snapshot.
@@ -111,9 +112,9 @@ test("caches two snapshots, creates none while idle, and clones a new node from 
       server,
       (broker) => cloneFromCluster(broker, folder.file("d.db"), systemRuntime(createRecordingLog()), signal),
     );
-    assert.equal(nodes.flatMap((node) => says(node, GIVEN)).length, 1);
+    assert.equal(nodes.flatMap((node) => findLogEntries(node, SNAPSHOT_ON_DEMAND)).length, 1);
   } finally {
-    await end(...nodes);
+    await stopAll(...nodes);
   }
 });
 
@@ -123,32 +124,35 @@ test("clones from the cache with no node running, and resyncs from it after a st
   const a = await start(folder, server, "a.db");
   const runtime = systemRuntime(createRecordingLog());
   const clock = {
-    now: () => runtime.clock.now() * FASTER,
-    sleep: (ms: number, stop: AbortSignal) => runtime.clock.sleep(ms / FASTER, stop),
+    now: () => runtime.clock.now() * CLOCK_SPEEDUP,
+    sleep: (ms: number, stop: AbortSignal) => runtime.clock.sleep(ms / CLOCK_SPEEDUP, stop),
   };
-  let b: Started | undefined;
+  let b: StartedNode | undefined;
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, 'first')");
-    await waitUntil("a snapshot is cached", () => Promise.resolve(says(a, MADE).length > 0));
-    await end(a);
+    await waitUntil("a snapshot is cached", () => Promise.resolve(findLogEntries(a, SNAPSHOT_STORED).length > 0));
+    await stopAll(a);
     await withBroker(server, (broker) => cloneFromCluster(broker, folder.file("b.db"), { ...runtime, clock }, signal));
     b = await start(folder, server, "b.db");
     assert.equal(b.app.prepare("SELECT body FROM t").get()!.body, "first");
-    const count = says(b, MADE).length;
+    const count = findLogEntries(b, SNAPSHOT_STORED).length;
     b.app.exec("INSERT INTO t VALUES (2, randomblob(100000)); DELETE FROM t WHERE id = 1");
-    await waitUntil("another snapshot is cached", () => Promise.resolve(says(b!, MADE).length > count));
+    await waitUntil(
+      "another snapshot is cached",
+      () => Promise.resolve(findLogEntries(b!, SNAPSHOT_STORED).length > count),
+    );
     await b.node.settled();
     await purgeStream(server);
-    const again = await start(folder, server, "a.db");
+    const resyncing = await start(folder, server, "a.db");
     try {
-      const ids = () => JSON.stringify(again.app.prepare("SELECT id FROM t").all());
+      const ids = () => JSON.stringify(resyncing.app.prepare("SELECT id FROM t").all());
       await waitUntil("the node has resynced", () => Promise.resolve(ids() === '[{"id":2}]'));
-      assert.deepEqual(says(b, GIVEN), []);
+      assert.deepEqual(findLogEntries(b, SNAPSHOT_ON_DEMAND), []);
     } finally {
-      await end(again);
+      await stopAll(resyncing);
     }
   } finally {
-    if (b !== undefined) await end(b);
+    if (b !== undefined) await stopAll(b);
   }
 });
 
@@ -158,7 +162,7 @@ test("completes a clone although the broker restarts during the snapshot downloa
   const a = await start(folder, server, "a.db");
   try {
     a.app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, body); INSERT INTO t VALUES (1, randomblob(10000000))");
-    await waitUntil("a snapshot is cached", () => Promise.resolve(says(a, MADE).length > 0));
+    await waitUntil("a snapshot is cached", () => Promise.resolve(findLogEntries(a, SNAPSHOT_STORED).length > 0));
     await a.node.settled();
     let restarted: Promise<void> | undefined;
     await withBroker(server, async (broker) => {
@@ -166,11 +170,11 @@ test("completes a clone although the broker restarts during the snapshot downloa
       const get: Store["get"] = async (name, stop) => {
         if (restarted === undefined && name.endsWith("/000001")) {
           await server.kill();
-          restarted = sleep(AWAY_MS).then(() => server.restart());
+          restarted = sleep(OUTAGE_MS).then(() => server.restart());
         }
         return await newest.get(name, stop);
       };
-      const cut: Store = {
+      const interrupted: Store = {
         description: newest.description,
         get,
         has: (name, stop) => newest.has(name, stop),
@@ -179,7 +183,7 @@ test("completes a clone although the broker restarts during the snapshot downloa
         remove: () => Promise.reject(new Error("a clone must not delete from the cache")),
       };
       await cloneFromCluster(
-        { ...broker, newest: cut },
+        { ...broker, newest: interrupted },
         folder.file("b.db"),
         systemRuntime(createRecordingLog()),
         signal,
@@ -190,7 +194,7 @@ test("completes a clone although the broker restarts during the snapshot downloa
     assert.equal(b.prepare("SELECT length(body) AS length FROM t").get()!.length, 10_000_000);
     b.close();
   } finally {
-    await end(a);
+    await stopAll(a);
   }
 });
 
@@ -201,25 +205,25 @@ test("reports no problem if the account lacks the storage or permission to cache
     `jetstream: { max_mem: 1MB, max_file: 200MB }, users: [ { ${user} } ]`,
     `jetstream: enabled, users: [ { ${user}, permissions: { publish: ${subjects}, subscribe: ${subjects} } } ]`,
   ];
-  for (const [place, account] of accounts.entries()) {
+  for (const [index, account] of accounts.entries()) {
     await using folder = await tempFolder();
     await using server = await startNatsServer({ config: `accounts { M { ${account} } }` });
     const urls = [server.url.replace("//", "//m:secret@")];
     const a = await start(folder, server, "a.db", urls);
     try {
       a.app.exec("CREATE TABLE t(id TEXT PRIMARY KEY); INSERT INTO t VALUES ('one')");
-      const refused = "cannot cache snapshot in the broker; will retry later";
-      await waitUntil("caching fails", () => Promise.resolve(says(a, refused).length > 0));
+      const cacheFailure = "cannot cache snapshot in the broker; will retry later";
+      await waitUntil("caching fails", () => Promise.resolve(findLogEntries(a, cacheFailure).length > 0));
       assert.deepEqual(a.node.status().problems, []);
       assert.deepEqual(a.log.entries.filter(({ level }) => level === "warn" || level === "error"), []);
-      if (place > 0) continue;
+      if (index > 0) continue;
       // A joining node still gets a snapshot on demand.
       const broker = await connectBroker({ urls, retentionBytes: RETENTION_BYTES }, createRecordingLog());
       await cloneFromCluster(broker, folder.file("b.db"), systemRuntime(createRecordingLog()), signal);
       await broker.close();
-      assert.equal(says(a, GIVEN).length, 1);
+      assert.equal(findLogEntries(a, SNAPSHOT_ON_DEMAND).length, 1);
     } finally {
-      await end(a);
+      await stopAll(a);
     }
   }
 });
@@ -237,13 +241,13 @@ test("creates no snapshot that would leave too little disk space, and removes sn
     ...await connectBroker({ urls: [server.url], retentionBytes: RETENTION_BYTES }, log),
     freeBytes,
   });
-  const options = { dbPath: folder.file("a.db"), create: true, snapshotEveryMs: EVERY_MS };
+  const options = { dbPath: folder.file("a.db"), create: true, snapshotEveryMs: SNAPSHOT_INTERVAL_MS };
   const node = await startNode({ ...options, connect, runtime: systemRuntime(log) });
   try {
     await waitUntil("a snapshot was due several times", () => Promise.resolve(polls > 40));
-    assert.deepEqual(await kept(server), []);
+    assert.deepEqual(await listCachedSnapshots(server), []);
     free = 2 ** 31;
-    await waitUntil("a snapshot is cached", async () => (await kept(server)).length > 0);
+    await waitUntil("a snapshot is cached", async () => (await listCachedSnapshots(server)).length > 0);
     // List the manifests without reading them. Reading an object that is being removed can block indefinitely.
     const listManifests = () => withBroker(server, ({ newest }) => newest!.list("snapshots", signal));
     assert.notDeepEqual(await listManifests(), []);

@@ -15,8 +15,8 @@ import { createRecordingLog, type RecordingLog } from "../harness/recording_log.
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const EVERY_MS = 400;
-const KEEP = 2;
+const SNAPSHOT_INTERVAL_MS = 400;
+const SNAPSHOTS_TO_KEEP = 2;
 
 test("creates each snapshot on one node, creates none while idle, and removes old ones", async () => {
   await using folder = await tempFolder();
@@ -30,36 +30,37 @@ test("creates each snapshot on one node, creates none while idle, and removes ol
       create: true,
       connect: () => connectBroker({ urls: [server.url] }, log),
       runtime: systemRuntime(log),
-      snapshots: { store: new FilesystemStore(store), everyMs: EVERY_MS, keep: KEEP },
+      snapshots: { store: new FilesystemStore(store), everyMs: SNAPSHOT_INTERVAL_MS, keep: SNAPSHOTS_TO_KEEP },
     });
   const nodes: Node[] = [];
-  for (const [place, log] of logs.entries()) nodes.push(await start(log, `${place}.db`));
-  const made = () => logs.flatMap(({ entries }) => entries.filter(({ message }) => message === "snapshot stored"));
-  const apps = logs.map((_, place) => new DatabaseSync(folder.file(`${place}.db`), { timeout: 5_000 }));
+  for (const [index, log] of logs.entries()) nodes.push(await start(log, `${index}.db`));
+  const listStoredEvents = () =>
+    logs.flatMap(({ entries }) => entries.filter(({ message }) => message === "snapshot stored"));
+  const apps = logs.map((_, index) => new DatabaseSync(folder.file(`${index}.db`), { timeout: 5_000 }));
   const [app] = apps as [DatabaseSync];
   try {
-    for (const one of apps) one.exec("CREATE TABLE t(id INTEGER PRIMARY KEY)");
-    for (let count = made().length, id = 1; id <= 4; id++, count = made().length) {
+    for (const db of apps) db.exec("CREATE TABLE t(id INTEGER PRIMARY KEY)");
+    for (let count = listStoredEvents().length, id = 1; id <= 4; id++, count = listStoredEvents().length) {
       app.exec(`INSERT INTO t VALUES (${id})`);
-      await waitUntil("a snapshot follows a change", () => Promise.resolve(made().length > count));
+      await waitUntil("a snapshot follows a change", () => Promise.resolve(listStoredEvents().length > count));
     }
-    const stored = () => readdirSync(join(store, "snapshots")).sort();
-    await waitUntil("old snapshots are removed", () => Promise.resolve(stored().length === KEEP));
+    const listManifests = () => readdirSync(join(store, "snapshots")).sort();
+    await waitUntil("old snapshots are removed", () => Promise.resolve(listManifests().length === SNAPSHOTS_TO_KEEP));
     await Promise.all(nodes.map((node) => node.settled()));
     // The last write may only be included in the next snapshot.
     await waitUntil("the latest snapshot includes the last write, and older ones are removed", async () => {
       const latest = (await readManifests(new FilesystemStore(store), new AbortController().signal)).manifests.at(-1);
       const isCurrent = nodes.every((node) => node.status().shards[0]!.cursor === latest?.positions[0]);
-      const isLogged = made().some(({ fields }) => fields.id === latest?.id);
-      return isCurrent && isLogged && readdirSync(join(store, "pieces")).length === KEEP;
+      const isLogged = listStoredEvents().some(({ fields }) => fields.id === latest?.id);
+      return isCurrent && isLogged && readdirSync(join(store, "pieces")).length === SNAPSHOTS_TO_KEEP;
     });
-    const before = made().length;
-    await sleep(5 * EVERY_MS);
-    assert.equal(made().length, before);
-    const ids = made().map(({ fields }) => String(fields.id));
+    const before = listStoredEvents().length;
+    await sleep(5 * SNAPSHOT_INTERVAL_MS);
+    assert.equal(listStoredEvents().length, before);
+    const ids = listStoredEvents().map(({ fields }) => String(fields.id));
     assert.equal(new Set(ids).size, ids.length);
-    assert.deepEqual(stored(), ids.sort().slice(-KEEP).map((id) => `${id}.json`));
-    assert.deepEqual(readdirSync(join(store, "pieces")).sort(), ids.slice(-KEEP));
+    assert.deepEqual(listManifests(), ids.sort().slice(-SNAPSHOTS_TO_KEEP).map((id) => `${id}.json`));
+    assert.deepEqual(readdirSync(join(store, "pieces")).sort(), ids.slice(-SNAPSHOTS_TO_KEEP));
 
     const problems = () => nodes.flatMap((node) => (node.status().problems ?? []).map(({ reason }) => reason));
     renameSync(store, `${store}-away`);
@@ -69,7 +70,10 @@ test("creates each snapshot on one node, creates none while idle, and removes ol
       () => Promise.resolve(/Cannot read the store/.test(problems().join())),
     );
     renameSync(`${store}-away`, store);
-    await waitUntil("snapshots resume", () => Promise.resolve(made().length > before && problems().length === 0));
+    await waitUntil(
+      "snapshots resume",
+      () => Promise.resolve(listStoredEvents().length > before && problems().length === 0),
+    );
 
     rmSync(join(store, "snapshots"), { recursive: true });
     await waitUntil(
@@ -77,7 +81,7 @@ test("creates each snapshot on one node, creates none while idle, and removes ol
       () => Promise.resolve(existsSync(join(store, "snapshots"))),
     );
   } finally {
-    for (const one of apps) one.close();
+    for (const db of apps) db.close();
     await Promise.all(nodes.map((node) => node.stop()));
   }
 });

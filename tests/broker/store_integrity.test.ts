@@ -11,15 +11,15 @@ import { connectAs, eventually, startEmbedded } from "../harness/embedded.ts";
 import { freePort } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const LOOK_MS = 200;
+const POLL_INTERVAL_MS = 200;
 const MESSAGES = 24;
 const MESSAGE_BYTES = 900_000;
 
 /** Starts three clustered brokers on fixed ports, and returns them with a function that restarts the third. */
 async function startThree(folder: (name: string) => string) {
   const routes = [await freePort(), await freePort(), await freePort()];
-  const starts = await Promise.all(routes.map(async (port, place) => {
-    const path = folder(`${place}.db-marmot`);
+  const starts = await Promise.all(routes.map(async (port, index) => {
+    const path = folder(`${index}.db-marmot`);
     mkdirSync(path);
     const peers = routes.filter((peer) => peer !== port).map((peer) => `nats://127.0.0.1:${peer}`);
     const cluster = { name: "c", listen: { host: "127.0.0.1", port }, peers };
@@ -27,8 +27,8 @@ async function startThree(folder: (name: string) => string) {
     return () => startEmbedded({ folder: path, cluster, listen });
   }));
   const first = await starts[0]!();
-  for (const place of [1, 2]) {
-    copyFileSync(folder("0.db-marmot/cluster-secret"), folder(`${place}.db-marmot/cluster-secret`));
+  for (const index of [1, 2]) {
+    copyFileSync(folder("0.db-marmot/cluster-secret"), folder(`${index}.db-marmot/cluster-secret`));
   }
   return { first, second: await starts[1]!(), third: await starts[2]!(), restartThird: starts[2]! };
 }
@@ -48,14 +48,14 @@ test("detects a block modified or truncated while the broker was stopped, and re
     base: 0,
     part: 1,
   } as const;
-  const messages = Array.from({ length: MESSAGES }, (_, place) => {
-    const frame = new Uint8Array(randomBytes(place % 5 === 0 ? 10 : MESSAGE_BYTES));
+  const messages = Array.from({ length: MESSAGES }, (_, index) => {
+    const frame = new Uint8Array(randomBytes(index % 5 === 0 ? 10 : MESSAGE_BYTES));
     // Messages from other publishers have no Marmot checksum.
-    if (place % 5 === 0) return frame;
-    return encodeMessage({ ...header, number: place + 1, last: true, continues: false, frame });
+    if (index % 5 === 0) return frame;
+    return encodeMessage({ ...header, number: index + 1, last: true, continues: false, frame });
   });
-  for (const [place, message] of messages.entries()) {
-    await eventually(() => client.jetstream.publish("s", message, { msgID: `${place}` }));
+  for (const [index, message] of messages.entries()) {
+    await eventually(() => client.jetstream.publish("s", message, { msgID: `${index}` }));
   }
   const blocks = folder.file("2.db-marmot", "nats", "jetstream", "$G", "streams", "s", "msgs");
   const flip = (path: string) => {
@@ -63,32 +63,32 @@ test("detects a block modified or truncated while the broker was stopped, and re
     bytes[bytes.length >> 1]! ^= 1;
     writeFileSync(path, bytes);
   };
-  const cut = (path: string) => truncateSync(path, readFileSync(path).length - 20);
-  const overview = new ClusterInspector(first.server);
+  const truncate = (path: string) => truncateSync(path, readFileSync(path).length - 20);
+  const inspector = new ClusterInspector(first.server);
   let broker = third;
-  for (const [harm, place] of [[flip, 0], [cut, -1]] as const) {
-    while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
+  for (const [corrupt, index] of [[flip, 0], [truncate, -1]] as const) {
+    while (!await inspector.isComplete(3).catch(() => false)) await sleep(POLL_INTERVAL_MS);
     await broker.server.stop();
     const names = readdirSync(blocks).filter((name) => name.endsWith(".blk")).sort((a, b) => parseInt(a) - parseInt(b));
     assert.ok(names.length > 2, names.join());
-    harm(join(blocks, names.at(place)!));
+    corrupt(join(blocks, names.at(index)!));
     broker = await restartThird();
     await broker.log.waitFor(/warn embedded broker store was corrupt.* streams=s$/);
     // The stream reports a replica as current before it has caught up.
-    while (!await overview.isComplete(3).catch(() => false)) await sleep(LOOK_MS);
+    while (!await inspector.isComplete(3).catch(() => false)) await sleep(POLL_INTERVAL_MS);
     const preferred = JSON.stringify({ placement: { preferred: broker.server.name } });
     await eventually(async () => {
       const { cluster } = await client.manager.streams.info("s");
-      const isLed = cluster?.leader !== undefined && cluster.leader !== broker.server.name;
-      if (isLed) await client.connection.request("$JS.API.STREAM.LEADER.STEPDOWN.s", preferred);
+      const hasOtherLeader = cluster?.leader !== undefined && cluster.leader !== broker.server.name;
+      if (hasOtherLeader) await client.connection.request("$JS.API.STREAM.LEADER.STEPDOWN.s", preferred);
       assert.equal(cluster?.leader, broker.server.name);
     });
-    for (const [place, message] of messages.entries()) {
-      const stored = await eventually(() => client.manager.streams.getMessage("s", { seq: place + 1 }));
-      assert.deepEqual(stored?.data, message, `message ${place + 1}`);
+    for (const [index, message] of messages.entries()) {
+      const stored = await eventually(() => client.manager.streams.getMessage("s", { seq: index + 1 }));
+      assert.deepEqual(stored?.data, message, `message ${index + 1}`);
     }
   }
-  await overview.close();
+  await inspector.close();
   await broker.server.stop();
   broker = await restartThird();
   await broker.server.stop();

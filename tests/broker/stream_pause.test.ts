@@ -16,7 +16,9 @@ test("a paused stream keeps its messages, rejects new ones, and regains its sett
   const { config: before } = await streams.add({ name: "s", subjects: ["s"], metadata: { own: "kept" } });
   for (const text of ["one", "two", "three"]) await client.publish("s", text);
   // Pause twice, as happens after a crash.
-  for (let time = 0; time < 2; time++) await streams.update("s", buildPauseUpdate((await streams.info("s")).config));
+  for (let attempt = 0; attempt < 2; attempt++) {
+    await streams.update("s", buildPauseUpdate((await streams.info("s")).config));
+  }
   await assert.rejects(client.publish("s", "four"), /maximum messages exceeded/);
   assert.equal((await streams.info("s")).state.messages, 3);
   await streams.update("s", buildResumeUpdate((await streams.info("s")).config));

@@ -21,7 +21,7 @@ const MINUTE_MS = 60_000;
 const DAY_MS = 86_400_000;
 const GIB = 2 ** 30;
 
-function optionsFor(url: string, more: Partial<BrokerOptions> = {}): BrokerOptions {
+function buildOptions(url: string, overrides: Partial<BrokerOptions> = {}): BrokerOptions {
   return {
     urls: [url],
     streamPrefix: "orders",
@@ -31,7 +31,7 @@ function optionsFor(url: string, more: Partial<BrokerOptions> = {}): BrokerOptio
     retentionAgeMs: 7 * DAY_MS,
     retentionBytes: 4 * GIB,
     updateStreams: false,
-    ...more,
+    ...overrides,
   };
 }
 
@@ -42,7 +42,11 @@ async function start(options: BrokerOptions): Promise<RecordingLog> {
   return log;
 }
 
-async function refused(options: BrokerOptions, pattern: RegExp, exitCode: number = EXIT.refused): Promise<void> {
+async function assertStartFails(
+  options: BrokerOptions,
+  pattern: RegExp,
+  exitCode: number = EXIT.refused,
+): Promise<void> {
   await assert.rejects(start(options), (error) => {
     assert.ok(error instanceof MarmotError && !(error instanceof BrokerUnreachableError), String(error));
     assert.match(error.message, pattern);
@@ -51,7 +55,7 @@ async function refused(options: BrokerOptions, pattern: RegExp, exitCode: number
   });
 }
 
-async function admin(url: string): Promise<{ manager: JetStreamManager } & AsyncDisposable> {
+async function connectAdmin(url: string): Promise<{ manager: JetStreamManager } & AsyncDisposable> {
   const link = await connectNats({ urls: [url] }, createRecordingLog());
   return { manager: await jetstreamManager(link.connection), [Symbol.asyncDispose]: () => link.close() };
 }
@@ -64,10 +68,10 @@ async function streamNames(manager: JetStreamManager): Promise<string[]> {
 
 test("creates missing streams with file storage, age and size limits, and the discard-old policy", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await start(optionsFor(server.url));
-  assert.deepEqual(await streamNames(as.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
-  const { config } = await as.manager.streams.info("orders-2");
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
+  assert.deepEqual(await streamNames(client.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
+  const { config } = await client.manager.streams.info("orders-2");
   assert.deepEqual(config.subjects, ["marmot.orders-2"]);
   assert.equal(config.storage, StorageType.File);
   assert.equal(config.retention, RetentionPolicy.Limits);
@@ -80,16 +84,16 @@ test("creates missing streams with file storage, age and size limits, and the di
 
 test("changes and logs nothing on a second start", async () => {
   await using server = await startNatsServer();
-  await start(optionsFor(server.url));
-  const log = await start(optionsFor(server.url));
+  await start(buildOptions(server.url));
+  const log = await start(buildOptions(server.url));
   assert.deepEqual(log.entries, []);
 });
 
 test("warns about different retention settings, and applies them with --update-streams", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await start(optionsFor(server.url));
-  const other = optionsFor(server.url, { retentionAgeMs: DAY_MS, retentionBytes: GIB });
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
+  const other = buildOptions(server.url, { retentionAgeMs: DAY_MS, retentionBytes: GIB });
   const warned = (await start(other)).entries.filter(({ fields }) => fields.stream === "orders-1");
   assert.deepEqual(
     warned.map(({ level, fields }) => [level, fields.setting, fields.found, fields.wanted, fields.flag]),
@@ -98,10 +102,10 @@ test("warns about different retention settings, and applies them with --update-s
       ["warn", "max_bytes", "2147483648 bytes", "536870912 bytes", "--update-streams"],
     ],
   );
-  assert.equal((await as.manager.streams.info("orders-1")).config.max_bytes, 2 * GIB);
+  assert.equal((await client.manager.streams.info("orders-1")).config.max_bytes, 2 * GIB);
   await start({ ...other, updateStreams: true });
   for (const name of ["orders-1", "orders-2"]) {
-    const { config } = await as.manager.streams.info(name);
+    const { config } = await client.manager.streams.info(name);
     assert.equal(config.max_bytes, GIB / 2);
     assert.equal(config.max_age, DAY_MS * 1e6);
   }
@@ -110,7 +114,7 @@ test("warns about different retention settings, and applies them with --update-s
 
 test("rejects a stream with unsafe settings, and fixes the mutable ones with --update-streams", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
+  await using client = await connectAdmin(server.url);
   const cases: [Partial<StreamConfig>, RegExp, boolean][] = [
     [
       { subjects: ["elsewhere"] },
@@ -125,23 +129,23 @@ test("rejects a stream with unsafe settings, and fixes the mutable ones with --u
     [{ retention: RetentionPolicy.Workqueue }, /retention policy is workqueue, but must be limits/, false],
   ];
   for (const [config, pattern, changeable] of cases) {
-    await as.manager.streams.add({ name: "orders-1", subjects: ["marmot.orders-1"], ...config });
-    const options = optionsFor(server.url, { shards: 1 });
-    await refused(options, pattern);
+    await client.manager.streams.add({ name: "orders-1", subjects: ["marmot.orders-1"], ...config });
+    const options = buildOptions(server.url, { shards: 1 });
+    await assertStartFails(options, pattern);
     if (changeable) await start({ ...options, updateStreams: true });
-    else await refused({ ...options, updateStreams: true }, pattern);
-    assert.equal(await as.manager.streams.delete("orders-1"), true);
+    else await assertStartFails({ ...options, updateStreams: true }, pattern);
+    assert.equal(await client.manager.streams.delete("orders-1"), true);
   }
 });
 
 test("lowers retention to one minute and raises it again", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await start(optionsFor(server.url));
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
   for (const retentionAgeMs of [MINUTE_MS, DAY_MS]) {
-    const options = optionsFor(server.url, { retentionAgeMs });
+    const options = buildOptions(server.url, { retentionAgeMs });
     await start({ ...options, updateStreams: true });
-    assert.equal((await as.manager.streams.info("orders-1")).config.max_age, retentionAgeMs * 1e6);
+    assert.equal((await client.manager.streams.info("orders-1")).config.max_age, retentionAgeMs * 1e6);
     assert.deepEqual((await start(options)).entries, []);
   }
 });
@@ -151,18 +155,18 @@ test("starts in an account that requires a size limit on every stream", async ()
   const user = "users: [ { user: ann, password: right } ]";
   await using server = await startNatsServer({ config: `accounts { SHOP { ${user}, jetstream { ${limits} } } }` });
   const url = `nats://ann:right@127.0.0.1:${server.port}`;
-  await start(optionsFor(url));
-  await using as = await admin(url);
-  assert.deepEqual(await streamNames(as.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
+  await start(buildOptions(url));
+  await using client = await connectAdmin(url);
+  assert.deepEqual(await streamNames(client.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
 });
 
 test("leaves an unlimited registry from an older version unchanged", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await start(optionsFor(server.url));
-  await as.manager.streams.update("KV_orders-registry", { max_bytes: -1 });
-  assert.deepEqual((await start(optionsFor(server.url))).entries, []);
-  assert.equal((await as.manager.streams.info("KV_orders-registry")).config.max_bytes, -1);
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
+  await client.manager.streams.update("KV_orders-registry", { max_bytes: -1 });
+  assert.deepEqual((await start(buildOptions(server.url))).entries, []);
+  assert.equal((await client.manager.streams.info("KV_orders-registry")).config.max_bytes, -1);
 });
 
 test("reports insufficient storage on a standalone server and in a cluster", async () => {
@@ -170,8 +174,8 @@ test("reports insufficient storage on a standalone server and in a cluster", asy
   const store = await tempFolder();
   await using _ = store;
   const jetstream = (name: string) => `jetstream { store_dir: "${store.file(name)}", max_file_store: 100MB }`;
-  await using alone = await startNatsServer({ jetstream: false, config: jetstream("alone") });
-  await refused(optionsFor(alone.url), pattern, EXIT.broker);
+  await using standalone = await startNatsServer({ jetstream: false, config: jetstream("alone") });
+  await assertStartFails(buildOptions(standalone.url), pattern, EXIT.broker);
   const ports = [await freePort(), await freePort(), await freePort()];
   const routes = ports.map((port) => `"nats://127.0.0.1:${port}"`).join(", ");
   const member = (port: number) =>
@@ -184,64 +188,80 @@ test("reports insufficient storage on a standalone server and in a cluster", asy
   await using __ = a!;
   await using ___ = b!;
   await using ____ = c!;
-  await eventually(async () => (await admin(a!.url))[Symbol.asyncDispose]());
-  await refused(optionsFor(a!.url, { replicas: 3 }), pattern, EXIT.broker);
+  await eventually(async () => (await connectAdmin(a!.url))[Symbol.asyncDispose]());
+  await assertStartFails(buildOptions(a!.url, { replicas: 3 }), pattern, EXIT.broker);
 });
 
 test("reports a subject that another stream already uses", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await as.manager.streams.add({ name: "all", subjects: ["marmot.>"] });
-  await refused(
-    optionsFor(server.url),
+  await using client = await connectAdmin(server.url);
+  await client.manager.streams.add({ name: "all", subjects: ["marmot.>"] });
+  await assertStartFails(
+    buildOptions(server.url),
     /stream orders-1: another stream already uses the subject marmot\.orders-1.*--subject-prefix/,
   );
 });
 
 test("rejects a different shard count, naming both counts, and creates no streams", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await start(optionsFor(server.url));
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
   const pattern = /Cannot start with 4 shards: the cluster with the stream prefix orders has 2 shards.*Set --shards 2/;
-  await refused(optionsFor(server.url, { shards: 4 }), pattern);
-  await refused(optionsFor(server.url, { shards: 1 }), /has 2 shards/);
-  assert.deepEqual(await streamNames(as.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
+  await assertStartFails(buildOptions(server.url, { shards: 4 }), pattern);
+  await assertStartFails(buildOptions(server.url, { shards: 1 }), /has 2 shards/);
+  assert.deepEqual(await streamNames(client.manager), ["KV_orders-registry", "orders-1", "orders-2"]);
 });
 
 test("rejects a different shard count even if the registry was lost", async () => {
   await using server = await startNatsServer();
-  await using as = await admin(server.url);
-  await start(optionsFor(server.url));
-  await as.manager.streams.delete("KV_orders-registry");
-  await refused(optionsFor(server.url, { shards: 4 }), /has streams for a different shard count/);
-  await refused(optionsFor(server.url, { shards: 1 }), /has streams for a different shard count/);
-  await start(optionsFor(server.url));
+  await using client = await connectAdmin(server.url);
+  await start(buildOptions(server.url));
+  await client.manager.streams.delete("KV_orders-registry");
+  await assertStartFails(buildOptions(server.url, { shards: 4 }), /has streams for a different shard count/);
+  await assertStartFails(buildOptions(server.url, { shards: 1 }), /has streams for a different shard count/);
+  await start(buildOptions(server.url));
 });
 
 test("nodes that start concurrently agree on the shard count and create each stream once", async () => {
   await using server = await startNatsServer();
-  const starts = [2, 3, 2, 3].map((shards) => start(optionsFor(server.url, { shards })));
+  const starts = [2, 3, 2, 3].map((shards) => start(buildOptions(server.url, { shards })));
   const results = await Promise.allSettled(starts);
-  const good = results.filter(({ status }) => status === "fulfilled").length;
-  assert.equal(good, 2, JSON.stringify(results));
-  await using as = await admin(server.url);
+  const succeeded = results.filter(({ status }) => status === "fulfilled").length;
+  assert.equal(succeeded, 2, JSON.stringify(results));
+  await using client = await connectAdmin(server.url);
   const count = results[0]?.status === "fulfilled" ? 2 : 3;
-  assert.equal((await streamNames(as.manager)).length, 1 + count);
+  assert.equal((await streamNames(client.manager)).length, 1 + count);
 });
 
 test("rejects multiple replicas on a standalone server and suggests --replicas 1", async () => {
   await using server = await startNatsServer();
-  await refused(optionsFor(server.url, { replicas: 3 }), /require a NATS cluster.*--replicas 1/, EXIT.broker);
+  await assertStartFails(
+    buildOptions(server.url, { replicas: 3 }),
+    /require a NATS cluster.*--replicas 1/,
+    EXIT.broker,
+  );
 });
 
 test("reports a retention size too small to hold a message as a usage error", async () => {
-  const small = optionsFor("nats://127.0.0.1:1", { shards: 64, retentionBytes: 2 ** 20 });
-  await refused(small, /1048576 bytes among 64 streams.*--retention-bytes to 64MiB/, EXIT.usage);
+  const small = buildOptions("nats://127.0.0.1:1", { shards: 64, retentionBytes: 2 ** 20 });
+  await assertStartFails(small, /1048576 bytes among 64 streams.*--retention-bytes to 64MiB/, EXIT.usage);
 });
 
 test("reports an invalid stream or subject prefix as a usage error", async () => {
-  const nobody = "nats://127.0.0.1:1";
-  await refused(optionsFor(nobody, { streamPrefix: "a.b" }), /stream prefix "a\.b".*--stream-prefix/, EXIT.usage);
-  await refused(optionsFor(nobody, { subjectPrefix: "a..b" }), /subject prefix.*--subject-prefix/, EXIT.usage);
-  await refused(optionsFor(nobody, { subjectPrefix: "a.>" }), /subject prefix.*--subject-prefix/, EXIT.usage);
+  const unusedUrl = "nats://127.0.0.1:1";
+  await assertStartFails(
+    buildOptions(unusedUrl, { streamPrefix: "a.b" }),
+    /stream prefix "a\.b".*--stream-prefix/,
+    EXIT.usage,
+  );
+  await assertStartFails(
+    buildOptions(unusedUrl, { subjectPrefix: "a..b" }),
+    /subject prefix.*--subject-prefix/,
+    EXIT.usage,
+  );
+  await assertStartFails(
+    buildOptions(unusedUrl, { subjectPrefix: "a.>" }),
+    /subject prefix.*--subject-prefix/,
+    EXIT.usage,
+  );
 });

@@ -12,9 +12,9 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const EVERY_MS = 300;
+const VERIFY_INTERVAL_MS = 300;
 /** The number of polls in three intervals. Each of the two nodes polls ten times per interval. */
-const LOOKS = 60;
+const IDLE_POLLS = 60;
 /** SQLite authorizer codes: the INSERT action, and the results that allow or skip an action. */
 const INSERT = 18;
 const [OK, IGNORE] = [0, 2];
@@ -43,26 +43,26 @@ test("every node reports the last verification and the number of differing rows"
       readLastSequence = async () => (await stream!.state()).lastSequence;
       return broker;
     };
-    nodes.push(await startNode({ dbPath, connect, runtime: systemRuntime(log), verifyEveryMs: EVERY_MS }));
+    nodes.push(await startNode({ dbPath, connect, runtime: systemRuntime(log), verifyEveryMs: VERIFY_INTERVAL_MS }));
   }
   const app = new DatabaseSync(paths[0]!, { timeout: 5_000 });
-  const says = async (rows: number, differences: number) => {
+  const allReport = async (rows: number, differences: number) => {
     const found = await Promise.all(paths.map(async (path) => (await readStatus(path)).verified));
     return found.every((last) => last?.rows === rows && last.differences === differences);
   };
   try {
     app.exec("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
-    await waitUntil("both nodes report two identical rows", () => says(2, 0));
+    await waitUntil("both nodes report two identical rows", () => allReport(2, 0));
     // After that, the nodes publish nothing until the next write.
-    let quiet = { sequence: 0, polls: 0 };
+    let idleSince = { sequence: 0, polls: 0 };
     await waitUntil("the stream is idle", async () => {
-      const at = await readLastSequence();
-      if (at !== quiet.sequence) quiet = { sequence: at, polls };
-      return polls > quiet.polls + LOOKS;
+      const lastSequence = await readLastSequence();
+      if (lastSequence !== idleSince.sequence) idleSince = { sequence: lastSequence, polls };
+      return polls > idleSince.polls + IDLE_POLLS;
     });
     app.setAuthorizer((action, into) => action === INSERT && into?.startsWith("__marmot__") ? IGNORE : OK);
     app.exec("UPDATE t SET v = 'unseen' WHERE id = 2");
-    await waitUntil("both nodes report one differing row", () => says(2, 1));
+    await waitUntil("both nodes report one differing row", () => allReport(2, 1));
     const report = await readStatus(paths[1]!);
     assert.match(formatStatus(report), /^compared +2 rows at .*: 1 differ \(run marmot verify to list them\)$/m);
     assert.match((await renderMetrics(report, undefined)).text, /^marmot_verified_differences 1$/m);

@@ -9,7 +9,7 @@ import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluste
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const GROWN_MS = 90_000;
+const GROW_TIMEOUT_MS = 90_000;
 
 const test = isolatedClusterTests({ ...SEED_NODE_OPTIONS, args: ["--replace-after", "5s"] });
 
@@ -21,44 +21,44 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   const c = await joinNode(cluster, "c");
   writers.push(startWriting(c));
   await a.marmot!.waitFor("broker routes established; pausing replication to migrate the streams", {
-    timeoutMs: GROWN_MS,
+    timeoutMs: GROW_TIMEOUT_MS,
   });
   await a.kill();
   // Simulate a machine backup that excludes the streams.
   const backup = `${a.folder}.backup`;
   cpSync(a.folder, backup, { recursive: true, filter: (path) => basename(path) !== "nats" });
   await a.start();
-  await a.marmot!.waitFor("streams migrated to the cluster", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("streams migrated to the cluster", { timeoutMs: GROW_TIMEOUT_MS });
   await c.stop();
   const nodes = async (node = c) => (await runProgram([...marmotCommand(), "nodes", node.path])).stdout;
   await waitUntil("b lists the cluster's brokers", async () => /^marmot-/m.test(await nodes(b)), { nodes: [a, b] });
   await a.kill();
   const { clients } = JSON.parse(readFileSync(`${c.folder}/cluster/ports.json`, "utf8"));
-  const other = createServer().listen(clients.port, clients.host);
-  await once(other, "listening");
+  const portHolder = createServer().listen(clients.port, clients.host);
+  await once(portHolder, "listening");
   await c.start();
   await b.app.run("INSERT INTO note VALUES ('by b', 'without the first node')");
   const hasRow = async () => await c.app.value("SELECT count(*) FROM note WHERE id = 'by b'") === 1;
   await waitUntil("c joins the cluster with its broker on a different port", hasRow, { nodes: [b, c] });
-  other.close();
+  portHolder.close();
   await a.start();
-  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
   const counts = await Promise.all(writers.map((writer) => writer.stop()));
   await cluster.converged();
-  const all = counts.reduce((sum, count) => sum + count, 1);
-  assert.equal(await c.app.value("SELECT count(*) FROM note"), all);
+  const totalRows = counts.reduce((sum, count) => sum + count, 1);
+  assert.equal(await c.app.value("SELECT count(*) FROM note"), totalRows);
   const complete = /^marmot-\S+ +\w{8} +runs +\d +\d +complete$/gm;
   await waitUntil("three brokers have complete replicas", async () => (await nodes()).match(complete)?.length === 3);
 
-  const marmot = async (words: string, node = a) => {
-    const { code, stderr } = await runProgram([...marmotCommand(), ...words.split(" "), node.path]);
+  const marmot = async (command: string, node = a) => {
+    const { code, stderr } = await runProgram([...marmotCommand(), ...command.split(" "), node.path]);
     assert.equal(code, 0, stderr);
   };
   await marmot("cluster shrink", c);
   await waitForLog(a, /cluster shrunk; this node now runs the only broker/);
   await c.app.run("INSERT INTO note VALUES ('one', 'broker')");
   await cluster.converged();
-  assert.equal(await a.app.value("SELECT count(*) FROM note"), all + 1);
+  assert.equal(await a.app.value("SELECT count(*) FROM note"), totalRows + 1);
   await marmot("cluster grow");
   await waitForLog(a, /broker cluster formed/, 2);
 
@@ -66,8 +66,8 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   await b.app.run("INSERT INTO note VALUES ('without', 'the first node')");
   await cluster.converged({ nodes: [b, c] });
   const d = await joinNode(cluster, "d", b);
-  const place = /replacing an offline broker/;
-  await waitUntil("d replaces the offline broker", () => Promise.resolve(place.test(b.log + c.log)), {
+  const replacing = /replacing an offline broker/;
+  await waitUntil("d replaces the offline broker", () => Promise.resolve(replacing.test(b.log + c.log)), {
     nodes: [b, c, d],
   });
   await waitUntil("three brokers have complete replicas", async () => (await nodes()).match(complete)?.length === 3);
@@ -75,7 +75,7 @@ test("forms a cluster despite crashes, shrinks and regrows it, and survives the 
   await cluster.converged();
   await waitForLog(a, /ignoring --replicas/);
   assert.doesNotMatch(a.log, /stream updated|registry updated/);
-  assert.equal(await a.app.value("SELECT count(*) FROM note"), all + 2);
+  assert.equal(await a.app.value("SELECT count(*) FROM note"), totalRows + 2);
 
   await restoreSeedNode(cluster, backup);
 });

@@ -9,18 +9,18 @@ import { freePort } from "../harness/nats.ts";
 const host = "127.0.0.1";
 
 test("verifies each gateway's certificate against a bundle of several CAs", async () => {
-  const inside = { clients: { host, port: 1 }, routes: { host, port: 1 } };
-  const doors = await Promise.all([1, 2, 3].map(async () => {
+  const upstreams = { clients: { host, port: 1 }, routes: { host, port: 1 } };
+  const gateways = await Promise.all([1, 2, 3].map(async () => {
     const [certificates, port] = [await createGatewayCertificates(), await freePort()];
     const tunnel = await startTlsProxy(
       { ...certificates, listen: { host, port } },
-      inside,
+      upstreams,
       () => Promise.resolve("{}"),
     );
     return { tunnel, address: `${host}:${port}`, authority: certificates.authority };
   }));
-  const authorities = doors.map(({ authority }) => authority).join("");
-  const known = await Promise.all(doors.map(({ address }) => probeGateway(address, authorities)));
-  for (const { tunnel } of doors) await tunnel.close();
-  assert.deepEqual(known, [true, true, true]);
+  const authorities = gateways.map(({ authority }) => authority).join("");
+  const verified = await Promise.all(gateways.map(({ address }) => probeGateway(address, authorities)));
+  for (const { tunnel } of gateways) await tunnel.close();
+  assert.deepEqual(verified, [true, true, true]);
 });

@@ -30,39 +30,39 @@ const test = isolatedClusterTests({
   args: ["--exclude", "draft"],
 });
 
-async function done(running: Promise<ProgramResult>): Promise<string> {
+async function expectSuccess(running: Promise<ProgramResult>): Promise<string> {
   const { code, stdout, stderr } = await running;
   assert.equal(code, 0, stderr);
   return stdout.trim();
 }
 
-async function invited({ a }: Cluster, ...args: string[]): Promise<string> {
-  const known = /listen=127\.0\.0\.1:(\d+)/.exec(a.log)?.[1];
-  const address = `127.0.0.1:${known ?? await freePort()}`;
-  const door = ["--address", address, "--broker-addr", address];
-  return await done(runProgram([...marmotCommand(), "invite", "--db-path", a.path, ...door, ...args]));
+async function createInvitation({ a }: Cluster, ...args: string[]): Promise<string> {
+  const currentPort = /listen=127\.0\.0\.1:(\d+)/.exec(a.log)?.[1];
+  const address = `127.0.0.1:${currentPort ?? await freePort()}`;
+  const addressFlags = ["--address", address, "--broker-addr", address];
+  return await expectSuccess(runProgram([...marmotCommand(), "invite", "--db-path", a.path, ...addressFlags, ...args]));
 }
 
 /** Returns a database path in a separate directory, which simulates another machine. */
-function databaseOf({ folder }: Cluster, name: string): string {
+function createDatabasePath({ folder }: Cluster, name: string): string {
   mkdirSync(folder.file(name), { recursive: true });
   return folder.file(name, "my.db");
 }
 
-interface Joined extends AsyncDisposable {
+interface RemoteNode extends AsyncDisposable {
   readonly marmot: Program;
   readonly app: App;
 }
 
-async function joined(path: string, ...args: string[]): Promise<Joined> {
+async function startRemoteNode(path: string, ...args: string[]): Promise<RemoteNode> {
   const marmot = await startProgram([...marmotCommand(), "--db-path", path, ...args]);
   await marmot.waitFor(/ connected broker=/);
   const app = await App.start(path);
-  const end = async () => {
+  const dispose = async () => {
     await app[Symbol.asyncDispose]();
     await marmot.stop();
   };
-  return { marmot, app, [Symbol.asyncDispose]: end };
+  return { marmot, app, [Symbol.asyncDispose]: dispose };
 }
 
 const hasPage = (app: App, id: number) => async () =>
@@ -70,10 +70,10 @@ const hasPage = (app: App, id: number) => async () =>
 
 test("joins with an invitation and restarts without one", async (cluster) => {
   const { a } = cluster;
-  const line = await invited(cluster);
-  const path = databaseOf(cluster, "other");
+  const invitation = await createInvitation(cluster);
+  const path = createDatabasePath(cluster, "other");
   {
-    await using other = await joined(path, "--join", line);
+    await using other = await startRemoteNode(path, "--join", invitation);
     assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS);
     await a.app.run("INSERT INTO page VALUES (-1, 'from the first node')");
     await other.app.run("INSERT INTO page VALUES (-2, 'from the new node')");
@@ -81,67 +81,82 @@ test("joins with an invitation and restarts without one", async (cluster) => {
     await waitUntil("the new node receives the row", hasPage(other.app, -1));
     await waitUntil("the inviting node receives the row", hasPage(a.app, -2));
     assert.equal(await a.app.value("SELECT count(*) FROM draft"), 0);
-    const { secret } = parseInvitation(line);
-    for (const log of [other.marmot.output, a.log]) assert.ok(!log.includes(line) && !log.includes(secret), log);
+    const { secret } = parseInvitation(invitation);
+    for (const log of [other.marmot.output, a.log]) assert.ok(!log.includes(invitation) && !log.includes(secret), log);
   }
   await a.app.run("INSERT INTO page VALUES (-3, 'while it was away')");
   {
-    await using other = await joined(path);
+    await using other = await startRemoteNode(path);
     await waitUntil("the restarted node catches up", hasPage(other.app, -3));
   }
   // The database is lost but the data directory survives. A container passes the same invitation at every start.
   rmSync(path);
-  await using other = await joined(path, "--join", line);
+  await using other = await startRemoteNode(path, "--join", invitation);
   assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS + 3);
 });
 
 test("reads an invitation from a file, the environment or standard input, even if an application has the database open", async (cluster) => {
-  const line = await invited(cluster, "--uses", "3");
-  writeFileSync(cluster.folder.file("invitation"), `${line}\n`);
-  await using _ = await joined(databaseOf(cluster, "file"), "--join", cluster.folder.file("invitation"));
-  const path = databaseOf(cluster, "variable");
-  await using waiting = await App.start(path);
-  assert.equal(await waiting.value("SELECT count(*) FROM sqlite_schema"), 0);
+  const invitation = await createInvitation(cluster, "--uses", "3");
+  writeFileSync(cluster.folder.file("invitation"), `${invitation}\n`);
+  await using _ = await startRemoteNode(
+    createDatabasePath(cluster, "file"),
+    "--join",
+    cluster.folder.file("invitation"),
+  );
+  const path = createDatabasePath(cluster, "variable");
+  await using app = await App.start(path);
+  assert.equal(await app.value("SELECT count(*) FROM sqlite_schema"), 0);
   const command = [...marmotCommand(), "--db-path", path];
-  await using byVariable = await startProgram(command, { env: { MARMOT_JOIN: line } });
+  await using byVariable = await startProgram(command, { env: { MARMOT_JOIN: invitation } });
   await byVariable.waitFor(/ connected broker=/);
-  assert.equal(await waiting.value("SELECT count(*) FROM page"), ROWS);
-  const third = databaseOf(cluster, "input");
+  assert.equal(await app.value("SELECT count(*) FROM page"), ROWS);
+  const third = createDatabasePath(cluster, "input");
   await using byInput = await startProgram([...marmotCommand(), "--db-path", third, "--join", "-"]);
-  byInput.write(line);
+  byInput.write(invitation);
   await byInput.waitFor(/ connected broker=/);
-  const fourth = await runProgram([...marmotCommand(), "--db-path", databaseOf(cluster, "fourth"), "--join", line]);
+  const fourth = await runProgram([
+    ...marmotCommand(),
+    "--db-path",
+    createDatabasePath(cluster, "fourth"),
+    "--join",
+    invitation,
+  ]);
   assert.equal(fourth.code, REFUSED, fourth.stderr);
   assert.match(fourth.stderr, /the invitation was used already/);
 });
 
 test("rejects a truncated, expired or unknown invitation without creating a database", async (cluster) => {
-  const refused = async (name: string, line: string, code: number, reason: RegExp) => {
-    const path = databaseOf(cluster, name);
-    const ended = await runProgram([...marmotCommand(), "--db-path", path, "--join", line]);
-    assert.equal(ended.code, code, ended.stderr);
-    assert.match(ended.stderr, reason);
+  const assertJoinFails = async (name: string, invitation: string, code: number, reason: RegExp) => {
+    const path = createDatabasePath(cluster, name);
+    const result = await runProgram([...marmotCommand(), "--db-path", path, "--join", invitation]);
+    assert.equal(result.code, code, result.stderr);
+    assert.match(result.stderr, reason);
     assert.equal(readdirSync(cluster.folder.file(name)).includes("my.db"), false);
   };
-  const line = await invited(cluster);
-  await refused("cut", line.slice(0, -20), USAGE, /the invitation is invalid or incomplete/);
-  await refused("other", "hello", USAGE, /the invitation is invalid/);
-  await refused("expired", await invited(cluster, "--expires", "1ms"), REFUSED, /the invitation has expired/);
-  await refused(
+  const invitation = await createInvitation(cluster);
+  await assertJoinFails("cut", invitation.slice(0, -20), USAGE, /the invitation is invalid or incomplete/);
+  await assertJoinFails("other", "hello", USAGE, /the invitation is invalid/);
+  await assertJoinFails(
+    "expired",
+    await createInvitation(cluster, "--expires", "1ms"),
+    REFUSED,
+    /the invitation has expired/,
+  );
+  await assertJoinFails(
     "guessed",
-    encodeInvitation({ ...parseInvitation(line), secret: "guessed" }),
+    encodeInvitation({ ...parseInvitation(invitation), secret: "guessed" }),
     REFUSED,
     /there is no such invitation/,
   );
   // The gateway's certificate is not signed by the invitation's CA, so the client must not send the secret.
-  const foreign = parseInvitation(await invited(cluster));
+  const foreign = parseInvitation(await createInvitation(cluster));
   const { createGatewayCertificates: makeCertificates } = await import(
     "../../src/broker/gateway/certificate_authority.ts"
   );
   const { authority } = await makeCertificates(Date.now());
   const stranger = runProgram([
     ...marmotCommand(),
-    ...["--db-path", databaseOf(cluster, "foreign"), "--join", encodeInvitation({ ...foreign, authority })],
+    ...["--db-path", createDatabasePath(cluster, "foreign"), "--join", encodeInvitation({ ...foreign, authority })],
   ]);
   assert.match((await stranger).stderr, /Cannot reach the inviting node.*certificate/i);
 });
@@ -150,30 +165,30 @@ test("reports a gateway port that is in use, and invites on another port", async
   await using other = await startNatsServer();
   const invite = (port: number) => {
     const address = `127.0.0.1:${port}`;
-    const door = ["--address", address, "--broker-addr", address];
-    return runProgram([...marmotCommand(), "invite", "--db-path", cluster.a.path, ...door]);
+    const addressFlags = ["--address", address, "--broker-addr", address];
+    return runProgram([...marmotCommand(), "invite", "--db-path", cluster.a.path, ...addressFlags]);
   };
-  const taken = await invite(other.port);
-  assert.equal(taken.code, FAILURE, taken.stderr);
+  const portInUse = await invite(other.port);
+  assert.equal(portInUse.code, FAILURE, portInUse.stderr);
   assert.match(
-    taken.stderr,
+    portInUse.stderr,
     new RegExp(`on port ${other.port}: .*in use.*Choose another port with --address HOST:PORT`, "i"),
   );
-  await done(invite(await freePort()));
+  await expectSuccess(invite(await freePort()));
 });
 
 test("rejects a node's own invitation and leaves the node unchanged", async (cluster) => {
   const { a } = cluster;
-  const line = await invited(cluster);
-  const join = () => runProgram([...marmotCommand(), a.path, "--join", line]);
-  const beside = await join();
-  assert.equal(beside.code, CONFLICT, beside.stderr);
-  const path = databaseOf(cluster, "other");
-  await using other = await joined(path, "--join", line);
+  const invitation = await createInvitation(cluster);
+  const join = () => runProgram([...marmotCommand(), a.path, "--join", invitation]);
+  const whileRunning = await join();
+  assert.equal(whileRunning.code, CONFLICT, whileRunning.stderr);
+  const path = createDatabasePath(cluster, "other");
+  await using other = await startRemoteNode(path, "--join", invitation);
   await a.stop();
-  const alone = await join();
-  assert.equal(alone.code, REFUSED, alone.stderr);
-  assert.match(alone.stderr, /already runs its own cluster's broker/);
+  const whileStopped = await join();
+  assert.equal(whileStopped.code, REFUSED, whileStopped.stderr);
+  assert.match(whileStopped.stderr, /already runs its own cluster's broker/);
   await a.start();
   await a.app.run("INSERT INTO page VALUES (-1, 'after all that')");
   await waitUntil("the gateway accepts connections again", hasPage(other.app, -1), { nodes: [a] });
@@ -181,7 +196,11 @@ test("rejects a node's own invitation and leaves the node unchanged", async (clu
 
 test("restores the inviting node's lost database from an invited node", async (cluster) => {
   const { a } = cluster;
-  await using other = await joined(databaseOf(cluster, "other"), "--join", await invited(cluster));
+  await using other = await startRemoteNode(
+    createDatabasePath(cluster, "other"),
+    "--join",
+    await createInvitation(cluster),
+  );
   await other.app.run("INSERT INTO page VALUES (-1, 'from the new node')");
   await waitUntil("the inviting node receives the row", hasPage(a.app, -1));
   await a.restartWithoutDatabase();
@@ -191,78 +210,78 @@ test("restores the inviting node's lost database from an invited node", async (c
 });
 
 test("downloads the database again after a member is moved and only a WAL file remains", async (cluster) => {
-  const line = await invited(cluster);
-  const path = databaseOf(cluster, "before");
-  await (await joined(path, "--join", line))[Symbol.asyncDispose]();
+  const invitation = await createInvitation(cluster);
+  const path = createDatabasePath(cluster, "before");
+  await (await startRemoteNode(path, "--join", invitation))[Symbol.asyncDispose]();
   renameSync(cluster.folder.file("before"), cluster.folder.file("after"));
   const moved = cluster.folder.file("after", "my.db");
   rmSync(moved);
   writeFileSync(`${moved}-wal`, "left over");
-  await using other = await joined(moved);
+  await using other = await startRemoteNode(moved);
   assert.equal(await other.app.value("SELECT count(*) FROM page"), ROWS);
 });
 
 test("rejects unauthenticated and plaintext clients at the gateway", async (cluster) => {
-  const { addresses: [address = ""], authority: ca } = parseInvitation(await invited(cluster));
+  const { addresses: [address = ""], authority: ca } = parseInvitation(await createInvitation(cluster));
   const port = Number(address.split(":")[1]);
   const tls = { handshakeFirst: true, ca, servername: GATEWAY_SERVER_NAME };
   const options = { servers: address, maxReconnectAttempts: 0, timeout: 5_000 };
   await assert.rejects(connect({ ...options, tls }), /authorization/i);
-  const trusting = { handshakeFirst: true, servername: GATEWAY_SERVER_NAME };
-  await assert.rejects(connect({ ...options, tls: trusting }), /certificate/i);
+  const withoutCa = { handshakeFirst: true, servername: GATEWAY_SERVER_NAME };
+  await assert.rejects(connect({ ...options, tls: withoutCa }), /certificate/i);
   const plain = connectPlain(port, "127.0.0.1");
   plain.write("CONNECT {}\r\nPING\r\n");
-  const said: string[] = [];
-  plain.setEncoding("latin1").on("data", (text: string) => said.push(text));
+  const received: string[] = [];
+  plain.setEncoding("latin1").on("data", (text: string) => received.push(text));
   await new Promise((resolve) => plain.once("error", resolve).once("close", resolve));
-  assert.doesNotMatch(said.join(""), /INFO|PONG/);
+  assert.doesNotMatch(received.join(""), /INFO|PONG/);
 });
 
 test("lists the cluster's nodes and locks out a forgotten node", async (cluster) => {
   const { a } = cluster;
   const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", a.path]);
-  const path = databaseOf(cluster, "other");
-  const line = await invited(cluster);
-  await using other = await joined(path, "--join", line);
-  const nodes = async () => JSON.parse(await done(marmot("nodes", "--json")));
-  const of = async (name: string) => (await nodes()).find((node: { name: string }) => node.name.endsWith(name));
-  assert.deepEqual([(await of("a.db")).state, (await of("other/my.db")).state], ["runs", "runs"]);
+  const path = createDatabasePath(cluster, "other");
+  const invitation = await createInvitation(cluster);
+  await using other = await startRemoteNode(path, "--join", invitation);
+  const nodes = async () => JSON.parse(await expectSuccess(marmot("nodes", "--json")));
+  const findNode = async (name: string) => (await nodes()).find((node: { name: string }) => node.name.endsWith(name));
+  assert.deepEqual([(await findNode("a.db")).state, (await findNode("other/my.db")).state], ["runs", "runs"]);
   assert.match(
-    await done(marmot("nodes")),
+    await expectSuccess(marmot("nodes")),
     /other\/my\.db +\d\S+ +runs +no +0 +same[^]*No snapshot has been taken yet/,
   );
   await other.marmot.kill();
   await a.app.run("INSERT INTO page VALUES (-1, 'it does not get this')");
-  const { state, behind, id } = await of("other/my.db");
+  const { state, behind, id } = await findNode("other/my.db");
   assert.deepEqual([state, behind.messages > 0], ["silent", true]);
-  await using again = await startProgram([...marmotCommand(), "--db-path", path]);
-  await again.waitFor(/ connected broker=/);
+  await using restarted = await startProgram([...marmotCommand(), "--db-path", path]);
+  await restarted.waitFor(/ connected broker=/);
   await waitUntil("the restarted node catches up", hasPage(other.app, -1));
-  assert.match(await done(marmot("forget", id)), /Forgot .*other\/my\.db/);
-  await again.waitFor(/rejected the credentials\. .*join again with a new invitation/);
-  await again.stop();
+  assert.match(await expectSuccess(marmot("forget", id)), /Forgot .*other\/my\.db/);
+  await restarted.waitFor(/rejected the credentials\. .*join again with a new invitation/);
+  await restarted.stop();
   rmSync(`${path}-marmot/member.json`);
-  const returning = await runProgram([...marmotCommand(), path, "--join", line]);
+  const returning = await runProgram([...marmotCommand(), path, "--join", invitation]);
   assert.equal(returning.code, REFUSED, returning.stderr);
   assert.match(returning.stderr, /this node was forgotten/);
   {
-    await using invitedAgain = await joined(path, "--join", await invited(cluster));
+    await using invitedAgain = await startRemoteNode(path, "--join", await createInvitation(cluster));
     await waitUntil("the node has rejoined", hasPage(invitedAgain.app, -1));
   }
-  assert.match(await done(marmot("forget", id)), /Forgot/);
-  assert.equal(await of("other/my.db"), undefined);
+  assert.match(await expectSuccess(marmot("forget", id)), /Forgot/);
+  assert.equal(await findNode("other/my.db"), undefined);
   const unknown = await marmot("forget", id);
   assert.equal(unknown.code, USAGE, unknown.stderr);
   assert.equal(readFileSync(path).length > 0, true);
 });
 
 test("uses the running node's --broker-addr in an invitation by default", async (cluster) => {
-  const path = databaseOf(cluster, "told");
+  const path = createDatabasePath(cluster, "told");
   const address = `127.0.0.1:${await freePort()}`;
-  const told = await startProgram([...marmotCommand(), "--db-path", path, "--create", "--broker-addr", address]);
-  await told.waitFor(/ connected broker=/);
-  const line = await done(runProgram([...marmotCommand(), "invite", "--db-path", path]));
-  assert.deepEqual(parseInvitation(line).addresses, [address]);
-  await told.waitFor(new RegExp(`gateway listening for remote nodes listen=${address}`));
-  await told.stop();
+  const node = await startProgram([...marmotCommand(), "--db-path", path, "--create", "--broker-addr", address]);
+  await node.waitFor(/ connected broker=/);
+  const invitation = await expectSuccess(runProgram([...marmotCommand(), "invite", "--db-path", path]));
+  assert.deepEqual(parseInvitation(invitation).addresses, [address]);
+  await node.waitFor(new RegExp(`gateway listening for remote nodes listen=${address}`));
+  await node.stop();
 });

@@ -53,14 +53,14 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
   const d = await joinNode(cluster, "d", c);
   await waitForLog(d, /registered as a candidate/);
   await waitUntil("all brokers accept d", () => Promise.resolve([a, b, c].every((host) => accepts(host, d))));
-  const idOf = await nodeIds(b);
-  assert.match((await marmot(d.path, ["forget", idOf(c)], EXIT.refused)).stderr, /cluster shrink/);
-  assert.match((await marmot(d.path, ["forget", idOf(d)], EXIT.refused)).stderr, /on another node/);
+  const getNodeId = await nodeIds(b);
+  assert.match((await marmot(d.path, ["forget", getNodeId(c)], EXIT.refused)).stderr, /cluster shrink/);
+  assert.match((await marmot(d.path, ["forget", getNodeId(d)], EXIT.refused)).stderr, /on another node/);
 
   await c.stop();
   await b.app.run("INSERT INTO note VALUES ('before', '')");
   await cluster.converged({ nodes: [a, b, d] });
-  assert.match((await marmot(b.path, ["forget", idOf(d)])).stdout, /c\/my\.db is offline/);
+  assert.match((await marmot(b.path, ["forget", getNodeId(d)])).stdout, /c\/my\.db is offline/);
   assert.deepEqual([a, b, c].map((host) => accepts(host, d)), [false, false, true]);
   await a.app.run("INSERT INTO note VALUES ('private', '')");
   await d.app.run("INSERT INTO note VALUES ('unwanted', '')");
@@ -75,6 +75,6 @@ test("forgets a node while its inviter is offline, and a broker node after a shr
 
   await c.stop();
   await marmot(a.path, ["cluster", "shrink"]);
-  await marmot(a.path, ["forget", idOf(c)]);
+  await marmot(a.path, ["forget", getNodeId(c)]);
   assert.deepEqual([b, c, d].map((node) => accepts(a, node)), [true, false, false]);
 });

@@ -15,24 +15,28 @@ test("reaches a peer's broker after its address changes", async () => {
   await once(broker, "listening");
   const [certificates, port] = [await createGatewayCertificates(), await freePort()];
   const routes = { host, port: (broker.address() as AddressInfo).port };
-  const refuse = () => Promise.resolve("");
-  const door = await startTlsProxy({ ...certificates, listen: { host, port } }, { clients: undefined, routes }, refuse);
-  const outlets = await startRouteProxy([{ addresses: [`${host}:1`], authority: certificates.authority }]);
-  const said = () =>
+  const ignoreJoin = () => Promise.resolve("");
+  const gateway = await startTlsProxy(
+    { ...certificates, listen: { host, port } },
+    { clients: undefined, routes },
+    ignoreJoin,
+  );
+  const proxy = await startRouteProxy([{ addresses: [`${host}:1`], authority: certificates.authority }]);
+  const readGreeting = () =>
     new Promise<string>((resolve) => {
-      const socket = connect(outlets.ports[0]!, host).setEncoding("utf8").on("data", resolve);
+      const socket = connect(proxy.ports[0]!, host).setEncoding("utf8").on("data", resolve);
       // Bun does not always emit the close event.
       socket.setTimeout(1_000, () => resolve("")).on("error", () => resolve("")).on("close", () => resolve(""));
     });
   try {
-    assert.equal(await said(), "");
-    outlets.setAddresses([[`${host}:${port}`]]);
+    assert.equal(await readGreeting(), "");
+    proxy.setAddresses([[`${host}:${port}`]]);
     let text = "";
-    while (text === "") text = await said();
+    while (text === "") text = await readGreeting();
     assert.equal(text, "INFO");
   } finally {
-    await outlets.close();
-    await door.close();
+    await proxy.close();
+    await gateway.close();
     broker.close();
   }
 });

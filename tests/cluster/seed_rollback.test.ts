@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { joinNode, SEED_NODE_OPTIONS, takeDiskImage } from "../harness/autocluster.ts";
 
-const GROWN_MS = 90_000;
+const GROW_TIMEOUT_MS = 90_000;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
@@ -11,18 +11,18 @@ test("a restored seed node queues writes while its peers are unreachable, then r
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("forming a three-broker cluster", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("forming a three-broker cluster", { timeoutMs: GROW_TIMEOUT_MS });
   await a.stop();
-  const putBack = await takeDiskImage(a);
+  const restoreImage = await takeDiskImage(a);
   await a.start();
-  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
   const d = await joinNode(cluster, "d");
   await b.app.run("INSERT INTO note VALUES ('b', 'of the cluster')");
   await cluster.converged();
 
   await Promise.all([b, c, d].map((node) => node.kill()));
   await a.stop();
-  await putBack();
+  await restoreImage();
   await a.start();
   // The seed node's gateway is the only one that d can reach.
   await d.start();

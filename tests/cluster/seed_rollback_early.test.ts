@@ -4,7 +4,7 @@ import { existsSync } from "node:fs";
 import { isolatedClusterTests, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { joinNode, SEED_NODE_OPTIONS, takeDiskImage } from "../harness/autocluster.ts";
 
-const GROWN_MS = 90_000;
+const GROW_TIMEOUT_MS = 90_000;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
@@ -20,16 +20,16 @@ test("a restored seed node that knows only one peer runs standalone, and the clu
     },
   );
   await a.stop();
-  const putBack = await takeDiskImage(a);
+  const restoreImage = await takeDiskImage(a);
   await a.start();
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
   await b.app.run("INSERT INTO note VALUES ('b', 'of the cluster')");
   await cluster.converged();
 
   await Promise.all([b.kill(), c.kill()]);
   await a.stop();
-  await putBack();
+  await restoreImage();
   await a.start();
   await a.app.run("INSERT INTO note VALUES ('a', 'alone')");
   await cluster.settled({ nodes: [a] });

@@ -7,7 +7,7 @@ import { joinNode, SEED_NODE_OPTIONS, startWriting } from "../harness/autocluste
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const GROWN_MS = 90_000;
+const GROW_TIMEOUT_MS = 90_000;
 
 const test = isolatedClusterTests(SEED_NODE_OPTIONS);
 
@@ -15,36 +15,36 @@ test("takes over a cluster that lost two brokers, and grows it again", async (cl
   const { a } = cluster;
   const b = await joinNode(cluster, "b");
   const c = await joinNode(cluster, "c");
-  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROWN_MS });
+  await a.marmot!.waitFor("broker cluster formed", { timeoutMs: GROW_TIMEOUT_MS });
   const d = await joinNode(cluster, "d", c);
-  const takeOver = async (...words: string[]) =>
-    await runProgram([...marmotCommand(), "cluster", "take-over", c.path, ...words]);
-  const refused = async (reason: RegExp, exitCode: number = EXIT.refused) => {
+  const takeOver = async (...args: string[]) =>
+    await runProgram([...marmotCommand(), "cluster", "take-over", c.path, ...args]);
+  const assertTakeOverFails = async (reason: RegExp, exitCode: number = EXIT.refused) => {
     const { code, stderr } = await takeOver();
     assert.match(stderr, reason);
     assert.equal(code, exitCode);
   };
-  await refused(/a\.db and .*b\/my\.db can still be reached/);
+  await assertTakeOverFails(/a\.db and .*b\/my\.db can still be reached/);
   const writers = [startWriting(c), startWriting(d)];
   await waitUntil(
     "c has received rows from d",
     async () => Number(await c.app.value("SELECT count(*) FROM note WHERE id > 'd'")) > 9,
   );
   await Promise.all([a.kill(), b.kill()]);
-  const away = (path: string) => `${path}.away`;
-  for (const { folder } of [a, b]) renameSync(folder, away(folder));
+  const hiddenPath = (path: string) => `${path}.away`;
+  for (const { folder } of [a, b]) renameSync(folder, hiddenPath(folder));
 
-  await refused(/Marmot is running on/, EXIT.conflict);
+  await assertTakeOverFails(/Marmot is running on/, EXIT.conflict);
   await c.stop();
-  await refused(/changes stored only on .*a\.db and .*b\/my\.db would be lost/);
+  await assertTakeOverFails(/changes stored only on .*a\.db and .*b\/my\.db would be lost/);
   const { code, stderr, stdout } = await takeOver("--force");
   assert.equal(code, 0, stderr);
   assert.match(stdout, /broker is now standalone/);
   await c.start();
   const alive = [c, d];
-  const before = await Promise.all(writers.map((writer) => writer.stop()));
+  const rowCounts = await Promise.all(writers.map((writer) => writer.stop()));
   await cluster.converged({ nodes: alive });
-  const count = before.reduce((sum, rows) => sum + rows, 0);
+  const count = rowCounts.reduce((sum, rows) => sum + rows, 0);
   assert.equal(await c.app.value("SELECT count(*) FROM note"), count);
 
   const e = await joinNode(cluster, "e", c);
@@ -57,12 +57,12 @@ test("takes over a cluster that lost two brokers, and grows it again", async (cl
   for (const { folder } of [a, b]) {
     // The broker may have recreated the directory while it was exiting.
     rmSync(folder, { recursive: true, force: true });
-    renameSync(away(folder), folder);
+    renameSync(hiddenPath(folder), folder);
   }
   await b.app.run("INSERT INTO note VALUES ('b', 'written after all')");
   await b.start();
   await cluster.converged({ nodes: [b, c, d, e] });
-  const old = await runProgram([...marmotCommand(), "--db-path", a.path, ...a.args]);
-  assert.equal(old.code, EXIT.refused, old.stderr);
-  assert.match(old.stderr, /dates from before .*c\/my\.db took over the cluster/);
+  const staleSeed = await runProgram([...marmotCommand(), "--db-path", a.path, ...a.args]);
+  assert.equal(staleSeed.code, EXIT.refused, staleSeed.stderr);
+  assert.match(staleSeed.stderr, /dates from before .*c\/my\.db took over the cluster/);
 });

@@ -42,15 +42,15 @@ test("replicates a table with an application-defined collation on an unindexed c
   assert.deepEqual(await a.app.run("SELECT id FROM collated ORDER BY name"), [[2], [1]]);
 });
 
-const STOPPING: readonly [what: string, table: string, declaration: string, index: string][] = [
+const BLOCKING_INDEXES: readonly [what: string, table: string, declaration: string, index: string][] = [
   ["function in an index", "indexed", "id INTEGER PRIMARY KEY, name TEXT", "(app_slug(name))"],
   ["function in a unique index", "unique_slug", "id INTEGER PRIMARY KEY, name TEXT", "(app_slug(name))"],
   ["function in a partial index", "partial_even", "id INTEGER PRIMARY KEY, name TEXT", "(name) WHERE app_is_even(id)"],
   ["collation in an index", "backwards", "id INTEGER PRIMARY KEY, name TEXT", "(name COLLATE app_backwards)"],
 ];
 
-for (const [what, table, declaration, index] of STOPPING) {
-  test(`an application-defined ${what} stalls only its table, which is logged, until the index is dropped`, async (cluster) => {
+for (const [description, table, declaration, index] of BLOCKING_INDEXES) {
+  test(`an application-defined ${description} stalls only its table, which is logged, until the index is dropped`, async (cluster) => {
     const { a, b, schema, settled, converged } = cluster;
     await schema(`CREATE TABLE ${table}(${declaration}); CREATE TABLE beside_${table}(id INTEGER PRIMARY KEY)`);
     const unique = table.startsWith("unique") ? "UNIQUE" : "";
@@ -59,8 +59,8 @@ for (const [what, table, declaration, index] of STOPPING) {
     for (const { app } of indexed) await app.script(`CREATE ${unique} INDEX ${table}_index ON ${table}${index}`);
     await a.app.script(`INSERT INTO ${table} VALUES (1, 'One Two'), (2, 'x'); INSERT INTO beside_${table} VALUES (1)`);
     await b.app.script(`INSERT INTO ${table} VALUES (3, 'of b')`);
-    const arrived = async () => await b.app.value(`SELECT count(*) FROM beside_${table}`) === 1;
-    await waitUntil("the other table is replicated", arrived, { nodes: [a, b] });
+    const isReplicated = async () => await b.app.value(`SELECT count(*) FROM beside_${table}`) === 1;
+    await waitUntil("the other table is replicated", isReplicated, { nodes: [a, b] });
     await waitUntil("the log names the table", () => Promise.resolve(new RegExp(`\\b${table}\\b`).test(b.log)), {
       nodes: [b],
     });
@@ -77,8 +77,8 @@ test("an application-defined function in a generated column stalls only its tabl
     "CREATE TABLE made(id INTEGER PRIMARY KEY, name TEXT, slug TEXT AS (app_slug(name)) STORED); CREATE TABLE beside_made(id INTEGER PRIMARY KEY)",
   );
   await a.app.script("INSERT INTO made(id, name) VALUES (1, 'One Two'); INSERT INTO beside_made VALUES (1)");
-  const arrived = async () => await b.app.value("SELECT count(*) FROM beside_made") === 1;
-  await waitUntil("the other table is replicated", arrived, { nodes: [a, b] });
+  const isReplicated = async () => await b.app.value("SELECT count(*) FROM beside_made") === 1;
+  await waitUntil("the other table is replicated", isReplicated, { nodes: [a, b] });
   await waitUntil("the log names the table", () => Promise.resolve(/\bmade\b/.test(b.log)), { nodes: [b] });
   await b.app.script("DROP TABLE made");
   await a.app.script("DROP TABLE made");

@@ -5,7 +5,7 @@ import { freePort } from "../harness/nats.ts";
 
 const TABLES = "PRAGMA journal_mode = WAL; CREATE TABLE notes(id INTEGER PRIMARY KEY, body, slug UNIQUE); " +
   "CREATE TABLE tags(note INTEGER, tag TEXT, PRIMARY KEY (note, tag)) WITHOUT ROWID; CREATE TABLE other(id TEXT PRIMARY KEY)";
-const MANY = 3_000;
+const BULK_ROWS = 3_000;
 
 const test = isolatedClusterTests({ prepare: TABLES });
 
@@ -15,7 +15,7 @@ interface Transaction {
 }
 
 /** Restarts the first node with an HTTP server on `port`. */
-async function serve({ a }: Cluster, port: number): Promise<void> {
+async function restartWithHttp({ a }: Cluster, port: number): Promise<void> {
   await a.stop();
   await a.start("--http", `127.0.0.1:${port}`);
   const isReady = () => fetch(`http://127.0.0.1:${port}/readyz`).then(({ ok }) => ok, () => false);
@@ -26,39 +26,39 @@ class Feed implements AsyncDisposable {
   private text = "";
   private constructor(
     private readonly reader: ReadableStreamDefaultReader<string>,
-    private readonly end: AbortController,
+    private readonly controller: AbortController,
   ) {}
 
   static async open(port: number, query = "", headers: Record<string, string> = {}): Promise<Feed> {
-    const end = new AbortController();
-    const answer = await fetch(`http://127.0.0.1:${port}/changes${query}`, { headers, signal: end.signal });
-    assert.equal(answer.status, 200);
-    return new Feed(answer.body!.pipeThrough(new TextDecoderStream()).getReader(), end);
+    const controller = new AbortController();
+    const response = await fetch(`http://127.0.0.1:${port}/changes${query}`, { headers, signal: controller.signal });
+    assert.equal(response.status, 200);
+    return new Feed(response.body!.pipeThrough(new TextDecoderStream()).getReader(), controller);
   }
 
   /** Reads up to the next separator and returns the text before it. */
-  async piece(separator: string): Promise<string> {
+  async readUntil(separator: string): Promise<string> {
     while (!this.text.includes(separator)) {
       const { value, done } = await this.reader.read();
       assert.ok(!done, `the feed ended unexpectedly: ${this.text}`);
       this.text += value;
     }
     const at = this.text.indexOf(separator);
-    const piece = this.text.slice(0, at);
+    const readUntil = this.text.slice(0, at);
     this.text = this.text.slice(at + separator.length);
-    return piece;
+    return readUntil;
   }
 
   /** Returns the next transaction that contains changes. */
   async next(): Promise<Transaction> {
     for (;;) {
-      const transaction: Transaction = JSON.parse(await this.piece("\n"));
+      const transaction: Transaction = JSON.parse(await this.readUntil("\n"));
       if (transaction.changes.length > 0) return transaction;
     }
   }
 
   [Symbol.asyncDispose](): Promise<void> {
-    this.end.abort();
+    this.controller.abort();
     return this.reader.cancel().catch(() => {});
   }
 }
@@ -66,11 +66,11 @@ class Feed implements AsyncDisposable {
 test("streams remote transactions whole, with their rows, and resumes after a crash", async (cluster) => {
   const { a, b, converged } = cluster;
   const port = await freePort();
-  await serve(cluster, port);
+  await restartWithHttp(cluster, port);
   let last: Transaction;
   {
     await using feed = await Feed.open(port);
-    assert.deepEqual(JSON.parse(await feed.piece("\n")).changes, []);
+    assert.deepEqual(JSON.parse(await feed.readUntil("\n")).changes, []);
     await a.app.run("INSERT INTO notes VALUES (7, 'own', NULL)");
     await b.app.script(
       "BEGIN; INSERT INTO notes VALUES (1, x'00ff', 's'), (2, 9007199254740993, NULL); " +
@@ -92,44 +92,47 @@ test("streams remote transactions whole, with their rows, and resumes after a cr
       false,
     ]]);
 
-    const rows = Array.from({ length: MANY }, (_, place) => [100 + place, "many"]);
+    const rows = Array.from({ length: BULK_ROWS }, (_, index) => [100 + index, "many"]);
     await b.app.runMany("INSERT INTO notes(id, body) VALUES (?, ?)", rows);
     last = await feed.next();
-    assert.equal(last.changes.length, MANY);
+    assert.equal(last.changes.length, BULK_ROWS);
   }
   await a.kill();
   await b.app.run("DELETE FROM notes WHERE id >= 100");
-  await serve(cluster, port);
+  await restartWithHttp(cluster, port);
   await converged();
   await using feed = await Feed.open(port, `?since=${last.id}`);
   const deleted = await feed.next();
-  assert.equal(deleted.changes.length, MANY);
+  assert.equal(deleted.changes.length, BULK_ROWS);
   assert.ok(deleted.changes.every(({ row }) => row === null));
 });
 
 test("streams one table as server-sent events, resumes from Last-Event-ID and rejects invalid requests", async (cluster) => {
   const { b } = cluster;
   const port = await freePort();
-  await serve(cluster, port);
+  await restartWithHttp(cluster, port);
   const events = { accept: "text/event-stream" };
   let id = "";
   {
     await using feed = await Feed.open(port, "?table=Other", events);
-    [, id = ""] = /^id: (\S+)$/.exec(await feed.piece("\n\n")) ?? [];
+    [, id = ""] = /^id: (\S+)$/.exec(await feed.readUntil("\n\n")) ?? [];
   }
   await b.app.run("INSERT INTO notes(id) VALUES (1)");
   await b.app.run("INSERT INTO other VALUES ('x')");
   await using feed = await Feed.open(port, "?table=Other", { ...events, "last-event-id": id });
-  await feed.piece("\n\n");
-  const event = await feed.piece("\n\n");
+  await feed.readUntil("\n\n");
+  const event = await feed.readUntil("\n\n");
   assert.match(event, /^id: \S+\ndata: \[\{"table":"other","key":\{"id":"x"\},"row":\{"id":"x"\}\}\]$/);
 
-  const refused = async (query: string) => {
-    const answer = await fetch(`http://127.0.0.1:${port}/changes?${query}`);
-    return [answer.status, await answer.text()] as const;
+  const fetchError = async (query: string) => {
+    const response = await fetch(`http://127.0.0.1:${port}/changes?${query}`);
+    return [response.status, await response.text()] as const;
   };
-  assert.match((await refused("table=nots")).join(), /^400,Cannot stream changes for "nots": the table does not exist/);
-  assert.match((await refused("since=yesterday")).join(), /^400,Cannot resume from "yesterday"/);
-  assert.match((await refused("since=00000000-1")).join(), /^410,.*another node/);
-  assert.match((await refused(`since=${id.replace(/-.*/, "-1")}`)).join(), /^410,.*no longer contains/);
+  assert.match(
+    (await fetchError("table=nots")).join(),
+    /^400,Cannot stream changes for "nots": the table does not exist/,
+  );
+  assert.match((await fetchError("since=yesterday")).join(), /^400,Cannot resume from "yesterday"/);
+  assert.match((await fetchError("since=00000000-1")).join(), /^410,.*another node/);
+  assert.match((await fetchError(`since=${id.replace(/-.*/, "-1")}`)).join(), /^410,.*no longer contains/);
 });

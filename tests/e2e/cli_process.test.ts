@@ -98,21 +98,21 @@ test("reports the line and column of a TOML error, and all invalid settings toge
   assert.match(broken.stderr, /^marmot: Cannot read m\.toml, line 2, column 10: /);
 
   await writeFile(folder.file("m.toml"), `db_path = "my.db"\nshards = 0\nretantion_age = "7d"\n`);
-  const wrong = await marmot([], { cwd: folder.path, env: { MARMOT_CONFIG: "m.toml", MARMOT_LOG_LEVEL: "loud" } });
-  assert.equal(wrong.code, EXIT.usage);
-  assert.match(wrong.stderr, /shards = 0 in m\.toml, line 2, column 1: it must be a whole number from 1 to 256\.\n/);
-  assert.match(wrong.stderr, /retantion_age in m\.toml, line 3, column 1: .* Did you mean retention_age\?\n/);
-  assert.match(wrong.stderr, /the variable MARMOT_LOG_LEVEL=loud: it must be one of debug, info, warn, error\.\n/);
+  const invalid = await marmot([], { cwd: folder.path, env: { MARMOT_CONFIG: "m.toml", MARMOT_LOG_LEVEL: "loud" } });
+  assert.equal(invalid.code, EXIT.usage);
+  assert.match(invalid.stderr, /shards = 0 in m\.toml, line 2, column 1: it must be a whole number from 1 to 256\.\n/);
+  assert.match(invalid.stderr, /retantion_age in m\.toml, line 3, column 1: .* Did you mean retention_age\?\n/);
+  assert.match(invalid.stderr, /the variable MARMOT_LOG_LEVEL=loud: it must be one of debug, info, warn, error\.\n/);
 });
 
 test("reports why a configuration file cannot be read", async () => {
   await using folder = await tempFolder();
   await writeFile(folder.file("latin1.toml"), new Uint8Array([0x23, 0xe9]));
-  const states = { "none.toml": "no such file", ".": "it is a directory", "latin1.toml": "it is not UTF-8" };
-  for (const [name, state] of Object.entries(states)) {
+  const reasons = { "none.toml": "no such file", ".": "it is a directory", "latin1.toml": "it is not UTF-8" };
+  for (const [name, reason] of Object.entries(reasons)) {
     const { code, stderr } = await marmot(["config", "--config", name], { cwd: folder.path });
     assert.equal(code, EXIT.usage);
-    assert.match(stderr, new RegExp(`^marmot: Cannot read .*: ${state}\\. Check the path given with --config\\.\n$`));
+    assert.match(stderr, new RegExp(`^marmot: Cannot read .*: ${reason}\\. Check the path given with --config\\.\n$`));
   }
 });
 
@@ -169,10 +169,10 @@ test("warns about a password that other users can read", async () => {
   const file = folder.file("m.toml");
   await writeFile(file, `nats_url = "nats://a"\nnats_user = "joe"\nnats_password = "geheim"\n`);
   await chmod(file, 0o644);
-  const open = await marmot(["config", "--config", file]);
-  assert.equal(open.code, EXIT.ok);
+  const readable = await marmot(["config", "--config", file]);
+  assert.equal(readable.code, EXIT.ok);
   assert.match(
-    open.stderr,
+    readable.stderr,
     /m\.toml contains a secret and is readable by other users\. Restrict it with chmod 600\.\n$/,
   );
   await chmod(file, 0o600);
@@ -235,16 +235,16 @@ test("clone rejects a leftover WAL or a missing directory, preserves permissions
   await chmod(from, 0o600);
   const clone = (...argv: string[]) => marmot(["clone", "--db-path", from, ...argv], { cwd: folder.path });
   await writeFile(`${to}-wal`, "of a database that was removed");
-  const refused = await clone("--to", to);
-  assert.equal(refused.code, EXIT.refused, refused.stderr);
-  assert.match(refused.stderr, /other\.db-wal exists/);
+  const leftoverWal = await clone("--to", to);
+  assert.equal(leftoverWal.code, EXIT.refused, leftoverWal.stderr);
+  assert.match(leftoverWal.stderr, /other\.db-wal exists/);
   await rm(`${to}-wal`);
-  const lost = await clone("--to", folder.file("no", "such.db"));
-  assert.equal(lost.code, EXIT.database, lost.stderr);
-  assert.match(lost.stderr, /^marmot: Cannot create .*such\.db.* Check the directory/);
+  const missingDirectory = await clone("--to", folder.file("no", "such.db"));
+  assert.equal(missingDirectory.code, EXIT.database, missingDirectory.stderr);
+  assert.match(missingDirectory.stderr, /^marmot: Cannot create .*such\.db.* Check the directory/);
   for (const name of [to, "file:third.db?mode=memory"]) {
-    const made = await clone("--to", name);
-    assert.equal(made.code, EXIT.ok, made.stderr);
+    const cloned = await clone("--to", name);
+    assert.equal(cloned.code, EXIT.ok, cloned.stderr);
     const path = resolve(folder.path, name);
     assert.equal((await stat(path)).mode & 0o777, 0o600);
     const copy = openDatabase(path);
@@ -260,8 +260,8 @@ test("a clone of a read-only backup is writable, and is not readable by a differ
   createInternalTables(source, new Map());
   source.close();
   await chmod(from, 0o440);
-  const made = await marmot(["clone", "--db-path", from, "--to", to]);
-  assert.equal(made.code, EXIT.ok, made.stderr);
+  const cloned = await marmot(["clone", "--db-path", from, "--to", to]);
+  assert.equal(cloned.code, EXIT.ok, cloned.stderr);
   assert.equal((await stat(to)).mode & 0o777, 0o640);
   if (process.getuid?.() !== 0) return;
   // Give the source a different group than the clone will have.

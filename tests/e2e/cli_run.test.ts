@@ -13,27 +13,27 @@ import { marmotCommand } from "../harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
 /** Slightly longer than the window in which Marmot treats two signals as one. */
-const SAME_STOP_MS = 550;
+const SIGNAL_GAP_MS = 550;
 
-function environment(): Record<string, string | undefined> {
+function clearedEnvironment(): Record<string, string | undefined> {
   return Object.fromEntries(
     Object.keys(process.env).filter((name) => name.startsWith("MARMOT_")).map((name) => [name, undefined]),
   );
 }
 
 function start(...argv: string[]): Promise<Program> {
-  return startProgram([...marmotCommand(), ...argv], { env: environment() });
+  return startProgram([...marmotCommand(), ...argv], { env: clearedEnvironment() });
 }
 
 function run(...argv: string[]) {
-  return runProgram([...marmotCommand(), ...argv], { env: environment() });
+  return runProgram([...marmotCommand(), ...argv], { env: clearedEnvironment() });
 }
 
-async function embedded(): Promise<string[]> {
+async function embeddedBrokerFlags(): Promise<string[]> {
   return ["--listen", `127.0.0.1:${await freePort()}`, ...await natsServerFlags()];
 }
 
-function alive(pid: number): boolean {
+function isAlive(pid: number): boolean {
   try {
     process.kill(pid, 0);
     return true;
@@ -51,18 +51,18 @@ async function assertStopsCleanly(marmot: Program, signal: NodeJS.Signals): Prom
 for (const signal of ["SIGTERM", "SIGINT"] as const) {
   test(`${signal} stops a node and its embedded broker cleanly, before the shutdown timeout`, async () => {
     await using folder = await tempFolder();
-    await using marmot = await start("-db-path", folder.file("my.db"), "-create", ...await embedded());
+    await using marmot = await start("-db-path", folder.file("my.db"), "-create", ...await embeddedBrokerFlags());
     await marmot.waitFor("connected");
     const pid = Number((await readFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), "utf8")).trim());
-    assert.ok(alive(pid));
+    assert.ok(isAlive(pid));
     await assertStopsCleanly(marmot, signal);
-    assert.equal(alive(pid), false);
+    assert.equal(isAlive(pid), false);
     assert.equal(marmot.stdout, "");
   });
 }
 
 /** Starts a node that will be slow to stop, because it has a pending change and its broker is unresponsive. */
-async function slowToStop(folder: TempFolder, server: NatsServer): Promise<Program> {
+async function startSlowToStop(folder: TempFolder, server: NatsServer): Promise<Program> {
   const marmot = await start("--db-path", folder.file("my.db"), "--create", "--nats-url", server.url);
   await marmot.waitFor("connected");
   server.freeze();
@@ -75,7 +75,7 @@ async function slowToStop(folder: TempFolder, server: NatsServer): Promise<Progr
 test("treats two simultaneous signals as one, as when a process group is signaled", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
-  await using marmot = await slowToStop(folder, server);
+  await using marmot = await startSlowToStop(folder, server);
   // Freezing the process makes it receive both signals together, however late it resumes.
   marmot.freeze();
   marmot.signal("SIGTERM");
@@ -88,12 +88,12 @@ test("treats two simultaneous signals as one, as when a process group is signale
 test("a second signal forces an exit during a slow shutdown", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
-  await using marmot = await slowToStop(folder, server);
+  await using marmot = await startSlowToStop(folder, server);
   marmot.signal("SIGTERM");
   await marmot.waitFor("stopping signal=SIGTERM");
   // Freezing the process prevents the shutdown from finishing before the second signal.
   marmot.freeze();
-  await sleep(SAME_STOP_MS);
+  await sleep(SIGNAL_GAP_MS);
   marmot.signal("SIGTERM");
   marmot.signal("SIGCONT");
   assert.deepEqual(await marmot.exited, { code: EXIT.failure, signal: null }, marmot.output);
@@ -103,7 +103,7 @@ test("a second signal forces an exit during a slow shutdown", async () => {
 test("logs the commands for adding a node, and join-command prints them after the node has stopped", async () => {
   await using folder = await tempFolder();
   const dbPath = folder.file("it's my.db");
-  const flags = await embedded();
+  const flags = await embeddedBrokerFlags();
   await using marmot = await start("--db-path", dbPath, "--create", "--exclude", "cache *", ...flags);
   const [, commands = ""] = await marmot.waitFor(/to add another node, run:\n((?:marmot .*\n){2})/);
   await marmot.stop();
@@ -164,9 +164,9 @@ test("reads the password from a file, exits with code 4 if it is wrong, and neve
   const file = folder.file("password");
   await writeFile(file, "geheim\n");
   await chmod(file, 0o600);
-  const refused = await run(...common, "--nats-password-file", file);
-  assert.equal(refused.code, EXIT.broker, refused.stderr);
-  assert.doesNotMatch(refused.stderr, /geheim/);
+  const rejected = await run(...common, "--nats-password-file", file);
+  assert.equal(rejected.code, EXIT.broker, rejected.stderr);
+  assert.doesNotMatch(rejected.stderr, /geheim/);
 
   const missing = await run(...common, "--nats-password-file", folder.file("none"));
   assert.equal(missing.code, EXIT.usage);
@@ -182,14 +182,14 @@ test("reads the password from a file, exits with code 4 if it is wrong, and neve
 test("SIGTERM interrupts a start that is waiting for an unresponsive server", async () => {
   await using folder = await tempFolder();
   const silent = createServer();
-  const called = new Promise((resolve) => silent.once("connection", resolve));
+  const accepted = new Promise((resolve) => silent.once("connection", resolve));
   await new Promise<void>((resolve) => silent.listen(0, "127.0.0.1", resolve));
   try {
     const address = silent.address();
     assert.ok(address !== null && typeof address !== "string");
     const url = `nats://127.0.0.1:${address.port}`;
     await using marmot = await start("--db-path", folder.file("my.db"), "--create", "--nats-url", url);
-    await called;
+    await accepted;
     await assertStopsCleanly(marmot, "SIGTERM");
   } finally {
     silent.close();

@@ -6,7 +6,7 @@ import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 import { runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const FAILURE = 1;
+const EXIT_FAILURE = 1;
 const ROWS = 60_000;
 const MEGABYTE = 1024 * 1024;
 
@@ -22,10 +22,10 @@ const cloneCommand = (node: TestNode, to: string) => [...marmotCommand(), "clone
 test("clones a database under continuous writes into a consistent copy in WAL mode", async (cluster) => {
   const { a, folder } = cluster;
   await using writer = await a.startExtraApp();
-  const ended = folder.file("ended");
+  const stopFile = folder.file("ended");
   const writing = writer.python(`import os
 i = 0
-while not os.path.exists(${JSON.stringify(ended)}):
+while not os.path.exists(${JSON.stringify(stopFile)}):
     db.execute("UPDATE page SET visits = visits + 1 WHERE id = ?", (i % 100 + 1,))
     i += 1
     time.sleep(0.001)
@@ -34,10 +34,10 @@ result = i`);
     nodes: [a],
   });
   const before = Number(await a.app.value("SELECT sum(visits) FROM page"));
-  const made = await runProgram(cloneCommand(a, folder.file("clone.db")));
-  writeFileSync(ended, "");
+  const result = await runProgram(cloneCommand(a, folder.file("clone.db")));
+  writeFileSync(stopFile, "");
   const written = Number(await writing);
-  assert.equal(made.code, 0, made.stderr);
+  assert.equal(result.code, 0, result.stderr);
   await using clone = await App.start(folder.file("clone.db"));
   assert.equal(await clone.value("PRAGMA journal_mode"), "wal");
   assert.equal(await clone.value("PRAGMA integrity_check"), "ok");
@@ -48,12 +48,12 @@ result = i`);
 test("SIGTERM and SIGINT interrupt a clone and leave no files behind", async ({ a, folder }) => {
   for (const signal of ["SIGTERM", "SIGINT"] as const) {
     await using cloning = await startProgram(cloneCommand(a, folder.file("ended.db")));
-    const draft = folder.file("ended.db.marmot-clone");
-    const copied = () => statSync(draft, { throwIfNoEntry: false })?.size ?? 0;
-    await waitUntil("the copy is in progress", () => Promise.resolve(copied() > MEGABYTE));
+    const tempPath = folder.file("ended.db.marmot-clone");
+    const copiedBytes = () => statSync(tempPath, { throwIfNoEntry: false })?.size ?? 0;
+    await waitUntil("the copy is in progress", () => Promise.resolve(copiedBytes() > MEGABYTE));
     cloning.signal(signal);
     const { code } = await cloning.exited;
-    assert.equal(code, FAILURE, cloning.output);
+    assert.equal(code, EXIT_FAILURE, cloning.output);
     // The signal must abort the copy. Reaching the shutdown timeout would give the same exit code.
     assert.match(cloning.output, new RegExp(`Stopped by ${signal}`));
     assert.doesNotMatch(cloning.output, /forcing exit/);

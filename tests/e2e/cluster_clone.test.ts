@@ -10,8 +10,8 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { type Program, type ProgramResult, runProgram, startProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const FAILURE = 1;
-const REFUSED = 6;
+const EXIT_FAILURE = 1;
+const EXIT_REFUSED = 6;
 const ROWS = 20_000;
 
 const test = isolatedClusterTests({
@@ -20,21 +20,21 @@ const test = isolatedClusterTests({
     INSERT INTO page SELECT i, printf('%.1000c', 'x'), 0 FROM n`,
 });
 
-const command = ({ a }: Cluster, to: string) => [...marmotCommand(), "clone", ...a.args, "--to", to];
+const cloneCommand = ({ a }: Cluster, to: string) => [...marmotCommand(), "clone", ...a.args, "--to", to];
 
-async function done(running: Promise<ProgramResult>): Promise<void> {
+async function assertSucceeds(running: Promise<ProgramResult>): Promise<void> {
   const { code, stderr } = await running;
   assert.equal(code, 0, stderr);
 }
 
-async function joined(cluster: Cluster, name: string): Promise<TestNode> {
+async function startNewNode(cluster: Cluster, name: string): Promise<TestNode> {
   const node = await cluster.addNode(name);
   await node.start();
   return node;
 }
 
-const GIVEN = /creating snapshot for another node/g;
-const isGiving = (node: TestNode) => node.log.match(GIVEN) !== null;
+const SNAPSHOT_LOG_PATTERN = /creating snapshot for another node/g;
+const isSnapshotSource = (node: TestNode) => node.log.match(SNAPSHOT_LOG_PATTERN) !== null;
 
 test("a node cloned from the cluster under concurrent writes converges with the others", async (cluster) => {
   const { a, b, folder } = cluster;
@@ -42,18 +42,18 @@ test("a node cloned from the cluster under concurrent writes converges with the 
     db.execute("UPDATE page SET visits = visits + 1 WHERE id = ?", (i % 50 + 1,))
     time.sleep(0.002)`;
   const writing = [a, b].map((node) => node.app.python(update));
-  await done(runProgram(command(cluster, folder.file("c.db"))));
+  await assertSucceeds(runProgram(cloneCommand(cluster, folder.file("c.db"))));
   assert.deepEqual(readdirSync(folder.path).filter((name) => name.startsWith("c.db")), ["c.db"]);
-  const c = await joined(cluster, "c");
+  const c = await startNewNode(cluster, "c");
   await Promise.all(writing);
   await c.app.run("INSERT INTO page(id, body) VALUES (-1, 'written on the new node')");
   await cluster.converged();
 
-  for (const name of ["d.db", "e.db"]) await done(runProgram(command(cluster, folder.file(name))));
+  for (const name of ["d.db", "e.db"]) await assertSucceeds(runProgram(cloneCommand(cluster, folder.file(name))));
   const broker = await connectBroker({ urls: [cluster.server!.url] }, createRecordingLog());
   try {
-    const kept = () => broker.handover!.list("snapshots", AbortSignal.timeout(20_000));
-    await waitUntil("the broker retains only the last two snapshots", async () => (await kept()).length === 2);
+    const listSnapshots = () => broker.handover!.list("snapshots", AbortSignal.timeout(20_000));
+    await waitUntil("the broker retains only the last two snapshots", async () => (await listSnapshots()).length === 2);
   } finally {
     await broker.close();
   }
@@ -61,13 +61,13 @@ test("a node cloned from the cluster under concurrent writes converges with the 
 
 test("another node provides the snapshot when the source node crashes", async (cluster) => {
   const { folder, nodes } = cluster;
-  await using cloning: Program = await startProgram(command(cluster, folder.file("c.db")));
-  await waitUntil("a node starts creating the snapshot", () => Promise.resolve(nodes.some(isGiving)));
-  const giver = nodes.find(isGiving)!;
-  await giver.kill();
+  await using cloning: Program = await startProgram(cloneCommand(cluster, folder.file("c.db")));
+  await waitUntil("a node starts creating the snapshot", () => Promise.resolve(nodes.some(isSnapshotSource)));
+  const source = nodes.find(isSnapshotSource)!;
+  await source.kill();
   assert.equal((await cloning.exited).code, 0, cloning.output);
-  await giver.start();
-  await joined(cluster, "c");
+  await source.start();
+  await startNewNode(cluster, "c");
   await cluster.converged();
 });
 
@@ -82,27 +82,27 @@ test("a request that arrives while the only running node creates a snapshot shar
     );
   };
   const first = clone("c.db");
-  await waitUntil("the node starts creating the snapshot", () => Promise.resolve(isGiving(a)));
+  await waitUntil("the node starts creating the snapshot", () => Promise.resolve(isSnapshotSource(a)));
   await Promise.all([first, clone("d.db")]);
-  assert.equal(a.log.match(GIVEN)?.length, 1);
+  assert.equal(a.log.match(SNAPSHOT_LOG_PATTERN)?.length, 1);
 });
 
 test("installs the database in a file that an application created during the clone, unless that would lose rows", async (cluster) => {
   const { a, b, folder } = cluster;
   await b.stop();
-  const clone = async (name: string, meanwhile: string) => {
+  const clone = async (name: string, concurrentSql: string) => {
     await a.stop();
     const to = folder.file(name);
-    await using cloning = await startProgram(command(cluster, to));
+    await using cloning = await startProgram(cloneCommand(cluster, to));
     await cloning.waitFor("requesting database from the cluster");
     const app = await App.start(to);
-    await app.script(meanwhile);
+    await app.script(concurrentSql);
     assert.equal(existsSync(to), true);
     await a.start();
     return { app, code: (await cloning.exited).code, output: cloning.output };
   };
-  for (const meanwhile of ["SELECT * FROM sqlite_schema", "CREATE TABLE page(id INTEGER PRIMARY KEY, body)"]) {
-    const { app, code, output } = await clone(`${meanwhile.length}.db`, meanwhile);
+  for (const concurrentSql of ["SELECT * FROM sqlite_schema", "CREATE TABLE page(id INTEGER PRIMARY KEY, body)"]) {
+    const { app, code, output } = await clone(`${concurrentSql.length}.db`, concurrentSql);
     await using _ = app;
     assert.equal(code, 0, output);
     assert.equal(await app.value("SELECT count(visits) FROM page"), ROWS);
@@ -112,7 +112,7 @@ test("installs the database in a file that an application created during the clo
     "CREATE TABLE own(id INTEGER PRIMARY KEY); INSERT INTO own VALUES (7)",
   );
   await using _ = app;
-  assert.equal(code, REFUSED, output);
+  assert.equal(code, EXIT_REFUSED, output);
   assert.match(output, /written data there that the cluster does not have \(own\)/);
   assert.equal(await app.value("SELECT id FROM own"), 7);
   assert.deepEqual(
@@ -125,17 +125,17 @@ test("a clone waits for a node to start, and a signal interrupts the wait", asyn
   const { a, b, folder } = cluster;
   await a.stop();
   await b.stop();
-  await using ended = await startProgram(command(cluster, folder.file("ended.db")));
-  await ended.waitFor("requesting database from the cluster");
-  ended.signal("SIGTERM");
-  assert.equal((await ended.exited).code, FAILURE);
-  await using cloning = await startProgram(command(cluster, folder.file("c.db")));
+  await using interrupted = await startProgram(cloneCommand(cluster, folder.file("ended.db")));
+  await interrupted.waitFor("requesting database from the cluster");
+  interrupted.signal("SIGTERM");
+  assert.equal((await interrupted.exited).code, EXIT_FAILURE);
+  await using cloning = await startProgram(cloneCommand(cluster, folder.file("c.db")));
   await cloning.waitFor("no node responded to the snapshot request; start a node that has the database", {
     timeoutMs: 60_000,
   });
   await a.start();
   assert.equal((await cloning.exited).code, 0, cloning.output);
   assert.equal(existsSync(folder.file("ended.db")), false);
-  const again = await runProgram(command(cluster, folder.file("c.db")));
-  assert.equal(again.code, REFUSED, again.stderr);
+  const again = await runProgram(cloneCommand(cluster, folder.file("c.db")));
+  assert.equal(again.code, EXIT_REFUSED, again.stderr);
 });

@@ -12,8 +12,8 @@ const test = clusterTests({ nodes: 1 });
 test("`marmot cluster grow` cancels a `marmot cluster shrink` that is in progress", async ({ a, server }) => {
   const { registry, close } = await connectBroker({ urls: [server!.url] }, createRecordingLog());
   const cluster = { id: "x", digest: "", members: [], users: [], ready: true };
-  await updateTopology(registry, (fact) => ({ ...fact, cluster }));
-  const marmot = (word: string) => runProgram([...marmotCommand(), "cluster", word, a.path]);
+  await updateTopology(registry, (topology) => ({ ...topology, cluster }));
+  const marmot = (subcommand: string) => runProgram([...marmotCommand(), "cluster", subcommand, a.path]);
   const shrinking = marmot("shrink");
   await waitUntil("the shrink request is in the registry", async () => (await readTopology(registry)).single);
   assert.equal((await marmot("grow")).code, 0);

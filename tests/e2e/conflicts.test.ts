@@ -5,25 +5,25 @@ import { isolatedClusterTests, type TestNode } from "../harness/cluster.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const USAGE = 2;
-const REFUSED = 6;
+const EXIT_USAGE = 2;
+const EXIT_REFUSED = 6;
 
 const test = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE guest(id INTEGER PRIMARY KEY, name TEXT, photo BLOB);
     CREATE TABLE room(name TEXT PRIMARY KEY, beds); INSERT INTO room VALUES ('blue', 1), ('red', 1)`,
 });
 
-const conflicts = (node: TestNode, ...args: string[]) =>
+const runConflicts = (node: TestNode, ...args: string[]) =>
   runProgram([...marmotCommand(), "conflicts", "--db-path", node.path, ...args]);
 
-async function listed(node: TestNode, ...args: string[]): Promise<readonly ConflictReport[]> {
-  const { code, stdout, stderr } = await conflicts(node, "--json", ...args);
+async function listConflicts(node: TestNode, ...args: string[]): Promise<readonly ConflictReport[]> {
+  const { code, stdout, stderr } = await runConflicts(node, "--json", ...args);
   assert.equal(code, 0, stderr);
   return JSON.parse(stdout);
 }
 
 test("every node lists the same conflicts, and a row that lost an ID collision is restored as a new row", async ({ a, b, whileFrozen, converged }) => {
-  assert.match((await conflicts(a)).stdout, /^No conflicts\.$/m);
+  assert.match((await runConflicts(a)).stdout, /^No conflicts\.$/m);
   await whileFrozen(async () => {
     await a.app.script(
       "INSERT INTO guest(name, photo) VALUES ('Ann', x'00ff'); UPDATE room SET beds = 2 WHERE name = 'blue'",
@@ -31,19 +31,19 @@ test("every node lists the same conflicts, and a row that lost an ID collision i
     await b.app.script("INSERT INTO guest(name, photo) VALUES ('Bob', x'00ff'); DELETE FROM room WHERE name = 'blue'");
   });
   await converged();
-  const all = await listed(a);
-  assert.deepEqual(await listed(b), all);
+  const all = await listConflicts(a);
+  assert.deepEqual(await listConflicts(b), all);
   assert.deepEqual(all.map(({ table, kind }) => `${table} ${kind}`).sort(), [
     "guest insert/insert",
     "room update/delete",
   ]);
-  const [lost] = await listed(a, "--table", "guest", "--since", "1h");
-  assert.ok(lost?.loser.row && lost.winner.row);
-  assert.deepEqual(lost.loser.row.photo, { hex: "00ff" });
-  assert.deepEqual([lost.loser.row.name, lost.winner.row.name].sort(), ["Ann", "Bob"]);
-  assert.match((await conflicts(a)).stdout, /same ID; one row was overwritten/);
+  const [collision] = await listConflicts(a, "--table", "guest", "--since", "1h");
+  assert.ok(collision?.loser.row && collision.winner.row);
+  assert.deepEqual(collision.loser.row.photo, { hex: "00ff" });
+  assert.deepEqual([collision.loser.row.name, collision.winner.row.name].sort(), ["Ann", "Bob"]);
+  assert.match((await runConflicts(a)).stdout, /same ID; one row was overwritten/);
 
-  const restored = await conflicts(b, "--restore", lost.id);
+  const restored = await runConflicts(b, "--restore", collision.id);
   assert.equal(restored.code, 0, restored.stderr);
   await converged();
   const names = "SELECT group_concat(name || hex(photo)) FROM (SELECT * FROM guest ORDER BY name)";
@@ -51,12 +51,12 @@ test("every node lists the same conflicts, and a row that lost an ID collision i
 });
 
 test("rejects an unknown conflict ID and an invalid --since value", async ({ a }) => {
-  const unknown = await conflicts(a, "--restore", "12-34");
-  assert.equal(unknown.code, REFUSED);
+  const unknown = await runConflicts(a, "--restore", "12-34");
+  assert.equal(unknown.code, EXIT_REFUSED);
   assert.match(unknown.stderr, /no such conflict/);
-  const when = await conflicts(a, "--since", "yesterday");
-  assert.equal(when.code, USAGE);
-  assert.match(when.stderr, /such as 2h/);
+  const invalidTime = await runConflicts(a, "--since", "yesterday");
+  assert.equal(invalidTime.code, EXIT_USAGE);
+  assert.match(invalidTime.stderr, /such as 2h/);
 });
 
 const limitedTest = isolatedClusterTests({
@@ -74,7 +74,7 @@ limitedTest("--conflict-limit bounds the conflict log, and status counts the dro
   });
   await converged();
   for (const node of [a, b]) {
-    assert.equal((await listed(node)).length, 5);
+    assert.equal((await listConflicts(node)).length, 5);
     const status = await runProgram([...marmotCommand(), "status", "--db-path", node.path, "--json"]);
     assert.equal(JSON.parse(status.stdout).conflicts.dropped, 15);
   }

@@ -15,7 +15,7 @@ const TABLES = `
   CREATE TABLE IF NOT EXISTS pairs(x, y, v, PRIMARY KEY (x, y)) WITHOUT ROWID;`;
 
 /** Returns a Python script that runs random transactions on so few rows that the nodes conflict constantly. */
-const writer = (seed: number, name: string) => `
+const writerScript = (seed: number, name: string) => `
 import random
 r = random.Random(${seed})
 k = lambda: r.randint(1, ${ROWS})
@@ -36,31 +36,31 @@ for i in range(${ROUNDS}):
     db.execute("COMMIT" if r.random() < 0.95 else "ROLLBACK")
     if r.random() < 0.3: time.sleep(r.random() * 0.01)`;
 
-async function fight({ nodes, schema, converged }: Cluster, seed: number): Promise<void> {
+async function runConflictingWrites({ nodes, schema, converged }: Cluster, seed: number): Promise<void> {
   await schema(TABLES);
-  await Promise.all(nodes.map(({ app, name }, place) => app.python(writer(seed * 100 + place, name))));
+  await Promise.all(nodes.map(({ app, name }, index) => app.python(writerScript(seed * 100 + index, name))));
   await converged();
   const rows = await nodes[0]!.app.value("SELECT count(*) FROM plain");
   assert.ok(Number(rows) > 0);
 }
 
-const one = clusterTests({ nodes: NODES });
-const several = clusterTests({ nodes: NODES, args: ["--shards", "4"] });
+const singleShardTest = clusterTests({ nodes: NODES });
+const shardedTest = clusterTests({ nodes: NODES, args: ["--shards", "4"] });
 
 for (const seed of SEEDS) {
-  one(
+  singleShardTest(
     `three nodes converge after concurrent writes to the same rows (seed ${seed})`,
-    (cluster) => fight(cluster, seed),
+    (cluster) => runConflictingWrites(cluster, seed),
   );
 }
 for (const seed of SEEDS) {
-  several(
+  shardedTest(
     `three nodes with 4 shards converge after concurrent writes to the same rows (seed ${seed})`,
-    (cluster) => fight(cluster, seed),
+    (cluster) => runConflictingWrites(cluster, seed),
   );
 }
 
-several(
+shardedTest(
   "distributes rows across 4 shards and replicates all of them",
   async ({ a, b, c, schema, converged }) => {
     await schema(

@@ -9,7 +9,7 @@ const PREPARE =
   "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, n INTEGER, v); CREATE TABLE u(id INTEGER PRIMARY KEY, v UNIQUE)";
 
 /** Returns a seeded random number generator (mulberry32), so that a failing run can be reproduced. */
-function randomOf(seed: number): () => number {
+function createRandom(seed: number): () => number {
   let state = seed;
   return () => {
     state = (state + 0x6d2b79f5) | 0;
@@ -19,7 +19,7 @@ function randomOf(seed: number): () => number {
   };
 }
 
-const writer = (name: string, rows: number) =>
+const writerScript = (name: string, rows: number) =>
   `for i in range(${rows}):
     db.execute("BEGIN IMMEDIATE")
     db.execute("INSERT INTO t VALUES ('${name}' || (SELECT count(*) FROM t WHERE id LIKE '${name}%'), ?, randomblob(?))", (i, i % 2000))
@@ -33,9 +33,9 @@ const test = clusterTests({ prepare: PREPARE, serverConfig: "max_payload: 20000"
 for (const seed of [11, 12]) {
   test(`killing Marmot at random times under writes loses and duplicates no rows (seed ${seed})`, async (cluster) => {
     const { nodes, converged } = cluster;
-    const random = randomOf(seed);
+    const random = createRandom(seed);
     const before = Number(await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'"));
-    const writing = Promise.all(nodes.map(({ app, name }) => app.python(writer(name, 1_000))));
+    const writing = Promise.all(nodes.map(({ app, name }) => app.python(writerScript(name, 1_000))));
     for (let kill = 0; kill < KILLS; kill++) {
       const node = nodes[Math.floor(random() * nodes.length)]!;
       await sleep(random() * 600);
@@ -69,7 +69,7 @@ async function backup(node: TestNode, to: string): Promise<void> {
 }
 
 /** Replaces a node's database with `copy` while its application is stopped. */
-async function putBack(node: TestNode, copy: string): Promise<void> {
+async function restoreCopy(node: TestNode, copy: string): Promise<void> {
   await node.restartApp(async () => {
     for (const suffix of ["-wal", "-shm", "-journal"]) await rm(node.path + suffix, { force: true });
     await copyFile(copy, `${node.path}.restored`);
@@ -77,7 +77,7 @@ async function putBack(node: TestNode, copy: string): Promise<void> {
   });
 }
 
-const restored = isolatedClusterTests({ prepare: PREPARE });
+const restoreTest = isolatedClusterTests({ prepare: PREPARE });
 
 async function countRows({ nodes }: Cluster, where: string): Promise<number[]> {
   return await Promise.all(
@@ -85,7 +85,7 @@ async function countRows({ nodes }: Cluster, where: string): Promise<number[]> {
   );
 }
 
-restored("a database restored from an older copy while Marmot is stopped catches up", async (cluster) => {
+restoreTest("a database restored from an older copy while Marmot is stopped catches up", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
@@ -96,7 +96,7 @@ restored("a database restored from an older copy while Marmot is stopped catches
   await b.app.script("INSERT INTO t VALUES ('of b', 1, NULL)");
   await converged();
   await a.stop();
-  await putBack(a, folder.file("old.db"));
+  await restoreCopy(a, folder.file("old.db"));
   assert.equal(await a.app.value("SELECT count(*) FROM t"), 1);
   // These rows reuse change log sequence numbers that were already published for other rows.
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL); INSERT INTO t VALUES ('anew 2', 1, NULL)");
@@ -106,7 +106,7 @@ restored("a database restored from an older copy while Marmot is stopped catches
   assert.equal(await a.app.value("SELECT n FROM t WHERE id = 'before'"), 10);
 });
 
-restored("changes pending in a restored copy do not overwrite newer values", async (cluster) => {
+restoreTest("changes pending in a restored copy do not overwrite newer values", async (cluster) => {
   const { a, b, folder, server, converged } = cluster;
   await converged();
   await server!.stop();
@@ -117,7 +117,7 @@ restored("changes pending in a restored copy do not overwrite newer values", asy
   await b.app.script("UPDATE t SET n = 3 WHERE id = 'pending'; INSERT INTO t VALUES ('of b', 1, NULL)");
   await converged();
   await a.stop();
-  await putBack(a, folder.file("old.db"));
+  await restoreCopy(a, folder.file("old.db"));
   await a.start();
   await converged();
   assert.deepEqual(await countRows(cluster, "id IN ('pending', 'of b')"), [2, 2]);
@@ -125,7 +125,7 @@ restored("changes pending in a restored copy do not overwrite newer values", asy
   assert.equal(await a.app.value("SELECT n FROM t WHERE id = 'pending'"), 3);
 });
 
-restored("reinitializes when the database file is replaced by an older copy while Marmot runs", async (cluster) => {
+restoreTest("reinitializes when the database file is replaced by an older copy while Marmot runs", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();
@@ -133,7 +133,7 @@ restored("reinitializes when the database file is replaced by an older copy whil
   await a.app.script("INSERT INTO t VALUES ('of a', 1, NULL)");
   await b.app.script("INSERT INTO t VALUES ('of b', 1, NULL)");
   await converged();
-  await putBack(a, folder.file("old.db"));
+  await restoreCopy(a, folder.file("old.db"));
   await a.app.script("INSERT INTO t VALUES ('anew', 1, NULL)");
   await waitUntil(
     "b has the new row",
@@ -146,7 +146,7 @@ restored("reinitializes when the database file is replaced by an older copy whil
   assert.deepEqual(await countRows(cluster, "id IN ('before', 'of a', 'of b', 'anew')"), [4, 4]);
 });
 
-restored("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
+restoreTest("detects an older copy restored with SQLite's backup API while Marmot runs", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES ('before', 1, NULL)");
   await converged();

@@ -21,20 +21,20 @@ test("replicates over TLS, fails with the wrong CA, and reloads a renewed certif
   const folder = await tempFolder();
   const url = `tls://127.0.0.1:${await freePort()}`;
   const authority = await makeCa(folder, "authority");
-  const another = await makeCa(folder, "another");
-  const used = { ca: folder.file("ca.pem"), cert: folder.file("node.pem"), key: folder.file("node-key.pem") };
-  const use = async (ca: CertificateFiles, { cert, key }: CertificateFiles) => {
-    for (const [from, to] of [[ca.cert, used.ca], [key, used.key], [cert, used.cert]] as const) {
+  const otherAuthority = await makeCa(folder, "another");
+  const installed = { ca: folder.file("ca.pem"), cert: folder.file("node.pem"), key: folder.file("node-key.pem") };
+  const installCertificate = async (ca: CertificateFiles, { cert, key }: CertificateFiles) => {
+    for (const [from, to] of [[ca.cert, installed.ca], [key, installed.key], [cert, installed.cert]] as const) {
       await copyFile(from, to);
     }
   };
-  await use(authority, await makeLeaf(folder, "first", authority));
-  const certificate = ["--tls-cert", used.cert, "--tls-key", used.key, "--tls-ca", used.ca];
+  await installCertificate(authority, await makeLeaf(folder, "first", authority));
+  const certificate = ["--tls-cert", installed.cert, "--tls-key", installed.key, "--tls-ca", installed.ca];
   const credentials = folder.file("a.db-marmot", "credentials");
-  const joining = ["--nats-url", url, "--nats-credentials", credentials, "--nats-ca"];
+  const joinFlags = ["--nats-url", url, "--nats-credentials", credentials, "--nats-ca"];
   const args = {
     a: ["--listen", new URL(url).host, ...certificate, ...await natsServerFlags()],
-    b: [...joining, authority.cert],
+    b: [...joinFlags, authority.cert],
   };
   const nodes = await Promise.all(
     Object.entries(args).map(async ([name, flags]) => {
@@ -58,16 +58,16 @@ test("replicates over TLS, fails with the wrong CA, and reloads a renewed certif
   await joinNode(cluster, "invited");
   await cluster.converged();
 
-  const stranger = ["--db-path", folder.file("c.db"), "--create", ...joining, another.cert];
-  const refused = await runProgram([...marmotCommand(), ...stranger]);
-  assert.notEqual(refused.code, 0);
-  assert.match(refused.stderr, /certificate is not signed by a trusted CA.*--nats-ca/);
+  const wrongCaFlags = ["--db-path", folder.file("c.db"), "--create", ...joinFlags, otherAuthority.cert];
+  const rejected = await runProgram([...marmotCommand(), ...wrongCaFlags]);
+  assert.notEqual(rejected.code, 0);
+  assert.match(rejected.stderr, /certificate is not signed by a trusted CA.*--nats-ca/);
 
-  await use(another, await makeLeaf(folder, "second", another));
+  await installCertificate(otherAuthority, await makeLeaf(folder, "second", otherAuthority));
   await waitForLog(a, /embedded broker certificate reloaded/);
   const auth = { kind: "credentials", file: credentials } as const;
   const link = await eventually(() =>
-    connectNats({ urls: [url], auth, tls: { caFile: another.cert } }, createRecordingLog())
+    connectNats({ urls: [url], auth, tls: { caFile: otherAuthority.cert } }, createRecordingLog())
   );
   await link.close();
   await b.app.run("INSERT INTO note VALUES ('still connected')");

@@ -13,36 +13,36 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const ROWS = 400;
 const PREPARE = "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-const clustered = clusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
+const clusterTest = clusterTests({ prepare: PREPARE, args: ["--exclude", "_litestream_*"] });
 
 /** Waits until Marmot truncates the idle WAL. Until then, SQLite would apply the old WAL to a replacement file. */
-function emptied(node: TestNode): Promise<void> {
+function waitForEmptyWal(node: TestNode): Promise<void> {
   const isEmpty = () => Promise.resolve(statSync(`${node.path}-wal`).size === 0);
   return waitUntil("the WAL is empty", isEmpty, { nodes: [node] });
 }
 
-function rows(from: number): string {
+function insertRowsSql(from: number): string {
   return `WITH RECURSIVE n(i) AS (SELECT ${from} UNION ALL SELECT i + 1 FROM n WHERE i < ${from + ROWS - 1})
     INSERT INTO t SELECT i, printf('%.200c', 'x') FROM n`;
 }
 
 for (const command of ["mv", "cp"]) {
-  clustered(
+  clusterTest(
     `a backup restored with ${command} while Marmot runs is intact and resumes replicating`,
     async (cluster) => {
       const { a, b, folder, converged } = cluster;
       const backup = folder.file("backup.db");
       const first = command === "mv" ? 1 : 1 + 2 * ROWS;
-      await a.app.script(rows(first));
+      await a.app.script(insertRowsSql(first));
       await converged();
       await a.app.run("VACUUM INTO ?", backup);
-      await a.app.script(`DELETE FROM t WHERE id % 2; ${rows(first + ROWS)}`);
+      await a.app.script(`DELETE FROM t WHERE id % 2; ${insertRowsSql(first + ROWS)}`);
       await converged();
-      await emptied(a);
+      await waitForEmptyWal(a);
       const from = a.log.length;
       await a.restartApp(async () => {
-        const put = await runProgram([command, backup, a.path]);
-        assert.equal(put.code, 0, put.stderr);
+        const replaced = await runProgram([command, backup, a.path]);
+        assert.equal(replaced.code, 0, replaced.stderr);
       });
       assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
       await a.app.run("INSERT INTO t VALUES (?, 'after')", -first);
@@ -59,7 +59,7 @@ for (const command of ["mv", "cp"]) {
   );
 }
 
-clustered(
+clusterTest(
   "does not provoke endless writes from a backup tool that writes after each checkpoint",
   async (cluster) => {
     const { a, converged } = cluster;
@@ -67,19 +67,19 @@ clustered(
       "CREATE TABLE _litestream_seq(id INTEGER PRIMARY KEY, seq INTEGER); INSERT INTO t VALUES (-1000, 'x')",
     );
     await converged({ except: ["_litestream_seq"] });
-    const numbers = await a.app.python(`result = []
+    const writeRounds = await a.app.python(`result = []
 for i in range(30):
     if db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()[1] > 1:
         db.execute("INSERT INTO _litestream_seq VALUES (1, 1) ON CONFLICT(id) DO UPDATE SET seq = seq + 1")
         result.append(i)
     time.sleep(0.1)`);
-    assert.ok((numbers as number[]).every((i) => i < 15), `the backup tool kept writing, in rounds ${numbers}`);
+    assert.ok((writeRounds as number[]).every((i) => i < 15), `the backup tool kept writing, in rounds ${writeRounds}`);
   },
 );
 
 const [OWNER, OTHER, GROUP] = [2001, 2002, 2100];
 /** Lets the test users read the executables, wherever they are installed. */
-const MAY_READ = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
+const READ_CAPABILITIES = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"];
 
 test("a user with group write permission can write to the database while Marmot runs", async (context) => {
   if (process.getuid?.() !== 0 || !await haveProgram(context, ["setpriv", "--version"])) return;
@@ -93,12 +93,12 @@ test("a user with group write permission can write to the database while Marmot 
     chownSync(shared, OWNER, GROUP);
     chmodSync(shared, mode);
   }
-  const owner = ["setpriv", `--reuid=${OWNER}`, `--regid=${OWNER}`, `--groups=${GROUP}`, ...MAY_READ];
+  const owner = ["setpriv", `--reuid=${OWNER}`, `--regid=${OWNER}`, `--groups=${GROUP}`, ...READ_CAPABILITIES];
   const env = { HOME: folder.path };
   const command = [...owner, ...marmotCommand(), "--db-path", path, "--nats-url", server.url];
   await using marmot = await startProgram(command, { env });
   await marmot.waitFor("connected");
-  const other = ["setpriv", `--reuid=${OTHER}`, `--regid=${GROUP}`, "--clear-groups", ...MAY_READ];
+  const other = ["setpriv", `--reuid=${OTHER}`, `--regid=${GROUP}`, "--clear-groups", ...READ_CAPABILITIES];
   const write = `import sqlite3
 db = sqlite3.connect(${JSON.stringify(path)}, timeout=10, isolation_level=None)
 db.execute("INSERT INTO t VALUES (1)")`;

@@ -11,7 +11,7 @@ const SECONDS = 4;
  * Without Marmot's precautions, more than half of the transactions fail. The target is 1%; this limit allows 5% for a
  * busy machine.
  */
-const REFUSED = TRANSACTIONS / 20;
+const MAX_FAILURES = TRANSACTIONS / 20;
 
 /**
  * Runs back-to-back deferred transactions that read and then write, as most frameworks do by default. The script's
@@ -44,8 +44,8 @@ test("deferred read-then-write transactions rarely fail while remote changes are
   await schema("CREATE TABLE stock(id INTEGER PRIMARY KEY, amount); CREATE TABLE visit(id INTEGER PRIMARY KEY, at)");
   await a.app.script("INSERT INTO stock VALUES (1, 0)");
   await converged();
-  const [refused] = await Promise.all([b.app.python(READS_THEN_WRITES), a.app.python(WRITES)]);
-  assert.ok(Number(refused) <= REFUSED, `${refused} of ${TRANSACTIONS} transactions failed`);
+  const [failures] = await Promise.all([b.app.python(READS_THEN_WRITES), a.app.python(WRITES)]);
+  assert.ok(Number(failures) <= MAX_FAILURES, `${failures} of ${TRANSACTIONS} transactions failed`);
   await converged();
-  assert.equal(await a.app.value("SELECT amount FROM stock"), TRANSACTIONS - Number(refused));
+  assert.equal(await a.app.value("SELECT amount FROM stock"), TRANSACTIONS - Number(failures));
 });

@@ -9,16 +9,16 @@ import { clusterTests, type TestNode, waitForLog, waitUntil } from "../harness/c
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const REFUSED = 6;
+const EXIT_REFUSED = 6;
 const test = clusterTests({
   prepare: "PRAGMA journal_mode = WAL; CREATE TABLE account(id TEXT PRIMARY KEY, balance); " +
     "CREATE TABLE entry(id INTEGER PRIMARY KEY AUTOINCREMENT, account, amount)",
 });
 
-async function dropOwnTables({ app }: TestNode, which = "%"): Promise<void> {
+async function dropInternalTables({ app }: TestNode, pattern = "%"): Promise<void> {
   const names = await app.run(
     "SELECT name FROM sqlite_schema WHERE type = 'table' AND name LIKE ?",
-    `__marmot__${which}`,
+    `__marmot__${pattern}`,
   );
   await app.script(names.map(([name]) => `DROP TABLE IF EXISTS "${name}"`).join("; "));
 }
@@ -39,11 +39,11 @@ async function canWrite({ app }: TestNode, sql: string): Promise<boolean> {
  * Waits until every node has the given rows. Changes whose log entries were dropped are repaired by table comparison,
  * which `converged` does not wait for.
  */
-async function has(nodes: readonly TestNode[], rows: readonly unknown[][], entries = 1): Promise<void> {
-  const isThere = async ({ app }: TestNode) =>
+async function waitForRows(nodes: readonly TestNode[], rows: readonly unknown[][], entries = 1): Promise<void> {
+  const hasRows = async ({ app }: TestNode) =>
     JSON.stringify(await app.run("SELECT * FROM account ORDER BY id")) === JSON.stringify(rows) &&
     await app.value("SELECT count(*) FROM entry") === entries;
-  await waitUntil(JSON.stringify(rows), async () => (await Promise.all(nodes.map(isThere))).every((is) => is), {
+  await waitUntil(JSON.stringify(rows), async () => (await Promise.all(nodes.map(hasRows))).every((is) => is), {
     nodes,
   });
 }
@@ -57,38 +57,38 @@ test("a running node recreates its dropped internal tables and replicates every 
     await a.app.run("UPDATE account SET balance = ? WHERE id = 'ada'", balance);
   }
   await a.app.script("DELETE FROM account WHERE id = 'ben'; INSERT INTO entry(account, amount) VALUES ('ada', 38)");
-  await dropOwnTables(a);
-  const works = () => canWrite(a, "INSERT INTO account VALUES ('dan', 4)");
-  await waitUntil("the application can write", works, { nodes: [a] });
+  await dropInternalTables(a);
+  const isWritable = () => canWrite(a, "INSERT INTO account VALUES ('dan', 4)");
+  await waitUntil("the application can write", isWritable, { nodes: [a] });
   await b.app.script("UPDATE account SET balance = 7 WHERE id = 'cid'");
-  await has([a, b], [["ada", 40], ["cid", 7], ["dan", 4]]);
+  await waitForRows([a, b], [["ada", 40], ["cid", 7], ["dan", 4]]);
   await converged();
   assert.equal(await a.app.value("SELECT value FROM __marmot__node WHERE name = 'id'"), id);
   await waitForLog(a, /restored Marmot's internal tables after a tool dropped them/);
 });
 
-for (const end of ["stop", "kill"] as const) {
-  test(`a node whose internal tables are dropped after a ${end} keeps its rows and replicates its unpublished changes`, async ({ a, b, converged }) => {
+for (const shutdown of ["stop", "kill"] as const) {
+  test(`a node whose internal tables are dropped after a ${shutdown} keeps its rows and replicates its unpublished changes`, async ({ a, b, converged }) => {
     await a.app.script("DELETE FROM account; INSERT INTO account VALUES ('ada', 1), ('ben', 1), ('cid', 1)");
     await converged();
-    await a[end]();
+    await a[shutdown]();
     await a.app.script(
       "INSERT INTO account VALUES ('dan', 4); UPDATE account SET balance = 2 WHERE id = 'ada'; DELETE FROM account WHERE id = 'ben'",
     );
-    await dropOwnTables(a);
+    await dropInternalTables(a);
     await b.app.script("UPDATE account SET balance = 7 WHERE id = 'cid'; INSERT INTO account VALUES ('eve', 5)");
     await a.start();
-    await has([a, b], [["ada", 2], ["cid", 7], ["dan", 4], ["eve", 5]]);
+    await waitForRows([a, b], [["ada", 2], ["cid", 7], ["dan", 4], ["eve", 5]]);
     await converged();
   });
 }
 
 test("recovers when only some of the internal tables are dropped", async ({ a, b, converged }) => {
-  await dropOwnTables(a, "%s");
-  await dropOwnTables(b, "account_change_log");
+  await dropInternalTables(a, "%s");
+  await dropInternalTables(b, "account_change_log");
   for (const node of [a, b]) {
-    const works = () => canWrite(node, `INSERT INTO account VALUES ('${node.name}', 0)`);
-    await waitUntil("the application can write", works, { nodes: [node] });
+    const isWritable = () => canWrite(node, `INSERT INTO account VALUES ('${node.name}', 0)`);
+    await waitUntil("the application can write", isWritable, { nodes: [node] });
   }
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM account WHERE balance = 0"), 2);
@@ -98,12 +98,12 @@ test("fails to start if the backup of the internal tables is also missing, and -
   await converged();
   await a.stop();
   const rows = await a.app.run("SELECT * FROM account ORDER BY id");
-  await dropOwnTables(a);
+  await dropInternalTables(a);
   rmSync(join(a.folder, "tables.db"));
   const marmot = [...marmotCommand(), "--db-path", a.path];
-  const refused = await runProgram([...marmot, ...a.args]);
-  assert.equal(refused.code, REFUSED, refused.stderr);
-  assert.match(refused.stderr, /a tool dropped Marmot's internal tables.*--cleanup.*marmot clone/);
+  const failed = await runProgram([...marmot, ...a.args]);
+  assert.equal(failed.code, EXIT_REFUSED, failed.stderr);
+  assert.match(failed.stderr, /a tool dropped Marmot's internal tables.*--cleanup.*marmot clone/);
   assert.equal((await runProgram([...marmot, "--cleanup"])).code, 0);
   assert.deepEqual(await a.app.run("SELECT * FROM account ORDER BY id"), rows);
   await a.app.run("INSERT INTO account VALUES ('written', 1)");

@@ -16,9 +16,9 @@ test("repoints child rows to the surviving parent after a UNIQUE conflict", asyn
   for (const node of cluster.nodes) await node.start();
   await a.app.run(MODELS);
   await a.app.run(PERMISSIONS);
-  const isThere = async () =>
+  const hasTables = async () =>
     await b.app.value("SELECT 1 FROM __marmot__tables WHERE name = 'permission'") !== undefined;
-  await waitUntil("the second node has the tables", isThere, { nodes: cluster.nodes });
+  await waitUntil("the second node has the tables", hasTables, { nodes: cluster.nodes });
   await b.stop();
   for (const [{ app }, code] of [[a, "add"], [b, "add"], [b, "view"]] as const) {
     await app.run("INSERT INTO model(name) VALUES ('order') ON CONFLICT DO NOTHING");
@@ -26,11 +26,11 @@ test("repoints child rows to the surviving parent after a UNIQUE conflict", asyn
   }
   await b.start();
   const all = "SELECT name || ' ' || code FROM permission LEFT JOIN model ON model.id = model ORDER BY code";
-  const areWhole = async () => {
+  const isRepaired = async () => {
     const found = await Promise.all(cluster.nodes.map(({ app }) => app.run(all)));
     return found.every((rows) => rows.flat().join() === "order add,order view");
   };
-  await waitUntil("each permission exists exactly once", areWhole, { nodes: cluster.nodes });
+  await waitUntil("each permission exists exactly once", isRepaired, { nodes: cluster.nodes });
   await cluster.converged();
   for (const { app } of cluster.nodes) assert.deepEqual(await app.run("PRAGMA foreign_key_check"), []);
 });

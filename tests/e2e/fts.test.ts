@@ -4,12 +4,12 @@ import { clusterTests, type TestNode, waitUntil } from "../harness/cluster.ts";
 
 const test = clusterTests();
 
-const table = (name: string) => `
+const createTablesSql = (name: string) => `
   CREATE TABLE ${name}(id INTEGER PRIMARY KEY, title TEXT UNIQUE, body TEXT);
   CREATE VIRTUAL TABLE ${name}_index USING fts5(title, body, content='${name}', content_rowid='id');`;
 
 /** Returns the triggers that the FTS5 documentation recommends for maintaining an external content index. */
-const upkeep = (name: string) => {
+const createTriggersSql = (name: string) => {
   const add = `INSERT INTO ${name}_index(rowid, title, body) VALUES (NEW.id, NEW.title, NEW.body);`;
   const remove =
     `INSERT INTO ${name}_index(${name}_index, rowid, title, body) VALUES ('delete', OLD.id, OLD.title, OLD.body);`;
@@ -19,7 +19,7 @@ const upkeep = (name: string) => {
   CREATE TRIGGER ${name}_au AFTER UPDATE ON ${name} BEGIN ${remove} ${add} END;`;
 };
 
-async function found(node: TestNode, name: string, words: string) {
+async function search(node: TestNode, name: string, words: string) {
   return (await node.app.run(`SELECT rowid FROM ${name}_index WHERE ${name}_index MATCH ? ORDER BY rowid`, words))
     .flat();
 }
@@ -28,7 +28,7 @@ async function found(node: TestNode, name: string, words: string) {
  * Waits until Marmot has recreated its triggers after the application's. SQLite may fail the first statement that uses
  * an FTS5 table if another process changes the schema concurrently.
  */
-async function captureIsLast({ app }: TestNode, name: string): Promise<void> {
+async function waitForCaptureTriggers({ app }: TestNode, name: string): Promise<void> {
   const newest = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? ORDER BY rowid DESC LIMIT 1";
   await waitUntil("the capture triggers are the newest", async () => {
     return String((await app.run(newest, name)).flat()[0]).startsWith("__marmot__");
@@ -36,59 +36,59 @@ async function captureIsLast({ app }: TestNode, name: string): Promise<void> {
 }
 
 /** Throws if the index does not match its content table on any node. */
-async function intact(nodes: readonly TestNode[], name: string): Promise<void> {
+async function assertIndexIntact(nodes: readonly TestNode[], name: string): Promise<void> {
   for (const { app } of nodes) {
     await app.run(`INSERT INTO ${name}_index(${name}_index, rank) VALUES ('integrity-check', 1)`);
   }
 }
 
-for (const moment of ["before", "after"]) {
-  const name = `article_${moment}`;
-  test(`maintains an external content index on replicas (triggers created ${moment} Marmot's)`, async (cluster) => {
+for (const order of ["before", "after"]) {
+  const name = `article_${order}`;
+  test(`maintains an external content index on replicas (triggers created ${order} Marmot's)`, async (cluster) => {
     const { a, b, nodes, schema, converged } = cluster;
-    if (moment === "before") await schema(`BEGIN; ${table(name)} ${upkeep(name)} COMMIT`);
+    if (order === "before") await schema(`BEGIN; ${createTablesSql(name)} ${createTriggersSql(name)} COMMIT`);
     else {
-      await schema(table(name));
-      for (const node of nodes) await node.app.script(upkeep(name));
-      for (const node of nodes) await captureIsLast(node, name);
+      await schema(createTablesSql(name));
+      for (const node of nodes) await node.app.script(createTriggersSql(name));
+      for (const node of nodes) await waitForCaptureTriggers(node, name);
     }
     await a.app.script(
       `INSERT INTO ${name} VALUES (1, 'Marmots', 'whistle in the alps'), (2, 'Beavers', 'build dams'), (3, 'Otters', 'swim')`,
     );
     await converged();
-    assert.deepEqual(await found(b, name, "whistle"), [1]);
+    assert.deepEqual(await search(b, name, "whistle"), [1]);
     await b.app.script(
       `UPDATE ${name} SET body = 'sleep in winter' WHERE id = 1; DELETE FROM ${name} WHERE id = 2; UPDATE ${name} SET id = 30 WHERE id = 3`,
     );
     await converged();
-    assert.deepEqual(await found(a, name, "whistle OR dams"), []);
-    assert.deepEqual(await found(a, name, "winter OR swim"), [1, 30]);
-    await intact(nodes, name);
+    assert.deepEqual(await search(a, name, "whistle OR dams"), []);
+    assert.deepEqual(await search(a, name, "winter OR swim"), [1, 30]);
+    await assertIndexIntact(nodes, name);
   });
 }
 
 test("removes rows displaced by a UNIQUE conflict from the index on every node", async ({ a, b, nodes, schema, converged, whileFrozen }) => {
-  await schema(`BEGIN; ${table("clash")} ${upkeep("clash")} COMMIT`);
+  await schema(`BEGIN; ${createTablesSql("clash")} ${createTriggersSql("clash")} COMMIT`);
   await whileFrozen(async () => {
     await a.app.script("INSERT INTO clash VALUES (1, 'same', 'from a'), (2, 'other', 'a')");
     await b.app.script("INSERT INTO clash VALUES (10, 'same', 'from b'), (2, 'another', 'b')");
   });
   await converged();
   const rows = (await a.app.run("SELECT id FROM clash ORDER BY id")).flat();
-  for (const node of nodes) assert.deepEqual(await found(node, "clash", "same OR other OR another"), rows);
-  await intact(nodes, "clash");
+  for (const node of nodes) assert.deepEqual(await search(node, "clash", "same OR other OR another"), rows);
+  await assertIndexIntact(nodes, "clash");
 });
 
 test("keeps the index consistent on replicas after an application's REPLACE", async ({ a, b, nodes, schema, converged }) => {
-  await schema(`BEGIN; ${table("replaced")} ${upkeep("replaced")} COMMIT`);
+  await schema(`BEGIN; ${createTablesSql("replaced")} ${createTriggersSql("replaced")} COMMIT`);
   for (const { app } of nodes) await app.script("PRAGMA recursive_triggers = ON");
   await a.app.script("INSERT INTO replaced VALUES (1, 'x', 'one'), (2, 'y', 'two')");
   await converged();
   await a.app.script("REPLACE INTO replaced VALUES (1, 'y', 'three')");
   await b.app.script("REPLACE INTO replaced VALUES (3, 'z', 'four')");
   await converged();
-  assert.deepEqual(await found(b, "replaced", "one OR two OR three OR four"), [1, 3]);
-  await intact(nodes, "replaced");
+  assert.deepEqual(await search(b, "replaced", "one OR two OR three OR four"), [1, 3]);
+  await assertIndexIntact(nodes, "replaced");
   for (const { app } of nodes) await app.script("PRAGMA recursive_triggers = OFF");
 });
 
@@ -130,12 +130,12 @@ test("maintains an index that is added to an already replicated table", async ({
   await converged();
   for (const { app } of nodes) {
     await app.script(`CREATE VIRTUAL TABLE late_index USING fts5(title, body, content='late', content_rowid='id');
-      INSERT INTO late_index(late_index) VALUES ('rebuild'); ${upkeep("late")}`);
+      INSERT INTO late_index(late_index) VALUES ('rebuild'); ${createTriggersSql("late")}`);
   }
   await b.app.script(
     "INSERT INTO late VALUES (2, 'second', 'more words'); UPDATE late SET title = 'changed' WHERE id = 1",
   );
   await converged();
-  assert.deepEqual(await found(a, "late", "words"), [1, 2]);
-  await intact(nodes, "late");
+  assert.deepEqual(await search(a, "late", "words"), [1, 2]);
+  await assertIndexIntact(nodes, "late");
 });

@@ -11,11 +11,11 @@ import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const DISK_BYTES = 4 * 1024 * 1024;
-const PROMPT_MS = 20_000;
-const POLL_MS = 50;
+const TIMEOUT_MS = 20_000;
+const POLL_INTERVAL_MS = 50;
 
 function write(path: string, sql: string): void {
-  const db = new DatabaseSync(path, { timeout: PROMPT_MS });
+  const db = new DatabaseSync(path, { timeout: TIMEOUT_MS });
   db.exec(sql);
   db.close();
 }
@@ -23,8 +23,8 @@ function write(path: string, sql: string): void {
 /**
  * Freezes Marmot and commits `sql`. The write lock is taken first, so that Marmot cannot be frozen while holding it.
  */
-function writeBesideFrozen(marmot: Program, path: string, sql: string): void {
-  const db = new DatabaseSync(path, { timeout: PROMPT_MS });
+function freezeAndWrite(marmot: Program, path: string, sql: string): void {
+  const db = new DatabaseSync(path, { timeout: TIMEOUT_MS });
   db.exec("BEGIN IMMEDIATE");
   marmot.freeze();
   db.exec(`${sql}; COMMIT`);
@@ -32,24 +32,24 @@ function writeBesideFrozen(marmot: Program, path: string, sql: string): void {
 }
 
 /** Truncates the WAL. Returns false without waiting if a reader is using it, because that reader may be frozen. */
-function emptiesWal(path: string): boolean {
+function tryTruncateWal(path: string): boolean {
   const db = new DatabaseSync(path, { timeout: 0 });
   const done = db.prepare("PRAGMA wal_checkpoint(TRUNCATE)").get();
   db.close();
   return done?.busy === 0;
 }
 
-async function published(path: string): Promise<void> {
+async function waitUntilPublished(path: string): Promise<void> {
   const poll = async () => {
     for (;;) {
-      const db = new DatabaseSync(path, { timeout: PROMPT_MS });
+      const db = new DatabaseSync(path, { timeout: TIMEOUT_MS });
       const pending = db.prepare("SELECT count(*) AS entries FROM __marmot__t_change_log WHERE op > 0").get();
       db.close();
       if (pending?.entries === 0) return;
-      await sleep(POLL_MS);
+      await sleep(POLL_INTERVAL_MS);
     }
   };
-  await withTimeout(PROMPT_MS, poll(), () => "changes are still pending");
+  await withTimeout(TIMEOUT_MS, poll(), () => "changes are still pending");
 }
 
 test("retries on a full disk, at startup and while running, and resumes when space is freed", async (context) => {
@@ -71,22 +71,22 @@ test("retries on a full disk, at startup and while running, and resumes when spa
   await marmot.waitFor(/disk (is full|I\/O error); retrying/);
   await disk.free();
   await marmot.waitFor("connected");
-  await published(path);
+  await waitUntilPublished(path);
 
-  for (;; await published(path)) {
-    writeBesideFrozen(marmot, path, "INSERT INTO t(v) VALUES ('with room')");
+  for (;; await waitUntilPublished(path)) {
+    freezeAndWrite(marmot, path, "INSERT INTO t(v) VALUES ('with room')");
     // With an empty WAL, recording an acknowledgement needs disk space. If Marmot was frozen during a read, the WAL
     // cannot be truncated, so try again.
-    if (emptiesWal(path)) break;
+    if (tryTruncateWal(path)) break;
     marmot.signal("SIGCONT");
   }
   await disk.fill();
   marmot.signal("SIGCONT");
   await marmot.waitFor("replication step failed; retrying");
-  const said = marmot.output.length;
+  const logOffset = marmot.output.length;
   assert.throws(() => write(path, "INSERT INTO t(v) VALUES ('without room')"), /full|I\/O/);
   await disk.free();
   write(path, "INSERT INTO t(v) VALUES ('with room again')");
-  await published(path);
-  assert.doesNotMatch(marmot.output.slice(said), /ended|exited|unexpected/);
+  await waitUntilPublished(path);
+  assert.doesNotMatch(marmot.output.slice(logOffset), /ended|exited|unexpected/);
 });

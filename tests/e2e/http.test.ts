@@ -9,29 +9,29 @@ import { marmotCommand } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const USAGE = 2;
+const EXIT_USAGE = 2;
 const TABLE = "PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY, body)";
 const test = isolatedClusterTests({ prepare: TABLE });
 
-interface Answer {
+interface HttpResponse {
   readonly status: number | undefined;
   readonly text: string;
 }
 
 /** Sends a request with `node:http`, because `fetch` does not allow overriding the Host header. */
-function get(port: number, path: string, headers: Record<string, string> = {}, method = "GET"): Promise<Answer> {
+function get(port: number, path: string, headers: Record<string, string> = {}, method = "GET"): Promise<HttpResponse> {
   return new Promise((resolve, reject) => {
-    const asking = request({ port, host: "127.0.0.1", path, headers, method }, (answer) => {
+    const outgoing = request({ port, host: "127.0.0.1", path, headers, method }, (response) => {
       let text = "";
-      answer.setEncoding("utf8").on("data", (more: string) => text += more);
-      answer.once("end", () => resolve({ status: answer.statusCode, text }));
+      response.setEncoding("utf8").on("data", (chunk: string) => text += chunk);
+      response.once("end", () => resolve({ status: response.statusCode, text }));
     });
-    asking.once("error", reject).end();
+    outgoing.once("error", reject).end();
   });
 }
 
 /** Restarts the first node with an HTTP server and returns its port. */
-async function watched({ a }: Cluster): Promise<number> {
+async function restartWithHttp({ a }: Cluster): Promise<number> {
   const port = await freePort();
   await a.stop();
   await a.start("--http", `127.0.0.1:${port}`);
@@ -43,32 +43,32 @@ async function watched({ a }: Cluster): Promise<number> {
 
 test("/readyz fails during a broker outage while /healthz succeeds", async (cluster) => {
   const { a, b, server } = cluster;
-  const port = await watched(cluster);
+  const port = await restartWithHttp(cluster);
   assert.deepEqual(await get(port, "/healthz"), { status: 200, text: "ok\n" });
   await b.app.run("INSERT INTO page VALUES (1, 'x')");
   assert.deepEqual(await get(port, "/readyz?sync"), { status: 200, text: "ok\n" });
   assert.equal(await a.app.value("SELECT count(*) FROM page"), 1);
   await server!.stop();
-  const isAway = async () => (await get(port, "/readyz")).status === 503;
-  await waitUntil("/readyz reports the outage", isAway, { nodes: [a] });
+  const isUnready = async () => (await get(port, "/readyz")).status === 503;
+  await waitUntil("/readyz reports the outage", isUnready, { nodes: [a] });
   assert.match((await get(port, "/readyz")).text, /broker is unreachable/);
   assert.equal((await get(port, "/healthz")).status, 200);
   await a.app.run("INSERT INTO page VALUES (2, 'x')");
   const isPending = async () => /^marmot_pending_changes 1$/m.test((await get(port, "/metrics")).text);
   await waitUntil("the metrics count the pending change", isPending, { nodes: [a] });
   await server!.restart();
-  await waitUntil("the node is ready again", async () => !await isAway(), { nodes: [a] });
+  await waitUntil("the node is ready again", async () => !await isUnready(), { nodes: [a] });
 });
 
 test("rejects requests with a foreign Host or Origin, an unsupported method or an unknown path", async (cluster) => {
-  const port = await watched(cluster);
-  const refused = async (...args: [Record<string, string>, string?]) => (await get(port, "/state", ...args)).status;
+  const port = await restartWithHttp(cluster);
+  const getStatus = async (...args: [Record<string, string>, string?]) => (await get(port, "/state", ...args)).status;
   assert.equal((await get(port, "/state")).status, 200);
   assert.equal((await get(port, "/state", { origin: `http://127.0.0.1:${port}` })).status, 200);
-  assert.equal(await refused({ host: "evil.example" }), 403);
-  assert.equal(await refused({ host: `evil.example:${port}` }), 403);
-  assert.equal(await refused({ origin: "http://evil.example" }), 403);
-  assert.equal(await refused({}, "POST"), 405);
+  assert.equal(await getStatus({ host: "evil.example" }), 403);
+  assert.equal(await getStatus({ host: `evil.example:${port}` }), 403);
+  assert.equal(await getStatus({ origin: "http://evil.example" }), 403);
+  assert.equal(await getStatus({}, "POST"), 405);
   assert.equal((await get(port, "/none")).status, 404);
 });
 
@@ -76,7 +76,7 @@ plainTest("requires a token to listen on a non-loopback address", async () => {
   await using folder = await tempFolder();
   const command = [...marmotCommand(), "--db-path", folder.file("my.db"), "--create", "--http"];
   const open = await runProgram([...command, `0.0.0.0:${await freePort()}`]);
-  assert.equal(open.code, USAGE, open.stderr);
+  assert.equal(open.code, EXIT_USAGE, open.stderr);
   assert.match(open.stderr, /--http-token-file/);
 });
 
@@ -84,7 +84,7 @@ plainTest("the dashboard shows nodes and conflicts, and escapes HTML in row valu
   if (!await haveProgram(context, ["chromium", "--version"])) return;
   await using cluster = await startCluster({ prepare: TABLE });
   const { a, b, whileFrozen, converged } = cluster;
-  const port = await watched(cluster);
+  const port = await restartWithHttp(cluster);
   const hostile = `<img src=x onerror="document.title='owned'"></script><script>document.title='owned'</script>`;
   await a.app.run("INSERT INTO page VALUES (1, 'first')");
   await whileFrozen(async () => {
@@ -92,8 +92,8 @@ plainTest("the dashboard shows nodes and conflicts, and escapes HTML in row valu
     await b.app.run("UPDATE page SET body = 'from the other node'");
   });
   await converged();
-  const isNoted = async () => JSON.parse((await get(port, "/state")).text).conflicts.length > 0;
-  await waitUntil("the conflict is shown", isNoted, { nodes: [a] });
+  const hasConflict = async () => JSON.parse((await get(port, "/state")).text).conflicts.length > 0;
+  await waitUntil("the conflict is shown", hasConflict, { nodes: [a] });
   const browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu"];
   const { stdout, stderr } = await runProgram([
     ...browser,

@@ -7,7 +7,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const USAGE = 2;
 const REFUSED = 6;
-const LARGE = 2 ** 30;
+const LARGE_ID = 2 ** 30;
 
 const test = isolatedClusterTests({
   nodes: 1,
@@ -19,44 +19,44 @@ const test = isolatedClusterTests({
 const marmot = (node: TestNode, ...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", node.path]);
 
 async function clone(cluster: Cluster, name: string): Promise<TestNode> {
-  const made = await marmot(cluster.a, "clone", "--to", cluster.folder.file(`${name}.db`));
-  assert.equal(made.code, 0, made.stderr);
-  assert.doesNotMatch(made.stderr, /WARN/);
+  const cloned = await marmot(cluster.a, "clone", "--to", cluster.folder.file(`${name}.db`));
+  assert.equal(cloned.code, 0, cloned.stderr);
+  assert.doesNotMatch(cloned.stderr, /WARN/);
   return await cluster.addNode(name);
 }
 
 /**
  * Runs single-row and multi-row inserts. Returns the last ID and text of each statement, as the application saw them.
  */
-async function insert(app: App, who: string, count = 60): Promise<[id: number, text: string][]> {
-  const told = await app.python(`told = []
+async function insert(app: App, label: string, count = 60): Promise<[id: number, text: string][]> {
+  const assigned = await app.python(`told = []
 for i in range(${count}):
-    texts = [f"${who} {i}.{part}" for part in range(1 if i % 3 else 4)]
+    texts = [f"${label} {i}.{part}" for part in range(1 if i % 3 else 4)]
     last = db.execute("INSERT INTO ticket(text) VALUES " + ", ".join("(?)" for _ in texts), texts).lastrowid
     told.append([last, texts[-1]])
     time.sleep(0.005)
 result = told`);
-  return told as [number, string][];
+  return assigned as [number, string][];
 }
 
 test("preserves the IDs that applications receive on every node, including a clone that has not started yet", async (cluster) => {
   const { a, converged } = cluster;
   const b = await clone(cluster, "b");
   const c = await clone(cluster, "c");
-  const told = (await Promise.all([insert(a.app, "a"), insert(b.app, "b"), insert(c.app, "c")])).flat();
+  const assigned = (await Promise.all([insert(a.app, "a"), insert(b.app, "b"), insert(c.app, "c")])).flat();
   await b.start();
   await c.start();
-  told.push(...(await Promise.all([insert(a.app, "a again"), insert(b.app, "b again")])).flat());
+  assigned.push(...(await Promise.all([insert(a.app, "a again"), insert(b.app, "b again")])).flat());
   await converged();
-  for (const [id, text] of told) assert.equal(await c.app.value("SELECT text FROM ticket WHERE id = ?", id), text);
+  for (const [id, text] of assigned) assert.equal(await c.app.value("SELECT text FROM ticket WHERE id = ?", id), text);
   assert.equal(await a.app.value("SELECT count(*) FROM ticket"), 5 * (20 * 4 + 40));
 });
 
 test("rejects an --id-block that differs from the first node's", async (cluster) => {
   const b = await clone(cluster, "b");
-  const refused = await marmot(b, ...b.args, "--id-block", "16");
-  assert.equal(refused.code, REFUSED, refused.stderr);
-  assert.match(refused.stderr, /Use --id-block 64/);
+  const rejected = await marmot(b, ...b.args, "--id-block", "16");
+  assert.equal(rejected.code, REFUSED, rejected.stderr);
+  assert.match(rejected.stderr, /Use --id-block 64/);
 });
 
 test("marmot ids lists tables whose IDs can collide, and adds AUTOINCREMENT while applications run", async (cluster) => {
@@ -64,20 +64,20 @@ test("marmot ids lists tables whose IDs can collide, and adds AUTOINCREMENT whil
   await a.app.script("INSERT INTO person(age) VALUES (17), (18)");
   const b = await clone(cluster, "b");
   await b.start();
-  const isSaid = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
-  await waitUntil("b warns that IDs can collide", isSaid, { nodes: [b] });
+  const hasWarned = () => Promise.resolve(/WARN .*marmot ids --autoincrement TABLE.*person/.test(b.log));
+  await waitUntil("b warns that IDs can collide", hasWarned, { nodes: [b] });
   const before = await marmot(a, "ids");
   assert.match(
     before.stdout,
     /^note +IDs are assigned by the application\nperson +IDs can collide across nodes.*\nticket +each node/,
   );
-  await using open = await a.startExtraApp();
-  assert.equal(await open.value("SELECT count(*) FROM adult"), 1);
+  await using existingConnection = await a.startExtraApp();
+  assert.equal(await existingConnection.value("SELECT count(*) FROM adult"), 1);
   for (const node of [a, b]) {
-    const done = await marmot(node, "ids", "--autoincrement", "person");
-    assert.equal(done.code, 0, done.stderr);
+    const result = await marmot(node, "ids", "--autoincrement", "person");
+    assert.equal(result.code, 0, result.stderr);
   }
-  await open.script("INSERT INTO person(age) VALUES (1)");
+  await existingConnection.script("INSERT INTO person(age) VALUES (1)");
   await b.app.script("INSERT INTO person(age) VALUES (2)");
   await converged();
   assert.equal(await a.app.value("SELECT count(DISTINCT id) FROM person"), 4);
@@ -91,7 +91,7 @@ test("marmot ids lists tables whose IDs can collide, and adds AUTOINCREMENT whil
 
 test("status warns when IDs approach the 32-bit limit", async ({ a }) => {
   assert.doesNotMatch((await marmot(a, "status")).stdout, /32-bit/);
-  await a.app.run("INSERT INTO ticket VALUES (?, 'imported')", LARGE);
+  await a.app.run("INSERT INTO ticket VALUES (?, 'imported')", LARGE_ID);
   await waitUntil("status shows the warning", async () => /ticket.*32-bit/.test((await marmot(a, "status")).stdout), {
     nodes: [a],
   });

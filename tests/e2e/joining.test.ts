@@ -19,7 +19,7 @@ const test = isolatedClusterTests({ nodes: 1, prepare: `${TABLE}; ${ROWS}` });
 const emptyTest = isolatedClusterTests({ nodes: 1, prepare: TABLE });
 
 /** Asserts that Marmot rejects a new database with exit code 6 and leaves it unmodified. Returns standard error. */
-async function refused({ a, folder }: Cluster, name: string, sql: string, ...args: string[]): Promise<string> {
+async function expectRejection({ a, folder }: Cluster, name: string, sql: string, ...args: string[]): Promise<string> {
   const path = folder.file(`${name}.db`);
   await using app = await App.start(path);
   await app.script(sql);
@@ -29,26 +29,30 @@ async function refused({ a, folder }: Cluster, name: string, sql: string, ...arg
   return result.stderr;
 }
 
-async function joined(cluster: Cluster, name: string, sql: string): Promise<TestNode> {
+async function joinNode(cluster: Cluster, name: string, sql: string): Promise<TestNode> {
   const node = await cluster.addNode(name);
   await node.app.script(sql);
   await node.start();
   return node;
 }
 
-const idOf = ({ app }: TestNode) => app.value("SELECT value FROM __marmot__node WHERE name = 'cluster'");
+const readClusterId = ({ app }: TestNode) => app.value("SELECT value FROM __marmot__node WHERE name = 'cluster'");
 
 test("rejects a database that does not match the cluster's initial rows, and reports the difference", async (cluster) => {
-  const fewer = await refused(cluster, "empty", TABLE);
+  const fewer = await expectRejection(cluster, "empty", TABLE);
   assert.match(
     fewer,
     /member has 0 rows in this database but initially had 2 in the cluster.*marmot clone.*--stream-prefix.*--backfill/,
   );
-  const other = await refused(cluster, "other", `${TABLE}; INSERT INTO member VALUES ('a', 'Zoe'), ('b', 'Zac')`);
+  const other = await expectRejection(
+    cluster,
+    "other",
+    `${TABLE}; INSERT INTO member VALUES ('a', 'Zoe'), ('b', 'Zac')`,
+  );
   assert.match(other, /the 2 rows of member have different contents/);
-  await refused(cluster, "published", `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`, "--backfill");
+  await expectRejection(cluster, "published", `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`, "--backfill");
   // The same values, swapped between the two rows.
-  await refused(cluster, "exchanged", `${TABLE}; INSERT INTO member VALUES ('a', 'Ben'), ('b', 'Ann')`);
+  await expectRejection(cluster, "exchanged", `${TABLE}; INSERT INTO member VALUES ('a', 'Ben'), ('b', 'Ann')`);
 });
 
 test("a database with the cluster's initial rows can join later and receives all changes", async (cluster) => {
@@ -56,20 +60,25 @@ test("a database with the cluster's initial rows can join later and receives all
   await a.app.script("DELETE FROM member WHERE id = 'a'; INSERT INTO member VALUES ('c', 'Cid')");
   await converged();
   // The insertion order does not matter.
-  const b = await joined(cluster, "b", `${TABLE}; INSERT INTO member VALUES ('b', 'Ben'), ('a', 'Ann')`);
+  const b = await joinNode(cluster, "b", `${TABLE}; INSERT INTO member VALUES ('b', 'Ben'), ('a', 'Ann')`);
   await converged();
   assert.equal(await b.app.value("SELECT group_concat(id) FROM member ORDER BY id"), "b,c");
-  assert.equal(await idOf(b), await idOf(a));
+  assert.equal(await readClusterId(b), await readClusterId(a));
 });
 
 emptyTest("a cluster that started empty admits an empty database and rejects one with rows", async (cluster) => {
   await cluster.a.app.script(ROWS);
   await cluster.converged();
-  const b = await joined(cluster, "b", "PRAGMA journal_mode = WAL");
+  const b = await joinNode(cluster, "b", "PRAGMA journal_mode = WAL");
   await b.app.script(TABLE);
   await cluster.converged();
   assert.equal(await b.app.value("SELECT count(*) FROM member"), 2);
-  const message = await refused(cluster, "other", `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`, "--backfill");
+  const message = await expectRejection(
+    cluster,
+    "other",
+    `${TABLE}; INSERT INTO member VALUES ('z', 'Zoe')`,
+    "--backfill",
+  );
   assert.match(message, /or start with an empty database, which will receive all rows/);
 });
 
@@ -82,7 +91,7 @@ emptyTest("rejects an empty database once the streams have discarded changes", a
   } finally {
     await link.close();
   }
-  assert.match(await refused(cluster, "empty", TABLE), /no longer contain all changes/);
+  assert.match(await expectRejection(cluster, "empty", TABLE), /no longer contain all changes/);
 });
 
 test("rejects a database that belongs to a different cluster", async ({ a, folder, converged }) => {
@@ -104,14 +113,14 @@ test("rejects a database that belongs to a different cluster", async ({ a, folde
   removeDatabase(a.path);
   await using moved = await startProgram([...run, a.path]);
   await moved.waitFor("connected");
-  await using its = await App.start(a.path);
+  await using movedApp = await App.start(a.path);
   const cluster = "SELECT value FROM __marmot__node WHERE name = 'cluster'";
-  assert.equal(await its.value(cluster), await app.value(cluster));
+  assert.equal(await movedApp.value(cluster), await app.value(cluster));
 });
 
 test("a cluster that predates cluster IDs receives an ID when its nodes restart", async (cluster) => {
   const { a, server, nodes, converged } = cluster;
-  await joined(cluster, "b", `${TABLE}; ${ROWS}`);
+  await joinNode(cluster, "b", `${TABLE}; ${ROWS}`);
   await converged();
   for (const node of nodes) {
     await node.stop();
@@ -123,11 +132,11 @@ test("a cluster that predates cluster IDs receives an ID when its nodes restart"
   } finally {
     await link.close();
   }
-  assert.match(await refused(cluster, "c", `${TABLE}; ${ROWS}`), /the cluster predates cluster IDs/);
+  assert.match(await expectRejection(cluster, "c", `${TABLE}; ${ROWS}`), /the cluster predates cluster IDs/);
   for (const node of nodes) await node.start();
   await a.app.script("INSERT INTO member VALUES ('c', 'Cid')");
   await converged();
-  assert.match(String(await idOf(a)), /^[0-9a-f]{32}$/);
-  assert.equal(await idOf(nodes[1]!), await idOf(a));
-  assert.match(await refused(cluster, "d", `${TABLE}; ${ROWS}`), /the initial rows of the cluster are unknown/);
+  assert.match(String(await readClusterId(a)), /^[0-9a-f]{32}$/);
+  assert.equal(await readClusterId(nodes[1]!), await readClusterId(a));
+  assert.match(await expectRejection(cluster, "d", `${TABLE}; ${ROWS}`), /the initial rows of the cluster are unknown/);
 });

@@ -6,7 +6,7 @@ import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
 const ROWS = 300_000;
-const IS_CUT = /applying it in several transactions/;
+const BATCH_SPLIT_MESSAGE = /applying it in several transactions/;
 
 const test = clusterTests({
   args: ["--max-lock", "100ms"],
@@ -19,16 +19,16 @@ const test = clusterTests({
 test("the application can write while a large transaction is being applied, and a clone waits for all of it", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await a.app.script("DELETE FROM event");
-  const left = async () => Number(await b.app.value("SELECT count(*) FROM event"));
-  await waitUntil("b has deleted some of the rows", async () => await left() < ROWS, { nodes: [b] });
-  assert.ok(await left() > 0);
+  const countRemaining = async () => Number(await b.app.value("SELECT count(*) FROM event"));
+  await waitUntil("b has deleted some of the rows", async () => await countRemaining() < ROWS, { nodes: [b] });
+  assert.ok(await countRemaining() > 0);
   await b.app.script("INSERT INTO visit VALUES (1)");
-  assert.ok(await left() > 0);
-  const made = await runProgram([...marmotCommand(), "clone", "--db-path", b.path, "--to", folder.file("clone.db")]);
-  assert.equal(made.code, 0, made.stderr);
+  assert.ok(await countRemaining() > 0);
+  const cloned = await runProgram([...marmotCommand(), "clone", "--db-path", b.path, "--to", folder.file("clone.db")]);
+  assert.equal(cloned.code, 0, cloned.stderr);
   await using clone = await App.start(folder.file("clone.db"));
   assert.equal(await clone.value("SELECT count(*) FROM event"), 0);
   await converged();
-  assert.equal(await left(), 0);
-  await waitForLog(b, IS_CUT, 1);
+  assert.equal(await countRemaining(), 0);
+  await waitForLog(b, BATCH_SPLIT_MESSAGE, 1);
 });

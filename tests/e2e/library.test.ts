@@ -25,7 +25,7 @@ async function runScript(text: string, folder: TempFolder): Promise<string> {
   return await run(scriptCommand("mod.ts").with(-1, folder.file("program.ts")), folder);
 }
 
-function bodies(path: string): unknown[] {
+function readNoteBodies(path: string): unknown[] {
   const db = new DatabaseSync(path, { timeout: 5_000 });
   try {
     return db.prepare("SELECT body FROM notes ORDER BY id").all().map(({ body }) => body);
@@ -67,7 +67,7 @@ test("an embedded node joins by invitation, serves health checks and waits until
     folder,
   );
   assert.equal(printed, "first\n2\nok\nunreachable");
-  assert.deepEqual(bodies(folder.file("app.db")), ["first", "second"]);
+  assert.deepEqual(readNoteBodies(folder.file("app.db")), ["first", "second"]);
 });
 
 test("a program written for the first release runs unchanged", async () => {
@@ -91,7 +91,7 @@ test("a program written for the first release runs unchanged", async () => {
     folder,
   );
   assert.match(printed, /marmot-changes-1/);
-  assert.deepEqual(bodies(folder.file("my.db")), ["hello"]);
+  assert.deepEqual(readNoteBodies(folder.file("my.db")), ["hello"]);
 });
 
 test("errors name library options instead of flags, and suggest a remedy", async () => {

@@ -12,7 +12,7 @@ const REFUSED = 6;
 const PREPARE =
   "PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v); CREATE TABLE __user(id INTEGER PRIMARY KEY)";
 
-const calm = clusterTests({ prepare: PREPARE });
+const sharedTest = clusterTests({ prepare: PREPARE });
 const test = isolatedClusterTests({ prepare: PREPARE });
 
 const marmot = (node: TestNode, ...args: string[]) => runProgram([...marmotCommand(), ...args, "--db-path", node.path]);
@@ -27,7 +27,7 @@ interface Status {
   readonly excluded: readonly { name: string; reason: string }[];
 }
 
-async function status(node: TestNode): Promise<Status> {
+async function readStatusReport(node: TestNode): Promise<Status> {
   const result = await marmot(node, "status", "--json");
   assert.equal(result.code, 0, result.stderr);
   return JSON.parse(result.stdout);
@@ -48,7 +48,7 @@ test("publishes captured changes and exits gracefully on SIGTERM", async ({ a, b
   await converged();
 });
 
-calm(
+sharedTest(
   "resumes replication after an application holds the write lock for several seconds",
   async ({ a, b, nodes, converged }) => {
     await using holder = await b.startExtraApp();
@@ -64,7 +64,7 @@ db.execute("COMMIT")`);
   },
 );
 
-calm("a long-running read transaction does not block replication", async ({ a, b, converged }) => {
+sharedTest("a long-running read transaction does not block replication", async ({ a, b, converged }) => {
   await using reader = await b.startExtraApp();
   await reader.script("BEGIN; SELECT count(*) FROM t");
   await a.app.script("INSERT INTO t VALUES ('new', 1)");
@@ -72,16 +72,19 @@ calm("a long-running read transaction does not block replication", async ({ a, b
   assert.equal(await reader.value("SELECT count(*) FROM t WHERE id = 'new'"), 0);
 });
 
-calm("rejects a second process on the same database without disrupting the first", async ({ a, b, converged }) => {
-  const second = await marmot(a, ...a.args);
-  assert.equal(second.code, CONFLICT, second.stderr);
-  assert.match(second.stderr, /another Marmot process is using this database/);
-  await a.app.script("INSERT INTO t VALUES ('still', 1)");
-  await converged();
-  assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id = 'still'"), 1);
-});
+sharedTest(
+  "rejects a second process on the same database without disrupting the first",
+  async ({ a, b, converged }) => {
+    const second = await marmot(a, ...a.args);
+    assert.equal(second.code, CONFLICT, second.stderr);
+    assert.match(second.stderr, /another Marmot process is using this database/);
+    await a.app.script("INSERT INTO t VALUES ('still', 1)");
+    await converged();
+    assert.equal(await b.app.value("SELECT count(*) FROM t WHERE id = 'still'"), 1);
+  },
+);
 
-calm("rejects a plain copy of a running node's database without disrupting that node", async (cluster) => {
+sharedTest("rejects a plain copy of a running node's database without disrupting that node", async (cluster) => {
   const { a, b, folder, converged } = cluster;
   await converged();
   await a.app.run("VACUUM INTO ?", folder.file("copy.db"));
@@ -94,9 +97,9 @@ calm("rejects a plain copy of a running node's database without disrupting that 
   await a.assertRunning();
 });
 
-async function cloneOf(cluster: Cluster, source: TestNode, name: string): Promise<TestNode> {
-  const made = await marmot(source, "clone", "--to", cluster.folder.file(`${name}.db`));
-  assert.equal(made.code, 0, made.stderr);
+async function cloneNode(cluster: Cluster, source: TestNode, name: string): Promise<TestNode> {
+  const cloning = await marmot(source, "clone", "--to", cluster.folder.file(`${name}.db`));
+  assert.equal(cloning.code, 0, cloning.stderr);
   return await cluster.addNode(name);
 }
 
@@ -105,7 +108,7 @@ test("a clone taken during writes receives all rows and replicates in both direc
   const writing = a.app.python(`for i in range(1500):
     db.execute("INSERT INTO t VALUES (?, randomblob(200))", ("a" + str(i),))
     time.sleep(0.001)`);
-  const c = await cloneOf(cluster, a, "c");
+  const c = await cloneNode(cluster, a, "c");
   await c.app.script("INSERT INTO t VALUES ('before the start', 1)");
   await c.start();
   await b.app.script("INSERT INTO t VALUES ('of b', 1)");
@@ -113,7 +116,7 @@ test("a clone taken during writes receives all rows and replicates in both direc
   await writing;
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM t"), 1_503);
-  assert.notEqual((await status(c)).node, (await status(a)).node);
+  assert.notEqual((await readStatusReport(c)).node, (await readStatusReport(a)).node);
 });
 
 test("a clone of a stopped node can join the cluster", async (cluster) => {
@@ -121,7 +124,7 @@ test("a clone of a stopped node can join the cluster", async (cluster) => {
   await a.app.script("INSERT INTO t VALUES ('x', 1)");
   await converged();
   await b.stop();
-  const c = await cloneOf(cluster, b, "c");
+  const c = await cloneNode(cluster, b, "c");
   await a.app.script("INSERT INTO t VALUES ('while away', 1)");
   await b.start();
   await c.start();
@@ -136,9 +139,9 @@ test("clone fails if a stopped source has pending changes", async (cluster) => {
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('pending', 1)");
   await a.stop();
-  const made = await marmot(a, "clone", "--to", folder.file("c.db"));
-  assert.notEqual(made.code, 0, made.stdout);
-  assert.match(made.stderr, /have not been read back/);
+  const cloning = await marmot(a, "clone", "--to", folder.file("c.db"));
+  assert.notEqual(cloning.code, 0, cloning.stdout);
+  assert.match(cloning.stderr, /have not been read back/);
   await assert.rejects(
     App.start(folder.file("c.db")).then(async (app) => {
       await using _ = app;
@@ -153,15 +156,15 @@ test("clone fails if the source drops a column while its pending changes are bei
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('pending', 'of a column that is dropped')");
   const path = folder.file("c.db");
-  await using made = await startProgram([...marmotCommand(), "clone", "--to", path, "--db-path", a.path]);
-  await made.waitFor("waiting for the source to read back");
+  await using cloning = await startProgram([...marmotCommand(), "clone", "--to", path, "--db-path", a.path]);
+  await cloning.waitFor("waiting for the source to read back");
   await a.app.script("ALTER TABLE t DROP COLUMN v");
   await captured(["t"], [a]);
   await server!.restart();
-  assert.equal((await made.exited).code, REFUSED, made.stderr);
-  assert.match(made.stderr, /its schema changed .*Try again/);
+  assert.equal((await cloning.exited).code, REFUSED, cloning.stderr);
+  assert.match(cloning.stderr, /its schema changed .*Try again/);
   assert.equal(existsSync(path), false);
-  await cloneOf(cluster, a, "c");
+  await cloneNode(cluster, a, "c");
 });
 
 test("clone succeeds if only Marmot's internal schema changes while it waits", async (cluster) => {
@@ -169,7 +172,7 @@ test("clone succeeds if only Marmot's internal schema changes while it waits", a
   await converged();
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('pending beside', 1)");
-  await using made = await startProgram([
+  await using cloning = await startProgram([
     ...marmotCommand(),
     "clone",
     "--to",
@@ -177,17 +180,17 @@ test("clone succeeds if only Marmot's internal schema changes while it waits", a
     "--db-path",
     a.path,
   ]);
-  await made.waitFor("waiting for the source to read back");
+  await cloning.waitFor("waiting for the source to read back");
   await a.app.script("CREATE TABLE __marmot__of_a_moment(a); DROP TABLE __marmot__of_a_moment");
   await server!.restart();
-  assert.equal((await made.exited).code, 0, made.stderr);
+  assert.equal((await cloning.exited).code, 0, cloning.stderr);
 });
 
 test("--cleanup removes and lists Marmot's objects, and fails while Marmot runs or changes are pending", async (cluster) => {
   const { a, server, converged } = cluster;
   await converged();
-  const refused = await marmot(a, "--cleanup");
-  assert.equal(refused.code, CONFLICT, refused.stderr);
+  const whileRunning = await marmot(a, "--cleanup");
+  assert.equal(whileRunning.code, CONFLICT, whileRunning.stderr);
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('pending', 1)");
   await a.stop();
@@ -197,8 +200,8 @@ test("--cleanup removes and lists Marmot's objects, and fails while Marmot runs 
   const cleaned = await marmot(a, "--cleanup", "--force");
   assert.equal(cleaned.code, 0, cleaned.stderr);
   assert.match(cleaned.stdout, /__marmot__t_change_log/);
-  const left = await a.app.run("SELECT name FROM sqlite_schema WHERE name LIKE '\\_\\_%' ESCAPE '\\'");
-  assert.deepEqual(left, [["__user"]]);
+  const remaining = await a.app.run("SELECT name FROM sqlite_schema WHERE name LIKE '\\_\\_%' ESCAPE '\\'");
+  assert.deepEqual(remaining, [["__user"]]);
   assert.equal(await a.app.value("SELECT count(*) FROM t"), 1);
   assert.equal(await a.app.value("PRAGMA integrity_check"), "ok");
 });
@@ -210,10 +213,10 @@ test("status reports shards, pending and parked changes, excluded tables and whe
   await converged();
   // The status file is written at most twice per second.
   await waitUntil("status is up to date", async () => {
-    const { connected, excluded } = await status(a);
+    const { connected, excluded } = await readStatusReport(a);
     return connected && excluded.length > 0;
   }, { nodes: [a] });
-  const before = await status(a);
+  const before = await readStatusReport(a);
   assert.equal(before.running, true);
   assert.deepEqual(before.pending, []);
   assert.deepEqual(before.shards.map(({ stream, cursor, end }) => [stream, cursor === end, cursor > 0]), [[
@@ -224,37 +227,39 @@ test("status reports shards, pending and parked changes, excluded tables and whe
   assert.deepEqual(before.excluded.map(({ name }) => name), ["django_migrations"]);
   await a.app.script("ALTER TABLE t ADD COLUMN extra; INSERT INTO t VALUES ('y', 2, 3)");
   await waitUntil("b parks the change", async () => (await b.app.replicationState()).parked > 0, { nodes: [b] });
-  assert.deepEqual((await status(b)).parked.map(({ table }) => table), ["t"]);
+  assert.deepEqual((await readStatusReport(b)).parked.map(({ table }) => table), ["t"]);
   // Node b may have received the change before node a has read it back.
   await settled({ nodes: [a] });
   await server!.stop();
   await a.app.script("INSERT INTO t VALUES ('z', 3, 4)");
-  await waitUntil("a reports that it is disconnected", async () => !(await status(a)).connected, { nodes: [a] });
-  assert.deepEqual((await status(a)).pending, [{ table: "t", entries: 1 }]);
+  await waitUntil("a reports that it is disconnected", async () => !(await readStatusReport(a)).connected, {
+    nodes: [a],
+  });
+  assert.deepEqual((await readStatusReport(a)).pending, [{ table: "t", entries: 1 }]);
   const text = await marmot(a, "status");
   assert.match(text.stdout, /marmot-changes-1/);
   await a.stop();
-  assert.equal((await status(a)).running, false);
+  assert.equal((await readStatusReport(a)).running, false);
 });
 
 test("--backfill publishes the first node's existing rows only once", async ({ a, b, folder }) => {
   for (const node of [a, b]) await node.stop();
   const [first, second] = [folder.file("first.db"), folder.file("second.db")];
-  await using one = await App.start(first);
-  await using other = await App.start(second);
-  for (const app of [one, other]) await app.script("CREATE TABLE t(id TEXT PRIMARY KEY, v)");
-  await one.script("INSERT INTO t VALUES ('already there', 1), ('too', 2)");
+  await using firstApp = await App.start(first);
+  await using secondApp = await App.start(second);
+  for (const app of [firstApp, secondApp]) await app.script("CREATE TABLE t(id TEXT PRIMARY KEY, v)");
+  await firstApp.script("INSERT INTO t VALUES ('already there', 1), ('too', 2)");
   const args = [...a.args, "--stream-prefix", "other", "--subject-prefix", "other"];
   const backfill = [...marmotCommand(), "--db-path", first, "--backfill", ...args];
-  await using begun = await startProgram(backfill);
+  await using firstRun = await startProgram(backfill);
   await using joined = await startProgram([...marmotCommand(), "--db-path", second, ...args]);
-  const counts = (rows: number) => async () =>
-    await one.value("SELECT count(*) FROM t") === rows && await other.value("SELECT count(*) FROM t") === rows;
-  await waitUntil(`the existing rows are replicated: ${joined.output}`, counts(2));
-  await other.script("DELETE FROM t WHERE id = 'too'");
-  await waitUntil("the delete is replicated", counts(1));
-  assert.equal((await begun.stop()).code, 0);
-  await using again = await startProgram(backfill);
-  await other.script("INSERT INTO t VALUES ('later', 1)");
-  await waitUntil(`the later row is replicated: ${again.output}`, counts(2));
+  const bothHaveRows = (rows: number) => async () =>
+    await firstApp.value("SELECT count(*) FROM t") === rows && await secondApp.value("SELECT count(*) FROM t") === rows;
+  await waitUntil(`the existing rows are replicated: ${joined.output}`, bothHaveRows(2));
+  await secondApp.script("DELETE FROM t WHERE id = 'too'");
+  await waitUntil("the delete is replicated", bothHaveRows(1));
+  assert.equal((await firstRun.stop()).code, 0);
+  await using secondRun = await startProgram(backfill);
+  await secondApp.script("INSERT INTO t VALUES ('later', 1)");
+  await waitUntil(`the later row is replicated: ${secondRun.output}`, bothHaveRows(2));
 });

@@ -35,9 +35,9 @@ async function tamper(
  * Asserts that the shard stops and that both the status and the log give the reason. Marmot must keep running and keep
  * capturing the application's writes.
  */
-async function stopsByName(node: TestNode, reason: RegExp): Promise<void> {
-  const stopped = async () => (await readStatus(node.path)).shards[0]?.stopped ?? "";
-  await waitUntil(`${node.name} stops its shard`, async () => reason.test(await stopped()), { nodes: [node] });
+async function assertShardStops(node: TestNode, reason: RegExp): Promise<void> {
+  const readStopReason = async () => (await readStatus(node.path)).shards[0]?.stopped ?? "";
+  await waitUntil(`${node.name} stops its shard`, async () => reason.test(await readStopReason()), { nodes: [node] });
   await waitUntil(`${node.name} logs the reason`, () => Promise.resolve(reason.test(node.log)), { nodes: [node] });
   await node.app.run("INSERT INTO t VALUES (?, 1)", `of ${node.name}, after it`);
   await node.assertRunning();
@@ -53,10 +53,10 @@ test("with --no-heal, a node that missed purged messages stops its shard, and a 
   await converged({ nodes: [a] });
   await tamper(cluster, async (manager) => void await manager.streams.purge(STREAM));
   await b.start("--no-heal");
-  await stopsByName(b, /messages that this node needs are missing.*marmot clone/);
+  await assertShardStops(b, /messages that this node needs are missing.*marmot clone/);
   const [end] = (await readStatus(a.path)).shards.map(({ cursor }) => cursor);
-  const known = async () => (await readStatus(b.path)).shards[0]?.end === end;
-  await waitUntil("b reports the end of the stream although its shard is stopped", known, { nodes: [b] });
+  const reportsStreamEnd = async () => (await readStatus(b.path)).shards[0]?.end === end;
+  await waitUntil("b reports the end of the stream although its shard is stopped", reportsStreamEnd, { nodes: [b] });
   const clone = [...marmotCommand(), "clone", "--db-path", a.path, "--to", folder.file("c.db")];
   assert.equal((await runProgram(clone)).code, 0);
   const c = await cluster.addNode("c");
@@ -80,7 +80,7 @@ test("stops the shard if the stream was recreated and has grown past the cursor"
   });
   for (const node of nodes) {
     await node.start();
-    await stopsByName(node, /the message at sequence \d+ in \S+ differs from the one that this node applied/);
+    await assertShardStops(node, /the message at sequence \d+ in \S+ differs from the one that this node applied/);
   }
 });
 
@@ -89,5 +89,5 @@ test("stops the shard at a message with an unknown format version", async (clust
   await a.app.script("INSERT INTO t VALUES ('before', 1)");
   await converged();
   await tamper(cluster, (_, publish) => publish(new Uint8Array([UNKNOWN_VERSION, 1, 2, 3, 4, 5])));
-  for (const node of nodes) await stopsByName(node, /version 99, and this Marmot reads versions 1 to 3/);
+  for (const node of nodes) await assertShardStops(node, /version 99, and this Marmot reads versions 1 to 3/);
 });

@@ -8,7 +8,7 @@ import { waitUntil } from "../harness/cluster.ts";
 import { blocksOf, readDocument } from "../harness/documents.ts";
 import { type Machine, Machines } from "../harness/machines.ts";
 
-const GROWN_MS = 120_000;
+const CLUSTER_FORMED_TIMEOUT_MS = 120_000;
 const LOCK_TIMEOUT_MS = 10_000;
 
 function query(machine: Machine, sql: string): readonly unknown[] {
@@ -22,7 +22,7 @@ function query(machine: Machine, sql: string): readonly unknown[] {
 
 const write = (machine: Machine, id: string) => query(machine, `INSERT INTO notes VALUES ('${id}') RETURNING id`);
 
-async function have(expected: readonly string[], ...machines: readonly Machine[]): Promise<void> {
+async function waitForRows(expected: readonly string[], ...machines: readonly Machine[]): Promise<void> {
   const all = () =>
     machines.every((machine) => query(machine, "SELECT id FROM notes ORDER BY id").join() === expected.join());
   await waitUntil(`all machines have the rows ${expected}`, () => Promise.resolve(all()));
@@ -34,27 +34,27 @@ test("three machines form a cluster with the guide's commands, and converge afte
   await using machines = await Machines.start(3);
   const [first, second, third] = machines.all as [Machine, Machine, Machine];
   const [, chapter = ""] = readDocument("docs/guides/topologies.md").split("## Two machines\n");
-  const [[invite], [join_]] = blocksOf(chapter) as [[string], [string]];
+  const [[inviteCommand], [joinCommand]] = blocksOf(chapter) as [[string], [string]];
   const database = new DatabaseSync(join(first.folder, "app.db"));
   database.exec("PRAGMA journal_mode = WAL; CREATE TABLE notes(id TEXT PRIMARY KEY)");
   database.close();
 
-  await using one = await first.start("marmot app.db");
-  const joined = async (machine: Machine) => {
-    await first.run(invite);
+  await using firstNode = await first.start("marmot app.db");
+  const joinMachine = async (machine: Machine) => {
+    await first.run(inviteCommand);
     copyFileSync(join(first.folder, "invitation"), join(machine.folder, "invitation"));
-    return await machine.start(join_);
+    return await machine.start(joinCommand);
   };
-  await using _two = await joined(second);
-  await using _three = await joined(third);
-  await one.waitFor("cluster formed", { timeoutMs: GROWN_MS });
+  await using _secondNode = await joinMachine(second);
+  await using _thirdNode = await joinMachine(third);
+  await firstNode.waitFor("cluster formed", { timeoutMs: CLUSTER_FORMED_TIMEOUT_MS });
   assert.equal((await second.run("marmot nodes app.db")).match(/^marmot-.* complete$/gm)?.length, 3);
 
   await first.disconnect();
   write(first, "1: alone");
   write(second, "2: without the first");
-  await have(["2: without the first"], second, third);
-  await have(["1: alone"], first);
+  await waitForRows(["2: without the first"], second, third);
+  await waitForRows(["1: alone"], first);
   await first.reconnect();
-  await have(["1: alone", "2: without the first"], ...machines.all);
+  await waitForRows(["1: alone", "2: without the first"], ...machines.all);
 });

@@ -22,13 +22,13 @@ const USAGE = 2;
 const test = isolatedClusterTests({ prepare: NOTES });
 
 /** Returns the code blocks of a language in one section of the guide. */
-function blocks(language: string, section: string): string[] {
+function findCodeBlocks(language: string, section: string): string[] {
   const text = GUIDE.split(/^## /m).find((part) => part.startsWith(section)) ?? "";
   return [...text.matchAll(new RegExp(`^\`\`\`${language}\\n(.*?)^\`\`\``, "gms"))].map(([, block]) => block!);
 }
 
 /** Restarts each node with an HTTP server and returns the ports. */
-async function watched({ nodes }: Cluster): Promise<number[]> {
+async function restartWithHttp({ nodes }: Cluster): Promise<number[]> {
   return await Promise.all(nodes.map(async (node) => {
     const port = await freePort();
     await node.stop();
@@ -40,27 +40,27 @@ async function watched({ nodes }: Cluster): Promise<number[]> {
 }
 
 /** Runs a section's first shell block on the cluster's databases and returns its standard output. */
-async function shell(section: string, { a, b, folder }: Cluster): Promise<string> {
+async function runShellExample(section: string, { a, b, folder }: Cluster): Promise<string> {
   const marmot = marmotCommand().map((word) => `'${word}'`).join(" ");
-  const commands = blocks("sh", section)[0]!.replaceAll("my-2.db", b.path).replaceAll("my.db", a.path)
+  const commands = findCodeBlocks("sh", section)[0]!.replaceAll("my-2.db", b.path).replaceAll("my.db", a.path)
     .replaceAll("/etc/prometheus", folder.path).replace("packaging", join(PROJECT, "packaging"));
-  const done = await runProgram(["bash", "-ec", `marmot() { ${marmot} "$@"; }\n${commands}`], { cwd: folder.path });
-  assert.equal(done.code, 0, done.stderr + done.stdout);
-  return done.stdout;
+  const result = await runProgram(["bash", "-ec", `marmot() { ${marmot} "$@"; }\n${commands}`], { cwd: folder.path });
+  assert.equal(result.code, 0, result.stderr + result.stdout);
+  return result.stdout;
 }
 
 test("marmot wait returns only after the node has reached the given position", async (cluster) => {
   const { a, b } = cluster;
   const wait = (node: TestNode, ...args: string[]) =>
     runProgram([...marmotCommand(), "wait", "--db-path", node.path, ...args]);
-  assert.match(await shell("Read your own writes", cluster), /^[0-9a-f]{8}-\d+\n[0-9a-f]{8}-\d+\n$/);
+  assert.match(await runShellExample("Read your own writes", cluster), /^[0-9a-f]{8}-\d+\n[0-9a-f]{8}-\d+\n$/);
 
   b.freeze();
   await a.app.run("INSERT INTO notes VALUES (1, 'x')");
   const position = (await wait(a)).stdout.trim();
-  const late = await wait(b, position, "--timeout", "1s");
-  assert.deepEqual([late.code, late.stdout], [FAILURE, ""]);
-  assert.match(late.stderr, /Gave up waiting: timed out after 1 s on \S+b\.db: the node is at/);
+  const timedOut = await wait(b, position, "--timeout", "1s");
+  assert.deepEqual([timedOut.code, timedOut.stdout], [FAILURE, ""]);
+  assert.match(timedOut.stderr, /Gave up waiting: timed out after 1 s on \S+b\.db: the node is at/);
   const waiting = wait(b, position);
   b.thaw();
   assert.equal((await waiting).code, 0);
@@ -80,15 +80,15 @@ test("the library's change feed yields changes from other nodes until the node s
   const log = { debug() {}, info() {}, warn() {}, error() {} };
   const connect = () => connectBroker({ urls: [server!.url] }, log);
   const node = await startNode({ dbPath: a.path, connect, runtime: systemRuntime(log) });
-  const said: unknown[][] = [];
-  const [example] = blocks("ts", "Follow changes from other nodes");
+  const printed: unknown[][] = [];
+  const [example] = findCodeBlocks("ts", "Follow changes from other nodes");
   const AsyncFunction = Object.getPrototypeOf(async () => {}).constructor;
   const following: Promise<void> = new AsyncFunction("node", "console", example)(node, {
-    log: (...words: unknown[]) => said.push(words),
+    log: (...words: unknown[]) => printed.push(words),
   });
   await b.app.run("INSERT INTO notes VALUES (5, 'x')");
-  await waitUntil("the example prints the change", () => Promise.resolve(said.length > 0), { nodes: [b] });
-  assert.deepEqual(said[0]!.slice(1), ["notes", { id: 5 }, { id: 5, body: "x" }]);
+  await waitUntil("the example prints the change", () => Promise.resolve(printed.length > 0), { nodes: [b] });
+  assert.deepEqual(printed[0]!.slice(1), ["notes", { id: 5 }, { id: 5, body: "x" }]);
   await node.stop();
   await following;
 });
@@ -114,10 +114,10 @@ server.serve_forever()
 
 test("the guide's cookie middleware lets a client read its own writes on another node", async (cluster) => {
   const { a, b, folder } = cluster;
-  const ports = await watched(cluster);
-  await writeFile(folder.file("app.py"), blocks("python", "Read your own writes")[0]! + APPLICATION);
-  const start = async (node: TestNode, place: number) => {
-    const command = ["python3", folder.file("app.py"), String(ports[place]), node.path];
+  const ports = await restartWithHttp(cluster);
+  await writeFile(folder.file("app.py"), findCodeBlocks("python", "Read your own writes")[0]! + APPLICATION);
+  const start = async (node: TestNode, index: number) => {
+    const command = ["python3", folder.file("app.py"), String(ports[index]), node.path];
     const program = await startProgram(command, { env: { no_proxy: "127.0.0.1" } });
     const [, port] = await program.waitFor(/listens on (\d+)/);
     return { program, url: `http://127.0.0.1:${port}/` };
@@ -158,7 +158,7 @@ plainTest("Prometheus accepts the rules and dashboard, and alerts if the broker 
   await a.stop();
   await a.start("--http", `127.0.0.1:${port}`, ...store);
 
-  await shell("Prometheus and Grafana", cluster);
+  await runShellExample("Prometheus and Grafana", cluster);
   const alerts = readFileSync(folder.file("alerts.yml"), "utf8");
   const settings = readFileSync(folder.file("prometheus.yml"), "utf8").replace("9180", String(port))
     .replaceAll("15s", "1s");
@@ -169,12 +169,12 @@ plainTest("Prometheus accepts the rules and dashboard, and alerts if the broker 
     `--storage.tsdb.path=${folder.file("prometheus")}`,
   ]);
   await prometheus.waitFor("ready to receive web requests");
-  const ask = async (path: string) => {
-    const answer = await fetch(`http://127.0.0.1:${web}/api/v1/${path}`);
-    return (await answer.json()).data;
+  const callApi = async (path: string) => {
+    const response = await fetch(`http://127.0.0.1:${web}/api/v1/${path}`);
+    return (await response.json()).data;
   };
   const query = async (text: string): Promise<unknown[]> =>
-    (await ask(`query?query=${encodeURIComponent(text.replaceAll("$__rate_interval", "1m"))}`)).result;
+    (await callApi(`query?query=${encodeURIComponent(text.replaceAll("$__rate_interval", "1m"))}`)).result;
   await waitUntil("Prometheus has scraped the node", async () => (await query("marmot_ready == 1")).length > 0, {
     nodes: [a],
   });
@@ -182,16 +182,16 @@ plainTest("Prometheus accepts the rules and dashboard, and alerts if the broker 
   const dashboard: { panels: { title: string; targets: { expr: string }[] }[] } = JSON.parse(
     readFileSync(join(PROJECT, "packaging", "monitoring", "grafana.json"), "utf8"),
   );
-  const shown = dashboard.panels.flatMap(({ targets }) => targets.map(({ expr }) => expr));
-  for (const expression of shown) assert.ok(Array.isArray(await query(expression)), expression);
+  const expressions = dashboard.panels.flatMap(({ targets }) => targets.map(({ expr }) => expr));
+  for (const expression of expressions) assert.ok(Array.isArray(await query(expression)), expression);
   const metrics = await (await fetch(`http://127.0.0.1:${port}/metrics`)).text();
-  const named = new Set([alerts, ...shown].join().match(/\bmarmot_\w+/g));
-  for (const name of named) assert.match(metrics, new RegExp(`^# TYPE ${name} `, "m"), name);
-  const tried = await renderMetrics({ ...await readStatus(a.path), restored: "2026-01-31T12:00:00Z" }, undefined);
-  assert.match(tried.text, /^marmot_last_verified_restore_timestamp_seconds 1769860800$/m);
+  const metricNames = new Set([alerts, ...expressions].join().match(/\bmarmot_\w+/g));
+  for (const name of metricNames) assert.match(metrics, new RegExp(`^# TYPE ${name} `, "m"), name);
+  const rendered = await renderMetrics({ ...await readStatus(a.path), restored: "2026-01-31T12:00:00Z" }, undefined);
+  assert.match(rendered.text, /^marmot_last_verified_restore_timestamp_seconds 1769860800$/m);
 
   await server!.stop();
-  const rules = async (): Promise<Rule[]> => (await ask("rules")).groups[0].rules;
+  const rules = async (): Promise<Rule[]> => (await callApi("rules")).groups[0].rules;
   const isFiring = async () =>
     (await rules()).some(({ name, state }) => name === "MarmotNotReady" && state === "firing");
   await waitUntil("the MarmotNotReady alert fires", isFiring, { nodes: [a] });
@@ -203,8 +203,11 @@ test("marmot diagnose writes a report without rows or secrets", async (cluster) 
   await a.app.script("CREATE TABLE codes(id INTEGER PRIMARY KEY, code TEXT DEFAULT 'geheim-default')");
   await a.app.run("INSERT INTO notes VALUES (1, 'geheim-row')");
   await converged({ nodes: [a] });
-  assert.match(await shell("Check node health", cluster), /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicating\.\n$/);
-  assert.match(await shell("Report a bug", cluster), /^Wrote \S+\/marmot-diagnosis\.json\. /);
+  assert.match(
+    await runShellExample("Check node health", cluster),
+    /\nposition {3}[0-9a-f]{8}-\d+\n[^]* is replicating\.\n$/,
+  );
+  assert.match(await runShellExample("Report a bug", cluster), /^Wrote \S+\/marmot-diagnosis\.json\. /);
   const file = folder.file("report.json");
   const unreachable = `127.0.0.1:${await freePort()}`;
   const env = { MARMOT_STORE_SECRET: "geheim-secret", MARMOT_NATS_URL: `nats://me:geheim-password@${unreachable}` };

@@ -16,7 +16,7 @@ const PREPARE =
 const test = clusterTests({ prepare: PREPARE });
 
 /** Returns a Python script that writes every few milliseconds and reports how many rows it added. No write may fail. */
-const writer = (name: string, forMs: number) =>
+const writerScript = (name: string, forMs: number) =>
   `end = time.time() + ${forMs / 1000}
 i = 0
 while time.time() < end:
@@ -30,10 +30,14 @@ while time.time() < end:
 result = i`;
 
 /** Writes on all nodes for `forMs` while injecting a fault, then asserts that every node has every row. */
-async function duringWrites({ nodes, converged }: Cluster, forMs: number, trouble: () => Promise<void>): Promise<void> {
+async function duringWrites(
+  { nodes, converged }: Cluster,
+  forMs: number,
+  injectFault: () => Promise<void>,
+): Promise<void> {
   const before = await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'");
-  const writing = Promise.all(nodes.map(({ app, name }) => app.python(writer(name, forMs))));
-  await trouble();
+  const writing = Promise.all(nodes.map(({ app, name }) => app.python(writerScript(name, forMs))));
+  await injectFault();
   const written = (await writing).map(Number).reduce((sum, rows) => sum + rows, 0);
   await converged();
   assert.equal(await nodes[0]!.app.value("SELECT count(*) FROM t WHERE id <> 'same'"), Number(before) + written);
@@ -101,11 +105,11 @@ test("keeps pending changes when Marmot is killed during a broker outage", async
 
 test("a command retries when its connection to the broker times out", async ({ a, server }) => {
   server!.freeze();
-  const asking = runProgram([...marmotCommand(), "nodes", "--db-path", a.path]);
+  const command = runProgram([...marmotCommand(), "nodes", "--db-path", a.path]);
   // Keep the broker frozen for longer than the 5-second connection timeout.
   await sleep(6_500);
   server!.thaw();
-  const { code, stdout, stderr } = await asking;
+  const { code, stdout, stderr } = await command;
   assert.equal(code, 0, stderr);
   assert.match(stdout, /a\.db .* runs /);
 });
@@ -114,16 +118,16 @@ isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
   "a new node survives a broker failure during its first start",
   async (cluster) => {
     const { server, converged } = cluster;
-    for (const [place, name] of ["x", "y", "z"].entries()) {
+    for (const [index, name] of ["x", "y", "z"].entries()) {
       const node = await cluster.addNode(name);
       await node.app.script(PREPARE);
       await node.start();
       // `start` returns once the internal tables exist, which can be shortly before the node has joined the cluster.
-      if (place % 2 === 0) await server!.kill();
+      if (index % 2 === 0) await server!.kill();
       else server!.freeze();
       await node.app.run("INSERT INTO t VALUES (?, 1, NULL)", name);
       await sleep(300);
-      if (place % 2 === 0) await server!.restart();
+      if (index % 2 === 0) await server!.restart();
       else server!.thaw();
       await converged();
     }
@@ -147,18 +151,18 @@ isolatedClusterTests({ nodes: 1, prepare: PREPARE })(
   },
 );
 
-const embedded = clusterTests({ prepare: PREPARE, broker: "embedded" });
+const embeddedTest = clusterTests({ prepare: PREPARE, broker: "embedded" });
 
-embedded("restarts a killed embedded broker without losing rows", async (cluster) => {
+embeddedTest("restarts a killed embedded broker without losing rows", async (cluster) => {
   await duringWrites(cluster, 6_000, async () => {
     await sleep(500);
-    process.kill(await brokerPid(cluster), "SIGKILL");
+    process.kill(await waitForBrokerPid(cluster), "SIGKILL");
     await sleep(1_500);
-    process.kill(await brokerPid(cluster), "SIGKILL");
+    process.kill(await waitForBrokerPid(cluster), "SIGKILL");
   });
 });
 
-embedded("the embedded broker restarts with its node, after both a graceful stop and a kill", async (cluster) => {
+embeddedTest("the embedded broker restarts with its node, after both a graceful stop and a kill", async (cluster) => {
   const { a } = cluster;
   await duringWrites(cluster, 7_000, async () => {
     await sleep(500);
@@ -171,7 +175,7 @@ embedded("the embedded broker restarts with its node, after both a graceful stop
   });
 });
 
-async function brokerPid({ a }: Cluster): Promise<number> {
+async function waitForBrokerPid({ a }: Cluster): Promise<number> {
   let pid = 0;
   await waitUntil("the broker's pid file identifies a running process", async () => {
     pid = Number(await readFile(join(a.folder, "nats", "nats-server.pid"), "utf8").catch(() => "0"));

@@ -12,18 +12,19 @@ const SCHEMA = "PRAGMA journal_mode = WAL; CREATE TABLE note(id INTEGER PRIMARY 
 
 const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
 
-const segments = (store: string): string[] => {
+const listSegments = (store: string): string[] => {
   const [cluster] = readdirSync(join(store, "messages"));
   return readdirSync(join(store, "messages", cluster!)).map((name) => join(store, "messages", cluster!, name)).sort();
 };
 
 /** Waits until all changes so far are archived. */
-async function stored({ a }: Cluster, store: string): Promise<void> {
+async function waitUntilArchived({ a }: Cluster, store: string): Promise<void> {
   await waitUntil("the store has all changes", async () => {
     const { pending, cursors } = await a.app.replicationState();
     const wanted = cursors.reduce((sum, [, cursor]) => sum + cursor, 0);
-    const has = () => Math.max(...segments(store).map((path) => Number(path.split("/").at(-1)!.split("-")[3])));
-    return Object.keys(pending).length === 0 && readdirSync(store).includes("messages") && has() >= wanted;
+    const lastArchived = () =>
+      Math.max(...listSegments(store).map((path) => Number(path.split("/").at(-1)!.split("-")[3])));
+    return Object.keys(pending).length === 0 && readdirSync(store).includes("messages") && lastArchived() >= wanted;
   }, { nodes: [a] });
 }
 
@@ -37,11 +38,11 @@ test("restores to any time after a snapshot, including a time when the store was
   await cluster.settled();
   await a.stop();
   await a.start("--store", store);
-  const isThere = async () => !/no snapshots/.test((await marmot("snapshots", "--store", store)).stdout);
-  await waitUntil("the first snapshot is stored", isThere, { nodes: [a] });
-  const { stdout: ofCluster } = await marmot("snapshots", a.path);
+  const hasSnapshot = async () => !/no snapshots/.test((await marmot("snapshots", "--store", store)).stdout);
+  await waitUntil("the first snapshot is stored", hasSnapshot, { nodes: [a] });
+  const { stdout: clusterSnapshots } = await marmot("snapshots", a.path);
   assert.match(
-    ofCluster,
+    clusterSnapshots,
     /The nodes store snapshots in \S+store, most recently at 20\S+\. Use --store to list them\.\n$/,
   );
   const times: string[] = [];
@@ -53,31 +54,31 @@ test("restores to any time after a snapshot, including a time when the store was
   await write(
     "BEGIN; INSERT INTO note(body) VALUES ('second'), ('third'); UPDATE note SET body = 'changed' WHERE id = 1; COMMIT",
   );
-  await stored(cluster, store);
+  await waitUntilArchived(cluster, store);
   renameSync(store, `${store}-away`);
   await write("INSERT INTO note(body) VALUES ('written while the store was away')");
   await write("DELETE FROM note");
   renameSync(`${store}-away`, store);
-  await stored(cluster, store);
-  const restored = async (name: string, ...args: string[]) => {
+  await waitUntilArchived(cluster, store);
+  const restoreBodies = async (name: string, ...args: string[]) => {
     const to = folder.file(`${name}.db`);
     const { code, stdout, stderr } = await marmot("restore", "--store", store, "--to", to, ...args);
     assert.equal(code, 0, stdout + stderr);
     await using app = await App.start(to);
     return (await app.run("SELECT body FROM note ORDER BY id")).flat();
   };
-  assert.deepEqual(await restored("second", "--at", times[0]!), ["changed", "second", "third"]);
-  assert.deepEqual(await restored("away", "--at", times[1]!), [
+  assert.deepEqual(await restoreBodies("second", "--at", times[0]!), ["changed", "second", "third"]);
+  assert.deepEqual(await restoreBodies("away", "--at", times[1]!), [
     "changed",
     "second",
     "third",
     "written while the store was away",
   ]);
-  assert.deepEqual(await restored("newest"), []);
+  assert.deepEqual(await restoreBodies("newest"), []);
   // A graceful stop archives the remaining changes. The archive ends there, so a later time causes a warning.
   await a.app.run("INSERT INTO note(body) VALUES ('last')");
   await a.stop();
-  assert.deepEqual(await restored("last"), ["last"]);
+  assert.deepEqual(await restoreBodies("last"), ["last"]);
   const later = new Date(Date.now() + 1).toISOString();
   const dryRun = ["--to", folder.file("no.db"), "--at", later, "--dry-run"];
   const { stderr } = await marmot("restore", "--store", store, ...dryRun);
@@ -88,7 +89,7 @@ test("restores to any time after a snapshot, including a time when the store was
   const { stdout: list } = await marmot("restore", "--store", store, "--list");
   assert.match(list, /^any time from 20\S+ to 20\S+\n$/);
   // Changes after a gap in the archive cannot be restored, and the command must report that.
-  rmSync(segments(store).at(-2)!);
+  rmSync(listSegments(store).at(-2)!);
   const { code, stderr: warned } = await marmot("restore", "--store", store, "--to", folder.file("gap.db"));
   assert.equal(code, EXIT.incomplete);
   assert.match(warned, /the archive has a gap: changes written between 20\S+ and 20\S+ are NOT in the restored/);

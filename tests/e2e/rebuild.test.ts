@@ -5,7 +5,7 @@ import { clusterTests, waitUntil } from "../harness/cluster.ts";
 const test = clusterTests();
 
 /** The ways in which frameworks alter a column. Each copies the rows to a new table that replaces the old one. */
-const WAYS: readonly [way: string, steps: (table: string) => string[]][] = [
+const METHODS: readonly [way: string, steps: (table: string) => string[]][] = [
   [
     "as Django does",
     (
@@ -46,15 +46,15 @@ const WAYS: readonly [way: string, steps: (table: string) => string[]][] = [
  * Other cases are not tested. If only one node observes the intermediate table, its changes are parked on the other
  * node. If both observe it, it is replicated, and the second node's copy conflicts with the first node's rows.
  */
-const AT_ONCE = "several transactions while Marmot is frozen";
-const ONE_BY_ONE = "several transactions that Marmot observes individually";
-const KINDS = ["one transaction", AT_ONCE, ONE_BY_ONE, "one transaction while Marmot is down"];
+const WHILE_FROZEN = "several transactions while Marmot is frozen";
+const STEP_BY_STEP = "several transactions that Marmot observes individually";
+const KINDS = ["one transaction", WHILE_FROZEN, STEP_BY_STEP, "one transaction while Marmot is down"];
 
-for (const [place, [way, steps]] of WAYS.entries()) {
+for (const [index, [method, steps]] of METHODS.entries()) {
   for (const kind of KINDS) {
-    if (kind === ONE_BY_ONE && way.startsWith("as SQLite")) continue;
-    const table = `t${place}_${kind.replaceAll(" ", "_").slice(0, 30)}`;
-    test(`replicates a table rebuilt ${way}, in ${kind}`, async ({ a, b, nodes, schema, converged, captured, settled }) => {
+    if (kind === STEP_BY_STEP && method.startsWith("as SQLite")) continue;
+    const table = `t${index}_${kind.replaceAll(" ", "_").slice(0, 30)}`;
+    test(`replicates a table rebuilt ${method}, in ${kind}`, async ({ a, b, nodes, schema, converged, captured, settled }) => {
       await schema(`CREATE TABLE ${table}(id INTEGER PRIMARY KEY, v TEXT)`);
       await a.app.script(`INSERT INTO ${table} VALUES (1, 'x'), (2, NULL), (3, 'z')`);
       await converged();
@@ -62,19 +62,19 @@ for (const [place, [way, steps]] of WAYS.entries()) {
       const down = kind.endsWith("down");
       for (const node of nodes) {
         if (down) await node.stop();
-        if (kind === AT_ONCE) await node.freezeWhenUnlocked();
+        if (kind === WHILE_FROZEN) await node.freezeWhenUnlocked();
         for (const statement of sql) {
           await node.app.script(statement);
-          const [, made] = /^CREATE TABLE (\w+)/.exec(statement) ?? [];
-          if (kind !== ONE_BY_ONE || made === undefined) continue;
-          await captured([made], [node]);
+          const [, created] = /^CREATE TABLE (\w+)/.exec(statement) ?? [];
+          if (kind !== STEP_BY_STEP || created === undefined) continue;
+          await captured([created], [node]);
           // This copy has outlasted the migration hold, so its rows are captured. They must not reach b's empty table.
           if (node === a) await a.freezeWhenUnlocked();
         }
-        if (kind === AT_ONCE) node.thaw();
+        if (kind === WHILE_FROZEN) node.thaw();
         if (down) await node.start();
       }
-      if (kind === ONE_BY_ONE) a.thaw();
+      if (kind === STEP_BY_STEP) a.thaw();
       await captured([table]);
       // If the new table was already captured, the copied rows are replicated too and could overwrite the writes below.
       await settled();

@@ -45,10 +45,10 @@ const WEBDAV: Kind = { name: "WebDAV", program: WEBDAV_PROGRAM, login: WEBDAV_LO
 
 const started = new Map<Kind, Promise<FileServer>>();
 after(async () => {
-  for (const server of started.values()) await (await server)[Symbol.asyncDispose]();
+  for (const getServer of started.values()) await (await getServer)[Symbol.asyncDispose]();
 });
 
-async function server(kind: Kind, context: SkippableTest): Promise<FileServer | undefined> {
+async function getServer(kind: Kind, context: SkippableTest): Promise<FileServer | undefined> {
   if (!await haveProgram(context, kind.program)) return undefined;
   const running = started.get(kind) ?? kind.start();
   started.set(kind, running);
@@ -57,17 +57,17 @@ async function server(kind: Kind, context: SkippableTest): Promise<FileServer | 
 
 const signal = () => AbortSignal.timeout(TIMEOUT_MS);
 const open = (address: string, login: Kind["login"]): Store => openStore(address, { ...login, variables: {} });
-const refusal = (asking: Promise<unknown>): Promise<string> =>
-  asking.then(() => assert.fail("expected the request to fail"), (error) => String(error.message));
+const expectError = (request: Promise<unknown>): Promise<string> =>
+  request.then(() => assert.fail("expected the request to fail"), (error) => String(error.message));
 
 for (const kind of [SFTP, WEBDAV]) {
   const { name, login } = kind;
 
   test(`${name}: stores, lists and removes objects, and removes empty directories`, async (context) => {
-    const there = await server(kind, context);
-    if (there === undefined) return;
-    createStoreFolder(there, "a folder+of mine");
-    const store = open(there.store("a folder+of mine"), login);
+    const remote = await getServer(kind, context);
+    if (remote === undefined) return;
+    createStoreFolder(remote, "a folder+of mine");
+    const store = open(remote.store("a folder+of mine"), login);
     assert.equal(await store.get("snapshots/a.json", signal()), undefined);
     assert.deepEqual(await store.list("snapshots", signal()), []);
     const data = crypto.getRandomValues(new Uint8Array(50_000));
@@ -81,32 +81,32 @@ for (const kind of [SFTP, WEBDAV]) {
     assert.deepEqual(await store.list("snapshots", signal()), ["a.json"]);
     assert.deepEqual(await store.list("pieces", signal()), ["b"]);
     assert.deepEqual(await store.list("pieces/b", signal()), ["000000", "000001"]);
-    writeFileSync(join(there.folder, "a folder+of mine", "pieces", "b", "000002.new"), "half");
+    writeFileSync(join(remote.folder, "a folder+of mine", "pieces", "b", "000002.new"), "half");
     assert.deepEqual(await store.list("pieces/b", signal()), ["000000", "000001"]);
     for (const name of ["000000", "000001"]) await store.remove(`pieces/b/${name}`, signal());
     assert.deepEqual(await store.list("pieces", signal()), []);
     await store.put("pieces/b/000000", data, signal());
     assert.deepEqual(await store.list("pieces/b", signal()), ["000000"]);
-    await open(there.store("a folder+of mine"), login).remove("pieces/b/000000", signal());
+    await open(remote.store("a folder+of mine"), login).remove("pieces/b/000000", signal());
     await store.put("pieces/b/000001", data, signal());
     assert.deepEqual(await store.list("pieces/b", signal()), ["000001"]);
   });
 
   test(`${name}: retries when the connection is lost during a transfer`, async (context) => {
-    const there = await server(kind, context);
-    if (there === undefined) return;
-    createStoreFolder(there, "cut");
-    await using link = await SlowLink.to(there.port, BYTES_PER_SECOND);
-    const store = open(there.store("cut", link.port), login);
+    const remote = await getServer(kind, context);
+    if (remote === undefined) return;
+    createStoreFolder(remote, "cut");
+    await using link = await SlowLink.to(remote.port, BYTES_PER_SECOND);
+    const store = open(remote.store("cut", link.port), login);
     const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
-    const object = new Uint8Array(OBJECT_BYTES).map((_, place) => data[place % data.length]!);
+    const object = new Uint8Array(OBJECT_BYTES).map((_, index) => data[index % data.length]!);
     await store.list("large", signal());
     // The slow link needs at least 500 ms for the object, so a cut after 200 ms interrupts the transfer.
-    const cutOnce = async <T>(working: Promise<T>): Promise<T> => {
+    const cutOnce = async <T>(transfer: Promise<T>): Promise<T> => {
       await sleep(200);
-      assert.deepEqual(readdirSync(join(there.folder, "cut")).filter((name) => name === "large"), []);
+      assert.deepEqual(readdirSync(join(remote.folder, "cut")).filter((name) => name === "large"), []);
       link.cut();
-      return await working;
+      return await transfer;
     };
     await cutOnce(store.put("large", object, signal()));
     const reading = store.get("large", signal());
@@ -116,48 +116,54 @@ for (const kind of [SFTP, WEBDAV]) {
   });
 
   test(`${name}: distinguishes a missing directory, a read-only directory and an unreachable server`, async (context) => {
-    const there = await server(kind, context);
-    if (there === undefined) return;
-    const missing = open(there.store("not mounted"), login);
+    const remote = await getServer(kind, context);
+    if (remote === undefined) return;
+    const missing = open(remote.store("not mounted"), login);
     assert.match(
-      await refusal(missing.list("snapshots", signal())),
+      await expectError(missing.list("snapshots", signal())),
       /Cannot use .*Create the directory or mount its disk/,
     );
-    assert.match(await refusal(missing.put("pieces/a/0", new Uint8Array(1), signal())), /Create the directory/);
-    createStoreFolder(there, "closed");
-    chmodSync(join(there.folder, "closed"), 0o555);
-    const closed = open(there.store("closed"), login);
-    assert.match(await refusal(closed.put("pieces/a/0", new Uint8Array(1), signal())), /Cannot use the store .*Check/);
-    const link = await SlowLink.to(there.port, BYTES_PER_SECOND);
-    const address = there.store("closed", link.port);
+    assert.match(await expectError(missing.put("pieces/a/0", new Uint8Array(1), signal())), /Create the directory/);
+    createStoreFolder(remote, "closed");
+    chmodSync(join(remote.folder, "closed"), 0o555);
+    const closed = open(remote.store("closed"), login);
+    assert.match(
+      await expectError(closed.put("pieces/a/0", new Uint8Array(1), signal())),
+      /Cannot use the store .*Check/,
+    );
+    const link = await SlowLink.to(remote.port, BYTES_PER_SECOND);
+    const address = remote.store("closed", link.port);
     await link[Symbol.asyncDispose]();
-    assert.match(await refusal(open(address, login).list("x", signal())), /Cannot reach the store .*Try again later/);
+    assert.match(
+      await expectError(open(address, login).list("x", signal())),
+      /Cannot reach the store .*Try again later/,
+    );
   });
 
   test(`${name}: leaves no partial object when the disk is full`, async (context) => {
-    const there = await server(kind, context);
-    if (there === undefined) return;
-    const path = join(there.folder, "small");
+    const remote = await getServer(kind, context);
+    if (remote === undefined) return;
+    const path = join(remote.folder, "small");
     await using disk = await LimitedDisk.mount(path, DISK_BYTES);
     if (disk === undefined) return skipTest(context, "cannot mount a file system");
     chmodSync(path, 0o777);
-    const store = open(there.store("small"), login);
+    const store = open(remote.store("small"), login);
     await store.put("pieces/a/0", new Uint8Array(9), signal());
     const large = new Uint8Array(2 * DISK_BYTES).fill(7);
-    assert.match(await refusal(store.put("pieces/a/1", large, signal())), /Cannot (use|reach) the store/);
+    assert.match(await expectError(store.put("pieces/a/1", large, signal())), /Cannot (use|reach) the store/);
     assert.deepEqual(await store.list("pieces/a", signal()), ["0"]);
   });
 
   test(`${name}: stores and restores a snapshot`, async (context) => {
-    const there = await server(kind, context);
-    if (there === undefined) return;
-    createStoreFolder(there, "db");
+    const remote = await getServer(kind, context);
+    if (remote === undefined) return;
+    createStoreFolder(remote, "db");
     await using cluster = await startCluster({ nodes: 1 });
     const { a, folder } = cluster;
     await cluster.schema("CREATE TABLE page(id INTEGER PRIMARY KEY, body); INSERT INTO page VALUES (1, 'one')");
     const env = { MARMOT_STORE_KEY_ID: login.keyId, MARMOT_STORE_SECRET: login.secret };
     const marmot = (...args: string[]) =>
-      runProgram([...marmotCommand(), ...args, "--store", there.store("db")], { env });
+      runProgram([...marmotCommand(), ...args, "--store", remote.store("db")], { env });
     const stored = await marmot("snapshot", "--db-path", a.path);
     assert.equal(stored.code, 0, stored.stderr);
     const restored = await marmot("restore", "--to", folder.file("restored.db"));
@@ -169,19 +175,23 @@ for (const kind of [SFTP, WEBDAV]) {
 }
 
 test("SFTP: reports an unknown host key, a changed host key and a rejected user key", async (context) => {
-  const there = await server(SFTP, context) as SftpServer | undefined;
-  if (there === undefined) return;
+  const remote = await getServer(SFTP, context) as SftpServer | undefined;
+  if (remote === undefined) return;
   await using folder = await tempFolder();
   writeFileSync(folder.file("none"), "");
-  const knowing = (file: string) => open(there.store("").replace(/known-hosts=.*/, `known-hosts=${file}`), {});
-  assert.match(await refusal(knowing(folder.file("none")).list("x", signal())), /its host key is not known/);
-  const strange = writeWrongKnownHosts(there, folder.file("strange"));
-  assert.match(await refusal(knowing(strange).list("x", signal())), /its host key has changed/);
+  const openWithKnownHosts = (file: string) =>
+    open(remote.store("").replace(/known-hosts=.*/, `known-hosts=${file}`), {});
+  assert.match(
+    await expectError(openWithKnownHosts(folder.file("none")).list("x", signal())),
+    /its host key is not known/,
+  );
+  const wrongKnownHosts = writeWrongKnownHosts(remote, folder.file("strange"));
+  assert.match(await expectError(openWithKnownHosts(wrongKnownHosts).list("x", signal())), /its host key has changed/);
   mkdirSync(folder.file("other"));
   const key = await runProgram(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder.file("other", "key")]);
   assert.equal(key.code, 0, key.stderr);
-  const stranger = open(there.store("").replace(/key=[^&]*/, `key=${folder.file("other", "key")}`), {});
-  assert.match(await refusal(stranger.list("x", signal())), /the server rejected the user or key/);
+  const unauthorized = open(remote.store("").replace(/key=[^&]*/, `key=${folder.file("other", "key")}`), {});
+  assert.match(await expectError(unauthorized.list("x", signal())), /the server rejected the user or key/);
 });
 
 test("SFTP: reports that ssh is not installed", async () => {
@@ -192,16 +202,16 @@ test("SFTP: reports that ssh is not installed", async () => {
 });
 
 test("WebDAV: reports a wrong password and a directory that has disappeared", async (context) => {
-  const there = await server(WEBDAV, context);
-  if (there === undefined) return;
-  const wrong = open(there.store(""), { ...WEBDAV_LOGIN, secret: "wrong" });
-  assert.match(await refusal(wrong.list("x", signal())), /status 401.*Check the address, user and password/);
-  createStoreFolder(there, "moved");
-  const store = open(there.store("moved"), WEBDAV_LOGIN);
+  const remote = await getServer(WEBDAV, context);
+  if (remote === undefined) return;
+  const wrong = open(remote.store(""), { ...WEBDAV_LOGIN, secret: "wrong" });
+  assert.match(await expectError(wrong.list("x", signal())), /status 401.*Check the address, user and password/);
+  createStoreFolder(remote, "moved");
+  const store = open(remote.store("moved"), WEBDAV_LOGIN);
   await store.put("pieces/a/0", new Uint8Array(1), signal());
   // Simulate a disk that is unmounted while in use.
-  renameSync(join(there.folder, "moved"), join(there.folder, "away"));
-  assert.match(await refusal(store.put("pieces/a/1", new Uint8Array(1), signal())), /Create the directory/);
+  renameSync(join(remote.folder, "moved"), join(remote.folder, "away"));
+  assert.match(await expectError(store.put("pieces/a/1", new Uint8Array(1), signal())), /Create the directory/);
 });
 
 test("rejects a store URL that contains a password, without printing the password", async () => {

@@ -34,7 +34,7 @@ test("restores all nodes to a point in time and continues replicating", async (c
   });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
   await cluster.settled();
-  const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
+  const [expected, time] = [await a.app.run(NOTES), new Date().toISOString()];
   await b.app.script(
     `UPDATE note SET title = 'x' WHERE title = 'one'; UPDATE note SET title = 'one' WHERE title = 'two';
     UPDATE note SET title = 'two' WHERE title = 'x'; DELETE FROM note WHERE title = 'three';
@@ -44,21 +44,21 @@ test("restores all nodes to a point in time and continues replicating", async (c
   const highest = Number(await b.app.value("SELECT max(id) FROM note"));
   const restore = (...args: string[]) =>
     runProgram([...marmotCommand(), "restore", "--db-path", a.path, "--store", store, "--cluster", ...args]);
-  const refused = async (reason: RegExp, ...args: string[]) => {
+  const assertRejected = async (reason: RegExp, ...args: string[]) => {
     const { code, stdout, stderr } = await restore(...args);
     assert.equal(code, REFUSED, stdout + stderr);
     assert.match(stderr, reason);
   };
   const visits = await a.app.rows("visit");
-  await refused(/no_such is not a replicated table/, "--at", time, "--table", "no_such");
+  await assertRejected(/no_such is not a replicated table/, "--at", time, "--table", "no_such");
   const { code, stdout, stderr } = await restore("--at", time, "--table", "note");
   assert.equal(code, 0, stderr);
   assert.match(stdout, /Restored the cluster to 20\S+\. Rows changed per table: note 4\.\n.*--snapshot 20/);
   await cluster.converged();
-  assert.deepEqual(await b.app.run(NOTES), good);
+  assert.deepEqual(await b.app.run(NOTES), expected);
   // Application triggers that write to replicated tables do not fire again, but full-text indexes are updated.
   assert.deepEqual(await a.app.rows("visit"), visits);
-  for (const { app } of [a, b]) assert.deepEqual(await app.run("SELECT rowid FROM found('one')"), [[good[0]![0]!]]);
+  for (const { app } of [a, b]) assert.deepEqual(await app.run("SELECT rowid FROM found('one')"), [[expected[0]![0]!]]);
   await b.app.run("INSERT INTO note(title) VALUES ('five')");
   assert.ok(Number(await b.app.value("SELECT id FROM note WHERE title = 'five'")) > highest);
   // The restore overrides an offline node's unpublished changes, which remain available in the conflict log.
@@ -66,16 +66,16 @@ test("restores all nodes to a point in time and continues replicating", async (c
   await b.app.script(
     "DELETE FROM note WHERE title = 'one'; INSERT OR REPLACE INTO note(title, body) VALUES ('two', 'away'), ('six', 6)",
   );
-  const away = await restore("--at", time, "--table", "note");
-  assert.match(away.stderr, /some nodes are offline.*b\.db/, away.stderr);
-  assert.equal(away.code, 0, away.stderr);
+  const withOfflineNode = await restore("--at", time, "--table", "note");
+  assert.match(withOfflineNode.stderr, /some nodes are offline.*b\.db/, withOfflineNode.stderr);
+  assert.equal(withOfflineNode.code, 0, withOfflineNode.stderr);
   await b.start();
   await cluster.converged();
-  assert.deepEqual(await a.app.run(NOTES), good);
-  const { stdout: lost } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
-  assert.match(lost, /away/);
+  assert.deepEqual(await a.app.run(NOTES), expected);
+  const { stdout: conflicts } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
+  assert.match(conflicts, /away/);
   await cluster.schema("ALTER TABLE visit ADD COLUMN place");
-  await refused(/the columns or constraints of table visit have changed since the recovery point/, "--at", time);
+  await assertRejected(/the columns or constraints of table visit have changed since the recovery point/, "--at", time);
 });
 
 test("the restore also overrides the earlier writes of a node that must resync", async (cluster) => {
@@ -89,7 +89,7 @@ test("the restore also overrides the earlier writes of a node that must resync",
   });
   await a.app.run("INSERT INTO note(title, body) VALUES ('one', 1), ('two', 2), ('three', 3)");
   await cluster.settled();
-  const [good, time] = [await a.app.run(NOTES), new Date().toISOString()];
+  const [expected, time] = [await a.app.run(NOTES), new Date().toISOString()];
   await b.stop();
   await b.app.script(
     "DELETE FROM note WHERE title = 'one'; INSERT OR REPLACE INTO note(title, body) VALUES ('two', 'away'), ('six', 6)",
@@ -105,9 +105,9 @@ test("the restore also overrides the earlier writes of a node that must resync",
     nodes: [b],
   });
   await cluster.converged();
-  assert.deepEqual(await b.app.run(NOTES), good);
-  const { stdout: lost } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
-  assert.match(lost, /away/);
+  assert.deepEqual(await b.app.run(NOTES), expected);
+  const { stdout: conflicts } = await runProgram([...marmotCommand(), "conflicts", "--db-path", b.path]);
+  assert.match(conflicts, /away/);
   // Writes after the resync are not overridden.
   await b.app.run("UPDATE note SET body = 'new' WHERE title = 'two'");
   await cluster.converged();

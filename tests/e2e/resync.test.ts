@@ -7,9 +7,9 @@ import { purgeStream } from "../harness/nats.ts";
 import { runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const DATABASE = 3;
+const DATABASE_EXIT_CODE = 3;
 const ROWS = 3_000;
-const HEALED = /resync from another node completed/;
+const RESYNC_COMPLETED = /resync from another node completed/;
 
 const test = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL;
@@ -43,11 +43,11 @@ test("resyncs automatically into the same file and keeps local writes", async (c
   await converged({ nodes: [a] });
   await purgeStream(cluster.server!);
   await b.start();
-  await waitUntil("b has resynced", () => Promise.resolve(HEALED.test(b.log)), { nodes: [b] });
+  await waitUntil("b has resynced", () => Promise.resolve(RESYNC_COMPLETED.test(b.log)), { nodes: [b] });
   await converged();
   assert.equal(statSync(b.path).ino, ino);
-  const of = (title: string) => a.app.value("SELECT count(*) FROM page WHERE title = ?", title);
-  assert.deepEqual([await of("of a"), await of("of b"), await of("page 10")], [1, 1, 1]);
+  const countPages = (title: string) => a.app.value("SELECT count(*) FROM page WHERE title = ?", title);
+  assert.deepEqual([await countPages("of a"), await countPages("of b"), await countPages("page 10")], [1, 1, 1]);
   assert.equal(await a.app.value("SELECT body FROM page WHERE id = 5"), "b was here");
   assert.deepEqual(await a.app.run("SELECT id FROM tag"), [["b"]]);
   assert.equal(await a.app.value("SELECT count(*) FROM page WHERE id IN (7, 8, 10)"), 0);
@@ -69,9 +69,9 @@ test("completes a resync during writes, even if the node is killed repeatedly", 
     db.execute("UPDATE page SET body = ? WHERE id = ?", (NAME, i * 3 % 500 + 1))
     time.sleep(0.003)`;
   const writing = [a, b].map((node) => node.app.python(write.replaceAll("NAME", JSON.stringify(`${node.name} `))));
-  for (const pause of [1_000, 1_400, 1_800]) {
+  for (const runForMs of [1_000, 1_400, 1_800]) {
     await b.start();
-    await sleep(pause);
+    await sleep(runForMs);
     await b.kill();
   }
   await b.start();
@@ -79,7 +79,7 @@ test("completes a resync during writes, even if the node is killed repeatedly", 
   await converged();
   const written = "SELECT count(*) FROM page WHERE title LIKE 'a %' OR title LIKE 'b %'";
   assert.equal(await a.app.value(written), 1_200);
-  assert.match(b.log, HEALED);
+  assert.match(b.log, RESYNC_COMPLETED);
 });
 
 test("downloads a missing database from the cluster unless --no-heal is set", async (cluster) => {
@@ -93,6 +93,6 @@ test("downloads a missing database from the cluster unless --no-heal is set", as
   await b.stop();
   renameSync(b.path, folder.file("away.db"));
   const { code, stderr } = await runProgram([...marmotCommand(), "--db-path", b.path, ...b.args, "--no-heal"]);
-  assert.equal(code, DATABASE, stderr);
+  assert.equal(code, DATABASE_EXIT_CODE, stderr);
   assert.match(stderr, /the file does not exist/);
 });

@@ -7,7 +7,7 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const NOT_FOUND = 127;
 /** Publishing this many rows takes longer than a normal shutdown waits. */
-const LARGE = 200_000;
+const LARGE_ROW_COUNT = 200_000;
 const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE page(id TEXT PRIMARY KEY)" });
 
 /** Writes one row at startup, and another half a second after it receives a signal. */
@@ -23,7 +23,7 @@ print("it runs", flush=True)
 while True: time.sleep(0.05)
 `;
 
-async function beside({ a, folder }: Cluster, ...command: string[]): Promise<Program> {
+async function startWithApplication({ a, folder }: Cluster, ...command: string[]): Promise<Program> {
   await a.stop();
   writeFileSync(folder.file("app.py"), APPLICATION);
   const env = { GREETING: "hello" };
@@ -33,7 +33,7 @@ async function beside({ a, folder }: Cluster, ...command: string[]): Promise<Pro
 for (const [signal, number] of [["SIGTERM", 15], ["SIGHUP", 1]] as const) {
   test(`forwards ${signal} to the application and replicates its final write`, async (cluster) => {
     const { a, b, folder } = cluster;
-    await using running = await beside(cluster, "python3", folder.file("app.py"), a.path);
+    await using running = await startWithApplication(cluster, "python3", folder.file("app.py"), a.path);
     await running.waitFor("it runs");
     running.signal(signal);
     assert.deepEqual(await running.exited, { code: 7, signal: null }, running.output);
@@ -44,26 +44,26 @@ for (const [signal, number] of [["SIGTERM", 15], ["SIGHUP", 1]] as const) {
 
 test("publishes a large final transaction before exiting", async (cluster) => {
   const { a, b } = cluster;
-  const write = `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${LARGE})
+  const write = `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${LARGE_ROW_COUNT})
     INSERT INTO page SELECT 'row ' || i FROM n`;
   const program =
     "import sqlite3, sys; db = sqlite3.connect(sys.argv[1], timeout=30); db.execute(sys.argv[2]); db.commit()";
-  await using running = await beside(cluster, "python3", "-c", program, a.path, write);
+  await using running = await startWithApplication(cluster, "python3", "-c", program, a.path, write);
   assert.deepEqual(await running.exited, { code: 0, signal: null }, running.output);
-  await waitUntil("b has all rows", async () => await b.app.value("SELECT count(*) FROM page") === LARGE, {
+  await waitUntil("b has all rows", async () => await b.app.value("SELECT count(*) FROM page") === LARGE_ROW_COUNT, {
     nodes: [b],
   });
 });
 
 test("exits with the application's exit code, or 127 if the application cannot be started", async (cluster) => {
   for (const [command, code] of [[["sh", "-c", "exit 3"], 3], [["sh", "-c", "kill -9 $$"], 137]] as const) {
-    await using running = await beside(cluster, ...command);
+    await using running = await startWithApplication(cluster, ...command);
     assert.deepEqual(await running.exited, { code, signal: null }, running.output);
   }
-  await using missing = await beside(cluster, "/no/such/program");
+  await using missing = await startWithApplication(cluster, "/no/such/program");
   assert.deepEqual(await missing.exited, { code: NOT_FOUND, signal: null }, missing.output);
   assert.match(missing.output, /cannot start the application/);
-  const without = await runProgram([...marmotCommand(), "run", "/no/such.db", "--", "echo", "it ran"]);
-  assert.equal(without.code, 3, without.stderr);
-  assert.doesNotMatch(without.stdout, /it ran/);
+  const withoutDatabase = await runProgram([...marmotCommand(), "run", "/no/such.db", "--", "echo", "it ran"]);
+  assert.equal(withoutDatabase.code, 3, withoutDatabase.stderr);
+  assert.doesNotMatch(withoutDatabase.stdout, /it ran/);
 });

@@ -11,26 +11,26 @@ import { S3_KEY, S3_PAGE_SIZE, S3_PROGRAM, type S3Server, startS3 } from "../har
 import { haveProgram, type SkippableTest } from "../harness/skip.ts";
 import { SlowLink } from "../harness/slow_link.ts";
 
-const REFUSED = 6;
+const EXIT_REFUSED = 6;
 const TIMEOUT_MS = 60_000;
 const OBJECT_BYTES = 4 * 1024 * 1024;
 const BYTES_PER_SECOND = 8 * 1024 * 1024;
 
-let shared: Promise<S3Server> | undefined;
-after(async () => await (await shared)?.[Symbol.asyncDispose]());
+let sharedServer: Promise<S3Server> | undefined;
+after(async () => await (await sharedServer)?.[Symbol.asyncDispose]());
 
-async function server(context: SkippableTest): Promise<S3Server | undefined> {
+async function getSharedServer(context: SkippableTest): Promise<S3Server | undefined> {
   if (!await haveProgram(context, S3_PROGRAM)) return undefined;
-  return await (shared ??= startS3());
+  return await (sharedServer ??= startS3());
 }
 
 const signal = () => AbortSignal.timeout(TIMEOUT_MS);
-const open = (address: string, login = S3_KEY) => openStore(address, { ...login, variables: {} });
+const openS3Store = (address: string, credentials = S3_KEY) => openStore(address, { ...credentials, variables: {} });
 
 test("stores objects by name and lists a directory across multiple result pages", async (context) => {
-  const s3 = await server(context);
+  const s3 = await getSharedServer(context);
   if (s3 === undefined) return;
-  const store = open(s3.store("a folder/of+mine"));
+  const store = openS3Store(s3.store("a folder/of+mine"));
   assert.equal(await store.get("snapshots/a.json", signal()), undefined);
   assert.deepEqual(await store.list("snapshots", signal()), []);
   const data = crypto.getRandomValues(new Uint8Array(1_000));
@@ -44,62 +44,62 @@ test("stores objects by name and lists a directory across multiple result pages"
   assert.deepEqual([await store.list("snapshots", signal()), await store.list("pieces", signal())], [["a.json"], [
     "b",
   ]]);
-  assert.deepEqual(await open(s3.store("a folder")).list("of+mine", signal()), ["pieces", "snapshots"]);
+  assert.deepEqual(await openS3Store(s3.store("a folder")).list("of+mine", signal()), ["pieces", "snapshots"]);
   await store.remove("snapshots/a.json", signal());
   await store.remove("snapshots/never.json", signal());
   assert.deepEqual(await store.list("snapshots", signal()), []);
 
-  const names = Array.from({ length: 2 * S3_PAGE_SIZE + 5 }, (_, place) => String(place).padStart(6, "0"));
-  const waiting = names.values();
+  const names = Array.from({ length: 2 * S3_PAGE_SIZE + 5 }, (_, index) => String(index).padStart(6, "0"));
+  const remainingNames = names.values();
   const put = async () => {
-    for (const name of waiting) await store.put(`pieces/c/${name}`, new Uint8Array(), signal());
+    for (const name of remainingNames) await store.put(`pieces/c/${name}`, new Uint8Array(), signal());
   };
   await Promise.all(Array.from({ length: 16 }, put));
   assert.deepEqual(await store.list("pieces/c", signal()), names);
 });
 
 test("retries an upload or download after the connection drops partway through", async (context) => {
-  const s3 = await server(context);
+  const s3 = await getSharedServer(context);
   if (s3 === undefined) return;
   await using link = await SlowLink.to(s3.port, BYTES_PER_SECOND);
-  const store = open(s3.store("cut", link.port));
+  const store = openS3Store(s3.store("cut", link.port));
   const data = crypto.getRandomValues(new Uint8Array(OBJECT_BYTES / 64));
-  const object = new Uint8Array(OBJECT_BYTES).map((_, place) => data[place % data.length]!);
-  const cutOnce = async <T>(working: Promise<T>): Promise<T> => {
+  const object = new Uint8Array(OBJECT_BYTES).map((_, index) => data[index % data.length]!);
+  const interruptOnce = async <T>(transfer: Promise<T>): Promise<T> => {
     // The throttled transfer takes at least 500 ms, so this interrupts it partway through.
     await sleep(200);
     link.cut();
-    return await working;
+    return await transfer;
   };
-  await cutOnce(store.put("large", object, signal()));
-  assert.deepEqual(await cutOnce(store.get("large", signal())), object);
+  await interruptOnce(store.put("large", object, signal()));
+  assert.deepEqual(await interruptOnce(store.get("large", signal())), object);
 });
 
 test("reports different errors for a wrong key, a missing bucket and an unreachable server", async (context) => {
-  const s3 = await server(context);
+  const s3 = await getSharedServer(context);
   if (s3 === undefined) return;
-  const refusal = async (address: string, login = S3_KEY) => {
-    const error = await open(address, login).get("x", signal()).then(
+  const getErrorMessage = async (address: string, credentials = S3_KEY) => {
+    const error = await openS3Store(address, credentials).get("x", signal()).then(
       () => assert.fail("expected the request to fail"),
       (e) => e,
     );
     return String(error.message);
   };
   assert.match(
-    await refusal(s3.store("x"), { ...S3_KEY, secret: "wrong" }),
+    await getErrorMessage(s3.store("x"), { ...S3_KEY, secret: "wrong" }),
     /Cannot use .*SignatureDoesNotMatch.*Check/,
   );
-  assert.match(await refusal(s3.store("x").replace("bucket", "nobucket")), /Cannot use .*NoSuchBucket/);
+  assert.match(await getErrorMessage(s3.store("x").replace("bucket", "nobucket")), /Cannot use .*NoSuchBucket/);
   const link = await SlowLink.to(s3.port, BYTES_PER_SECOND);
   const address = s3.store("x", link.port);
   await link[Symbol.asyncDispose]();
-  const away = await refusal(address);
-  assert.match(away, /Cannot reach the store s3:\/\/bucket\/x\/: .*Try again later/);
-  assert.doesNotMatch(away, new RegExp(S3_KEY.secret));
+  const unreachableError = await getErrorMessage(address);
+  assert.match(unreachableError, /Cannot reach the store s3:\/\/bucket\/x\/: .*Try again later/);
+  assert.doesNotMatch(unreachableError, new RegExp(S3_KEY.secret));
 });
 
 test("stores and restores a snapshot with credentials from the AWS environment variables", async (context) => {
-  const s3 = await server(context);
+  const s3 = await getSharedServer(context);
   if (s3 === undefined) return;
   await using cluster = await startCluster({ nodes: 1 });
   const { a, folder } = cluster;
@@ -113,9 +113,9 @@ test("stores and restores a snapshot with credentials from the AWS environment v
   assert.equal(restored.code, 0, restored.stderr);
   await using app = await App.start(folder.file("restored.db"));
   assert.deepEqual(await app.run("SELECT id, body FROM page"), [[1, "one"]]);
-  const other = await runProgram([...marmotCommand(), "snapshots", "--store", s3.store("db")], {
+  const withWrongKey = await runProgram([...marmotCommand(), "snapshots", "--store", s3.store("db")], {
     env: { ...env, AWS_SECRET_ACCESS_KEY: "wrong" },
   });
-  assert.equal(other.code, REFUSED, other.stdout);
-  assert.doesNotMatch(other.stderr, /wrong/);
+  assert.equal(withWrongKey.code, EXIT_REFUSED, withWrongKey.stdout);
+  assert.doesNotMatch(withWrongKey.stderr, /wrong/);
 });

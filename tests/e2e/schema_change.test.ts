@@ -5,10 +5,10 @@ import { clusterTests, waitUntil } from "../harness/cluster.ts";
 const test = clusterTests();
 
 /** Returns a Python script that writes to a table continuously. The script fails if any write fails. */
-const writing = (table: string, rows: number, start: number) =>
+const buildWriteScript = (table: string, rows: number, firstId: number) =>
   `for i in range(${rows}):
-    db.execute("INSERT INTO ${table}(id, v) VALUES (?, ?)", (${start} + i, "row" + str(i)))
-    if i % 3 == 0: db.execute("UPDATE ${table} SET v = v || '!' WHERE id = ?", (${start} + i,))
+    db.execute("INSERT INTO ${table}(id, v) VALUES (?, ?)", (${firstId} + i, "row" + str(i)))
+    if i % 3 == 0: db.execute("UPDATE ${table} SET v = v || '!' WHERE id = ?", (${firstId} + i,))
     time.sleep(0.001)`;
 
 test("captures the first values of a column that is added while the nodes are running", async ({ a, b, nodes, schema, converged }) => {
@@ -153,12 +153,12 @@ test("ignores a dropped column in incoming changes that still contain it", async
 test("recreates dropped capture triggers and logs the affected table", async ({ a, b, schema, converged, captured }) => {
   await schema("CREATE TABLE untriggered(id INTEGER PRIMARY KEY, v)");
   await converged();
-  const told = a.log.length;
+  const logOffset = a.log.length;
   await a.app.script(
     "DROP TRIGGER __marmot__untriggered_update; DROP TRIGGER __marmot__untriggered_delete; DROP TRIGGER __marmot__untriggered_key; DROP TRIGGER __marmot__untriggered_insert",
   );
   await captured(["untriggered"]);
-  await waitUntil("the log mentions the table", () => Promise.resolve(/untriggered/.test(a.log.slice(told))), {
+  await waitUntil("the log mentions the table", () => Promise.resolve(/untriggered/.test(a.log.slice(logOffset))), {
     nodes: [a],
   });
   await a.app.script("INSERT INTO untriggered VALUES (1, 'x')");
@@ -186,19 +186,19 @@ test("converges after a unique index is created and dropped on all nodes", async
 test("application writes succeed during concurrent schema changes", async (cluster) => {
   const { a, b, nodes, schema, captured, converged } = cluster;
   await schema("CREATE TABLE busy(id INTEGER PRIMARY KEY, v)");
-  const loops = [a.app.python(writing("busy", 400, 0)), b.app.python(writing("busy", 400, 10_000))];
+  const writers = [a.app.python(buildWriteScript("busy", 400, 0)), b.app.python(buildWriteScript("busy", 400, 10_000))];
   for (const node of nodes) {
-    await using other = await node.startExtraApp();
+    await using migrationApp = await node.startExtraApp();
     for (let i = 0; i < 5; i++) {
-      await other.script(
+      await migrationApp.script(
         `ALTER TABLE busy ADD COLUMN extra_${i} DEFAULT ${i}; CREATE TABLE busy_${i}(id INTEGER PRIMARY KEY)`,
       );
     }
     // Wait until Marmot has seen extra_0. If it is renamed first, this node never learns the old name.
     await captured(["busy_4"], [node]);
-    await other.script("CREATE INDEX busy_v ON busy(v); ALTER TABLE busy RENAME COLUMN extra_0 TO renamed_0");
+    await migrationApp.script("CREATE INDEX busy_v ON busy(v); ALTER TABLE busy RENAME COLUMN extra_0 TO renamed_0");
   }
-  await Promise.all(loops);
+  await Promise.all(writers);
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM busy"), 800);
 });

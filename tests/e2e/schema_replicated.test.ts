@@ -14,62 +14,62 @@ async function marmot({ path }: TestNode, command: string, ...args: string[]): P
   return stdout;
 }
 
-const has = (node: TestNode, table: string) => async () => Object.keys(await node.app.dump()).includes(table);
+const hasTable = (node: TestNode, table: string) => async () => Object.keys(await node.app.dump()).includes(table);
 
 test("replicates a new table and a new column without failing concurrent writes", async ({ a, b, nodes, converged }) => {
   await a.app.script("CREATE TABLE notes(id TEXT PRIMARY KEY, body); INSERT INTO notes VALUES ('a', 'first')");
-  await waitUntil("the table exists on b", has(b, "notes"), { nodes });
-  const writing = (name: string) =>
+  await waitUntil("the table exists on b", hasTable(b, "notes"), { nodes });
+  const buildWriteScript = (name: string) =>
     `for i in range(300):
     db.execute("INSERT INTO notes(id, body) VALUES (?, ?)", ("${name}" + str(i), i))
     time.sleep(0.005)`;
-  await using migrating = await b.startExtraApp();
+  await using migrationApp = await b.startExtraApp();
   await Promise.all([
-    a.app.python(writing("a")),
-    b.app.python(writing("b")),
-    migrating.script("ALTER TABLE notes ADD COLUMN tag TEXT DEFAULT 'none'; CREATE INDEX by_tag ON notes(tag)"),
+    a.app.python(buildWriteScript("a")),
+    b.app.python(buildWriteScript("b")),
+    migrationApp.script("ALTER TABLE notes ADD COLUMN tag TEXT DEFAULT 'none'; CREATE INDEX by_tag ON notes(tag)"),
   ]);
-  const tagged = async () => await a.app.value("SELECT count(*) FROM pragma_table_info('notes')") === 3;
-  await waitUntil("the column exists on a", tagged, { nodes });
+  const hasTagColumn = async () => await a.app.value("SELECT count(*) FROM pragma_table_info('notes')") === 3;
+  await waitUntil("the column exists on a", hasTagColumn, { nodes });
   await converged();
   assert.equal(await a.app.value("SELECT count(*) FROM notes WHERE tag = 'none'"), 601);
 });
 
 test("`marmot schema` reports differences, drops a table on all nodes and switches the schema mode", async ({ a, b, nodes }) => {
   await a.app.script("CREATE TABLE old(id INTEGER PRIMARY KEY); CREATE TABLE other(id INTEGER PRIMARY KEY)");
-  await waitUntil("the tables exist on b", has(b, "other"), { nodes });
+  await waitUntil("the tables exist on b", hasTable(b, "other"), { nodes });
   await a.app.script("DROP TABLE old");
   const isDropped = async () => /old was dropped on one node/.test(await marmot(a, "schema"));
   await waitUntil("`marmot schema` reports the dropped table", isDropped, { nodes });
-  assert.equal(await has(b, "old")(), true);
+  assert.equal(await hasTable(b, "old")(), true);
   await marmot(b, "schema", "--drop", "old");
-  await waitUntil("the table is dropped on b", async () => !await has(b, "old")(), { nodes });
+  await waitUntil("the table is dropped on b", async () => !await hasTable(b, "old")(), { nodes });
   const areEqual = async () => JSON.parse(await marmot(b, "schema", "--json")).nodes.every(isEqual);
   await waitUntil("both nodes report equal schemas", areEqual, { nodes });
   assert.match(await marmot(a, "schema", "local"), /each node runs its own migrations/);
   await a.app.script("CREATE TABLE alone(id INTEGER PRIMARY KEY); INSERT INTO alone VALUES (1)");
   await b.marmot!.waitFor("to replicate future schema changes");
   await marmot(a, "schema", "replicated");
-  await waitUntil("the table created in local mode exists on b", has(b, "alone"), { nodes });
+  await waitUntil("the table created in local mode exists on b", hasTable(b, "alone"), { nodes });
 });
 
 const isEqual = ({ schema }: { readonly schema: string }) => schema === "equal";
 
 test("`marmot run --once` runs a migration on one node and replicates the result to the others", async ({ nodes, folder }) => {
   for (const node of nodes) assert.equal(await node.stop(), 0);
-  const ran = folder.file("ran");
+  const runLogPath = folder.file("ran");
   const migration = `import sqlite3, sys, time
-open(${JSON.stringify(ran)}, "a").write("once ")
+open(${JSON.stringify(runLogPath)}, "a").write("once ")
 time.sleep(1)
 db = sqlite3.connect(sys.argv[1], timeout=30)
 db.executescript("CREATE TABLE migrated(id INTEGER PRIMARY KEY); INSERT INTO migrated VALUES (1)")`;
-  const ends = await Promise.all(nodes.map(({ path, args }) => {
+  const results = await Promise.all(nodes.map(({ path, args }) => {
     const program = ["--", "sh", "-c", 'python3 -c "$MIGRATION" "$DB"'];
     const env = { MIGRATION: migration, DB: path };
     return runProgram([...marmotCommand(), "run", "--once", "--db-path", path, ...args, ...program], { env });
   }));
-  for (const { code, stderr } of ends) assert.equal(code, 0, stderr);
-  assert.equal(await readFile(ran, "utf8"), "once ");
+  for (const { code, stderr } of results) assert.equal(code, 0, stderr);
+  assert.equal(await readFile(runLogPath, "utf8"), "once ");
   for (const { app } of nodes) assert.equal(await app.value("SELECT count(*) FROM migrated"), 1);
   for (const node of nodes) await node.start();
 });

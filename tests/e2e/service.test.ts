@@ -10,14 +10,14 @@ import { marmotCommand, PROJECT, testedProgram } from "../harness/runtime.ts";
 import { haveProgram } from "../harness/skip.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const UNIT = join(PROJECT, "packaging", "marmot@.service");
-const PROGRAM = "/usr/local/bin/marmot";
+const UNIT_PATH = join(PROJECT, "packaging", "marmot@.service");
+const INSTALLED_PATH = "/usr/local/bin/marmot";
 /** The maximum exposure score from `systemd-analyze security`, out of 10. A unit without sandboxing scores 9.6. */
-const EXPOSURE_LIMIT = 2.5;
+const MAX_EXPOSURE = 2.5;
 
 /** Returns the value of a unit setting for the instance `shop`. */
-async function setting(name: string): Promise<string> {
-  const [, value = ""] = new RegExp(`^${name}=(.*)$`, "m").exec(await readFile(UNIT, "utf8")) ?? [];
+async function readUnitSetting(name: string): Promise<string> {
+  const [, value = ""] = new RegExp(`^${name}=(.*)$`, "m").exec(await readFile(UNIT_PATH, "utf8")) ?? [];
   return value.replaceAll("%i", "shop");
 }
 
@@ -40,11 +40,11 @@ async function startService(folder: TempFolder, env: Record<string, string> = {}
     folder.file("etc", "shop.toml"),
     `db_path = "${folder.file("shop.db")}"\ncreate = true\n${listen}${nats}`,
   );
-  const words = (await setting("ExecStart")).split(" ").map((word) =>
+  const words = (await readUnitSetting("ExecStart")).split(" ").map((word) =>
     word.replace("/etc/marmot/", folder.file("etc/"))
   );
-  assert.equal(words[0], PROGRAM);
-  const [variable = "", value = ""] = (await setting("Environment")).split("=");
+  assert.equal(words[0], INSTALLED_PATH);
+  const [variable = "", value = ""] = (await readUnitSetting("Environment")).split("=");
   return await startProgram([...marmotCommand(), ...words.slice(1)], {
     env: { [variable]: value.replace("%C", folder.file("cache")), NOTIFY_SOCKET: folder.file("notify"), ...env },
   });
@@ -72,10 +72,10 @@ test("logs a warning and keeps running if it cannot notify systemd", async () =>
 });
 
 test("the unit has no start timeout and preserves the application's IPC objects", async () => {
-  assert.equal(await setting("TimeoutStartSec"), "infinity");
+  assert.equal(await readUnitSetting("TimeoutStartSec"), "infinity");
   // The application runs as the same user, so RemoveIPC would delete its shared memory, semaphores and message queues
   // whenever Marmot restarts.
-  assert.equal(await setting("RemoveIPC"), "no");
+  assert.equal(await readUnitSetting("RemoveIPC"), "no");
 });
 
 test("the unit passes the verification and security checks of systemd-analyze", async (context) => {
@@ -83,11 +83,11 @@ test("the unit passes the verification and security checks of systemd-analyze", 
   await using folder = await tempFolder();
   // systemd-analyze checks that the executable exists, and Marmot is not installed on test machines.
   const unit = folder.file("marmot@.service");
-  await writeFile(unit, (await readFile(UNIT, "utf8")).replace(PROGRAM, "/bin/true"));
+  await writeFile(unit, (await readFile(UNIT_PATH, "utf8")).replace(INSTALLED_PATH, "/bin/true"));
   const verified = await runProgram(["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit]);
   assert.equal(verified.stdout + verified.stderr, "");
   assert.equal(verified.code, 0);
-  const threshold = `--threshold=${EXPOSURE_LIMIT * 10}`;
+  const threshold = `--threshold=${MAX_EXPOSURE * 10}`;
   const security = await runProgram(["systemd-analyze", "security", "--no-pager", "--offline=true", threshold, unit]);
   assert.equal(security.code, 0, security.stdout + security.stderr);
 });

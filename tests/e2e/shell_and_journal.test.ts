@@ -5,12 +5,14 @@ import { sqliteShell } from "../harness/app.ts";
 import { clusterTests, startCluster, waitForLog, waitUntil } from "../harness/cluster.ts";
 import { haveProgram } from "../harness/skip.ts";
 
-const SHELL = ["sqlite3", "--version"];
+const SHELL_VERSION_COMMAND = ["sqlite3", "--version"];
 const SHORT_LIVED_WRITERS = 40;
 
-const rollback = clusterTests({ prepare: "PRAGMA journal_mode = DELETE; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
+const rollbackJournalTest = clusterTests({
+  prepare: "PRAGMA journal_mode = DELETE; CREATE TABLE t(id INTEGER PRIMARY KEY, v)",
+});
 
-rollback(
+rollbackJournalTest(
   "replicates databases with a rollback journal and preserves their journal mode",
   async ({ a, b, schema, converged }) => {
     await schema("CREATE TABLE other(id INTEGER PRIMARY KEY, v UNIQUE)");
@@ -21,21 +23,21 @@ rollback(
   },
 );
 
-rollback(
+rollbackJournalTest(
   "concurrent writes on two nodes succeed and converge with a rollback journal",
   async ({ a, b, converged }) => {
-    const write = (name: string) =>
+    const buildWriteScript = (name: string) =>
       `for i in range(300):
     db.execute("BEGIN IMMEDIATE")
     db.execute("INSERT OR REPLACE INTO t VALUES (?, ?)", (i % 40, "${name}" + str(i)))
     db.execute("COMMIT")
     time.sleep(0.001)`;
-    await Promise.all([a.app.python(write("a")), b.app.python(write("b"))]);
+    await Promise.all([a.app.python(buildWriteScript("a")), b.app.python(buildWriteScript("b"))]);
     await converged();
   },
 );
 
-rollback("keeps replicating when the application changes the journal mode", async ({ a, b, converged }) => {
+rollbackJournalTest("keeps replicating when the application changes the journal mode", async ({ a, b, converged }) => {
   for (const mode of ["WAL", "TRUNCATE", "PERSIST", "WAL"]) {
     // The change fails while another connection, such as Marmot's, is reading, so the application retries.
     await a.app.python(`for i in range(400):
@@ -64,7 +66,9 @@ plainTest("recommends --wal once, and switches the database to WAL mode if the f
 });
 
 plainTest("replicates writes from the sqlite3 shell with trusted_schema off", async (context) => {
-  if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL)) return;
+  if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL_VERSION_COMMAND)) {
+    return;
+  }
   await using cluster = await startCluster();
   const { a, b, schema, converged } = cluster;
   await schema("CREATE TABLE shell(id INTEGER PRIMARY KEY, v TEXT UNIQUE, made DEFAULT CURRENT_TIMESTAMP)");
@@ -79,7 +83,9 @@ plainTest("replicates writes from the sqlite3 shell with trusted_schema off", as
 });
 
 plainTest("replicates every write from processes that open the database for a single statement", async (context) => {
-  if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL)) return;
+  if (!await haveProgram(context, ["python3", "--version"]) || !await haveProgram(context, SHELL_VERSION_COMMAND)) {
+    return;
+  }
   await using cluster = await startCluster({
     prepare: "PRAGMA journal_mode = WAL; CREATE TABLE brief(id TEXT PRIMARY KEY, v)",
   });

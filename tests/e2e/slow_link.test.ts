@@ -9,28 +9,28 @@ import { SlowLink } from "../harness/slow_link.ts";
 const BYTES_PER_SECOND = 400_000;
 const ROWS = 800;
 const ROW_BYTES = 4_096;
-const TABLE = "CREATE TABLE t(id TEXT PRIMARY KEY, body BLOB)";
+const CREATE_TABLE_SQL = "CREATE TABLE t(id TEXT PRIMARY KEY, body BLOB)";
 
-const rows = (name: string) =>
+const buildInsertSql = (name: string) =>
   `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
    INSERT INTO t SELECT '${name}' || i, randomblob(${ROW_BYTES}) FROM n`;
 
 test("sends and receives large transactions over a slow link without reconnecting", async (context) => {
   if (!await haveProgram(context, ["python3", "--version"])) return;
-  await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${TABLE}` });
+  await using cluster = await startCluster({ nodes: 1, prepare: `PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}` });
   await using link = await SlowLink.to(cluster.server!.port, BYTES_PER_SECOND);
   const path = cluster.folder.file("far.db");
-  const far = new TestNode("far", path, await App.start(path), ["--nats-url", link.url], false);
-  cluster.nodes.push(far);
-  await far.app.script(`PRAGMA journal_mode = WAL; ${TABLE}`);
-  await far.start();
+  const remote = new TestNode("far", path, await App.start(path), ["--nats-url", link.url], false);
+  cluster.nodes.push(remote);
+  await remote.app.script(`PRAGMA journal_mode = WAL; ${CREATE_TABLE_SQL}`);
+  await remote.start();
   await cluster.settled();
-  await far.app.script(rows("far"));
+  await remote.app.script(buildInsertSql("far"));
   await cluster.settled();
-  await far.stop();
-  await cluster.a.app.script(rows("a"));
+  await remote.stop();
+  await cluster.a.app.script(buildInsertSql("a"));
   await cluster.settled({ nodes: [cluster.a] });
-  await far.start();
+  await remote.start();
   await cluster.converged();
-  assert.doesNotMatch(far.log, /broker connection lost/);
+  assert.doesNotMatch(remote.log, /broker connection lost/);
 });

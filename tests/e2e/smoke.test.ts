@@ -21,48 +21,48 @@ const SIZE_LIMITS_MB: Readonly<Record<string, { program: number; archive: number
   bun: { program: 135, archive: 48 },
 };
 /** The ID of a user that owns no files and has no home directory. */
-const NOBODY = 54_321;
+const UNPRIVILEGED_ID = 54_321;
 
 const README = join(PROJECT, "README.md");
 const PROGRAM = testedProgram() ?? "marmot";
 
-interface Surroundings {
+interface LaunchOptions {
   /** Marmot's complete environment. No variables are inherited. */
   readonly env?: Readonly<Record<string, string>>;
   readonly cwd?: string;
   /** A wrapper command that runs Marmot. */
-  readonly through?: readonly string[];
+  readonly wrapper?: readonly string[];
   readonly program?: string;
 }
 
 /** Builds a command line that runs Marmot with only the given environment variables. */
-function command(args: readonly string[], { env = {}, through = [], program = PROGRAM }: Surroundings): string[] {
+function buildCommand(args: readonly string[], { env = {}, wrapper = [], program = PROGRAM }: LaunchOptions): string[] {
   const variables = Object.entries(env).map(([name, value]) => `${name}=${value}`);
-  return ["env", "-i", ...variables, ...through, program, ...args];
+  return ["env", "-i", ...variables, ...wrapper, program, ...args];
 }
 
-function start(args: readonly string[], surroundings: Surroundings = {}): Promise<Program> {
-  return startProgram(command(args, surroundings), { cwd: surroundings.cwd });
+function start(args: readonly string[], options: LaunchOptions = {}): Promise<Program> {
+  return startProgram(buildCommand(args, options), { cwd: options.cwd });
 }
 
-function run(args: readonly string[], surroundings: Surroundings = {}) {
-  return runProgram(command(args, surroundings), { cwd: surroundings.cwd });
+function run(args: readonly string[], options: LaunchOptions = {}) {
+  return runProgram(buildCommand(args, options), { cwd: options.cwd });
 }
 
-function cacheIn(folder: TempFolder): { XDG_CACHE_HOME: string } {
+function createCacheEnv(folder: TempFolder): { XDG_CACHE_HOME: string } {
   return { XDG_CACHE_HOME: folder.file("cache") };
 }
 
 /** Starts Marmot with an embedded broker, waits until it connects, stops it and returns its output. */
-async function startsAndStops(dbPath: string, surroundings: Surroundings): Promise<string> {
-  await using marmot = await start(["--db-path", dbPath, "--create"], surroundings);
+async function startAndStop(dbPath: string, options: LaunchOptions): Promise<string> {
+  await using marmot = await start(["--db-path", dbPath, "--create"], options);
   await marmot.waitFor("connected");
   assert.deepEqual(await marmot.stop(), { code: EXIT.ok, signal: null }, marmot.output);
   return marmot.output;
 }
 
 /** Returns the path of the nats-server binary that was extracted into `folder`. */
-async function unpacked(folder: string): Promise<string> {
+async function findExtractedServer(folder: string): Promise<string> {
   const [name = ""] = (await readdir(folder)).filter((found) => found.startsWith("nats-server-"));
   return join(folder, name, "nats-server");
 }
@@ -80,12 +80,15 @@ test("--version, the manifest, the bill of materials and the notices describe th
     `marmot ${marmot}\n${runtime.name} ${runtime.version}\nSQLite ${sqlite}\nnats-server ${natsServer.version} (inside)\n`,
   );
   assert.equal(size, bytes.length);
-  const [, told, toldArchive] = /less than (\d+) MB, (\d+) MB to download/.exec(await readFile(README, "utf8")) ?? [];
+  const [, documentedMb, documentedArchiveMb] =
+    /less than (\d+) MB, (\d+) MB to download/.exec(await readFile(README, "utf8")) ?? [];
   const limits = SIZE_LIMITS_MB[runtime.name]!;
   // The README states the size of the Deno build, which is the default.
-  const promised = runtime.name === "deno" ? { program: Number(told), archive: Number(toldArchive) } : limits;
-  assert.ok(size <= Math.min(limits.program, promised.program) * MEGABYTE, `${size} bytes`);
-  assert.ok((archive?.size ?? 0) <= Math.min(limits.archive, promised.archive) * MEGABYTE, `${archive?.size} bytes`);
+  const documented = runtime.name === "deno"
+    ? { program: Number(documentedMb), archive: Number(documentedArchiveMb) }
+    : limits;
+  assert.ok(size <= Math.min(limits.program, documented.program) * MEGABYTE, `${size} bytes`);
+  assert.ok((archive?.size ?? 0) <= Math.min(limits.archive, documented.archive) * MEGABYTE, `${archive?.size} bytes`);
   const names = contents.map(({ name }) => name);
   for (const name of ["marmot", runtime.name, "commander", "tweetnacl", "go", "github.com/nats-io/nats-server/v2"]) {
     assert.ok(names.includes(name), `${name} is not listed among ${names}`);
@@ -100,9 +103,9 @@ test("--version, the manifest, the bill of materials and the notices describe th
 
 test("starts capturing before it connects to the embedded broker on a restart", async () => {
   await using folder = await tempFolder();
-  const env = cacheIn(folder);
-  await startsAndStops(folder.file("my.db"), { env });
-  const output = await startsAndStops(folder.file("my.db"), { env });
+  const env = createCacheEnv(folder);
+  await startAndStop(folder.file("my.db"), { env });
+  const output = await startAndStop(folder.file("my.db"), { env });
   assert.match(output, / capturing node=.* connected broker=/s);
 });
 
@@ -112,13 +115,13 @@ test("runs with an empty environment, from a path with spaces, through a symboli
   await copyFile(PROGRAM, folder.file("a b", "mar mot"));
   await symlink(folder.file("a b", "mar mot"), folder.file("link"));
   await chmod(folder.path, 0o777);
-  const user = ["--reuid", `${NOBODY}`, "--regid", `${NOBODY}`, "--clear-groups"];
-  const through = process.getuid?.() === 0 ? ["/usr/bin/setpriv", ...user] : [];
-  const output = await startsAndStops(folder.file("my data.db"), { through, program: folder.file("link"), cwd: "/" });
+  const user = ["--reuid", `${UNPRIVILEGED_ID}`, "--regid", `${UNPRIVILEGED_ID}`, "--clear-groups"];
+  const wrapper = process.getuid?.() === 0 ? ["/usr/bin/setpriv", ...user] : [];
+  const output = await startAndStop(folder.file("my data.db"), { wrapper, program: folder.file("link"), cwd: "/" });
   assert.doesNotMatch(output, /ERROR/);
-  if (through.length > 0) {
+  if (wrapper.length > 0) {
     assert.ok(
-      await unpacked(folder.file("my data.db-marmot")),
+      await findExtractedServer(folder.file("my data.db-marmot")),
       "nats-server should be extracted into the data directory",
     );
   }
@@ -142,7 +145,7 @@ test("ignores configuration files in the working directory", async () => {
   assert.equal(stderr, "");
   assert.match(stdout, /^#?shards = 1\b/m);
   assert.ok(stdout.includes(`db_path = "${folder.file("my.db")}"`), stdout);
-  await startsAndStops("my.db", { cwd: folder.path, env: cacheIn(folder) });
+  await startAndStop("my.db", { cwd: folder.path, env: createCacheEnv(folder) });
   assert.ok(!(await readdir(folder.path)).includes("ran"));
 });
 
@@ -153,7 +156,7 @@ for (const locale of ["C", "en_US.ISO-8859-1"]) {
     const db = new DatabaseSync(dbPath, { timeout: LOCK_TIMEOUT_MS });
     try {
       db.exec(`PRAGMA journal_mode = WAL; CREATE TABLE "Bücher"(titel TEXT PRIMARY KEY) STRICT`);
-      const env = { ...cacheIn(folder), LC_ALL: locale, LANG: locale };
+      const env = { ...createCacheEnv(folder), LC_ALL: locale, LANG: locale };
       await using marmot = await start(["--db-path", dbPath], { env });
       await marmot.waitFor("connected");
       db.exec(`INSERT INTO "Bücher" VALUES ('Größe')`);
@@ -174,28 +177,28 @@ for (const locale of ["C", "en_US.ISO-8859-1"]) {
 test("two processes that start concurrently share one cached nats-server and leave no temporary files", async () => {
   await using folder = await tempFolder();
   await mkdir(folder.file("tmp"));
-  const env = { ...cacheIn(folder), TMPDIR: folder.file("tmp") };
-  const both = ["a.db", "b.db"].map((name) => startsAndStops(folder.file(name), { env }));
+  const env = { ...createCacheEnv(folder), TMPDIR: folder.file("tmp") };
+  const both = ["a.db", "b.db"].map((name) => startAndStop(folder.file(name), { env }));
   await Promise.all(both);
-  const path = await unpacked(folder.file("cache", "marmot"));
+  const path = await findExtractedServer(folder.file("cache", "marmot"));
   assert.deepEqual(await readdir(dirname(path)), ["nats-server"]);
   assert.deepEqual(await readdir(folder.file("tmp")), []);
 });
 
 test("replaces a modified nats-server in the cache instead of running it", async () => {
   await using folder = await tempFolder();
-  const env = cacheIn(folder);
-  await startsAndStops(folder.file("my.db"), { env });
-  const path = await unpacked(folder.file("cache", "marmot"));
+  const env = createCacheEnv(folder);
+  await startAndStop(folder.file("my.db"), { env });
+  const path = await findExtractedServer(folder.file("cache", "marmot"));
   const before = await readFile(path);
   await writeFile(path, `#!/bin/sh\ntouch '${folder.file("ran")}'\n`);
-  await startsAndStops(folder.file("my.db"), { env });
+  await startAndStop(folder.file("my.db"), { env });
   assert.ok(before.equals(await readFile(path)));
   assert.ok(!(await readdir(folder.path)).includes("ran"));
 });
 
 /** Returns a wrapper command that runs `mounts` in a private mount namespace and then executes its arguments. */
-function mounted(mounts: string): string[] {
+function withMounts(mounts: string): string[] {
   return ["/usr/bin/unshare", "--mount", "--map-root-user", "/bin/sh", "-ec", `${mounts}\nexec "$@"`, "mounted"];
 }
 const PATH = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -203,8 +206,8 @@ const PATH = "/usr/sbin:/usr/bin:/sbin:/bin";
 test("extracts nats-server into the data directory if the root and home directories are read-only", async (context) => {
   if (!await haveProgram(context, ["unshare", "--mount", "--map-root-user", "true"])) return;
   await using folder = await tempFolder();
-  const through = mounted(`mount --bind '${folder.path}' '${folder.path}'; mount -o remount,bind,ro /`);
-  const output = await startsAndStops(folder.file("my.db"), { env: { PATH, HOME: "/home/none" }, through });
+  const wrapper = withMounts(`mount --bind '${folder.path}' '${folder.path}'; mount -o remount,bind,ro /`);
+  const output = await startAndStop(folder.file("my.db"), { env: { PATH, HOME: "/home/none" }, wrapper });
   assert.doesNotMatch(output, /ERROR/);
   assert.ok((await readdir(folder.file("my.db-marmot"))).some((name) => name.startsWith("nats-server-")));
 });
@@ -214,28 +217,30 @@ test("skips a cache mounted noexec and reports every location if none is executa
   await using folder = await tempFolder();
   await mkdir(folder.file("cache"));
   await mkdir(folder.file("data"));
-  const env = { ...cacheIn(folder), PATH };
+  const env = { ...createCacheEnv(folder), PATH };
   const noexec = (name: string) => `mount -t tmpfs -o noexec,mode=0700 tmpfs '${folder.file(name)}'`;
-  await startsAndStops(folder.file("data", "my.db"), { env, through: mounted(noexec("cache")) });
+  await startAndStop(folder.file("data", "my.db"), { env, wrapper: withMounts(noexec("cache")) });
   assert.ok((await readdir(folder.file("data", "my.db-marmot"))).some((name) => name.startsWith("nats-server-")));
 
-  const through = mounted(`${noexec("cache")}; ${noexec("data")}`);
-  const { code, stderr } = await run(["--db-path", folder.file("data", "new.db"), "--create"], { env, through });
+  const wrapper = withMounts(`${noexec("cache")}; ${noexec("data")}`);
+  const { code, stderr } = await run(["--db-path", folder.file("data", "new.db"), "--create"], { env, wrapper });
   assert.equal(code, EXIT.broker, stderr);
-  const places = [folder.file("cache", "marmot"), folder.file("data", "new.db-marmot")];
-  for (const place of places) assert.ok(stderr.includes(`${place}: the binary cannot be executed`), stderr);
+  const directories = [folder.file("cache", "marmot"), folder.file("data", "new.db-marmot")];
+  for (const directory of directories) {
+    assert.ok(stderr.includes(`${directory}: the binary cannot be executed`), stderr);
+  }
   assert.match(stderr, /Set XDG_CACHE_HOME/);
 });
 
 test("stops an orphaned broker that a killed Marmot process left running", async () => {
   await using folder = await tempFolder();
-  const env = cacheIn(folder);
+  const env = createCacheEnv(folder);
   await using first = await start(["--db-path", folder.file("my.db"), "--create"], { env });
   await first.waitFor("connected");
   const pid = Number(await readFile(folder.file("my.db-marmot", "nats", "nats-server.pid"), "utf8"));
   freezeProcess(pid);
   await first.kill();
-  const output = await startsAndStops(folder.file("my.db"), { env });
+  const output = await startAndStop(folder.file("my.db"), { env });
   assert.match(
     output,
     new RegExp(`stopping orphaned broker left by a previous Marmot process .*pids="?[\\d ]*\\b${pid}\\b`),
@@ -246,8 +251,8 @@ test("connects only to loopback addresses", async (context) => {
   if (!await haveProgram(context, ["strace", "-V"])) return;
   await using folder = await tempFolder();
   const trace = folder.file("trace");
-  const through = ["/usr/bin/strace", "-D", "-f", "-qq", "-e", "trace=connect,sendto,sendmsg", "-o", trace];
-  await startsAndStops(folder.file("my.db"), { env: cacheIn(folder), through });
+  const wrapper = ["/usr/bin/strace", "-D", "-f", "-qq", "-e", "trace=connect,sendto,sendmsg", "-o", trace];
+  await startAndStop(folder.file("my.db"), { env: createCacheEnv(folder), wrapper });
   const calls = (await readFile(trace, "utf8")).split("\n").filter((line) => /sa_family=AF_INET/.test(line));
   assert.ok(
     calls.some((line) => line.includes(`inet_addr("127.0.0.1")`)),
@@ -260,16 +265,16 @@ test("prefers the bundled nats-server to one in PATH", async () => {
   await using folder = await tempFolder();
   await mkdir(folder.file("bin"));
   await writeFile(folder.file("bin", "nats-server"), `#!/bin/sh\ntouch '${folder.file("ran")}'\n`, { mode: 0o755 });
-  await startsAndStops(folder.file("my.db"), { env: { ...cacheIn(folder), PATH: folder.file("bin") } });
+  await startAndStop(folder.file("my.db"), { env: { ...createCacheEnv(folder), PATH: folder.file("bin") } });
   assert.ok(!(await readdir(folder.path)).includes("ran"));
 });
 
 test("prefers the --nats-server binary to the bundled one", async (context) => {
-  const named = process.env.MARMOT_NATS_SERVER;
-  if (named === undefined) return skipTest(context, "MARMOT_NATS_SERVER is not set");
+  const serverPath = process.env.MARMOT_NATS_SERVER;
+  if (serverPath === undefined) return skipTest(context, "MARMOT_NATS_SERVER is not set");
   await using folder = await tempFolder();
-  const args = ["--db-path", folder.file("my.db"), "--create", "--nats-server", named];
-  await using marmot = await start(args, { env: cacheIn(folder) });
+  const args = ["--db-path", folder.file("my.db"), "--create", "--nats-server", serverPath];
+  await using marmot = await start(args, { env: createCacheEnv(folder) });
   await marmot.waitFor("connected");
   await marmot.stop();
   await assert.rejects(readdir(folder.file("cache")));

@@ -21,10 +21,10 @@ import { type Cluster, clusterTests, type TestNode, waitUntil } from "../harness
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const FAILURE = 1;
-const USAGE = 2;
-const REFUSED = 6;
-const PIECE_BYTES = 4 * 1024 * 1024;
+const EXIT_FAILURE = 1;
+const EXIT_USAGE = 2;
+const EXIT_REFUSED = 6;
+const CHUNK_BYTES = 4 * 1024 * 1024;
 
 const SECRET = "what was deleted is not to be found";
 const SCHEMA = `PRAGMA journal_mode = WAL;
@@ -48,7 +48,7 @@ const test = clusterTests({ nodes: 1, prepare: `${SCHEMA}; ${ROWS}`, args: ["--e
 
 const marmot = (...args: string[]) => runProgram([...marmotCommand(), ...args]);
 
-async function done(running: Promise<ProgramResult>): Promise<string> {
+async function assertSucceeds(running: Promise<ProgramResult>): Promise<string> {
   const { code, stdout, stderr } = await running;
   assert.equal(code, 0, stderr);
   return stdout;
@@ -56,29 +56,29 @@ async function done(running: Promise<ProgramResult>): Promise<string> {
 
 const DAMAGED_BYTES = 8;
 
-async function refused(running: Promise<ProgramResult>, code: number, reason: RegExp): Promise<void> {
-  const ended = await running;
-  assert.equal(ended.code, code, ended.stdout + ended.stderr);
-  assert.match(ended.stderr, reason);
+async function assertFails(running: Promise<ProgramResult>, code: number, reason: RegExp): Promise<void> {
+  const result = await running;
+  assert.equal(result.code, code, result.stdout + result.stderr);
+  assert.match(result.stderr, reason);
 }
 
 /** Creates a store that contains one snapshot of node a, and returns its path. */
-async function stored({ a, folder }: Cluster, name: string): Promise<string> {
+async function createStoreWithSnapshot({ a, folder }: Cluster, name: string): Promise<string> {
   const store = folder.file(name);
   mkdirSync(store);
-  await done(marmot("snapshot", "--db-path", a.path, "--store", store));
+  await assertSucceeds(marmot("snapshot", "--db-path", a.path, "--store", store));
   return store;
 }
 
-const snapshotOf = (store: string) => readdirSync(join(store, "pieces"))[0]!;
+const findSnapshotId = (store: string) => readdirSync(join(store, "pieces"))[0]!;
 
 test("restores the schema and the rows of every table that is not excluded", async (cluster) => {
   const { a, folder } = cluster;
-  const store = await stored(cluster, "whole");
+  const store = await createStoreWithSnapshot(cluster, "whole");
   const to = folder.file("restored.db");
-  const said = await done(marmot("restore", "--store", store, "--to", to));
-  assert.match(said, /not replicated and are empty in the snapshot: cache_page\n/);
-  assert.match(said, /only as new as the snapshot .*: seen\n/);
+  const output = await assertSucceeds(marmot("restore", "--store", store, "--to", to));
+  assert.match(output, /not replicated and are empty in the snapshot: cache_page\n/);
+  assert.match(output, /only as new as the snapshot .*: seen\n/);
   assert.equal(readFileSync(to).includes(SECRET), false);
   await using app = await App.start(to);
   const schema = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name NOT LIKE '%marmot%' ORDER BY name";
@@ -96,104 +96,108 @@ test("restores the schema and the rows of every table that is not excluded", asy
 
 test("lists snapshots and selects one by time or ID", async (cluster) => {
   const { a, folder } = cluster;
-  const store = await stored(cluster, "several");
+  const store = await createStoreWithSnapshot(cluster, "several");
   const between = new Date().toISOString();
   await a.app.run("INSERT INTO page(title) VALUES ('later')");
-  await done(marmot("snapshot", "--db-path", a.path, "--store", store));
-  const { snapshots } = JSON.parse(await done(marmot("snapshots", "--store", store, "--json")));
+  await assertSucceeds(marmot("snapshot", "--db-path", a.path, "--store", store));
+  const { snapshots } = JSON.parse(await assertSucceeds(marmot("snapshots", "--store", store, "--json")));
   assert.equal(snapshots.length, 2);
   const [first, second] = snapshots.map(({ id }: { id: string }) => id);
-  const listed = (await done(marmot("snapshots", "--store", store))).trim().split("\n");
+  const listed = (await assertSucceeds(marmot("snapshots", "--store", store))).trim().split("\n");
   assert.deepEqual(listed.map((line) => line.split("  ").slice(0, 2)), [[first, "a.db"], [second, "a.db"]]);
-  const chosen = async (...args: string[]) =>
+  const selectSnapshot = async (...args: string[]) =>
     /\((\S+)\)/.exec(
-      await done(marmot("restore", "--store", store, "--to", folder.file("no.db"), "--dry-run", ...args)),
+      await assertSucceeds(marmot("restore", "--store", store, "--to", folder.file("no.db"), "--dry-run", ...args)),
     );
-  assert.equal((await chosen())?.[1], second);
-  assert.equal((await chosen("--at", between))?.[1], first);
-  assert.equal((await chosen("--snapshot", first))?.[1], first);
+  assert.equal((await selectSnapshot())?.[1], second);
+  assert.equal((await selectSnapshot("--at", between))?.[1], first);
+  assert.equal((await selectSnapshot("--snapshot", first))?.[1], first);
   assert.equal(existsSync(folder.file("no.db")), false);
   const restore = (...args: string[]) => marmot("restore", "--store", store, "--to", folder.file("no.db"), ...args);
-  await refused(
+  await assertFails(
     restore("--at", "2001-01-01"),
-    REFUSED,
+    EXIT_REFUSED,
     /there is no snapshot before that time; the earliest was taken at 20/,
   );
-  await refused(restore("--snapshot", "none"), REFUSED, /snapshot none does not exist/);
-  await refused(restore("--at", "yesterday"), USAGE, /--at yesterday: it must be a time/);
+  await assertFails(restore("--snapshot", "none"), EXIT_REFUSED, /snapshot none does not exist/);
+  await assertFails(restore("--at", "yesterday"), EXIT_USAGE, /--at yesterday: it must be a time/);
 });
 
 test("rejects a snapshot with a damaged or missing chunk and leaves no files behind", async (cluster) => {
-  const store = await stored(cluster, "damaged");
+  const store = await createStoreWithSnapshot(cluster, "damaged");
   const to = cluster.folder.file("damaged.db");
-  const piece = join(store, "pieces", snapshotOf(store), "000000");
-  const whole = readFileSync(piece);
+  const chunkPath = join(store, "pieces", findSnapshotId(store), "000000");
+  const original = readFileSync(chunkPath);
   const restore = () => marmot("restore", "--store", store, "--to", to);
-  for (const place of [0, 9, whole.length >> 1, whole.length - 1]) {
+  for (const offset of [0, 9, original.length >> 1, original.length - 1]) {
     // Invert several bytes, because flipping a single bit may not change the decompressed content.
-    const damaged = whole.map((byte, at) => at >= place && at < place + DAMAGED_BYTES ? ~byte : byte);
-    writeFileSync(piece, damaged);
-    await refused(restore(), REFUSED, /000000 is damaged.*marmot snapshots/);
+    const damaged = original.map((byte, at) => at >= offset && at < offset + DAMAGED_BYTES ? ~byte : byte);
+    writeFileSync(chunkPath, damaged);
+    await assertFails(restore(), EXIT_REFUSED, /000000 is damaged.*marmot snapshots/);
   }
-  truncateSync(piece, whole.length - 5);
-  await refused(restore(), REFUSED, /000000 is damaged/);
-  rmSync(piece);
-  await refused(restore(), REFUSED, /000000 is missing/);
+  truncateSync(chunkPath, original.length - 5);
+  await assertFails(restore(), EXIT_REFUSED, /000000 is damaged/);
+  rmSync(chunkPath);
+  await assertFails(restore(), EXIT_REFUSED, /000000 is missing/);
   assert.deepEqual(readdirSync(cluster.folder.path).filter((name) => name.startsWith("damaged.db")), []);
-  writeFileSync(piece, whole);
-  await done(restore());
+  writeFileSync(chunkPath, original);
+  await assertSucceeds(restore());
 });
 
 test("ignores an incomplete snapshot and still lists the others if a manifest is unreadable", async (cluster) => {
-  const store = await stored(cluster, "unfinished");
-  const id = snapshotOf(store);
+  const store = await createStoreWithSnapshot(cluster, "unfinished");
+  const id = findSnapshotId(store);
   const manifest = join(store, "snapshots", `${id}.json`);
   writeFileSync(join(store, "snapshots", "20990101t000000000z-aaaaaa.json"), "{");
-  const listed = await done(marmot("snapshots", "--store", store));
+  const listed = await assertSucceeds(marmot("snapshots", "--store", store));
   assert.match(listed, new RegExp(`^${id}.*\\n.*20990101t000000000z-aaaaaa.json cannot be read: it is damaged`));
-  await done(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
+  await assertSucceeds(marmot("restore", "--store", store, "--to", cluster.folder.file("other.db")));
   rmSync(manifest);
   const restore = marmot("restore", "--store", store, "--to", cluster.folder.file("none.db"));
-  await refused(restore, REFUSED, /there is no snapshot/);
+  await assertFails(restore, EXIT_REFUSED, /there is no snapshot/);
 });
 
 test("resumes an interrupted restore without downloading earlier chunks again", async (cluster) => {
   const { a, folder } = cluster;
   await a.app.run(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
     INSERT INTO page(body) SELECT randomblob(1000) FROM n`);
-  const store = await stored(cluster, "interrupted");
+  const store = await createStoreWithSnapshot(cluster, "interrupted");
   const to = folder.file("resumed.db");
-  const piece = join(store, "pieces", snapshotOf(store), "000002");
-  const kept = readFileSync(piece);
+  const chunkPath = join(store, "pieces", findSnapshotId(store), "000002");
+  const original = readFileSync(chunkPath);
   // Replace the chunk with a directory, which causes a read error that Marmot treats as transient.
-  rmSync(piece);
-  mkdirSync(piece);
-  await refused(marmot("restore", "--store", store, "--to", to), FAILURE, /Cannot read the store/);
+  rmSync(chunkPath);
+  mkdirSync(chunkPath);
+  await assertFails(marmot("restore", "--store", store, "--to", to), EXIT_FAILURE, /Cannot read the store/);
   assert.equal(existsSync(to), false);
-  rmSync(piece, { recursive: true });
-  writeFileSync(piece, kept);
-  const draft = `${to}.marmot-restore`;
-  assert.ok(readFileSync(draft).length >= PIECE_BYTES);
-  rmSync(join(store, "pieces", snapshotOf(store), "000000"));
-  await done(marmot("restore", "--store", store, "--to", to));
-  assert.equal(existsSync(draft), false);
+  rmSync(chunkPath, { recursive: true });
+  writeFileSync(chunkPath, original);
+  const temporaryPath = `${to}.marmot-restore`;
+  assert.ok(readFileSync(temporaryPath).length >= CHUNK_BYTES);
+  rmSync(join(store, "pieces", findSnapshotId(store), "000000"));
+  await assertSucceeds(marmot("restore", "--store", store, "--to", to));
+  assert.equal(existsSync(temporaryPath), false);
   await using app = await App.start(to);
   assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
 });
 
 test("replaces an existing database only with --force and only if no process has it open", async (cluster) => {
   const { a, folder } = cluster;
-  const store = await stored(cluster, "force");
+  const store = await createStoreWithSnapshot(cluster, "force");
   const to = folder.file("old.db");
   const restore = (...args: string[]) => marmot("restore", "--store", store, "--to", to, ...args);
   await using app = await App.start(to);
   await app.script("PRAGMA journal_mode = WAL; CREATE TABLE old(x); INSERT INTO old VALUES (1)");
-  await refused(restore(), REFUSED, /old\.db exists.*--force/);
-  await refused(restore("--force"), REFUSED, /an application has it open/);
-  await refused(marmot("restore", "--store", store, "--to", a.path, "--force"), REFUSED, /Marmot is running on it/);
+  await assertFails(restore(), EXIT_REFUSED, /old\.db exists.*--force/);
+  await assertFails(restore("--force"), EXIT_REFUSED, /an application has it open/);
+  await assertFails(
+    marmot("restore", "--store", store, "--to", a.path, "--force"),
+    EXIT_REFUSED,
+    /Marmot is running on it/,
+  );
   assert.deepEqual(await app.run("SELECT x FROM old"), [[1]]);
   await app[Symbol.asyncDispose]();
-  await done(restore("--force"));
+  await assertSucceeds(restore("--force"));
   await using restored = await App.start(to);
   assert.deepEqual(await restored.dump(["page"]), await a.app.dump(["page"]));
 });
@@ -201,13 +205,13 @@ test("replaces an existing database only with --force and only if no process has
 test("a restored database cannot join its original cluster but can start a new one", async (cluster) => {
   // Change a row first, because a database that matches the cluster's initial rows is allowed to join.
   await cluster.a.app.run("INSERT INTO page(title) VALUES ('before the snapshot')");
-  const store = await stored(cluster, "again");
+  const store = await createStoreWithSnapshot(cluster, "again");
   await cluster.a.app.run("INSERT INTO page(title) VALUES ('after the snapshot')");
   await cluster.settled();
   const path = cluster.folder.file("again.db");
-  await done(marmot("restore", "--store", store, "--to", path));
+  await assertSucceeds(marmot("restore", "--store", store, "--to", path));
   const start = marmot("--db-path", path, ...cluster.a.args);
-  await refused(start, REFUSED, /Cannot join the cluster on this broker/);
+  await assertFails(start, EXIT_REFUSED, /Cannot join the cluster on this broker/);
   const node: TestNode = await cluster.addNode("again");
   cluster.nodes.pop();
   try {
@@ -240,10 +244,10 @@ result = i`);
     "writes have started",
     async () => await a.app.value("SELECT amount FROM account WHERE id = 1") !== 500,
   );
-  const store = await stored(cluster, "moment");
+  const store = await createStoreWithSnapshot(cluster, "moment");
   writeFileSync(ended, "");
   await writing;
-  await done(marmot("restore", "--store", store, "--to", folder.file("moment.db")));
+  await assertSucceeds(marmot("restore", "--store", store, "--to", folder.file("moment.db")));
   await using app = await App.start(folder.file("moment.db"));
   assert.equal(await app.value("SELECT sum(amount) FROM account"), 1000);
   assert.ok(Number(await app.value("SELECT amount FROM account WHERE id = 1")) < 500);
@@ -261,7 +265,7 @@ test("preserves tables that are not captured yet and rows that violate a constra
   await a.stop();
   await a.app.script("CREATE TABLE invoice(id INTEGER PRIMARY KEY); INSERT INTO invoice VALUES (1), (2)");
   await a.app.script("ALTER TABLE note RENAME TO memo");
-  const store = await stored(cluster, "migrated");
+  const store = await createStoreWithSnapshot(cluster, "migrated");
   const to = folder.file("migrated.db");
   const { code, stderr } = await marmot("restore", "--store", store, "--to", to);
   assert.equal(code, 0, stderr);
@@ -275,7 +279,7 @@ test("preserves tables that are not captured yet and rows that violate a constra
 });
 
 test("does not replay a leftover WAL file into the restored database", async (cluster) => {
-  const store = await stored(cluster, "left");
+  const store = await createStoreWithSnapshot(cluster, "left");
   const to = cluster.folder.file("left.db");
   {
     await using old = await App.start(to);
@@ -285,21 +289,21 @@ test("does not replay a leftover WAL file into the restored database", async (cl
   rmSync(to);
   renameSync(`${to}-kept`, `${to}-wal`);
   mkdirSync(`${to}-marmot`);
-  await refused(marmot("restore", "--store", store, "--to", to), REFUSED, /left\.db-wal exists/);
-  await done(marmot("restore", "--store", store, "--to", to, "--force"));
+  await assertFails(marmot("restore", "--store", store, "--to", to), EXIT_REFUSED, /left\.db-wal exists/);
+  await assertSucceeds(marmot("restore", "--store", store, "--to", to, "--force"));
   await using app = await App.start(to);
   assert.deepEqual(await app.dump(["page"]), await cluster.a.app.dump(["page"]));
   assert.equal(existsSync(`${to}-marmot`), false);
-  await done(marmot("restore", "--store", store, "--to", cluster.folder.file("second.db")));
+  await assertSucceeds(marmot("restore", "--store", store, "--to", cluster.folder.file("second.db")));
 });
 
 test("restores through a symbolic link and preserves the link and the file's permissions", async (cluster) => {
-  const store = await stored(cluster, "linked");
+  const store = await createStoreWithSnapshot(cluster, "linked");
   const [real, link] = [cluster.folder.file("real.db"), cluster.folder.file("link.db")];
   writeFileSync(real, "", { mode: 0o600 });
   chmodSync(real, 0o664);
   symlinkSync(real, link);
-  await done(marmot("restore", "--store", store, "--to", link, "--force"));
+  await assertSucceeds(marmot("restore", "--store", store, "--to", link, "--force"));
   assert.ok(lstatSync(link).isSymbolicLink());
   assert.equal(statSync(real).mode & 0o777, 0o664);
   assert.ok(statSync(real).size > 0);
@@ -310,11 +314,13 @@ test("concurrent first snapshots in a new encrypted store can all be restored", 
   mkdirSync(store);
   writeFileSync(folder.file("together-passphrase"), "together\n", { mode: 0o600 });
   const at = [...["--store", store], ...["--store-passphrase-file", folder.file("together-passphrase")]];
-  const both = await Promise.all([1, 2].map(() => done(marmot("snapshot", "--db-path", a.path, ...at))));
-  const ids = both.map((said) => /snapshot (\S+)/.exec(said)![1]!);
-  const listed = await done(marmot("snapshots", ...at));
+  const both = await Promise.all([1, 2].map(() => assertSucceeds(marmot("snapshot", "--db-path", a.path, ...at))));
+  const ids = both.map((output) => /snapshot (\S+)/.exec(output)![1]!);
+  const listed = await assertSucceeds(marmot("snapshots", ...at));
   assert.doesNotMatch(listed, /damaged/);
-  for (const id of ids) await done(marmot("restore", "--to", folder.file(`${id}.db`), "--snapshot", id, ...at));
+  for (const id of ids) {
+    await assertSucceeds(marmot("restore", "--to", folder.file(`${id}.db`), "--snapshot", id, ...at));
+  }
 });
 
 test("an encrypted store cannot be read without its passphrase", async (cluster) => {
@@ -324,19 +330,19 @@ test("an encrypted store cannot be read without its passphrase", async (cluster)
   mkdirSync(store);
   for (const name of ["right", "wrong"]) writeFileSync(folder.file(name), `${name} passphrase\n`, { mode: 0o600 });
   const at = (...args: string[]) => marmot(...args, "--store", store);
-  const right = ["--store-passphrase-file", folder.file("right")];
-  await done(at("snapshot", "--db-path", a.path, ...right));
-  await refused(at("snapshots"), REFUSED, /it is encrypted. Specify --store-passphrase-file/);
-  const wrong = ["--store-passphrase-file", folder.file("wrong")];
-  await refused(at("snapshots", ...wrong), REFUSED, /the passphrase is incorrect/);
-  await done(at("restore", "--to", folder.file("sealed.db"), ...right));
+  const correctPassphrase = ["--store-passphrase-file", folder.file("right")];
+  await assertSucceeds(at("snapshot", "--db-path", a.path, ...correctPassphrase));
+  await assertFails(at("snapshots"), EXIT_REFUSED, /it is encrypted. Specify --store-passphrase-file/);
+  const wrongPassphrase = ["--store-passphrase-file", folder.file("wrong")];
+  await assertFails(at("snapshots", ...wrongPassphrase), EXIT_REFUSED, /the passphrase is incorrect/);
+  await assertSucceeds(at("restore", "--to", folder.file("sealed.db"), ...correctPassphrase));
   await using app = await App.start(folder.file("sealed.db"));
   assert.deepEqual(await app.dump(["page"]), await a.app.dump(["page"]));
   const manifest = readFileSync(join(store, "snapshots", readdirSync(join(store, "snapshots"))[0]!));
   assert.equal(manifest.includes("page"), false);
-  await refused(
-    marmot("snapshots", "--store", await stored(cluster, "open"), ...right),
-    REFUSED,
+  await assertFails(
+    marmot("snapshots", "--store", await createStoreWithSnapshot(cluster, "open"), ...correctPassphrase),
+    EXIT_REFUSED,
     /contains unencrypted snapshots/,
   );
 });
@@ -344,13 +350,13 @@ test("an encrypted store cannot be read without its passphrase", async (cluster)
 test("reports a missing, unspecified or invalid store and leaves no temporary files", async ({ a, folder }) => {
   const missing = folder.file("missing");
   const snapshot = (...args: string[]) => marmot("snapshot", "--db-path", a.path, ...args);
-  await refused(
+  await assertFails(
     snapshot("--store", missing),
-    FAILURE,
+    EXIT_FAILURE,
     /Cannot read the store .*missing.*Create the directory or mount/,
   );
-  await refused(snapshot(), USAGE, /no store is configured/);
-  await refused(snapshot("--store", "ftp://host/x"), USAGE, /expected a directory, s3/);
-  await refused(marmot("restore", "--store", missing), USAGE, /Use --to FILE/);
+  await assertFails(snapshot(), EXIT_USAGE, /no store is configured/);
+  await assertFails(snapshot("--store", "ftp://host/x"), EXIT_USAGE, /expected a directory, s3/);
+  await assertFails(marmot("restore", "--store", missing), EXIT_USAGE, /Use --to FILE/);
   assert.deepEqual(readdirSync(a.folder).filter((name) => name.startsWith("snapshot-")), []);
 });

@@ -7,50 +7,56 @@ import { marmotCommand } from "../harness/runtime.ts";
 
 const test = isolatedClusterTests({ prepare: "PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)" });
 
-const WELL = /^\S+\.db is replicating\.\n$/;
+const HEALTHY_OUTPUT = /^\S+\.db is replicating\.\n$/;
 
 /** Runs `marmot status --check` and returns its exit code and output. */
-async function check(node: TestNode, ...args: string[]): Promise<[number | null, string]> {
+async function runHealthCheck(node: TestNode, ...args: string[]): Promise<[number | null, string]> {
   const { code, stdout } = await runProgram([...marmotCommand(), "status", "--check", "--db-path", node.path, ...args]);
   return [code, stdout];
 }
 
-async function says(node: TestNode, code: number, line: RegExp): Promise<void> {
-  const [found, text] = await check(node);
+async function assertHealthCheck(node: TestNode, code: number, line: RegExp): Promise<void> {
+  const [actualCode, text] = await runHealthCheck(node);
   assert.match(text, line);
-  assert.equal(found, code);
+  assert.equal(actualCode, code);
 }
 
-async function reports(node: TestNode, what: string, is: (report: StatusReport) => boolean): Promise<void> {
-  await waitUntil(`the status reports ${what}`, async () => is(await readStatus(node.path)), { nodes: [node] });
+async function waitForStatus(
+  node: TestNode,
+  description: string,
+  predicate: (report: StatusReport) => boolean,
+): Promise<void> {
+  await waitUntil(`the status reports ${description}`, async () => predicate(await readStatus(node.path)), {
+    nodes: [node],
+  });
 }
 
 test("status --check fails only while a table is parked, the broker is unreachable or Marmot is stopped", async (cluster) => {
   const { a, b, server, converged } = cluster;
   await a.app.script("INSERT INTO t VALUES (1, 'x')");
   await converged();
-  await says(b, 0, WELL);
+  await assertHealthCheck(b, 0, HEALTHY_OUTPUT);
 
   await a.app.script("ALTER TABLE t ADD COLUMN extra; INSERT INTO t VALUES (2, 'y', 3)");
-  await reports(b, "that t is parked", ({ problems }) => problems?.some(({ name }) => name === "t") ?? false);
-  await says(b, 1, /^table t: .*extra.*\n$/);
-  await says(a, 0, WELL);
+  await waitForStatus(b, "that t is parked", ({ problems }) => problems?.some(({ name }) => name === "t") ?? false);
+  await assertHealthCheck(b, 1, /^table t: .*extra.*\n$/);
+  await assertHealthCheck(a, 0, HEALTHY_OUTPUT);
   await b.app.script("ALTER TABLE t ADD COLUMN extra");
   await converged();
-  await says(b, 0, WELL);
+  await assertHealthCheck(b, 0, HEALTHY_OUTPUT);
   await a.app.script("ALTER TABLE t ADD COLUMN more; INSERT INTO t VALUES (3, 'z', 4, 5)");
-  await reports(b, "that t is parked again", ({ problems }) => problems?.[0]?.times === 2);
+  await waitForStatus(b, "that t is parked again", ({ problems }) => problems?.[0]?.times === 2);
   await waitForLog(b, /table is parked/, 2);
   await b.app.script("ALTER TABLE t ADD COLUMN more");
   await converged();
 
   await server!.kill();
-  await reports(a, "that the broker is unreachable", ({ connected }) => !connected);
-  await says(a, 1, /^broker: the connection was lost\n$/);
+  await waitForStatus(a, "that the broker is unreachable", ({ connected }) => !connected);
+  await assertHealthCheck(a, 1, /^broker: the connection was lost\n$/);
   await server!.restart();
-  await says(a, 0, WELL);
+  await assertHealthCheck(a, 0, HEALTHY_OUTPUT);
   await a.stop();
-  const [code, json] = await check(a, "--json");
+  const [code, json] = await runHealthCheck(a, "--json");
   assert.deepEqual([code, (JSON.parse(json) as StatusReport).running], [1, false]);
 });
 
@@ -59,11 +65,11 @@ test("status counts every table rebuild and every ID collision", async (cluster)
   const rebuild = "BEGIN; CREATE TABLE u(id INTEGER PRIMARY KEY, v); DROP TABLE t; ALTER TABLE u RENAME TO t; COMMIT";
   for (let times = 1; times <= 2; times++) {
     await a.app.script(rebuild);
-    const again = "table is captured again";
-    await reports(
+    const eventName = "table is captured again";
+    await waitForStatus(
       a,
       `${times} rebuilds`,
-      ({ events }) => events?.find(({ event }) => event === again)?.times === times,
+      ({ events }) => events?.find(({ event }) => event === eventName)?.times === times,
     );
     await waitForLog(a, /capture resumed for table/, times);
   }
@@ -72,7 +78,7 @@ test("status counts every table rebuild and every ID collision", async (cluster)
   await server!.restart();
   await converged();
   for (const node of [a, b]) {
-    await reports(node, "a conflict", ({ conflicts }) => conflicts?.all === 1 && conflicts.sameId === 1);
+    await waitForStatus(node, "a conflict", ({ conflicts }) => conflicts?.all === 1 && conflicts.sameId === 1);
   }
   const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
   assert.match(stdout, /^event +capture resumed for table \(count 2,/m);

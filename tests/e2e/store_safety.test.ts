@@ -11,7 +11,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const NOTES = "SELECT id FROM notes ORDER BY id";
+const SELECT_NOTES_SQL = "SELECT id FROM notes ORDER BY id";
 
 function query(path: string, sql: string): unknown[] {
   const db = new DatabaseSync(path, { timeout: 10_000 });
@@ -23,13 +23,13 @@ function query(path: string, sql: string): unknown[] {
 }
 
 /** Returns the database path on a new, empty disk. */
-function newDisk(folder: TempFolder, name: string): string {
+function createDisk(folder: TempFolder, name: string): string {
   mkdirSync(folder.file(name));
   return folder.file(name, "app.db");
 }
 
 function prepare(folder: TempFolder): { readonly dbPath: string; readonly store: string } {
-  const [dbPath, store] = [newDisk(folder, "first"), folder.file("store")];
+  const [dbPath, store] = [createDisk(folder, "first"), folder.file("store")];
   mkdirSync(store);
   query(dbPath, "CREATE TABLE notes(id TEXT PRIMARY KEY)");
   query(dbPath, "INSERT INTO notes VALUES ('a')");
@@ -63,17 +63,17 @@ test("restores the latest backup on each empty disk unless startOver is set", as
   await first.waitFor("snapshot stored");
   await first.stop();
 
-  const secondPath = newDisk(folder, "second");
+  const secondPath = createDisk(folder, "second");
   await using second = await startCli(secondPath, store);
   await second.waitFor("snapshot stored");
   query(secondPath, "INSERT INTO notes VALUES ('b')");
   await marmot(EXIT.ok, "verify", "--restore", secondPath, "--store", store);
   await second.stop();
 
-  await using third = await startLibrary({ dbPath: newDisk(folder, "third"), store });
-  assert.deepEqual(query(third.node.dbPath, NOTES), ["a", "b"]);
-  await using fresh = await startLibrary({ dbPath: newDisk(folder, "fresh"), store, startOver: true });
-  assert.throws(() => query(fresh.node.dbPath, NOTES), /no such table/);
+  await using third = await startLibrary({ dbPath: createDisk(folder, "third"), store });
+  assert.deepEqual(query(third.node.dbPath, SELECT_NOTES_SQL), ["a", "b"]);
+  await using fresh = await startLibrary({ dbPath: createDisk(folder, "fresh"), store, startOver: true });
+  assert.throws(() => query(fresh.node.dbPath, SELECT_NOTES_SQL), /no such table/);
 });
 
 test("rejoins its cluster from the backup if the broker outlived the disk", async () => {
@@ -85,10 +85,10 @@ test("rejoins its cluster from the backup if the broker outlived the disk", asyn
   query(dbPath, "INSERT INTO notes VALUES ('b')");
   await marmot(EXIT.ok, "wait", dbPath);
   await first.kill();
-  await using second = await startLibrary({ dbPath: newDisk(folder, "second"), store, natsUrl: server.url });
+  await using second = await startLibrary({ dbPath: createDisk(folder, "second"), store, natsUrl: server.url });
   await waitUntil(
     "the restored node has caught up",
-    () => Promise.resolve(query(second.node.dbPath, NOTES).join() === "a,b"),
+    () => Promise.resolve(query(second.node.dbPath, SELECT_NOTES_SQL).join() === "a,b"),
   );
 });
 
@@ -122,14 +122,14 @@ test("a cloned server cannot write to the backup until the operator makes it the
   query(dbPath, "INSERT INTO notes VALUES ('b')");
   await marmot(EXIT.ok, "verify", "--restore", dbPath, "--store", store);
   await marmot(EXIT.ok, "restore", "--store", store, "--to", folder.file("before.db"));
-  assert.deepEqual(query(folder.file("before.db"), NOTES), ["a", "b"]);
+  assert.deepEqual(query(folder.file("before.db"), SELECT_NOTES_SQL), ["a", "b"]);
 
   await production.stop();
   await marmot(EXIT.ok, "snapshot", clonePath, "--store", store, "--force");
   query(clonePath, "INSERT INTO notes VALUES ('later')");
   await marmot(EXIT.ok, "verify", "--restore", clonePath, "--store", store);
   await marmot(EXIT.ok, "restore", "--store", store, "--to", folder.file("after.db"));
-  assert.deepEqual(query(folder.file("after.db"), NOTES), ["clone", "later"]);
+  assert.deepEqual(query(folder.file("after.db"), SELECT_NOTES_SQL), ["clone", "later"]);
 });
 
 test("exports the backup metrics while the store is unreachable", async () => {

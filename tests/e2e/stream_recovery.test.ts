@@ -13,23 +13,25 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 
 const prepare = "PRAGMA journal_mode = WAL; CREATE TABLE note(id TEXT PRIMARY KEY, body)";
 const test = isolatedClusterTests({ broker: "embedded", prepare });
-const testThree = isolatedClusterTests({ broker: "embedded", prepare, nodes: 3, args: ["--shards", "3"] });
-const testBeside = isolatedClusterTests({ prepare });
+const testWithThreeNodes = isolatedClusterTests({ broker: "embedded", prepare, nodes: 3, args: ["--shards", "3"] });
+const testWithExternalBroker = isolatedClusterTests({ prepare });
 
-const storeOf = ({ folder }: TestNode) => join(folder, "nats", "jetstream");
+const getStorePath = ({ folder }: TestNode) => join(folder, "nats", "jetstream");
 
-async function write(node: TestNode, name: string, count = 10): Promise<void> {
+async function writeNotes(node: TestNode, name: string, count = 10): Promise<void> {
   for (let i = 0; i < count; i++) await node.app.run("INSERT INTO note VALUES (?, 'written')", `${name} ${i}`);
 }
 
-const countOf = (node: TestNode, name: string) =>
+const countNotes = (node: TestNode, name: string) =>
   node.app.value("SELECT count(*) FROM note WHERE id GLOB ?", `${name} [0-9]*`);
 
 /** Waits until all capture gaps are repaired, then asserts that the nodes have the same rows. */
-async function whole({ nodes, settled, converged }: Cluster): Promise<void> {
+async function waitForRecovery({ nodes, settled, converged }: Cluster): Promise<void> {
   await settled();
-  const open = () => Promise.all(nodes.map(({ app }) => app.value("SELECT count(*) FROM __marmot__gaps")));
-  await waitUntil("all capture gaps are repaired", async () => (await open()).every((count) => count === 0), { nodes });
+  const countGaps = () => Promise.all(nodes.map(({ app }) => app.value("SELECT count(*) FROM __marmot__gaps")));
+  await waitUntil("all capture gaps are repaired", async () => (await countGaps()).every((count) => count === 0), {
+    nodes,
+  });
   await converged();
 }
 
@@ -48,40 +50,40 @@ function damage(store: string): void {
 
 test("recovers all rows after the broker's store is rolled back, corrupted or deleted", async (cluster) => {
   const { a, b, converged } = cluster;
-  await write(a, "first");
+  await writeNotes(a, "first");
   await converged();
   await a.stop();
   const old = `${a.folder}.old`;
-  cpSync(storeOf(a), old, { recursive: true });
+  cpSync(getStorePath(a), old, { recursive: true });
   await a.start();
-  await write(b, "second");
+  await writeNotes(b, "second");
   await converged();
 
   // Let b fall behind a.
   await b.stop();
-  await write(a, "third");
+  await writeNotes(a, "third");
   await converged({ nodes: [a] });
   await a.stop();
-  rmSync(storeOf(a), { recursive: true });
-  cpSync(old, storeOf(a), { recursive: true });
-  await write(b, "pending");
+  rmSync(getStorePath(a), { recursive: true });
+  cpSync(old, getStorePath(a), { recursive: true });
+  await writeNotes(b, "pending");
   await Promise.all([a.start(), b.start()]);
-  await whole(cluster);
+  await waitForRecovery(cluster);
 
-  for (const harm of [damage, (store: string) => rmSync(store, { recursive: true })]) {
-    await write(a, harm.name || "gone");
-    await whole(cluster);
+  for (const breakStore of [damage, (store: string) => rmSync(store, { recursive: true })]) {
+    await writeNotes(a, breakStore.name || "gone");
+    await waitForRecovery(cluster);
     await a.stop();
-    harm(storeOf(a));
+    breakStore(getStorePath(a));
     await a.start();
-    await write(b, `${harm.name || "gone"} since`);
-    await whole(cluster);
+    await writeNotes(b, `${breakStore.name || "gone"} since`);
+    await waitForRecovery(cluster);
   }
   const names = ["first", "second", "third", "pending", "damage", "damage since", "gone", "gone since"];
-  assert.deepEqual(await Promise.all(names.map((name) => countOf(a, name))), names.map(() => 10));
+  assert.deepEqual(await Promise.all(names.map((name) => countNotes(a, name))), names.map(() => 10));
 });
 
-testThree(
+testWithThreeNodes(
   "loses no writes when the broker's store is rolled back under load while a node is offline",
   async (cluster) => {
     const { a, b, c, nodes } = cluster;
@@ -93,10 +95,10 @@ testThree(
     if i % 5 == 0: db.execute("DELETE FROM note WHERE id = ?", ("${node.name} row " + str(i - 3),))
     time.sleep(0.004)`);
     await Promise.all(nodes.map(count(0)));
-    await whole(cluster);
+    await waitForRecovery(cluster);
     await a.stop();
     const old = `${a.folder}.old`;
-    cpSync(storeOf(a), old, { recursive: true });
+    cpSync(getStorePath(a), old, { recursive: true });
     await a.start();
     const writing = nodes.map(count(300));
     await c.stop();
@@ -104,14 +106,14 @@ testThree(
     await cluster.converged({ nodes: [a, b] });
     const later = nodes.map(count(600));
     await a.stop();
-    rmSync(storeOf(a), { recursive: true });
-    cpSync(old, storeOf(a), { recursive: true });
+    rmSync(getStorePath(a), { recursive: true });
+    cpSync(old, getStorePath(a), { recursive: true });
     await a.start();
-    const hasBegun = () => [a, b].some(({ log }) => /reinitialized from this node's state/.test(log));
-    await waitUntil("the streams are reinitialized", () => Promise.resolve(hasBegun()), { nodes: [a, b] });
+    const isReinitialized = () => [a, b].some(({ log }) => /reinitialized from this node's state/.test(log));
+    await waitUntil("the streams are reinitialized", () => Promise.resolve(isReinitialized()), { nodes: [a, b] });
     await c.start();
     await Promise.all(later);
-    await whole(cluster);
+    await waitForRecovery(cluster);
     for (const { name } of nodes) {
       const counters = "SELECT group_concat(body) FROM (SELECT body FROM note WHERE id GLOB ? ORDER BY id)";
       assert.equal(await a.app.value(counters, `${name} [0-6]`), "896,897,898,899,893,894,895", name);
@@ -120,48 +122,51 @@ testThree(
   },
 );
 
-testBeside("recovers after all streams are deleted, whether the nodes are running or stopped", async (cluster) => {
-  const { a, b, nodes } = cluster;
-  const deleteAll = async () => {
-    const link = await connectNats({ urls: [cluster.server!.url] }, createRecordingLog());
-    const manager = await jetstreamManager(link.connection, { checkAPI: false });
-    const names: string[] = [];
-    for await (const name of manager.streams.names()) names.push(name);
-    for (const name of names) await manager.streams.delete(name);
-    await link.close();
-  };
-  await write(a, "before");
-  await whole(cluster);
-  await deleteAll();
-  await write(a, "running a");
-  await write(b, "running b");
-  await whole(cluster);
-  for (const node of nodes) await node.stop();
-  await deleteAll();
-  await write(b, "stopped");
-  for (const node of nodes) await node.start();
-  await write(a, "after");
-  await whole(cluster);
-  const names = ["before", "running a", "running b", "stopped", "after"];
-  assert.deepEqual(await Promise.all(names.map((name) => countOf(b, name))), names.map(() => 10));
-});
+testWithExternalBroker(
+  "recovers after all streams are deleted, whether the nodes are running or stopped",
+  async (cluster) => {
+    const { a, b, nodes } = cluster;
+    const deleteAll = async () => {
+      const link = await connectNats({ urls: [cluster.server!.url] }, createRecordingLog());
+      const manager = await jetstreamManager(link.connection, { checkAPI: false });
+      const names: string[] = [];
+      for await (const name of manager.streams.names()) names.push(name);
+      for (const name of names) await manager.streams.delete(name);
+      await link.close();
+    };
+    await writeNotes(a, "before");
+    await waitForRecovery(cluster);
+    await deleteAll();
+    await writeNotes(a, "running a");
+    await writeNotes(b, "running b");
+    await waitForRecovery(cluster);
+    for (const node of nodes) await node.stop();
+    await deleteAll();
+    await writeNotes(b, "stopped");
+    for (const node of nodes) await node.start();
+    await writeNotes(a, "after");
+    await waitForRecovery(cluster);
+    const names = ["before", "running a", "running b", "stopped", "after"];
+    assert.deepEqual(await Promise.all(names.map((name) => countNotes(b, name))), names.map(() => 10));
+  },
+);
 
 /** Asserts that the node stops the shard, keeps the rows written under `name` and still accepts local writes. */
-async function keepsItsRows(node: TestNode, name: string): Promise<void> {
+async function assertStopsAndKeepsRows(node: TestNode, name: string): Promise<void> {
   await waitForLog(node, /shard stopped.* that this node has.*this node's rows are left unchanged/);
-  await write(node, "later");
-  assert.deepEqual([await countOf(node, name), await countOf(node, "later")], [10, 10]);
+  await writeNotes(node, "later");
+  assert.deepEqual([await countNotes(node, name), await countNotes(node, "later")], [10, 10]);
 }
 
 test("a node stops and keeps its newer rows when the broker's machine is restored from a backup", async (cluster) => {
   const { a, b, converged } = cluster;
-  await write(a, "kept");
+  await writeNotes(a, "kept");
   await converged();
   await a.stop();
   const copies = [[a.folder, `${a.folder}.old`], [a.path, `${a.path}.old`]] as const;
   for (const [from, to] of copies) cpSync(from, to, { recursive: true });
   await a.start();
-  await write(a, "lost");
+  await writeNotes(a, "lost");
   await converged();
   await a.stop();
   await a.restartApp(() => {
@@ -171,26 +176,26 @@ test("a node stops and keeps its newer rows when the broker's machine is restore
     for (const [to, from] of copies) cpSync(from, to, { recursive: true });
     return Promise.resolve();
   });
-  await write(a, "newest");
+  await writeNotes(a, "newest");
   await a.start();
-  await keepsItsRows(b, "lost");
+  await assertStopsAndKeepsRows(b, "lost");
 });
 
 test("every node keeps its rows after one node ran in isolation on old copies of its database and broker store", async (cluster) => {
   const { a, b, converged } = cluster;
-  await write(a, "first");
+  await writeNotes(a, "first");
   await converged();
   await a.stop();
-  const [store, old, since] = [storeOf(a), `${a.folder}.old`, `${a.folder}.since`];
+  const [store, old, newerStore] = [getStorePath(a), `${a.folder}.old`, `${a.folder}.since`];
   cpSync(store, old, { recursive: true });
   cpSync(a.path, `${a.path}.old`);
   await a.start();
-  await write(a, "a since");
-  await write(b, "b since");
+  await writeNotes(a, "a since");
+  await writeNotes(b, "b since");
   await converged();
   await b.stop();
   await a.stop();
-  renameSync(store, since);
+  renameSync(store, newerStore);
   renameSync(old, store);
   await a.restartApp(() => {
     for (const path of [`${a.path}-wal`, `${a.path}-shm`]) rmSync(path, { force: true });
@@ -198,39 +203,39 @@ test("every node keeps its rows after one node ran in isolation on old copies of
     return Promise.resolve();
   });
   await a.start();
-  await write(a, "alone");
+  await writeNotes(a, "alone");
   await converged({ nodes: [a] });
   await a.stop();
   rmSync(store, { recursive: true });
-  renameSync(since, store);
+  renameSync(newerStore, store);
   await a.start();
   await b.start();
-  await keepsItsRows(a, "alone");
+  await assertStopsAndKeepsRows(a, "alone");
   const names = ["first", "a since", "b since"];
-  assert.deepEqual(await Promise.all(names.map((name) => countOf(b, name))), names.map(() => 10));
+  assert.deepEqual(await Promise.all(names.map((name) => countNotes(b, name))), names.map(() => 10));
 });
 
 test("a node with changes missing from twice-reinitialized streams stops, keeps its rows and can be recovered manually", async (cluster) => {
   const { a, b, converged } = cluster;
-  await write(a, "both");
+  await writeNotes(a, "both");
   await converged();
   await a.freezeWhenUnlocked();
-  await write(b, "only b");
-  const isBack = async () => (await readStatus(b.path)).pending.length === 0;
-  await waitUntil("b has read its changes back from the stream", isBack, { nodes: [b] });
+  await writeNotes(b, "only b");
+  const isReadBack = async () => (await readStatus(b.path)).pending.length === 0;
+  await waitUntil("b has read its changes back from the stream", isReadBack, { nodes: [b] });
   await a.kill();
   await b.kill();
   for (const time of [1, 2]) {
-    rmSync(storeOf(a), { recursive: true });
+    rmSync(getStorePath(a), { recursive: true });
     await a.start();
     await waitForLog(a, /reinitialized from this node's state/, time);
-    await write(a, `since ${time}`);
+    await writeNotes(a, `since ${time}`);
     await converged({ nodes: [a] });
     await a.stop();
   }
   await a.start();
   await b.start();
-  await keepsItsRows(b, "only b");
+  await assertStopsAndKeepsRows(b, "only b");
 
   // Follow "Copy back rows that only one node has" in docs/guides/troubleshooting.md.
   const kept = cluster.folder.file("kept.db");
@@ -240,5 +245,5 @@ test("a node with changes missing from twice-reinitialized streams stops, keeps 
   await b.app.script(`ATTACH '${kept}' AS kept; INSERT OR IGNORE INTO note SELECT * FROM kept.note; DETACH kept`);
   await converged();
   const names = ["both", "since 1", "since 2", "only b", "later"];
-  assert.deepEqual(await Promise.all(names.map((name) => countOf(a, name))), names.map(() => 10));
+  assert.deepEqual(await Promise.all(names.map((name) => countNotes(a, name))), names.map(() => 10));
 });

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { isolatedClusterTests, waitUntil } from "../harness/cluster.ts";
 
-const LEDGERS = [
+const MIGRATION_TABLES = [
   "django_migrations",
   "schema_migrations",
   "ar_internal_metadata",
@@ -21,24 +21,24 @@ const LEDGERS = [
   "_migrations",
 ];
 /** Litestream keeps state in these tables that is specific to each node. */
-const BACKUPS = ["_litestream_seq", "_litestream_lock"];
+const LITESTREAM_TABLES = ["_litestream_seq", "_litestream_lock"];
 
-const create = (tables: readonly string[]) =>
+const buildCreateSql = (tables: readonly string[]) =>
   tables.map((table) => `CREATE TABLE "${table}"(id INTEGER PRIMARY KEY, v);`).join("\n");
-const insert = (tables: readonly string[]) =>
+const buildInsertSql = (tables: readonly string[]) =>
   tables.map((table) => `INSERT INTO "${table}"(v) VALUES ('of a');`).join("\n");
-const prepare = (tables: readonly string[]) => `PRAGMA journal_mode = WAL; ${create(tables)}`;
+const prepare = (tables: readonly string[]) => `PRAGMA journal_mode = WAL; ${buildCreateSql(tables)}`;
 
-isolatedClusterTests({ prepare: prepare([...LEDGERS, ...BACKUPS, "users"]) })(
+isolatedClusterTests({ prepare: prepare([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]) })(
   "excludes migration history and Litestream tables by default and logs each one once",
   async ({ a, b, converged }) => {
-    await a.app.script(insert([...LEDGERS, ...BACKUPS, "users"]));
-    await converged({ except: [...LEDGERS, ...BACKUPS] });
+    await a.app.script(buildInsertSql([...MIGRATION_TABLES, ...LITESTREAM_TABLES, "users"]));
+    await converged({ except: [...MIGRATION_TABLES, ...LITESTREAM_TABLES] });
     assert.equal(await b.app.value("SELECT count(*) FROM users"), 1);
-    for (const ledger of [...LEDGERS, ...BACKUPS]) {
-      assert.equal(await b.app.value(`SELECT count(*) FROM "${ledger}"`), 0, ledger);
-      const lines = a.log.split("\n").filter((line) => new RegExp(`(^|[^\\w])${ledger}($|[^\\w])`).test(line));
-      assert.equal(lines.length, 1, `${ledger} in:\n${a.log}`);
+    for (const table of [...MIGRATION_TABLES, ...LITESTREAM_TABLES]) {
+      assert.equal(await b.app.value(`SELECT count(*) FROM "${table}"`), 0, table);
+      const lines = a.log.split("\n").filter((line) => new RegExp(`(^|[^\\w])${table}($|[^\\w])`).test(line));
+      assert.equal(lines.length, 1, `${table} in:\n${a.log}`);
     }
   },
 );
@@ -49,7 +49,7 @@ isolatedClusterTests({
 })(
   "replicates only the tables that match --include",
   async ({ a, b, converged }) => {
-    await a.app.script(insert(["users", "orders", "order_lines", "cache"]));
+    await a.app.script(buildInsertSql(["users", "orders", "order_lines", "cache"]));
     await converged({ except: ["cache"] });
     assert.equal(await b.app.value("SELECT count(*) FROM orders"), 1);
     assert.equal(await b.app.value("SELECT count(*) FROM cache"), 0);
@@ -62,8 +62,8 @@ isolatedClusterTests({
 })(
   "does not replicate tables that match --exclude, including tables created later",
   async ({ a, b, nodes, schema, converged }) => {
-    await schema(create(["late_log", "late"]), { uncaptured: ["late_log"] });
-    await a.app.script(insert(["users", "cache_1", "cache_10", "my_log", "late_log", "late"]));
+    await schema(buildCreateSql(["late_log", "late"]), { uncaptured: ["late_log"] });
+    await a.app.script(buildInsertSql(["users", "cache_1", "cache_10", "my_log", "late_log", "late"]));
     await converged({ except: ["cache_1", "my_log", "late_log"] });
     assert.equal(await b.app.value("SELECT count(*) FROM cache_10"), 1);
     assert.equal(await b.app.value("SELECT count(*) FROM late"), 1);
@@ -85,7 +85,7 @@ isolatedClusterTests({
 })(
   "replicates a migration history table that --include names explicitly",
   async ({ a, b, converged }) => {
-    await a.app.script(insert(["django_migrations", "users"]));
+    await a.app.script(buildInsertSql(["django_migrations", "users"]));
     await converged();
     assert.equal(await b.app.value("SELECT count(*) FROM django_migrations"), 1);
   },

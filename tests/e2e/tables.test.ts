@@ -2,10 +2,10 @@
 import assert from "node:assert/strict";
 import { clusterTests, waitUntil } from "../harness/cluster.ts";
 
-const WIDE_COLUMNS = 200;
-const MANY_TABLES = 500;
+const WIDE_TABLE_COLUMNS = 200;
+const TABLE_COUNT = 500;
 const test = clusterTests();
-const names = (count: number, prefix: string) => Array.from({ length: count }, (_, i) => `${prefix}${i}`);
+const generateNames = (count: number, prefix: string) => Array.from({ length: count }, (_, i) => `${prefix}${i}`);
 
 test("recomputes generated columns on each node", async ({ a, b, schema, converged }) => {
   await schema(
@@ -59,7 +59,7 @@ test("replicates rows written by a view's INSTEAD OF triggers exactly once", asy
   assert.deepEqual(await a.app.run("SELECT was FROM renamings"), [["Ada Lovelace"]]);
 });
 
-const ODD_NAMES = [
+const UNUSUAL_NAMES = [
   "select",
   "two words",
   "with-hyphen",
@@ -85,7 +85,7 @@ const ODD_NAMES = [
 ];
 
 test("supports reserved words, spaces, hyphens, quotes and emoji in table and column names", async ({ a, b, schema, converged }) => {
-  const quoted = ODD_NAMES.map((name) => `"${name.replaceAll('"', '""')}"`);
+  const quoted = UNUSUAL_NAMES.map((name) => `"${name.replaceAll('"', '""')}"`);
   const columns = quoted.map((name) => `${name} DEFAULT 'x'`).join(", ");
   await schema(quoted.map((table, i) => `CREATE TABLE ${table}(${columns}, PRIMARY KEY (${quoted[i]}));`).join("\n"));
   for (const table of quoted) await a.app.run(`INSERT INTO ${table} DEFAULT VALUES`);
@@ -113,7 +113,7 @@ test("replicates columns named after change log columns or rowid aliases", async
 });
 
 test("replicates a table with 200 columns", async ({ a, b, schema, converged }) => {
-  const columns = names(WIDE_COLUMNS, "column_");
+  const columns = generateNames(WIDE_TABLE_COLUMNS, "column_");
   await schema(`CREATE TABLE wide(id INTEGER PRIMARY KEY, ${columns.join(", ")})`);
   const row = columns.map((_, i) => i % 4 === 0 ? null : i % 4 === 1 ? i : i % 4 === 2 ? `text ${i}` : i / 8);
   for (let id = 0; id < 50; id++) {
@@ -127,7 +127,7 @@ test("replicates a table with 200 columns", async ({ a, b, schema, converged }) 
 });
 
 test("replicates a transaction that spans 500 tables", async ({ a, b, schema, converged }) => {
-  const tables = names(MANY_TABLES, "many_");
+  const tables = generateNames(TABLE_COUNT, "many_");
   await schema(
     `BEGIN; ${tables.map((table) => `CREATE TABLE ${table}(id INTEGER PRIMARY KEY, v);`).join("\n")} COMMIT`,
   );

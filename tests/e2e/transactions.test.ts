@@ -3,10 +3,10 @@ import assert from "node:assert/strict";
 import { clusterTests, type TestNode } from "../harness/cluster.ts";
 
 const TRANSACTIONS = 2_000;
-const ROWS_EACH = 100;
+const ROWS_PER_TRANSACTION = 100;
 const TRANSFERS = 1_000;
 const LARGE_TRANSACTION_ROWS = 30_000;
-const READ_EVERY_S = 0.001;
+const POLL_INTERVAL_SECONDS = 0.001;
 
 const test = clusterTests();
 
@@ -14,7 +14,12 @@ const test = clusterTests();
  * Polls `query` on a node from a separate process, starting before `write` and ending when the `doneQuery` returns
  * true. Returns the distinct results in sorted order.
  */
-async function watched(node: TestNode, query: string, until: string, write: () => Promise<unknown>): Promise<unknown> {
+async function observeResults(
+  node: TestNode,
+  query: string,
+  doneQuery: string,
+  write: () => Promise<unknown>,
+): Promise<unknown> {
   await using reader = await node.startExtraApp();
   const [before] = await reader.run(query);
   const seen = reader.python(`seen = {tuple(${JSON.stringify(before?.map(Number))})}
@@ -22,10 +27,10 @@ deadline = time.time() + 100
 while time.time() < deadline:
     db.execute("BEGIN")
     seen.add(db.execute("""${query}""").fetchone())
-    done = db.execute("""${until}""").fetchone()[0]
+    done = db.execute("""${doneQuery}""").fetchone()[0]
     db.execute("COMMIT")
     if done: break
-    time.sleep(${READ_EVERY_S})
+    time.sleep(${POLL_INTERVAL_SECONDS})
 result = sorted(seen)`);
   await write();
   return await seen;
@@ -36,14 +41,14 @@ test("replicates 200,000 rows in atomic transactions of 100 rows", async ({ a, b
   const write = () =>
     a.app.python(`for t in range(${TRANSACTIONS}):
     db.execute("BEGIN IMMEDIATE")
-    db.executemany("INSERT INTO many VALUES (?, ?, ?, ?, ?)", [(t * ${ROWS_EACH} + i, t, "name " + str(i), i / 7, b"0123456789") for i in range(${ROWS_EACH})])
+    db.executemany("INSERT INTO many VALUES (?, ?, ?, ?, ?)", [(t * ${ROWS_PER_TRANSACTION} + i, t, "name " + str(i), i / 7, b"0123456789") for i in range(${ROWS_PER_TRANSACTION})])
     db.execute("COMMIT")`);
   // Each transaction inserts the next 100 IDs, so a partial transaction would leave a different remainder.
-  const last = `SELECT coalesce(max(id) % ${ROWS_EACH}, ${ROWS_EACH - 1}) FROM many`;
-  const everything = `SELECT max(id) = ${TRANSACTIONS * ROWS_EACH - 1} FROM many`;
-  assert.deepEqual(await watched(b, last, everything, write), [[ROWS_EACH - 1]]);
+  const remainderQuery = `SELECT coalesce(max(id) % ${ROWS_PER_TRANSACTION}, ${ROWS_PER_TRANSACTION - 1}) FROM many`;
+  const done = `SELECT max(id) = ${TRANSACTIONS * ROWS_PER_TRANSACTION - 1} FROM many`;
+  assert.deepEqual(await observeResults(b, remainderQuery, done, write), [[ROWS_PER_TRANSACTION - 1]]);
   await converged();
-  assert.equal(await b.app.value("SELECT count(*) FROM many"), TRANSACTIONS * ROWS_EACH);
+  assert.equal(await b.app.value("SELECT count(*) FROM many"), TRANSACTIONS * ROWS_PER_TRANSACTION);
   // Drop the table so that later tests do not have to compare its rows.
   for (const { app } of nodes) await app.script("DROP TABLE many");
 });
@@ -66,7 +71,7 @@ test("never exposes a partial transfer between two rows", async ({ a, b, schema,
   const sums = `SELECT sum(balance), max(transfers) - min(transfers),
     (SELECT balance FROM account WHERE id = 2) - 1000 - (SELECT coalesce(sum(amount), 0) FROM journal) FROM account`;
   const done = `SELECT min(transfers) = ${TRANSFERS} FROM account`;
-  assert.deepEqual(await watched(b, sums, done, transfer), [[2000, 0, 0]]);
+  assert.deepEqual(await observeResults(b, sums, done, transfer), [[2000, 0, 0]]);
   await converged();
 });
 
@@ -84,8 +89,8 @@ test("never exposes a partial transfer when both nodes write concurrently", asyn
   const sum = "SELECT sum(n) FROM purse";
   const done = (name: string) => `SELECT n = 800 FROM purse WHERE id = '${name}2'`;
   const seen = await Promise.all([
-    watched(a, sum, done("b"), () => a.app.python(transfer("a"))),
-    watched(b, sum, done("a"), () => b.app.python(transfer("b"))),
+    observeResults(a, sum, done("b"), () => a.app.python(transfer("a"))),
+    observeResults(b, sum, done("a"), () => b.app.python(transfer("b"))),
   ]);
   assert.deepEqual(seen, [[[2000]], [[2000]]]);
   await converged();
@@ -102,11 +107,11 @@ for i in range(${LARGE_TRANSACTION_ROWS} // 2):
 db.execute("COMMIT")`);
   const counts = "SELECT (SELECT count(*) FROM one) + (SELECT count(*) FROM two)";
   const done = `SELECT count(*) = ${LARGE_TRANSACTION_ROWS / 2} FROM two`;
-  assert.deepEqual(await watched(b, counts, done, write), [[0], [LARGE_TRANSACTION_ROWS]]);
+  assert.deepEqual(await observeResults(b, counts, done, write), [[0], [LARGE_TRANSACTION_ROWS]]);
   await converged();
   const update = () => a.app.script("BEGIN IMMEDIATE; UPDATE one SET v = 'done'; DELETE FROM two; COMMIT");
   const kinds = "SELECT (SELECT count(DISTINCT typeof(v)) FROM one), (SELECT count(*) > 0 FROM two)";
-  assert.deepEqual(await watched(b, kinds, "SELECT count(*) = 0 FROM two", update), [[1, 0], [1, 1]]);
+  assert.deepEqual(await observeResults(b, kinds, "SELECT count(*) = 0 FROM two", update), [[1, 0], [1, 1]]);
   await converged();
 });
 

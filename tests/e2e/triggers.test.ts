@@ -3,32 +3,32 @@ import assert from "node:assert/strict";
 import { type Cluster, clusterTests } from "../harness/cluster.ts";
 
 /** Matches the node-local tables that triggers fill. They are neither replicated nor compared. */
-const LOCAL = "local_*";
+const LOCAL_TABLE_PATTERN = "local_*";
 
-interface Case {
+interface TriggerCase {
   readonly local?: readonly string[];
   readonly tables: string;
   readonly triggers: string;
   run(cluster: Cluster): Promise<void>;
 }
 
-const before = clusterTests({ args: ["--exclude", LOCAL] });
-const after = clusterTests({ args: ["--exclude", LOCAL] });
+const testTriggersFirst = clusterTests({ args: ["--exclude", LOCAL_TABLE_PATTERN] });
+const testTriggersLast = clusterTests({ args: ["--exclude", LOCAL_TABLE_PATTERN] });
 
 /** Registers a test twice: with the application's triggers created before Marmot's capture triggers, and after them. */
-function trigger(promise: string, { local = [], tables, triggers, run }: Case): void {
-  before(`${promise} (trigger created before Marmot's)`, async (cluster) => {
+function testTrigger(name: string, { local = [], tables, triggers, run }: TriggerCase): void {
+  testTriggersFirst(`${name} (trigger created before Marmot's)`, async (cluster) => {
     await cluster.schema(`BEGIN; ${tables} ${triggers} COMMIT`, { uncaptured: local });
     await run(cluster);
   });
-  after(`${promise} (trigger created after Marmot's)`, async (cluster) => {
+  testTriggersLast(`${name} (trigger created after Marmot's)`, async (cluster) => {
     await cluster.schema(tables, { uncaptured: local });
     for (const { app } of cluster.nodes) await app.script(triggers);
     await run(cluster);
   });
 }
 
-trigger("replicates a slug that an AFTER INSERT trigger generates", {
+testTrigger("replicates a slug that an AFTER INSERT trigger generates", {
   tables: "CREATE TABLE post(id INTEGER PRIMARY KEY, title TEXT, slug TEXT);",
   triggers: `CREATE TRIGGER post_slug AFTER INSERT ON post BEGIN
     UPDATE post SET slug = lower(replace(NEW.title, ' ', '-')) || '-' || hex(randomblob(4)) WHERE id = NEW.id; END;`,
@@ -43,7 +43,7 @@ trigger("replicates a slug that an AFTER INSERT trigger generates", {
   },
 });
 
-trigger("replicates the updated_at value that an AFTER UPDATE trigger set on the origin", {
+testTrigger("replicates the updated_at value that an AFTER UPDATE trigger set on the origin", {
   tables: "CREATE TABLE note(id INTEGER PRIMARY KEY, body TEXT, updated_at TEXT, revision INTEGER DEFAULT 0);",
   triggers: `CREATE TRIGGER note_updated AFTER UPDATE OF body ON note BEGIN
     UPDATE note SET updated_at = strftime('%f', 'now') || random(), revision = OLD.revision + 1 WHERE id = NEW.id; END;`,
@@ -60,7 +60,7 @@ trigger("replicates the updated_at value that an AFTER UPDATE trigger set on the
   },
 });
 
-trigger("records each change once in a replicated audit table", {
+testTrigger("records each change once in a replicated audit table", {
   tables: `CREATE TABLE account(id INTEGER PRIMARY KEY, n INTEGER);
     CREATE TABLE audit(id TEXT PRIMARY KEY DEFAULT (hex(randomblob(8))), what TEXT, account INTEGER);`,
   triggers:
@@ -82,7 +82,7 @@ trigger("records each change once in a replicated audit table", {
   },
 });
 
-trigger("records each change once in every node's excluded audit table", {
+testTrigger("records each change once in every node's excluded audit table", {
   local: ["local_audit"],
   tables: `CREATE TABLE stock(id INTEGER PRIMARY KEY, n INTEGER);
     CREATE TABLE local_audit(id INTEGER PRIMARY KEY, what TEXT, stock INTEGER, n INTEGER);`,
@@ -108,7 +108,7 @@ trigger("records each change once in every node's excluded audit table", {
   },
 });
 
-trigger("runs trigger updates and deletes against an excluded table on every node", {
+testTrigger("runs trigger updates and deletes against an excluded table on every node", {
   local: ["local_cache"],
   tables: `CREATE TABLE doc(id INTEGER PRIMARY KEY, body TEXT);
     CREATE TABLE local_cache(doc INTEGER PRIMARY KEY, hits INTEGER DEFAULT 0, changes INTEGER DEFAULT 0);`,
@@ -127,7 +127,7 @@ trigger("runs trigger updates and deletes against an excluded table on every nod
   },
 });
 
-trigger("updates a counter in another replicated table exactly once", {
+testTrigger("updates a counter in another replicated table exactly once", {
   tables:
     "CREATE TABLE thread(id INTEGER PRIMARY KEY, comments INTEGER DEFAULT 0); CREATE TABLE comment(id INTEGER PRIMARY KEY, thread INTEGER);",
   triggers:
@@ -148,7 +148,7 @@ trigger("updates a counter in another replicated table exactly once", {
   },
 });
 
-trigger("deletes only the rows that a trigger deleted from its own table on the origin", {
+testTrigger("deletes only the rows that a trigger deleted from its own table on the origin", {
   tables: "CREATE TABLE session(id TEXT PRIMARY KEY, user INTEGER);",
   triggers:
     "CREATE TRIGGER one_session AFTER INSERT ON session BEGIN DELETE FROM session WHERE user = NEW.user AND id <> NEW.id; END;",
@@ -165,7 +165,7 @@ trigger("deletes only the rows that a trigger deleted from its own table on the 
   },
 });
 
-trigger("updates only the rows that a trigger updated in its own table on the origin", {
+testTrigger("updates only the rows that a trigger updated in its own table on the origin", {
   tables: "CREATE TABLE item(id INTEGER PRIMARY KEY, place INTEGER, main INTEGER DEFAULT 0);",
   triggers:
     `CREATE TRIGGER item_shift BEFORE INSERT ON item BEGIN UPDATE item SET place = place + 1 WHERE place >= NEW.place; END;
@@ -187,7 +187,7 @@ trigger("updates only the rows that a trigger updated in its own table on the or
   },
 });
 
-trigger("applies changes that passed a validation trigger on their origin", {
+testTrigger("applies changes that passed a validation trigger on their origin", {
   tables: "CREATE TABLE seat(id TEXT PRIMARY KEY, row INTEGER, locked INTEGER DEFAULT 0);",
   triggers:
     `CREATE TRIGGER seat_full BEFORE INSERT ON seat WHEN (SELECT count(*) FROM seat WHERE row = NEW.row) >= 2 BEGIN
@@ -210,7 +210,7 @@ trigger("applies changes that passed a validation trigger on their origin", {
   },
 });
 
-trigger("honors RAISE(IGNORE) only on the origin", {
+testTrigger("honors RAISE(IGNORE) only on the origin", {
   tables: "CREATE TABLE limited(id TEXT PRIMARY KEY); CREATE TABLE rising(id INTEGER PRIMARY KEY, v INTEGER);",
   triggers:
     `CREATE TRIGGER limited_i BEFORE INSERT ON limited WHEN (SELECT count(*) FROM limited) >= 2 BEGIN SELECT RAISE(IGNORE); END;
@@ -231,7 +231,7 @@ trigger("honors RAISE(IGNORE) only on the origin", {
   },
 });
 
-trigger("applies the effects of nested triggers on replicated and local tables once per node", {
+testTrigger("applies the effects of nested triggers on replicated and local tables once per node", {
   local: ["local_trail"],
   tables:
     `CREATE TABLE sale(id INTEGER PRIMARY KEY, amount INTEGER); CREATE TABLE entry(id TEXT PRIMARY KEY, amount INTEGER);
@@ -258,7 +258,7 @@ trigger("applies the effects of nested triggers on replicated and local tables o
   },
 });
 
-trigger("applies upserts and REPLACE statements in triggers exactly once", {
+testTrigger("applies upserts and REPLACE statements in triggers exactly once", {
   tables: `CREATE TABLE hit(id INTEGER PRIMARY KEY, page TEXT); CREATE TABLE page(name TEXT PRIMARY KEY, hits INTEGER);
     CREATE TABLE latest(page TEXT PRIMARY KEY, hit INTEGER UNIQUE, mark TEXT);`,
   triggers: `CREATE TRIGGER hit_page AFTER INSERT ON hit BEGIN
@@ -279,7 +279,7 @@ trigger("applies upserts and REPLACE statements in triggers exactly once", {
   },
 });
 
-trigger("applies UPDATE OF triggers, WHEN triggers and multiple triggers on one event exactly once", {
+testTrigger("applies UPDATE OF triggers, WHEN triggers and multiple triggers on one event exactly once", {
   tables:
     "CREATE TABLE ticket(id INTEGER PRIMARY KEY, state TEXT, closed_at TEXT, n INTEGER DEFAULT 0); CREATE TABLE event(id TEXT PRIMARY KEY, what TEXT);",
   triggers:
@@ -300,7 +300,7 @@ trigger("applies UPDATE OF triggers, WHEN triggers and multiple triggers on one 
   },
 });
 
-trigger("converges when a trigger deletes the row that fired it or changes its key", {
+testTrigger("converges when a trigger deletes the row that fired it or changes its key", {
   tables: "CREATE TABLE queue(id INTEGER PRIMARY KEY, v TEXT); CREATE TABLE taken(id INTEGER PRIMARY KEY, v TEXT);",
   triggers: `CREATE TRIGGER queue_i AFTER INSERT ON queue WHEN NEW.v = 'at once' BEGIN
       INSERT INTO taken VALUES (NEW.id, NEW.v); DELETE FROM queue WHERE id = NEW.id; END;
@@ -314,7 +314,7 @@ trigger("converges when a trigger deletes the row that fired it or changes its k
   },
 });
 
-trigger("keeps a local mirror table up to date with changes from both nodes", {
+testTrigger("keeps a local mirror table up to date with changes from both nodes", {
   local: ["local_mirror"],
   tables:
     "CREATE TABLE source(id INTEGER PRIMARY KEY, name TEXT UNIQUE); CREATE TABLE local_mirror(id INTEGER PRIMARY KEY, name TEXT);",

@@ -49,17 +49,17 @@ test("replicates a transaction that shifts unique values from row to row", async
 test("keeps the same single row on every node when two nodes insert the same unique value concurrently", async (cluster) => {
   const { a, b, schema, converged } = cluster;
   await schema("CREATE TABLE clash(id TEXT PRIMARY KEY, email TEXT UNIQUE, v)");
-  const write = (name: string) =>
+  const buildWriteScript = (name: string) =>
     `for i in range(300):
     db.execute("INSERT OR REPLACE INTO clash VALUES (?, ?, ?)", ("${name}" + str(i % 90), "mail" + str(i * 13 % 60), i))`;
-  await Promise.all([a.app.python(write("a")), b.app.python(write("b"))]);
+  await Promise.all([a.app.python(buildWriteScript("a")), b.app.python(buildWriteScript("b"))]);
   await converged();
   assert.equal(await a.app.value("SELECT count(*) - count(DISTINCT email) FROM clash"), 0);
 });
 
 test("converges under concurrent writes to a table with several unique constraints", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE tangle(id INTEGER PRIMARY KEY, x INTEGER UNIQUE, y INTEGER, z TEXT, UNIQUE (y, z))");
-  const write = (seed: number) =>
+  const buildWriteScript = (seed: number) =>
     `import random
 r = random.Random(${seed})
 for i in range(250):
@@ -70,7 +70,7 @@ for i in range(250):
         elif kind < 0.8: db.execute("UPDATE OR REPLACE tangle SET x = ? WHERE y = ?", (r.randint(1, 20), r.randint(1, 5)))
         else: db.execute("DELETE FROM tangle WHERE id = ?", (r.randint(1, 20),))
     db.execute("COMMIT")`;
-  await Promise.all([a.app.python(write(1)), b.app.python(write(2))]);
+  await Promise.all([a.app.python(buildWriteScript(1)), b.app.python(buildWriteScript(2))]);
   await converged();
 });
 

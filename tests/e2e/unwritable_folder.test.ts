@@ -9,33 +9,33 @@ import { startProgram, withTimeout } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const PROMPT_MS = 20_000;
-const POLL_MS = 50;
+const TIMEOUT_MS = 20_000;
+const POLL_INTERVAL_MS = 50;
 /** A directory with one of these names makes every write of that file fail. */
-const IN_THE_WAY = ["status.json", "join.json"];
+const BLOCKED_FILES = ["status.json", "join.json"];
 
-async function until(what: string, check: () => Promise<boolean>): Promise<void> {
+async function until(description: string, check: () => Promise<boolean>): Promise<void> {
   const poll = async () => {
-    while (!await check()) await sleep(POLL_MS);
+    while (!await check()) await sleep(POLL_INTERVAL_MS);
   };
-  await withTimeout(PROMPT_MS, poll(), () => `Timed out waiting until ${what}`);
+  await withTimeout(TIMEOUT_MS, poll(), () => `Timed out waiting until ${description}`);
 }
 
 test("keeps replicating while its status files are unwritable and updates the status afterwards", async () => {
   await using folder = await tempFolder();
   await using server = await startNatsServer();
   const path = folder.file("my.db");
-  const place = (name: string) => folder.file("my.db-marmot", name);
-  await mkdir(place("join.json"), { recursive: true });
-  const db = new DatabaseSync(path, { timeout: PROMPT_MS });
+  const getDataPath = (name: string) => folder.file("my.db-marmot", name);
+  await mkdir(getDataPath("join.json"), { recursive: true });
+  const db = new DatabaseSync(path, { timeout: TIMEOUT_MS });
   db.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
 
   await using marmot = await startProgram([...marmotCommand(), "--db-path", path, "--nats-url", server.url]);
   await marmot.waitFor("connected");
   // The node reads status.json at startup, and may rewrite it between these two calls.
   await until("a directory replaces status.json", async () => {
-    await rm(place("status.json"), { force: true });
-    return await mkdir(place("status.json")).then(() => true, () => false);
+    await rm(getDataPath("status.json"), { force: true });
+    return await mkdir(getDataPath("status.json")).then(() => true, () => false);
   });
   db.exec("INSERT INTO t VALUES (1, 'x')");
   const pending = db.prepare("SELECT count(*) AS entries FROM __marmot__t_change_log WHERE op > 0");
@@ -44,8 +44,8 @@ test("keeps replicating while its status files are unwritable and updates the st
   assert.match(marmot.output, /cannot save the join information for `marmot join-command`/);
   assert.doesNotMatch(marmot.output, /replication step failed/);
 
-  for (const name of IN_THE_WAY) await rm(place(name), { recursive: true });
-  const status = () => readFile(place("status.json"), "utf8").catch(() => "");
+  for (const name of BLOCKED_FILES) await rm(getDataPath(name), { recursive: true });
+  const status = () => readFile(getDataPath("status.json"), "utf8").catch(() => "");
   await until("the status is written", async () => (await status()).includes('"publisher":"ready"'));
   db.close();
 });

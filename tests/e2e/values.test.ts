@@ -49,8 +49,8 @@ test("preserves the storage class and bytes of every value", async ({ a, b, sche
     await a.app.run(`INSERT INTO "values" VALUES (?, ${sql})`, name, param);
   }
   await converged();
-  const kinds = `SELECT name, typeof(value), hex(CAST(value AS BLOB)) FROM "values" ORDER BY name`;
-  assert.deepEqual(await b.app.run(kinds), await a.app.run(kinds));
+  const query = `SELECT name, typeof(value), hex(CAST(value AS BLOB)) FROM "values" ORDER BY name`;
+  assert.deepEqual(await b.app.run(query), await a.app.run(query));
   assert.equal(await b.app.value(`SELECT value FROM "values" WHERE name = 'negative zero'`), -0);
   assert.equal((await b.app.run(`SELECT 1 FROM "values"`)).length, VALUES.length);
 });
@@ -61,8 +61,8 @@ test("preserves every value when it overwrites a different value", async ({ a, s
     "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 99) INSERT INTO changed SELECT i, i FROM n",
   );
   for (let round = 0; round < 3; round++) {
-    for (const [place, [, sql, param]] of VALUES.entries()) {
-      await a.app.run(`UPDATE changed SET value = ${sql} WHERE id = ?`, param, (place * 7 + round) % VALUES.length);
+    for (const [index, [, sql, param]] of VALUES.entries()) {
+      await a.app.run(`UPDATE changed SET value = ${sql} WHERE id = ?`, param, (index * 7 + round) % VALUES.length);
     }
     await converged();
   }
@@ -71,8 +71,8 @@ test("preserves every value when it overwrites a different value", async ({ a, s
 test("preserves the values that SQLite stored in columns with a type affinity", async ({ a, schema, converged }) => {
   await schema("CREATE TABLE affine(id INTEGER PRIMARY KEY, i INTEGER, r REAL, t TEXT, n NUMERIC, b BLOB)");
   for (const [, sql, param] of VALUES) {
-    const five = Array.from({ length: 5 }, () => sql).join(", ");
-    await a.app.run(`INSERT INTO affine(i, r, t, n, b) VALUES (${five})`, param, param, param, param, param);
+    const placeholders = Array.from({ length: 5 }, () => sql).join(", ");
+    await a.app.run(`INSERT INTO affine(i, r, t, n, b) VALUES (${placeholders})`, param, param, param, param, param);
   }
   await converged();
 });
@@ -120,11 +120,11 @@ for (const encoding of ["UTF-16le", "UTF-16be"]) {
   );
 }
 
-const MIXED = ["UTF-8", "UTF-16le", "UTF-16be"];
+const ENCODINGS = ["UTF-8", "UTF-16le", "UTF-16be"];
 clusterTests({
-  nodes: MIXED.length,
-  prepare: (place) =>
-    `PRAGMA encoding = '${MIXED[place]}'; PRAGMA journal_mode = WAL; CREATE TABLE t(k TEXT PRIMARY KEY, v)`,
+  nodes: ENCODINGS.length,
+  prepare: (index) =>
+    `PRAGMA encoding = '${ENCODINGS[index]}'; PRAGMA journal_mode = WAL; CREATE TABLE t(k TEXT PRIMARY KEY, v)`,
 })("replicates text between databases with different encodings", async ({ nodes, converged }) => {
   for (const { name, app } of nodes) await app.run("INSERT INTO t VALUES (?, ?), (?, 'b')", `ä🦫 ${name}`, name, name);
   await converged();

@@ -5,27 +5,28 @@ import { type Cluster, isolatedClusterTests, type TestNode, waitUntil } from "..
 import { type ProgramResult, runProgram } from "../harness/process.ts";
 import { marmotCommand } from "../harness/runtime.ts";
 
-const DIFFERS = 1;
+const EXIT_DIFFERENT = 1;
 /** A generous timeout, because digest requests queue behind application writes on a busy machine. */
-const VERIFY_MS = 150_000;
+const VERIFY_TIMEOUT_MS = 150_000;
 const ROWS = 5_000;
 const PREPARE = `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY, visits);
   CREATE TABLE other(id INTEGER PRIMARY KEY, body UNIQUE);
   WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${ROWS})
   INSERT INTO page SELECT printf('p%04d', i), 0 FROM n`;
 
-const two = isolatedClusterTests({ prepare: PREPARE });
-const three = isolatedClusterTests({ prepare: PREPARE, nodes: 3 });
+const testWithTwoNodes = isolatedClusterTests({ prepare: PREPARE });
+const testWithThreeNodes = isolatedClusterTests({ prepare: PREPARE, nodes: 3 });
 
 const verify = ({ path }: TestNode, ...args: string[]): Promise<ProgramResult> =>
-  runProgram([...marmotCommand(), "verify", "--db-path", path, ...args], { timeoutMs: VERIFY_MS });
+  runProgram([...marmotCommand(), "verify", "--db-path", path, ...args], { timeoutMs: VERIFY_TIMEOUT_MS });
 
 /** Runs SQL with triggers disabled, so that Marmot does not capture the changes. */
-const unseen = ({ path }: TestNode, sql: string) => sqliteShell(path, `.dbconfig enable_trigger off\n${sql};\n`);
+const writeWithoutTriggers = ({ path }: TestNode, sql: string) =>
+  sqliteShell(path, `.dbconfig enable_trigger off\n${sql};\n`);
 
 /** Runs `body` while every node's application writes, including to rows near the ones that differ. */
-async function whileAllWrite({ nodes }: Cluster, body: () => Promise<void>): Promise<void> {
-  const writing = `import threading
+async function withConcurrentWrites({ nodes }: Cluster, body: () => Promise<void>): Promise<void> {
+  const writerScript = `import threading
 over = connect.__self__.over = threading.Event()
 def write():
     db = connect()
@@ -35,7 +36,7 @@ def write():
         db.execute("INSERT OR REPLACE INTO other VALUES (?, ?)", (i % 30, i % 37))
 writer = connect.__self__.writer = threading.Thread(target=write, daemon=True)
 writer.start()`;
-  await Promise.all(nodes.map(({ app }) => app.python(writing)));
+  await Promise.all(nodes.map(({ app }) => app.python(writerScript)));
   try {
     await body();
   } finally {
@@ -43,48 +44,54 @@ writer.start()`;
   }
 }
 
-two("finds uncaptured changes during concurrent writes and repairs them from the chosen node", async (cluster) => {
-  const { a, b } = cluster;
-  await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'; DELETE FROM page WHERE name = 'p4000'");
-  await whileAllWrite(cluster, async () => {
-    const { code, stdout, stderr } = await verify(a, "--json");
-    assert.equal(code, DIFFERS, stderr);
-    const { differing, nodes, silent } = JSON.parse(stdout);
-    assert.deepEqual(differing.map(({ key }: { key: unknown }) => key), [{ name: "p0100" }, { name: "p4000" }]);
-    const { id, name } = nodes.find(({ name }: { name: string }) => name.endsWith("b.db"));
-    assert.deepEqual([differing[1].nodes[id], silent], ["missing", []]);
+testWithTwoNodes(
+  "finds uncaptured changes during concurrent writes and repairs them from the chosen node",
+  async (cluster) => {
+    const { a, b } = cluster;
+    await writeWithoutTriggers(
+      b,
+      "UPDATE page SET visits = -1 WHERE name = 'p0100'; DELETE FROM page WHERE name = 'p4000'",
+    );
+    await withConcurrentWrites(cluster, async () => {
+      const { code, stdout, stderr } = await verify(a, "--json");
+      assert.equal(code, EXIT_DIFFERENT, stderr);
+      const { differing, nodes, silent } = JSON.parse(stdout);
+      assert.deepEqual(differing.map(({ key }: { key: unknown }) => key), [{ name: "p0100" }, { name: "p4000" }]);
+      const { id, name } = nodes.find(({ name }: { name: string }) => name.endsWith("b.db"));
+      assert.deepEqual([differing[1].nodes[id], silent], ["missing", []]);
 
-    const repaired = await verify(a, "--repair", "--from", name);
-    assert.equal(repaired.code, 0, repaired.stdout + repaired.stderr);
-  });
-  await cluster.converged();
-  assert.deepEqual(await a.app.run("SELECT * FROM page WHERE name IN ('p0100', 'p4000')"), [["p0100", -1]]);
-  const compared = async () => {
-    const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
-    return /^compared +\d+ rows at .*: identical on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
-  };
-  const before = await compared();
+      const repaired = await verify(a, "--repair", "--from", name);
+      assert.equal(repaired.code, 0, repaired.stdout + repaired.stderr);
+    });
+    await cluster.converged();
+    assert.deepEqual(await a.app.run("SELECT * FROM page WHERE name IN ('p0100', 'p4000')"), [["p0100", -1]]);
+    const readComparisonStatus = async () => {
+      const { stdout } = await runProgram([...marmotCommand(), "status", "--db-path", a.path]);
+      return /^compared +\d+ rows at .*: identical on all nodes$/m.exec(stdout)?.[0] ?? assert.fail(stdout);
+    };
+    const before = await readComparisonStatus();
 
-  await b.stop();
-  const alone = await verify(a);
-  assert.equal(alone.code, DIFFERS);
-  assert.match(
-    alone.stdout,
-    /b\.db did not respond\. If it is permanently lost, run: marmot forget --db-path \S+ \w{8}\nNothing was compared/,
-  );
-  assert.equal(await compared(), before);
-});
+    await b.stop();
+    const withoutPeer = await verify(a);
+    assert.equal(withoutPeer.code, EXIT_DIFFERENT);
+    assert.match(
+      withoutPeer.stdout,
+      /b\.db did not respond\. If it is permanently lost, run: marmot forget --db-path \S+ \w{8}\nNothing was compared/,
+    );
+    assert.equal(await readComparisonStatus(), before);
+  },
+);
 
-three(
+testWithThreeNodes(
   "identifies the only node with a different row and changes nothing until a repair is requested",
   async (cluster) => {
     const { a, b, c } = cluster;
-    await unseen(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'");
+    await writeWithoutTriggers(b, "UPDATE page SET visits = -1 WHERE name = 'p0100'");
     let name: string | undefined;
     // On a busy machine, a node may respond too late to be included in the comparison.
     await waitUntil("all nodes have responded and the report identifies b", async () => {
       const { code, stdout } = await verify(a);
-      assert.equal(code, DIFFERS);
+      assert.equal(code, EXIT_DIFFERENT);
       name = /page: only (\S*b\.db) has different rows/.exec(stdout)?.[1];
       return name !== undefined;
     });
@@ -96,13 +103,13 @@ three(
   },
 );
 
-const partlyReplicated = isolatedClusterTests({
+const testWithExcludedTables = isolatedClusterTests({
   prepare: `PRAGMA journal_mode = WAL; CREATE TABLE page(name TEXT PRIMARY KEY); CREATE TABLE keyless(v);
     CREATE TABLE cache(name TEXT PRIMARY KEY); CREATE VIRTUAL TABLE search USING fts5(body)`,
   args: ["--exclude", "cache"],
 });
 
-partlyReplicated("lists every table that was not compared, with the reason", async (cluster) => {
+testWithExcludedTables("lists every table that was not compared, with the reason", async (cluster) => {
   const { a, b } = cluster;
   await a.app.run("CREATE TABLE Draft(name TEXT PRIMARY KEY)");
   await a.app.run("INSERT INTO page VALUES ('home')");

@@ -11,7 +11,7 @@ const test = clusterTests();
 
 test("keeps the WAL small under continuous writes", async ({ a, b, schema, converged }) => {
   await schema("CREATE TABLE restless(id INTEGER PRIMARY KEY, v BLOB)");
-  const largest = await a.app.python(`
+  const maxWalBytes = await a.app.python(`
 import os
 result = 0
 for i in range(${COMMITS}):
@@ -19,7 +19,7 @@ for i in range(${COMMITS}):
     for row in range(20): db.execute("INSERT INTO restless VALUES (?, randomblob(200))", (i * 20 + row,))
     db.execute("COMMIT")
     if i % 20 == 0: result = max(result, os.path.getsize(${JSON.stringify(`${a.app.path}-wal`)}))`);
-  assert.ok(Number(largest) < COMMITS * PAGES_PER_COMMIT * PAGE_BYTES / 2, `${largest} bytes`);
+  assert.ok(Number(maxWalBytes) < COMMITS * PAGES_PER_COMMIT * PAGE_BYTES / 2, `${maxWalBytes} bytes`);
   await converged();
   assert.equal(await b.app.value("SELECT count(*) FROM restless"), 20 * COMMITS);
 });

@@ -16,13 +16,13 @@ export const SIGNAL = new AbortController().signal;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
 /** The streams and backup store of a cluster, and one node that archives the streams. */
-export class World {
+export class ArchiveWorld {
   readonly streams = [new MemoryStream("one"), new MemoryStream("two")];
   readonly store: FilesystemStore;
   readonly log = createRecordingLog();
   /** The timestamp of the latest message or snapshot, in milliseconds. */
   now = 1_000;
-  readonly facts = new Map<string, string>();
+  readonly registryEntries = new Map<string, string>();
 
   constructor(private readonly folder: TempFolder) {
     this.store = new FilesystemStore(folder.path);
@@ -33,7 +33,7 @@ export class World {
   }
 
   /** Appends a message to a shard's stream and returns its timestamp. */
-  say(shard: number): number {
+  publish(shard: number): number {
     const stream = this.streams[shard]!;
     this.now += 10;
     stream.messages.push({
@@ -55,14 +55,14 @@ export class World {
   async snapshot(pending = 0, positions = this.positions, cluster = CLUSTER): Promise<string> {
     const time = new Date(this.now).toISOString();
     const id = `s${this.now}`;
-    const about = {
+    const identity = {
       id,
       time,
       cluster,
       positions,
       whole: positions.map((one) => one + pending),
     };
-    const rest = {
+    const details = {
       database: "a.db",
       node: "n",
       marmot: "",
@@ -72,23 +72,23 @@ export class World {
       emptied: [],
       behind: [],
     };
-    await writeManifest(this.store, { ...about, ...rest }, [], SIGNAL);
+    await writeManifest(this.store, { ...identity, ...details }, [], SIGNAL);
     return id;
   }
 
   /** Runs the archiver for the given number of polls, calling `callback` after each poll. */
-  async run(looks: number, each: (look: number) => unknown = () => {}): Promise<void> {
-    const end = new AbortController();
-    let [clock, look] = [0, 0];
+  async run(polls: number, callback: (poll: number) => unknown = () => {}): Promise<void> {
+    const stop = new AbortController();
+    let [clock, poll] = [0, 0];
     const sleep = async (ms: number) => {
       clock += ms;
-      await each(++look);
-      if (look >= looks) end.abort();
+      await callback(++poll);
+      if (poll >= polls) stop.abort();
     };
     const change = (key: string, change: (text: string | undefined) => string | undefined) => {
-      const text = change(this.facts.get(key));
-      if (text !== undefined) this.facts.set(key, text);
-      return Promise.resolve(this.facts.get(key));
+      const text = change(this.registryEntries.get(key));
+      if (text !== undefined) this.registryEntries.set(key, text);
+      return Promise.resolve(this.registryEntries.get(key));
     };
     const shards = () => this.positions.map((cursor) => ({ cursor, stopped: null, stream: "", end: 0, publisher: "" }));
     const registry = { change } as unknown as Parameters<typeof runArchiver>[1]["registry"];
@@ -98,15 +98,15 @@ export class World {
         typeof runArchiver
       >[2]["runtime"],
       problems: createProblems(this.log),
-      signal: end.signal,
+      signal: stop.signal,
       status: () => ({ id: "n", connected: true, shards: shards() }),
     });
   }
 
   /** Publishes one message to each listed shard and archives each message in its own segment. */
-  async segmentsOf(shards: readonly number[]): Promise<void> {
+  async archiveSegments(shards: readonly number[]): Promise<void> {
     for (const shard of shards) {
-      this.say(shard);
+      this.publish(shard);
       await this.run(1);
     }
   }
@@ -116,19 +116,19 @@ export class World {
    * @param callback called after each batch of messages
    * @returns the last sequence on each shard
    */
-  async at(time?: number, each: () => unknown = () => {}): Promise<number[]> {
+  async readUntil(time?: number, callback: () => unknown = () => {}): Promise<number[]> {
     const { snapshot, messages } = await findRecoveryPoint(this.store, { at: time }, SIGNAL);
     const ends = [...snapshot.positions];
     if (messages === undefined) return ends;
     for await (const entries of readArchivedMessages(messages, ends.map((sequence) => ({ sequence, digest: null })))) {
       for (const { shard, message: { sequence } } of entries) assert.equal(sequence, ++ends[shard]!);
-      await each();
+      await callback();
     }
     return ends;
   }
 
   /** Replaces the store's contents with an empty directory, or swaps the original contents back in. */
-  swap(): void {
+  swapStore(): void {
     for (const name of ["snapshots", "pieces", "messages", "seen"]) {
       const [path, kept, other] = [name, `${name}-kept`, `${name}-other`].map((one) => this.folder.file(one));
       if (existsSync(path!)) renameSync(path!, other!);

@@ -44,7 +44,10 @@ interface CoreShard {
   readonly queue: Delivery[];
 }
 
-function agree({ logs, names }: InstalledState, placement: TablePlacement["placement"]): Map<string, TablePlacement> {
+function buildPlacements(
+  { logs, names }: InstalledState,
+  placement: TablePlacement["placement"],
+): Map<string, TablePlacement> {
   return new Map([...logs].map((name) => [name, { placement, home: names.getHomeName(name) }]));
 }
 
@@ -60,31 +63,31 @@ export class CoreNode {
   /** Set when the publisher detects another process that uses this node's ID. */
   conflict: string | undefined;
 
-  constructor(private readonly given: CoreNodeOptions) {
-    const db = openDatabase(given.path);
+  constructor(private readonly options: CoreNodeOptions) {
+    const db = openDatabase(options.path);
     db.exec("PRAGMA ignore_check_constraints = ON; PRAGMA journal_mode = MEMORY; PRAGMA synchronous = OFF");
     const { hex, now = () => 0, patterns = { include: [], exclude: [] }, rowidTables = false, backfill = false } =
-      given;
+      options;
     this.engine = new Engine({
-      db: this.db = given.wrap?.(db) ?? db,
+      db: this.db = options.wrap?.(db) ?? db,
       nonce: this.nonce = hex(16),
       clock: { now, sleep: () => Promise.resolve() },
       log: SILENT,
       problems: this.problems,
       tables: { ...patterns, rowidTables, backfill },
-      shards: given.streams.length,
-      maxLockMs: given.maxLockMs,
-      frameBytes: given.frameBytes,
+      shards: options.streams.length,
+      maxLockMs: options.maxLockMs,
+      frameBytes: options.frameBytes,
       random: { bytes: (length) => Buffer.from(hex(2 * length), "hex") },
-      agreements: (installed) => agree(installed, given.whole === true ? "whole" : "rows"),
+      agreements: (installed) => buildPlacements(installed, options.whole === true ? "whole" : "rows"),
       onNotApplied: (table, reason) => this.notices.push(`${table}: ${reason}`),
       receives: () => true,
       wake: () => {},
       mayRepairForeignKeys: () => true,
     });
     this.install();
-    this.engine.connect(given.streams, (other) => this.conflict = other);
-    this.shards = given.streams.map((_, shard) => {
+    this.engine.connect(options.streams, (other) => this.conflict = other);
+    this.shards = options.streams.map((_, shard) => {
       const acceptance = new Acceptance(this.applier.getAcceptanceState(shard));
       const publisher = this.engine.publishers[shard]!;
       return { publisher, acceptance, received: this.applier.cursor(shard).sequence, queue: [] };
@@ -129,7 +132,7 @@ export class CoreNode {
   receive(shard: number, count: number): void {
     const state = this.shards[shard]!;
     for (
-      const { sequence, time, data } of this.given.streams[shard]!.messages.slice(state.received).slice(0, count)
+      const { sequence, time, data } of this.options.streams[shard]!.messages.slice(state.received).slice(0, count)
     ) {
       const message = decodeMessage(data);
       state.queue.push({ sequence, time, data, message, verdict: state.acceptance.accept(message) });
@@ -164,23 +167,23 @@ export async function settle(): Promise<void> {
 }
 
 /** Limits the wait for a capture gap, which cannot be repaired while no other node has the table's schema. */
-const GAP_ROUNDS = 60;
+const MAX_GAP_ROUNDS = 60;
 /** Repairs run several steps per round because the test clock advances only when it is read. */
-const GAP_STEPS = 10;
+const REPAIR_STEPS_PER_ROUND = 10;
 
 /** Publishes, delivers and applies changes until all nodes are idle. */
 export async function converge(nodes: readonly CoreNode[], streams: readonly MemoryStream[]): Promise<void> {
-  let gapsAlone = 0;
+  let repairOnlyRounds = 0;
   for (let round = 0; round < 400; round++) {
-    let [quiet, owed] = [true, false];
+    let [isIdle, isRepairPending] = [true, false];
     for (const [shard, stream] of streams.entries()) {
       for (const node of nodes) {
         node.publish(shard);
         await settle();
         node.publish(shard);
-        quiet &&= node.shards[shard]!.publisher.kind === "ready";
+        isIdle &&= node.shards[shard]!.publisher.kind === "ready";
       }
-      quiet &&= stream.inFlight.length === 0;
+      isIdle &&= stream.inFlight.length === 0;
       stream.flush();
       await settle();
       for (const node of nodes) {
@@ -190,12 +193,12 @@ export async function converge(nodes: readonly CoreNode[], streams: readonly Mem
         }
         node.applyParked();
         node.engine.publishControlMessages();
-        for (let step = 0; step < GAP_STEPS; step++) node.engine.advanceRepairs();
-        owed ||= readGaps(node.db).length > 0 || node.engine.foreignKeyRepair?.isComplete === false;
+        for (let step = 0; step < REPAIR_STEPS_PER_ROUND; step++) node.engine.advanceRepairs();
+        isRepairPending ||= readGaps(node.db).length > 0 || node.engine.foreignKeyRepair?.isComplete === false;
       }
     }
-    if (quiet && owed) gapsAlone++;
-    if (quiet && (!owed || gapsAlone > GAP_ROUNDS)) return;
+    if (isIdle && isRepairPending) repairOnlyRounds++;
+    if (isIdle && (!isRepairPending || repairOnlyRounds > MAX_GAP_ROUNDS)) return;
   }
   throw new Error("The nodes did not converge");
 }

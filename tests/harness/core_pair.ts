@@ -41,8 +41,8 @@ export class CoreMember {
     this.node.close();
   }
 
-  start(changed: Partial<CoreNodeOptions> = {}): void {
-    this.node = new CoreNode({ ...this.options, ...changed });
+  start(overrides: Partial<CoreNodeOptions> = {}): void {
+    this.node = new CoreNode({ ...this.options, ...overrides });
   }
 
   restart(): void {
@@ -60,7 +60,7 @@ export interface CorePairOptions extends Partial<CoreNodeOptions> {
   /** Configures each application connection, for example with functions that Marmot does not have. */
   readonly prepare?: (app: DatabaseSync) => void;
   /** The schema of node b, if it differs from the schema of node a. */
-  readonly other?: string;
+  readonly otherSchema?: string;
 }
 
 /** Creates a pair of nodes. Usage: `await using pair = await corePair("CREATE TABLE …")`. */
@@ -78,7 +78,7 @@ export async function corePair(schema: string, options: CorePairOptions = {}): P
       options.prepare ?? (() => {}),
     );
   const a = member("a.db", schema);
-  const b = member("b.db", options.other ?? schema);
+  const b = member("b.db", options.otherSchema ?? schema);
   return {
     a,
     b,
@@ -102,9 +102,9 @@ export async function corePair(schema: string, options: CorePairOptions = {}): P
  * Creates a pair in which both nodes have `rows` in table t, but only b has the UNIQUE index t_v on column v.
  * @param extraColumns column definitions to append after id and v
  */
-export async function indexedOnOne(rows: string, more = ""): Promise<CorePair> {
+export async function pairWithUniqueIndexOnB(rows: string, extraColumns = ""): Promise<CorePair> {
   const prepare = (app: DatabaseSync) => app.exec("PRAGMA synchronous = OFF");
-  const pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v${more})`, { prepare });
+  const pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v${extraColumns})`, { prepare });
   pair.a.run(`INSERT INTO t VALUES ${rows}`);
   await pair.converged("t");
   pair.b.run("CREATE UNIQUE INDEX t_v ON t(v)");
@@ -113,7 +113,7 @@ export async function indexedOnOne(rows: string, more = ""): Promise<CorePair> {
 }
 
 /** Creates a pair with one row. Node b has added column c and published a value that node a has not received yet. */
-export async function withColumnOfB(): Promise<CorePair> {
+export async function pairWithNewColumnOnB(): Promise<CorePair> {
   const pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'first')");

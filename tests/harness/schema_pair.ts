@@ -11,14 +11,14 @@ const STEP_MS = 500;
 const ROUNDS = 32;
 
 /** Creates an in-memory registry whose entries a test can read and modify directly. */
-export function memoryRegistry(): Registry & { readonly facts: Map<string, string> } {
-  const facts = new MemoryKeyValueStore();
+export function memoryRegistry(): Registry & { readonly entries: Map<string, string> } {
+  const entries = new MemoryKeyValueStore();
   return {
-    facts: facts.values,
+    entries: entries.values,
     agreeShards: () => Promise.resolve(),
     agreePlacement: (_table, proposal) => Promise.resolve(proposal),
-    change: (key, change) => Promise.resolve(facts.change(key, change)),
-    onChange: (key, listener) => facts.listen(key, listener),
+    change: (key, change) => Promise.resolve(entries.change(key, change)),
+    onChange: (key, listener) => entries.listen(key, listener),
     lease: () => Promise.resolve({ lost: new AbortController().signal, release: () => Promise.resolve() }),
   };
 }
@@ -26,11 +26,11 @@ export function memoryRegistry(): Registry & { readonly facts: Map<string, strin
 export interface SchemaPair extends CorePair {
   readonly registry: ReturnType<typeof memoryRegistry>;
   /** Runs both schema replicators long enough to agree, then replicates rows and asserts that `tables` are equal. */
-  travelled(...tables: string[]): Promise<void>;
+  replicate(...tables: string[]): Promise<void>;
   /** Runs one node's schema replicator for `ms` of simulated time. */
-  alone(member: CoreMember, ms: number): Promise<void>;
+  runAlone(member: CoreMember, ms: number): Promise<void>;
   /** Returns how long the node will delay applying rows from other nodes. */
-  holds(member: CoreMember): number;
+  getApplyDelayMs(member: CoreMember): number;
   /** Lists the node's active problems. */
   problems(member: CoreMember): string[];
 }
@@ -46,15 +46,15 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
   const { hasOpened } = options;
   const pair = await corePair(schema, options);
   const registry = memoryRegistry();
-  registry.facts.set(SCHEMA_MODE_KEY.name, "replicated");
+  registry.entries.set(SCHEMA_MODE_KEY.name, "replicated");
   let [now, ids] = [0, 0];
-  const travels = new Map<CoreMember, SchemaReplicator>();
+  const replicators = new Map<CoreMember, SchemaReplicator>();
   const { signal } = new AbortController();
-  const of = (member: CoreMember) => {
-    let travel = travels.get(member);
-    if (travel !== undefined) return travel;
+  const getReplicator = (member: CoreMember) => {
+    let replicator = replicators.get(member);
+    if (replicator !== undefined) return replicator;
     const { node } = member;
-    travel = new SchemaReplicator({
+    replicator = new SchemaReplicator({
       db: node.db,
       runtime: {
         clock: { now: () => now, sleep: () => Promise.resolve() },
@@ -70,24 +70,24 @@ export async function schemaPair(schema: string, options: SchemaPairOptions = {}
       wake: () => {},
       signal,
     });
-    travels.set(member, travel);
-    travel.connect(registry);
-    return travel;
+    replicators.set(member, replicator);
+    replicator.connect(registry);
+    return replicator;
   };
   const step = async (member: CoreMember) => {
     while (member.node.engine.scan().kind === "schema changed") member.node.install();
-    of(member).step(now, true);
+    getReplicator(member).step(now, true);
     await settle();
   };
-  const alone = async (member: CoreMember, ms: number) => {
+  const runAlone = async (member: CoreMember, ms: number) => {
     for (const end = now + ms; now < end; now += STEP_MS) await step(member);
   };
   return {
     ...pair,
     registry,
-    alone,
-    holds: (member) => of(member).getApplyDelayMs(now),
-    async travelled(...tables) {
+    runAlone,
+    getApplyDelayMs: (member) => getReplicator(member).getApplyDelayMs(now),
+    async replicate(...tables) {
       for (let round = 0; round < ROUNDS; round++) {
         now += STEP_MS;
         await step(pair.a);

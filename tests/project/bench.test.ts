@@ -10,35 +10,35 @@ import { figureColumn, rateColumn, renderCostTable, renderSpeedTable } from "../
 import { PROJECT } from "../harness/runtime.ts";
 
 /** Returns a result with one round for each of the given throughput ratios to bare SQLite. */
-function replicatedAt(...shares: readonly number[]): Measurement {
+function createMeasurement(...ratios: readonly number[]): Measurement {
   const result = new Measurement("insert", "Marmot", "single rows", 1_000);
-  for (const share of shares) result.add({ bare: 50_000, replicated: 50_000 * share, replicatedRatio: share });
+  for (const ratio of ratios) result.add({ bare: 50_000, replicated: 50_000 * ratio, replicatedRatio: ratio });
   return result;
 }
 
-function squeezed(text: string): string {
+function normalizeTablePadding(text: string): string {
   return text.replace(/-{3,}/g, "---").replace(/\s+/g, " ");
 }
 
 test("reports a regression only if the best round is below half of the baseline", () => {
-  const recorded = createBaseline([replicatedAt(0.3, 0.5, 0.4)]);
-  assert.deepEqual(recorded, { "insert, single rows": { replicatedRatio: 0.4 } });
-  assert.deepEqual(findRegressions([replicatedAt(0.21)], recorded), []);
-  assert.deepEqual(findRegressions([replicatedAt(0.02, 0.21)], recorded), []);
-  assert.deepEqual(findRegressions([replicatedAt(0.19, 0.1)], recorded), [
+  const baseline = createBaseline([createMeasurement(0.3, 0.5, 0.4)]);
+  assert.deepEqual(baseline, { "insert, single rows": { replicatedRatio: 0.4 } });
+  assert.deepEqual(findRegressions([createMeasurement(0.21)], baseline), []);
+  assert.deepEqual(findRegressions([createMeasurement(0.02, 0.21)], baseline), []);
+  assert.deepEqual(findRegressions([createMeasurement(0.19, 0.1)], baseline), [
     "insert, single rows: replicatedRatio is 19.0 % of bare SQLite, and was 40.0 %",
   ]);
 });
 
 test("reports a baseline figure that is no longer measured", () => {
-  const recorded = { "insert, single rows": { endToEndRatio: 0.4 } };
-  assert.deepEqual(findRegressions([replicatedAt(0.5)], recorded), [
+  const baseline = { "insert, single rows": { endToEndRatio: 0.4 } };
+  assert.deepEqual(findRegressions([createMeasurement(0.5)], baseline), [
     "insert, single rows: endToEndRatio was not measured",
   ]);
 });
 
 test("terminal tables show medians, ranges, ratios to bare SQLite and resource usage", () => {
-  const result = replicatedAt(0.3, 0.5, 0.4);
+  const result = createMeasurement(0.3, 0.5, 0.4);
   const cost = { bytesIn: 80_000, bytesOut: 160_000, peakMemory: { "node a": 99.6 }, foreignCores: 0.05 };
   result.costs.push({ cpu: { "node a": 0.012, broker: 0.001, "application a": 0.01 }, ...cost });
   assert.equal(
@@ -53,7 +53,7 @@ test("terminal tables show medians, ranges, ratios to bare SQLite and resource u
 });
 
 test("documentation columns show medians rounded to two digits", () => {
-  const result = replicatedAt(0.3, 0.5, 0.4321);
+  const result = createMeasurement(0.3, 0.5, 0.4321);
   assert.equal(rateColumn("", "replicated", "replicatedRatio").renderCell(result), "22,000 (43%)");
   assert.equal(figureColumn("", "lag").renderCell(result), "");
 });
@@ -64,6 +64,10 @@ test("the benchmark page and README.md match the saved results", async () => {
   for (const name of DOCUMENTS) {
     const document = readFileSync(join(PROJECT, name), "utf8");
     assert.notEqual(renderBlocks(document, []), document, `${name} has no generated block`);
-    assert.equal(squeezed(renderBlocks(document, reports)), squeezed(document), "run deno task bench --document");
+    assert.equal(
+      normalizeTablePadding(renderBlocks(document, reports)),
+      normalizeTablePadding(document),
+      "run deno task bench --document",
+    );
   }
 });

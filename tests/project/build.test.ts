@@ -11,7 +11,7 @@ import { renderBillOfMaterials, renderNotices } from "../../scripts/build/manife
 import { findTarget, TARGETS } from "../../scripts/build/targets.ts";
 import { natsServerProgram } from "../harness/nats.ts";
 
-function component(name: string, licence: string, text: string): Component {
+function createComponent(name: string, licence: string, text: string): Component {
   return { name, version: "1.0", licence, purl: `pkg:generic/${name}@1.0`, text };
 }
 
@@ -31,9 +31,9 @@ test("reads the modules and build settings of a Go program, and returns undefine
 test("rejects an executable that is built for another platform or lacks its nats-server", async () => {
   const program = await readFile(execPath);
   const natsServer = program.subarray(1_000, 2_000);
-  const inside = program.subarray(2_000, 2_064).toString("latin1");
+  const embeddedDigest = program.subarray(2_000, 2_064).toString("latin1");
   const check = (target: string, content = natsServer) => () =>
-    checkExecutable(program, findTarget(target), content, { sha256: inside });
+    checkExecutable(program, findTarget(target), content, { sha256: embeddedDigest });
   const native = TARGETS.find((target) => target.platform === platform && target.arch === arch && !target.musl)!;
   for (const { name } of TARGETS.filter((target) => target !== native)) {
     assert.throws(check(name), /it is (elf|macho|pe) for machine|its loader is/, name);
@@ -58,15 +58,15 @@ test("the error for an unknown target lists the valid targets", () => {
 });
 
 test("the notices contain each licence text once, and the bill of materials lists every dependency", () => {
-  const parts = [
-    component("marmot", "MIT", "the MIT licence\r\n"),
-    component("other", "MIT", "the MIT licence\n"),
-    component("third", "ISC", "x"),
+  const components = [
+    createComponent("marmot", "MIT", "the MIT licence\r\n"),
+    createComponent("other", "MIT", "the MIT licence\n"),
+    createComponent("third", "ISC", "x"),
   ];
-  const text = renderNotices(parts);
+  const text = renderNotices(components);
   assert.equal(text.split("the MIT licence").length, 2);
   assert.match(text, /^marmot 1\.0 \(MIT\)\nother 1\.0 \(MIT\)\n\nthe MIT licence\n/m);
-  const bom = JSON.parse(renderBillOfMaterials({ file: "marmot", size: 1, sha256: "abc" }, parts));
+  const bom = JSON.parse(renderBillOfMaterials({ file: "marmot", size: 1, sha256: "abc" }, components));
   assert.equal(bom.specVersion, "1.6");
   assert.deepEqual(bom.metadata.component.hashes, [{ alg: "SHA-256", content: "abc" }]);
   assert.deepEqual(bom.components.map((found: { purl: string }) => found.purl), [

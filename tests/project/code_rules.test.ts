@@ -6,11 +6,11 @@ import { test } from "node:test";
 import { PROJECT } from "../harness/runtime.ts";
 import { parseSource, type SourceFile, sourceFiles } from "../harness/source.ts";
 
-const FUNCTION_LINES = 70;
+const MAX_FUNCTION_LINES = 70;
 
-const ENTRIES = ["cli.ts", "mod.ts"].filter((path) => existsSync(join(PROJECT, path)));
-const PROGRAM = sourceFiles("src", ...ENTRIES);
-const ALL = [...PROGRAM, ...sourceFiles("scripts", "tests")];
+const ENTRY_POINTS = ["cli.ts", "mod.ts"].filter((path) => existsSync(join(PROJECT, path)));
+const PRODUCT_FILES = sourceFiles("src", ...ENTRY_POINTS);
+const ALL_FILES = [...PRODUCT_FILES, ...sourceFiles("scripts", "tests")];
 
 /** The folders of src/, lowest layer first. A folder may import from itself and from lower layers. */
 const LAYERS = [
@@ -65,21 +65,21 @@ function isRelative(specifier: string): boolean {
 }
 
 /** Asserts that there are no violations. A failure lists all of them. */
-function none(found: readonly string[]): void {
-  assert.deepEqual(found, []);
+function assertNoViolations(violations: readonly string[]): void {
+  assert.deepEqual(violations, []);
 }
 
 /** Returns the lines of code that match the pattern, ignoring comments and strings. */
-function linesLike(files: readonly SourceFile[], pattern: RegExp): string[] {
+function findMatchingLines(files: readonly SourceFile[], pattern: RegExp): string[] {
   return files.flatMap(({ path, code }) =>
     code.split("\n").flatMap((line, index) => pattern.test(line) ? [`${path}:${index + 1}: ${line.trim()}`] : [])
   );
 }
 
 test("functions have at most 70 lines", () => {
-  none(
-    ALL.flatMap(({ path, functions }) =>
-      functions.filter(({ lines }) => lines > FUNCTION_LINES).map(({ line, lines }) =>
+  assertNoViolations(
+    ALL_FILES.flatMap(({ path, functions }) =>
+      functions.filter(({ lines }) => lines > MAX_FUNCTION_LINES).map(({ line, lines }) =>
         `${path}:${line}: ${lines} lines`
       )
     ),
@@ -87,9 +87,11 @@ test("functions have at most 70 lines", () => {
 });
 
 test("every source file belongs to a layer and imports only from lower layers", () => {
-  const files = PROGRAM.filter(({ path }) => path.startsWith("src/"));
-  none(files.filter(({ path }) => locate(path) === undefined).map(({ path }) => `${path} belongs to no layer`));
-  none(
+  const files = PRODUCT_FILES.filter(({ path }) => path.startsWith("src/"));
+  assertNoViolations(
+    files.filter(({ path }) => locate(path) === undefined).map(({ path }) => `${path} belongs to no layer`),
+  );
+  assertNoViolations(
     files.flatMap((file) =>
       importedFiles(file).filter((target) => !mayImport(file.path, target)).map((target) =>
         `${file.path} imports ${target}`
@@ -99,7 +101,7 @@ test("every source file belongs to a layer and imports only from lower layers", 
 });
 
 test("source files have no import cycles", () => {
-  const graph = new Map(PROGRAM.map((file) => [file.path, importedFiles(file)]));
+  const graph = new Map(PRODUCT_FILES.map((file) => [file.path, importedFiles(file)]));
   const visited = new Set<string>();
   const cyclesFrom = (path: string, stack: readonly string[]): string[] => {
     if (stack.includes(path)) return [[...stack.slice(stack.indexOf(path)), path].join(" > ")];
@@ -107,31 +109,31 @@ test("source files have no import cycles", () => {
     visited.add(path);
     return (graph.get(path) ?? []).flatMap((target) => cyclesFrom(target, [...stack, path]));
   };
-  none(PROGRAM.flatMap(({ path }) => cyclesFrom(path, [])));
+  assertNoViolations(PRODUCT_FILES.flatMap(({ path }) => cyclesFrom(path, [])));
 });
 
 test("scripts import nothing from tests/ except the harness", () => {
-  const scripts = ALL.filter(({ path }) => path.startsWith("scripts/"));
-  none(scripts.flatMap(importedFiles).filter((path) => /^tests\/(?!harness\/)/.test(path)));
+  const scripts = ALL_FILES.filter(({ path }) => path.startsWith("scripts/"));
+  assertNoViolations(scripts.flatMap(importedFiles).filter((path) => /^tests\/(?!harness\/)/.test(path)));
 });
 
 test("only adapters, configuration and entry points import third-party packages", () => {
-  const wrong = PROGRAM.flatMap(({ path, imports }) => {
+  const violations = PRODUCT_FILES.flatMap(({ path, imports }) => {
     if (MAY_USE_PACKAGES.test(path)) return [];
     const outside = imports.filter((specifier) => !isRelative(specifier) && !specifier.startsWith("node:"));
     return outside.map((specifier) => `${path} imports ${specifier}`);
   });
-  none(wrong);
+  assertNoViolations(violations);
 });
 
 test("the command line loads the NATS client, the broker and SQLite lazily", () => {
   const loaded = new Set(["cli.ts"]);
   for (const path of loaded) {
-    for (const specifier of PROGRAM.find((file) => file.path === path)?.loads ?? []) {
+    for (const specifier of PRODUCT_FILES.find((file) => file.path === path)?.loads ?? []) {
       loaded.add(isRelative(specifier) ? posix.join(posix.dirname(path), specifier) : specifier);
     }
   }
-  none(
+  assertNoViolations(
     [...loaded].filter((name) =>
       /^(@nats-io|@peculiar|prom-client|node:sqlite|src\/(nats|broker|sqlite)\/)/.test(name)
     ),
@@ -139,8 +141,8 @@ test("the command line loads the NATS client, the broker and SQLite lazily", () 
 });
 
 test("relative imports end in .ts, and no import uses an npm:, jsr: or URL specifier", () => {
-  none(
-    ALL.flatMap(({ path, imports }) =>
+  assertNoViolations(
+    ALL_FILES.flatMap(({ path, imports }) =>
       imports.filter((specifier) =>
         isRelative(specifier) ? !specifier.endsWith(".ts") : /^(npm|jsr|https?):/.test(specifier)
       )
@@ -152,8 +154,8 @@ test("relative imports end in .ts, and no import uses an npm:, jsr: or URL speci
 test("SQL appears only in src/sqlite", () => {
   const sql =
     /^\s*(SELECT\s|INSERT\s|REPLACE\s+INTO|UPDATE\s+["$\w]+\s+SET|DELETE\s+FROM|CREATE\s|DROP\s|ALTER\s|PRAGMA\s|BEGIN(?:$|\s+(?:IMMEDIATE|EXCLUSIVE|DEFERRED))|COMMIT\b|ROLLBACK\b|SAVEPOINT\s|ATTACH\s|VACUUM\b|WITH\s+\w+\s+AS)/;
-  const elsewhere = PROGRAM.filter(({ path }) => !path.startsWith("src/sqlite/"));
-  none(
+  const elsewhere = PRODUCT_FILES.filter(({ path }) => !path.startsWith("src/sqlite/"));
+  assertNoViolations(
     elsewhere.flatMap(({ path, strings }) =>
       strings.filter((text) => sql.test(text)).map((text) => `${path}: ${text}`)
     ),
@@ -161,30 +163,30 @@ test("SQL appears only in src/sqlite", () => {
 });
 
 test("code uses no any type, default export, enum or namespace", () => {
-  none(linesLike(ALL, /(?::|<|\bas|\||&|,|=)\s*any\b(?!\w)/));
-  none(
-    linesLike(
-      ALL,
+  assertNoViolations(findMatchingLines(ALL_FILES, /(?::|<|\bas|\||&|,|=)\s*any\b(?!\w)/));
+  assertNoViolations(
+    findMatchingLines(
+      ALL_FILES,
       /^\s*export default\b|^\s*(export )?(const |declare )?enum\b|^\s*(export )?(declare )?namespace\s+[\w$]/,
     ),
   );
 });
 
 /** The only file that may use the Deno and Bun globals. It needs native calls, which `node:` modules do not offer. */
-const NAMES_RUNTIMES = "src/runtime/libc.ts";
+const RUNTIME_SPECIFIC_FILE = "src/runtime/libc.ts";
 
 test("only libc.ts uses runtime-specific APIs, and no code tests for a runtime with typeof", () => {
-  none(
-    linesLike(
-      PROGRAM.filter(({ path }) => path !== NAMES_RUNTIMES),
+  assertNoViolations(
+    findMatchingLines(
+      PRODUCT_FILES.filter(({ path }) => path !== RUNTIME_SPECIFIC_FILE),
       /\b(Deno|Bun)\b\s*[.[]|\bglobalThis\.(Deno|Bun)\b/,
     ),
   );
-  none(linesLike(ALL, /\btypeof (Deno|Bun)\b/));
+  assertNoViolations(findMatchingLines(ALL_FILES, /\btypeof (Deno|Bun)\b/));
 });
 
 /** The files that need calendar time. All other code must use a monotonic clock. */
-const TIME_OF_DAY = [
+const WALL_CLOCK_FILES = [
   "src/runtime/logger.ts",
   "src/node/admin/conflicts.ts",
   "src/cli/args/timestamps.ts",
@@ -215,12 +217,19 @@ const TIME_OF_DAY = [
 ];
 
 test("only the listed files read the wall clock", () => {
-  none(linesLike(PROGRAM.filter(({ path }) => !TIME_OF_DAY.includes(path)), /\bDate\.now\b|\bnew Date\b/));
+  assertNoViolations(
+    findMatchingLines(
+      PRODUCT_FILES.filter(({ path }) => !WALL_CLOCK_FILES.includes(path)),
+      /\bDate\.now\b|\bnew Date\b/,
+    ),
+  );
 });
 
 test("only the command line prints or exits", () => {
-  const others = PROGRAM.filter(({ path }) => path !== "cli.ts" && !path.startsWith("src/cli/"));
-  none(linesLike(others, /\bconsole\.|\bprocess\.exit\(|\bprocess\.exitCode\b|\bstdout\.write\(/));
+  const others = PRODUCT_FILES.filter(({ path }) => path !== "cli.ts" && !path.startsWith("src/cli/"));
+  assertNoViolations(
+    findMatchingLines(others, /\bconsole\.|\bprocess\.exit\(|\bprocess\.exitCode\b|\bstdout\.write\(/),
+  );
 });
 
 test("Deno and Bun pin the same package versions, and the lock file contains no registry URL", () => {

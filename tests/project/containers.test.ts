@@ -13,21 +13,23 @@ import { PROJECT } from "../harness/runtime.ts";
 const FILES = ["Containerfile", "compose.yaml", "kubernetes.yaml"];
 const DATABASE = "/data/app.db";
 
-function read(name: string): string {
+function readPackagingFile(name: string): string {
   return readFileSync(join(PROJECT, "packaging", name), "utf8");
 }
 
 /** Returns the arguments of each Marmot command in a file, whether it is a JSON array or a line of a shell script. */
-function commands(text: string): string[][] {
-  const listed = [...text.matchAll(/(?:CMD|command:) (\[.*\])$/gm)].map(([, list]): string[] => JSON.parse(list!));
-  const typed = [...text.matchAll(/\bmarmot ((?:\w+ )?\/data\/[^;>|\n]*)/g)].map(([, line]) => line!.trim().split(" "));
-  return [...listed.map((words) => words[0] === "marmot" ? words.slice(1) : words), ...typed]
+function extractCommands(text: string): string[][] {
+  const execForm = [...text.matchAll(/(?:CMD|command:) (\[.*\])$/gm)].map(([, list]): string[] => JSON.parse(list!));
+  const shellForm = [...text.matchAll(/\bmarmot ((?:\w+ )?\/data\/[^;>|\n]*)/g)].map(([, line]) =>
+    line!.trim().split(" ")
+  );
+  return [...execForm.map((words) => words[0] === "marmot" ? words.slice(1) : words), ...shellForm]
     .filter(([first]) => first !== "sh");
 }
 
 test("every Marmot command in the container files is valid and uses the same database", () => {
   for (const name of FILES) {
-    const found = commands(read(name));
+    const found = extractCommands(readPackagingFile(name));
     assert.ok(found.length >= 2, name);
     for (const command of found) {
       const invocation = parseArguments(command);
@@ -37,7 +39,10 @@ test("every Marmot command in the container files is valid and uses the same dat
 });
 
 test("the Kubernetes manifest uses the image of the current version", () => {
-  assert.match(read("kubernetes.yaml"), new RegExp(`image: \\S+/marmot:${VERSION.replaceAll(".", "\\.")}\\n`));
+  assert.match(
+    readPackagingFile("kubernetes.yaml"),
+    new RegExp(`image: \\S+/marmot:${VERSION.replaceAll(".", "\\.")}\\n`),
+  );
 });
 
 test("the container files pass their linters", async (context) => {

@@ -9,8 +9,8 @@ import { natsServerProgram } from "../harness/nats.ts";
 import { scriptCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const INTERRUPTED = 130;
-const JOINED_MS = 120_000;
+const SIGINT_EXIT_CODE = 130;
+const JOIN_TIMEOUT_MS = 120_000;
 
 test("the demo joins a node, and leaves no files or processes behind when interrupted", async () => {
   await using folder = await tempFolder();
@@ -18,10 +18,10 @@ test("the demo joins a node, and leaves no files or processes behind when interr
   // Pass the variables through `env`, because the harness removes MARMOT_* variables from a child's environment.
   const command = ["env", ...Object.entries(env).map((pair) => pair.join("=")), ...scriptCommand("scripts/demo.ts")];
   await using demo = await startProgram(command);
-  await demo.waitFor("Node 2 has joined", { timeoutMs: JOINED_MS });
+  await demo.waitFor("Node 2 has joined", { timeoutMs: JOIN_TIMEOUT_MS });
   demo.signal("SIGINT");
-  assert.deepEqual(await demo.exited, { code: INTERRUPTED, signal: null }, demo.output);
+  assert.deepEqual(await demo.exited, { code: SIGINT_EXIT_CODE, signal: null }, demo.output);
   assert.deepEqual(readdirSync(folder.path), []);
-  const left = await runProgram(["pgrep", "-fa", `${folder.path}/marmot`]);
-  assert.equal(left.stdout, "");
+  const leftovers = await runProgram(["pgrep", "-fa", `${folder.path}/marmot`]);
+  assert.equal(leftovers.stdout, "");
 });

@@ -44,8 +44,8 @@ test("a temporary folder is deleted when it is disposed", async () => {
 });
 
 test("waits for a program's output and reports how the program exited", async () => {
-  const count = "let n = 0; setInterval(() => console.log('line', ++n), 5);";
-  await using program = await startProgram([execPath, ...(evalArguments(count))]);
+  const counterScript = "let n = 0; setInterval(() => console.log('line', ++n), 5);";
+  await using program = await startProgram([execPath, ...(evalArguments(counterScript))]);
   const match = await program.waitFor(/line (3)/);
   assert.equal(match[1], "3");
   const exit = await program.kill();
@@ -55,9 +55,9 @@ test("waits for a program's output and reports how the program exited", async ()
 });
 
 test("scripts run on the same runtime as the test", async () => {
-  const found = await runProgram([...scriptCommand("scripts/nats_server.ts")]);
-  assert.equal(found.code, 0, found.stderr);
-  assert.match(found.stdout, /nats-server/);
+  const result = await runProgram([...scriptCommand("scripts/nats_server.ts")]);
+  assert.equal(result.code, 0, result.stderr);
+  assert.match(result.stdout, /nats-server/);
 });
 
 test("skipping a test throws if MARMOT_REQUIRE_ALL is set", () => {

@@ -17,7 +17,7 @@ const INSTALL_TIMEOUT_MS = 200_000;
 const SYSTEM_PATH = ["/usr/local/bin", "/usr/bin", "/bin"];
 
 /** A runtime and the commands that its users type to install Marmot, run it and run a script. */
-interface Habit {
+interface Toolchain {
   readonly name: string;
   readonly program: string;
   readonly install: readonly string[];
@@ -25,7 +25,7 @@ interface Habit {
   readonly run: readonly string[];
 }
 
-async function habits(): Promise<Habit[]> {
+async function listToolchains(): Promise<Toolchain[]> {
   if (RUNTIME === "bun") {
     return [{
       name: "Bun",
@@ -71,54 +71,57 @@ test("the packed files replicate a row in an empty project", async () => {
   assert.equal(files.length, 2);
   await using project = await tempFolder();
   await writeFile(project.file("package.json"), `{ "type": "module" }`);
-  for (const habit of await habits()) {
-    const env = surroundings(habit, project);
-    const done = async (command: readonly string[]) => {
+  for (const toolchain of await listToolchains()) {
+    const env = createEnvironment(toolchain, project);
+    const runCommand = async (command: readonly string[]) => {
       const { code, stdout, stderr } = await runProgram(command, {
         cwd: project.path,
         env,
         timeoutMs: INSTALL_TIMEOUT_MS,
       });
-      assert.equal(code, 0, `${habit.name}: ${command.join(" ")}: ${stdout}${stderr}`);
+      assert.equal(code, 0, `${toolchain.name}: ${command.join(" ")}: ${stdout}${stderr}`);
       return stdout;
     };
-    if (habit.install.length > 0) await done([...habit.install, ...files]);
-    assert.match(await done([...habit.marmot, "version"]), new RegExp(`^marmot ${VERSION}\\n${habit.name} `, "i"));
-    await replicates(habit, project, env, done);
+    if (toolchain.install.length > 0) await runCommand([...toolchain.install, ...files]);
+    assert.match(
+      await runCommand([...toolchain.marmot, "version"]),
+      new RegExp(`^marmot ${VERSION}\\n${toolchain.name} `, "i"),
+    );
+    await assertReplicates(toolchain, project, env, runCommand);
   }
 });
 
 /** Returns an environment with only the runtime and system programs on the PATH, and an empty cache. */
-function surroundings({ program }: Habit, project: TempFolder): Record<string, string> {
+function createEnvironment({ program }: Toolchain, project: TempFolder): Record<string, string> {
   return { PATH: [dirname(program), ...SYSTEM_PATH].join(delimiter), XDG_CACHE_HOME: project.file("cache") };
 }
 
-async function replicates(
-  { name, marmot, run }: Habit,
+async function assertReplicates(
+  { name, marmot, run }: Toolchain,
   project: TempFolder,
   env: Record<string, string>,
-  done: (command: readonly string[]) => Promise<string>,
+  runCommand: (command: readonly string[]) => Promise<string>,
 ): Promise<void> {
   const [from, to] = [`${name}.db`, `${name}-2.db`];
   await using first = await startProgram([...marmot, from, "--create"], { cwd: project.path, env });
   const [, url = ""] = await first.waitFor(/--nats-url (\S+)/);
   const db = new DatabaseSync(project.file(from), { timeout: 5_000 });
   db.exec("CREATE TABLE notes(id TEXT PRIMARY KEY, body TEXT); INSERT INTO notes VALUES ('a', 'first')");
-  await done([...marmot, "clone", from, to]);
+  await runCommand([...marmot, "clone", from, to]);
   await writeFile(project.file("program.ts"), PROGRAM);
-  if (name === "Deno") await done([...run.slice(0, 1), "check", "program.ts"]);
-  await done([...run, "program.ts", to, url, `${from}-marmot/credentials`]);
+  if (name === "Deno") await runCommand([...run.slice(0, 1), "check", "program.ts"]);
+  await runCommand([...run, "program.ts", to, url, `${from}-marmot/credentials`]);
   const rows = db.prepare("SELECT body FROM notes ORDER BY id").all().map(({ body }) => body);
   db.close();
   assert.deepEqual(rows, ["first", "second"], name);
 }
 
 test("the package installs from a Git URL, compiled by npm and as source by Bun", async () => {
-  const [habit] = await habits();
-  const { install, marmot } = habit!;
+  const [toolchain] = await listToolchains();
+  const { install, marmot } = toolchain!;
   await using project = await tempFolder();
   await writeFile(project.file("package.json"), "{}");
-  const options = { cwd: project.path, env: surroundings(habit!, project), timeoutMs: INSTALL_TIMEOUT_MS };
+  const options = { cwd: project.path, env: createEnvironment(toolchain!, project), timeoutMs: INSTALL_TIMEOUT_MS };
   // This installs the last commit, not the working tree.
   const installed = await runProgram([...install, `git+${pathToFileURL(PROJECT).href.replace(/\/$/, "")}`], options);
   assert.equal(installed.code, 0, installed.stderr);

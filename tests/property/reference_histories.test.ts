@@ -16,9 +16,9 @@ import { forEachSeed } from "../harness/seeds.ts";
 const HISTORIES = 4;
 const STEPS = 500;
 /** The number of steps in a phase. Within a phase, all nodes insert the same rows and at most one node is offline. */
-const TIME_STEPS = 100;
+const STEPS_PER_PHASE = 100;
 /** The size of each node's own ID range, which stands in for an ID partition. */
-const LANE = 1_000;
+const ID_RANGE_SIZE = 1_000;
 
 /** A chain of parent rows that every node inserts. Rows of `granted`, each written by one node, reference the last. */
 interface Shape {
@@ -27,9 +27,9 @@ interface Shape {
    * The parent rows in insertion order, each with its table, key columns and identifying values. In the values, $time
    * and $code stand for data that is equal on all nodes, and $1 for the key of the previous row in the chain.
    */
-  readonly same: readonly (readonly [table: string, key: string, row: Readonly<Record<string, string>>])[];
+  readonly sharedRows: readonly (readonly [table: string, key: string, row: Readonly<Record<string, string>>])[];
   /** A subquery that returns the natural key of the parent that a `granted` row references. */
-  readonly said: string;
+  readonly parentNameSql: string;
 }
 
 const GRANTED = "granted(id INTEGER PRIMARY KEY, mark TEXT, said INTEGER";
@@ -39,39 +39,39 @@ const SHAPES: Readonly<Record<string, Shape>> = {
     schema: `CREATE TABLE model(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
       CREATE TABLE permission(id INTEGER PRIMARY KEY, model INTEGER NOT NULL REFERENCES model, code TEXT, UNIQUE (model, code));
       CREATE TABLE ${GRANTED}, a INTEGER REFERENCES permission)`,
-    same: [["model", "id", { name: "'$time'" }], ["permission", "id", { model: "$1", code: "'$code'" }]],
-    said: "SELECT name || code FROM permission AS p JOIN model AS m ON m.id = model WHERE p.id = a",
+    sharedRows: [["model", "id", { name: "'$time'" }], ["permission", "id", { model: "$1", code: "'$code'" }]],
+    parentNameSql: "SELECT name || code FROM permission AS p JOIN model AS m ON m.id = model WHERE p.id = a",
   },
   "a self-referencing table": {
     schema:
       `CREATE TABLE folder(id INTEGER PRIMARY KEY, parent INTEGER REFERENCES folder ON DELETE CASCADE, path TEXT UNIQUE);
       CREATE TABLE ${GRANTED}, a INTEGER REFERENCES folder(id) ON DELETE CASCADE)`,
-    same: [["folder", "id", { path: "'$time'" }], ["folder", "id", { parent: "$1", path: "'$time$code'" }]],
-    said: "SELECT f.path FROM folder AS f JOIN folder AS p ON p.id = f.parent WHERE f.id = a",
+    sharedRows: [["folder", "id", { path: "'$time'" }], ["folder", "id", { parent: "$1", path: "'$time$code'" }]],
+    parentNameSql: "SELECT f.path FROM folder AS f JOIN folder AS p ON p.id = f.parent WHERE f.id = a",
   },
   "composite keys": {
     schema: `CREATE TABLE place(a INTEGER, b TEXT, name TEXT UNIQUE, PRIMARY KEY (b, a)) WITHOUT ROWID;
       CREATE TABLE part(a INTEGER, b TEXT, x INTEGER, y TEXT, name TEXT, PRIMARY KEY (a, b), UNIQUE (x, y, name),
         FOREIGN KEY (x, y) REFERENCES place(a, b));
       CREATE TABLE ${GRANTED}, a INTEGER, b TEXT, FOREIGN KEY (a, b) REFERENCES part)`,
-    same: [["place", "a, b", { name: "'$time'" }], ["part", "a, b", { "x, y": "$1", name: "'$code'" }]],
-    said: `SELECT q.name || p.name FROM part AS p JOIN place AS q ON (q.a, q.b) = (x, y)
+    sharedRows: [["place", "a, b", { name: "'$time'" }], ["part", "a, b", { "x, y": "$1", name: "'$code'" }]],
+    parentNameSql: `SELECT q.name || p.name FROM part AS p JOIN place AS q ON (q.a, q.b) = (x, y)
       WHERE (p.a, p.b) = (granted.a, granted.b)`,
   },
 };
 
 class Application {
-  private last = 0;
+  private lastId = 0;
   /**
    * The expected rows of `granted` by mark: the natural key of the referenced permission and the last value written.
    */
   readonly granted = new Map<string, readonly [permission: string, said: number]>();
-  private said = 0;
+  private lastValue = 0;
 
   constructor(
     readonly member: CoreMember,
     private readonly shape: Shape,
-    private readonly place: number,
+    private readonly nodeNumber: number,
     private readonly random: Random,
   ) {
     member.run("PRAGMA foreign_keys = ON");
@@ -98,8 +98,8 @@ class Application {
       member.run(`DELETE FROM granted WHERE mark = '${mark}'`);
       granted.delete(mark);
     } else {
-      member.run(`UPDATE granted SET said = ${++this.said} WHERE mark = '${mark}'`);
-      granted.set(mark, [granted.get(mark)![0], this.said]);
+      member.run(`UPDATE granted SET said = ${++this.lastValue} WHERE mark = '${mark}'`);
+      granted.set(mark, [granted.get(mark)![0], this.lastValue]);
     }
   }
 
@@ -110,28 +110,28 @@ class Application {
   step(time: number): void {
     const { member, random } = this;
     if (this.granted.size > 0 && random.below(3) > 0) return this.change();
-    const id = this.place * LANE + ++this.last;
+    const id = this.nodeNumber * ID_RANGE_SIZE + ++this.lastId;
     const code = random.pick(["x", "y"]);
-    let above = "NULL";
-    for (const [table, key, same] of this.shape.same) {
+    let parentKey = "NULL";
+    for (const [table, key, same] of this.shape.sharedRows) {
       const row = Object.fromEntries(
         Object.entries(same).map(([column, value]) => {
-          return [column, value.replace("$time", `${time}`).replace("$code", code).replace("$1", above)];
+          return [column, value.replace("$time", `${time}`).replace("$code", code).replace("$1", parentKey)];
         }),
       );
       const where = Object.entries(row).map(([columns, value]) => `(${columns}) = (${value})`).join(" AND ");
       const [found] = member.rows(`SELECT ${key} FROM ${table} WHERE ${where}`);
       if (found === undefined) return this.insert(table, { [key]: key === "id" ? `${id}` : `${id}, 'k${id}'`, ...row });
-      above = found.map((value) => typeof value === "string" ? `'${value}'` : `${value}`).join();
+      parentKey = found.map((value) => typeof value === "string" ? `'${value}'` : `${value}`).join();
     }
-    const mark = `${this.place}-${this.last}`;
-    const columns = this.shape.same.at(-1)![1] === "id" ? "a" : "a, b";
-    this.insert("granted", { id: `${id}`, mark: `'${mark}'`, said: "0", [columns]: above });
+    const mark = `${this.nodeNumber}-${this.lastId}`;
+    const columns = this.shape.sharedRows.at(-1)![1] === "id" ? "a" : "a, b";
+    this.insert("granted", { id: `${id}`, mark: `'${mark}'`, said: "0", [columns]: parentKey });
     this.granted.set(mark, [`${time}${code}`, 0]);
   }
 }
 
-async function history(seed: number, shape: Shape): Promise<void> {
+async function checkHistory(seed: number, shape: Shape): Promise<void> {
   const random = new Random(seed);
   await using folder = await tempFolder();
   const streams = Array.from({ length: 1 + seed % 2 }, (_, shard) => new MemoryStream(`changes-${shard + 1}`));
@@ -142,24 +142,24 @@ async function history(seed: number, shape: Shape): Promise<void> {
     streams,
     whole: true,
   };
-  const applications = [1, 2, 3].map((place) => {
-    const member = new CoreMember({ ...options, path: folder.file(`${place}.db`) }, shape.schema, () => {});
-    return new Application(member, shape, place, random);
+  const applications = [1, 2, 3].map((nodeNumber) => {
+    const member = new CoreMember({ ...options, path: folder.file(`${nodeNumber}.db`) }, shape.schema, () => {});
+    return new Application(member, shape, nodeNumber, random);
   });
-  const act = async (application: Application) => {
+  const runRandomNodeStep = async (application: Application) => {
     const { member, member: { node } } = application;
     const shard = random.below(streams.length);
     const stream = streams[shard]!;
-    const what = random.below(20);
-    if (what < 7) {
+    const roll = random.below(20);
+    if (roll < 7) {
       node.publish(shard, 1 + random.below(3));
       if (random.below(2) === 0) node.engine.publishControlMessages();
-    } else if (what < 12) {
+    } else if (roll < 12) {
       for (let left = random.below(4); left > 0 && stream.inFlight.length > 0; left--) stream.deliver();
-    } else if (what < 18) {
+    } else if (roll < 18) {
       node.receive(shard, 1 + random.below(3));
       node.apply(shard);
-    } else if (what < 19) node.engine.advanceRepairs();
+    } else if (roll < 19) node.engine.advanceRepairs();
     else if (random.below(4) > 0) member.restart();
     else application.rebuild();
     await settle();
@@ -167,21 +167,21 @@ async function history(seed: number, shape: Shape): Promise<void> {
   try {
     for (let step = 0; step < STEPS; step++) {
       const application = random.pick(applications);
-      const time = Math.floor(step / TIME_STEPS);
-      const isAway = time % (applications.length + 1) === applications.indexOf(application);
+      const time = Math.floor(step / STEPS_PER_PHASE);
+      const isOffline = time % (applications.length + 1) === applications.indexOf(application);
       if (random.below(3) === 0) application.step(time);
-      else if (!isAway) await act(application);
+      else if (!isOffline) await runRandomNodeStep(application);
     }
     // Converge several times, because control messages are published after the changes that they refer to.
     const members = applications.map(({ member }) => member);
     for (let round = 0; round < 6; round++) await converge(members.map(({ node }) => node), streams);
-    const granted = `SELECT mark, (${shape.said}), said FROM granted ORDER BY mark`;
+    const granted = `SELECT mark, (${shape.parentNameSql}), said FROM granted ORDER BY mark`;
     const all = applications.flatMap((application) => [...application.granted]);
     const written = all.map(([mark, rest]) => [mark, ...rest]).sort(([a], [b]) => a! < b! ? -1 : 1);
     for (const member of members) {
       assert.deepEqual(member.rows("SELECT * FROM pragma_foreign_key_check"), []);
       assert.deepEqual(member.rows(granted), written);
-      for (const table of new Set(["granted", ...shape.same.map(([table]) => table)])) {
+      for (const table of new Set(["granted", ...shape.sharedRows.map(([table]) => table)])) {
         const sql = `SELECT * FROM ${table} ORDER BY 1, 2`;
         assert.deepEqual(member.rows(sql), members[0]!.rows(sql));
       }
@@ -193,6 +193,6 @@ async function history(seed: number, shape: Shape): Promise<void> {
 
 for (const [name, shape] of Object.entries(SHAPES)) {
   test(`references follow the surviving row when several nodes insert the same parent: ${name}`, async () => {
-    await forEachSeed(HISTORIES, (seed) => history(seed, shape));
+    await forEachSeed(HISTORIES, (seed) => checkHistory(seed, shape));
   });
 }

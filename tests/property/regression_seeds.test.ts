@@ -9,9 +9,9 @@ import { test } from "node:test";
 import { runProgram } from "../harness/process.ts";
 import { PROJECT, RUNTIME, scriptCommand } from "../harness/runtime.ts";
 
-const LIMIT_MS = 120_000;
+const TIMEOUT_MS = 120_000;
 
-const FAILED: readonly [seed: number, defect: string, coveredBy: string][] = [
+const REGRESSIONS: readonly [seed: number, defect: string, coveredBy: string][] = [
   [60, "rows of a renamed table moved to another stream", "unit/migrations"],
   [110, "a backfilled column overwrote remote changes", "unit/migrations"],
   [248, "a backfilled column overwrote remote changes", "unit/migrations"],
@@ -62,13 +62,13 @@ const FAILED: readonly [seed: number, defect: string, coveredBy: string][] = [
 ];
 
 /** Histories are identical on both runtimes, so the slower Deno runs only every fifth seed. */
-const tried = FAILED.filter((_, place) => RUNTIME === "bun" || place % 5 === 0);
+const selected = REGRESSIONS.filter((_, index) => RUNTIME === "bun" || index % 5 === 0);
 
-for (const [seed, showed, heldBy] of tried) {
-  test(`seed ${seed} satisfies all invariants (previously: ${showed})`, async () => {
-    assert.ok(existsSync(`${PROJECT}tests/${heldBy}.test.ts`), heldBy);
+for (const [seed, defect, coveredBy] of selected) {
+  test(`seed ${seed} satisfies all invariants (previously: ${defect})`, async () => {
+    assert.ok(existsSync(`${PROJECT}tests/${coveredBy}.test.ts`), coveredBy);
     const command = [...scriptCommand("scripts/simulate.ts"), "--seed", `${seed}`];
-    const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
+    const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
     assert.equal(code, 0, `${stdout}${stderr}`);
     assert.match(stdout, new RegExp(`^seed ${seed}: \\d+ actions, all invariants held`));
   });

@@ -76,7 +76,7 @@ async function checkHistory(seed: number, nodes: number): Promise<void> {
     const options = { store, to, target: { at }, force: false, runtime, signal: SIGNAL };
     const { incomplete, snapshot, messages } = await restoreToFile({
       ...options,
-      replay: (draft, archived) => replayArchive(draft, archived, runtime),
+      replay: (tempPath, archived) => replayArchive(tempPath, archived, runtime),
     });
     const reported = incomplete.map(({ table }) => table);
     const context =
@@ -89,11 +89,11 @@ async function checkHistory(seed: number, nodes: number): Promise<void> {
         UNREPLICATED.includes(table) && dump[table]!.rows.length === 0 &&
         dumps.some((other) => other[table]!.rows.length > 0);
       const restored = dumpDatabase(to);
-      const silent = differingTables(dump, restored).filter((table) =>
+      const unreported = differingTables(dump, restored).filter((table) =>
         !reported.includes(table) && !isElsewhere(table)
       );
-      const details = silent.map((table) => ({ table, expected: dump[table], restored: restored[table] }));
-      assert.deepEqual(silent, [], `${context}\n${inspect(details, { depth: null })}`);
+      const details = unreported.map((table) => ({ table, expected: dump[table], restored: restored[table] }));
+      assert.deepEqual(unreported, [], `${context}\n${inspect(details, { depth: null })}`);
     }
     assert.ok(!reported.includes("stable"), context);
     if (index === ROUNDS) assert.ok(reported.every((table) => UNREPLICATED.includes(table)), context);

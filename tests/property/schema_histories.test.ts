@@ -22,14 +22,14 @@ interface Migration {
 }
 
 const id = (name: string) => `"${name}"`;
-const NAMES = ["order", "a b", "x-y", "Ünï", "it's", "select", "n", "V", "(", "🐟", "a.b", "val_n"];
+const AWKWARD_NAMES = ["order", "a b", "x-y", "Ünï", "it's", "select", "n", "V", "(", "🐟", "a.b", "val_n"];
 
-class Migrations {
+class MigrationGenerator {
   private count = 0;
   constructor(private readonly random: Random, private readonly renames: boolean) {}
 
   private name(): string {
-    return `${this.random.pick(NAMES)}${++this.count}`;
+    return `${this.random.pick(AWKWARD_NAMES)}${++this.count}`;
   }
 
   next(tables: Tables): Migration {
@@ -76,23 +76,23 @@ class Migrations {
   }
 
   private renameTable(table: string): Migration {
-    const now = this.name();
+    const newName = this.name();
     return {
-      sql: `ALTER TABLE ${id(table)} RENAME TO ${id(now)}`,
+      sql: `ALTER TABLE ${id(table)} RENAME TO ${id(newName)}`,
       apply(tables) {
-        tables.set(now, tables.get(table)!);
+        tables.set(newName, tables.get(table)!);
         tables.delete(table);
       },
     };
   }
 
   private renameColumn(table: string, column: string): Migration {
-    const now = this.name();
+    const newName = this.name();
     return {
-      sql: `ALTER TABLE ${id(table)} RENAME COLUMN ${id(column)} TO ${id(now)}`,
+      sql: `ALTER TABLE ${id(table)} RENAME COLUMN ${id(column)} TO ${id(newName)}`,
       apply(tables) {
         const columns = [...tables.get(table)!];
-        tables.set(table, new Map(columns.map(([name, unique]) => [name === column ? now : name, unique])));
+        tables.set(table, new Map(columns.map(([name, unique]) => [name === column ? newName : name, unique])));
       },
     };
   }
@@ -146,9 +146,9 @@ function write(member: CoreMember, tables: Tables, random: Random, key: number):
   const columns = [...tables.get(table)!];
   const value = (column: string, unique: boolean) =>
     unique ? `'u' || ${key}` : String(random.below(100) + column.length);
-  const x = random.below(5);
-  if (x === 0) member.run(`DELETE FROM ${id(table)} WHERE id = ${key}`);
-  else if (x < 3 && columns.length > 0) {
+  const roll = random.below(5);
+  if (roll === 0) member.run(`DELETE FROM ${id(table)} WHERE id = ${key}`);
+  else if (roll < 3 && columns.length > 0) {
     const [column, unique] = random.pick(columns);
     member.run(`UPDATE ${id(table)} SET ${id(column)} = ${value(column, unique)} WHERE id = ${key}`);
   } else {
@@ -159,7 +159,7 @@ function write(member: CoreMember, tables: Tables, random: Random, key: number):
 }
 
 /** Runs a random amount of publishing and applying on one node, and occasionally restarts it. */
-async function work(member: CoreMember, random: Random): Promise<void> {
+async function runReplicationStep(member: CoreMember, random: Random): Promise<void> {
   const { node } = member;
   node.publish(0);
   await settle();
@@ -170,43 +170,43 @@ async function work(member: CoreMember, random: Random): Promise<void> {
   if (random.below(12) === 0) member.restart();
 }
 
-async function history(seed: number): Promise<void> {
+async function checkHistory(seed: number): Promise<void> {
   const random = new Random(seed);
   const renames = random.below(2) === 0;
   const hex = (digits: number) => random.hex(digits);
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE audit(x)", { hex });
   const members = [pair.a, pair.b];
   const schemas: Tables[] = members.map(() => new Map([["t", new Map([["v", false]])]]));
-  const migrations = new Migrations(random, renames);
-  const waiting: Migration[] = [];
-  const migrate = (place: number, migration: Migration) => {
-    members[place]!.run(migration.sql);
-    migration.apply(schemas[place]!);
+  const migrations = new MigrationGenerator(random, renames);
+  const pendingMigrations: Migration[] = [];
+  const migrate = (nodeIndex: number, migration: Migration) => {
+    members[nodeIndex]!.run(migration.sql);
+    migration.apply(schemas[nodeIndex]!);
     // Write immediately only after a column change. A rebuilt table has no triggers yet, and the rows of a new table
     // are published in the state in which Marmot first sees them.
     if (/^ALTER TABLE .* (ADD|DROP|RENAME) COLUMN /.test(migration.sql)) {
-      write(members[place]!, schemas[place]!, random, 100 + place);
+      write(members[nodeIndex]!, schemas[nodeIndex]!, random, 100 + nodeIndex);
     }
-    members[place]!.node.publish(0);
+    members[nodeIndex]!.node.publish(0);
   };
-  const said: string[] = [];
+  const executedSql: string[] = [];
   try {
     for (let i = 0; i < STEPS; i++) {
-      const place = random.below(2);
-      const x = random.below(12);
-      if (x === 0) {
+      const nodeIndex = random.below(2);
+      const roll = random.below(12);
+      if (roll === 0) {
         const migration = migrations.next(schemas[0]!);
-        said.push(migration.sql);
+        executedSql.push(migration.sql);
         migrate(0, migration);
-        waiting.push(migration);
-      } else if (x === 1 && waiting.length > 0) migrate(1, waiting.shift()!);
-      else if (x < 6) {
+        pendingMigrations.push(migration);
+      } else if (roll === 1 && pendingMigrations.length > 0) migrate(1, pendingMigrations.shift()!);
+      else if (roll < 6) {
         const row = random.below(8);
-        write(members[place]!, schemas[place]!, random, renames ? 2 * row + place : row);
-      } else if (x < 8) pair.stream.flush();
-      else await work(members[place]!, random);
+        write(members[nodeIndex]!, schemas[nodeIndex]!, random, renames ? 2 * row + nodeIndex : row);
+      } else if (roll < 8) pair.stream.flush();
+      else await runReplicationStep(members[nodeIndex]!, random);
     }
-    for (const migration of waiting) migrate(1, migration);
+    for (const migration of pendingMigrations) migrate(1, migration);
     await pair.converged();
     for (const table of schemas[0]!.keys()) {
       const columns = ["id", ...[...schemas[0]!.get(table)!.keys()].map(id)].join(", ");
@@ -215,10 +215,10 @@ async function history(seed: number): Promise<void> {
     }
     for (const { node } of members) assert.deepEqual(node.applier.parkedTables.all, []);
   } catch (error) {
-    throw new Error(`after ${said.join(";\n")}: ${error}`, { cause: error });
+    throw new Error(`after ${executedSql.join(";\n")}: ${error}`, { cause: error });
   }
 }
 
 test("nodes that run the same random migrations at different times converge", async () => {
-  await forEachSeed(HISTORIES, history);
+  await forEachSeed(HISTORIES, checkHistory);
 });

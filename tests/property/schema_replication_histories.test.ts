@@ -12,7 +12,7 @@ import { forEachSeed } from "../harness/seeds.ts";
 
 const HISTORIES = 4;
 const STEPS = 30;
-const MOST_MS = 1_500;
+const MAX_ISOLATION_MS = 1_500;
 
 /** The application on one node. It chooses its statements from the local schema only. */
 class Application {
@@ -25,7 +25,7 @@ class Application {
     return this.member.rows(sql).map(([name]) => String(name));
   }
 
-  step(place: number): void {
+  step(index: number): void {
     const { random, member } = this;
     const tables = this.names(
       "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB '__marmot__*' AND name NOT GLOB 'sqlite_*'",
@@ -33,61 +33,63 @@ class Application {
     const table = random.pick(tables);
     const columns = this.names(`SELECT name FROM pragma_table_info('${table}') WHERE pk = 0`);
     const column = columns.length > 0 ? random.pick(columns) : undefined;
-    const fresh = `${this.name}${place}`;
+    const uniqueName = `${this.name}${index}`;
     const write = () => {
-      this.written.push(`${fresh}`);
-      const [into, value] = column === undefined ? ["", ""] : [`, ${column}`, `, '${fresh}'`];
-      member.run(`INSERT INTO ${table}(id${into}) VALUES ('${fresh}'${value})`);
+      this.written.push(`${uniqueName}`);
+      const [into, value] = column === undefined ? ["", ""] : [`, ${column}`, `, '${uniqueName}'`];
+      member.run(`INSERT INTO ${table}(id${into}) VALUES ('${uniqueName}'${value})`);
     };
     const change = random.pick([
       write,
       write,
       write,
-      () => column !== undefined && member.run(`UPDATE ${table} SET ${column} = '${fresh}'`),
-      () => member.run(`CREATE TABLE t_${fresh}(id TEXT PRIMARY KEY, first)`),
+      () => column !== undefined && member.run(`UPDATE ${table} SET ${column} = '${uniqueName}'`),
+      () => member.run(`CREATE TABLE t_${uniqueName}(id TEXT PRIMARY KEY, first)`),
       () =>
         member.run(
-          `ALTER TABLE ${table} ADD COLUMN c_${fresh}${random.pick(["", " DEFAULT 5", " TEXT NOT NULL DEFAULT ''"])}`,
+          `ALTER TABLE ${table} ADD COLUMN c_${uniqueName}${
+            random.pick(["", " DEFAULT 5", " TEXT NOT NULL DEFAULT ''"])
+          }`,
         ),
-      () => column !== undefined && member.run(`ALTER TABLE ${table} RENAME COLUMN ${column} TO r_${fresh}`),
-      () => member.run(`ALTER TABLE ${table} RENAME TO n_${fresh}`),
-      () => column !== undefined && member.run(`CREATE INDEX i_${fresh} ON ${table}(${column})`),
-      () => member.run(`CREATE VIEW v_${fresh} AS SELECT id FROM ${table}`),
-      () => this.rebuild(table, columns, fresh),
+      () => column !== undefined && member.run(`ALTER TABLE ${table} RENAME COLUMN ${column} TO r_${uniqueName}`),
+      () => member.run(`ALTER TABLE ${table} RENAME TO n_${uniqueName}`),
+      () => column !== undefined && member.run(`CREATE INDEX i_${uniqueName} ON ${table}(${column})`),
+      () => member.run(`CREATE VIEW v_${uniqueName} AS SELECT id FROM ${table}`),
+      () => this.rebuild(table, columns, uniqueName),
     ]);
     change();
   }
 
-  private rebuild(table: string, columns: readonly string[], fresh: string): void {
+  private rebuild(table: string, columns: readonly string[], uniqueName: string): void {
     const kept = ["id", ...columns].join(", ");
     this.member.run(
       `BEGIN; CREATE TABLE new__${table}(id TEXT PRIMARY KEY${
         columns.map((name) => `, ${name}`).join("")
-      }, b_${fresh} DEFAULT 1);
+      }, b_${uniqueName} DEFAULT 1);
         INSERT INTO new__${table}(${kept}) SELECT ${kept} FROM ${table}; DROP TABLE ${table};
         PRAGMA legacy_alter_table = ON; ALTER TABLE new__${table} RENAME TO ${table}; PRAGMA legacy_alter_table = OFF; COMMIT`,
     );
   }
 }
 
-async function history(seed: number): Promise<void> {
+async function checkHistory(seed: number): Promise<void> {
   const random = new Random(seed);
   await using pair = await schemaPair("CREATE TABLE t(id TEXT PRIMARY KEY, v); CREATE TABLE u(id TEXT PRIMARY KEY, w)");
-  await pair.travelled();
-  const nodes = [pair.a, pair.b].map((member, place) => {
-    return { member, application: new Application(member, random, "ab"[place]!) };
+  await pair.replicate();
+  const nodes = [pair.a, pair.b].map((member, index) => {
+    return { member, application: new Application(member, random, "ab"[index]!) };
   });
-  for (let place = 0; place < STEPS; place++) {
+  for (let index = 0; index < STEPS; index++) {
     const { member, application } = random.pick(nodes);
-    application.step(place);
-    await pair.alone(member, random.below(MOST_MS));
-    if (random.below(5) === 0) await pair.travelled();
+    application.step(index);
+    await pair.runAlone(member, random.below(MAX_ISOLATION_MS));
+    if (random.below(5) === 0) await pair.replicate();
   }
-  await pair.travelled();
-  const [here, there] = nodes.map(({ member }) => normalizeObjects(readSchemaObjects(member.node.db)));
+  await pair.replicate();
+  const [objectsA, objectsB] = nodes.map(({ member }) => normalizeObjects(readSchemaObjects(member.node.db)));
   assert.deepEqual([...pair.problems(pair.a), ...pair.problems(pair.b)], []);
-  assert.deepEqual(diffObjects(here!, there!), []);
-  const tables = [...here!.keys()].filter((name) => name.startsWith("table ")).map((name) => name.slice(6));
+  assert.deepEqual(diffObjects(objectsA!, objectsB!), []);
+  const tables = [...objectsA!.keys()].filter((name) => name.startsWith("table ")).map((name) => name.slice(6));
   const ids = (member: CoreMember) => tables.flatMap((table) => member.rows(`SELECT id FROM ${table}`)).flat().sort();
   const written = nodes.flatMap(({ application }) => application.written).sort();
   for (const { member } of nodes) assert.deepEqual(ids(member), written);
@@ -98,5 +100,5 @@ async function history(seed: number): Promise<void> {
 }
 
 test("two nodes that change the schema at random converge and keep all rows", async () => {
-  await forEachSeed(HISTORIES, history);
+  await forEachSeed(HISTORIES, checkHistory);
 });

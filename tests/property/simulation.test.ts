@@ -4,47 +4,47 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { bunProgram } from "../../scripts/test_runtimes.ts";
 import { MUTANTS } from "../harness/simulation/mutants.ts";
-import { copyBroken, mutate } from "../harness/simulation/mutation.ts";
+import { copyMutated, mutate } from "../harness/simulation/mutation.ts";
 import { runProgram } from "../harness/process.ts";
 import { PROJECT, RUNTIME, scriptCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 import { FIRST_SEED, SCALE } from "../harness/seeds.ts";
 
 const SEEDS = 100 * SCALE;
-const COMPARED = 8;
+const DIGEST_SEEDS = 8;
 /** About one history in ten needs a resync. */
 const RESYNC_SEEDS = 50 * SCALE;
-const LIMIT_MS = 400_000 * SCALE;
+const TIMEOUT_MS = 400_000 * SCALE;
 const SIMULATE = [...scriptCommand("scripts/simulate.ts"), "--seed", String(FIRST_SEED), "--jobs", "1"];
 /** One quickly detected mutant each for acceptance, pending entries, acknowledgements, capture and triggers. */
-const SHOWN_SOON = [
+const QUICK_MUTANTS = [
   "acceptance state not stored",
   "pending change overwritten",
   "adjacent entries acknowledged",
   "transaction split across batches",
   "all triggers silenced",
 ];
-const SOON = 200;
+const MUTANT_SEEDS = 200;
 
 test("random histories satisfy all invariants", async () => {
-  const { code, stdout, stderr } = await runProgram([...SIMULATE, "--seeds", String(SEEDS)], { timeoutMs: LIMIT_MS });
+  const { code, stdout, stderr } = await runProgram([...SIMULATE, "--seeds", String(SEEDS)], { timeoutMs: TIMEOUT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, new RegExp(`^${SEEDS} histories in `, "m"));
 });
 
 test("random histories with resyncs satisfy all invariants", async () => {
   const command = [...SIMULATE, "--heal", "--seeds", String(RESYNC_SEEDS)];
-  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
+  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
   assert.match(stdout, /resync copies \d/);
 });
 
 test("random histories detect injected bugs", async () => {
-  const only = SHOWN_SOON.flatMap((name) => ["--only", name]);
-  const command = [...SIMULATE, "--mutants", "--seeds", String(SOON), ...only];
-  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: LIMIT_MS });
+  const only = QUICK_MUTANTS.flatMap((name) => ["--only", name]);
+  const command = [...SIMULATE, "--mutants", "--seeds", String(MUTANT_SEEDS), ...only];
+  const { code, stdout, stderr } = await runProgram(command, { timeoutMs: TIMEOUT_MS });
   assert.equal(code, 0, `${stdout}${stderr}`);
-  assert.match(stdout, new RegExp(`^${SHOWN_SOON.length} of ${SHOWN_SOON.length} mutants were found$`, "m"));
+  assert.match(stdout, new RegExp(`^${QUICK_MUTANTS.length} of ${QUICK_MUTANTS.length} mutants were found$`, "m"));
 });
 
 test("every mutant has a unique name and matches the source exactly once", () => {
@@ -54,19 +54,21 @@ test("every mutant has a unique name and matches the source exactly once", () =>
 
 test("prints the shortest failing prefix of a history and the command that replays it", async () => {
   await using folder = await tempFolder();
-  copyBroken(folder.path, MUTANTS.find(({ name }) => name === "pending change overwritten")!);
+  copyMutated(folder.path, MUTANTS.find(({ name }) => name === "pending change overwritten")!);
   const [runtime = ""] = scriptCommand("");
   const options = RUNTIME === "deno" ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
   const simulate = (args: readonly string[]) =>
-    runProgram([runtime, ...options, folder.file("scripts/simulate.ts"), ...args], { timeoutMs: LIMIT_MS });
+    runProgram([runtime, ...options, folder.file("scripts/simulate.ts"), ...args], { timeoutMs: TIMEOUT_MS });
   const { code, stdout } = await simulate(["--seeds", "4", "--seed", "1", "--jobs", "1"]);
   assert.equal(code, 1, stdout);
   const printed = [...stdout.matchAll(/^seed (\d+) fails after (\d+) actions: .*[^]*?^ {2}deno task simulate (.+)$/gm)];
   const [, seed = "", steps, replay = ""] = printed.toSorted((a, b) => Number(a[2]) - Number(b[2]))[0] ??
     assert.fail(stdout);
-  const again = await simulate(replay.split(" "));
-  assert.equal(again.code, 1);
-  for (let step = 1; step <= Number(steps); step++) assert.ok(again.stdout.includes(`--- step ${step}\n`), `${step}`);
+  const replayed = await simulate(replay.split(" "));
+  assert.equal(replayed.code, 1);
+  for (let step = 1; step <= Number(steps); step++) {
+    assert.ok(replayed.stdout.includes(`--- step ${step}\n`), `${step}`);
+  }
   for (let fewer = 0; fewer < Number(steps); fewer++) {
     assert.equal((await simulate(["--seed", seed, "--steps", `${fewer}`])).code, 0, `seed ${seed}, ${fewer} steps`);
   }
@@ -78,7 +80,7 @@ test("a saved run replaces the previous one and records its commit", async () =>
   for (const histories of [3, 2]) {
     const args = ["--seeds", String(histories), "--seed", "7", "--jobs", "2", "--json", file];
     const { code, stdout, stderr } = await runProgram([...scriptCommand("scripts/simulate.ts"), ...args], {
-      timeoutMs: LIMIT_MS,
+      timeoutMs: TIMEOUT_MS,
     });
     assert.equal(code, 0, `${stdout}${stderr}`);
     const { commit, ...saved } = JSON.parse(readFileSync(file, "utf8"));
@@ -88,16 +90,16 @@ test("a saved run replaces the previous one and records its commit", async () =>
 });
 
 test("a seed produces the same history on Deno and Bun", async () => {
-  const args = ["--seeds", String(COMPARED), "--seed", String(FIRST_SEED), "--jobs", "1", "--digests"];
+  const args = ["--seeds", String(DIGEST_SEEDS), "--seed", String(FIRST_SEED), "--jobs", "1", "--digests"];
   const digests = async (command: readonly string[]) => {
-    const { stdout, stderr } = await runProgram([...command, ...args], { timeoutMs: LIMIT_MS });
+    const { stdout, stderr } = await runProgram([...command, ...args], { timeoutMs: TIMEOUT_MS });
     const lines = stdout.split("\n").filter((line) => /^\d+ [0-9a-f]{64}$/.test(line));
-    assert.equal(lines.length, COMPARED, `${stdout}${stderr}`);
+    assert.equal(lines.length, DIGEST_SEEDS, `${stdout}${stderr}`);
     return lines;
   };
-  const here = await digests(scriptCommand("scripts/simulate.ts"));
-  const there = RUNTIME === "deno"
+  const firstDigests = await digests(scriptCommand("scripts/simulate.ts"));
+  const secondDigests = RUNTIME === "deno"
     ? await digests([await bunProgram(), `${PROJECT}scripts/simulate.ts`])
     : await digests(scriptCommand("scripts/simulate.ts"));
-  assert.deepEqual(there, here);
+  assert.deepEqual(secondDigests, firstDigests);
 });

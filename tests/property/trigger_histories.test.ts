@@ -30,7 +30,7 @@ const SCHEMA = `
  * @param mayAbort whether the trigger may use RAISE(ABORT). If so, it does not use UPDATE OR REPLACE, which makes
  * SQLite compile triggers recursively.
  */
-function trigger(random: Random, name: number, refusals: boolean): string {
+function randomTrigger(random: Random, name: number, mayAbort: boolean): string {
   const table = random.pick(TABLES);
   const event = random.pick(["INSERT", "UPDATE", "DELETE", "UPDATE OF n"]);
   const row = event === "DELETE" ? "OLD" : "NEW";
@@ -47,7 +47,7 @@ function trigger(random: Random, name: number, refusals: boolean): string {
       `INSERT OR REPLACE INTO ${other} VALUES (${row}.id + 1, ${row}.n + 5, 'made')`,
       `INSERT OR IGNORE INTO ${third} VALUES (${row}.id + 2, ${row}.n + 7, 'made')`,
       `DELETE FROM ${other} WHERE id = ${row}.id + 3`,
-      refusals
+      mayAbort
         ? `SELECT RAISE(ABORT, 'no') WHERE ${row}.n = 77`
         : `UPDATE OR REPLACE ${other} SET n = 5 WHERE id = ${row}.id`,
       `INSERT INTO audit VALUES ('${table} ${event}', ${row}.id)`,
@@ -61,7 +61,7 @@ function trigger(random: Random, name: number, refusals: boolean): string {
   return `CREATE TRIGGER x${name} ${time} ${event} ON ${table}${when} BEGIN ${steps.join("; ")}; END`;
 }
 
-function statement(random: Random): string {
+function randomStatement(random: Random): string {
   const table = random.pick(TABLES);
   const id = random.below(6);
   const n = random.below(8) === 0 ? 77 : random.below(8);
@@ -76,7 +76,7 @@ function statement(random: Random): string {
   ]);
 }
 
-function stateOf(member: CoreMember): unknown[] {
+function readTables(member: CoreMember): unknown[] {
   return TABLES.map((table) => member.rows(`SELECT * FROM ${table} ORDER BY id`));
 }
 
@@ -96,11 +96,11 @@ function write(member: CoreMember, statements: readonly string[]): boolean {
   }
 }
 
-async function history(seed: number): Promise<void> {
+async function checkHistory(seed: number): Promise<void> {
   const random = new Random(seed);
-  const refusals = random.below(2) === 0;
-  const before = Array.from({ length: random.below(3) }, (_, i) => trigger(random, i, refusals));
-  const after = Array.from({ length: 1 + random.below(3) }, (_, i) => trigger(random, 10 + i, refusals));
+  const mayAbort = random.below(2) === 0;
+  const before = Array.from({ length: random.below(3) }, (_, i) => randomTrigger(random, i, mayAbort));
+  const after = Array.from({ length: 1 + random.below(3) }, (_, i) => randomTrigger(random, 10 + i, mayAbort));
   const hex = (digits: number) => random.hex(digits);
   await using pair = await corePair([SCHEMA, ...before].join("; "), { hex });
   const members = [pair.a, pair.b];
@@ -109,19 +109,19 @@ async function history(seed: number): Promise<void> {
   await pair.converged();
   for (let i = 0; i < WRITES; i++) {
     const origin = random.pick(members);
-    const statements = Array.from({ length: 1 + random.below(3) }, () => statement(random));
+    const statements = Array.from({ length: 1 + random.below(3) }, () => randomStatement(random));
     if (!write(origin, statements)) continue;
-    const wanted = stateOf(origin);
+    const expected = readTables(origin);
     await pair.converged();
-    const what = [...before, ...after, ...statements].join(";\n");
+    const context = [...before, ...after, ...statements].join(";\n");
     for (const member of members) {
-      assert.deepEqual(stateOf(member), wanted, `${member === origin ? "origin" : "replica"} after\n${what}`);
+      assert.deepEqual(readTables(member), expected, `${member === origin ? "origin" : "replica"} after\n${context}`);
       assert.deepEqual(countPending(member.node.db), []);
-      assert.deepEqual(member.node.notices, [], what);
+      assert.deepEqual(member.node.notices, [], context);
     }
   }
 }
 
 test("the effects of random triggers are replicated exactly once", async () => {
-  await forEachSeed(HISTORIES, history);
+  await forEachSeed(HISTORIES, checkHistory);
 });

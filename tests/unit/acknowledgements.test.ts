@@ -1,11 +1,11 @@
 /** Tests that reading back a node's own messages acknowledges them and rewrites rows only when necessary. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { type CoreMember, corePair, withColumnOfB } from "../harness/core_pair.ts";
+import { type CoreMember, corePair, pairWithNewColumnOnB } from "../harness/core_pair.ts";
 import { hashKey } from "../../src/wire/row_key.ts";
 import { settle } from "../harness/core_node.ts";
 
-function take({ node }: CoreMember, messages = Infinity): void {
+function receiveAndApply({ node }: CoreMember, messages = Infinity): void {
   node.receive(0, messages);
   while (node.apply(0)?.kind === "applied");
 }
@@ -13,10 +13,10 @@ function take({ node }: CoreMember, messages = Infinity): void {
 for (const parked of [false, true]) {
   const when = parked ? "is parked" : "arrives after the migration";
   test(`a row reinserted before a column is added gets no value for that column when the remote value ${when}`, async () => {
-    await using pair = await withColumnOfB();
+    await using pair = await pairWithNewColumnOnB();
     const { a, stream } = pair;
     await settle();
-    if (parked) take(a);
+    if (parked) receiveAndApply(a);
     a.run("DELETE FROM t; INSERT INTO t VALUES (1, 'of a')");
     a.node.publish(0);
     stream.flush();
@@ -24,7 +24,7 @@ for (const parked of [false, true]) {
     a.run("ALTER TABLE t ADD COLUMN c");
     a.node.install();
     if (parked) a.node.applyParked();
-    else take(a, 1);
+    else receiveAndApply(a, 1);
     await pair.converged("t");
     assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "of a", null]]);
   });
@@ -49,7 +49,7 @@ for (const parked of [false, true]) {
   const how = parked ? "with a parked table that forces decoding" : "without being decoded";
   test(`a local batch takes precedence over earlier remote writes when it is read back, ${how}`, async () => {
     const tables = ["t", "u"].map((name) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v UNIQUE)`);
-    await using pair = await corePair(tables[0]!, parked ? { other: tables.join(";") } : {});
+    await using pair = await corePair(tables[0]!, parked ? { otherSchema: tables.join(";") } : {});
     const { a, b, stream } = pair;
     if (parked) b.run("INSERT INTO u VALUES (1, 'waits')");
     await pair.converged();
@@ -72,13 +72,15 @@ for (const parked of [false, true]) {
 
 test("counts parked changes once although another table caused their transaction to roll back", async () => {
   const t = "CREATE TABLE t(id INTEGER PRIMARY KEY, v";
-  await using pair = await corePair(`${t}); CREATE TABLE missing(id INTEGER PRIMARY KEY)`, { other: `${t} NOT NULL)` });
+  await using pair = await corePair(`${t}); CREATE TABLE missing(id INTEGER PRIMARY KEY)`, {
+    otherSchema: `${t} NOT NULL)`,
+  });
   const { a, b, stream } = pair;
   await pair.converged();
   a.run("BEGIN; INSERT INTO missing VALUES (1); INSERT INTO t VALUES (1, NULL); COMMIT");
   a.node.publish(0);
   stream.flush();
-  take(b);
+  receiveAndApply(b);
   const waiting = b.node.applier.parkedTables.all.map(({ table, changes }) => [table, changes]);
   assert.deepEqual(waiting.sort(), [["missing", 1], ["t", 1]]);
 });
@@ -98,8 +100,8 @@ test("restores a displaced row from a pending entry that predates the UNIQUE col
     b.node.publish(0);
     stream.flush();
     await settle();
-    take(b);
-    take(a);
+    receiveAndApply(b);
+    receiveAndApply(a);
   };
   await write("UPDATE t SET w = 'taken'");
   assert.deepEqual(a.rows("SELECT * FROM t"), [[5, "of a", "taken"]]);
@@ -131,7 +133,7 @@ test("preserves two pending rows whose keys have the same hash", async () => {
   stream.flush();
   await settle();
   a.run(`UPDATE t SET v = 'of a' WHERE id = ${keys[0]}; UPDATE t SET v = 'of a' WHERE id = ${keys[1]}`);
-  take(a);
+  receiveAndApply(a);
   assert.deepEqual(a.rows("SELECT DISTINCT v FROM t"), [["of a"]]);
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT DISTINCT v FROM t"), [["of a"]]);

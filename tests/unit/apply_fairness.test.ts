@@ -10,31 +10,31 @@ import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const SHARDS = 8;
-const PROMPT_MS = 10_000;
-const WRITE_EVERY_MS = 1;
+const TIMEOUT_MS = 10_000;
+const WRITE_INTERVAL_MS = 1;
 const ROWS = 40;
-const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
+const SILENT_LOG = { debug() {}, info() {}, warn() {}, error() {} };
 
 test("every shard makes progress while an application writes to all shards continuously", async () => {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   const app = new DatabaseSync(path);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id TEXT PRIMARY KEY, v)");
-  const streams = Array.from({ length: SHARDS }, (_, place) => new MemoryStream(`changes-${place + 1}`));
+  const streams = Array.from({ length: SHARDS }, (_, index) => new MemoryStream(`changes-${index + 1}`));
   for (const stream of streams) stream.autoDeliver = true;
   const connect = () => Promise.resolve({ ...memoryBroker(streams[0]!), streams });
-  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(SILENT), shards: SHARDS });
-  const put = app.prepare("INSERT INTO t VALUES (?, 1) ON CONFLICT DO UPDATE SET v = v + 1");
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(SILENT_LOG), shards: SHARDS });
+  const upsert = app.prepare("INSERT INTO t VALUES (?, 1) ON CONFLICT DO UPDATE SET v = v + 1");
   const write = () => {
-    for (let row = 0; row < ROWS; row++) put.run(`row ${row}`);
+    for (let row = 0; row < ROWS; row++) upsert.run(`row ${row}`);
   };
-  const writing = setInterval(write, WRITE_EVERY_MS);
+  const writeTimer = setInterval(write, WRITE_INTERVAL_MS);
   try {
     write();
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     for (const { cursor } of node.status().shards) assert.ok(cursor > 1);
   } finally {
-    clearInterval(writing);
+    clearInterval(writeTimer);
     await node.stop();
     app.close();
   }

@@ -45,7 +45,7 @@ test("keeps a transaction in one batch at startup when a few pending entries spa
 });
 
 test("publishes entries written between the commit of an acknowledgement and the next scan", async () => {
-  let between: (() => void) | undefined;
+  let afterCommit: (() => void) | undefined;
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)", {
     wrap: (db) => ({
       path: db.path,
@@ -53,7 +53,7 @@ test("publishes entries written between the commit of an acknowledgement and the
       prepare: (sql) => db.prepare(sql),
       exec(sql) {
         db.exec(sql);
-        if (sql === "COMMIT") between?.();
+        if (sql === "COMMIT") afterCommit?.();
       },
       setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
       function: (...args) => db.function(...args),
@@ -67,8 +67,8 @@ test("publishes entries written between the commit of an acknowledgement and the
   stream.flush();
   await settle();
   a.node.receive(0, 9);
-  between = () => {
-    between = undefined;
+  afterCommit = () => {
+    afterCommit = undefined;
     a.run("INSERT INTO t VALUES (4, 'b'); UPDATE t SET v = 'c' WHERE id = 2");
   };
   a.node.apply(0);
@@ -91,7 +91,7 @@ test("detects an older copy of the file by missing entries that were scanned but
 });
 
 /** The query that a starting node uses to split a backlog into batches. */
-const OLDEST = 'SELECT seq FROM "__marmot__t_change_log" WHERE op > 0 ORDER BY seq LIMIT 1';
+const OLDEST_ENTRY_SQL = 'SELECT seq FROM "__marmot__t_change_log" WHERE op > 0 ORDER BY seq LIMIT 1';
 
 test("publishes a backlog although the database is locked while it is being split at startup", async () => {
   let [inTransaction, locked] = [false, false];
@@ -102,7 +102,7 @@ test("publishes a backlog although the database is locked while it is being spli
       inode: db.inode,
       prepare(sql) {
         const statement = db.prepare(sql);
-        if (sql !== OLDEST) return statement;
+        if (sql !== OLDEST_ENTRY_SQL) return statement;
         return {
           ...statement,
           get(...params) {
@@ -136,7 +136,7 @@ test("publishes a backlog although the database is locked while it is being spli
 });
 
 /** The change log layout of a table that has only a key column. */
-const KEY_ONLY = {
+const KEY_ONLY_LAYOUT = {
   table: "t",
   columns: ["id"],
   key: [0],
@@ -162,7 +162,7 @@ test("does not repeatedly prefetch large rows when the caller consumes one at a 
     };
     return { ...statement, all };
   };
-  const log = new ChangeLog({ ...db, prepare } as Database, KEY_ONLY, "UTF-8");
+  const log = new ChangeLog({ ...db, prepare } as Database, KEY_ONLY_LAYOUT, "UTF-8");
   for (let seq = 0; seq < 40; seq++) {
     const [change] = log.read(seq, 40, 40);
     assert.equal(change?.seq, seq + 1);
@@ -174,13 +174,13 @@ test("does not repeatedly prefetch large rows when the caller consumes one at a 
 test("deletes exactly the given entries, whether or not they are adjacent or sorted", () => {
   const db = openDatabase(":memory:");
   db.exec("CREATE TABLE __marmot__t_change_log(seq INTEGER PRIMARY KEY, op, stamp, val_id)");
-  const log = new ChangeLog(db, KEY_ONLY, "UTF-8");
+  const log = new ChangeLog(db, KEY_ONLY_LAYOUT, "UTF-8");
   for (const seqs of [[5], [2, 3, 4, 5, 6, 7, 8, 9], [9, 1, 5], [10, 2, 4, 3], [1, 2, 3, 4, 7, 8, 9, 10]]) {
     db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10)
       INSERT OR REPLACE INTO __marmot__t_change_log SELECT i, 1, i, i FROM n`);
     log.delete(seqs);
-    const left = [...log.read(0, 10, 10)].map(({ seq }) => seq);
-    assert.deepEqual(left, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10].filter((seq) => !seqs.includes(seq)));
+    const remaining = [...log.read(0, 10, 10)].map(({ seq }) => seq);
+    assert.deepEqual(remaining, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10].filter((seq) => !seqs.includes(seq)));
   }
   db.close();
 });
@@ -188,7 +188,7 @@ test("deletes exactly the given entries, whether or not they are adjacent or sor
 test("never reuses sequence numbers after acknowledgement, and does not treat the high-water mark as an entry", () => {
   const db = openDatabase(":memory:");
   db.exec("CREATE TABLE __marmot__t_change_log(seq INTEGER PRIMARY KEY, op, stamp, val_id)");
-  const log = new ChangeLog(db, KEY_ONLY, "UTF-8");
+  const log = new ChangeLog(db, KEY_ONLY_LAYOUT, "UTF-8");
   const add = () => db.exec("INSERT INTO __marmot__t_change_log(op, stamp, val_id) VALUES (1, 7, 7)");
   const rows = () => Number(db.prepare("SELECT count(*) FROM __marmot__t_change_log").get()![0]);
   for (let seq = 1; seq <= 9; seq += 3) {

@@ -31,7 +31,7 @@ test("replaces a table's rows on every node when an import replaces the table", 
 });
 
 /** Rebuilds the table on node a, updates it without triggers, and runs until the digest request is in the stream. */
-async function asked({ a, stream }: CorePair): Promise<void> {
+async function rebuildAndRequestDigests({ a, stream }: CorePair): Promise<void> {
   a.run(`${REBUILD} UPDATE t SET v = 'unseen'`);
   while (!stream.messages.some(({ data }) => data[0] === 3)) {
     a.node.publish(0);
@@ -48,7 +48,7 @@ test("a remote write made after the digest request takes precedence over an unca
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
   await pair.converged("t");
-  await asked(pair);
+  await rebuildAndRequestDigests(pair);
   b.run("UPDATE t SET v = 'of b' WHERE id = 2");
   await pair.converged("t");
   assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "unseen"], [2, "of b"]]);
@@ -61,7 +61,7 @@ test("a remote write made after the digest request survives when the table was r
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
   await pair.converged("t");
-  await asked(pair);
+  await rebuildAndRequestDigests(pair);
   b.node.receive(0, Infinity);
   while (b.node.apply(0) !== undefined);
   b.run("ALTER TABLE t RENAME TO u");
@@ -108,7 +108,7 @@ test("dropping a table clears its capture gap, and another table can take its na
 });
 
 test("a table recreated empty does not delete rows on other nodes until an operator decides there", async () => {
-  for (const [decision, left] of [["DELETE FROM t", 0], ["UPDATE t SET id = id", 2]] as const) {
+  for (const [decision, remaining] of [["DELETE FROM t", 0], ["UPDATE t SET id = id", 2]] as const) {
     await using pair = await corePair(SCHEMA);
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'one'), (2, 'two')");
@@ -125,7 +125,7 @@ test("a table recreated empty does not delete rows on other nodes until an opera
     b.run(decision);
     await pair.converged("t");
     assert.deepEqual(a.node.problems.active, []);
-    assert.equal(a.rows("SELECT * FROM t WHERE id < 3").length, left);
+    assert.equal(a.rows("SELECT * FROM t WHERE id < 3").length, remaining);
   }
 });
 

@@ -9,18 +9,18 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const LONG_AGO = { external: 0, own: 0 };
 const COMMITS = 100;
-const RESTS_MS = 100;
+const IDLE_MS = 100;
 
 test("truncates the WAL once the application is idle, unless it commits during the checkpoint", async () => {
-  await using case_ = await start();
-  case_.meanwhile = () => case_.app.exec("INSERT INTO t VALUES (2)");
-  case_.wal.step(LONG_AGO, false);
+  await using fixture = await createFixture();
+  fixture.afterCheckpoint = () => fixture.app.exec("INSERT INTO t VALUES (2)");
+  fixture.wal.step(LONG_AGO, false);
   // Truncating now would copy the new commit while blocking all writers.
-  assert.ok(case_.walBytes() > 0);
-  case_.meanwhile = () => {};
-  case_.now += case_.wal.step(LONG_AGO, false);
-  case_.wal.step(LONG_AGO, false);
-  assert.equal(case_.walBytes(), 0);
+  assert.ok(fixture.walBytes() > 0);
+  fixture.afterCheckpoint = () => {};
+  fixture.now += fixture.wal.step(LONG_AGO, false);
+  fixture.wal.step(LONG_AGO, false);
+  assert.equal(fixture.walBytes(), 0);
 });
 
 for (
@@ -30,39 +30,39 @@ for (
   ]
 ) {
   test(`truncates the WAL after ${least} to ${most} of ${COMMITS} commits made two seconds apart on ${disk}`, async () => {
-    await using case_ = await start();
-    case_.lookTakesMs = takesMs;
-    let emptied = 0;
+    await using fixture = await createFixture();
+    fixture.clockStepMs = takesMs;
+    let truncations = 0;
     for (let commit = 0; commit < COMMITS; commit++) {
-      case_.now = 1_000_000 + 2_000 * commit;
-      case_.app.exec("INSERT INTO t VALUES (2)");
-      const last = { external: case_.now - RESTS_MS, own: case_.now - RESTS_MS };
-      case_.wal.step(last, false);
-      if (case_.walBytes() === 0) emptied++;
+      fixture.now = 1_000_000 + 2_000 * commit;
+      fixture.app.exec("INSERT INTO t VALUES (2)");
+      const last = { external: fixture.now - IDLE_MS, own: fixture.now - IDLE_MS };
+      fixture.wal.step(last, false);
+      if (fixture.walBytes() === 0) truncations++;
     }
-    assert.ok(emptied >= least && emptied <= most, String(emptied));
+    assert.ok(truncations >= least && truncations <= most, String(truncations));
   });
 }
 
 test("truncates the WAL soon after the application stops, even on a busy disk", async () => {
-  await using case_ = await start();
-  case_.lookTakesMs = 3_000;
-  const stopped = case_.now;
+  await using fixture = await createFixture();
+  fixture.clockStepMs = 3_000;
+  const stopped = fixture.now;
   const last = { external: stopped, own: stopped };
-  case_.now += RESTS_MS;
+  fixture.now += IDLE_MS;
   // The application's last commit arrives while the earlier commits are being checkpointed.
-  case_.meanwhile = () => case_.app.exec("INSERT INTO t VALUES (2)");
-  const pause = case_.wal.step(last, false);
-  assert.ok(case_.walBytes() > 0);
-  [case_.meanwhile, case_.lookTakesMs] = [() => {}, 0];
-  case_.now += pause;
-  case_.wal.step(last, false);
-  assert.equal(case_.walBytes(), 0);
-  assert.ok(case_.now - stopped < 15_000, String(case_.now - stopped));
+  fixture.afterCheckpoint = () => fixture.app.exec("INSERT INTO t VALUES (2)");
+  const pause = fixture.wal.step(last, false);
+  assert.ok(fixture.walBytes() > 0);
+  [fixture.afterCheckpoint, fixture.clockStepMs] = [() => {}, 0];
+  fixture.now += pause;
+  fixture.wal.step(last, false);
+  assert.equal(fixture.walBytes(), 0);
+  assert.ok(fixture.now - stopped < 15_000, String(fixture.now - stopped));
 });
 
 /** Creates a database with one commit in its WAL, and a virtual clock that advances each time it is read. */
-async function start() {
+async function createFixture() {
   const folder = await tempFolder();
   const path = folder.file("app.db");
   const app = openDatabase(path);
@@ -71,13 +71,13 @@ async function start() {
   const state = {
     app,
     now: 100_000,
-    lookTakesMs: 0,
+    clockStepMs: 0,
     /** Called between the checkpoint and the truncation. */
-    meanwhile: () => {},
+    afterCheckpoint: () => {},
     walBytes: () => statSync(`${path}-wal`).size,
   };
-  const now = () => (state.now += state.lookTakesMs) - state.lookTakesMs;
-  const reading = () => void state.meanwhile();
+  const now = () => (state.now += state.clockStepMs) - state.clockStepMs;
+  const reading = () => void state.afterCheckpoint();
   const runtime = { clock: { now }, openTransactions: () => ({ reading, writing: () => false }) };
   return Object.assign(state, {
     wal: new WalCheckpointer(db, runtime as unknown as Runtime),

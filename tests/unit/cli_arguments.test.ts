@@ -9,7 +9,7 @@ function parse(...argv: string[]) {
   return parseArguments(argv);
 }
 
-function refusal(...argv: string[]): string {
+function usageError(...argv: string[]): string {
   try {
     parseArguments(argv);
   } catch (error) {
@@ -104,7 +104,7 @@ test("shows help for any command, and the version, without a database", () => {
 });
 
 test("rejects an unknown flag or command and suggests the closest match", () => {
-  const meant: [string[], RegExp][] = [
+  const cases: [string[], RegExp][] = [
     [["--db-pth", "x"], /^Cannot use --db-pth: there is no such flag\. Did you mean --db-path\?$/],
     [["-db-pth=x"], /^Cannot use -db-pth: there is no such flag\. Did you mean --db-path\?$/],
     [["--shrads", "2"], /Did you mean --shards\?$/],
@@ -118,7 +118,7 @@ test("rejects an unknown flag or command and suggests the closest match", () => 
     [["--json"], /belongs to another command/],
     [["help", "bogus"], /there is no such command\. See marmot --help\.$/],
   ];
-  for (const [argv, expected] of meant) assert.match(refusal(...argv), expected);
+  for (const [argv, expected] of cases) assert.match(usageError(...argv), expected);
 });
 
 test("accepts the database as a positional argument, and an application after --", () => {
@@ -135,27 +135,27 @@ test("accepts the database as a positional argument, and an application after --
     node: "vm:/b.db",
     force: false,
   });
-  assert.match(refusal("status", "a/my.db", "--", "./app"), /only `marmot run` starts an application/);
+  assert.match(usageError("status", "a/my.db", "--", "./app"), /only `marmot run` starts an application/);
 });
 
 test("rejects a flag whose value is missing or invalid", () => {
-  assert.match(refusal("--db-path"), /its value is missing\. Use --db-path FILE\.$/);
+  assert.match(usageError("--db-path"), /its value is missing\. Use --db-path FILE\.$/);
   assert.match(
-    refusal("--db-path", "--create"),
+    usageError("--db-path", "--create"),
     /Use --db-path FILE, or --db-path=--create if that is the intended value/,
   );
-  assert.match(refusal("clone", "--db-path", "a"), /Use --to FILE/);
-  assert.match(refusal("--create=maybe"), /must be true or false/);
+  assert.match(usageError("clone", "--db-path", "a"), /Use --to FILE/);
+  assert.match(usageError("--create=maybe"), /must be true or false/);
 });
 
 test("rejects flags that belong to another command", () => {
-  assert.match(refusal("--db-path", "x", "--force"), /--force here: it applies only to cleanup/);
-  assert.match(refusal("status", "--cleanup"), /--cleanup with status: they are mutually exclusive/);
+  assert.match(usageError("--db-path", "x", "--force"), /--force here: it applies only to cleanup/);
+  assert.match(usageError("status", "--cleanup"), /--cleanup with status: they are mutually exclusive/);
 });
 
 test("rejects a secret passed as a flag without printing it", () => {
   for (const argv of [["--nats-password", "geheim"], ["--nats-password=geheim"], ["-nats-token=geheim"]]) {
-    const message = refusal(...argv);
+    const message = usageError(...argv);
     assert.match(message, /other processes can read secrets on a command line.* --nats-(password|token)-file/);
     assert.doesNotMatch(message, /geheim/);
   }
@@ -174,9 +174,9 @@ test("rejects conflicting values for a single-valued option, and collects the va
     ["a.db", "--join", "geheim", "--join", "secret"],
   ];
   for (const argv of twice) {
-    assert.match(refusal(...argv), /^Cannot use --\w+ twice with different values\. Specify it once\.$/);
+    assert.match(usageError(...argv), /^Cannot use --\w+ twice with different values\. Specify it once\.$/);
   }
-  assert.doesNotMatch(refusal(...twice.at(-1)!), /geheim|secret/);
+  assert.doesNotMatch(usageError(...twice.at(-1)!), /geheim|secret/);
   assert.deepEqual(parse("a.db", "--store", "s", "--store", "s"), {
     command: "run",
     flags: { dbPath: "a.db", store: "s" },

@@ -45,8 +45,8 @@ test("the join commands for an external NATS server include its address but no p
 
 test("fails to print join commands for a database on which Marmot has never run", async () => {
   await using folder = await tempFolder();
-  const ask = () => joinCommand(config(""), folder.file("my.db"));
-  assert.throws(ask, (error) => error instanceof MarmotError && error.exitCode === EXIT.database);
+  const buildCommands = () => joinCommand(config(""), folder.file("my.db"));
+  assert.throws(buildCommands, (error) => error instanceof MarmotError && error.exitCode === EXIT.database);
   await writeFile(folder.file("my.db"), "");
-  assert.throws(ask, /Marmot has never run on .*my\.db\. Start it first: marmot --db-path /);
+  assert.throws(buildCommands, /Marmot has never run on .*my\.db\. Start it first: marmot --db-path /);
 });

@@ -15,9 +15,9 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { freePort } from "../harness/nats.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const NEVER = new AbortController().signal;
+const NEVER_ABORTED = new AbortController().signal;
 
-function configured(flags: ConfigSources["flags"]): EffectiveConfig {
+function loadFlags(flags: ConfigSources["flags"]): EffectiveConfig {
   return loadConfig({ flags, variables: {}, directory: "/" });
 }
 
@@ -34,12 +34,12 @@ test("a node without a database logs which broker is unreachable and keeps retry
       return signal.aborted ? Promise.reject(signal.reason) : Promise.resolve();
     },
   };
-  const effective = configured({ dbPath: folder.file("my.db"), natsUrl: [`nats://${address}`] });
+  const effective = loadFlags({ dbPath: folder.file("my.db"), natsUrl: [`nats://${address}`] });
   const runtime = { ...systemRuntime(log), clock };
   await assert.rejects(downloadMemberDatabase(effective, runtime, stop.signal), /stopped/);
-  const said = log.entries.filter(({ level }) => level === "warn");
-  assert.ok(said.length > 1 && said.length <= 11, `${said.length}`);
-  assert.match(String(said[0]!.fields.reason), new RegExp(`${address}: connection refused\\. Start the server`));
+  const warnings = log.entries.filter(({ level }) => level === "warn");
+  assert.ok(warnings.length > 1 && warnings.length <= 11, `${warnings.length}`);
+  assert.match(String(warnings[0]!.fields.reason), new RegExp(`${address}: connection refused\\. Start the server`));
 });
 
 test("rejects embedded broker options before a node joins, naming them as the user specified them", async () => {
@@ -47,15 +47,15 @@ test("rejects embedded broker options before a node joins, naming them as the us
   const { authority } = await createGatewayCertificates(Date.now());
   const addresses = [`127.0.0.1:${await freePort()}`];
   const join = encodeInvitation({ addresses, authority, secret: "secret", expires: Date.now() + 60_000 });
-  const given = { dbPath: folder.file("my.db"), listen: "127.0.0.1:4222" };
-  const refused = (flags: ConfigSources["flags"], reason: RegExp) =>
+  const baseFlags = { dbPath: folder.file("my.db"), listen: "127.0.0.1:4222" };
+  const assertRejected = (flags: ConfigSources["flags"], reason: RegExp) =>
     assert.rejects(
-      resolveMembership(configured(flags), createRecordingLog(), NEVER),
+      resolveMembership(loadFlags(flags), createRecordingLog(), NEVER_ABORTED),
       (error) => error instanceof MarmotError && error.exitCode === EXIT.usage && reason.test(error.message),
     );
-  await refused({ ...given, join }, /^Cannot use --listen with --join: .* Remove --listen\.$/);
+  await assertRejected({ ...baseFlags, join }, /^Cannot use --listen with --join: .* Remove --listen\.$/);
   assert.equal(existsSync(folder.file("my.db-marmot")), false);
   await mkdir(folder.file("my.db-marmot"));
   writeMemberFile(folder.file("my.db-marmot"), { key: "", invitation: "", addresses, flags: [] });
-  await refused(given, /^Cannot use --listen: this node joined by invitation/);
+  await assertRejected(baseFlags, /^Cannot use --listen: this node joined by invitation/);
 });

@@ -34,7 +34,7 @@ test("a clone waits only for the entries that were pending in the copy, even if 
 test("a clone reads the same number of rows whether one or a thousand entries are pending", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { a } = pair;
-  const looked = (rows: number) => {
+  const countRowsRead = (rows: number) => {
     a.run(
       `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t SELECT NULL FROM n`,
     );
@@ -42,7 +42,7 @@ test("a clone reads the same number of rows whether one or a thousand entries ar
     assert.equal(countTablesStillPending(db, readPendingMarks(db)), 1);
     return db.rows;
   };
-  assert.equal(looked(1), looked(1_000));
+  assert.equal(countRowsRead(1), countRowsRead(1_000));
 });
 
 test("a clone does not wait for new entries that reuse sequence numbers after an older file is restored", async () => {
@@ -68,13 +68,13 @@ test("a clone waits for a starting node to create its internal tables, and fails
   const start = () =>
     new CoreNode({ hex: (digits) => "1".repeat(digits), streams: [new MemoryStream("changes-1")], path });
   const clock = { now: () => performance.now(), sleep: () => Promise.resolve(void (node ??= start())) };
-  const cloning = () =>
+  const runClone = () =>
     cloneDatabase({ from: path, to, log: createRecordingLog(), clock, signal: new AbortController().signal });
-  await assert.rejects(cloning, /Marmot has never run on this database/);
-  const place = findDatabase(path, false);
-  mkdirSync(place.folder);
-  const lock = tryLockNode(place)!;
-  await cloning();
+  await assert.rejects(runClone, /Marmot has never run on this database/);
+  const paths = findDatabase(path, false);
+  mkdirSync(paths.folder);
+  const lock = tryLockNode(paths)!;
+  await runClone();
   lock.release();
   const clone = openDatabase(to);
   assert.deepEqual(clone.prepare("SELECT count(*) FROM t").get(), [0n]);

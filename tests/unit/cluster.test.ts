@@ -19,15 +19,15 @@ function write(path: string, sql: string): void {
  * Creates a broker whose registry is stored in `entries`.
  * @param onClusterChange called after each update of the `cluster` entry
  */
-function withFacts(facts: Map<string, string>, changed: () => void): Broker {
+function createBroker(entries: Map<string, string>, onClusterChange: () => void): Broker {
   const broker = memoryBroker(new MemoryStream("changes-1"));
   const change = (key: string, change: (text: string | undefined) => string | undefined) => {
-    const next = change(facts.get(key));
+    const next = change(entries.get(key));
     if (next !== undefined) {
-      facts.set(key, next);
-      if (key === "cluster") changed();
+      entries.set(key, next);
+      if (key === "cluster") onClusterChange();
     }
-    return Promise.resolve(facts.get(key));
+    return Promise.resolve(entries.get(key));
   };
   return { ...broker, registry: { ...broker.registry, change } };
 }
@@ -36,10 +36,10 @@ test("counts rows written while the first node starts among the cluster's initia
   await using folder = await tempFolder();
   const path = folder.file("a.db");
   write(path, "CREATE TABLE t(id INTEGER PRIMARY KEY)");
-  const facts = new Map<string, string>();
+  const entries = new Map<string, string>();
   const seen: unknown[] = [];
-  const broker = withFacts(facts, () => {
-    const { rows, inStreams } = JSON.parse(facts.get("cluster")!);
+  const broker = createBroker(entries, () => {
+    const { rows, inStreams } = JSON.parse(entries.get("cluster")!);
     seen.push([rows?.t?.[0], inStreams]);
     if (seen.length === 1) write(path, "INSERT INTO t VALUES (1), (2)");
   });

@@ -40,9 +40,9 @@ test("a restore overrides writes that other nodes made before receiving it, and 
   const signal = new AbortController().signal;
   const clock = { now: () => 0, sleep: (ms: number) => ms === 0 ? Promise.resolve() : send() };
   try {
-    const back = new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal });
-    assert.deepEqual([...await back.run()], [["t", 1]]);
-    assert.equal(await back.waitForBarriers(() => pair.converged("t")), 4);
+    const restore = new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal });
+    assert.deepEqual([...await restore.run()], [["t", 1]]);
+    assert.equal(await restore.waitForBarriers(() => pair.converged("t")), 4);
     assert.deepEqual(b.rows("SELECT v FROM t ORDER BY id"), [["one"], ["two"], ["three"], ["four"], ["five"]]);
     const lost = readConflicts(b.node.db, {}).map(({ kind, loserNode }) => [kind, loserNode === b.node.id]);
     const kinds = ["update/delete", "update/delete", "update/update", "update/update"];

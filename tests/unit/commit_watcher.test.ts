@@ -9,41 +9,40 @@ import { tempFolder } from "../harness/tmp.ts";
 const COMMITS = 1_000;
 const CHANGES = 50;
 /** The watcher notices a change in the write rate after more than this many commits, but fewer than twice as many. */
-const SOON = 20;
+const DETECTION_COMMITS = 20;
 /** The largest burst of commits expected from an interactive session or a single request. */
-const FEW = 5;
-const LONG_AFTER_MS = 60_000;
-const SLEPT_AT_LEAST_MS = 1;
+const BURST_COMMITS = 5;
+const IDLE_MS = 60_000;
+const MIN_SLEEP_MS = 1;
 
-for (const who of ["an application", "the node itself"]) {
-  test(`stops watching the file while ${who} writes continuously, and resumes when the writes stop`, async () => {
+for (const writer of ["an application", "the node itself"]) {
+  test(`stops watching the file while ${writer} writes continuously, and resumes when the writes stop`, async () => {
     await using folder = await tempFolder();
     const path = folder.file("app.db");
     const app = openDatabase(path);
     app.exec("CREATE TABLE t(v)");
-    const observation = new CommitWatcher(app);
+    const watcher = new CommitWatcher(app);
     const end = new AbortController();
     let now = 0;
     const watched: boolean[] = [];
     let watching = false;
-    const sleep = (ms: number) => Promise.resolve().then(() => void (now += Math.max(SLEPT_AT_LEAST_MS, ms)));
+    const sleep = (ms: number) => Promise.resolve().then(() => void (now += Math.max(MIN_SLEEP_MS, ms)));
     const watch = () => {
       watching = true;
-      const wait = (_: number, signal: AbortSignal) =>
-        sleep(SLEPT_AT_LEAST_MS).then(() => (signal.throwIfAborted(), true));
+      const wait = (_: number, signal: AbortSignal) => sleep(MIN_SLEEP_MS).then(() => (signal.throwIfAborted(), true));
       return { wait, close: () => watching = false };
     };
-    const ring = () => {
+    const onWake = () => {
       watched.push(watching);
       if (watched.length === 2 * COMMITS) return end.abort();
       if (watched.length > COMMITS) return;
-      if (who === "the node itself") observation.recordOwnCommit(now, CHANGES);
-      else observation.recordScan(now, CHANGES, 0);
+      if (writer === "the node itself") watcher.recordOwnCommit(now, CHANGES);
+      else watcher.recordScan(now, CHANGES, 0);
     };
-    await observation.watchFile({ clock: { now: () => now, sleep }, watch } as unknown as Runtime, ring, end.signal);
-    assert.ok(watched.slice(0, SOON).every((one) => one));
-    assert.ok(watched.slice(2 * SOON, COMMITS).every((one) => !one));
-    assert.ok(watched.slice(COMMITS + SOON).every((one) => one));
+    await watcher.watchFile({ clock: { now: () => now, sleep }, watch } as unknown as Runtime, onWake, end.signal);
+    assert.ok(watched.slice(0, DETECTION_COMMITS).every((wasWatching) => wasWatching));
+    assert.ok(watched.slice(2 * DETECTION_COMMITS, COMMITS).every((wasWatching) => !wasWatching));
+    assert.ok(watched.slice(COMMITS + DETECTION_COMMITS).every((wasWatching) => wasWatching));
     app.close();
   });
 }
@@ -54,29 +53,29 @@ test("polls less often once the database is idle after a period of continuous wr
   const app = openDatabase(path);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(v)");
   const db = openDatabase(path);
-  const observation = new CommitWatcher(db);
+  const watcher = new CommitWatcher(db);
   const end = new AbortController();
   let now = 0;
   let watched = 0;
-  const sleep = (ms: number) => Promise.resolve().then(() => void (now += Math.max(SLEPT_AT_LEAST_MS, ms)));
+  const sleep = (ms: number) => Promise.resolve().then(() => void (now += Math.max(MIN_SLEEP_MS, ms)));
   const clock = { now: () => now, sleep };
   const watch = () => {
     watched++;
-    return { wait: () => sleep(SLEPT_AT_LEAST_MS).then(() => true), close() {} };
+    return { wait: () => sleep(MIN_SLEEP_MS).then(() => true), close() {} };
   };
   let commits = 0;
-  const ring = () => {
+  const onWake = () => {
     if (commits === COMMITS) return end.abort();
-    if (now < observation.nextScanAt) return;
+    if (now < watcher.nextScanAt) return;
     app.exec("INSERT INTO t VALUES (1)");
-    if (observation.pollForCommit(now)) commits++;
-    observation.recordScan(now, CHANGES, 0);
+    if (watcher.pollForCommit(now)) commits++;
+    watcher.recordScan(now, CHANGES, 0);
   };
-  observation.pollForCommit(now);
+  watcher.pollForCommit(now);
   const runtime = { clock, watch } as unknown as Runtime;
-  await observation.watchFile(runtime, ring, end.signal);
+  await watcher.watchFile(runtime, onWake, end.signal);
   assert.equal(watched, 1);
-  assert.ok(observation.getPollIntervalMs(now) < observation.getPollIntervalMs(now + LONG_AFTER_MS));
+  assert.ok(watcher.getPollIntervalMs(now) < watcher.getPollIntervalMs(now + IDLE_MS));
   db.close();
   app.close();
 });
@@ -84,21 +83,21 @@ test("polls less often once the database is idle after a period of continuous wr
 test("scans immediately after each commit of a short burst, and throttles scans during continuous writes", async () => {
   await using folder = await tempFolder();
   const db = openDatabase(folder.file("app.db"));
-  const observation = new CommitWatcher(db);
-  let now = LONG_AFTER_MS;
-  for (let commit = 0; commit < FEW; commit++) {
-    observation.recordScan(now, 1, 0);
-    assert.equal(observation.nextScanAt, now);
+  const watcher = new CommitWatcher(db);
+  let now = IDLE_MS;
+  for (let commit = 0; commit < BURST_COMMITS; commit++) {
+    watcher.recordScan(now, 1, 0);
+    assert.equal(watcher.nextScanAt, now);
   }
   let waited = 0;
   for (let commit = 0; commit < COMMITS; commit++) {
-    observation.recordScan(now, 1, 0);
-    if (observation.nextScanAt > now) waited++;
-    now = Math.max(now, observation.nextScanAt);
+    watcher.recordScan(now, 1, 0);
+    if (watcher.nextScanAt > now) waited++;
+    now = Math.max(now, watcher.nextScanAt);
   }
   assert.ok(waited > COMMITS / 2, `${waited} of ${COMMITS}`);
-  now += LONG_AFTER_MS;
-  observation.recordScan(now, 1, 0);
-  assert.equal(observation.nextScanAt, now);
+  now += IDLE_MS;
+  watcher.recordScan(now, 1, 0);
+  assert.equal(watcher.nextScanAt, now);
   db.close();
 });

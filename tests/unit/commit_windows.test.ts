@@ -6,88 +6,88 @@ import type { Runtime } from "../../src/core/runtime_interface.ts";
 import { openDatabase, transaction } from "../../src/sqlite/driver/connection.ts";
 
 /** The maximum wait for an application transaction that stays open. */
-const PATIENCE_MS = 1_000;
+const MAX_READER_WAIT_MS = 1_000;
 /** If an application runs transactions back to back, at most one in this many fails. */
-const AT_MOST_ONE_OF = 100;
+const MIN_TRANSACTIONS_PER_FAILURE = 100;
 const TRANSACTION_MS = 20;
 
 /** Simulates an application whose transactions the test controls, and a node that tries to commit. */
-function setting() {
+function createFixture() {
   const state = {
     now: 0,
     reading: undefined as number | undefined,
-    comes: undefined as number | undefined,
-    tookAll: false,
+    readingBeforeCommit: undefined as number | undefined,
+    wasUnthrottled: false,
   };
   const db = openDatabase(":memory:");
-  const others = { reading: () => state.reading, writing: () => false };
+  const appTransactions = { reading: () => state.reading, writing: () => false };
   const clock = { now: () => state.now, sleep: () => Promise.resolve() };
-  const windows = new CommitWindows(db, { clock, openTransactions: () => others } as unknown as Runtime, {
+  const windows = new CommitWindows(db, { clock, openTransactions: () => appTransactions } as unknown as Runtime, {
     lastAppCommitAt: () => state.now,
   });
-  const commit = (isMore = false): boolean => {
-    const done = windows.tryRun((takesAll) =>
+  const commit = (hasBacklog = false): boolean => {
+    const done = windows.tryRun((isUnthrottled) =>
       transaction(db, "IMMEDIATE", () => {
-        state.tookAll = takesAll;
-        state.reading ??= state.comes;
+        state.wasUnthrottled = isUnthrottled;
+        state.reading ??= state.readingBeforeCommit;
         return true;
       })
     );
-    if (done) windows.recordCommit(isMore);
+    if (done) windows.recordCommit(hasBacklog);
     return done === true;
   };
   return { state, commit, windows };
 }
 
 test("delays a commit only while the application is in a transaction", () => {
-  const { state, commit } = setting();
+  const { state, commit } = createFixture();
   assert.ok(commit());
   state.reading = 1;
-  for (; state.now < PATIENCE_MS / 2; state.now++) assert.ok(!commit());
+  for (; state.now < MAX_READER_WAIT_MS / 2; state.now++) assert.ok(!commit());
   state.reading = undefined;
   assert.ok(commit());
   assert.ok(commit());
 });
 
 test("rolls back instead of failing an application transaction that starts before the commit", () => {
-  const { state, commit } = setting();
-  state.comes = 1;
+  const { state, commit } = createFixture();
+  state.readingBeforeCommit = 1;
   assert.ok(!commit());
-  [state.comes, state.reading] = [undefined, undefined];
+  [state.readingBeforeCommit, state.reading] = [undefined, undefined];
   state.now++;
   assert.ok(commit());
 });
 
 test("stops waiting after one second for a transaction that stays open", () => {
-  const { state, commit } = setting();
+  const { state, commit } = createFixture();
   state.reading = 1;
-  for (; !commit(); state.now++) assert.ok(state.now <= PATIENCE_MS);
-  assert.ok(state.now >= PATIENCE_MS - 1);
+  for (; !commit(); state.now++) assert.ok(state.now <= MAX_READER_WAIT_MS);
+  assert.ok(state.now >= MAX_READER_WAIT_MS - 1);
 });
 
 test("fails at most one in a hundred transactions of an application that runs them back to back", () => {
-  const { state, commit } = setting();
-  let refused = 0;
-  const times = 20 * AT_MOST_ONE_OF;
+  const { state, commit } = createFixture();
+  let failures = 0;
+  const times = 20 * MIN_TRANSACTIONS_PER_FAILURE;
   for (let time = 1; time <= times; time++) {
     state.reading = time;
-    let isRefused = false;
-    for (let ms = 0; ms < TRANSACTION_MS; ms++, state.now++) isRefused = commit() || isRefused;
-    if (isRefused) refused++;
+    let hasFailed = false;
+    for (let ms = 0; ms < TRANSACTION_MS; ms++, state.now++) hasFailed = commit() || hasFailed;
+    if (hasFailed) failures++;
   }
-  assert.ok(refused > 0 && refused <= times / AT_MOST_ONE_OF, `${refused} of ${times}`);
+  assert.ok(failures > 0 && failures <= times / MIN_TRANSACTIONS_PER_FAILURE, `${failures} of ${times}`);
 });
 
 test("does not delay a backlog that is too large for one transaction", () => {
-  const { state, commit } = setting();
+  const { state, commit } = createFixture();
   let commits = 0;
-  for (let time = 1; state.now < 20 * PATIENCE_MS; time++) {
+  for (let time = 1; state.now < 20 * MAX_READER_WAIT_MS; time++) {
     state.reading = time;
     for (let ms = 0; ms < TRANSACTION_MS; ms++, state.now++) {
       if (!commit(true)) continue;
       commits++;
-      assert.ok(state.tookAll, "an application transaction failed for a throttled commit");
+      assert.ok(state.wasUnthrottled, "an application transaction failed for a throttled commit");
     }
   }
-  assert.ok(commits > 20 * PATIENCE_MS / TRANSACTION_MS / 2, `${commits} commits`);
+  assert.ok(commits > 20 * MAX_READER_WAIT_MS / TRANSACTION_MS / 2, `${commits} commits`);
 });

@@ -25,7 +25,7 @@ function load(sources: Partial<ConfigSources> & { toml?: string } = {}) {
 }
 
 /** Asserts that loading the configuration fails with a usage error, and returns the error message. */
-function refusal(sources: Parameters<typeof load>[0]): string {
+function configError(sources: Parameters<typeof load>[0]): string {
   try {
     load(sources);
   } catch (error) {
@@ -92,7 +92,7 @@ test("builds lists from repeated flags, comma-separated variables and a single s
 });
 
 test("reports all unknown keys, unknown variables and invalid values at once, with their location and allowed values", () => {
-  const message = refusal({
+  const message = configError({
     toml: [
       "retention_age = 90",
       "retension_bytes = 5",
@@ -123,7 +123,7 @@ test("reports all unknown keys, unknown variables and invalid values at once, wi
 });
 
 test("a TOML syntax error reports the file, line and column without quoting the file", () => {
-  const message = refusal({ toml: `nats_user = "u"\nnats_password = "geheim\nshards = 1` });
+  const message = configError({ toml: `nats_user = "u"\nnats_password = "geheim\nshards = 1` });
   assert.match(message, /^Cannot read \/etc\/marmot\.toml, line 2, column \d+: .+\.$/);
   assert.doesNotMatch(message, /geheim/);
 });
@@ -139,7 +139,7 @@ test("rejects values of the wrong type or range for every option", () => {
     };
     for (const value of { ...wrong, ...texts }[option.kind]) {
       assert.match(
-        refusal({ toml: `${option.tomlKey} = ${value}` }),
+        configError({ toml: `${option.tomlKey} = ${value}` }),
         new RegExp(`${option.tomlKey}.* line 1, .*must be`),
       );
     }
@@ -155,7 +155,7 @@ test("rejects addresses and names that are invalid in NATS", () => {
   };
   for (const [key, values] of Object.entries(wrong)) {
     for (const value of values) {
-      assert.match(refusal({ toml: `${key} = "${value}"` }), new RegExp(`Cannot use ${key} = `));
+      assert.match(configError({ toml: `${key} = "${value}"` }), new RegExp(`Cannot use ${key} = `));
     }
   }
 });
@@ -188,16 +188,16 @@ test("rejects options that conflict with each other or lack a required option", 
     [`replicas = 3`, /a single embedded broker can store only one replica/],
     [`cluster_peers = "nats://b:1"`, /alone: it requires --cluster-addr/],
   ];
-  for (const [toml, expected] of cases) assert.match(refusal({ toml }), expected);
+  for (const [toml, expected] of cases) assert.match(configError({ toml }), expected);
 });
 
 test("configuration errors never contain secrets", () => {
   const wrong = [
-    refusal({ toml: `nats_url = "nats://a"\nnats_password = ["geheim"]` }),
-    refusal({ toml: `nats_url = ["http://joe:geheim@a"]` }),
-    refusal({ flags: { natsUrl: ["http://joe:geheim@a"] } }),
-    refusal({ variables: { MARMOT_NATS_URL: "nats://joe:geheim@a b" } }),
-    refusal({ variables: { MARMOT_NATS_TOKEN: "geheim" } }),
+    configError({ toml: `nats_url = "nats://a"\nnats_password = ["geheim"]` }),
+    configError({ toml: `nats_url = ["http://joe:geheim@a"]` }),
+    configError({ flags: { natsUrl: ["http://joe:geheim@a"] } }),
+    configError({ variables: { MARMOT_NATS_URL: "nats://joe:geheim@a b" } }),
+    configError({ variables: { MARMOT_NATS_TOKEN: "geheim" } }),
   ];
   for (const message of wrong) assert.doesNotMatch(message, /geheim/);
 });
@@ -214,8 +214,8 @@ test("prints the effective configuration without secrets, in a form that loads t
   assert.match(printed, /^retention_bytes = "5MB" # \/etc\/marmot.toml line 3$/m);
   assert.match(printed, /^create = false # default$/m);
   assert.match(printed, /^# nats_password is set \(hidden\) # \/etc\/marmot.toml line 1$/m);
-  const again = load({ toml: printed, variables: { MARMOT_NATS_PASSWORD: "geheim" } });
-  assert.deepEqual(again.config, effective.config);
+  const reloaded = load({ toml: printed, variables: { MARMOT_NATS_PASSWORD: "geheim" } });
+  assert.deepEqual(reloaded.config, effective.config);
   for (const option of OPTIONS) assert.match(printed, new RegExp(`^(# )?${option.tomlKey} `, "m"));
 });
 
@@ -277,7 +277,7 @@ test("extracts and percent-decodes the user and password of an address", () => {
 
 test("suggests a name for a typo, but not for an unrelated word", () => {
   const names = ["db-path", "shards", "nats-url", "log-level", "include"];
-  const slips = { "db-pth": "db-path", dbpath: "db-path", db: "db-path", shrads: "shards", "nast-url": "nats-url" };
-  for (const [slip, name] of Object.entries(slips)) assert.equal(suggest(slip, names), name);
+  const typos = { "db-pth": "db-path", dbpath: "db-path", db: "db-path", shrads: "shards", "nast-url": "nats-url" };
+  for (const [typo, name] of Object.entries(typos)) assert.equal(suggest(typo, names), name);
   for (const other of ["frobnicate", "x", "colour"]) assert.equal(suggest(other, names), undefined, other);
 });

@@ -13,21 +13,21 @@ import {
 } from "../../src/sqlite/metadata/conflicts.ts";
 import { decodeFrame } from "../../src/wire/message_codec.ts";
 import { settle } from "../harness/core_node.ts";
-import { type CorePair, corePair, indexedOnOne } from "../harness/core_pair.ts";
+import { type CorePair, corePair, pairWithUniqueIndexOnB } from "../harness/core_pair.ts";
 
 /** Writes on both nodes concurrently. Node a's change reaches the stream first. */
-async function both(pair: CorePair, ofA: string, ofB: string): Promise<void> {
+async function writeConcurrently(pair: CorePair, sqlA: string, sqlB: string): Promise<void> {
   const { a, b, stream } = pair;
   await pair.converged("t");
-  a.run(ofA);
-  b.run(ofB);
+  a.run(sqlA);
+  b.run(sqlB);
   a.node.publish(0);
   stream.flush();
   await pair.converged("t");
 }
 
-function conflictsOf({ a, b }: CorePair): string[] {
-  const [here, there] = [a, b].map(({ node }) =>
+function describeConflicts({ a, b }: CorePair): string[] {
+  const [onA, onB] = [a, b].map(({ node }) =>
     readConflicts(node.db, {}).map(({ kind, winner, loser }) => {
       const values = [winner, loser].map((row) =>
         row?.changes[0]?.values.slice(1).map((value) =>
@@ -39,8 +39,8 @@ function conflictsOf({ a, b }: CorePair): string[] {
       return `${kind}: ${values[0] ?? "deleted"} over ${values[1] ?? "deleted"}`;
     })
   );
-  assert.deepEqual(here, there);
-  return here!;
+  assert.deepEqual(onA, onB);
+  return onA!;
 }
 
 const CASES = {
@@ -55,28 +55,28 @@ const CASES = {
   "displaced: same over same": ["INSERT INTO t VALUES (2, 'same')", "INSERT INTO t VALUES (3, 'same')"],
 };
 
-for (const [conflict, [ofA, ofB]] of Object.entries(CASES)) {
+for (const [conflict, [sqlA, sqlB]] of Object.entries(CASES)) {
   test(`both nodes record the conflict ${conflict}`, async () => {
     await using pair = await corePair(
       "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE); INSERT INTO t VALUES (1, 'old')",
     );
-    await both(pair, ofA!, ofB!);
-    assert.deepEqual(conflictsOf(pair), [conflict]);
+    await writeConcurrently(pair, sqlA!, sqlB!);
+    assert.deepEqual(describeConflicts(pair), [conflict]);
   });
 }
 
 test("identical or sequential writes are not conflicts", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
-  await both(pair, "INSERT INTO t VALUES (1, 'same')", "INSERT INTO t VALUES (1, 'same')");
+  await writeConcurrently(pair, "INSERT INTO t VALUES (1, 'same')", "INSERT INTO t VALUES (1, 'same')");
   pair.a.run("UPDATE t SET v = 'a'");
   await pair.converged("t");
   pair.b.run("UPDATE t SET v = 'b'");
   await pair.converged("t");
-  assert.deepEqual(conflictsOf(pair), []);
+  assert.deepEqual(describeConflicts(pair), []);
 });
 
 test("records a row parked on a UNIQUE violation as a conflict when the application writes the row that holds the value", async () => {
-  await using pair = await indexedOnOne("(1, 'same', 1)", ", w");
+  await using pair = await pairWithUniqueIndexOnB("(1, 'same', 1)", ", w");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2)");
   await pair.converged();
@@ -87,11 +87,11 @@ test("records a row parked on a UNIQUE violation as a conflict when the applicat
   await pair.converged("t");
   assert.deepEqual(a.rows("SELECT id FROM t"), [[1]]);
   // The nodes also updated the first row concurrently.
-  assert.deepEqual(conflictsOf(pair), ["displaced: same,3 over same,2", "update/update: other,1 over same,3"]);
+  assert.deepEqual(describeConflicts(pair), ["displaced: same,3 over same,2", "update/update: other,1 over same,3"]);
 });
 
 test("concurrent writes to a row are not recorded as a displacement when another row has parked the table", async () => {
-  await using pair = await indexedOnOne("(1, 'same', 1), (5, 'five', 1)", ", w");
+  await using pair = await pairWithUniqueIndexOnB("(1, 'same', 1), (5, 'five', 1)", ", w");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2); UPDATE t SET w = 2 WHERE id = 5");
   await pair.converged();
@@ -100,10 +100,10 @@ test("concurrent writes to a row are not recorded as a displacement when another
   a.run("UPDATE t SET v = 'other' WHERE id = 2; CREATE UNIQUE INDEX t_v ON t(v)");
   await pair.converged("t");
   assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "same", 1], [2, "other", 2], [5, "five", 3]]);
-  assert.deepEqual(conflictsOf(pair), ["update/update: five,3 over five,2"]);
+  assert.deepEqual(describeConflicts(pair), ["update/update: five,3 over five,2"]);
 });
 
-const WAITING = {
+const PARKED_CASES = {
   "insert/insert: b over a,0": ["INSERT INTO t(id, v) VALUES (2, 'a')", "INSERT INTO t VALUES (2, 'b')"],
   "update/update: b over a,0": ["UPDATE t SET v = 'a'", "UPDATE t SET v = 'b'"],
   "update/delete: b over deleted": ["DELETE FROM t", "UPDATE t SET v = 'b'"],
@@ -116,9 +116,9 @@ const WAITING = {
 };
 
 for (const unique of ["", " UNIQUE"]) {
-  for (const [conflict, [ofA, ofB]] of Object.entries(WAITING)) {
-    for (const isBack of [true, false]) {
-      const when = isBack ? "after the winner is read back" : "before the winner is read back";
+  for (const [conflict, [sqlA, sqlB]] of Object.entries(PARKED_CASES)) {
+    for (const isReadBack of [true, false]) {
+      const when = isReadBack ? "after the winner is read back" : "before the winner is read back";
       test(`records a losing change parked for a migration that runs ${when}: ${conflict}${unique}`, async () => {
         const schema = `CREATE TABLE t(id INTEGER PRIMARY KEY, v${unique}); INSERT INTO t VALUES (1, 'old')`;
         await using pair = await corePair(schema);
@@ -126,16 +126,16 @@ for (const unique of ["", " UNIQUE"]) {
         await pair.converged("t");
         a.run("ALTER TABLE t ADD COLUMN c DEFAULT 0");
         await pair.converged();
-        a.run(ofA!);
+        a.run(sqlA!);
         await pair.converged();
         assert.equal(b.node.applier.parkedTables.all.length, 1);
-        b.run(ofB!);
-        if (isBack) await pair.converged();
+        b.run(sqlB!);
+        if (isReadBack) await pair.converged();
         b.run("ALTER TABLE t ADD COLUMN c DEFAULT 0");
         await pair.converged("t");
         // The conflict records are replicated in a further round.
         await pair.converged("t");
-        const found = conflictsOf(pair).map((one) => one.replace("b,0 over", "b over"));
+        const found = describeConflicts(pair).map((description) => description.replace("b,0 over", "b over"));
         assert.deepEqual(found, [conflict.replace(", and written anew", "")]);
       });
     }
@@ -157,7 +157,7 @@ test("records parked rows that lose their UNIQUE value to a local row as conflic
   await pair.converged("t");
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT id, v FROM t ORDER BY id"), [[2, "other"], [3, "same"], [4, "mended"]]);
-  assert.deepEqual(conflictsOf(pair), ["displaced: same, over same,1"]);
+  assert.deepEqual(describeConflicts(pair), ["displaced: same, over same,1"]);
 });
 
 test("records a losing change when the node migrates in several steps", async () => {
@@ -176,12 +176,12 @@ test("records a losing change when the node migrates in several steps", async ()
   await pair.converged();
   b.run("ALTER TABLE t ADD COLUMN d");
   await pair.converged("t");
-  assert.deepEqual(conflictsOf(pair).map((found) => found.slice(0, 14)), ["update/update:"]);
+  assert.deepEqual(describeConflicts(pair).map((found) => found.slice(0, 14)), ["update/update:"]);
 });
 
 test("records a losing change made under a schema that its origin had only temporarily", async () => {
   const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER) STRICT";
-  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)", { other });
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)", { otherSchema: other });
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 1), (2, 2)");
   await pair.converged("t");
@@ -194,11 +194,11 @@ test("records a losing change made under a schema that its origin had only tempo
   a.run("DROP INDEX i; UPDATE t SET v = 10 WHERE id = 1");
   await pair.converged("t");
   await pair.converged("t");
-  assert.deepEqual(conflictsOf(pair), ["update/update: 30 over 20"]);
+  assert.deepEqual(describeConflicts(pair), ["update/update: 30 over 20"]);
 });
 
 test("records a row that loses its UNIQUE value, even if another row held that value temporarily", async () => {
-  await using pair = await indexedOnOne("(1, 'same', 1)", ", w");
+  await using pair = await pairWithUniqueIndexOnB("(1, 'same', 1)", ", w");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same', 2), (4, 'same', 4); UPDATE t SET v = 'mended' WHERE id = 4");
   await pair.converged();
@@ -207,7 +207,7 @@ test("records a row that loses its UNIQUE value, even if another row held that v
   a.run("UPDATE t SET v = 'other' WHERE id = 1; CREATE UNIQUE INDEX t_v ON t(v)");
   await pair.converged("t");
   assert.deepEqual(a.rows("SELECT id FROM t ORDER BY id"), [[1], [4]]);
-  assert.ok(conflictsOf(pair).includes("displaced: same,3 over same,2"));
+  assert.ok(describeConflicts(pair).includes("displaced: same,3 over same,2"));
 });
 
 test("changes replayed after an older copy is restored are not conflicts", async () => {
@@ -235,7 +235,7 @@ test("changes replayed after an older copy is restored are not conflicts", async
   await pair.converged();
   assert.equal(app.prepare("SELECT v FROM t").get()?.v, "old and new and new");
   app.close();
-  assert.deepEqual(conflictsOf(pair), []);
+  assert.deepEqual(describeConflicts(pair), []);
 });
 
 test("a local write made after the parked changes are applied is not a conflict", async () => {
@@ -248,13 +248,13 @@ test("a local write made after the parked changes are applied is not a conflict"
   await pair.converged("t");
   b.run("UPDATE t SET v = 'b'");
   await pair.converged("t");
-  assert.deepEqual(conflictsOf(pair), []);
+  assert.deepEqual(describeConflicts(pair), []);
 });
 
 test("records two conflicts when two rows are displaced at once", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)");
-  await both(pair, "INSERT INTO t VALUES (2, 'x'), (3, 'y')", "INSERT INTO t VALUES (4, 'x'), (5, 'y')");
-  assert.deepEqual(conflictsOf(pair), ["displaced: x over x", "displaced: y over y"]);
+  await writeConcurrently(pair, "INSERT INTO t VALUES (2, 'x'), (3, 'y')", "INSERT INTO t VALUES (4, 'x'), (5, 'y')");
+  assert.deepEqual(describeConflicts(pair), ["displaced: x over x", "displaced: y over y"]);
 });
 
 test("keeps the later of two changes that lose to the same change, even if the first was already published", async () => {
@@ -280,14 +280,14 @@ test("keeps the later of two changes that lose to the same change, even if the f
   await pair.converged("t");
   // The second record is published after the first has been read back.
   await pair.converged("t");
-  assert.deepEqual(conflictsOf(pair), ["update/update: of a over second"]);
+  assert.deepEqual(describeConflicts(pair), ["update/update: of a over second"]);
 });
 
 test("publishes each conflict record once when a restored node reads its old records again", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY)");
   const { db, installed: { nodeId: origin } } = pair.a.node;
-  const notes = new ConflictRecorder(db, origin, { now: () => 0, sleep: () => Promise.resolve() });
-  const note = {
+  const recorder = new ConflictRecorder(db, origin, { now: () => 0, sleep: () => Promise.resolve() });
+  const record = {
     table: "t",
     kind: "displaced",
     winnerNode: origin,
@@ -295,20 +295,20 @@ test("publishes each conflict record once when a restored node reads its old rec
     winner: undefined,
     loser: undefined,
   } as const;
-  notes.store.record({ ...note, id: "first", time: 1 });
-  const frame = notes.nextFrame(2, 10)!;
-  notes.storeReceived({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 1, base: 3 });
-  notes.storeReceived({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 2, base: 9 });
-  assert.equal(notes.nextFrame(2, 11), undefined);
-  for (const changes of decodeFrame(frame)) notes.storeReceived(changes, { origin, epoch: 2, base: 10 });
-  assert.equal(notes.nextFrame(2, 12), undefined);
-  assert.deepEqual(notes.store.unsent(1), []);
+  recorder.store.record({ ...record, id: "first", time: 1 });
+  const frame = recorder.nextFrame(2, 10)!;
+  recorder.storeReceived({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 1, base: 3 });
+  recorder.storeReceived({ ...CONFLICT_SHAPE, changes: [] }, { origin, epoch: 2, base: 9 });
+  assert.equal(recorder.nextFrame(2, 11), undefined);
+  for (const changes of decodeFrame(frame)) recorder.storeReceived(changes, { origin, epoch: 2, base: 10 });
+  assert.equal(recorder.nextFrame(2, 12), undefined);
+  assert.deepEqual(recorder.store.unsent(1), []);
 });
 
 test("restores several losing changes atomically, in the given order", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
-  await both(pair, "UPDATE t SET v = 'first'", "UPDATE t SET v = 'stays'");
-  await both(pair, "UPDATE t SET v = 'second'", "UPDATE t SET v = 'stays, too'");
+  await writeConcurrently(pair, "UPDATE t SET v = 'first'", "UPDATE t SET v = 'stays'");
+  await writeConcurrently(pair, "UPDATE t SET v = 'second'", "UPDATE t SET v = 'stays, too'");
   const path = String(pair.a.rows("SELECT file FROM pragma_database_list")[0]![0]);
   const ids = (await listConflicts(path, { table: "T" })).map(({ id }) => id);
   assert.equal(ids.length, 2);
@@ -336,7 +336,7 @@ async function collide(pair: CorePair, rows: number, rowBytes = 16): Promise<{ k
   const insert = (letter: string) =>
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows})
     INSERT INTO t(v) SELECT '${letter}' || hex(zeroblob(${rowBytes / 2})) FROM n`;
-  await both(pair, insert("a"), insert("b"));
+  await writeConcurrently(pair, insert("a"), insert("b"));
   while (pair.b.node.applier.conflictRecorder.store.unsent(1).length > 0) await pair.converged();
   const [first, second] = [pair.a, pair.b].map(({ node: { db } }) => ({
     kept: countConflicts(db),

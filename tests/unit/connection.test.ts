@@ -21,11 +21,11 @@ test("closing a connection releases the memory that its functions reference", ()
 
 test("a function replaces an earlier function with the same name", () => {
   const db = openDatabase(":memory:");
-  const answer = () => db.prepare("SELECT answer()");
+  const prepareCall = () => db.prepare("SELECT answer()");
   db.function("answer", { varargs: false, deterministic: false }, () => 1n);
-  const compiled = answer();
+  const compiled = prepareCall();
   db.function("answer", { varargs: false, deterministic: false }, () => 2n);
-  assert.deepEqual([compiled.get(), answer().get()], [[2n], [2n]]);
+  assert.deepEqual([compiled.get(), prepareCall().get()], [[2n], [2n]]);
   db.close();
 });
 

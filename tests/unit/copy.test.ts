@@ -8,7 +8,7 @@ import { copyDatabase } from "../../src/sqlite/copy/online_copy.ts";
 import { App } from "../harness/app.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const LOOK_MS = 20;
+const POLL_INTERVAL_MS = 20;
 const SCHEMA = `PRAGMA journal_mode = DELETE;
   CREATE TABLE filler(v);
   INSERT INTO filler SELECT randomblob(1000000) FROM (VALUES (1),(2),(3),(4),(5),(6),(7),(8),(9),(10),(11),(12));
@@ -20,7 +20,7 @@ const SCHEMA = `PRAGMA journal_mode = DELETE;
  * Returns a script whose transactions each update a page near the start of the file and a page near its end, until the
  * file `stop` exists.
  */
-const writing = (stop: string) => `
+const writerScript = (stop: string) => `
 import os, sqlite3, time
 writer = sqlite3.connect(db.execute("PRAGMA database_list").fetchone()[2], timeout=5, isolation_level=None)
 result = 0
@@ -38,10 +38,10 @@ test("makes a consistent copy of a rollback journal database without failing a c
   await using app = await App.start(path);
   await app.script(SCHEMA);
   const source = openDatabase(path, { readOnly: true, busyTimeoutMs: 5_000 });
-  const commits = app.python(writing(stop));
+  const commits = app.python(writerScript(stop));
   const count = () => Number(source.prepare("SELECT n FROM first").get()![0]);
   // Pause between reads, because continuous reading would block the writer's commits.
-  while (count() === 0) await sleep(LOOK_MS);
+  while (count() === 0) await sleep(POLL_INTERVAL_MS);
   // A limit of 0 bytes treats the database as too large to keep locked during the copy.
   await copyDatabase(
     source,
@@ -51,7 +51,7 @@ test("makes a consistent copy of a rollback journal database without failing a c
     0,
   );
   const [copied, before] = [openDatabase(to), count()];
-  while (count() === before) await sleep(LOOK_MS);
+  while (count() === before) await sleep(POLL_INTERVAL_MS);
   writeFileSync(stop, "");
   assert.equal(await commits, count());
   assert.deepEqual(copied.prepare("PRAGMA integrity_check").all(), [["ok"]]);

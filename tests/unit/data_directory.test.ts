@@ -33,8 +33,11 @@ test("truncates a large database in steps when removing it, and removes it at on
     assert.equal(readFileSync(path, "utf8"), "another one");
   };
   await remove();
-  const pieces = [LARGE_BYTES, ...sizes].map((size, place) => size - (sizes[place] ?? 0));
-  assert.ok(pieces.length > 4 && pieces.every((bytes) => bytes > 0 && bytes <= 32 * MEGABYTE), pieces.join(" "));
+  const stepSizes = [LARGE_BYTES, ...sizes].map((size, index) => size - (sizes[index] ?? 0));
+  assert.ok(
+    stepSizes.length > 4 && stepSizes.every((bytes) => bytes > 0 && bytes <= 32 * MEGABYTE),
+    stepSizes.join(" "),
+  );
   sizes.length = 0;
   stop.abort();
   await remove();

@@ -7,91 +7,91 @@ import { test } from "node:test";
 import { type CoreMember, corePair } from "../harness/core_pair.ts";
 
 interface Case {
-  readonly what: string;
+  readonly description: string;
   readonly schema: string;
   readonly rows: string;
   readonly update: string;
   /** The rows that remain in table t. */
-  readonly left: readonly unknown[][];
+  readonly remaining: readonly unknown[][];
 }
 
 const TREE = "CREATE TABLE t(id TEXT PRIMARY KEY NOT NULL, parent TEXT REFERENCES t ON DELETE CASCADE)";
 
 const CASES: readonly Case[] = [
   {
-    what: "its parent",
+    description: "its parent",
     schema: TREE,
     rows: "INSERT INTO t VALUES ('a', NULL), ('b', 'a'), ('c', 'b'), ('d', NULL)",
     update: "UPDATE OR REPLACE t SET id = 'a' WHERE id = 'b'",
-    left: [["d", null]],
+    remaining: [["d", null]],
   },
   {
-    what: "its grandparent",
+    description: "its grandparent",
     schema: TREE,
     rows: "INSERT INTO t VALUES ('a', NULL), ('b', 'a'), ('c', 'b'), ('d', NULL)",
     update: "UPDATE OR REPLACE t SET id = 'a', parent = 'd' WHERE id = 'c'",
-    left: [["d", null]],
+    remaining: [["d", null]],
   },
   {
-    what: "its parent by taking the parent's UNIQUE value",
+    description: "its parent by taking the parent's UNIQUE value",
     schema: `CREATE TABLE t(id INTEGER PRIMARY KEY, slug TEXT, parent REFERENCES t ON DELETE CASCADE, g AS (id + 0));
       CREATE UNIQUE INDEX slugs ON t(lower(slug), g - id) WHERE slug <> ''`,
     rows: "INSERT INTO t VALUES (1, 'x', NULL), (2, 'y', 1), (3, 'z', NULL)",
     update: "UPDATE OR REPLACE t SET slug = 'X' WHERE id = 2",
-    left: [[3, "z", null, 3]],
+    remaining: [[3, "z", null, 3]],
   },
   {
-    what: "its parent, which it references by a UNIQUE column",
+    description: "its parent, which it references by a UNIQUE column",
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, code UNIQUE, parent REFERENCES t(code) ON DELETE CASCADE)",
     rows: "INSERT INTO t VALUES (1, 'x', NULL), (2, 'y', 'x'), (3, 'z', NULL)",
     update: "UPDATE OR REPLACE t SET code = 'x' WHERE id = 2",
-    left: [[3, "z", null]],
+    remaining: [[3, "z", null]],
   },
   {
-    what: "its parent, which has a two-column key",
+    description: "its parent, which has a two-column key",
     schema: `CREATE TABLE t(a, b COLLATE NOCASE, pa, pb, PRIMARY KEY (a, b), FOREIGN KEY (pa, pb) REFERENCES t
       ON DELETE CASCADE)`,
     rows: "INSERT INTO t VALUES (1, 'x', NULL, NULL), (1, 'y', 1, 'X'), (2, NULL, 1, NULL)",
     update: "UPDATE OR REPLACE t SET b = 'X' WHERE b = 'y'",
-    left: [[2, null, 1, null]],
+    remaining: [[2, null, 1, null]],
   },
   {
-    what: "its parent, which it references through another table",
+    description: "its parent, which it references through another table",
     schema: `CREATE TABLE t(id INTEGER PRIMARY KEY, via REFERENCES o ON DELETE CASCADE);
       CREATE TABLE o(id INTEGER PRIMARY KEY, via REFERENCES t ON DELETE CASCADE)`,
     rows: "INSERT INTO t VALUES (1, NULL), (3, NULL); INSERT INTO o VALUES (1, 1); INSERT INTO t VALUES (2, 1)",
     update: "UPDATE OR REPLACE t SET id = 1 WHERE id = 2",
-    left: [[3, null]],
+    remaining: [[3, null]],
   },
   {
-    what: "its parent through the constraint's ON CONFLICT clause",
+    description: "its parent through the constraint's ON CONFLICT clause",
     schema: `CREATE TABLE t(id INTEGER NOT NULL PRIMARY KEY ON CONFLICT REPLACE, parent REFERENCES t ON DELETE CASCADE)
       WITHOUT ROWID`,
     rows: "INSERT INTO t VALUES (1, NULL), (2, 1), (3, NULL)",
     update: "UPDATE t SET id = 1 WHERE id = 2",
-    left: [[3, null]],
+    remaining: [[3, null]],
   },
   {
-    what: "its parent, whose deletion first updates the row again",
+    description: "its parent, whose deletion first updates the row again",
     schema: `CREATE TABLE t(id INTEGER PRIMARY KEY, parent REFERENCES t ON DELETE CASCADE,
       friend UNIQUE REFERENCES t ON DELETE SET NULL)`,
     rows: "INSERT INTO t VALUES (1, NULL, NULL), (2, 1, 1), (3, NULL, NULL)",
     update: "UPDATE OR REPLACE t SET id = 1 WHERE id = 2",
-    left: [[3, null, null]],
+    remaining: [[3, null, null]],
   },
 ];
 
-for (const { what, schema, rows, update, left } of CASES) {
-  test(`replicates the cascading delete when a row displaces ${what}`, async () => {
+for (const { description, schema, rows, update, remaining } of CASES) {
+  test(`replicates the cascading delete when a row displaces ${description}`, async () => {
     await using pair = await corePair(schema);
     const { a, b } = pair;
     a.run(`PRAGMA foreign_keys = ON; ${rows}`);
     await pair.converged("t");
-    assert.notDeepEqual(b.rows("SELECT * FROM t"), left);
+    assert.notDeepEqual(b.rows("SELECT * FROM t"), remaining);
     a.run(update);
-    assert.deepEqual(a.rows("SELECT * FROM t"), left);
+    assert.deepEqual(a.rows("SELECT * FROM t"), remaining);
     await pair.converged("t");
-    assert.deepEqual(b.rows("SELECT * FROM t"), left);
+    assert.deepEqual(b.rows("SELECT * FROM t"), remaining);
     assert.deepEqual([a.node.notices, b.node.notices], [[], []]);
   });
 }
@@ -117,7 +117,7 @@ test("keeps a row that conflicted with an UPDATE but was not displaced, whatever
   assert.deepEqual(a.rows("SELECT * FROM t ORDER BY id"), [["a", "c"], ["c", null]]);
 });
 
-const own = (member: CoreMember) =>
+const listDisplacementObjects = (member: CoreMember) =>
   member.rows(
     "SELECT name FROM sqlite_schema WHERE name LIKE '%marmot%displace%' OR name LIKE '%marmot%gone' ORDER BY name",
   ).flat();
@@ -125,14 +125,14 @@ const own = (member: CoreMember) =>
 test("recreates the triggers of an older Marmot version at startup", async () => {
   await using pair = await corePair(TREE);
   const { a, b } = pair;
-  const made = own(a);
+  const installed = listDisplacementObjects(a);
   a.run("PRAGMA foreign_keys = ON; INSERT INTO t VALUES ('a', NULL), ('b', 'a')");
   await pair.converged("t");
   a.crash();
   a.run(`DROP TRIGGER __marmot__t_displace; DROP TRIGGER __marmot__t_displaced; DROP TRIGGER __marmot__t_gone;
     DROP TABLE __marmot__t_displaced`);
   a.start();
-  assert.deepEqual(own(a), made);
+  assert.deepEqual(listDisplacementObjects(a), installed);
   a.run("UPDATE OR REPLACE t SET id = 'a' WHERE id = 'b'");
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t"), []);
@@ -143,14 +143,14 @@ test("keeps displacement triggers only on tables with cascading foreign key cycl
     CREATE UNIQUE INDEX codes ON t(code, abs(id)); CREATE TABLE o(id INTEGER PRIMARY KEY);
     CREATE TABLE s(id INTEGER PRIMARY KEY, parent REFERENCES s ON DELETE SET NULL)`);
   const { a, b } = pair;
-  assert.deepEqual(own(a), []);
+  assert.deepEqual(listDisplacementObjects(a), []);
   for (const { app, node } of [a, b]) {
     app.exec("ALTER TABLE o ADD COLUMN via REFERENCES t ON DELETE CASCADE; ALTER TABLE t RENAME COLUMN code TO label");
     node.install();
     app.exec("ALTER TABLE t RENAME COLUMN label TO mark; ALTER TABLE t RENAME TO u");
     node.install();
   }
-  assert.deepEqual(own(a).filter((name) => String(name).startsWith("__marmot__t")), []);
+  assert.deepEqual(listDisplacementObjects(a).filter((name) => String(name).startsWith("__marmot__t")), []);
   a.run(`PRAGMA foreign_keys = ON; INSERT INTO u VALUES (1, 'x', NULL), (3, 'z', NULL); INSERT INTO o VALUES (1, 1);
     INSERT INTO u VALUES (2, 'y', 1)`);
   await pair.converged("u", "o");

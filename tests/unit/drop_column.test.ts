@@ -8,21 +8,22 @@ import { type CoreMember, type CorePair, corePair } from "../harness/core_pair.t
 const SCHEMA = "CREATE TABLE t(id INTEGER PRIMARY KEY, a, b, c)";
 
 /** Marmot detects a migration either while it is running or at its next start. */
-const LOOKS: readonly (readonly [when: string, before: (a: CoreMember) => void, after: (a: CoreMember) => void])[] = [
-  ["while Marmot is running", () => {}, (a) => a.node.install()],
-  ["while Marmot is stopped", (a) => a.crash(), (a) => a.start()],
-];
+const DETECTION_MODES:
+  readonly (readonly [when: string, before: (a: CoreMember) => void, after: (a: CoreMember) => void])[] = [
+    ["while Marmot is running", () => {}, (a) => a.node.install()],
+    ["while Marmot is stopped", (a) => a.crash(), (a) => a.start()],
+  ];
 
-async function withRow(schema = SCHEMA): Promise<CorePair> {
+async function createPairWithRow(schema = SCHEMA): Promise<CorePair> {
   const pair = await corePair(schema);
   pair.a.run("INSERT INTO t(id, a, b, c) VALUES (1, 'a1', 'b1', 'c1')");
   await pair.converged("t");
   return pair;
 }
 
-for (const [when, before, after] of LOOKS) {
+for (const [when, before, after] of DETECTION_MODES) {
   test(`another node keeps its values, until it migrates, for a column dropped ${when}`, async () => {
-    await using pair = await withRow();
+    await using pair = await createPairWithRow();
     const { a, b } = pair;
     a.run("UPDATE t SET a = 'before'");
     before(a);
@@ -36,7 +37,7 @@ for (const [when, before, after] of LOOKS) {
   });
 
   test(`replicates a column renamed to the name of a column dropped ${when}`, async () => {
-    await using pair = await withRow();
+    await using pair = await createPairWithRow();
     const { a, b } = pair;
     before(a);
     a.run(
@@ -51,7 +52,7 @@ for (const [when, before, after] of LOOKS) {
 
   for (const column of ["b", "c"]) {
     test(`captured values match the rows when column ${column} is dropped and added again ${when}`, async () => {
-      await using pair = await withRow();
+      await using pair = await createPairWithRow();
       const { a, b } = pair;
       const migration = [`ALTER TABLE t DROP COLUMN ${column}`, `ALTER TABLE t ADD COLUMN ${column} DEFAULT 7`];
       before(a);
@@ -66,7 +67,7 @@ for (const [when, before, after] of LOOKS) {
   }
 
   test(`replicates writes between dropping, adding and renaming columns and renaming the table ${when}`, async () => {
-    await using pair = await withRow();
+    await using pair = await createPairWithRow();
     const { a, b } = pair;
     const steps = ["DROP COLUMN b", "ADD COLUMN d DEFAULT 'new'", "RENAME COLUMN a TO e", "RENAME TO u"];
     const migration = steps.map((step) => `ALTER TABLE t ${step}`);
@@ -80,7 +81,7 @@ for (const [when, before, after] of LOOKS) {
 }
 
 test("a renamed column can be dropped once Marmot has detected the rename", async () => {
-  await using pair = await withRow();
+  await using pair = await createPairWithRow();
   const { a, b } = pair;
   a.run("ALTER TABLE t RENAME COLUMN b TO b2; INSERT INTO t VALUES (2, 'a2', 'b2', 'c2')");
   assert.throws(() => a.run("ALTER TABLE t DROP COLUMN b2"), /no such column: NEW.b2/);
@@ -110,8 +111,8 @@ test("any column that plain SQLite can drop can also be dropped with capture tri
     const schema = `CREATE TABLE t(${columns}\n)`.replace(/--\n\)$/, "");
     await using pair = await corePair(schema);
     const names = pair.a.rows("SELECT name, hidden FROM pragma_table_xinfo('t')");
-    const bare = new DatabaseSync(":memory:");
-    bare.exec(schema);
+    const plainDb = new DatabaseSync(":memory:");
+    plainDb.exec(schema);
     let dropped = 0;
     // Make two passes, because a column can be dropped only after the columns whose CHECK or expression uses it.
     for (const [column] of [...names, ...names]) {
@@ -124,13 +125,13 @@ test("any column that plain SQLite can drop can also be dropped with capture tri
           return String(error);
         }
       };
-      const expected = drop(() => bare.exec(sql));
+      const expected = drop(() => plainDb.exec(sql));
       assert.equal(drop(() => pair.a.run(sql)), expected, `${column} of ${schema}`);
       if (expected !== "dropped") continue;
       pair.b.run(sql);
       pair.a.run(`INSERT INTO t(id) VALUES (${++dropped}); UPDATE OR REPLACE t SET id = id + 10`);
     }
-    bare.close();
+    plainDb.close();
     assert.ok(dropped > 0, schema);
     await pair.converged();
     assert.deepEqual(pair.b.rows("SELECT id FROM t ORDER BY id"), pair.a.rows("SELECT id FROM t ORDER BY id"), schema);
@@ -154,7 +155,7 @@ for (
   ] as const
 ) {
   test(`a write after DROP COLUMN preserves that column on other nodes, even if the table is then ${what}`, async () => {
-    await using pair = await withRow();
+    await using pair = await createPairWithRow();
     const { a, b } = pair;
     a.crash();
     a.run(`ALTER TABLE t DROP COLUMN b; UPDATE t SET c = 'last'; ${end}`);

@@ -14,7 +14,7 @@ const open = (path: string, passphrase?: string) => openStore(path, { passphrase
 const read = async (store: Store, name: string) => new TextDecoder().decode(await store.get(name, SIGNAL));
 
 /** Opens an encrypted store and writes to it, as a running node would have done. */
-async function running(folder: TempFolder): Promise<{ readonly path: string; readonly store: Store }> {
+async function openPopulatedStore(folder: TempFolder): Promise<{ readonly path: string; readonly store: Store }> {
   const path = folder.file("store");
   mkdirSync(path);
   const store = open(path, "secret");
@@ -24,7 +24,7 @@ async function running(folder: TempFolder): Promise<{ readonly path: string; rea
 
 test("rewrites the key of an emptied store before other objects, so that earlier objects remain readable", async () => {
   await using folder = await tempFolder();
-  const { path, store } = await running(folder);
+  const { path, store } = await openPopulatedStore(folder);
   const keys = readdirSync(folder.file("store", "keys"));
   renameSync(path, `${path}-real`);
   mkdirSync(path);
@@ -40,7 +40,7 @@ test("rewrites the key of an emptied store before other objects, so that earlier
 
 test("adopts the key that another node created in the emptied store", async () => {
   await using folder = await tempFolder();
-  const { path, store } = await running(folder);
+  const { path, store } = await openPopulatedStore(folder);
   rmSync(path, { recursive: true });
   mkdirSync(path);
   const other = open(path, "secret");
@@ -52,16 +52,16 @@ test("adopts the key that another node created in the emptied store", async () =
 
 test("distinguishes an encrypted store with a missing key from an unencrypted store", async () => {
   await using folder = await tempFolder();
-  const { path, store } = await running(folder);
+  const { path, store } = await openPopulatedStore(folder);
   rmSync(folder.file("store", "keys"), { recursive: true });
-  const isKeyless = /it is encrypted, but its key is missing\. Restore its "keys" directory/;
-  const started = open(path, "secret");
-  await assert.rejects(started.list("snapshots", SIGNAL), isKeyless);
-  await assert.rejects(started.put("snapshots/b.json", DATA, SIGNAL), isKeyless);
-  await assert.rejects(read(open(path), NAMES[0]!), isKeyless);
+  const missingKeyError = /it is encrypted, but its key is missing\. Restore its "keys" directory/;
+  const restarted = open(path, "secret");
+  await assert.rejects(restarted.list("snapshots", SIGNAL), missingKeyError);
+  await assert.rejects(restarted.put("snapshots/b.json", DATA, SIGNAL), missingKeyError);
+  await assert.rejects(read(open(path), NAMES[0]!), missingKeyError);
   // A process that still has the key in memory restores it.
   await store.put("snapshots/b.json", DATA, SIGNAL);
-  assert.equal(await read(started, NAMES[0]!), "all rows");
+  assert.equal(await read(restarted, NAMES[0]!), "all rows");
   rmSync(path, { recursive: true });
   mkdirSync(path);
   await open(path).put(NAMES[0]!, DATA, SIGNAL);

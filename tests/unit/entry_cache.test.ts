@@ -6,7 +6,7 @@ import { EntryCache } from "../../src/replication/capture/entry_cache.ts";
 
 const SHARDS = 4;
 
-class Log {
+class FakeChangeLog {
   reads = 0;
 
   constructor(private readonly length: number, private readonly bytes = 8) {}
@@ -20,32 +20,32 @@ class Log {
 
 const shardOf = ({ seq }: Change) => seq % SHARDS;
 
-function seqs(shared: EntryCache, shard: number, to: number, read: () => Change[]): number[] | undefined {
-  return shared.getChanges(shard, "t", 0, to, read, shardOf)?.map(({ seq }) => seq);
+function readSeqs(cache: EntryCache, shard: number, to: number, read: () => Change[]): number[] | undefined {
+  return cache.getChanges(shard, "t", 0, to, read, shardOf)?.map(({ seq }) => seq);
 }
 
 test("reads a range once for all shards and returns each shard's own entries", () => {
-  const [shared, entries] = [new EntryCache(), new Log(9)];
-  assert.deepEqual(seqs(shared, 1, 9, entries.read), [1, 5, 9]);
-  assert.deepEqual(seqs(shared, 2, 9, entries.read), [2, 6]);
+  const [cache, entries] = [new EntryCache(), new FakeChangeLog(9)];
+  assert.deepEqual(readSeqs(cache, 1, 9, entries.read), [1, 5, 9]);
+  assert.deepEqual(readSeqs(cache, 2, 9, entries.read), [2, 6]);
   assert.equal(entries.reads, 1);
 });
 
 test("also caches the previous range for shards that lag behind", () => {
-  const [shared, entries] = [new EntryCache(), new Log(8)];
-  for (const to of [8, 6, 8, 6]) seqs(shared, 1, to, entries.read);
+  const [cache, entries] = [new EntryCache(), new FakeChangeLog(8)];
+  for (const to of [8, 6, 8, 6]) readSeqs(cache, 1, to, entries.read);
   assert.equal(entries.reads, 2);
 });
 
 test("does not cache an oversized range, and resumes caching when there is room", () => {
-  const [shared, large, small] = [new EntryCache(), new Log(40, 256 * 1024), new Log(8)];
-  assert.equal(seqs(shared, 1, 40, large.read), undefined);
-  for (let i = 0; i < 3; i++) assert.deepEqual(seqs(shared, 1, 8 + i, small.read), [1, 5]);
+  const [cache, large, small] = [new EntryCache(), new FakeChangeLog(40, 256 * 1024), new FakeChangeLog(8)];
+  assert.equal(readSeqs(cache, 1, 40, large.read), undefined);
+  for (let i = 0; i < 3; i++) assert.deepEqual(readSeqs(cache, 1, 8 + i, small.read), [1, 5]);
 });
 
 test("returns the remaining entries to a shard that resumes inside a range", () => {
-  const [shared, entries] = [new EntryCache(), new Log(12)];
-  seqs(shared, 1, 12, entries.read);
-  assert.deepEqual(shared.getChanges(1, "t", 5, 12, entries.read, shardOf)?.map(({ seq }) => seq), [9]);
+  const [cache, entries] = [new EntryCache(), new FakeChangeLog(12)];
+  readSeqs(cache, 1, 12, entries.read);
+  assert.deepEqual(cache.getChanges(1, "t", 5, 12, entries.read, shardOf)?.map(({ seq }) => seq), [9]);
   assert.equal(entries.reads, 1);
 });

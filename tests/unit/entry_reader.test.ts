@@ -10,13 +10,13 @@ import { EntryReader, type ReadRunner } from "../../src/sqlite/changelog/entry_r
 import { Random } from "../harness/random.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const plainly: ReadRunner = (snapshot) => snapshot();
+const runDirectly: ReadRunner = (snapshot) => snapshot();
 
 const ENTRIES = 4_000;
 /**
  * Hex byte sequences, including NUL, Latin-1, surrogates, overlong and truncated UTF-8, U+FFFD and a byte order mark.
  */
-const PIECES = [
+const TEXT_FRAGMENTS = [
   "61",
   "7a7a",
   "00",
@@ -32,7 +32,7 @@ const PIECES = [
   "e282",
 ];
 
-function expected(value: SqlValue): unknown {
+function toComparable(value: SqlValue): unknown {
   if (value instanceof SqlText) return ["text", Buffer.from(value.bytes).toString("hex")];
   if (value instanceof Uint8Array) return ["blob", Buffer.from(value).toString("hex")];
   return value;
@@ -44,13 +44,13 @@ for (const encoding of ["UTF-8", "UTF-16le"]) {
     const app = new DatabaseSync(folder.file("a.db"));
     app.exec(`PRAGMA encoding = '${encoding}'; CREATE TABLE log(seq INTEGER PRIMARY KEY, op, stamp, a, b)`);
     const random = new Random(1);
-    const wanted: unknown[][] = [];
+    const expectedValues: unknown[][] = [];
     app.exec("BEGIN");
     for (let seq = 1; seq <= ENTRIES; seq++) {
       const values = [0, 1].map((): [sql: string, wanted: unknown] => {
         if (encoding === "UTF-8" && random.below(4) > 0) {
           const count = random.below(10) === 0 ? 40 : random.below(4);
-          const hex = Array.from({ length: count }, () => random.pick(PIECES)).join("");
+          const hex = Array.from({ length: count }, () => random.pick(TEXT_FRAGMENTS)).join("");
           return random.below(8) === 0 ? [`x'${hex}'`, ["blob", hex]] : [`CAST(x'${hex}' AS TEXT)`, ["text", hex]];
         }
         const [sql, value] = random.pick(
@@ -59,16 +59,16 @@ for (const encoding of ["UTF-8", "UTF-16le"]) {
         return [sql, value];
       });
       app.exec(`INSERT INTO log VALUES (${seq}, 1, ${seq * 3}, ${values.map(([sql]) => sql).join(", ")})`);
-      wanted.push(values.map(([, value]) => value));
+      expectedValues.push(values.map(([, value]) => value));
     }
     app.exec("COMMIT");
     const db = openDatabase(folder.file("a.db"));
     const reader = new EntryReader(db, "log", ["l.a", "l.b"], encoding as "UTF-8");
     // Start with small ranges, so that the reader discovers gradually which columns contain text.
     const entries = [[0, 2, 10], [2, 50, 48], [50, ENTRIES, ENTRIES]].flatMap(([after, to, limit]) =>
-      reader.read(after!, to!, limit!, plainly)
+      reader.read(after!, to!, limit!, runDirectly)
     );
-    assert.deepEqual(entries.map(({ values }) => values.map(expected)), wanted);
+    assert.deepEqual(entries.map(({ values }) => values.map(toComparable)), expectedValues);
     assert.deepEqual(entries.at(-1), { ...entries.at(-1), seq: ENTRIES, op: 1, stamp: BigInt(ENTRIES * 3) });
     db.close();
     app.close();
@@ -86,8 +86,8 @@ test("reads all values after a lock interrupts the read that first found text in
     return db.prepare(sql);
   };
   const reader = new EntryReader({ ...db, prepare } as Database, "log", ["l.a", "l.b"], "UTF-8");
-  const read = () => reader.read(0, 3, 3, plainly).map(({ values }) => values.map(expected));
-  reader.read(2, 3, 1, plainly);
+  const read = () => reader.read(0, 3, 3, runDirectly).map(({ values }) => values.map(toComparable));
+  reader.read(2, 3, 1, runDirectly);
   locked = true;
   // This range has a column's first text value, and a value that needs another statement to be reread as bytes.
   assert.throws(read, /locked/);

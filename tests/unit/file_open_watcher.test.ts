@@ -14,20 +14,20 @@ test("detects when a process opens and closes the database, and ignores its read
   const path = folder.file("app.db");
   using own = new DatabaseSync(path);
   own.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(v)");
-  const opened = watchFileOpens(path)!;
-  assert.deepEqual([opened.any(), opened.areLeft()], [false, false]);
+  const watcher = watchFileOpens(path)!;
+  assert.deepEqual([watcher.any(), watcher.areLeft()], [false, false]);
   {
     await using app = await App.start(path);
     await app.run("SELECT * FROM t");
-    assert.equal(opened.any(), true);
+    assert.equal(watcher.any(), true);
     await app.run("INSERT INTO t VALUES (1)");
     own.exec("INSERT INTO t VALUES (2)");
-    assert.deepEqual([opened.any(), opened.areLeft()], [false, true]);
+    assert.deepEqual([watcher.any(), watcher.areLeft()], [false, true]);
   }
-  assert.equal(opened.areLeft(), false);
+  assert.equal(watcher.areLeft(), false);
   await using another = await App.start(path);
   assert.deepEqual(await another.run("SELECT count(*) FROM t"), [[2]]);
-  assert.deepEqual([opened.areLeft(), opened.any()], [true, true]);
-  opened.close();
-  assert.equal(opened.any(), false);
+  assert.deepEqual([watcher.areLeft(), watcher.any()], [true, true]);
+  watcher.close();
+  assert.equal(watcher.any(), false);
 });

@@ -13,35 +13,35 @@ import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { readMetadata } from "../../src/sqlite/catalog/internal_tables.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const PROMPT_MS = 20_000;
+const TIMEOUT_MS = 20_000;
 
 /** A log that records its lines and lets a test wait for a line. */
-class Told implements Log {
+class WaitableLog implements Log {
   private readonly lines: string[] = [];
-  private heard = Promise.withResolvers<void>();
+  private nextLine = Promise.withResolvers<void>();
 
   async until(text: string, from = 0): Promise<number> {
-    const limit = AbortSignal.timeout(PROMPT_MS);
+    const deadline = AbortSignal.timeout(TIMEOUT_MS);
     for (;;) {
-      const place = this.lines.findIndex((line, i) => i >= from && line.includes(text));
-      if (place >= 0) return place;
-      const late = Promise.withResolvers<never>();
-      limit.onabort = () => late.reject(new Error(`not logged: ${text}\n${this.lines.join("\n")}`));
-      await Promise.race([this.heard.promise, late.promise]);
+      const index = this.lines.findIndex((line, i) => i >= from && line.includes(text));
+      if (index >= 0) return index;
+      const timeout = Promise.withResolvers<never>();
+      deadline.onabort = () => timeout.reject(new Error(`not logged: ${text}\n${this.lines.join("\n")}`));
+      await Promise.race([this.nextLine.promise, timeout.promise]);
     }
   }
 
-  debug = (message: string, fields?: LogFields) => this.tell(message, fields);
+  debug = (message: string, fields?: LogFields) => this.record(message, fields);
   info = this.debug;
   warn = this.debug;
   error = this.debug;
 
-  private tell(message: string, fields: LogFields = {}): void {
+  private record(message: string, fields: LogFields = {}): void {
     this.lines.push(
       `${message} ${JSON.stringify(fields, (_, value) => typeof value === "bigint" ? `${value}` : value)}`,
     );
-    this.heard.resolve();
-    this.heard = Promise.withResolvers();
+    this.nextLine.resolve();
+    this.nextLine = Promise.withResolvers();
   }
 }
 
@@ -51,90 +51,92 @@ function write(path: string, sql: string): void {
   app.close();
 }
 
-interface Started {
+interface Fixture {
   readonly node: Node;
-  readonly told: Told;
+  readonly log: WaitableLog;
   readonly path: string;
   readonly leased: string[];
   readonly stream: MemoryStream;
   /** Atomically replaces the database with the file that `make` creates. */
-  put(make: (path: string) => void): void;
+  replaceFile(make: (path: string) => void): void;
 }
 
-async function withNode(body: (started: Started) => Promise<void>): Promise<void> {
+async function withNode(body: (fixture: Fixture) => Promise<void>): Promise<void> {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
   write(path, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
-  const told = new Told();
+  const log = new WaitableLog();
   const stream = new MemoryStream("changes-1");
   const leased: string[] = [];
   const connect = () => Promise.resolve(memoryBroker(stream, leased));
-  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(told) });
+  const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(log) });
   const failure = node.failed.then((error) => assert.fail(error));
-  const put = (make: (path: string) => void) => {
+  const replaceFile = (make: (path: string) => void) => {
     make(folder.file("other.db"));
     for (const suffix of ["-wal", "-shm", "-journal"]) rmSync(path + suffix, { force: true });
     renameSync(folder.file("other.db"), path);
   };
   try {
-    await Promise.race([body({ node, told, path, leased, stream, put }), failure]);
+    await Promise.race([body({ node, log, path, leased, stream, replaceFile }), failure]);
   } finally {
     await node.stop();
   }
 }
 
 test("waits while the file is partially restored, and resumes once it is complete", () =>
-  withNode(async ({ node, told, path, put }) => {
+  withNode(async ({ node, log, path, replaceFile }) => {
     write(path, "INSERT INTO t VALUES (1, 'a')");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     copyFileSync(path, `${path}.backup`);
     write(path, "INSERT INTO t VALUES (2, 'b')");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
-    put((other) => writeFileSync(other, "half of a file, or less ".repeat(400)));
-    await told.until("database is unusable; will retry");
-    put((other) => copyFileSync(`${path}.backup`, other));
-    const again = await told.until("database is unusable");
-    await told.until("capturing", again);
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
+    replaceFile((other) => writeFileSync(other, "half of a file, or less ".repeat(400)));
+    await log.until("database is unusable; will retry");
+    replaceFile((other) => copyFileSync(`${path}.backup`, other));
+    const lineIndex = await log.until("database is unusable");
+    await log.until("capturing", lineIndex);
     write(path, "INSERT INTO t VALUES (3, 'c')");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     const app = new DatabaseSync(path);
     assert.deepEqual(app.prepare("SELECT id FROM t").all().map(({ id }) => id), [1, 2, 3]);
     app.close();
   }));
 
 test("detects an older copy with the same cursor by its missing change log entries", () =>
-  withNode(async ({ node, told, path, stream }) => {
+  withNode(async ({ node, log, path, stream }) => {
     write(path, "INSERT INTO t VALUES (1, 'a')");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     copyFileSync(path, `${path}.backup`);
     stream.autoDeliver = false;
     write(path, "INSERT INTO t VALUES (2, 'b')");
-    const limit = AbortSignal.timeout(PROMPT_MS);
-    while (stream.inFlight.length === 0) await new Promise((resolve) => setTimeout(resolve, 5, limit.throwIfAborted()));
+    const deadline = AbortSignal.timeout(TIMEOUT_MS);
+    while (stream.inFlight.length === 0) {
+      await new Promise((resolve) => setTimeout(resolve, 5, deadline.throwIfAborted()));
+    }
     const older = new DatabaseSync(`${path}.backup`);
     await backup(older, path);
     older.close();
     write(path, "INSERT INTO t VALUES (3, 'c')");
-    await told.until("reopening the database");
+    await log.until("reopening the database");
     stream.flush();
     stream.autoDeliver = true;
-    await told.until("capturing", await told.until("reopening the database"));
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await log.until("capturing", await log.until("reopening the database"));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     const app = new DatabaseSync(path);
     assert.deepEqual(app.prepare("SELECT id FROM t").all().map(({ id }) => id), [1, 2, 3]);
     app.close();
   }));
 
 test("gets a new node ID and lease when the file is replaced by one that was never replicated", () =>
-  withNode(async ({ node, told, put, leased }) => {
+  withNode(async ({ node, log, replaceFile, leased }) => {
     const before = node.id;
-    put((other) => write(other, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)"));
-    const again = await told.until("reopening the database");
-    await told.until("capturing", again);
+    replaceFile((other) => write(other, "CREATE TABLE t(id INTEGER PRIMARY KEY, v)"));
+    const lineIndex = await log.until("reopening the database");
+    await log.until("capturing", lineIndex);
     assert.notEqual(node.id, before);
-    await told.until("connected");
+    await log.until("connected");
     // The lease is exchanged after capture resumes, and settled() does not wait for it when nothing is pending.
-    const signal = AbortSignal.timeout(PROMPT_MS);
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
     while (leased.length < 2) await sleep(5, undefined, { signal });
     await node.settled(signal);
     assert.deepEqual(leased, [before, node.id]);
@@ -147,10 +149,10 @@ test("uses the new file if the database is replaced while startup waits for a lo
   write(path, schema);
   const busy = new DatabaseSync(path);
   busy.exec("BEGIN IMMEDIATE");
-  const told = new Told();
+  const log = new WaitableLog();
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
-  const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(told) });
-  await told.until("database is locked by another process");
+  const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(log) });
+  await log.until("database is locked by another process");
   write(folder.file("other.db"), schema);
   for (const suffix of ["-wal", "-shm"]) rmSync(path + suffix, { force: true });
   renameSync(folder.file("other.db"), path);
@@ -158,9 +160,9 @@ test("uses the new file if the database is replaced while startup waits for a lo
   busy.close();
   const node = await starting;
   try {
-    await told.until("capturing", await told.until("reopening the database"));
+    await log.until("capturing", await log.until("reopening the database"));
     write(path, "INSERT INTO t VALUES (1, 'a')");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     const marmot = openDatabase(path);
     assert.deepEqual(countPending(marmot), []);
     assert.deepEqual(node.status().shards.map(({ cursor }) => cursor > 1), [true]);
@@ -172,9 +174,9 @@ test("uses the new file if the database is replaced while startup waits for a lo
 });
 
 test("stops while waiting for a missing database file", () =>
-  withNode(async ({ node, told, path }) => {
+  withNode(async ({ node, log, path }) => {
     rmSync(path);
-    await told.until("database is unusable; will retry");
+    await log.until("database is unusable; will retry");
     await node.stop();
   }));
 
@@ -183,16 +185,16 @@ test("subscribes only once, for the new file, if the database is replaced while 
   const path = folder.file("app.db");
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
   write(path, schema);
-  const told = new Told();
+  const log = new WaitableLog();
   const stream = new MemoryStream("changes-1");
   const listeners = new Set<(connected: boolean) => void>();
   const broker = memoryBroker(stream, [], listeners);
-  const asked = Promise.withResolvers<void>();
-  const given = Promise.withResolvers<void>();
+  const leaseRequested = Promise.withResolvers<void>();
+  const leaseGranted = Promise.withResolvers<void>();
   const leased: string[] = [];
   const lease: typeof broker.registry.lease = async (id, ...rest) => {
-    asked.resolve();
-    await given.promise;
+    leaseRequested.resolve();
+    await leaseGranted.promise;
     leased.push(id);
     return await broker.registry.lease(id, ...rest);
   };
@@ -203,18 +205,18 @@ test("subscribes only once, for the new file, if the database is replaced while 
     return subscribe(sequence);
   };
   const connect = () => Promise.resolve({ ...broker, registry: { ...broker.registry, lease } });
-  const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(told) });
-  await asked.promise;
-  await told.until("capturing");
+  const starting = startNode({ dbPath: path, connect, runtime: systemRuntime(log) });
+  await leaseRequested.promise;
+  await log.until("capturing");
   write(folder.file("other.db"), schema);
   for (const suffix of ["-wal", "-shm", "-journal"]) rmSync(path + suffix, { force: true });
   renameSync(folder.file("other.db"), path);
-  await told.until("capturing", await told.until("reopening the database"));
-  given.resolve();
+  await log.until("capturing", await log.until("reopening the database"));
+  leaseGranted.resolve();
   const node = await starting;
   try {
     write(path, "INSERT INTO t VALUES (1, 'a')");
-    await node.settled(AbortSignal.timeout(PROMPT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     assert.equal(leased.at(-1), node.id);
     assert.deepEqual([subscriptions, listeners.size], [1, 1]);
   } finally {

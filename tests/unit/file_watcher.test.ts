@@ -16,7 +16,7 @@ const WITHOUT_WATCHES = 'echo 0 >/proc/sys/user/max_inotify_instances && exec "$
 const WAITS = 20;
 const QUIET_MS = 300;
 
-const WRITE = `
+const WRITER_SCRIPT = `
 import sqlite3, sys
 db = sqlite3.connect(sys.argv[1], isolation_level=None)
 for i in range(20): db.execute("INSERT INTO t VALUES (?)", (i,))
@@ -34,7 +34,7 @@ test("detects commits, and keeps the WAL of a watched database when an applicati
   const watcher = watchDatabase(path);
   const count = db.prepare("SELECT count(*) FROM t");
   for (let round = 1; round <= 3; round++) {
-    execFileSync("python3", ["-c", WRITE, path]);
+    execFileSync("python3", ["-c", WRITER_SCRIPT, path]);
     assert.equal(await watcher.wait(5_000, AbortSignal.timeout(10_000)), true);
     assert.ok(existsSync(`${path}-wal`), "the WAL was deleted under an open connection");
     assert.equal(count.get()![0], BigInt(40 * round));
@@ -52,7 +52,7 @@ test("ignores other files in the directory", async () => {
   while (await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000))); // Drain the events from the setup.
   for (let i = 0; i < 20; i++) await writeFile(folder.file("application.log"), `line ${i}`, { flag: "a" });
   assert.equal(await watcher.wait(QUIET_MS, AbortSignal.timeout(10_000)), false);
-  execFileSync("python3", ["-c", WRITE, path]);
+  execFileSync("python3", ["-c", WRITER_SCRIPT, path]);
   assert.equal(await watcher.wait(5_000, AbortSignal.timeout(10_000)), true);
   watcher.close();
   db.close();

@@ -14,7 +14,7 @@ const THINGS = `CREATE TABLE model(id INTEGER PRIMARY KEY, name TEXT UNIQUE);
 const ORPHANS = 'SELECT "table", rowid, parent FROM pragma_foreign_key_check';
 
 /** Runs both nodes until a repair request is in flight, and returns its header. */
-async function asked({ a, b, stream }: CorePair): Promise<MessageHeader> {
+async function runUntilRepairRequest({ a, b, stream }: CorePair): Promise<MessageHeader> {
   for (;;) {
     stream.flush();
     for (const { node } of [a, b]) {
@@ -26,8 +26,8 @@ async function asked({ a, b, stream }: CorePair): Promise<MessageHeader> {
       node.engine.advanceRepairs();
     }
     const messages = stream.inFlight.map(({ data }) => decodeMessage(data));
-    const question = messages.find(({ kind }) => kind === "question");
-    if (question !== undefined) return question;
+    const request = messages.find(({ kind }) => kind === "question");
+    if (request !== undefined) return request;
   }
 }
 
@@ -100,9 +100,9 @@ test("leaves a foreign key that is part of the primary key unchanged, and tolera
 test("repairs references to a duplicate inserted by a node that was offline for an hour", async () => {
   await using pair = await corePair(THINGS);
   const { a, b, stream } = pair;
-  const at = (hours: number) => stream.clock = () => hours * 3_600_000;
+  const setStreamTime = (hours: number) => stream.clock = () => hours * 3_600_000;
   for (const [hours, id] of [[0, 1], [1, 2]] as const) {
-    at(hours);
+    setStreamTime(hours);
     a.run(`INSERT OR IGNORE INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (${id}, 1)`);
     await converge([a.node], [stream]);
   }
@@ -111,17 +111,17 @@ test("repairs references to a duplicate inserted by a node that was offline for 
   assert.deepEqual(a.rows(ORPHANS), []);
 });
 
-for (const place of ["in flight", "in the stream"]) {
-  test(`leaves no open repair request when a node is killed while its request is ${place}`, async () => {
+for (const location of ["in flight", "in the stream"]) {
+  test(`leaves no open repair request when a node is killed while its request is ${location}`, async () => {
     await using pair = await corePair(THINGS);
     const { a, b, stream } = pair;
     a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (1, 1)");
     b.run("INSERT INTO model VALUES (64, 'x'); INSERT INTO thing VALUES (64, 64)");
-    const question = await asked(pair);
-    if (place === "in the stream") stream.flush();
-    const asking = a.node.id === question.origin ? a : b;
-    asking.restart();
-    asking.node.engine.advanceRepairs();
+    const request = await runUntilRepairRequest(pair);
+    if (location === "in the stream") stream.flush();
+    const requester = a.node.id === request.origin ? a : b;
+    requester.restart();
+    requester.node.engine.advanceRepairs();
     // Delete the referencing rows, so that nothing is left to repair.
     for (const member of [a, b]) member.run("DELETE FROM thing");
     await pair.converged("model", "thing");
@@ -136,7 +136,7 @@ test("merges a duplicate that is inserted during a repair", async () => {
     "INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view'); INSERT INTO granted VALUES (1, 'ann', 1)",
   );
   b.run("INSERT INTO model VALUES (64, 'shop', 'x')");
-  await asked(pair);
+  await runUntilRepairRequest(pair);
   stream.flush();
   a.node.receive(0, Infinity);
   while (a.node.apply(0) !== undefined);
@@ -159,7 +159,7 @@ test("repairs an offline node's reference to a row that was merged into another 
   const { a, b, stream } = pair;
   a.run("INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view')");
   b.run("INSERT INTO model VALUES (64, 'shop', 'x'); INSERT INTO permission VALUES (64, 64, 'view')");
-  await asked(pair);
+  await runUntilRepairRequest(pair);
   // Node a is offline from here on, and references both duplicates.
   a.run("INSERT INTO granted VALUES (1, 'ann', 1), (2, 'bob', 64)");
   for (let round = 0; round < 3; round++) await converge([b.node], [stream]);
@@ -173,7 +173,7 @@ test("a foreign key repair does not undo uncaptured writes made while a node was
   const { a, b, stream } = pair;
   a.run("INSERT INTO model VALUES (1, 'shop', 'x'); INSERT INTO permission VALUES (1, 1, 'view')");
   b.run("INSERT INTO model VALUES (64, 'shop', 'x')");
-  await asked(pair);
+  await runUntilRepairRequest(pair);
   a.run(
     `CREATE TABLE made(id INTEGER PRIMARY KEY, model INTEGER NOT NULL REFERENCES model, code TEXT, UNIQUE (model, code));
     INSERT INTO made SELECT * FROM permission; DROP TABLE permission; ALTER TABLE made RENAME TO permission;
@@ -199,7 +199,7 @@ for (
     const { a, b } = pair;
     a.run("INSERT INTO model VALUES (1, 'x'); INSERT INTO thing VALUES (1, 1)");
     b.run("INSERT INTO model VALUES (64, 'x'); INSERT INTO thing VALUES (64, 64)");
-    await asked(pair);
+    await runUntilRepairRequest(pair);
     for (const member of [a, b]) member.run(change!);
     await pair.converged("model");
     assert.deepEqual(a.rows(ORPHANS), []);

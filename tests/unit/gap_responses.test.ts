@@ -16,23 +16,26 @@ const REBUILD = "BEGIN; CREATE TABLE new_t(id INTEGER PRIMARY KEY, v); INSERT IN
  * @param responseDelayMs how long the other node's responses are delayed
  * @returns the number of digest requests sent, and whether the gap was closed
  */
-async function questionsIn(seconds: number, answerMs: number): Promise<{ questions: number; isSettled: boolean }> {
+async function runGapRepair(
+  seconds: number,
+  responseDelayMs: number,
+): Promise<{ questions: number; isSettled: boolean }> {
   let time = 0;
   await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'one')");
   await pair.converged("t");
   a.run(`${REBUILD} INSERT INTO t VALUES (2, 'unseen')`);
-  const askedAt = new Map<Uint8Array, number>();
+  const sentAt = new Map<Uint8Array, number>();
   for (let second = 0; second < seconds && (second < 5 || readGaps(a.node.db).length > 0); second++) {
     time += 1_000;
     for (const { node } of [a, b]) {
       node.publish(0);
       for (let step = 0; step < 9; step++) node.engine.advanceRepairs();
       for (const { data } of [...stream.inFlight]) {
-        if (!askedAt.has(data)) askedAt.set(data, time);
-        const isLate = decodeMessage(data).kind === "answer" && time - askedAt.get(data)! < answerMs;
-        if (!isLate) stream.deliver(stream.inFlight.findIndex((one) => one.data === data));
+        if (!sentAt.has(data)) sentAt.set(data, time);
+        const isDelayed = decodeMessage(data).kind === "answer" && time - sentAt.get(data)! < responseDelayMs;
+        if (!isDelayed) stream.deliver(stream.inFlight.findIndex((message) => message.data === data));
       }
       await settle();
       node.receive(0, Infinity);
@@ -44,22 +47,22 @@ async function questionsIn(seconds: number, answerMs: number): Promise<{ questio
 }
 
 test("waits for a response that takes 30 seconds, as it may for a large table", async () => {
-  assert.equal((await questionsIn(200, 30_000)).isSettled, true);
+  assert.equal((await runGapRepair(200, 30_000)).isSettled, true);
 });
 
 test("nodes that rebuild a table at the same time exchange their rows within seconds", async () => {
   let time = 0;
   await using pair = await corePair(SCHEMA, { now: () => time += 0.001 });
-  const both = [pair.a, pair.b];
+  const members = [pair.a, pair.b];
   pair.a.run("INSERT INTO t VALUES (1, 'one')");
   await pair.converged("t");
-  both.forEach((member, place) => member.run(`${REBUILD} INSERT INTO t VALUES (${place + 2}, 'unseen')`));
-  const begun = time;
-  const owes = () => both.some(({ node }) => readGaps(node.db).length > 0);
-  for (let round = 0; round < 5 || owes(); round++) {
+  members.forEach((member, index) => member.run(`${REBUILD} INSERT INTO t VALUES (${index + 2}, 'unseen')`));
+  const startTime = time;
+  const hasGaps = () => members.some(({ node }) => readGaps(node.db).length > 0);
+  for (let round = 0; round < 5 || hasGaps(); round++) {
     time += 50;
-    assert.ok(time - begun < 10_000, `${(time - begun) / 1_000} s`);
-    for (const { node } of both) {
+    assert.ok(time - startTime < 10_000, `${(time - startTime) / 1_000} s`);
+    for (const { node } of members) {
       node.publish(0);
       node.engine.advanceRepairs();
       pair.stream.flush();
@@ -68,11 +71,11 @@ test("nodes that rebuild a table at the same time exchange their rows within sec
       while (node.apply(0) !== undefined);
     }
   }
-  assert.deepEqual(both.map((member) => member.rows("SELECT id FROM t").flat()), [[1, 2, 3], [1, 2, 3]]);
+  assert.deepEqual(members.map((member) => member.rows("SELECT id FROM t").flat()), [[1, 2, 3], [1, 2, 3]]);
 });
 
 test("backs off digest requests while no node responds", async () => {
-  const { questions, isSettled } = await questionsIn(3_600, Infinity);
+  const { questions, isSettled } = await runGapRepair(3_600, Infinity);
   assert.equal(isSettled, false);
   assert.ok(questions <= 14, `${questions} in an hour`);
 });
@@ -100,11 +103,11 @@ test("reads one table at a time when many tables are replaced at once", async ()
   await pair.converged();
   a.run(`BEGIN; ${names.map((name) => `DROP TABLE ${name};`).join(" ")} ${schema} COMMIT`);
   a.node.publish(0);
-  let most = 0;
+  let maxReads = 0;
   for (let step = 0; step < 100; step++) {
     reads = 0;
     a.node.engine.advanceRepairs();
-    most = Math.max(most, reads);
+    maxReads = Math.max(maxReads, reads);
   }
-  assert.equal(most, 1);
+  assert.equal(maxReads, 1);
 });

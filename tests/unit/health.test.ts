@@ -15,56 +15,56 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 
-const LIMIT_MS = 20_000;
-const NEVER = new AbortController().signal;
+const TIMEOUT_MS = 20_000;
+const NEVER_ABORTED = new AbortController().signal;
 
-interface Setting {
+interface Fixture {
   readonly folder: TempFolder;
   readonly path: string;
   readonly node: Node;
   /** Runs the health check. Returns its failure, if any, and the virtual time that it took in milliseconds. */
-  check(meanwhile?: () => Promise<void> | void): Promise<[wrong: string | undefined, ms: number]>;
+  check(onSleep?: () => Promise<void> | void): Promise<[wrong: string | undefined, ms: number]>;
   /** Reports the broker connection as established or lost. */
-  connected(is: boolean): void;
+  connected(isConnected: boolean): void;
 }
 
-async function withNode(body: (setting: Setting) => Promise<void>, dbPath?: string): Promise<void> {
+async function withNode(body: (fixture: Fixture) => Promise<void>, dbPath?: string): Promise<void> {
   await using folder = await tempFolder();
   const path = dbPath ?? folder.file("my.db");
   new DatabaseSync(path).exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
-  let tell: Parameters<Broker["onConnection"]>[0] = () => {};
+  let notifyConnection: Parameters<Broker["onConnection"]>[0] = () => {};
   const stream = new MemoryStream("changes-1");
   stream.autoDeliver = true;
   const onConnection: Broker["onConnection"] = (listener) => {
-    tell = listener;
+    notifyConnection = listener;
     listener(true);
     return () => {};
   };
   const connect = () => Promise.resolve({ ...memoryBroker(stream), onConnection });
   const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
-  const check: Setting["check"] = async (meanwhile) => {
+  const check: Fixture["check"] = async (onSleep) => {
     let time = 0;
     const clock = {
       now: () => time,
       sleep: async (ms: number) => {
         time += ms;
-        await meanwhile?.();
+        await onSleep?.();
       },
     };
-    return [(await checkHealth(path, clock, NEVER)).failure, time];
+    return [(await checkHealth(path, clock, NEVER_ABORTED)).failure, time];
   };
   try {
-    await node.settled(AbortSignal.timeout(LIMIT_MS));
-    await body({ folder, path, node, check, connected: (is) => tell(is) });
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
+    await body({ folder, path, node, check, connected: (isConnected) => notifyConnection(isConnected) });
   } finally {
     await node.stop();
   }
 }
 
 /** Polls until the condition holds, because the node writes its status at most twice per second. */
-async function until(what: () => Promise<boolean>): Promise<void> {
-  for (const end = performance.now() + LIMIT_MS; !await what(); await sleep(50)) {
-    if (performance.now() > end) throw new Error(`timed out waiting for ${what}`);
+async function until(condition: () => Promise<boolean>): Promise<void> {
+  for (const end = performance.now() + TIMEOUT_MS; !await condition(); await sleep(50)) {
+    if (performance.now() > end) throw new Error(`timed out waiting for ${condition}`);
   }
 }
 
@@ -76,17 +76,18 @@ test("passes on the first attempt for a node that is replicating", () =>
 
 test("ignores a brief broker outage and reports a lasting one", () =>
   withNode(async ({ path, check, connected }) => {
-    const says = (is: boolean) => until(async () => (await readStatus(path)).connected === is);
-    await says(true);
+    const waitForStatus = (isConnected: boolean) =>
+      until(async () => (await readStatus(path)).connected === isConnected);
+    await waitForStatus(true);
     connected(false);
-    await says(false);
-    const back = async () => {
+    await waitForStatus(false);
+    const reconnect = async () => {
       connected(true);
-      await says(true);
+      await waitForStatus(true);
     };
-    assert.deepEqual(await check(back), [undefined, 250]);
+    assert.deepEqual(await check(reconnect), [undefined, 250]);
     connected(false);
-    await says(false);
+    await waitForStatus(false);
     assert.deepEqual(await check(), ["broker: the connection was lost", 5_000]);
   }));
 

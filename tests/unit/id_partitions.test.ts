@@ -16,7 +16,7 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { Random } from "../harness/random.ts";
 
-const HISTORIES = 40;
+const SEEDS = 40;
 const STEPS = 400;
 
 /** A virtual clock on which each `step` advances to the earliest pending sleep. */
@@ -45,17 +45,17 @@ class SteppedClock implements Clock {
 }
 
 /** Creates a registry that randomly drops requests, responses and change notifications. */
-function weakRegistry(random: Random): Registry {
-  const facts = new Map<string, string>();
+function createLossyRegistry(random: Random): Registry {
+  const entries = new Map<string, string>();
   const listeners = new Set<() => void>();
   const change = async (key: string, change: (text: string | undefined) => string | undefined) => {
     if (random.below(8) === 0) throw new Error("the request was lost");
     await settle();
-    const next = change(facts.get(key));
-    if (next !== undefined) facts.set(key, next);
-    for (const tell of next === undefined ? [] : listeners) if (random.below(8) !== 0) tell();
+    const next = change(entries.get(key));
+    if (next !== undefined) entries.set(key, next);
+    for (const notify of next === undefined ? [] : listeners) if (random.below(8) !== 0) notify();
     if (random.below(8) === 0) throw new Error("the response was lost");
-    return facts.get(key);
+    return entries.get(key);
   };
   const onChange = (_: string, listener: () => void) => {
     listeners.add(listener);
@@ -64,7 +64,7 @@ function weakRegistry(random: Random): Registry {
   return { ...memoryBroker(new MemoryStream("s")).registry, change, onChange };
 }
 
-class Holder {
+class SimulatedNode {
   private readonly db = openDatabase(":memory:");
   readonly ids = new IdSequences(this.db);
   private readonly ended = new AbortController();
@@ -72,25 +72,25 @@ class Holder {
   constructor(readonly nodeId: string, runtime: Runtime, registry: Registry) {
     createInternalTables(this.db, new Map());
     const run = <T>(action: () => T) => Promise.resolve().then(action);
-    const keeper = new IdAllocator(undefined, runtime, this.ended.signal, run);
-    const begin = async () => {
+    const allocator = new IdAllocator(undefined, runtime, this.ended.signal, run);
+    const acquire = async () => {
       while (!this.ended.signal.aborted) {
         try {
-          return await keeper.acquirePartition(registry, this);
+          return await allocator.acquirePartition(registry, this);
         } catch {
           await runtime.clock.sleep(100, this.ended.signal).catch(() => {});
         }
       }
     };
-    void begin();
+    void acquire();
   }
 
   between<T>(action: () => T): T {
     return action();
   }
 
-  useIdPartition(...lane: Parameters<IdSequences["adopt"]>): boolean {
-    this.ids.adopt(...lane);
+  useIdPartition(...partition: Parameters<IdSequences["adopt"]>): boolean {
+    this.ids.adopt(...partition);
     this.ids.install([], SchemaHistory.read(this.db));
     return true;
   }
@@ -104,27 +104,29 @@ function overlap(a: IdPartition, b: IdPartition): boolean {
   return (a.place - b.place) % Math.min(a.of, b.of) === 0;
 }
 
-async function history(seed: number): Promise<void> {
+async function simulate(seed: number): Promise<void> {
   const random = new Random(seed);
   const clock = new SteppedClock();
-  const registry = weakRegistry(random);
+  const registry = createLossyRegistry(random);
   const runtime = {
     clock,
     log: createRecordingLog(),
     random: { bytes: (length: number) => new Uint8Array(length) },
     watch: () => assert.fail("unexpected call to watch"),
   };
-  const holders: Holder[] = [];
+  const holders: SimulatedNode[] = [];
   for (let step = 0; step < STEPS; step++) {
-    if (random.below(40) === 0 && holders.length < 8) holders.push(new Holder(`n${holders.length}`, runtime, registry));
+    if (random.below(40) === 0 && holders.length < 8) {
+      holders.push(new SimulatedNode(`n${holders.length}`, runtime, registry));
+    }
     // A stopped node keeps its partition.
     if (random.below(150) === 0) holders[random.below(holders.length)]?.end();
     clock.step();
     for (let i = 0; i < 4; i++) await settle();
-    const lanes = holders.flatMap(({ ids }) => ids.partition ?? []);
-    for (const [place, lane] of lanes.entries()) {
-      for (const other of lanes.slice(place + 1)) {
-        assert.ok(!overlap(lane, other), `${JSON.stringify(lane)} and ${JSON.stringify(other)}`);
+    const partitions = holders.flatMap(({ ids }) => ids.partition ?? []);
+    for (const [place, partition] of partitions.entries()) {
+      for (const other of partitions.slice(place + 1)) {
+        assert.ok(!overlap(partition, other), `${JSON.stringify(partition)} and ${JSON.stringify(other)}`);
       }
     }
   }
@@ -133,15 +135,15 @@ async function history(seed: number): Promise<void> {
 }
 
 test("never assigns overlapping partitions to two nodes, even if registry messages are lost", async () => {
-  for (let seed = 1; seed <= HISTORIES; seed++) {
-    await history(seed).catch((error) => assert.fail(`seed ${seed}: ${error}`));
+  for (let seed = 1; seed <= SEEDS; seed++) {
+    await simulate(seed).catch((error) => assert.fail(`seed ${seed}: ${error}`));
   }
 });
 
 test("the next ID lies in one of the partition's blocks, with at least half of the block remaining", () => {
-  const lane = { place: 1, of: 4, block: 64, holder: "" };
+  const partition = { place: 1, of: 4, block: 64, holder: "" };
   const cases = [[0n, 64n], [63n, 64n], [64n, 64n], [96n, 96n], [97n, 320n], [128n, 320n], [319n, 320n], [360n, 576n]];
-  for (const [from, next] of cases) assert.equal(nextIdInPartition(from!, lane), next);
+  for (const [from, next] of cases) assert.equal(nextIdInPartition(from!, partition), next);
 });
 
 test("inserts AUTOINCREMENT where SQLite's grammar requires it", () => {

@@ -11,7 +11,7 @@ import { openDatabase } from "../../src/sqlite/driver/connection.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const CLUSTER = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body || '!'));
+const CLUSTER_SQL = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body || '!'));
   INSERT INTO page VALUES (1, 'one'); CREATE TABLE large(a); INSERT INTO large(rowid, a) VALUES (5, zeroblob(100000));
   CREATE TABLE temporary_key(id TEXT PRIMARY KEY) STRICT, WITHOUT ROWID; CREATE VIRTUAL TABLE found USING fts5(body);
   CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name, applied); INSERT INTO django_migrations VALUES (1, '0001', 'May')`;
@@ -21,19 +21,22 @@ const CLUSTER = `CREATE TABLE page(id INTEGER PRIMARY KEY, body, tag AS (body ||
  * @param prepare the application's activity before the installation
  * @returns the error message, or undefined if the installation succeeded
  */
-async function put(meanwhile: (app: Database) => unknown, check: (app: Database) => void): Promise<string | undefined> {
+async function installOverOpenFile(
+  prepare: (app: Database) => unknown,
+  check: (app: Database) => void,
+): Promise<string | undefined> {
   await using folder = await tempFolder();
-  const [fetched, to] = [folder.file("fetched.db"), folder.file("my.db")];
-  const [cluster, app] = [fetched, to].map((path) => openDatabase(path, { busyTimeoutMs: 10_000 })) as [
+  const [downloaded, to] = [folder.file("fetched.db"), folder.file("my.db")];
+  const [cluster, app] = [downloaded, to].map((path) => openDatabase(path, { busyTimeoutMs: 10_000 })) as [
     Database,
     Database,
   ];
-  cluster.exec(`PRAGMA journal_mode = WAL; ${CLUSTER}`);
+  cluster.exec(`PRAGMA journal_mode = WAL; ${CLUSTER_SQL}`);
   cluster.close();
   try {
-    await meanwhile(app);
+    await prepare(app);
     const { signal } = new AbortController();
-    const reason = await installDatabase(fetched, to, systemRuntime(createRecordingLog()), signal).then(
+    const reason = await installDatabase(downloaded, to, systemRuntime(createRecordingLog()), signal).then(
       () => undefined,
       String,
     );
@@ -45,14 +48,14 @@ async function put(meanwhile: (app: Database) => unknown, check: (app: Database)
   }
 }
 
-const hasPage = (app: Database) => {
+const assertClusterRows = (app: Database) => {
   assert.deepEqual(app.prepare("SELECT body, tag FROM page").all(), [["one", "one!"]]);
   assert.deepEqual(app.prepare("SELECT rowid FROM large").all(), [[5n]]);
 };
 
 test("preserves a transaction that the application commits during the installation", async () => {
   for (const mode of ["DELETE", "WAL"]) {
-    const reason = await put((app) => {
+    const reason = await installOverOpenFile((app) => {
       app.exec(`PRAGMA journal_mode = ${mode}; BEGIN IMMEDIATE; CREATE TABLE own(id); INSERT INTO own VALUES (7)`);
       // Hold the write lock while the installation runs.
       sleep(1_500).then(() => app.exec("COMMIT"));
@@ -62,7 +65,7 @@ test("preserves a transaction that the application commits during the installati
 });
 
 test("an open connection sees the cluster's database, whatever the original file's settings and schema", async () => {
-  const begun = [
+  const setups = [
     "",
     "PRAGMA page_size = 8192; PRAGMA journal_mode = WAL; CREATE TABLE page(id INTEGER PRIMARY KEY)",
     "PRAGMA page_size = 512; CREATE TABLE page(id INTEGER PRIMARY KEY, body); CREATE VIRTUAL TABLE found USING fts5(body)",
@@ -70,11 +73,13 @@ test("an open connection sees the cluster's database, whatever the original file
     "CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name, applied); INSERT INTO django_migrations VALUES (1, '0001', 'June')",
     "CREATE TABLE _litestream_seq(id INTEGER PRIMARY KEY, seq); INSERT INTO _litestream_seq VALUES (1, 1)",
   ];
-  for (const sql of begun) assert.equal(await put((app) => app.exec(sql), hasPage), undefined, sql);
+  for (const sql of setups) {
+    assert.equal(await installOverOpenFile((app) => app.exec(sql), assertClusterRows), undefined, sql);
+  }
 });
 
 test("refuses to overwrite data that only the application's database contains", async () => {
-  const begun = {
+  const setups = {
     own: "CREATE TABLE own(id TEXT PRIMARY KEY) WITHOUT ROWID",
     page: "CREATE TABLE page(id INTEGER PRIMARY KEY, newer)",
     temporary_key: "CREATE TABLE temporary_key(id TEXT PRIMARY KEY); INSERT INTO temporary_key VALUES ('a')",
@@ -82,9 +87,13 @@ test("refuses to overwrite data that only the application's database contains", 
     django_migrations:
       "CREATE TABLE django_migrations(id INTEGER PRIMARY KEY, name); INSERT INTO django_migrations VALUES (1, '0002')",
   };
-  for (const [table, sql] of Object.entries(begun)) {
-    const isThere = (app: Database) => void app.prepare(`SELECT * FROM ${table}`).all();
-    assert.match(await put((app) => app.exec(sql), isThere) ?? "", new RegExp(`does not have \\(${table}\\)`), sql);
+  for (const [table, sql] of Object.entries(setups)) {
+    const assertTableExists = (app: Database) => void app.prepare(`SELECT * FROM ${table}`).all();
+    assert.match(
+      await installOverOpenFile((app) => app.exec(sql), assertTableExists) ?? "",
+      new RegExp(`does not have \\(${table}\\)`),
+      sql,
+    );
   }
 });
 

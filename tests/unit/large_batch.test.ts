@@ -16,7 +16,7 @@ const SCHEMA = `CREATE TABLE t(id INTEGER PRIMARY KEY, v); ${FILL}`;
 const MAX_LOCK_MS = 100;
 
 /** Creates two nodes with all rows. Node a deletes the rows, and node b receives the batch without applying it. */
-async function emptied(options: CorePairOptions = {}): Promise<CorePair> {
+async function createPairWithLargeDelete(options: CorePairOptions = {}): Promise<CorePair> {
   const pair = await corePair(SCHEMA, { maxLockMs: MAX_LOCK_MS, frameBytes: FRAME_BYTES, ...options });
   const { a, b, stream } = pair;
   await pair.converged();
@@ -32,21 +32,21 @@ async function emptied(options: CorePairOptions = {}): Promise<CorePair> {
 }
 
 /** Applies the batch on node b until some of the rows, but not all, are deleted. */
-function applyHalf({ b }: CorePair): void {
+function applyPartially({ b }: CorePair): void {
   while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
-  const [[left]] = b.rows("SELECT count(*) FROM t") as [[number]];
-  assert.ok(left > 0 && left < ROWS, `${left} rows are left`);
+  const [[remaining]] = b.rows("SELECT count(*) FROM t") as [[number]];
+  assert.ok(remaining > 0 && remaining < ROWS, `${remaining} rows are left`);
   assert.ok(b.node.applier.isPartiallyApplied);
 }
 
 test("resumes a partially applied batch after a crash", async () => {
-  await using pair = await emptied();
+  await using pair = await createPairWithLargeDelete();
   const { b } = pair;
-  applyHalf(pair);
-  const left = b.rows("SELECT min(id), count(*) FROM t");
+  applyPartially(pair);
+  const remaining = b.rows("SELECT min(id), count(*) FROM t");
   b.restart();
   assert.ok(b.node.applier.isPartiallyApplied);
-  assert.deepEqual(b.rows("SELECT min(id), count(*) FROM t"), left);
+  assert.deepEqual(b.rows("SELECT min(id), count(*) FROM t"), remaining);
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[0]]);
   assert.ok(!b.node.applier.isPartiallyApplied);
@@ -54,16 +54,16 @@ test("resumes a partially applied batch after a crash", async () => {
 });
 
 test("preserves application writes made between two parts of a batch", async () => {
-  await using pair = await emptied();
+  await using pair = await createPairWithLargeDelete();
   const { b } = pair;
-  applyHalf(pair);
+  applyPartially(pair);
   b.run(`INSERT INTO t VALUES (1, 'anew'); UPDATE t SET v = 'kept' WHERE id = ${ROWS}`);
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, "anew"], [ROWS, "kept"]]);
 });
 
 test("acknowledges a large local batch in several transactions without publishing anything twice", async () => {
-  await using pair = await emptied();
+  await using pair = await createPairWithLargeDelete();
   const { a, stream } = pair;
   a.node.receive(0, Infinity);
   const pending = () => a.rows("SELECT count(*) FROM __marmot__t_change_log WHERE op > 0")[0]![0] as number;
@@ -78,16 +78,16 @@ test("acknowledges a large local batch in several transactions without publishin
 });
 
 test("applies a batch in one transaction when there is no lock limit", async () => {
-  await using pair = await emptied({ maxLockMs: undefined });
+  await using pair = await createPairWithLargeDelete({ maxLockMs: undefined });
   const { b } = pair;
   while (b.rows("SELECT count(*) FROM t")[0]![0] === ROWS) assert.equal(b.node.apply(0)?.kind, "applied");
   assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[0]]);
 });
 
 test("refuses to clone a node that stopped in the middle of a batch", async () => {
-  await using pair = await emptied();
+  await using pair = await createPairWithLargeDelete();
   await using folder = await tempFolder();
-  applyHalf(pair);
+  applyPartially(pair);
   const log = { debug() {}, info() {}, warn() {}, error() {} };
   const clock = { now: () => performance.now(), sleep: () => Promise.resolve() };
   const { signal } = new AbortController();

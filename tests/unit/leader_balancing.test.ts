@@ -12,8 +12,8 @@ const NAMES = ["a", "b", "c"];
  */
 function view(leaders: string, running = NAMES, state: ReplicaState = "current"): ClusterView {
   const replicas = Object.fromEntries(NAMES.map((name) => [name, running.includes(name) ? state : "away" as const]));
-  const streams = [...leaders].map((leader, place) => ({
-    name: `s${place}`,
+  const streams = [...leaders].map((leader, index) => ({
+    name: `s${index}`,
     leader: leader === "-" ? undefined : leader,
     replicas,
   }));
@@ -21,21 +21,21 @@ function view(leaders: string, running = NAMES, state: ReplicaState = "current")
 }
 
 /** Transfers leaders until they are balanced. Returns the number of streams per broker and the number of transfers. */
-function settled(leaders: string, running = NAMES): [leads: Record<string, number>, moves: number] {
-  const now = [...leaders];
+function balance(leaders: string, running = NAMES): [leads: Record<string, number>, moves: number] {
+  const current = [...leaders];
   let moves = 0;
-  for (let move; (move = chooseLeaderTransfer(view(now.join(""), running))) !== undefined; moves++) {
-    now[Number(move.stream.slice(1))] = move.to;
+  for (let move; (move = chooseLeaderTransfer(view(current.join(""), running))) !== undefined; moves++) {
+    current[Number(move.stream.slice(1))] = move.to;
     assert.ok(moves < leaders.length, "balancing does not terminate");
   }
-  return [Object.fromEntries(running.map((name) => [name, now.filter((leader) => leader === name).length])), moves];
+  return [Object.fromEntries(running.map((name) => [name, current.filter((leader) => leader === name).length])), moves];
 }
 
 test("balances leaders evenly with the minimum number of transfers", () => {
-  assert.deepEqual(settled("aaaaaaaaa"), [{ a: 3, b: 3, c: 3 }, 6]);
-  assert.deepEqual(settled("aaab"), [{ a: 2, b: 1, c: 1 }, 1]);
-  assert.deepEqual(settled("abcab"), [{ a: 2, b: 2, c: 1 }, 0]);
-  assert.deepEqual(settled("aaaa", ["a", "b"]), [{ a: 2, b: 2 }, 2]);
+  assert.deepEqual(balance("aaaaaaaaa"), [{ a: 3, b: 3, c: 3 }, 6]);
+  assert.deepEqual(balance("aaab"), [{ a: 2, b: 1, c: 1 }, 1]);
+  assert.deepEqual(balance("abcab"), [{ a: 2, b: 2, c: 1 }, 0]);
+  assert.deepEqual(balance("aaaa", ["a", "b"]), [{ a: 2, b: 2 }, 2]);
 });
 
 test("does not transfer leaders during an election or while a replica lags", () => {

@@ -10,13 +10,13 @@ import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** The node's clock runs this many times faster than real time, so ten seconds take half a second. */
-const TIMES = 20;
-const LOOK_MS = 10;
-const LIMIT_MS = 20_000;
+const CLOCK_SPEEDUP = 20;
+const POLL_INTERVAL_MS = 10;
+const TIMEOUT_MS = 20_000;
 
-async function until(what: () => boolean): Promise<void> {
-  for (const end = performance.now() + LIMIT_MS; !what(); await sleep(LOOK_MS)) {
-    if (performance.now() > end) throw new Error(`timed out waiting for ${what}`);
+async function until(condition: () => boolean): Promise<void> {
+  for (const end = performance.now() + TIMEOUT_MS; !condition(); await sleep(POLL_INTERVAL_MS)) {
+    if (performance.now() > end) throw new Error(`timed out waiting for ${condition}`);
   }
 }
 
@@ -28,18 +28,18 @@ test("reports a lock that blocks only acknowledgements, and logs it once", async
   const warnings: string[] = [];
   const system = systemRuntime({ debug() {}, info() {}, warn: (line) => void warnings.push(line), error() {} });
   const clock: Runtime["clock"] = {
-    now: () => TIMES * performance.now(),
-    sleep: (ms, signal) => system.clock.sleep(ms / TIMES, signal),
+    now: () => CLOCK_SPEEDUP * performance.now(),
+    sleep: (ms, signal) => system.clock.sleep(ms / CLOCK_SPEEDUP, signal),
   };
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
   const node = await startNode({ dbPath: path, connect, runtime: { ...system, clock } });
   try {
     app.exec("INSERT INTO t VALUES (1)");
-    await node.settled(AbortSignal.timeout(LIMIT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     app.exec("INSERT INTO t VALUES (2); BEGIN IMMEDIATE");
     await until(() => node.status().stops.length > 0);
     // Allow time for an unwanted second warning.
-    await sleep(LOOK_MS * TIMES);
+    await sleep(POLL_INTERVAL_MS * CLOCK_SPEEDUP);
     assert.equal(warnings.filter((line) => line.includes("lock")).length, 1);
     assert.equal(node.status().stops.length, 1);
     app.exec("COMMIT");

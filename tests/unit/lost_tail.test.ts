@@ -14,24 +14,24 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const PROMPT_MS = 10_000;
+const TIMEOUT_MS = 10_000;
 
 /**
  * A stream whose leader can fail. Its clients are connected to another server, so they notice the failure only through
  * their subscriptions.
  */
-class Failing extends MemoryStream {
+class FailoverStream extends MemoryStream {
   /** While true, messages are stored but not delivered. */
   held = false;
-  private life = Promise.withResolvers<never>();
+  private leaderFailure = Promise.withResolvers<never>();
 
   override async subscribe(sequence: number): Promise<Subscription> {
     const inner = await super.subscribe(sequence);
-    const dead = this.life.promise;
-    dead.catch(() => {});
+    const failure = this.leaderFailure.promise;
+    failure.catch(() => {});
     const take = async (bytes: number, signal: AbortSignal) => {
-      const messages = await Promise.race([inner.take(bytes, signal), dead]);
-      return this.held ? await untilAborted(dead, signal) : messages;
+      const messages = await Promise.race([inner.take(bytes, signal), failure]);
+      return this.held ? await untilAborted(failure, signal) : messages;
     };
     return { take, close: inner.close };
   }
@@ -39,8 +39,8 @@ class Failing extends MemoryStream {
   failOver(kept: number): void {
     this.messages.splice(kept);
     this.held = false;
-    this.life.reject(new SubscriptionLostError("the consumer stopped sending heartbeats"));
-    this.life = Promise.withResolvers();
+    this.leaderFailure.reject(new SubscriptionLostError("the consumer stopped sending heartbeats"));
+    this.leaderFailure = Promise.withResolvers();
   }
 }
 
@@ -49,26 +49,26 @@ test("republishes an entry whose message the stream acknowledged and then lost",
   const path = folder.file("app.db");
   using app = new DatabaseSync(path);
   app.exec("PRAGMA journal_mode = WAL; CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
-  const place = { dbPath: path, folder: folder.file("app.db-marmot"), created: false };
-  mkdirSync(place.folder);
-  const stream = new Failing("changes-1");
+  const paths = { dbPath: path, folder: folder.file("app.db-marmot"), created: false };
+  mkdirSync(paths.folder);
+  const stream = new FailoverStream("changes-1");
   const runtime = systemRuntime(createRecordingLog());
   const node = new RunningNode(
     { dbPath: path, connect: () => Promise.resolve(memoryBroker(stream)), runtime },
-    place,
-    tryLockNode(place)!,
+    paths,
+    tryLockNode(paths)!,
   );
-  const limit = AbortSignal.timeout(PROMPT_MS);
+  const deadline = AbortSignal.timeout(TIMEOUT_MS);
   await node.start();
   try {
     app.exec("INSERT INTO t VALUES (1, 'a')");
-    await node.settled(limit);
+    await node.settled(deadline);
     const kept = stream.messages.length;
     stream.held = true;
     app.exec("INSERT INTO t VALUES (2, 'b')");
-    while (stream.messages.length === kept) await runtime.clock.sleep(5, limit);
+    while (stream.messages.length === kept) await runtime.clock.sleep(5, deadline);
     stream.failOver(kept);
-    await node.settled(limit);
+    await node.settled(deadline);
     assert.ok(stream.messages.length > kept);
   } finally {
     await node.stop();
@@ -83,7 +83,7 @@ test("a clone stops with an error and publishes nothing if it has rows from mess
   const stream = new MemoryStream("changes-1");
   const connect = () => Promise.resolve(memoryBroker(stream));
   const runtime = systemRuntime(createRecordingLog());
-  const signal = AbortSignal.timeout(PROMPT_MS);
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
   const source = await startNode({ dbPath: from, connect, runtime });
   app.exec("INSERT INTO t VALUES (1, 'kept')");
   await source.settled(signal);

@@ -64,7 +64,7 @@ const SAMPLES: readonly SqlValue[] = [
   ...[bytes(), bytes(0), new Uint8Array(63).fill(7), new Uint8Array(70_000).fill(255)],
 ];
 
-function tableOf(values: readonly SqlValue[], changes?: readonly Change[]): TableChanges {
+function createTable(values: readonly SqlValue[], changes?: readonly Change[]): TableChanges {
   const columns = values.map((_, index) => `column ${index}`);
   const insert: Change = { op: OP_INSERT, seq: 1, stamp: -1n, values };
   const affinities = columns.map(() => "B");
@@ -94,10 +94,10 @@ function change(width: number, keyWidth: number): fc.Arbitrary<Change> {
 }
 
 const tableChanges: fc.Arbitrary<TableChanges> = fc.array(name, { minLength: 1, maxLength: 6 }).chain((columns) => {
-  const places = fc.shuffledSubarray(columns.map((_, index) => index), { minLength: 1 });
+  const indexes = fc.shuffledSubarray(columns.map((_, index) => index), { minLength: 1 });
   const fingerprint = fc.bigInt({ min: 0n, max: 2n ** 64n - 1n }).map((n) => n.toString(16).padStart(16, "0"));
   const affinities = fc.oneof(fc.constant("T"), fc.string({ unit: fc.constantFrom(..."BTNR"), maxLength: 9 }));
-  return places.chain((key) =>
+  return indexes.chain((key) =>
     fc.record({
       table: name,
       columns: fc.constant(columns),
@@ -127,7 +127,7 @@ const smallTables: readonly TableChanges[] = [
   },
   { table: "empty", columns: [], key: [], fingerprint: FINGERPRINT, affinities: [], changes: [] },
 ];
-const largeTables = [tableOf(
+const largeTables = [createTable(
   [null],
   Array.from({ length: 400 }, (_, index): Change => {
     return {
@@ -139,7 +139,7 @@ const largeTables = [tableOf(
   }),
 )];
 
-function attempt<T>(read: () => T): T | "rejected" {
+function tryDecode<T>(read: () => T): T | "rejected" {
   try {
     return read();
   } catch (error) {
@@ -149,7 +149,7 @@ function attempt<T>(read: () => T): T | "rejected" {
 }
 
 test("preserves the storage class and exact bits of every SQLite value", () => {
-  const [table] = decodeFrame(encodeFrame([tableOf(SAMPLES)]));
+  const [table] = decodeFrame(encodeFrame([createTable(SAMPLES)]));
   const values = table?.changes[0]?.values ?? [];
   assert.deepStrictEqual(values, SAMPLES);
   const doubles = (all: readonly SqlValue[]) => all.filter((value) => typeof value === "number");
@@ -194,7 +194,7 @@ test("round-trips random messages", () => {
 test("an encoder is reusable after finishing a frame and after rejecting a value", () => {
   const encoder = new FrameEncoder();
   assert.deepStrictEqual(encoder.finish(), new Uint8Array(0));
-  const table = tableOf([1n]);
+  const table = createTable([1n]);
   encoder.begin(table);
   assert.throws(() => encoder.add(OP_INSERT, 1, 0n, [NaN]), RangeError);
   encoder.begin(table);
@@ -214,9 +214,9 @@ test("an encoder is reusable after finishing a frame and after rejecting a value
 
 test("rejects values that SQLite cannot store or that the format does not allow", () => {
   const encode = (change: Partial<Change>, shape: Partial<TableChanges> = {}) => () => {
-    encodeFrame([{ ...tableOf([1n], [{ op: OP_INSERT, seq: 1, stamp: 0n, values: [1n], ...change }]), ...shape }]);
+    encodeFrame([{ ...createTable([1n], [{ op: OP_INSERT, seq: 1, stamp: 0n, values: [1n], ...change }]), ...shape }]);
   };
-  const refused = [
+  const invalidEncodings = [
     encode({ values: [NaN] }),
     encode({ values: [2n ** 63n] }),
     encode({ values: [-(2n ** 63n) - 1n] }),
@@ -235,7 +235,7 @@ test("rejects values that SQLite cannot store or that the format does not allow"
     () => encodeMessage({ ...header, origin: "zz", frame: bytes() }),
     () => encodeMessage({ ...header, epoch: -1, frame: bytes() }),
   ];
-  for (const refuse of refused) assert.throws(refuse, RangeError);
+  for (const encodeInvalid of invalidEncodings) assert.throws(encodeInvalid, RangeError);
 });
 
 test("encodes a changes message in the version 2 format", () => {
@@ -284,29 +284,29 @@ for (const kind of MESSAGE_KINDS) {
 test("rejects a truncated frame, whether compressed or not", () => {
   for (const frame of [encodeFrame(smallTables), encodeFrame(largeTables)]) {
     for (let size = 1; size < frame.length; size++) {
-      assert.equal(attempt(() => decodeFrame(frame.subarray(0, size))), "rejected", `${size} bytes`);
-      assert.equal(attempt(() => readFrameSeqs(frame.subarray(0, size))), "rejected", `${size} bytes`);
+      assert.equal(tryDecode(() => decodeFrame(frame.subarray(0, size))), "rejected", `${size} bytes`);
+      assert.equal(tryDecode(() => readFrameSeqs(frame.subarray(0, size))), "rejected", `${size} bytes`);
     }
-    assert.equal(attempt(() => decodeFrame(Buffer.concat([frame, bytes(0)]))), "rejected");
+    assert.equal(tryDecode(() => decodeFrame(Buffer.concat([frame, bytes(0)]))), "rejected");
   }
 });
 
 test("decoding corrupt input either succeeds or throws MessageFormatError", () => {
   const damage = fc.array(fc.tuple(fc.nat(), fc.nat(255)), { minLength: 1, maxLength: 4 });
   for (const original of [encodeFrame(smallTables), encodeFrame(largeTables)]) {
-    const property = fc.property(damage, (places) => {
+    const property = fc.property(damage, (indexes) => {
       const frame = original.slice();
-      for (const [place, value] of places) frame[place % frame.length] = value;
-      const tables = attempt(() => decodeFrame(frame));
-      attempt(() => readFrameSeqs(frame));
+      for (const [index, value] of indexes) frame[index % frame.length] = value;
+      const tables = tryDecode(() => decodeFrame(frame));
+      tryDecode(() => readFrameSeqs(frame));
       // If every read stayed in bounds, the decoded values are valid and can be encoded again.
       if (tables !== "rejected") encodeFrame(tables);
     });
     fc.assert(property, { numRuns: 2000 });
   }
   fc.assert(fc.property(fc.uint8Array({ maxLength: 200 }), (noise) => {
-    attempt(() => decodeFrame(noise));
-    attempt(() => decodeMessage(noise));
+    tryDecode(() => decodeFrame(noise));
+    tryDecode(() => decodeMessage(noise));
   }));
 });
 
@@ -320,37 +320,37 @@ test("rejects declared sizes that exceed the frame before allocating memory", ()
     // One table named "t" that has no columns and declares 2^32 - 1 changes.
     bytes(1, 19, 0, 1, 1, 1, 1, 0x74, 0, ...new Array<number>(8).fill(0), 0xff, 0xff, 0xff, 0xff, 0),
   ];
-  for (const frame of claims) assert.equal(attempt(() => decodeFrame(frame)), "rejected");
+  for (const frame of claims) assert.equal(tryDecode(() => decodeFrame(frame)), "rejected");
 });
 
 test("a compressed frame must decompress to exactly its declared size", () => {
-  const frame = encodeFrame([tableOf([new Uint8Array(1_000_000)])]);
+  const frame = encodeFrame([createTable([new Uint8Array(1_000_000)])]);
   assert.ok(frame.length < 1000);
   assert.equal(decodeFrame(frame)[0]?.changes[0]?.values[0] instanceof Uint8Array, true);
   const [, entriesSize, low, middle, high] = frame;
   assert.equal(entriesSize !== undefined && entriesSize < 128 && (high ?? 128) < 128, true);
   for (const [a, b] of [[(low ?? 0) ^ 1, middle ?? 0], [low ?? 0, (middle ?? 0) ^ 1]]) {
-    const lying = frame.slice();
-    lying[2] = a as number;
-    lying[3] = b as number;
-    assert.equal(attempt(() => decodeFrame(lying)), "rejected");
+    const wrongSize = frame.slice();
+    wrongSize[2] = a as number;
+    wrongSize[3] = b as number;
+    assert.equal(tryDecode(() => decodeFrame(wrongSize)), "rejected");
   }
 });
 
 test("compresses values only if they are large and compressible", () => {
   const noise = crypto.getRandomValues(new Uint8Array(20_000));
-  assert.equal(encodeFrame([tableOf([noise])])[0], 1);
-  assert.equal(encodeFrame([tableOf([new Uint8Array(500)])])[0], 1);
-  assert.equal(encodeFrame([tableOf([new Uint8Array(20_000)])])[0], 2);
+  assert.equal(encodeFrame([createTable([noise])])[0], 1);
+  assert.equal(encodeFrame([createTable([new Uint8Array(500)])])[0], 1);
+  assert.equal(encodeFrame([createTable([new Uint8Array(20_000)])])[0], 2);
 });
 
 test("encodes a value above the compression limit without compressing it", () => {
   const blob = new Uint8Array(COMPRESS_MAX_BYTES + 1);
   blob[COMPRESS_MAX_BYTES] = 9;
-  const frame = encodeFrame([tableOf([blob])]);
+  const frame = encodeFrame([createTable([blob])]);
   assert.equal(frame[0], 1);
-  const back = decodeFrame(frame)[0]?.changes[0]?.values[0];
-  assert.ok(back instanceof Uint8Array && Buffer.compare(back, blob) === 0);
+  const decoded = decodeFrame(frame)[0]?.changes[0]?.values[0];
+  assert.ok(decoded instanceof Uint8Array && Buffer.compare(decoded, blob) === 0);
 });
 
 test("preserves the order of repeated tables and of tables without changes", () => {
@@ -368,9 +368,9 @@ test("preserves the order of repeated tables and of tables without changes", () 
 
 test("decodes a message inside a larger buffer without copying its frame", () => {
   const encoded = encodeMessage({ ...header, frame: encodeFrame(smallTables) });
-  const around = new Uint8Array(encoded.length + 20).fill(0xee);
-  around.set(encoded, 13);
-  const message = decodeMessage(around.subarray(13, 13 + encoded.length));
-  assert.equal(message.frame.buffer, around.buffer);
+  const padded = new Uint8Array(encoded.length + 20).fill(0xee);
+  padded.set(encoded, 13);
+  const message = decodeMessage(padded.subarray(13, 13 + encoded.length));
+  assert.equal(message.frame.buffer, padded.buffer);
   assert.deepStrictEqual(decodeFrame(message.frame), smallTables);
 });

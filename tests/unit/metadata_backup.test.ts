@@ -23,9 +23,9 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const SEEDS = [1, 2, 3, 4];
 const STEPS = 40;
-const OF_OTHERS = { fits: false, wasPending: false };
+const REMOTE_CHANGE = { fits: false, wasPending: false };
 
-function ownDatabase(path: string, prepare = ""): Database {
+function createDatabase(path: string, prepare = ""): Database {
   writeFileSync(path, "");
   const db = openDatabase(path);
   db.exec(`PRAGMA synchronous = OFF; ${prepare}`);
@@ -34,7 +34,7 @@ function ownDatabase(path: string, prepare = ""): Database {
   return db;
 }
 
-function changeOf(table: string, stamp: number, value: Uint8Array | null = null): TableChanges {
+function createChange(table: string, stamp: number, value: Uint8Array | null = null): TableChanges {
   return {
     table,
     columns: ["id", "v"],
@@ -45,15 +45,15 @@ function changeOf(table: string, stamp: number, value: Uint8Array | null = null)
   };
 }
 
-function contentsOf(db: Database): unknown {
+function readContents(db: Database): unknown {
   const tables = INTERNAL_TABLES.filter((name) => `"${name}"` !== CHANGE_FEED_TABLE);
   return tables.map((name) => [name, db.prepare(`SELECT * FROM main."${name}"`).all()]);
 }
 
-function contentsIn(path: string): unknown {
+function readFileContents(path: string): unknown {
   const copy = openDatabase(path);
   try {
-    return contentsOf(copy);
+    return readContents(copy);
   } finally {
     copy.close();
   }
@@ -61,45 +61,51 @@ function contentsIn(path: string): unknown {
 
 test("copies only new parked changes, even if a thousand are already parked", async () => {
   await using folder = await tempFolder();
-  const db = ownDatabase(folder.file("a.db"));
+  const db = createDatabase(folder.file("a.db"));
   const place = findDatabase(folder.file("a.db"), false);
   mkdirSync(place.folder);
   const counted = withRowCounter(db);
   const runtime = { clock: { now: () => 0 }, log: createRecordingLog() } as unknown as ConstructorParameters<
     typeof MetadataBackup
   >[2];
-  const kept = new MetadataBackup(counted, place, runtime);
+  const backup = new MetadataBackup(counted, place, runtime);
   const parked = new ParkedChangeStore(db);
-  const written = (version: number, changes: number) => {
+  const countCopiedRows = (version: number, changes: number) => {
     transaction(db, "IMMEDIATE", () => {
       for (let i = 0; i < changes; i++) {
-        parked.add("t", "no column c", changeOf("t", 1_000 * version + i), "b", OF_OTHERS);
+        parked.add("t", "no column c", createChange("t", 1_000 * version + i), "b", REMOTE_CHANGE);
       }
     });
     counted.rows = 0;
-    kept.update(version, version);
+    backup.update(version, version);
     return counted.rows;
   };
-  written(1, 1);
-  const one = written(2, 1);
-  assert.ok(written(3, 1_000) > 1_000);
-  assert.equal(written(4, 1), one);
+  countCopiedRows(1, 1);
+  const rowsForOneChange = countCopiedRows(2, 1);
+  assert.ok(countCopiedRows(3, 1_000) > 1_000);
+  assert.equal(countCopiedRows(4, 1), rowsForOneChange);
   db.close();
 });
 
 /** Performs one random operation: parks or removes changes, records a conflict, or swaps two table names. */
-function step(db: Database, parked: ParkedChangeStore, conflicts: ConflictStore, random: Random, stamp: number): void {
+function applyRandomStep(
+  db: Database,
+  parked: ParkedChangeStore,
+  conflicts: ConflictStore,
+  random: Random,
+  stamp: number,
+): void {
   const [table, origin] = [random.pick(["t", "u", "v"]), random.pick(["a", "b"])];
   const kind = random.below(10);
   if (kind < 6) {
     const fits = random.below(2) === 0;
-    parked.add(table, "no column c", changeOf(table, stamp), origin, { fits, wasPending: false });
+    parked.add(table, "no column c", createChange(table, stamp), origin, { fits, wasPending: false });
   } else if (kind < 8) {
-    const pieces = parked.readOldest(table, random.below(6));
-    if (pieces.length > 0) parked.removeOldest(table, pieces);
+    const oldest = parked.readOldest(table, random.below(6));
+    if (oldest.length > 0) parked.removeOldest(table, oldest);
   } else if (kind < 9) {
     const [winnerNode, loserNode] = ["a", "b"];
-    const change = changeOf(table, stamp);
+    const change = createChange(table, stamp);
     const sides = { winnerNode, loserNode, winner: change, loser: change };
     conflicts.record({ id: `${random.below(5)}`, time: stamp, table, kind: "update/update", ...sides });
   } else {
@@ -109,7 +115,7 @@ function step(db: Database, parked: ParkedChangeStore, conflicts: ConflictStore,
 }
 
 /** Makes ATTACH fail, as it does on Deno without full permissions. */
-function refusingAttach(db: Database): Database {
+function withoutAttach(db: Database): Database {
   const prepare = (sql: string) => {
     if (sql.startsWith("ATTACH")) throw new Error("too many attached databases - max 0");
     return db.prepare(sql);
@@ -121,19 +127,19 @@ test("the backup matches the internal tables after any inserts, deletes and rena
   await using folder = await tempFolder();
   for (const seed of SEEDS) {
     const random = new Random(seed);
-    const db = ownDatabase(folder.file(`${seed}.db`), random.below(2) === 0 ? "PRAGMA encoding = 'UTF-16le'" : "");
+    const db = createDatabase(folder.file(`${seed}.db`), random.below(2) === 0 ? "PRAGMA encoding = 'UTF-16le'" : "");
     const [parked, conflicts, copy] = [
       new ParkedChangeStore(db),
       new ConflictStore(db),
       folder.file(`${seed}-copy.db`),
     ];
-    for (let stamp = 1, isFollowed = false; stamp <= STEPS; stamp++) {
-      step(db, parked, conflicts, random, stamp);
+    for (let stamp = 1, isIncremental = false; stamp <= STEPS; stamp++) {
+      applyRandomStep(db, parked, conflicts, random, stamp);
       if (random.below(3) > 0) continue;
-      backUpInternalTables(random.below(5) > 0 ? db : refusingAttach(db), copy, isFollowed);
-      assert.deepEqual(contentsIn(copy), contentsOf(db), `seed ${seed}, step ${stamp}`);
+      backUpInternalTables(random.below(5) > 0 ? db : withoutAttach(db), copy, isIncremental);
+      assert.deepEqual(readFileContents(copy), readContents(db), `seed ${seed}, step ${stamp}`);
       // Occasionally simulate a restart, after which the backup cannot be updated incrementally.
-      isFollowed = random.below(5) > 0;
+      isIncremental = random.below(5) > 0;
     }
     db.close();
   }
@@ -141,41 +147,42 @@ test("the backup matches the internal tables after any inserts, deletes and rena
 
 test("a crash during the backup leaves the previous backup intact", async () => {
   await using folder = await tempFolder();
-  const db = ownDatabase(folder.file("a.db"));
-  const [copy, left] = [folder.file("copy.db"), folder.file("left.db")];
+  const db = createDatabase(folder.file("a.db"));
+  const [copy, afterCrash] = [folder.file("copy.db"), folder.file("left.db")];
   const parked = new ParkedChangeStore(db);
-  const add = (stamp: number) => parked.add("t", "", changeOf("t", stamp, new Uint8Array(1024 * 1024)), "b", OF_OTHERS);
+  const add = (stamp: number) =>
+    parked.add("t", "", createChange("t", stamp, new Uint8Array(1024 * 1024)), "b", REMOTE_CHANGE);
   add(1);
   backUpInternalTables(db, copy, false);
-  const before = contentsOf(db);
+  const before = readContents(db);
   // Write more than SQLite's page cache holds, so that pages reach the file before the commit.
   transaction(db, "IMMEDIATE", () => [2, 3, 4, 5].forEach(add));
-  const dying: Database = Object.assign(Object.create(db), {
+  const crashing: Database = Object.assign(Object.create(db), {
     exec(sql: string) {
-      if (sql === "COMMIT") { for (const suffix of ["", "-journal"]) copyFileSync(copy + suffix, left + suffix); }
+      if (sql === "COMMIT") { for (const suffix of ["", "-journal"]) copyFileSync(copy + suffix, afterCrash + suffix); }
       db.exec(sql);
     },
   });
-  backUpInternalTables(dying, copy, true);
-  assert.deepEqual(contentsIn(copy), contentsOf(db));
-  assert.deepEqual(contentsIn(left), before);
+  backUpInternalTables(crashing, copy, true);
+  assert.deepEqual(readFileContents(copy), readContents(db));
+  assert.deepEqual(readFileContents(afterCrash), before);
   db.close();
 });
 
 test("replaces an outdated or corrupt backup with a complete one", async () => {
   await using folder = await tempFolder();
-  const db = ownDatabase(folder.file("a.db"));
+  const db = createDatabase(folder.file("a.db"));
   const [older, damaged] = [folder.file("older.db"), folder.file("damaged.db")];
-  const made = openDatabase(older);
-  made.exec("CREATE TABLE __marmot__parked(id INTEGER PRIMARY KEY, frame BLOB)");
-  made.close();
+  const oldBackup = openDatabase(older);
+  oldBackup.exec("CREATE TABLE __marmot__parked(id INTEGER PRIMARY KEY, frame BLOB)");
+  oldBackup.close();
   writeFileSync(damaged, "no database".repeat(1_000));
   for (const copy of [older, damaged]) {
     backUpInternalTables(db, copy, false);
-    assert.deepEqual(contentsIn(copy), contentsOf(db));
+    assert.deepEqual(readFileContents(copy), readContents(db));
   }
   writeFileSync(older, "");
   backUpInternalTables(db, older, true);
-  assert.deepEqual(contentsIn(older), contentsOf(db));
+  assert.deepEqual(readFileContents(older), readContents(db));
   db.close();
 });

@@ -3,22 +3,22 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { decodeFrame, decodeMessage } from "../../src/wire/message_codec.ts";
 import { converge, settle } from "../harness/core_node.ts";
-import { type CorePair, corePair, withColumnOfB } from "../harness/core_pair.ts";
+import { type CorePair, corePair, pairWithNewColumnOnB } from "../harness/core_pair.ts";
 import { MemoryStream } from "../harness/memory_stream.ts";
 
-for (const way of ["while Marmot runs", "while Marmot is down", "and then renamed"]) {
-  test(`an in-flight change does not overwrite a column that is added ${way}`, async () => {
-    await using pair = await withColumnOfB();
+for (const scenario of ["while Marmot runs", "while Marmot is down", "and then renamed"]) {
+  test(`an in-flight change does not overwrite a column that is added ${scenario}`, async () => {
+    await using pair = await pairWithNewColumnOnB();
     const { a, b, stream } = pair;
     a.run("UPDATE t SET v = 'of a'");
     a.node.publish(0);
     stream.flush();
     await settle();
-    if (way === "while Marmot is down") a.crash();
+    if (scenario === "while Marmot is down") a.crash();
     a.run("ALTER TABLE t ADD COLUMN c");
-    if (way === "while Marmot is down") a.start();
+    if (scenario === "while Marmot is down") a.start();
     else a.node.install();
-    if (way === "and then renamed") {
+    if (scenario === "and then renamed") {
       for (const { app, node } of [a, b]) {
         app.exec("ALTER TABLE t RENAME TO u; ALTER TABLE u RENAME COLUMN c TO d");
         node.install();
@@ -27,14 +27,14 @@ for (const way of ["while Marmot runs", "while Marmot is down", "and then rename
     // Apply only b's message, so that a's pending entry is reapplied on top of it.
     a.node.receive(0, 1);
     a.node.apply(0);
-    const table = way === "and then renamed" ? "u" : "t";
+    const table = scenario === "and then renamed" ? "u" : "t";
     await pair.converged(table);
     assert.deepEqual(a.rows(`SELECT * FROM ${table}`), [[1, "of a", "of b"]]);
   });
 }
 
 test("converges when a change is captured before a column is added and published afterwards", async () => {
-  await using pair = await withColumnOfB();
+  await using pair = await pairWithNewColumnOnB();
   const { a } = pair;
   a.run("UPDATE t SET v = 'of a'; ALTER TABLE t ADD COLUMN c");
   a.node.install();
@@ -83,7 +83,7 @@ test("rows stay on their shards across repeated renames, and in a new table with
   const { a, b } = pair;
   const nodes = [a.node, b.node];
   const ids = Array.from({ length: 20 }, (_, i) => `(${i + 1})`);
-  const home = new Map<string, number>();
+  const shardByRow = new Map<string, number>();
   const published = streams.map(() => 0);
   const write = async (table: string) => {
     a.run(`REPLACE INTO "${table}"(id) VALUES ${ids}`);
@@ -94,14 +94,14 @@ test("rows stay on their shards across repeated renames, and in a new table with
         for (const { changes } of frame.length > 0 ? decodeFrame(frame) : []) {
           for (const { values } of changes) {
             const id = String(values[0]);
-            assert.equal(home.get(id) ?? shard, shard, `row ${id} of ${table}`);
-            home.set(id, shard);
+            assert.equal(shardByRow.get(id) ?? shard, shard, `row ${id} of ${table}`);
+            shardByRow.set(id, shard);
           }
         }
       }
       published[shard] = messages.length;
     }
-    assert.equal(home.size, ids.length);
+    assert.equal(shardByRow.size, ids.length);
   };
   const migrate = (sql: string) => {
     for (const { app, node } of [a, b]) {
@@ -170,7 +170,7 @@ test("publishes an entry that reuses the sequence number of an entry made obsole
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY 1"), [["u1", 1, "a"], ["u3", 3, "c"]]);
 });
 
-const FILL = "AFTER INSERT ON t BEGIN UPDATE t SET s = 'filled' WHERE id = NEW.id; END";
+const FILL_TRIGGER = "AFTER INSERT ON t BEGIN UPDATE t SET s = 'filled' WHERE id = NEW.id; END";
 
 test("replicates writes of a trigger that was created after a rename that Marmot had not yet seen", async () => {
   await using pair = await corePair("CREATE TABLE before(id INTEGER PRIMARY KEY, v, s)");
@@ -178,7 +178,7 @@ test("replicates writes of a trigger that was created after a rename that Marmot
   await pair.converged("before");
   a.run("INSERT INTO before VALUES (1, 'on its way', NULL)");
   a.node.publish(0);
-  for (const { app } of [a, b]) app.exec(`ALTER TABLE before RENAME TO t; CREATE TRIGGER fill ${FILL}`);
+  for (const { app } of [a, b]) app.exec(`ALTER TABLE before RENAME TO t; CREATE TRIGGER fill ${FILL_TRIGGER}`);
   a.run("INSERT INTO t VALUES (2, 'new', NULL)");
   a.node.publish(0);
   stream.flush();
@@ -187,7 +187,9 @@ test("replicates writes of a trigger that was created after a rename that Marmot
 });
 
 test("replicates writes of a trigger that was recreated after a rebuild through a captured copy", async () => {
-  await using pair = await corePair(`CREATE TABLE t(id INTEGER PRIMARY KEY, v, s); CREATE TRIGGER fill ${FILL}`);
+  await using pair = await corePair(
+    `CREATE TABLE t(id INTEGER PRIMARY KEY, v, s); CREATE TRIGGER fill ${FILL_TRIGGER}`,
+  );
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'a', NULL)");
   await pair.converged("t");
@@ -195,7 +197,7 @@ test("replicates writes of a trigger that was recreated after a rebuild through 
   await pair.converged();
   for (const { app } of [a, b]) {
     app.exec(`BEGIN; INSERT INTO copy_of_t SELECT * FROM t; DROP TABLE t; ALTER TABLE copy_of_t RENAME TO t;
-      CREATE TRIGGER fill ${FILL}; COMMIT`);
+      CREATE TRIGGER fill ${FILL_TRIGGER}; COMMIT`);
   }
   a.run("INSERT INTO t VALUES (2, 'b', NULL)");
   await pair.converged("t");
@@ -223,7 +225,7 @@ test("keeps a pending transaction in one batch when one of its tables is renamed
 });
 
 /** Creates a pair in which a has published a row and b has overwritten it. Node a has received neither message. */
-async function overwritten(): Promise<CorePair> {
+async function pairWithOverwrittenRow(): Promise<CorePair> {
   const pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, w)");
   const { a, b, stream } = pair;
   await pair.converged("t");
@@ -240,13 +242,13 @@ async function overwritten(): Promise<CorePair> {
   return pair;
 }
 
-const marking = (table: string) =>
+const buildMarkTrigger = (table: string) =>
   `CREATE TRIGGER w AFTER INSERT ON ${table} BEGIN UPDATE ${table} SET w = 1 WHERE id = NEW.id; END`;
 
 test("does not republish in-flight changes when a trigger is created right after a rename", async () => {
-  await using pair = await overwritten();
+  await using pair = await pairWithOverwrittenRow();
   const { a, b } = pair;
-  for (const sql of ["ALTER TABLE t RENAME TO u", marking("u")]) {
+  for (const sql of ["ALTER TABLE t RENAME TO u", buildMarkTrigger("u")]) {
     for (const { app, node } of [a, b]) {
       app.exec(sql);
       node.install();
@@ -257,10 +259,10 @@ test("does not republish in-flight changes when a trigger is created right after
 });
 
 test("does not republish in-flight changes when a trigger is created after a crash", async () => {
-  await using pair = await overwritten();
+  await using pair = await pairWithOverwrittenRow();
   const { a, b } = pair;
   a.crash();
-  for (const { app } of [a, b]) app.exec(marking("t"));
+  for (const { app } of [a, b]) app.exec(buildMarkTrigger("t"));
   a.run("INSERT INTO t VALUES (2, 'of a', 0), (3, 'of a', 0); DELETE FROM t WHERE id = 3");
   a.start();
   await pair.converged("t");

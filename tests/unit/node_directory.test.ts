@@ -15,31 +15,34 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const LIMIT_MS = 20_000;
+const TIMEOUT_MS = 20_000;
 const NAMES = ["a", "b", "c"];
 
-interface Watched {
+interface MonitoredCluster {
   readonly nodes: readonly Node[];
   /** Starts a node on a new database of this name. */
   readonly start: (name: string) => Promise<Node>;
   /** Counts node status polls and requests for the stream's state. */
-  readonly asked: { calls: number; states: number };
+  readonly requests: { statusPolls: number; streamStates: number };
 }
 
-async function withCluster(body: (watched: Watched) => Promise<void>): Promise<void> {
+async function withCluster(body: (cluster: MonitoredCluster) => Promise<void>): Promise<void> {
   await using folder = await tempFolder();
-  const [stream, facts, asked] = [new MemoryStream("changes-1"), new MemoryKeyValueStore(), { calls: 0, states: 0 }];
-  facts.listen("roll-call", () => asked.calls++);
+  const [stream, store, requests] = [new MemoryStream("changes-1"), new MemoryKeyValueStore(), {
+    statusPolls: 0,
+    streamStates: 0,
+  }];
+  store.listen("roll-call", () => requests.calls++);
   const state: ChangeStream["state"] = () => {
-    asked.states++;
+    requests.states++;
     return MemoryStream.prototype.state.call(stream);
   };
   stream.state = state;
   const plain = memoryBroker(stream);
   const registry = {
     ...plain.registry,
-    change: (...change: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(facts.change(...change)),
-    onChange: (...listener: Parameters<MemoryKeyValueStore["listen"]>) => facts.listen(...listener),
+    change: (...change: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(store.change(...change)),
+    onChange: (...listener: Parameters<MemoryKeyValueStore["listen"]>) => store.listen(...listener),
   };
   const start = (name: string) => {
     const dbPath = folder.file(`${name}.db`);
@@ -49,15 +52,15 @@ async function withCluster(body: (watched: Watched) => Promise<void>): Promise<v
   };
   const nodes = await Promise.all(NAMES.map(start));
   try {
-    await Promise.all(nodes.map((node) => node.settled(AbortSignal.timeout(LIMIT_MS))));
-    await body({ nodes, start, asked });
+    await Promise.all(nodes.map((node) => node.settled(AbortSignal.timeout(TIMEOUT_MS))));
+    await body({ nodes, start, requests });
   } finally {
     await Promise.all(nodes.map((node) => node.stop()));
   }
 }
 
 test("scraping all nodes triggers one status poll, and `marmot nodes` triggers a fresh one", async () => {
-  await withCluster(async ({ nodes, asked }) => {
+  await withCluster(async ({ nodes, requests }) => {
     for (const node of nodes) {
       const observer = new ClusterCache(node, undefined);
       // The cache waits only briefly for a result, so retry until the poll has completed.
@@ -66,9 +69,9 @@ test("scraping all nodes triggers one status poll, and `marmot nodes` triggers a
       observer.close();
       assert.deepEqual(found.map(({ state }) => state), NAMES.map(() => "runs"));
     }
-    assert.equal(asked.calls, 1);
+    assert.equal(requests.statusPolls, 1);
     await nodes[0]!.nodes();
-    assert.equal(asked.calls, 2);
+    assert.equal(requests.statusPolls, 2);
   });
 });
 
@@ -77,10 +80,10 @@ test("a node that lost its database replaces its previous directory entry", asyn
     const { id, dbPath } = b!;
     await b!.stop();
     removeDatabase(dbPath);
-    const again = await start("b");
+    const replacement = await start("b");
     try {
-      await again.settled(AbortSignal.timeout(LIMIT_MS));
-      assert.notEqual(again.id, id);
+      await replacement.settled(AbortSignal.timeout(TIMEOUT_MS));
+      assert.notEqual(replacement.id, id);
       const listed = await a!.nodes();
       assert.deepEqual(
         listed.map(({ id, state }) => `${id} ${state}`).sort(),
@@ -88,16 +91,16 @@ test("a node that lost its database replaces its previous directory entry", asyn
       );
       assert.equal(listed.length, NAMES.length);
     } finally {
-      await again.stop();
+      await replacement.stop();
     }
   });
 });
 
 test("requests a stream's state once, regardless of the number of nodes", async () => {
-  await withCluster(async ({ nodes: [node], asked }) => {
-    const before = asked.states;
+  await withCluster(async ({ nodes: [node], requests }) => {
+    const before = requests.streamStates;
     assert.equal((await node!.nodes()).length, NAMES.length);
-    assert.equal(asked.states, before + 1);
+    assert.equal(requests.streamStates, before + 1);
   });
 });
 
@@ -123,9 +126,9 @@ test("recomputes the schema digest only after a schema change", async () => {
     assert.equal(digest.read(counted), computeSchemaDigest(db));
     return statements;
   };
-  const anew = read();
-  assert.ok(read() < anew);
+  const uncachedStatements = read();
+  assert.ok(read() < uncachedStatements);
   db.exec("ALTER TABLE t ADD COLUMN more");
-  assert.equal(read(), anew);
+  assert.equal(read(), uncachedStatements);
   db.close();
 });

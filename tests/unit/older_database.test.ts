@@ -10,7 +10,7 @@ import { corePair } from "../harness/core_pair.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const LIMIT_MS = 20_000;
+const TIMEOUT_MS = 20_000;
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
 test("clones and restarts a database written by an older version", async () => {
@@ -20,17 +20,17 @@ test("clones and restarts a database written by an older version", async () => {
   app.exec("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const stream = new MemoryStream("changes-1");
   const runtime = systemRuntime(SILENT);
-  const signal = AbortSignal.timeout(LIMIT_MS);
-  const started = (dbPath: string) =>
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
+  const start = (dbPath: string) =>
     startNode({ dbPath, connect: () => Promise.resolve(memoryBroker(stream)), runtime });
-  await (await started(from)).stop();
+  await (await start(from)).stop();
   for (const [table, column] of [["tables", "home"], ["columns", "filled_to"], ["columns", "affinities"]]) {
     app.exec(`ALTER TABLE __marmot__${table} DROP COLUMN ${column}`);
   }
   await cloneDatabase({ from, to, log: SILENT, clock: runtime.clock, signal });
   const clone = new DatabaseSync(to);
   for (const [path, writer] of [[from, app], [to, clone]] as const) {
-    const node = await started(path);
+    const node = await start(path);
     writer.prepare("INSERT INTO t VALUES (?, 'new')").run(path.length);
     await node.settled(signal);
     await node.stop();

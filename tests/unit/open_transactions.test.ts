@@ -14,27 +14,27 @@ import { skipTest } from "../harness/skip.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 /** Longer than the interval at which the detector resolves the database's path again. */
-const LOOK_UP_MS = 300;
+const PATH_REFRESH_MS = 300;
 
 /** Opens a connection in this process, as Marmot does, and a detector for the transactions of other processes. */
-function opened(path: string, tell = openTransactions) {
+function openWithDetector(path: string, createDetector = openTransactions) {
   const own = new DatabaseSync(path);
   own.exec("PRAGMA journal_mode = WAL; CREATE TABLE IF NOT EXISTS t(v); INSERT INTO t VALUES (1)");
-  return { own, others: tell(path)! };
+  return { own, others: createDetector(path)! };
 }
 
-function canTell(context: TestContext): boolean {
+function requireLinux(context: TestContext): boolean {
   if (process.platform !== "linux") skipTest(context, "only Linux reports which process holds a lock");
   return process.platform === "linux";
 }
 
 test("detects only readers that can still upgrade to a write transaction", async (context) => {
-  if (canTell(context)) await seesReaders(openTransactions);
+  if (requireLinux(context)) await assertDetectsReaders(openTransactions);
 });
 
 test("the /proc fallback used on Node detects the same readers once it has found the process", async (context) => {
-  if (!canTell(context)) return;
-  await seesReaders(createDetectorFactory(createProcLocks()), async (app, others) => {
+  if (!requireLinux(context)) return;
+  await assertDetectsReaders(createDetectorFactory(createProcLocks()), async (app, others) => {
     await app.run("BEGIN");
     await app.run("SELECT * FROM t");
     await waitUntil("the process is detected", () => Promise.resolve(others.reading() !== undefined));
@@ -42,16 +42,16 @@ test("the /proc fallback used on Node detects the same readers once it has found
   });
 });
 
-async function seesReaders(
-  tell: typeof openTransactions,
-  meet: (app: App, others: OpenTransactions) => Promise<void> = () => Promise.resolve(),
+async function assertDetectsReaders(
+  createDetector: typeof openTransactions,
+  discoverProcess: (app: App, others: OpenTransactions) => Promise<void> = () => Promise.resolve(),
 ): Promise<void> {
   await using folder = await tempFolder();
   const path = folder.file("app.db");
-  const { own, others } = opened(path, tell);
+  const { own, others } = openWithDetector(path, createDetector);
   await using app = await App.start(path);
   assert.equal(others.reading(), undefined);
-  await meet(app, others);
+  await discoverProcess(app, others);
   await app.run("BEGIN");
   assert.equal(others.reading(), undefined);
   await app.run("SELECT * FROM t");
@@ -75,9 +75,9 @@ async function seesReaders(
 }
 
 test("ignores the transactions of this process", async (context) => {
-  if (!canTell(context)) return;
+  if (!requireLinux(context)) return;
   await using folder = await tempFolder();
-  const { own, others } = opened(folder.file("app.db"));
+  const { own, others } = openWithDetector(folder.file("app.db"));
   own.exec("BEGIN; SELECT * FROM t; INSERT INTO t VALUES (2)");
   assert.equal(others.reading(), undefined);
   assert.ok(!others.writing());
@@ -85,26 +85,26 @@ test("ignores the transactions of this process", async (context) => {
 });
 
 test("detection never releases this process's locks, even if the database is recreated at the same path", async (context) => {
-  if (!canTell(context)) return;
+  if (!requireLinux(context)) return;
   await using folder = await tempFolder();
   const path = folder.file("app.db");
-  for (let time = 0; time < 3; time++) {
-    const { own, others } = opened(path);
-    const again = openTransactions(path)!;
+  for (let round = 0; round < 3; round++) {
+    const { own, others } = openWithDetector(path);
+    const secondDetector = openTransactions(path)!;
     await using app = await App.start(path);
     own.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (2)");
-    for (const asked of [others, again]) assert.equal(asked.reading(), undefined);
-    await sleep(LOOK_UP_MS);
-    for (const asked of [others, again]) assert.equal(asked.reading(), undefined);
+    for (const detector of [others, secondDetector]) assert.equal(detector.reading(), undefined);
+    await sleep(PATH_REFRESH_MS);
+    for (const detector of [others, secondDetector]) assert.equal(detector.reading(), undefined);
     await app.run("PRAGMA busy_timeout = 0");
     await assert.rejects(app.run("INSERT INTO t VALUES (3)"), /locked/);
     own.exec("COMMIT");
     await app.run("BEGIN");
     await app.run("SELECT * FROM t");
-    for (const asked of [others, again]) assert.notEqual(asked.reading(), undefined);
+    for (const detector of [others, secondDetector]) assert.notEqual(detector.reading(), undefined);
     await app.run("COMMIT");
     own.close();
-    for (const end of ["", "-wal", "-shm"]) rmSync(`${path}${end}`, { force: true });
+    for (const suffix of ["", "-wal", "-shm"]) rmSync(`${path}${suffix}`, { force: true });
   }
 });
 

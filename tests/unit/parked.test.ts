@@ -6,13 +6,13 @@ import { ParkedRetry } from "../../src/replication/apply/parked_retry.ts";
 import { settle } from "../harness/core_node.ts";
 import { corePair } from "../harness/core_pair.ts";
 
-const WAITING = 400;
+const PARKED_COUNT = 400;
 
 /** Injects lock errors. A statement fails if it contains the first string in `failOn`, which is then removed. */
-function locking(db: Database, due: string[]): Database {
-  const free = <T>(sql: string, run: () => T): T => {
-    if (due.length === 0 || !sql.includes(due[0]!)) return run();
-    due.shift();
+function withLockErrors(db: Database, failOn: string[]): Database {
+  const runUnlessLocked = <T>(sql: string, run: () => T): T => {
+    if (failOn.length === 0 || !sql.includes(failOn[0]!)) return run();
+    failOn.shift();
     throw new Error("database is locked");
   };
   return {
@@ -21,13 +21,13 @@ function locking(db: Database, due: string[]): Database {
     prepare(sql) {
       const statement = db.prepare(sql);
       return {
-        run: (...params) => free(sql, () => statement.run(...params)),
-        get: (...params) => free(sql, () => statement.get(...params)),
-        all: (...params) => free(sql, () => statement.all(...params)),
-        iterate: (...params) => free(sql, () => statement.iterate(...params)),
+        run: (...params) => runUnlessLocked(sql, () => statement.run(...params)),
+        get: (...params) => runUnlessLocked(sql, () => statement.get(...params)),
+        all: (...params) => runUnlessLocked(sql, () => statement.all(...params)),
+        iterate: (...params) => runUnlessLocked(sql, () => statement.iterate(...params)),
       };
     },
-    exec: (sql) => free(sql, () => db.exec(sql)),
+    exec: (sql) => runUnlessLocked(sql, () => db.exec(sql)),
     setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
     function: (name, options, implementation) => db.function(name, options, implementation),
     close: () => db.close(),
@@ -35,9 +35,9 @@ function locking(db: Database, due: string[]): Database {
 }
 
 test("keeps later changes behind parked ones when lock errors abort a transaction and the reload after it", async () => {
-  const due: string[] = [];
+  const failOn: string[] = [];
   const schema = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
-  await using pair = await corePair(schema, { wrap: (db) => locking(db, due) });
+  await using pair = await corePair(schema, { wrap: (db) => withLockErrors(db, failOn) });
   const { a, b, stream } = pair;
   await pair.converged("t");
   a.run("ALTER TABLE t ADD COLUMN c; INSERT INTO t VALUES (1, 'first', 1)");
@@ -49,9 +49,9 @@ test("keeps later changes behind parked ones when lock errors abort a transactio
   stream.flush();
   await settle();
   b.node.receive(0, Infinity);
-  due.push("COMMIT", "__marmot__parked");
+  failOn.push("COMMIT", "__marmot__parked");
   assert.throws(() => b.node.apply(0), /locked/);
-  due.length = 0;
+  failOn.length = 0;
   assert.deepEqual(b.node.applier.parkedTables.all, [parked]);
   b.run("ALTER TABLE t ADD COLUMN c");
   await pair.converged("t");
@@ -93,7 +93,7 @@ test("reports a code and advice for parked tables, regardless of the stored reas
 
 test("reports the new reason when a parked table has been migrated but rejects a row", async () => {
   const other = "CREATE TABLE t(id INTEGER PRIMARY KEY, v ANY) STRICT";
-  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, c INTEGER)", { other });
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v, c INTEGER)", { otherSchema: other });
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x', 'text')");
   await pair.converged();
@@ -150,7 +150,7 @@ test("a change that arrives right after the parked changes were applied supersed
 test("reads parked changes only once, even while more arrive", async () => {
   let read = 0;
   const counting = (db: Database): Database => {
-    const plain = locking(db, []);
+    const plain = withLockErrors(db, []);
     const prepare = (sql: string) => {
       const statement = plain.prepare(sql);
       return {
@@ -174,23 +174,23 @@ test("reads parked changes only once, even while more arrive", async () => {
   await pair.converged();
   const columns = "table_name, origin, outlived, changes, reason, frame";
   b.run(
-    `INSERT INTO __marmot__parked(${columns}) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${WAITING})
+    `INSERT INTO __marmot__parked(${columns}) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${PARKED_COUNT})
     SELECT ${columns} FROM n, (SELECT * FROM __marmot__parked ORDER BY id LIMIT 1)`,
   );
   b.run("ALTER TABLE t ADD COLUMN c");
   b.restart();
-  for (let arrived = 1; b.node.applier.parkedTables.all.length > 0; arrived++) {
-    a.run(`UPDATE t SET v = ${arrived}`);
+  for (let round = 1; b.node.applier.parkedTables.all.length > 0; round++) {
+    a.run(`UPDATE t SET v = ${round}`);
     a.node.publish(0);
     stream.flush();
     await settle();
     b.node.receive(0, Infinity);
     b.node.apply(0);
     b.node.applier.applyParked();
-    assert.ok(arrived < WAITING, "the parked changes must drain");
+    assert.ok(round < PARKED_COUNT, "the parked changes must drain");
   }
   await pair.converged("t");
-  assert.ok(read < 3 * WAITING, `${read} rows were read`);
+  assert.ok(read < 3 * PARKED_COUNT, `${read} rows were read`);
 });
 
 test("applies parked changes in short transactions so that the application can write in between", async () => {

@@ -13,8 +13,8 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const MANY = 5_000;
-const LIMIT_MS = 20_000;
+const BACKLOG_ROWS = 5_000;
+const TIMEOUT_MS = 20_000;
 const LOG = `"__marmot__t_change_log"`;
 
 async function withNode(body: (node: Node, path: string) => Promise<void> | void): Promise<void> {
@@ -24,7 +24,7 @@ async function withNode(body: (node: Node, path: string) => Promise<void> | void
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
   const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
   try {
-    await node.settled(AbortSignal.timeout(LIMIT_MS));
+    await node.settled(AbortSignal.timeout(TIMEOUT_MS));
     await body(node, path);
   } finally {
     await node.stop();
@@ -32,7 +32,7 @@ async function withNode(body: (node: Node, path: string) => Promise<void> | void
 }
 
 /** Wraps a database to record the sequence number at which the latest count started. */
-function counting(db: Database) {
+function trackCounts(db: Database) {
   const last: { from: DriverValue | undefined } = { from: undefined };
   const counted: Database = Object.assign(Object.create(db), {
     prepare(sql: string) {
@@ -51,9 +51,9 @@ test("counts only new entries, and recounts when older entries have changed", as
   await withNode(async (node, path) => {
     await node.stop();
     const db = openDatabase(path);
-    const { counted, last } = counting(db);
+    const { counted, last } = trackCounts(db);
     const [counts, sent] = [new PendingCounts(), new Map([["t", 0]])];
-    const entriesFrom = () => {
+    const countAndGetStart = () => {
       assert.deepEqual(counts.read(counted, sent), countPending(db));
       return Number(last.from);
     };
@@ -61,35 +61,35 @@ test("counts only new entries, and recounts when older entries have changed", as
       db.exec(
         `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${rows}) INSERT INTO t(v) SELECT i FROM n`,
       );
-    write(MANY);
-    assert.equal(entriesFrom(), 0);
+    write(BACKLOG_ROWS);
+    assert.equal(countAndGetStart(), 0);
     write(10);
-    assert.equal(entriesFrom(), MANY);
-    assert.equal(entriesFrom(), MANY + 10);
+    assert.equal(countAndGetStart(), BACKLOG_ROWS);
+    assert.equal(countAndGetStart(), BACKLOG_ROWS + 10);
     // Some entries in the middle of the log are acknowledged.
     db.exec(`DELETE FROM ${LOG} WHERE seq BETWEEN 100 AND 199`);
     sent.set("t", 100);
-    assert.equal(entriesFrom(), 0);
-    assert.equal(entriesFrom(), MANY + 10);
+    assert.equal(countAndGetStart(), 0);
+    assert.equal(countAndGetStart(), BACKLOG_ROWS + 10);
     // The database file is replaced with a different one.
-    db.exec(`UPDATE ${LOG} SET stamp = 1 WHERE seq = ${MANY + 10}; DELETE FROM ${LOG} WHERE seq = 500`);
-    assert.equal(entriesFrom(), 0);
+    db.exec(`UPDATE ${LOG} SET stamp = 1 WHERE seq = ${BACKLOG_ROWS + 10}; DELETE FROM ${LOG} WHERE seq = 500`);
+    assert.equal(countAndGetStart(), 0);
     db.exec(`DELETE FROM ${LOG}`);
-    assert.equal(entriesFrom(), 0);
+    assert.equal(countAndGetStart(), 0);
     db.close();
   });
 });
 
 test("a ready node reports readiness without accessing its database", async () => {
   await withNode(async (node, path) => {
-    let looks = 0;
+    let accesses = 0;
     Object.defineProperty(node, "dbPath", {
       get: () => {
-        looks++;
+        accesses++;
         return path;
       },
     });
-    assert.equal(await checkReadiness(node, false, AbortSignal.timeout(LIMIT_MS)), undefined);
-    assert.equal(looks, 0);
+    assert.equal(await checkReadiness(node, false, AbortSignal.timeout(TIMEOUT_MS)), undefined);
+    assert.equal(accesses, 0);
   });
 });

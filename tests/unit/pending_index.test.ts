@@ -9,13 +9,13 @@ import { Random } from "../harness/random.ts";
 
 const UPDATES = 20_000;
 /** A lookup must read fewer rows than this, even after 20,000 updates of one row. */
-const FEW = 3;
+const READ_LIMIT = 3;
 const HISTORIES = 100;
 const WRITES = 40;
-const ALL = Number.MAX_SAFE_INTEGER;
+const MAX_SEQ = Number.MAX_SAFE_INTEGER;
 
 /** Returns the change log of table t and the pending index that the applier uses for it. */
-function indexOf({ node: { mapping } }: CoreMember) {
+function getPendingIndex({ node: { mapping } }: CoreMember) {
   const [{ table, columns, key, fingerprint, affinities }, log] = [
     mapping.logs.get("t")!.shape,
     mapping.logs.get("t")!,
@@ -26,7 +26,7 @@ function indexOf({ node: { mapping } }: CoreMember) {
 }
 
 /** Counts the rows accessed through all wrapped connections. */
-class Reads {
+class RowCounter {
   private readonly databases: RowCountingDatabase[] = [];
   readonly wrap = (db: Database): Database => {
     const counted = withRowCounter(db);
@@ -35,7 +35,7 @@ class Reads {
   };
 
   /** Returns the number of rows that `action` read or wrote. */
-  since(action: () => void): number {
+  measure(action: () => void): number {
     const sum = () => this.databases.reduce((rows, db) => rows + db.rows, 0);
     const before = sum();
     action();
@@ -44,36 +44,40 @@ class Reads {
 }
 
 test("reads only a few entries for a row that has many pending updates", async () => {
-  const reads = new Reads();
+  const reads = new RowCounter();
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v)", reads);
   const { a } = pair;
-  const { index } = indexOf(a);
+  const { index } = getPendingIndex(a);
   a.run("INSERT INTO t VALUES (1, 'one', 0), (2, 'two', 0)");
   a.run(
     `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ${UPDATES})
     INSERT INTO t SELECT 1, 'one', i FROM n WHERE true ON CONFLICT(id) DO UPDATE SET v = excluded.v`,
   );
   while (!index.indexNextBatch());
-  const read = reads.since(() => assert.equal(index.findNewestEntry([1n]), UPDATES + 2));
-  assert.ok(read < FEW, `${read} rows were read`);
+  const read = reads.measure(() => assert.equal(index.findNewestEntry([1n]), UPDATES + 2));
+  assert.ok(read < READ_LIMIT, `${read} rows were read`);
 });
 
 test("does not look up entries that have already been acknowledged", async () => {
-  const reads = new Reads();
+  const reads = new RowCounter();
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 0)", reads);
   const { a } = pair;
-  const { log, index } = indexOf(a);
+  const { log, index } = getPendingIndex(a);
   a.run("DELETE FROM __marmot__t_change_log");
   for (let i = 0; i < WRITES; i++) a.run("UPDATE t SET v = v + 1");
   a.run("INSERT INTO t VALUES (2, 0)");
   while (!index.indexNextBatch());
-  log.delete([...log.read(0, ALL, WRITES + 1)].map(({ seq }) => seq));
-  const read = reads.since(() => assert.equal(index.findNewestEntry([1n], () => Infinity), undefined));
+  log.delete([...log.read(0, MAX_SEQ, WRITES + 1)].map(({ seq }) => seq));
+  const read = reads.measure(() => assert.equal(index.findNewestEntry([1n], () => Infinity), undefined));
   assert.equal(read, 0);
 });
 
 /** Uses a linear scan to find the newest entry for a row and to check whether any upsert holds the value `u`. */
-function byHand(entries: readonly Change[], id: SqlValue, u: SqlValue): [newest: number | undefined, holds: boolean] {
+function scanEntries(
+  entries: readonly Change[],
+  id: SqlValue,
+  u: SqlValue,
+): [newest: number | undefined, holds: boolean] {
   const newest = entries.findLast(({ values }) => values[0] === id);
   return [newest?.seq, u !== null && entries.some(({ op, values }) => op !== OP_DELETE && values[1] === u)];
 }
@@ -84,29 +88,29 @@ const SCHEMAS = {
   "a partial UNIQUE index": "CREATE TABLE t(id INTEGER PRIMARY KEY, u, v); CREATE UNIQUE INDEX i ON t(u) WHERE u > 0",
 };
 
-for (const [what, schema] of Object.entries(SCHEMAS)) {
-  test(`finds pending changes by key and by ${what} after random writes and acknowledgements`, async () => {
+for (const [constraint, schema] of Object.entries(SCHEMAS)) {
+  test(`finds pending changes by key and by ${constraint} after random writes and acknowledgements`, async () => {
     const first = Date.now() % 1_000_000;
     for (let seed = first; seed < first + HISTORIES; seed++) {
       const random = new Random(seed);
       await using pair = await corePair(schema, { prepare: (app) => app.exec("PRAGMA synchronous = OFF") });
       const { a } = pair;
-      const { log, index } = indexOf(a);
+      const { log, index } = getPendingIndex(a);
       let [id, u] = [1, "10"];
       for (let i = 0; i < WRITES; i++) {
         if (random.below(2) === 0) [id, u] = [1 + random.below(4), random.pick(["10", "20", "30", "NULL"])];
         a.run(random.below(5) === 0 ? `DELETE FROM t WHERE id = ${id}` : `REPLACE INTO t VALUES (${id}, ${u}, ${i})`);
         if (random.below(8) === 0) {
-          const entries = [...log.read(0, ALL, WRITES)].map(({ seq }) => seq);
+          const entries = [...log.read(0, MAX_SEQ, WRITES)].map(({ seq }) => seq);
           log.delete(entries.slice(0, random.below(entries.length + 1)));
           index.discardBefore(log.lowest());
         }
         if (random.below(2) > 0) continue;
         while (!index.indexNextBatch());
-        const entries = [...log.read(0, ALL, WRITES)];
+        const entries = [...log.read(0, MAX_SEQ, WRITES)];
         const row = [BigInt(1 + random.below(4)), random.pick([10n, 20n, 30n, null]), null];
         const found = [index.findNewestEntry([row[0]!]), index.holdsUniqueOf(row)];
-        assert.deepEqual(found, byHand(entries, row[0]!, row[1]!), `seed ${seed}`);
+        assert.deepEqual(found, scanEntries(entries, row[0]!, row[1]!), `seed ${seed}`);
       }
     }
   });
@@ -115,7 +119,7 @@ for (const [what, schema] of Object.entries(SCHEMAS)) {
 test("finds deleted entries again after the transaction is rolled back", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
   const { a } = pair;
-  const { log, index } = indexOf(a);
+  const { log, index } = getPendingIndex(a);
   a.run("INSERT INTO t VALUES (1, 1), (2, 2)");
   const oldest = () => {
     while (!index.indexNextBatch());

@@ -14,8 +14,8 @@ import { tempFolder } from "../harness/tmp.ts";
 
 const COMMITS = 5;
 /** A node polls at least once a second without file events. The rest of the timeout allows for a loaded machine. */
-const FOUND_MS = 5_000;
-const POLL_MS = 10;
+const PUBLISH_TIMEOUT_MS = 5_000;
+const CHECK_INTERVAL_MS = 10;
 
 for (const mode of ["WAL", "DELETE"]) {
   test(`publishes commits without file events in journal mode ${mode}`, async () => {
@@ -31,12 +31,12 @@ for (const mode of ["WAL", "DELETE"]) {
       await node.settled();
       const pending = app.prepare("SELECT count(*) AS entries FROM __marmot__t_change_log WHERE op > 0");
       const published = async () => {
-        while (pending.get()?.entries !== 0) await sleep(POLL_MS);
+        while (pending.get()?.entries !== 0) await sleep(CHECK_INTERVAL_MS);
       };
       for (let id = 1; id <= COMMITS; id++) {
         app.exec(`INSERT INTO t VALUES (${id})`);
         assert.equal(pending.get()?.entries, 1);
-        await withTimeout(FOUND_MS, published(), () => `commit ${id} was not published`);
+        await withTimeout(PUBLISH_TIMEOUT_MS, published(), () => `commit ${id} was not published`);
       }
     } finally {
       await node.stop();

@@ -10,10 +10,10 @@ import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const REQUESTS = 100;
-const WAIT_MS = 500;
-const LIMIT_MS = 20_000;
+const SHORT_TIMEOUT_MS = 500;
+const TIMEOUT_MS = 20_000;
 /** Each request reads the status once when it starts. The periodic checks after that are shared by all requests. */
-const STATUSES = 2 * REQUESTS;
+const MAX_STATUS_CALLS = 2 * REQUESTS;
 
 test("waiting requests share status checks and complete when the position is reached", async () => {
   await using folder = await tempFolder();
@@ -23,29 +23,29 @@ test("waiting requests share status checks and complete when the position is rea
   const connect = () => Promise.resolve(memoryBroker(new MemoryStream("changes-1")));
   const node = await startNode({ dbPath: path, connect, runtime: systemRuntime(createRecordingLog()) });
   try {
-    const ahead = async (messages: number) => {
-      const [cluster, sequence] = (await getPositionAfterWrites(node, AbortSignal.timeout(LIMIT_MS))).split("-");
+    const getPositionAhead = async (messages: number) => {
+      const [cluster, sequence] = (await getPositionAfterWrites(node, AbortSignal.timeout(TIMEOUT_MS))).split("-");
       return `${cluster}-${Number(sequence) + messages}`;
     };
-    const never = await ahead(1_000);
-    let asked = 0;
+    const unreachable = await getPositionAhead(1_000);
+    let statusCalls = 0;
     const { status } = node;
     node.status = () => {
-      asked++;
+      statusCalls++;
       return status();
     };
-    const all = (position: string, limitMs: number) =>
+    const waitConcurrently = (position: string, timeoutMs: number) =>
       Promise.allSettled(
-        Array.from({ length: REQUESTS }, () => waitUntilReached(node, position, AbortSignal.timeout(limitMs))),
+        Array.from({ length: REQUESTS }, () => waitUntilReached(node, position, AbortSignal.timeout(timeoutMs))),
       );
-    for (const ended of await all(never, WAIT_MS)) {
-      assert.match(String(ended.status === "rejected" && ended.reason), /Gave up waiting: this node is at \w+-\d+\./);
+    for (const result of await waitConcurrently(unreachable, SHORT_TIMEOUT_MS)) {
+      assert.match(String(result.status === "rejected" && result.reason), /Gave up waiting: this node is at \w+-\d+\./);
     }
-    assert.ok(asked <= STATUSES, `the status was built ${asked} times`);
+    assert.ok(statusCalls <= MAX_STATUS_CALLS, `the status was built ${statusCalls} times`);
 
-    const waiting = all(await ahead(1), LIMIT_MS);
+    const waiting = waitConcurrently(await getPositionAhead(1), TIMEOUT_MS);
     app.exec("INSERT INTO t VALUES (1, 'x')");
-    for (const ended of await waiting) assert.equal(ended.status, "fulfilled");
+    for (const result of await waiting) assert.equal(result.status, "fulfilled");
   } finally {
     await node.stop();
   }

@@ -15,18 +15,18 @@ const MINUTE_MS = 60_000;
 test("logs a problem when it starts or recurs, and lists it while it is active", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
-  const cause = problems.condition({ subject: "shard", name: "changes-1", message: "shard stopped" });
+  const condition = problems.condition({ subject: "shard", name: "changes-1", message: "shard stopped" });
   assert.equal(problems.active.length, 0);
-  for (let looks = 0; looks < 3; looks++) cause.raise("a gap");
+  for (let check = 0; check < 3; check++) condition.raise("a gap");
   const { since, ...problem } = problems.active[0]!;
   assert.deepEqual(problem, { subject: "shard", name: "changes-1", reason: "a gap", times: 1, stands: true });
   assert.ok(Math.abs(Date.now() - Date.parse(since)) < MINUTE_MS, since);
   assert.deepEqual(log.entries, [
     { level: "error", message: "shard stopped", fields: { stream: "changes-1", reason: "a gap" } },
   ]);
-  cause.clear();
+  condition.clear();
   assert.equal(problems.active.length, 0);
-  cause.raise("a gap");
+  condition.raise("a gap");
   assert.equal(log.entries.length, 2);
   assert.equal(problems.active[0]?.times, 2);
 });
@@ -34,26 +34,30 @@ test("logs a problem when it starts or recurs, and lists it while it is active",
 test("logs each new reason, but rate-limits a reason that keeps changing", () => {
   const log = createRecordingLog();
   let time = 0;
-  const cause = new Problems({ log, clock: { now: () => time } }).condition({
+  const condition = new Problems({ log, clock: { now: () => time } }).condition({
     subject: "node",
     message: "replication step failed; retrying",
   });
-  for (const reason of ["full", "locked", "full", "locked"]) cause.raise(reason);
+  for (const reason of ["full", "locked", "full", "locked"]) condition.raise(reason);
   assert.deepEqual(log.entries.map(({ fields }) => fields.reason), ["full", "locked"]);
-  for (let i = 0; i < 1_000; i++) cause.raise(`no answer after ${i} ms`);
+  for (let i = 0; i < 1_000; i++) condition.raise(`no answer after ${i} ms`);
   assert.equal(log.entries.length, 10);
-  assert.equal(cause.reason, "no answer after 999 ms");
+  assert.equal(condition.reason, "no answer after 999 ms");
   time = 60 * MINUTE_MS;
-  cause.raise("full again");
+  condition.raise("full again");
   assert.equal(log.entries.length, 11);
 });
 
 test("does not rate-limit a condition that is reported once per occurrence", () => {
   const log = createRecordingLog();
-  const away = createProblems(log).condition({ subject: "broker", message: "broker unreachable", reportedOnce: true });
+  const outage = createProblems(log).condition({
+    subject: "broker",
+    message: "broker unreachable",
+    reportedOnce: true,
+  });
   for (let times = 0; times < 50; times++) {
-    away.raise("the connection was lost");
-    away.clear();
+    outage.raise("the connection was lost");
+    outage.clear();
   }
   assert.equal(log.entries.length, 50);
 });
@@ -75,12 +79,12 @@ test("logs a table when it is parked, and again when it is parked after having r
 test("logs and counts every rebuild, but logs an exclusion only when it is new", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
-  const notes = new InstallLogger(problems, log);
+  const logger = new InstallLogger(problems, log);
   const excluded = { code: "notReplicated", table: "cache", reason: "--exclude" } as const;
   const rebuilt = { code: "captureResumed", table: "t" } as const;
-  const install = (...found: Parameters<typeof notes.report>[0][]) => {
-    for (const note of found) notes.report(note);
-    notes.finish();
+  const install = (...found: Parameters<typeof logger.report>[0][]) => {
+    for (const note of found) logger.report(note);
+    logger.finish();
   };
   install(excluded, rebuilt);
   install(excluded, rebuilt);
@@ -98,11 +102,11 @@ test("logs and counts every rebuild, but logs an exclusion only when it is new",
 test("reports a problem for as long as SQLite rejects a table's capture triggers", () => {
   const log = createRecordingLog();
   const problems = createProblems(log);
-  const notes = new InstallLogger(problems, log);
+  const logger = new InstallLogger(problems, log);
   const reason = "SQLite rejected its change log or capture triggers: malformed JSON";
   for (const installs of [1, 2, 3]) {
-    if (installs < 3) notes.report({ code: "captureRejected", table: "t", reason });
-    notes.finish();
+    if (installs < 3) logger.report({ code: "captureRejected", table: "t", reason });
+    logger.finish();
     assert.deepEqual(problems.active.map(({ name, reason }) => [name, reason]), installs < 3 ? [["t", reason]] : []);
   }
   assert.deepEqual(log.entries.map(({ message }) => message), ["table is not replicated"]);
@@ -111,19 +115,19 @@ test("reports a problem for as long as SQLite rejects a table's capture triggers
 test("logs conflicts once a minute and mentions ID collisions", () => {
   const log = createRecordingLog();
   const conflicts = new ConflictLogger(log);
-  const met = new Map<ConflictKind, number>();
-  const take = () => {
-    const taken = new Map(met);
-    met.clear();
-    return taken;
+  const counts = new Map<ConflictKind, number>();
+  const drainCounts = () => {
+    const drained = new Map(counts);
+    counts.clear();
+    return drained;
   };
-  conflicts.logIfDue(0, take);
+  conflicts.logIfDue(0, drainCounts);
   for (let second = 0; second < 120; second++) {
-    met.set("update/update", (met.get("update/update") ?? 0) + 1);
-    if (second === 70) met.set("insert/insert", 1);
-    conflicts.logIfDue(second * 1_000, take);
+    counts.set("update/update", (counts.get("update/update") ?? 0) + 1);
+    if (second === 70) counts.set("insert/insert", 1);
+    conflicts.logIfDue(second * 1_000, drainCounts);
   }
-  conflicts.logIfDue(2 * MINUTE_MS, take);
+  conflicts.logIfDue(2 * MINUTE_MS, drainCounts);
   assert.deepEqual(log.entries.map(({ fields }) => fields), [
     { "update/update": 1 },
     { "update/update": 60 },
@@ -154,28 +158,28 @@ test("the status prints each problem once, with its start time", () => {
     problem("shard", "changes-1", "nearly full"),
     problem("table", "Users", "no column y"),
   ];
-  const said = (given: StatusReport) => formatStatus(given).split("\n").slice(4);
-  assert.deepEqual(said({ ...report, problems }), [
+  const formatLines = (status: StatusReport) => formatStatus(status).split("\n").slice(4);
+  assert.deepEqual(formatLines({ ...report, problems }), [
     `shard      changes-1 cursor 1 of 2, publisher ready; stopped since ${since}: a gap`,
     "pending    0",
     `parked     users: 3 changes since ${since}: no column x`,
     `stopped    the disk is full since ${since}`,
     `problem    shard changes-1 since ${since}: nearly full`,
   ]);
-  assert.deepEqual(said(report).filter((line) => line.includes("since")), []);
+  assert.deepEqual(formatLines(report).filter((line) => line.includes("since")), []);
 });
 
 test("lists a reason shared by two conditions once, until both have cleared it", () => {
   const problems = createProblems(createRecordingLog());
-  const causes = ["cannot store snapshots", "cannot archive changes"].map((says) =>
-    problems.condition({ subject: "node", message: says, warnsOnly: true })
+  const conditions = ["cannot store snapshots", "cannot archive changes"].map((message) =>
+    problems.condition({ subject: "node", message, warnsOnly: true })
   );
   const reasons = () => problems.active.map(({ reason }) => reason);
-  for (const cause of causes) cause.raise("the passphrase does not fit");
+  for (const condition of conditions) condition.raise("the passphrase does not fit");
   assert.deepEqual(reasons(), ["the passphrase does not fit"]);
-  causes[0]!.clear();
+  conditions[0]!.clear();
   assert.deepEqual(reasons(), ["the passphrase does not fit"]);
-  causes[0]!.raise("the disk is full");
+  conditions[0]!.raise("the disk is full");
   assert.deepEqual(reasons(), ["the disk is full", "the passphrase does not fit"]);
 });
 
@@ -185,16 +189,16 @@ test("warns each time a stream becomes nearly full, without stopping replication
   const stream = new MemoryStream("changes-1");
   const sizes = [10, 90, 95, 50, 90];
   const found: (boolean | undefined)[] = [];
-  const enough = new AbortController();
+  const stop = new AbortController();
   stream.state = () => Promise.resolve({ firstSequence: 1, lastSequence: 7, bytes: sizes.shift()!, maxBytes: 100 });
   const sleep = () => {
     found.push(problems.active[0]?.stands);
-    if (sizes.length === 0) enough.abort(new Error("enough"));
+    if (sizes.length === 0) stop.abort(new Error("enough"));
     return Promise.resolve();
   };
   const runtime = { ...systemRuntime(log), clock: { now: () => 0, sleep } };
   const states = new Map();
-  await monitorStreamSizes([stream], states, runtime, problems, enough.signal);
+  await monitorStreamSizes([stream], states, runtime, problems, stop.signal);
   assert.equal(states.get(stream).lastSequence, 7);
   assert.deepEqual(found, [undefined, false, false, undefined, false]);
   assert.deepEqual(log.entries.map(({ level, fields }) => [level, fields.bytes]), [["warn", 90], ["warn", 90]]);

@@ -11,7 +11,7 @@ import { MemoryStream } from "../harness/memory_stream.ts";
 const MIB = 1024 * 1024;
 
 /** A stream that rejects messages above a size limit. */
-class PickyStream extends MemoryStream {
+class SizeLimitedStream extends MemoryStream {
   limit = 1_000;
 
   override publish(data: Uint8Array): Promise<number> {
@@ -22,13 +22,13 @@ class PickyStream extends MemoryStream {
 
 /** A stream that holds each message until the test acknowledges it. */
 class SlowStream extends MemoryStream {
-  readonly unanswered: (() => Promise<number>)[] = [];
+  readonly unacknowledged: (() => Promise<number>)[] = [];
   largest = 0;
 
   override publish(data: Uint8Array): Promise<number> {
     this.largest = Math.max(this.largest, data.length);
     const { promise, resolve } = Promise.withResolvers<number>();
-    this.unanswered.push(async () => {
+    this.unacknowledged.push(async () => {
       resolve(await super.publish(data));
       return data.length;
     });
@@ -56,9 +56,9 @@ test("adapts the send window and message size to the acknowledgement latency", a
     stream.largest = 0;
     while (publisher.canSend) publisher.send({ frame: new Uint8Array(MIB), base: 0, last: true });
     time += ms;
-    const waiting = await Promise.all(stream.unanswered.splice(0).map((answer) => answer()));
+    const inFlight = await Promise.all(stream.unacknowledged.splice(0).map((acknowledge) => acknowledge()));
     await settle();
-    return waiting.reduce((sum, bytes) => sum + bytes, 0);
+    return inFlight.reduce((sum, bytes) => sum + bytes, 0);
   };
   const start = async () => {
     const seen = { nonce: "b".repeat(16), epoch: 1, number: 1 };
@@ -71,16 +71,19 @@ test("adapts the send window and message size to the acknowledgement latency", a
   await start();
   const first = await round(1);
   assert.ok(first < MIB, `${first} bytes in flight initially`);
-  let most = 0;
-  for (let rounds = 0; rounds < 20; rounds++) most = Math.max(most, await round(1));
-  assert.ok(most >= 8 * MIB && stream.largest > MIB / 2, `${most} bytes in flight with fast acknowledgements`);
-  let least = most;
-  for (let rounds = 0; rounds < 400; rounds++) least = Math.min(least, await round(3_000));
-  assert.ok(least <= 32 * 1024 && stream.largest <= 8 * 1024, `${least} bytes in flight with slow acknowledgements`);
+  let maxBytes = 0;
+  for (let rounds = 0; rounds < 20; rounds++) maxBytes = Math.max(maxBytes, await round(1));
+  assert.ok(maxBytes >= 8 * MIB && stream.largest > MIB / 2, `${maxBytes} bytes in flight with fast acknowledgements`);
+  let minBytes = maxBytes;
+  for (let rounds = 0; rounds < 400; rounds++) minBytes = Math.min(minBytes, await round(3_000));
+  assert.ok(
+    minBytes <= 32 * 1024 && stream.largest <= 8 * 1024,
+    `${minBytes} bytes in flight with slow acknowledgements`,
+  );
 });
 
 /** Simulates one process of a node. Each round publishes if possible and then reads the stream to its end. */
-function processOn(stream: MemoryStream, nonce = "b") {
+function createProcess(stream: MemoryStream, nonce = "b") {
   stream.autoDeliver = true;
   const log = createRecordingLog();
   const conflicts: string[] = [];
@@ -115,10 +118,10 @@ function processOn(stream: MemoryStream, nonce = "b") {
 
 test("sends nothing until the applier has reached the end of the stream", async () => {
   const stream = new MemoryStream("changes-1");
-  const { round } = processOn(stream, "c");
+  const { round } = createProcess(stream, "c");
   for (let rounds = 0; rounds < 6; rounds++) await round([10]);
   const end = stream.messages.length;
-  const { publisher } = processOn(stream);
+  const { publisher } = createProcess(stream);
   const accepted = { nonce: "c".repeat(16), epoch: 1, number: end };
   for (let times = 0; times < 5; times++) {
     publisher.step(end - 1, accepted);
@@ -131,8 +134,8 @@ test("sends nothing until the applier has reached the end of the stream", async 
 });
 
 test("reports a problem while the stream rejects a large message, even if it accepts small ones", async () => {
-  const stream = new PickyStream("changes-1");
-  const { publisher, log, round } = processOn(stream);
+  const stream = new SizeLimitedStream("changes-1");
+  const { publisher, log, round } = createProcess(stream);
   for (let rounds = 0; rounds < 60; rounds++) await round([2_000, 10]);
   assert.match(publisher.failing.reason ?? "", /message size exceeds maximum allowed/);
   assert.equal(log.entries.filter(({ level }) => level === "warn").length, 1);
@@ -143,7 +146,7 @@ test("reports a problem while the stream rejects a large message, even if it acc
 
 test("a late message from an earlier process restarts the publisher without stopping the node", async () => {
   const stream = new MemoryStream("changes-1");
-  const { publisher, conflicts, round } = processOn(stream);
+  const { publisher, conflicts, round } = createProcess(stream);
   for (let rounds = 0; rounds < 4; rounds++) await round();
   assert.equal(publisher.kind, "ready");
   const header = { origin: "a".repeat(32), nonce: "c".repeat(16), epoch: 9, number: 1, base: 2, part: 1 };
@@ -159,7 +162,7 @@ test("a late message from an earlier process restarts the publisher without stop
 
 test("exactly one of two processes that publish with the same node ID stops", async () => {
   const stream = new MemoryStream("changes-1");
-  const processes = [processOn(stream, "b"), processOn(stream, "c")];
+  const processes = [createProcess(stream, "b"), createProcess(stream, "c")];
   for (let rounds = 0; rounds < 40; rounds++) {
     for (const { conflicts, round } of processes) if (conflicts.length === 0) await round([10]);
   }

@@ -11,13 +11,13 @@ function delivery(sequence: number, part = 1, last = true, accepted = true): Del
   return { sequence, time: 0, data: new Uint8Array(0), message, verdict } as Delivery;
 }
 
-function taken(...queues: Delivery[][]): string[] {
+function getApplyOrder(...queues: Delivery[][]): string[] {
   return [...interleaveQueues(rotateQueues(queues, 0))].map(([shard, { sequence }]) => `${shard}:${sequence}`);
 }
 
 test("interleaves shards round-robin and preserves the order within each shard", () => {
   const three = [delivery(1), delivery(2), delivery(3)];
-  assert.deepEqual(taken(three, [], [delivery(7)]), ["0:1", "2:7", "0:2", "0:3"]);
+  assert.deepEqual(getApplyOrder(three, [], [delivery(7)]), ["0:1", "2:7", "0:2", "0:3"]);
 });
 
 test("starts with the given shard and skips empty queues", () => {
@@ -27,12 +27,16 @@ test("starts with the given shard and skips empty queues", () => {
 });
 
 test("a multi-part batch completes only at the start of a transaction, and blocks its shard until then", () => {
-  const ends = delivery(9, 2);
-  assert.deepEqual(taken([delivery(1)], [ends, delivery(10)]), ["0:1"]);
-  assert.deepEqual(taken([ends, delivery(10)], [delivery(1)]), ["0:9", "1:1", "0:10"]);
-  assert.deepEqual(taken([delivery(1)], [delivery(8, 1, false), ends]), ["0:1", "1:8"], "earlier parts are stored");
+  const finalPart = delivery(9, 2);
+  assert.deepEqual(getApplyOrder([delivery(1)], [finalPart, delivery(10)]), ["0:1"]);
+  assert.deepEqual(getApplyOrder([finalPart, delivery(10)], [delivery(1)]), ["0:9", "1:1", "0:10"]);
   assert.deepEqual(
-    taken([delivery(1)], [delivery(9, 2, true, false)]),
+    getApplyOrder([delivery(1)], [delivery(8, 1, false), finalPart]),
+    ["0:1", "1:8"],
+    "earlier parts are stored",
+  );
+  assert.deepEqual(
+    getApplyOrder([delivery(1)], [delivery(9, 2, true, false)]),
     ["0:1", "1:9"],
     "a rejected part does not block",
   );

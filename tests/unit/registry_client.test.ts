@@ -16,18 +16,18 @@ import { settled } from "../harness/simulation/virtual_time.ts";
 const COUNTER = jsonKey("counter", { count: 0 });
 
 test("an absent key reads as its fallback, and reading does not create it", async () => {
-  const facts = new MemoryKeyValueStore();
-  assert.deepEqual(await COUNTER.get(createMemoryRegistry(facts)), { count: 0 });
-  assert.equal(facts.values.size, 0);
+  const store = new MemoryKeyValueStore();
+  assert.deepEqual(await COUNTER.get(createMemoryRegistry(store)), { count: 0 });
+  assert.equal(store.values.size, 0);
 });
 
 test("set stores JSON or plain text and replaces a value that cannot be decoded", async () => {
-  const facts = new MemoryKeyValueStore();
-  facts.values.set("counter", "{");
-  await assert.rejects(COUNTER.get(createMemoryRegistry(facts)), SyntaxError);
-  await COUNTER.set(createMemoryRegistry(facts), { count: 1 });
-  await textKey("name").set(createMemoryRegistry(facts), "a");
-  assert.deepEqual([...facts.values], [["counter", '{"count":1}'], ["name", "a"]]);
+  const store = new MemoryKeyValueStore();
+  store.values.set("counter", "{");
+  await assert.rejects(COUNTER.get(createMemoryRegistry(store)), SyntaxError);
+  await COUNTER.set(createMemoryRegistry(store), { count: 1 });
+  await textKey("name").set(createMemoryRegistry(store), "a");
+  assert.deepEqual([...store.values], [["counter", '{"count":1}'], ["name", "a"]]);
 });
 
 test("setIfAbsent keeps the first value", async () => {

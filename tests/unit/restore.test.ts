@@ -7,89 +7,91 @@ import { corePair } from "../harness/core_pair.ts";
 
 interface Case {
   readonly schema: string;
-  readonly ofA: string;
-  readonly ofB: string;
+  readonly writeOnA: string;
+  readonly writeOnB: string;
   /** SQL that runs on node b before it restores the row that node a wrote. */
-  readonly since?: string;
-  readonly refused?: RegExp;
-  readonly left: readonly (readonly unknown[])[];
+  readonly beforeRestore?: string;
+  readonly expectedError?: RegExp;
+  readonly expectedRows: readonly (readonly unknown[])[];
 }
 
 const [INSERT_A, INSERT_B] = ["INSERT INTO t VALUES (1, 'x')", "INSERT INTO t VALUES (2, 'x')"];
-const IN_PAIRS = "CREATE TABLE t(a, b, v, PRIMARY KEY (a, b)) WITHOUT ROWID";
-const ANOTHER = /another row in t now has the same key/;
+const COMPOSITE_KEY_SCHEMA = "CREATE TABLE t(a, b, v, PRIMARY KEY (a, b)) WITHOUT ROWID";
+const KEY_IN_USE = /another row in t now has the same key/;
 
 const CASES: Readonly<Record<string, Case>> = {
   "a displaced row does not overwrite a newer row with the same ID": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)",
-    ofA: INSERT_A,
-    ofB: INSERT_B,
-    since: "DELETE FROM t; INSERT INTO t VALUES (1, 'of somebody else')",
-    refused: ANOTHER,
-    left: [[1, "of somebody else"]],
+    writeOnA: INSERT_A,
+    writeOnB: INSERT_B,
+    beforeRestore: "DELETE FROM t; INSERT INTO t VALUES (1, 'of somebody else')",
+    expectedError: KEY_IN_USE,
+    expectedRows: [[1, "of somebody else"]],
   },
   "a deleted row does not overwrite a newer row with the same key": {
     schema: "CREATE TABLE t(id TEXT PRIMARY KEY, v); INSERT INTO t VALUES ('a', 0)",
-    ofA: "UPDATE t SET v = 1",
-    ofB: "DELETE FROM t",
-    since: "INSERT INTO t VALUES ('a', 'new')",
-    refused: ANOTHER,
-    left: [["a", "new"]],
+    writeOnA: "UPDATE t SET v = 1",
+    writeOnB: "DELETE FROM t",
+    beforeRestore: "INSERT INTO t VALUES ('a', 'new')",
+    expectedError: KEY_IN_USE,
+    expectedRows: [["a", "new"]],
   },
   "restores the loser of an insert conflict once its key is free": {
-    schema: IN_PAIRS,
-    ofA: "INSERT INTO t VALUES (1, 1, 'a')",
-    ofB: "INSERT INTO t VALUES (1, 1, 'b')",
-    since: "DELETE FROM t",
-    left: [[1, 1, "a"]],
+    schema: COMPOSITE_KEY_SCHEMA,
+    writeOnA: "INSERT INTO t VALUES (1, 1, 'a')",
+    writeOnB: "INSERT INTO t VALUES (1, 1, 'b')",
+    beforeRestore: "DELETE FROM t",
+    expectedRows: [[1, 1, "a"]],
   },
   "rejects the loser of an insert conflict while the winner still exists": {
-    schema: IN_PAIRS,
-    ofA: "INSERT INTO t VALUES (1, 1, 'a')",
-    ofB: "INSERT INTO t VALUES (1, 1, 'b')",
-    refused: ANOTHER,
-    left: [[1, 1, "b"]],
+    schema: COMPOSITE_KEY_SCHEMA,
+    writeOnA: "INSERT INTO t VALUES (1, 1, 'a')",
+    writeOnB: "INSERT INTO t VALUES (1, 1, 'b')",
+    expectedError: KEY_IN_USE,
+    expectedRows: [[1, 1, "b"]],
   },
   "does not delete rows through ON CONFLICT REPLACE": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE ON CONFLICT REPLACE)",
-    ofA: INSERT_A,
-    ofB: INSERT_B,
-    refused: /UNIQUE constraint failed/,
-    left: [[2, "x"]],
+    writeOnA: INSERT_A,
+    writeOnB: INSERT_B,
+    expectedError: /UNIQUE constraint failed/,
+    expectedRows: [[2, "x"]],
   },
   "does not silently skip the row through ON CONFLICT IGNORE": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE ON CONFLICT IGNORE)",
-    ofA: INSERT_A,
-    ofB: INSERT_B,
-    refused: /UNIQUE constraint failed/,
-    left: [[2, "x"]],
+    writeOnA: INSERT_A,
+    writeOnB: INSERT_B,
+    expectedError: /UNIQUE constraint failed/,
+    expectedRows: [[2, "x"]],
   },
   "restores a value after its table and column were renamed": {
     schema: "CREATE TABLE t(id INTEGER PRIMARY KEY, v, g AS (v || '!')); INSERT INTO t VALUES (1, 0)",
-    ofA: "UPDATE t SET v = 'a'",
-    ofB: "UPDATE t SET v = 'b'",
-    since: "ALTER TABLE t RENAME COLUMN v TO w; ALTER TABLE t RENAME TO u; CREATE VIEW t AS SELECT * FROM u",
-    left: [[1, "a", "a!"]],
+    writeOnA: "UPDATE t SET v = 'a'",
+    writeOnB: "UPDATE t SET v = 'b'",
+    beforeRestore: "ALTER TABLE t RENAME COLUMN v TO w; ALTER TABLE t RENAME TO u; CREATE VIEW t AS SELECT * FROM u",
+    expectedRows: [[1, "a", "a!"]],
   },
 };
 
-for (const [promise, { schema, ofA, ofB, since, refused, left }] of Object.entries(CASES)) {
-  test(promise, async () => {
+for (
+  const [name, { schema, writeOnA, writeOnB, beforeRestore, expectedError, expectedRows }] of Object.entries(CASES)
+) {
+  test(name, async () => {
     await using pair = await corePair(schema);
     const { a, b, stream } = pair;
     await pair.converged();
-    a.run(ofA);
-    b.run(ofB);
+    a.run(writeOnA);
+    b.run(writeOnB);
     a.node.publish(0);
     stream.flush();
     await pair.converged();
-    if (since !== undefined) b.run(since);
+    if (beforeRestore !== undefined) b.run(beforeRestore);
     b.node.install();
     const [conflict] = readConflicts(b.node.db, {});
     const restore = () => restoreRow(b.node.db, conflict!.loser!, conflict!.kind);
-    if (refused === undefined) restore();
-    else assert.throws(restore, refused);
-    assert.deepEqual(b.rows("SELECT * FROM t"), left);
+    if (expectedError === undefined) restore();
+    else assert.throws(restore, expectedError);
+    assert.deepEqual(b.rows("SELECT * FROM t"), expectedRows);
   });
 }
 

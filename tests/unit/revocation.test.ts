@@ -16,8 +16,8 @@ import { brokerObstacle } from "../../src/cli/commands/forget.ts";
 import { MemoryKeyValueStore } from "../harness/memory_registry.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const keyOf = (letter: string) => `U${letter.repeat(55)}`;
-const [LOST, KEPT, NEW] = [keyOf("L"), keyOf("K"), keyOf("N")];
+const createKey = (letter: string) => `U${letter.repeat(55)}`;
+const [LOST, KEPT, NEW] = [createKey("L"), createKey("K"), createKey("N")];
 const NOW = new Date(0);
 
 function report(name: string, applied: string[], admitted: string[] = []): GatewayReport {
@@ -56,9 +56,9 @@ test("revoking a key voids its invitation and keeps other members and invitation
 });
 
 test("a gateway's report restores revocations that the registry lost", async () => {
-  const facts = new MemoryKeyValueStore();
+  const store = new MemoryKeyValueStore();
   const registry = {
-    change: (...args: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(facts.change(...args)),
+    change: (...args: Parameters<MemoryKeyValueStore["change"]>) => Promise.resolve(store.change(...args)),
   };
   await publishRevocation(registry, NEW);
   await publishReport(registry, "a", report("a", [LOST]));

@@ -21,8 +21,8 @@ const keyText = fc.array(fc.constantFrom(0x41, 0x61, 0x5a, 0x7a, 0x20, 0x00, 0xc
   maxLength: 5,
 }).map((bytes) => Uint8Array.from(bytes));
 
-const borders = [0n, 1n, -1n, 2n ** 31n, 2n ** 53n, 2n ** 53n + 1n, -(2n ** 53n) - 1n, 2n ** 63n - 1n, -(2n ** 63n)];
-const integer = fc.oneof(fc.constantFrom(...borders), fc.bigInt({ min: -(2n ** 63n), max: 2n ** 63n - 1n }));
+const boundaries = [0n, 1n, -1n, 2n ** 31n, 2n ** 53n, 2n ** 53n + 1n, -(2n ** 53n) - 1n, 2n ** 63n - 1n, -(2n ** 63n)];
+const integer = fc.oneof(fc.constantFrom(...boundaries), fc.bigInt({ min: -(2n ** 63n), max: 2n ** 63n - 1n }));
 const reals = [0, -0, 1, -1, 0.5, 2 ** 31, 2 ** 53, 2 ** 53 + 2, 2 ** 63, -(2 ** 63), 1e300, Infinity, -Infinity];
 const keyValue: fc.Arbitrary<SqlValue> = fc.oneof(
   fc.constant(null),
@@ -48,10 +48,12 @@ const pair = fc.oneof(
 /** Compares values in SQLite, as if stored in columns without affinity. It uses IS, so NULL equals NULL. */
 function openComparison(): { equal(a: SqlValue, b: SqlValue, collation: string): boolean; close(): void } {
   const database = new DatabaseSync(":memory:");
-  const place = (column: string) => `CASE WHEN ${column}_text THEN CAST(${column} AS TEXT) ELSE ${column} END`;
+  const selectTyped = (column: string) => `CASE WHEN ${column}_text THEN CAST(${column} AS TEXT) ELSE ${column} END`;
   const statements = new Map(COLLATIONS.map((collation) => {
     const sql = `WITH given(a, a_text, b, b_text) AS (VALUES (?, ?, ?, ?)), typed(a, b) AS MATERIALIZED
-      (SELECT ${place("a")}, ${place("b")} FROM given) SELECT (a IS b COLLATE ${collation}) AS same FROM typed`;
+      (SELECT ${selectTyped("a")}, ${
+      selectTyped("b")
+    } FROM given) SELECT (a IS b COLLATE ${collation}) AS same FROM typed`;
     return [collation as string, database.prepare(sql)];
   }));
   const bind = (value: SqlValue) => value instanceof SqlText ? value.bytes : value;

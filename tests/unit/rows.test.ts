@@ -134,13 +134,13 @@ test("removes the old row when a primary key changes through any alias or statem
 });
 
 /** Makes `exec` fail with a disk-full error whenever `shouldFail` returns true for the statement. */
-function fullDisk(db: Database, hit: (sql: string) => boolean): Database {
+function withFullDisk(db: Database, shouldFail: (sql: string) => boolean): Database {
   return {
     path: db.path,
     inode: db.inode,
     prepare: (sql) => db.prepare(sql),
     exec(sql) {
-      if (hit(sql)) throw new Error("database or disk is full");
+      if (shouldFail(sql)) throw new Error("database or disk is full");
       db.exec(sql);
     },
     setAuthorizer: (authorizer) => db.setAuthorizer(authorizer),
@@ -151,7 +151,7 @@ function fullDisk(db: Database, hit: (sql: string) => boolean): Database {
 
 test("a transient disk-full error does not park a table", async () => {
   let full = true;
-  const wrap = (db: Database) => fullDisk(db, (sql) => full && sql.startsWith("CREATE TABLE temp."));
+  const wrap = (db: Database) => withFullDisk(db, (sql) => full && sql.startsWith("CREATE TABLE temp."));
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v UNIQUE)", { wrap });
   pair.a.run("INSERT INTO t VALUES (1, 'a')");
   await assert.rejects(pair.converged("t"), /disk is full/);
@@ -162,10 +162,10 @@ test("a transient disk-full error does not park a table", async () => {
 });
 
 test("a transient disk-full error does not make a trigger take effect twice", async () => {
-  for (let left = 0; left < 2; left++) {
+  for (let failingGuard = 0; failingGuard < 2; failingGuard++) {
     let guards = -1;
     const wrap = (db: Database) =>
-      fullDisk(db, (sql) => /^CREATE TEMP TRIGGER "marmot_guard/.test(sql) && ++guards === left);
+      withFullDisk(db, (sql) => /^CREATE TEMP TRIGGER "marmot_guard/.test(sql) && ++guards === failingGuard);
     await using pair = await corePair(
       `CREATE TABLE a(id INTEGER PRIMARY KEY, v); CREATE TABLE b(id INTEGER PRIMARY KEY, n); INSERT INTO b VALUES (1, 0);
       CREATE TRIGGER counts AFTER INSERT ON a BEGIN UPDATE b SET n = n + 1; END`,

@@ -32,16 +32,16 @@ test("publishes a table's pending changes even if it is excluded on the next sta
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "a"]]);
 });
 
-for (const remade of [false, true]) {
-  const also = remade ? " and then recreated" : "";
-  test(`publishes the pending changes of a table that is renamed to an excluded name${also}`, async () => {
+for (const isRecreated of [false, true]) {
+  const suffix = isRecreated ? " and then recreated" : "";
+  test(`publishes the pending changes of a table that is renamed to an excluded name${suffix}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a')");
     await pair.converged("t");
     a.run("UPDATE t SET v = 'b'; ALTER TABLE t RENAME TO temporary_t");
     a.node.install();
-    if (remade) {
+    if (isRecreated) {
       a.run("BEGIN; CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t SELECT * FROM temporary_t; COMMIT");
     }
     a.run("UPDATE temporary_t SET v = 'c'");
@@ -49,7 +49,7 @@ for (const remade of [false, true]) {
     assert.deepEqual(b.rows("SELECT v FROM t"), [["b"]]);
     a.node.install();
     const logs = a.rows("SELECT count(*) FROM sqlite_schema WHERE name LIKE '%change_log'");
-    assert.deepEqual(logs, [[remade ? 1 : 0]]);
+    assert.deepEqual(logs, [[isRecreated ? 1 : 0]]);
   });
 }
 
@@ -216,19 +216,19 @@ test("follows tables that swap names", async () => {
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, 9], [2, "t"]]);
 });
 
-for (const seen of [true, false]) {
-  const when = seen ? "one step at a time" : "in one migration";
+for (const isStepwise of [true, false]) {
+  const when = isStepwise ? "one step at a time" : "in one migration";
   test(`follows a rotation of table names performed ${when}`, async () => {
     const names = ["log_0", "log_1", "log_2"];
-    const make = (name: string) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v)`;
-    await using pair = await corePair(names.map(make).join(";"));
+    const buildCreateTable = (name: string) => `CREATE TABLE ${name}(id INTEGER PRIMARY KEY, v)`;
+    await using pair = await corePair(names.map(buildCreateTable).join(";"));
     const { a, b } = pair;
     for (const name of names) a.run(`INSERT INTO ${name} VALUES (1, '${name}')`);
     await pair.converged(...names);
     const renames = ["ALTER TABLE log_1 RENAME TO log_2", "ALTER TABLE log_0 RENAME TO log_1"];
-    const rotation = ["DROP TABLE log_2", ...renames, make("log_0")];
+    const rotation = ["DROP TABLE log_2", ...renames, buildCreateTable("log_0")];
     for (const { app, node } of [a, b]) {
-      for (const sql of seen ? rotation : [rotation.join(";")]) {
+      for (const sql of isStepwise ? rotation : [rotation.join(";")]) {
         app.exec(sql);
         node.install();
       }
@@ -321,13 +321,13 @@ test("rows from a node that lacks a UNIQUE column do not displace each other", a
 });
 
 for (
-  const [what, columns, index] of [["an expression", "", "lower(code)"], [
+  const [indexedTerm, columns, index] of [["an expression", "", "lower(code)"], [
     "a generated column",
     ", g AS (code || 1)",
     "g",
   ]]
 ) {
-  test(`rows from a node that lacks a column do not displace each other if ${what} based on it is UNIQUE`, async () => {
+  test(`rows from a node that lacks a column do not displace each other if ${indexedTerm} based on it is UNIQUE`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'a'), (2, 'b')");

@@ -13,7 +13,7 @@ import { type TempFolder, tempFolder } from "../harness/tmp.ts";
 const HOUR_MS = 3_600_000;
 
 /** A cluster in which each node has its own store, and whose registry records a recent snapshot in another store. */
-class World {
+class SchedulerWorld {
   readonly log = createRecordingLog();
   private text: string | undefined;
   private readonly registry = {
@@ -34,20 +34,20 @@ class World {
     this.text = JSON.stringify({ id: "elsewhere", time: Date.now(), positions: [1] } satisfies SnapshotRecord);
   }
 
-  want(): Promise<boolean> {
+  requestSnapshot(): Promise<boolean> {
     return requestSnapshot(this.registry);
   }
 
   /** Runs a node's scheduler for the given number of polls, calling `callback` after each poll. */
-  async run(name: string, looks: number, each: (look: number) => unknown = () => {}): Promise<void> {
-    const end = new AbortController();
-    let [clock, look] = [0, 0];
+  async run(name: string, polls: number, callback: (poll: number) => unknown = () => {}): Promise<void> {
+    const stop = new AbortController();
+    let [clock, poll] = [0, 0];
     const sleep = async (ms: number, signal?: AbortSignal) => {
       // Heartbeats during a snapshot sleep with a different signal and do not count as polls.
-      if (signal !== end.signal) return await new Promise<void>((resolve) => setTimeout(resolve, 1));
+      if (signal !== stop.signal) return await new Promise<void>((resolve) => setTimeout(resolve, 1));
       clock += ms;
-      await each(++look);
-      if (look >= looks) end.abort();
+      await callback(++poll);
+      if (poll >= polls) stop.abort();
     };
     const random = { bytes: (count: number) => crypto.getRandomValues(new Uint8Array(count)) };
     const plan = { store: new FilesystemStore(this.folder.file(name)), everyMs: HOUR_MS, keep: 9 };
@@ -57,7 +57,7 @@ class World {
         typeof runSnapshotScheduler
       >[2]["runtime"],
       problems: createProblems(this.log),
-      signal: end.signal,
+      signal: stop.signal,
       status: () => ({
         id: name,
         connected: true,
@@ -67,30 +67,30 @@ class World {
     });
   }
 
-  made(name: string): number {
+  countSnapshots(name: string): number {
     return readdirSync(this.folder.file(name, "snapshots")).length;
   }
 }
 
 test("takes the first snapshot in each node's new store immediately, and no more before the next is due", async () => {
   await using folder = await tempFolder();
-  const world = new World(folder);
+  const world = new SchedulerWorld(folder);
   for (let round = 0; round < 3; round++) {
     for (const name of ["a", "b"]) await world.run(name, 2);
   }
-  assert.deepEqual([world.made("a"), world.made("b")], [1, 1]);
+  assert.deepEqual([world.countSnapshots("a"), world.countSnapshots("b")], [1, 1]);
 });
 
 test("takes a requested snapshot promptly after the store is emptied", async () => {
   await using folder = await tempFolder();
-  const world = new World(folder);
+  const world = new SchedulerWorld(folder);
   const made: number[] = [];
-  await world.run("a", 4, async (look) => {
-    made.push(world.made("a"));
-    if (look !== 2) return;
+  await world.run("a", 4, async (poll) => {
+    made.push(world.countSnapshots("a"));
+    if (poll !== 2) return;
     rmSync(folder.file("a", "snapshots"), { recursive: true });
     mkdirSync(folder.file("a", "snapshots"));
-    assert.equal(await world.want(), true);
+    assert.equal(await world.requestSnapshot(), true);
   });
   assert.deepEqual(made, [1, 1, 1, 1]);
 });

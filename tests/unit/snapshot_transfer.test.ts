@@ -10,28 +10,28 @@ import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 test("a new node keeps waiting for its snapshot during a broker outage, but eventually gives up", async () => {
-  const silence = new BrokerUnreachableError("timed out");
-  const asking = (answers: (looks: number) => boolean) => {
-    let [now, looks] = [0, 0];
+  const unreachable = new BrokerUnreachableError("timed out");
+  const request = (isReachable: (polls: number) => boolean) => {
+    let [now, polls] = [0, 0];
     let text: string | undefined;
     const change = (_key: string, next: (text: string | undefined) => string | undefined) => {
-      if (looks++ > 0 && !answers(looks)) return Promise.reject(silence);
+      if (polls++ > 0 && !isReachable(polls)) return Promise.reject(unreachable);
       text = next(text) ?? text;
-      return Promise.resolve(looks === 1 ? text : JSON.stringify({ ...JSON.parse(text!), snapshot: "made" }));
+      return Promise.resolve(polls === 1 ? text : JSON.stringify({ ...JSON.parse(text!), snapshot: "made" }));
     };
     const clock = { now: () => now, sleep: (ms: number) => Promise.resolve(void (now += ms)) };
     const random = { bytes: (length: number) => new Uint8Array(length) };
     const registry = { change } as unknown as Registry;
-    const asking = { from: undefined, findFallback: () => Promise.resolve(undefined) };
+    const request = { from: undefined, findFallback: () => Promise.resolve(undefined) };
     return requestTransfer(
       registry,
-      asking,
+      request,
       { clock, random, log: createRecordingLog() },
       new AbortController().signal,
     );
   };
-  assert.deepEqual(await asking((looks) => looks > 100), { id: "made", isKept: false });
-  await assert.rejects(asking(() => false), silence);
+  assert.deepEqual(await request((polls) => polls > 100), { id: "made", isKept: false });
+  await assert.rejects(request(() => false), unreachable);
 });
 
 test("a donor defers to other nodes if copying its database would block its application", async () => {
@@ -39,40 +39,43 @@ test("a donor defers to other nodes if copying its database would block its appl
   const path = folder.file("large.db");
   writeFileSync(path, "");
   truncateSync(path, 5 * 1024 * 1024);
-  const answeredBy = async () => {
+  const findDonor = async () => {
     let text = JSON.stringify({ id: "new" });
-    const end = new AbortController();
+    const stop = new AbortController();
     const change = (_key: string, next: (text: string | undefined) => string | undefined) => {
       text = next(text) ?? text;
-      if (JSON.parse(text).giver !== undefined) end.abort();
+      if (JSON.parse(text).giver !== undefined) stop.abort();
       return Promise.resolve(text);
     };
-    const other = () => Promise.resolve(void (text = JSON.stringify({ id: "new", giver: "other" })));
-    const runtime = { clock: { now: () => 0, sleep: other }, log: createRecordingLog() } as unknown as Runtime;
+    const claimByOtherNode = () => Promise.resolve(void (text = JSON.stringify({ id: "new", giver: "other" })));
+    const runtime = {
+      clock: { now: () => 0, sleep: claimByOtherNode },
+      log: createRecordingLog(),
+    } as unknown as Runtime;
     const broker = { registry: { change, onChange: () => () => {} }, handover: {} } as unknown as Broker;
     const status = () => ({ id: "this", connected: true, shards: [], parked: [] });
-    await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: end.signal, status });
+    await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: stop.signal, status });
     return JSON.parse(text).giver;
   };
-  assert.equal(await answeredBy(), "other");
+  assert.equal(await findDonor(), "other");
   writeFileSync(`${path}-wal`, "");
-  assert.equal(await answeredBy(), "this");
+  assert.equal(await findDonor(), "this");
 });
 
 test("a lagging donor waits until it has caught up, so another node may respond first", async () => {
   await using folder = await tempFolder();
   const path = folder.file("small.db");
   writeFileSync(path, "");
-  const answeredBy = async (isOtherReady: boolean) => {
-    let [text, looks] = [JSON.stringify({ id: "new" }), 0];
-    const end = new AbortController();
+  const findDonor = async (isOtherReady: boolean) => {
+    let [text, polls] = [JSON.stringify({ id: "new" }), 0];
+    const stop = new AbortController();
     const change = (_key: string, next: (text: string | undefined) => string | undefined) => {
       text = next(text) ?? text;
-      if (JSON.parse(text).giver !== undefined) end.abort();
+      if (JSON.parse(text).giver !== undefined) stop.abort();
       return Promise.resolve(text);
     };
     const sleep = () => {
-      if (++looks === 5 && isOtherReady) text = JSON.stringify({ id: "new", giver: "other" });
+      if (++polls === 5 && isOtherReady) text = JSON.stringify({ id: "new", giver: "other" });
       return Promise.resolve();
     };
     const runtime = { clock: { now: () => 0, sleep }, log: createRecordingLog() } as unknown as Runtime;
@@ -81,14 +84,14 @@ test("a lagging donor waits until it has caught up, so another node may respond 
     const status = () => ({
       id: "this",
       connected: true,
-      shards: [{ ...shard, publisher: looks < 10 ? "recovering" : "ready" }],
+      shards: [{ ...shard, publisher: polls < 10 ? "recovering" : "ready" }],
       parked: [],
     });
-    await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: end.signal, status: status as never });
-    return { giver: JSON.parse(text).giver, looks };
+    await serveSnapshotRequests(broker, { dbPath: path, runtime, signal: stop.signal, status: status as never });
+    return { giver: JSON.parse(text).giver, looks: polls };
   };
-  assert.deepEqual(await answeredBy(true), { giver: "other", looks: 5 });
-  assert.deepEqual(await answeredBy(false), { giver: "this", looks: 10 });
+  assert.deepEqual(await findDonor(true), { giver: "other", looks: 5 });
+  assert.deepEqual(await findDonor(false), { giver: "this", looks: 10 });
 });
 
 test("a donor releases the request if it falls behind while taking the snapshot", async () => {
@@ -96,16 +99,16 @@ test("a donor releases the request if it falls behind while taking the snapshot"
   const path = folder.file("small.db");
   writeFileSync(path, "");
   let [text, isBehind] = [JSON.stringify({ id: "new" }), false];
-  const end = new AbortController();
+  const stop = new AbortController();
   const registry = {
     change(_key: string, next: (text: string | undefined) => string | undefined) {
       text = next(text) ?? text;
-      if (isBehind && JSON.parse(text).giver === undefined) end.abort();
+      if (isBehind && JSON.parse(text).giver === undefined) stop.abort();
       return Promise.resolve(text);
     },
     onChange: () => () => {},
   };
-  const make = ({ signal }: { signal: AbortSignal }) => {
+  const takeSnapshot = ({ signal }: { signal: AbortSignal }) => {
     isBehind = true;
     return new Promise<never>((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
   };
@@ -117,7 +120,7 @@ test("a donor releases the request if it falls behind while taking the snapshot"
     shards: [{ publisher: isBehind ? "recovering" : "ready", stopped: null }],
     parked: [],
   });
-  const giver = { dbPath: path, runtime, signal: end.signal, status: status as never };
-  await serveSnapshotRequests({ registry, handover: {} } as unknown as Broker, giver, make as never);
+  const giver = { dbPath: path, runtime, signal: stop.signal, status: status as never };
+  await serveSnapshotRequests({ registry, handover: {} } as unknown as Broker, giver, takeSnapshot as never);
   assert.deepEqual(JSON.parse(text), { id: "new", beats: 4 });
 });

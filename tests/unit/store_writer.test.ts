@@ -7,7 +7,7 @@ import { FencedStore, RENEW_INTERVAL_MS, WRITER_TIMEOUT_MS } from "../../src/bac
 import { FilesystemStore } from "../../src/backup/stores/filesystem.ts";
 import { readWriter } from "../../src/backup/stores/writer_record.ts";
 import { systemRuntime } from "../../src/runtime/system_runtime.ts";
-import { CLUSTER, SIGNAL, World } from "../harness/archive_world.ts";
+import { ArchiveWorld, CLUSTER, SIGNAL } from "../harness/archive_world.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
@@ -117,7 +117,7 @@ test("restarted nodes and peers write at once, and a peer renews the record of a
 
 test("an automatic restore selects the last of successive clusters and rejects concurrent ones", async () => {
   await using world = await setUp();
-  const backups = new World(world.folder);
+  const backups = new ArchiveWorld(world.folder);
   const addSnapshot = (cluster: string, time: number) => {
     backups.now = time;
     return backups.snapshot(0, [0, 0], cluster);

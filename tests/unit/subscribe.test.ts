@@ -9,9 +9,9 @@ import { createProblems, createRecordingLog } from "../harness/recording_log.ts"
 import { MemoryStream } from "../harness/memory_stream.ts";
 
 /** Runs a subscriber until it first sleeps, then returns it. */
-async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscriber> {
-  const enough = new AbortController();
-  const sleep = () => Promise.resolve(enough.abort(new Error("enough")));
+async function runUntilFirstSleep(stream: MemoryStream, cursor: Cursor): Promise<Subscriber> {
+  const stop = new AbortController();
+  const sleep = () => Promise.resolve(stop.abort(new Error("enough")));
   const log: Log = { debug() {}, info() {}, warn() {}, error() {} };
   const subscriber = new Subscriber(
     {
@@ -25,7 +25,7 @@ async function subscribed(stream: MemoryStream, cursor: Cursor): Promise<Subscri
     cursor,
     new Map(),
   );
-  await subscriber.run(enough.signal);
+  await subscriber.run(stop.signal);
   return subscriber;
 }
 
@@ -33,12 +33,12 @@ test("an unreadable message stops the shard permanently and is logged once", asy
   const stream = new MemoryStream("changes-1");
   stream.autoDeliver = true;
   void stream.publish(Uint8Array.of(99, 1, 2, 3));
-  const said: string[] = [];
-  const log: Log = { debug() {}, info() {}, warn() {}, error: (message) => said.push(message) };
+  const reported: string[] = [];
+  const log: Log = { debug() {}, info() {}, warn() {}, error: (message) => reported.push(message) };
   let pauses = 0;
-  const enough = new AbortController();
+  const stop = new AbortController();
   const sleep = () => {
-    if (++pauses === 3) enough.abort(new Error("enough"));
+    if (++pauses === 3) stop.abort(new Error("enough"));
     return Promise.resolve();
   };
   const clock = { now: () => 0, sleep };
@@ -48,17 +48,17 @@ test("an unreadable message stops the shard permanently and is logged once", asy
     cursor,
     new Map(),
   );
-  await subscriber.run(enough.signal);
+  await subscriber.run(stop.signal);
   await settle();
   assert.match(subscriber.stopped.reason ?? "", /version 99/);
-  assert.deepEqual(said, ["shard stopped"]);
+  assert.deepEqual(reported, ["shard stopped"]);
 });
 
 test("detects a changed stream if the message at the cursor has the same content but a different timestamp", async () => {
   const data = Uint8Array.of(1);
   const stream = new MemoryStream("changes-1");
   stream.messages.push({ sequence: 1, time: 2_000, data });
-  const subscriber = await subscribed(stream, { sequence: 1, digest: computeMessageDigest(data), time: 1_000 });
+  const subscriber = await runUntilFirstSleep(stream, { sequence: 1, digest: computeMessageDigest(data), time: 1_000 });
   assert.match(subscriber.stopped.reason ?? "", /the message at sequence 1 in changes-1 differs/);
 });
 
@@ -74,7 +74,7 @@ test("detects a stream that loses its tail just before the subscription starts",
     return subscribe(sequence);
   };
   stream.messages.push({ sequence: 1, time: 0, data: old });
-  const subscriber = await subscribed(stream, { sequence: 1, digest: computeMessageDigest(old), time: 0 });
+  const subscriber = await runUntilFirstSleep(stream, { sequence: 1, digest: computeMessageDigest(old), time: 0 });
   assert.match(subscriber.stopped.reason ?? "", /the message at sequence 1 in changes-1 differs/);
   assert.equal(subscriber.received, 1);
 });
@@ -83,16 +83,16 @@ test("reports persistent subscription failures while the broker is reachable, an
   const stream = new MemoryStream("changes-1");
   const subscribe = stream.subscribe.bind(stream);
   const log = createRecordingLog();
-  let [tries, pauses] = [0, 0];
+  let [attempts, pauses] = [0, 0];
   // Failures during a broker outage do not count toward the problem.
   stream.connected = false;
   stream.subscribe = (sequence) =>
-    tries++ < 30 ? Promise.reject(new Error("maximum consumers limit reached")) : subscribe(sequence);
-  const said: (string | undefined)[] = [];
-  const enough = new AbortController();
+    attempts++ < 30 ? Promise.reject(new Error("maximum consumers limit reached")) : subscribe(sequence);
+  const reported: (string | undefined)[] = [];
+  const stop = new AbortController();
   const cursor = { sequence: 0, digest: null, time: 0 };
   const sleep = () => {
-    said.push(subscriber.failing.reason);
+    reported.push(subscriber.failing.reason);
     stream.connected = ++pauses >= 5;
     return Promise.resolve();
   };
@@ -108,12 +108,15 @@ test("reports persistent subscription failures while the broker is reachable, an
     cursor,
     new Map(),
   );
-  const running = subscriber.run(enough.signal);
-  while (tries <= 30) await settle();
+  const running = subscriber.run(stop.signal);
+  while (attempts <= 30) await settle();
   await settle();
   assert.equal(subscriber.failing.reason, undefined);
-  assert.equal(said.indexOf("Cannot receive from the stream (retrying): Error: maximum consumers limit reached"), 24);
+  assert.equal(
+    reported.indexOf("Cannot receive from the stream (retrying): Error: maximum consumers limit reached"),
+    24,
+  );
   assert.equal(log.entries.filter(({ level }) => level === "warn").length, 1);
-  enough.abort(new Error("enough"));
+  stop.abort(new Error("enough"));
   await running;
 });

@@ -14,7 +14,7 @@ import { createProblems, createRecordingLog } from "../harness/recording_log.ts"
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
-const PROMPT_MS = 20_000;
+const TIMEOUT_MS = 20_000;
 const TABLE = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 
 test("a renamed table keeps its placement, even on a node that did not see the rename", async () => {
@@ -31,9 +31,9 @@ test("a renamed table keeps its placement, even on a node that did not see the r
   assert.deepEqual(placements.all.get("u"), { placement: "whole", home: "t" });
   // This node starts with the table's new name.
   await using late = await corePair("CREATE TABLE u(id INTEGER PRIMARY KEY, v UNIQUE)");
-  const others = new TablePlacements(2, createProblems(createRecordingLog()));
-  await others.agreeMissing(registry, late.a.node.installed);
-  assert.deepEqual(others.all.get("u"), { placement: "whole", home: "t" });
+  const latePlacements = new TablePlacements(2, createProblems(createRecordingLog()));
+  await latePlacements.agreeMissing(registry, late.a.node.installed);
+  assert.deepEqual(latePlacements.all.get("u"), { placement: "whole", home: "t" });
 });
 
 function memoryRegistry() {
@@ -61,15 +61,15 @@ test("stops publishing while a table that is spread across shards has a UNIQUE c
   const runtime = systemRuntime(log);
   const connect = () => Promise.resolve({ ...memoryBroker(streams[0]!), streams });
   const node = new RunningNode({ dbPath: path, shards: 2, connect, runtime }, place, tryLockNode(place)!);
-  const limit = AbortSignal.timeout(PROMPT_MS);
+  const signal = AbortSignal.timeout(TIMEOUT_MS);
   await node.start();
   try {
     app.exec("INSERT INTO t VALUES (1, 'a')");
-    await node.settled(limit);
+    await node.settled(signal);
     const published = () => streams.map(({ messages }) => messages.length);
     const before = published();
     app.exec("BEGIN; CREATE UNIQUE INDEX i ON t(v); REPLACE INTO t VALUES (2, 'a'); COMMIT");
-    while (node.status().stops.length === 0) await runtime.clock.sleep(5, limit);
+    while (node.status().stops.length === 0) await runtime.clock.sleep(5, signal);
     assert.match(
       node.status().stops[0]!,
       /Cannot publish changes: table t has a UNIQUE constraint .* spreads its rows across 2 shards/,
@@ -79,7 +79,7 @@ test("stops publishing while a table that is spread across shards has a UNIQUE c
     ]);
     assert.deepEqual(published(), before);
     app.exec("DROP INDEX i");
-    await node.settled(limit);
+    await node.settled(signal);
     assert.deepEqual(node.status().stops, []);
   } finally {
     await node.stop();
@@ -109,7 +109,7 @@ test("reports an unreachable registry only after repeated failures", async () =>
   const registry = { ...memoryRegistry(), agreePlacement };
   await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
   assert.equal(placements.blocked.reason, undefined);
-  for (let tries = 0; tries < 10; tries++) {
+  for (let attempt = 0; attempt < 10; attempt++) {
     await assert.rejects(placements.agreeMissing(registry, pair.a.node.installed));
   }
   assert.match(placements.blocked.reason ?? "", /timed out/);

@@ -12,22 +12,22 @@ const DURATION_MS = 100;
 const KEY = jsonKey<{ readonly runs: number; readonly claim?: Claim }>("task", { runs: 0 });
 
 class Cluster {
-  readonly facts = new MemoryKeyValueStore();
+  readonly store = new MemoryKeyValueStore();
   now = 1_000;
 
   lease({ reentrant = true, skewMs = 0 } = {}) {
     const options = { durationMs: DURATION_MS, reentrant };
-    return new TaskLease(createMemoryRegistry(this.facts), KEY, options, () => this.now + skewMs);
+    return new TaskLease(createMemoryRegistry(this.store), KEY, options, () => this.now + skewMs);
   }
 }
 
 test("a claim is stored in the task's entry, and only if the task is due", async () => {
   const cluster = new Cluster();
-  cluster.facts.values.set("task", '{"runs":3}');
+  cluster.store.values.set("task", '{"runs":3}');
   assert.equal(await cluster.lease().acquire("a", ({ runs }) => runs < 3), false);
-  assert.equal(cluster.facts.values.get("task"), '{"runs":3}');
+  assert.equal(cluster.store.values.get("task"), '{"runs":3}');
   assert.equal(await cluster.lease().acquire("a"), true);
-  assert.equal(cluster.facts.values.get("task"), '{"runs":3,"claim":{"node":"a","until":1100}}');
+  assert.equal(cluster.store.values.get("task"), '{"runs":3,"claim":{"node":"a","until":1100}}');
 });
 
 test("another node acquires the lease only after the renewed claim has expired", async () => {

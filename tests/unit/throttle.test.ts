@@ -10,7 +10,7 @@ import type { ShardQueues } from "../../src/replication/apply/shard_queues.ts";
 
 const OWN_BYTES = 100;
 /** The acknowledgement delay must be long enough to batch many messages, but too short for an application to notice. */
-const [LEAST_MS, MOST_MS] = [20, 200];
+const [MIN_DELAY_MS, MAX_DELAY_MS] = [20, 200];
 
 function queues(...shards: (readonly ("own" | "foreign")[])[]): ShardQueues {
   const delivery = (origin: string) =>
@@ -21,27 +21,27 @@ function queues(...shards: (readonly ("own" | "foreign")[])[]): ShardQueues {
 const isOwn = (_: number, { message }: Delivery) => message.origin === "own";
 
 test("briefly delays acknowledgements in order to batch them", () => {
-  const pace = new AckBatcher();
-  const wait = pace.getDelayMs(1_000, queues(["own"]), isOwn);
-  assert.ok(wait >= LEAST_MS && wait <= MOST_MS, `${wait} ms`);
-  assert.equal(pace.getDelayMs(1_000 + wait - 1, queues(["own", "own"], ["own"]), isOwn), 1);
-  assert.equal(pace.getDelayMs(1_000 + wait, queues(["own", "own"], ["own"]), isOwn), 0);
+  const throttle = new AckBatcher();
+  const wait = throttle.getDelayMs(1_000, queues(["own"]), isOwn);
+  assert.ok(wait >= MIN_DELAY_MS && wait <= MAX_DELAY_MS, `${wait} ms`);
+  assert.equal(throttle.getDelayMs(1_000 + wait - 1, queues(["own", "own"], ["own"]), isOwn), 1);
+  assert.equal(throttle.getDelayMs(1_000 + wait, queues(["own", "own"], ["own"]), isOwn), 0);
 });
 
 test("does not delay overdue acknowledgements again until the batcher is reset", () => {
-  const pace = new AckBatcher();
-  const wait = pace.getDelayMs(1_000, queues(["own"]), isOwn);
+  const throttle = new AckBatcher();
+  const wait = throttle.getDelayMs(1_000, queues(["own"]), isOwn);
   for (let later = wait; later < 10 * wait; later++) {
-    assert.equal(pace.getDelayMs(1_000 + later, queues(["own"]), isOwn), 0);
+    assert.equal(throttle.getDelayMs(1_000 + later, queues(["own"]), isOwn), 0);
   }
-  pace.reset();
-  assert.equal(pace.getDelayMs(1_000 + 10 * wait, queues(["own"]), isOwn), wait);
+  throttle.reset();
+  assert.equal(throttle.getDelayMs(1_000 + 10 * wait, queues(["own"]), isOwn), wait);
 });
 
 test("applies remote rows immediately, together with any delayed acknowledgements", () => {
-  const pace = new AckBatcher();
-  assert.ok(pace.getDelayMs(1_000, queues(["own"]), isOwn) > 0);
-  assert.equal(pace.getDelayMs(1_001, queues(["own"], ["own", "foreign"]), isOwn), 0);
+  const throttle = new AckBatcher();
+  assert.ok(throttle.getDelayMs(1_000, queues(["own"]), isOwn) > 0);
+  assert.equal(throttle.getDelayMs(1_001, queues(["own"], ["own", "foreign"]), isOwn), 0);
 });
 
 test("does not delay a large number or volume of acknowledgements", () => {
@@ -54,37 +54,37 @@ test("does not delay a large number or volume of acknowledgements", () => {
 
 test("pauses as long as the reads took, after each long read or after many short ones", () => {
   let now = 1_000;
-  const pace = new ReadThrottle(() => now);
-  const snapshot = (ms: number) => pace.read(() => now += ms);
+  const throttle = new ReadThrottle(() => now);
+  const snapshot = (ms: number) => throttle.read(() => now += ms);
   for (let short = 0; short < 100; short++, now += 1) snapshot(1);
-  assert.equal(pace.getDelayMs(true), 0);
+  assert.equal(throttle.getDelayMs(true), 0);
   snapshot(40);
-  assert.equal(pace.getDelayMs(true), 40);
+  assert.equal(throttle.getDelayMs(true), 40);
   now += 30;
   snapshot(20);
-  assert.equal(pace.getDelayMs(true), 30);
+  assert.equal(throttle.getDelayMs(true), 30);
   now += 30;
-  for (let short = 0; pace.getDelayMs(true) === 0; short++, now += 0.5) {
+  for (let short = 0; throttle.getDelayMs(true) === 0; short++, now += 0.5) {
     assert.ok(short < 100);
     snapshot(1);
   }
-  assert.ok(pace.getDelayMs(true) > 1);
+  assert.ok(throttle.getDelayMs(true) > 1);
 });
 
 test("does not pause or accumulate a delay while no other connection writes", () => {
   let now = 1_000;
-  const pace = new ReadThrottle(() => now);
+  const throttle = new ReadThrottle(() => now);
   for (let short = 0; short < 1_000; short++, now += 0.5) {
-    pace.read(() => now += 1);
-    assert.equal(pace.getDelayMs(false), 0);
+    throttle.read(() => now += 1);
+    assert.equal(throttle.getDelayMs(false), 0);
   }
-  assert.equal(pace.getDelayMs(true), 0);
+  assert.equal(throttle.getDelayMs(true), 0);
 });
 
 test("takes a larger share of the write lock from a busy application as the lag grows", () => {
   const shareAfter = (waitedMs: number) => {
-    const pace = chooseLimits(true, waitedMs);
-    return pace.maxDurationMs / computeNextStart(pace, 0, pace.maxDurationMs);
+    const limits = chooseLimits(true, waitedMs);
+    return limits.maxDurationMs / computeNextStart(limits, 0, limits.maxDurationMs);
   };
   const shares = [0, 4_000, 60_000].map(shareAfter);
   assert.deepEqual(shares, shares.toSorted((a, b) => a - b));
@@ -92,15 +92,15 @@ test("takes a larger share of the write lock from a busy application as the lag 
 });
 
 test("measures lag from the oldest queued message, not from when the queue was last empty", () => {
-  const backlog = new LagEstimator();
+  const estimator = new LagEstimator();
   const waiting = (first: number, last: number): ShardQueues => {
-    const all = Array.from({ length: last - first + 1 }, (_, place) => ({ sequence: first + place }));
+    const all = Array.from({ length: last - first + 1 }, (_, index) => ({ sequence: first + index }));
     return new Map([[0, []], [1, all as unknown as Delivery[]]]);
   };
   // One message arrives per second and is applied immediately.
-  for (let at = 1; at < 9; at++) assert.equal(backlog.measureLagMs(at * 1_000, waiting(at, at)), 0);
+  for (let at = 1; at < 9; at++) assert.equal(estimator.measureLagMs(at * 1_000, waiting(at, at)), 0);
   // Applying stalls, then resumes at the rate at which messages arrive.
-  for (let at = 9; at < 20; at++) assert.equal(backlog.measureLagMs(at * 1_000, waiting(9, at)), (at - 9) * 1_000);
-  for (let at = 20; at < 60; at++) assert.equal(backlog.measureLagMs(at * 1_000, waiting(at - 10, at)), 10_000);
-  assert.equal(backlog.measureLagMs(60_000, waiting(60, 60)), 0);
+  for (let at = 9; at < 20; at++) assert.equal(estimator.measureLagMs(at * 1_000, waiting(9, at)), (at - 9) * 1_000);
+  for (let at = 20; at < 60; at++) assert.equal(estimator.measureLagMs(at * 1_000, waiting(at - 10, at)), 10_000);
+  assert.equal(estimator.measureLagMs(60_000, waiting(60, 60)), 0);
 });

@@ -7,7 +7,7 @@ import { parseTriggerSql } from "../../src/sqlite/writer/trigger_selects.ts";
 import { TriggerPolicy } from "../../src/sqlite/writer/trigger_policy.ts";
 
 /** Validation triggers that each reject every row in a different way. */
-const REFUSALS: readonly string[] = [
+const VALIDATION_TRIGGERS: readonly string[] = [
   "BEFORE INSERT ON t BEGIN SELECT RAISE(ABORT, 'no'); END",
   "BEFORE INSERT ON t WHEN (SELECT count(*) FROM other) >= 0 BEGIN SELECT RAISE(ABORT, 'no'); END",
   "AFTER INSERT ON t WHEN EXISTS (SELECT 1 FROM other) OR NEW.id IN (SELECT NEW.id) BEGIN SELECT RAISE(ROLLBACK, 'no'); END",
@@ -28,11 +28,11 @@ const REFUSALS: readonly string[] = [
     ; END`,
 ];
 
-for (const [place, refusal] of REFUSALS.entries()) {
-  test(`replicated rows bypass a validation trigger that writes to no uncaptured table (${place + 1})`, () => {
+for (const [index, trigger] of VALIDATION_TRIGGERS.entries()) {
+  test(`replicated rows bypass a validation trigger that writes to no uncaptured table (${index + 1})`, () => {
     const db = openDatabase(":memory:");
     db.exec(`CREATE TABLE t(id INTEGER PRIMARY KEY, v, begin); CREATE TABLE other(id INTEGER PRIMARY KEY, v);
-      INSERT INTO other VALUES (1, 'as it was'); CREATE TRIGGER "a BEGIN b" ${refusal};`);
+      INSERT INTO other VALUES (1, 'as it was'); CREATE TRIGGER "a BEGIN b" ${trigger};`);
     const insert = "INSERT INTO main.t(id, v) VALUES (?, ?)";
     try {
       db.exec("BEGIN; INSERT INTO t(id, v) VALUES (9, 'by the application')");
@@ -41,7 +41,7 @@ for (const [place, refusal] of REFUSALS.entries()) {
     }
     assert.deepEqual(db.prepare("SELECT * FROM t").all(), [], "the trigger must reject the application's row");
     // RAISE(IGNORE) keeps the trigger's earlier writes. RAISE(ROLLBACK) has already ended the transaction.
-    if (!refusal.includes("ROLLBACK")) db.exec("ROLLBACK");
+    if (!trigger.includes("ROLLBACK")) db.exec("ROLLBACK");
     const schema = readSchema(db, false);
     const policy = new TriggerPolicy(db, schema, schema.tables);
     assert.equal(policy.getTablePolicy(schema.tables.get("t")!).problem, undefined);

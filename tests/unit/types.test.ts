@@ -5,8 +5,8 @@ import { test } from "node:test";
 import { determineAffinity } from "../../src/sqlite/catalog/affinity.ts";
 import { corePair } from "../harness/core_pair.ts";
 
-const rebuilt = (type: string, others = "") =>
-  `BEGIN IMMEDIATE; CREATE TABLE new__t(id INTEGER PRIMARY KEY, ${others}v ${type}); INSERT INTO new__t SELECT * FROM t;
+const buildRebuildSql = (type: string, otherColumns = "") =>
+  `BEGIN IMMEDIATE; CREATE TABLE new__t(id INTEGER PRIMARY KEY, ${otherColumns}v ${type}); INSERT INTO new__t SELECT * FROM t;
   DROP TABLE t; ALTER TABLE new__t RENAME TO t; COMMIT`;
 
 test("parks a change until the column has the origin's type, and preserves its value", async () => {
@@ -14,14 +14,14 @@ test("parks a change until the column has the origin's type, and preserves its v
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 1)");
   await pair.converged("t");
-  a.run(rebuilt("TEXT"));
+  a.run(buildRebuildSql("TEXT"));
   await pair.converged();
   a.run("INSERT INTO t VALUES (2, '007')");
   await pair.converged();
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, 1]]);
   const reasons = b.node.applier.parkedTables.all.map(({ reason }) => reason);
   assert.deepEqual(reasons, ["column v is TEXT on the origin node but NUMERIC on this node"]);
-  b.run(rebuilt("TEXT"));
+  b.run(buildRebuildSql("TEXT"));
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT * FROM t"), [[1, "1"], [2, "007"]]);
 });
@@ -32,7 +32,7 @@ for (const restarted of [false, true]) {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)");
     const { a, b } = pair;
     await pair.converged("t");
-    a.run(rebuilt("TEXT"));
+    a.run(buildRebuildSql("TEXT"));
     await pair.converged();
     a.run("ALTER TABLE t RENAME COLUMN v TO w");
     await pair.converged();
@@ -40,7 +40,7 @@ for (const restarted of [false, true]) {
     b.run("INSERT INTO t VALUES (1, '007'), (2, 7.5), (3, 'x')");
     await pair.converged();
     assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "7"], [2, "7.5"], [3, "x"]]);
-    b.run(`${rebuilt("TEXT")}; ALTER TABLE t RENAME COLUMN v TO w`);
+    b.run(`${buildRebuildSql("TEXT")}; ALTER TABLE t RENAME COLUMN v TO w`);
     await pair.converged("t");
     assert.deepEqual(b.rows("SELECT * FROM t"), a.rows("SELECT * FROM t"));
   });
@@ -51,48 +51,48 @@ test("an untyped column accepts typed values, and a type mismatch in the key par
     ["CREATE TABLE t(id TEXT PRIMARY KEY, v REAL)", "CREATE TABLE t(id PRIMARY KEY, v BLOB)"],
     ["CREATE TABLE t(id PRIMARY KEY, v)", "CREATE TABLE t(id INT PRIMARY KEY, v)"],
   ];
-  for (const [place, [schema, other]] of pairs.entries()) {
-    await using pair = await corePair(schema, { other });
+  for (const [index, [schema, other]] of pairs.entries()) {
+    await using pair = await corePair(schema, { otherSchema: other });
     pair.a.run("INSERT INTO t VALUES ('007', 7)");
-    await pair.converged(...place === 0 ? ["t"] : []);
-    const waits = pair.b.node.applier.parkedTables.all.map(({ reason }) => reason);
-    assert.deepEqual(waits, place === 0 ? [] : ["column id is BLOB on the origin node but NUMERIC on this node"]);
+    await pair.converged(...index === 0 ? ["t"] : []);
+    const reasons = pair.b.node.applier.parkedTables.all.map(({ reason }) => reason);
+    assert.deepEqual(reasons, index === 0 ? [] : ["column id is BLOB on the origin node but NUMERIC on this node"]);
   }
 });
 
 const DROP_V = "ALTER TABLE t DROP COLUMN v";
 
 /** Both nodes run the `shared` steps first. Then each node runs the `staggered` steps in turn. */
-const RETURNS: readonly [what: string, together: readonly string[], apart: readonly string[]][] = [
-  ["a column returns to an earlier type", [rebuilt("INTEGER")], [rebuilt("TEXT")]],
+const TYPE_REVERSALS: readonly [what: string, together: readonly string[], apart: readonly string[]][] = [
+  ["a column returns to an earlier type", [buildRebuildSql("INTEGER")], [buildRebuildSql("TEXT")]],
   [
     "a recreated column returns to the dropped column's type",
     [DROP_V, "ALTER TABLE t ADD COLUMN v INTEGER"],
-    [rebuilt("TEXT")],
+    [buildRebuildSql("TEXT")],
   ],
   [
     "a column is replaced by one with its earlier type",
-    [rebuilt("INTEGER")],
+    [buildRebuildSql("INTEGER")],
     ["ALTER TABLE t ADD COLUMN v2 TEXT", "UPDATE t SET v2 = v", DROP_V, "ALTER TABLE t RENAME COLUMN v2 TO v"],
   ],
 ];
 
-for (const [what, together, apart] of RETURNS) {
-  test(`waits for the local migration when ${what}`, async () => {
+for (const [scenario, shared, staggered] of TYPE_REVERSALS) {
+  test(`waits for the local migration when ${scenario}`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v TEXT)");
     const { a, b } = pair;
     await pair.converged("t");
-    for (const step of together) {
+    for (const step of shared) {
       for (const node of [a, b]) node.run(step);
       await pair.converged();
     }
-    for (const step of apart) {
+    for (const step of staggered) {
       a.run(step);
       await pair.converged();
     }
     a.run("INSERT INTO t VALUES (1, '007')");
     await pair.converged();
-    for (const step of apart) {
+    for (const step of staggered) {
       b.run(step);
       await pair.converged();
     }
@@ -106,7 +106,7 @@ test("a type change that one node has reverted does not block replication", asyn
   const { a, b } = pair;
   await pair.converged("t");
   for (const type of ["INTEGER", "TEXT"]) {
-    a.run(rebuilt(type));
+    a.run(buildRebuildSql(type));
     await pair.converged();
   }
   a.run("INSERT INTO t VALUES (1, '007')");
@@ -118,9 +118,9 @@ test("a type change that one node has reverted does not block replication", asyn
 test("applies late changes to a column that changed its type and then took a dropped column's name", async () => {
   await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, w TEXT, v INTEGER)");
   const { a, b } = pair;
-  for (const node of [a, b]) node.run(rebuilt("INTEGER").replace("SELECT *", "SELECT id, v"));
+  for (const node of [a, b]) node.run(buildRebuildSql("INTEGER").replace("SELECT *", "SELECT id, v"));
   await pair.converged("t");
-  const steps = [rebuilt("TEXT"), "ALTER TABLE t RENAME COLUMN v TO w"];
+  const steps = [buildRebuildSql("TEXT"), "ALTER TABLE t RENAME COLUMN v TO w"];
   for (const step of steps) {
     a.run(step);
     await pair.converged();
@@ -137,13 +137,13 @@ test("applies late changes to a column that changed its type and then took a dro
   assert.deepEqual(a.rows("SELECT * FROM t"), [[1, "7"], [2, "008"]]);
 });
 
-for (const kept of ["", " DEFAULT 7"]) {
-  const how = kept === "" ? "loses" : "keeps";
+for (const defaultClause of ["", " DEFAULT 7"]) {
+  const how = defaultClause === "" ? "loses" : "keeps";
   test(`rows from a node that lacks a column get its DEFAULT as stored before a rebuild that ${how} the DEFAULT`, async () => {
     await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, w)");
     const { a, b } = pair;
     await pair.converged("t");
-    const migrations = ["ALTER TABLE t ADD COLUMN v REAL DEFAULT 7", rebuilt(`TEXT${kept}`, "w, ")];
+    const migrations = ["ALTER TABLE t ADD COLUMN v REAL DEFAULT 7", buildRebuildSql(`TEXT${defaultClause}`, "w, ")];
     for (const migration of migrations) {
       a.run(migration);
       await pair.converged();

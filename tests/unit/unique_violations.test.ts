@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mock, test } from "node:test";
 import { ParkedChangeStore } from "../../src/sqlite/metadata/parked_changes.ts";
-import { corePair, indexedOnOne } from "../harness/core_pair.ts";
+import { corePair, pairWithUniqueIndexOnB } from "../harness/core_pair.ts";
 
 const INDEX = "CREATE UNIQUE INDEX account_email ON account(email)";
 
@@ -65,14 +65,14 @@ test("keeps rows whose duplicates were fixed before the index was created but pu
   assert.deepEqual(a.rows("SELECT * FROM t ORDER BY id"), [[1, "old", "same"], [5, "old", "stays"]]);
 });
 
-for (const mend of ["UPDATE t SET v = 'other' WHERE id = 1", "DELETE FROM t WHERE id = 1"]) {
-  test(`resolves a violation when the existing row is changed: ${mend}`, async () => {
-    await using pair = await indexedOnOne("(1, 'same')");
+for (const update of ["UPDATE t SET v = 'other' WHERE id = 1", "DELETE FROM t WHERE id = 1"]) {
+  test(`resolves a violation when the existing row is changed: ${update}`, async () => {
+    await using pair = await pairWithUniqueIndexOnB("(1, 'same')");
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (2, 'same')");
     await pair.converged();
     assert.match(b.node.applier.parkedTables.all[0]!.reason, /same value under t_v/);
-    a.run(mend);
+    a.run(update);
     await pair.converged("t");
     assert.deepEqual(b.rows("SELECT * FROM t WHERE id = 2"), [[2, "same"]]);
   });
@@ -94,18 +94,18 @@ test("parks and keeps a local row that violates a UNIQUE index created after it 
   assert.deepEqual(b.rows("SELECT * FROM t ORDER BY id"), [[1, 1, "same"], [2, 2, "other"]]);
 });
 
-for (const [what, mend] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["shift", "v + 1"]]) {
-  test(`applies rows that ${what} their values under an index missing on their origin`, async () => {
-    await using pair = await indexedOnOne("(1, 1), (2, 2)");
+for (const [verb, update] of [["swap", "CASE id WHEN 1 THEN 2 ELSE 1 END"], ["shift", "v + 1"]]) {
+  test(`applies rows that ${verb} their values under an index missing on their origin`, async () => {
+    await using pair = await pairWithUniqueIndexOnB("(1, 1), (2, 2)");
     const { a, b } = pair;
-    a.run(`UPDATE t SET v = ${mend}`);
+    a.run(`UPDATE t SET v = ${update}`);
     await pair.converged("t");
     assert.deepEqual(b.node.applier.parkedTables.all, []);
   });
 }
 
 test("resolves a violation after thousands of later changes to the table", async () => {
-  await using pair = await indexedOnOne("(1, 'same')");
+  await using pair = await pairWithUniqueIndexOnB("(1, 'same')");
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (2, 'same')");
   for (let id = 3; id < 2_000; id++) a.run(`INSERT INTO t VALUES (${id}, ${id})`);
@@ -116,15 +116,17 @@ test("resolves a violation after thousands of later changes to the table", async
   assert.equal(b.rows("SELECT count(*) FROM t")[0]![0], 1_999);
 });
 
-const STRICTER = [
+const STRICTER_SCHEMAS = [
   ["u UNIQUE, v NOT NULL)", "", "NULL"],
   ["u ANY UNIQUE, v INTEGER) STRICT", "", "'text'"],
   ["u UNIQUE, v INTEGER)", "CREATE UNIQUE INDEX name ON t(json_extract(v, '$.name'))", "'no JSON'"],
 ] as const;
-for (const [rules, index, value] of STRICTER) {
+for (const [rules, index, value] of STRICTER_SCHEMAS) {
   test(`applies a rejected row with UNIQUE values once it is fixed: ${rules} ${index}`, async () => {
     const other = `CREATE TABLE t(id INTEGER PRIMARY KEY, ${rules}`;
-    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v INTEGER)", { other });
+    await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, u UNIQUE, v INTEGER)", {
+      otherSchema: other,
+    });
     const { a, b } = pair;
     a.run("INSERT INTO t VALUES (1, 'taken', 1)");
     await pair.converged("t");
@@ -140,7 +142,9 @@ for (const [rules, index, value] of STRICTER) {
 
 test("does not reread parked changes for each row that shifts its value under a new UNIQUE index", async () => {
   const rows = 300;
-  await using pair = await indexedOnOne(Array.from({ length: rows }, (_, i) => `(${i + 1}, ${i + 1})`).join());
+  await using pair = await pairWithUniqueIndexOnB(
+    Array.from({ length: rows }, (_, i) => `(${i + 1}, ${i + 1})`).join(),
+  );
   const { a, b } = pair;
   a.run("UPDATE t SET v = v + 1");
   let reads = 0;
@@ -148,9 +152,9 @@ test("does not reread parked changes for each row that shifts its value under a 
   const counted = mock.method(
     ParkedChangeStore.prototype,
     "read",
-    function (this: ParkedChangeStore, ...of: Parameters<typeof read>) {
+    function (this: ParkedChangeStore, ...args: Parameters<typeof read>) {
       reads++;
-      return read.apply(this, of);
+      return read.apply(this, args);
     },
   );
   await pair.converged("t");

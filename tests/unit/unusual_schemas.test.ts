@@ -132,11 +132,11 @@ test("a trigger created after the capture triggers does not publish unwritten ro
 });
 
 test("excludes and reports possible shadow tables of a virtual table with an unknown module", async () => {
-  const strange = 'CREATE VIRTUAL TABLE /* USING fts5 */ "my ""USING"" v"  USING vec0(a float[3])';
+  const virtualTableSql = 'CREATE VIRTUAL TABLE /* USING fts5 */ "my ""USING"" v"  USING vec0(a float[3])';
   await using pair = await corePair(
     `CREATE TABLE "my ""USING"" v_rowids"(rowid INTEGER PRIMARY KEY, id); CREATE TABLE docs_meta(id INTEGER PRIMARY KEY);
     CREATE VIRTUAL TABLE "docs" USING "fts5"(words); PRAGMA writable_schema = ON;
-    INSERT INTO sqlite_schema VALUES ('table', 'my "USING" v', 'my "USING" v', 0, '${strange}');
+    INSERT INTO sqlite_schema VALUES ('table', 'my "USING" v', 'my "USING" v', 0, '${virtualTableSql}');
     PRAGMA writable_schema = OFF`,
     { prepare: (app) => app.enableDefensive(false) },
   );
@@ -158,12 +158,15 @@ test("reports a table that cannot be captured, replicates the others, and publis
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'one'); INSERT INTO other VALUES (1, 'one')");
   await pair.converged("t");
-  const refused = () => a.node.installed.excluded.map(({ name, reason }) => `${name}: ${reason}`);
-  assert.match(refused().join("\n"), /^wide: SQLite rejected .*too large.*\nother: SQLite rejected .*already exists/);
-  assert.deepEqual(refused(), a.node.installed.schema.skipped.map(({ name, reason }) => `${name}: ${reason}`));
+  const listExcluded = () => a.node.installed.excluded.map(({ name, reason }) => `${name}: ${reason}`);
+  assert.match(
+    listExcluded().join("\n"),
+    /^wide: SQLite rejected .*too large.*\nother: SQLite rejected .*already exists/,
+  );
+  assert.deepEqual(listExcluded(), a.node.installed.schema.skipped.map(({ name, reason }) => `${name}: ${reason}`));
   for (const { app } of [a, b]) app.exec("DROP VIEW __marmot__other_change_log");
   await pair.converged("t", "other");
-  assert.equal(refused().length, 1);
+  assert.equal(listExcluded().length, 1);
   assert.deepEqual(b.rows("SELECT * FROM other"), [[1, "one"]]);
 });
 

@@ -9,7 +9,7 @@ import { type SchemaPair, schemaPair } from "../harness/schema_pair.ts";
 const INITIAL = "CREATE TABLE t(id INTEGER PRIMARY KEY, v); PRAGMA user_version = 1";
 
 async function expectVersion(pair: SchemaPair, version: number): Promise<void> {
-  await pair.travelled();
+  await pair.replicate();
   assert.deepEqual([pair.a, pair.b].flatMap((member) => member.rows("PRAGMA user_version")), [[version], [version]]);
 }
 
@@ -47,8 +47,8 @@ test("keeps the higher user_version when two nodes change it concurrently", asyn
 test("applies a user_version that an older release stored but did not apply", async () => {
   await using pair = await schemaPair(INITIAL);
   pair.a.run("PRAGMA user_version = 2");
-  await pair.alone(pair.a, 3_000);
-  writeMetadata(pair.b.node.db, "schema_agreed", pair.registry.facts.get(SCHEMA_KEY.name)!);
+  await pair.runAlone(pair.a, 3_000);
+  writeMetadata(pair.b.node.db, "schema_agreed", pair.registry.entries.get(SCHEMA_KEY.name)!);
   await expectVersion(pair, 2);
 });
 
@@ -60,7 +60,7 @@ test("keeps user_version when an older release proposes a schema without it", as
     return encodeSchema({ ...agreed, version: agreed.version + 1, userVersion: undefined });
   });
   await expectVersion(pair, 1);
-  assert.equal(decodeSchema(pair.registry.facts.get(SCHEMA_KEY.name)).userVersion, 1);
+  assert.equal(decodeSchema(pair.registry.entries.get(SCHEMA_KEY.name)).userVersion, 1);
 });
 
 test("ignores a stale user_version unless an operator chose that schema", () => {

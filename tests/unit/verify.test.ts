@@ -14,22 +14,22 @@ const SCHEMA =
   "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE TABLE named(name TEXT, part, v, PRIMARY KEY (name, part))";
 
 /** Writes through Marmot's own connection, which bypasses capture like a tool that has disabled triggers. */
-function unseen({ node }: CorePair["a"], sql: string): void {
+function writeUncaptured({ node }: CorePair["a"], sql: string): void {
   node.db.exec(sql);
 }
 
 /** Creates a pair whose clock advances so slowly that each chunk is read in a single step. */
-function pairInTime(schema = SCHEMA): Promise<CorePair> {
+function pairWithSlowClock(schema = SCHEMA): Promise<CorePair> {
   let time = 0;
   return corePair(schema, { now: () => time += 1 });
 }
 
-async function verified(pair: CorePair, more: { from?: string } = {}): Promise<VerificationResult> {
+async function runVerification(pair: CorePair, options: { from?: string } = {}): Promise<VerificationResult> {
   const { a, b } = pair;
-  const verification = a.node.engine.createVerification({ members: [a.node.id, b.node.id], rest: 0, ...more });
-  let isOver = false;
-  const running = verification.run(new AbortController().signal).finally(() => isOver = true);
-  for (let round = 0; !isOver && round < 500; round++) await pair.converged();
+  const verification = a.node.engine.createVerification({ members: [a.node.id, b.node.id], rest: 0, ...options });
+  let isDone = false;
+  const running = verification.run(new AbortController().signal).finally(() => isDone = true);
+  for (let round = 0; !isDone && round < 500; round++) await pair.converged();
   return await running;
 }
 
@@ -45,23 +45,23 @@ test("finds no differences in equal tables with unusual keys, even if chunks are
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 900) INSERT INTO named SELECT i % 7, i, i FROM n",
   );
   await pair.converged("t", "named");
-  const { differing, silent, skipped, rows } = await verified(pair);
+  const { differing, silent, skipped, rows } = await runVerification(pair);
   assert.deepEqual([differing, [...silent], [...skipped]], [[], [], []]);
   assert.equal(rows, 2405);
 });
 
 test("reports uncaptured writes and repairs them from the chosen node", async () => {
-  await using pair = await pairInTime();
+  await using pair = await pairWithSlowClock();
   const { a, b } = pair;
   a.run(
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) INSERT INTO t SELECT i, 'old' FROM n",
   );
   await pair.converged("t");
-  unseen(
+  writeUncaptured(
     b,
     "UPDATE t SET v = 'unseen' WHERE id = 1500; DELETE FROM t WHERE id = 7; INSERT INTO t VALUES (9999, 'more')",
   );
-  const { differences, differing } = await verified(pair);
+  const { differences, differing } = await runVerification(pair);
   assert.equal(differences, 3);
   assert.deepEqual(differing.map(({ table, key }) => [table, ...key.flat()]), [
     ["t", "id", 7n],
@@ -69,73 +69,75 @@ test("reports uncaptured writes and repairs them from the chosen node", async ()
     ["t", "id", 9999n],
   ]);
   assert.equal(differing[0]!.rows[b.node.id], "missing");
-  assert.equal((await verified(pair, { from: b.node.id })).published, 3);
+  assert.equal((await runVerification(pair, { from: b.node.id })).published, 3);
   await pair.converged("t");
   assert.deepEqual(a.rows("SELECT v FROM t WHERE id IN (7, 1500, 9999)"), [["unseen"], ["more"]]);
-  assert.equal((await verified(pair)).differences, 0);
+  assert.equal((await runVerification(pair)).differences, 0);
 });
 
 test("completes a repair even if the request to publish the rows is lost", async () => {
-  await using pair = await pairInTime();
+  await using pair = await pairWithSlowClock();
   const { a, b, stream } = pair;
   a.run("INSERT INTO t VALUES (1, 'old')");
   await pair.converged("t");
-  unseen(b, "UPDATE t SET v = 'unseen'");
+  writeUncaptured(b, "UPDATE t SET v = 'unseen'");
   const publish = stream.publish.bind(stream);
   let lost = 0;
   stream.publish = (data) => {
-    if (lost > 0 || !kindsIn(data).includes("publish")) return publish(data);
+    if (lost > 0 || !listVerifyKinds(data).includes("publish")) return publish(data);
     lost++;
     return Promise.reject(new Error("timed out"));
   };
-  assert.equal((await verified(pair, { from: b.node.id })).published, 1);
-  const ofA = () => a.rows("SELECT v FROM t").flat()[0];
-  for (let round = 0; ofA() !== "unseen" && round < 50; round++) await pair.converged();
-  assert.deepEqual([ofA(), lost], ["unseen", 1]);
+  assert.equal((await runVerification(pair, { from: b.node.id })).published, 1);
+  const readValueOnA = () => a.rows("SELECT v FROM t").flat()[0];
+  for (let round = 0; readValueOnA() !== "unseen" && round < 50; round++) await pair.converged();
+  assert.deepEqual([readValueOnA(), lost], ["unseen", 1]);
 });
 
-for (const who of ["a", "b"] as const) {
-  test(`repairs exactly once if the broker fails while node ${who} is asked to publish its rows`, async () => {
-    await using pair = await pairInTime();
+for (const source of ["a", "b"] as const) {
+  test(`repairs exactly once if the broker fails while node ${source} is asked to publish its rows`, async () => {
+    await using pair = await pairWithSlowClock();
     const { a, b, stream } = pair;
     a.run("INSERT INTO t VALUES (1, 'old')");
     await pair.converged("t");
-    unseen(pair[who], "UPDATE t SET v = 'unseen'");
+    writeUncaptured(pair[source], "UPDATE t SET v = 'unseen'");
     const publish = stream.publish.bind(stream);
-    let orders = 0;
+    let publishRequests = 0;
     stream.publish = (data) => {
-      if (!kindsIn(data).includes("publish") || orders++ > 0) return publish(data);
+      if (!listVerifyKinds(data).includes("publish") || publishRequests++ > 0) return publish(data);
       // The broker stores the message, but its acknowledgement is lost.
       void publish(data);
       b.node.engine.publishers[0]!.restart("the broker was unreachable");
       void settle().then(() => a.node.engine.advanceRepairs());
       return Promise.reject(new Error("timed out"));
     };
-    assert.equal((await verified(pair, { from: pair[who].node.id })).published, 1);
+    assert.equal((await runVerification(pair, { from: pair[source].node.id })).published, 1);
     for (let round = 0; round < 50; round++) await pair.converged();
-    assert.deepEqual([a.rows("SELECT v FROM t"), b.rows("SELECT v FROM t"), orders], [[["unseen"]], [["unseen"]], 1]);
+    assert.deepEqual([a.rows("SELECT v FROM t"), b.rows("SELECT v FROM t"), publishRequests], [[["unseen"]], [[
+      "unseen",
+    ]], 1]);
   });
 }
 
 /** Lists the kinds of the verification messages in a stream message. */
-function kindsIn(data: Uint8Array): (string | undefined)[] {
+function listVerifyKinds(data: Uint8Array): (string | undefined)[] {
   const { frame } = decodeMessage(data);
   const tables = frame.length === 0 ? [] : decodeFrame(frame);
-  const notes = tables.filter(({ table }) => table === VERIFY_SHAPE.table).flatMap(({ changes }) => changes);
-  return notes.map((note) => decodeVerifyMessage(note)?.kind);
+  const verifyRows = tables.filter(({ table }) => table === VERIFY_SHAPE.table).flatMap(({ changes }) => changes);
+  return verifyRows.map((row) => decodeVerifyMessage(row)?.kind);
 }
 
 /** Counts the requests to compare individual rows. */
-function looksIn({ messages }: MemoryStream): number {
-  return messages.flatMap(({ data }) => kindsIn(data)).filter((kind) => kind === "rows").length;
+function countRowRequests({ messages }: MemoryStream): number {
+  return messages.flatMap(({ data }) => listVerifyKinds(data)).filter((kind) => kind === "rows").length;
 }
 
-const ABSENCES: readonly [when: string, isAway: (looks: number) => boolean][] = [
-  ["goes offline", (looks) => looks > 0],
-  ["comes back online", (looks) => looks === 0],
+const OUTAGES: readonly [when: string, isAway: (rowRequests: number) => boolean][] = [
+  ["goes offline", (rowRequests) => rowRequests > 0],
+  ["comes back online", (rowRequests) => rowRequests === 0],
 ];
 
-for (const [when, isAway] of ABSENCES) {
+for (const [when, isOffline] of OUTAGES) {
   test(`finds a differing row even if a third node ${when} during the comparison`, async () => {
     await using folder = await tempFolder();
     const stream = new MemoryStream("changes-1");
@@ -151,14 +153,14 @@ for (const [when, isAway] of ABSENCES) {
     b.db.exec("DELETE FROM t WHERE id = 1");
 
     const verification = a.engine.createVerification({ members: [third.id, a.id, b.id], rest: 0 });
-    let isOver = false;
-    const running = verification.run(new AbortController().signal).finally(() => isOver = true);
-    for (let round = 0; !isOver && round < 2_000; round++) {
-      const present = isAway(looksIn(stream)) ? [a, b] : [third, a, b];
-      for (const node of present) node.publish(0);
+    let isDone = false;
+    const running = verification.run(new AbortController().signal).finally(() => isDone = true);
+    for (let round = 0; !isDone && round < 2_000; round++) {
+      const online = isOffline(countRowRequests(stream)) ? [a, b] : [third, a, b];
+      for (const node of online) node.publish(0);
       stream.flush();
       await settle();
-      for (const node of present) {
+      for (const node of online) {
         node.receive(0, Infinity);
         while (node.apply(0) !== undefined);
         node.engine.advanceRepairs();
@@ -180,7 +182,9 @@ test("nodes of the first release skip verification messages", () => {
 });
 
 test("reports a displaced row that survived on a node that had already dropped the constraint", async () => {
-  await using pair = await pairInTime("CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE UNIQUE INDEX t_v ON t(v)");
+  await using pair = await pairWithSlowClock(
+    "CREATE TABLE t(id INTEGER PRIMARY KEY, v); CREATE UNIQUE INDEX t_v ON t(v)",
+  );
   const { a, b } = pair;
   a.run("INSERT INTO t VALUES (1, 'x')");
   await pair.converged("t");
@@ -188,6 +192,6 @@ test("reports a displaced row that survived on a node that had already dropped t
   await pair.converged("t");
   a.run("INSERT OR REPLACE INTO t VALUES (2, 'x'); DROP INDEX t_v");
   await pair.converged();
-  const { differing } = await verified(pair);
+  const { differing } = await runVerification(pair);
   assert.deepEqual(differing.map(({ key, rows }) => [key, rows[a.node.id]]), [[[["id", 1n]], "missing"]]);
 });

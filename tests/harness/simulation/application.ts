@@ -2,7 +2,7 @@
 import type { Random } from "../random.ts";
 import { migratingStatement, type Migrations, rebuiltTable } from "./migrations.ts";
 import type { SimulatedNode } from "./node.ts";
-import { isNext, mayMigrate } from "./operator.ts";
+import { mayChangeClusterSchema, mayMigrate } from "./operator.ts";
 import type { TableSpec } from "./tables.ts";
 
 /** An error to inject into one of Marmot's statements. */
@@ -15,29 +15,29 @@ export interface StatementFault {
 }
 
 /** Exceeds the size of any simulated cluster. */
-const MOST_NODES = 16;
+const NODE_ID_STRIDE = 16;
 /** Limits the rows per transaction. Recursive triggers can write 100,000 rows, and a history would then take hours. */
-const MOST_CHANGES = 1_000;
-const REFUSED = /constraint failed|datatype mismatch|cannot store|trigger recursion|triggers nested too deep/;
+const MAX_CHANGES = 1_000;
+const REJECTED = /constraint failed|datatype mismatch|cannot store|trigger recursion|triggers nested too deep/;
 const LOCKED = /database (table )?is locked|database schema is locked/;
 
 export class Application {
   /** Identifies the open transaction that holds the write lock, if any. */
-  held: object | undefined;
+  heldLock: object | undefined;
 
   constructor(private readonly node: SimulatedNode) {}
 
-  get holding(): boolean {
-    return this.held !== undefined;
+  get isHoldingLock(): boolean {
+    return this.heldLock !== undefined;
   }
 
   /** Runs one random transaction. Returns true if it committed. */
   write(): boolean {
-    const { world, file, changing } = this.node;
-    if (this.holding) return false;
+    const { world, file, migrationModel } = this.node;
+    if (this.isHoldingLock) return false;
     if (!this.awaitsCapture) return this.tryWrite();
     world.counters.add("transactions without triggers");
-    return changing!.withoutTriggers(file, this.node.rebuilt!, () => this.tryWrite());
+    return migrationModel!.withoutTriggers(file, this.node.rebuilt!, () => this.tryWrite());
   }
 
   private tryWrite(): boolean {
@@ -47,7 +47,7 @@ export class Application {
       this.runAll();
       return this.end();
     } catch (error) {
-      this.giveUp(error);
+      this.handleError(error);
       world.counters.add("application transactions rejected");
       return false;
     }
@@ -62,68 +62,70 @@ export class Application {
   }
 
   /** Starts a write transaction and keeps it open for `ms` milliseconds. */
-  hold(ms: number): void {
+  holdLock(ms: number): void {
     const { world, file } = this.node;
-    if (this.holding || this.awaitsCapture) return;
+    if (this.isHoldingLock || this.awaitsCapture) return;
     try {
       file.app.exec("BEGIN IMMEDIATE");
     } catch (error) {
-      return this.giveUp(error);
+      return this.handleError(error);
     }
-    this.held = {};
+    this.heldLock = {};
     world.counters.add("locks held");
     const { app } = file;
     try {
       this.runAll();
     } catch (error) {
-      this.held = undefined;
-      return this.giveUp(error);
+      this.heldLock = undefined;
+      return this.handleError(error);
     }
     world.time.after(ms, () => {
-      if (!this.holding || file.app !== app) return;
-      this.held = undefined;
+      if (!this.isHoldingLock || file.app !== app) return;
+      this.heldLock = undefined;
       try {
         this.end();
       } catch (error) {
-        this.giveUp(error);
+        this.handleError(error);
       }
     });
   }
 
   /** Runs a schema change if the node is ready for it. Returns true if it was applied. */
-  change(sql: string): boolean {
-    const { world: { setting: { migrations, travels } }, file, changes } = this.node;
-    if (this.holding || this.awaitsCapture || (travels && !isNext(this.node))) return false;
+  changeSchema(sql: string): boolean {
+    const { world: { scenario: { migrations, replicatesSchema } }, file, changes } = this.node;
+    if (this.isHoldingLock || this.awaitsCapture || (replicatesSchema && !mayChangeClusterSchema(this.node))) {
+      return false;
+    }
     if (migrations !== undefined && !mayMigrate(file, sql, migrations, changes)) return false;
     try {
       // SQLite alters its cached copy of the schema, so refresh that copy in case Marmot applied a remote change.
-      if (travels) file.app.exec("SELECT 1 FROM sqlite_schema");
+      if (replicatesSchema) file.app.exec("SELECT 1 FROM sqlite_schema");
       file.app.exec(sql);
       this.node.world.trace(this.node.name, () => `  ${sql}`);
       this.node.world.counters.add("schema changes");
       this.node.changes = changes + 1;
       this.node.rebuilt = rebuiltTable(sql) ?? this.node.rebuilt;
-      this.committed();
+      this.recordCommit();
       return true;
     } catch (error) {
-      this.giveUp(error);
+      this.handleError(error);
       return false;
     }
   }
 
   /** Updates every row without changing it, so that nodes that lack the rows receive them. */
-  writeAgain(table: string): void {
+  rewriteRows(table: string): void {
     const { file } = this.node;
     const column = file.rows(`SELECT name FROM pragma_table_info('${table}') WHERE pk = 1`)[0]?.[0];
     if (column === undefined) return;
     file.app.exec(`UPDATE "${table}" SET "${column}" = "${column}"`);
-    this.committed();
+    this.recordCommit();
   }
 
   /** Rolls back the open transaction, if any, before the file is replaced. */
-  letGo(): void {
-    if (!this.holding) return;
-    this.held = undefined;
+  abortTransaction(): void {
+    if (!this.isHoldingLock) return;
+    this.heldLock = undefined;
     this.node.file.app.exec("ROLLBACK");
   }
 
@@ -134,30 +136,30 @@ export class Application {
     file.app.exec(rollsBack ? "ROLLBACK" : "COMMIT");
     if (rollsBack) return false;
     world.counters.add("application transactions");
-    this.committed();
+    this.recordCommit();
     return true;
   }
 
-  private committed(): void {
+  private recordCommit(): void {
     this.node.changed = true;
-    this.node.world.record(this.node);
+    this.node.world.recordTransaction(this.node);
     this.node.alive?.fileChanged(false);
   }
 
-  private giveUp(error: unknown): void {
+  private handleError(error: unknown): void {
     const text = String(error);
     if (this.node.file.app.isTransaction) this.node.file.app.exec("ROLLBACK");
-    if (!REFUSED.test(text) && !LOCKED.test(text)) throw error;
+    if (!REJECTED.test(text) && !LOCKED.test(text)) throw error;
   }
 
   private runAll(): void {
-    const before = this.changesSoFar();
-    for (const sql of this.statements()) this.run(sql);
-    if (this.changesSoFar() - before > MOST_CHANGES) throw new Error("triggers nested too deep: too many changes");
+    const before = this.countChanges();
+    for (const sql of this.drawStatements()) this.run(sql);
+    if (this.countChanges() - before > MAX_CHANGES) throw new Error("triggers nested too deep: too many changes");
   }
 
   /** Counts the rows that this connection has changed, including those changed by triggers. */
-  private changesSoFar(): number {
+  private countChanges(): number {
     return Number(this.node.file.app.prepare("SELECT total_changes() AS n").get()!.n);
   }
 
@@ -167,41 +169,48 @@ export class Application {
     try {
       this.node.file.app.exec(sql);
     } catch (error) {
-      if (!REFUSED.test(String(error)) || !this.node.file.app.isTransaction) throw error;
+      if (!REJECTED.test(String(error)) || !this.node.file.app.isTransaction) throw error;
     }
   }
 
-  private migrating({ tables, renames }: Migrations): string {
+  private drawMigratingStatement({ tables, renames }: Migrations): string {
     const { world, changes } = this.node;
     const row = world.random.below(8);
-    const own = MOST_NODES * row + world.nodes.indexOf(this.node);
+    const own = NODE_ID_STRIDE * row + world.nodes.indexOf(this.node);
     return migratingStatement(tables[changes]!, renames ? own : row, world.random);
   }
 
-  private statements(): string[] {
+  private drawStatements(): string[] {
     const { world } = this.node;
-    const { random, setting } = world;
-    const own = setting.tables.filter(({ name }) => name !== "pair" && name !== "ledger");
-    const statements = Array.from(
+    const { random, scenario } = world;
+    const own = scenario.tables.filter(({ name }) => name !== "pair" && name !== "ledger");
+    const drawStatements = Array.from(
       { length: 1 + random.below(random.below(6) === 0 ? 10 : 3) },
-      () => setting.migrations === undefined ? statement(random.pick(own), random) : this.migrating(setting.migrations),
+      () =>
+        scenario.migrations === undefined
+          ? drawStatement(random.pick(own), random)
+          : this.drawMigratingStatement(scenario.migrations),
     );
     if (random.below(3) === 0) {
       const n = world.next();
-      statements.splice(random.below(statements.length + 1), 0, `REPLACE INTO pair VALUES (1, ${n})`);
-      statements.push(`REPLACE INTO pair VALUES (2, ${n})`);
+      drawStatements.splice(random.below(drawStatements.length + 1), 0, `REPLACE INTO pair VALUES (1, ${n})`);
+      drawStatements.push(`REPLACE INTO pair VALUES (2, ${n})`);
     }
-    if (random.below(3) === 0) statements.push(`INSERT INTO ledger VALUES ('${this.node.name}-${world.next()}', 1)`);
-    if (random.below(6) > 0) return statements;
-    const place = random.below(statements.length);
+    if (random.below(3) === 0) {
+      drawStatements.push(`INSERT INTO ledger VALUES ('${this.node.name}-${world.next()}', 1)`);
+    }
+    if (random.below(6) > 0) return drawStatements;
+    const index = random.below(drawStatements.length);
     const end = random.below(2) === 0 ? "ROLLBACK TO s; RELEASE s" : "RELEASE s";
     // The two `pair` rows must be written together, so neither may be rolled back alone.
-    if (!statements[place]!.includes("pair")) statements[place] = `SAVEPOINT s; ${statements[place]}; ${end}`;
-    return statements;
+    if (!drawStatements[index]!.includes("pair")) {
+      drawStatements[index] = `SAVEPOINT s; ${drawStatements[index]}; ${end}`;
+    }
+    return drawStatements;
   }
 }
 
-function statement({ name, columns, key, value }: TableSpec, random: Random): string {
+function drawStatement({ name, columns, key, value }: TableSpec, random: Random): string {
   const one = () => `(${columns.map((column) => value(column, random)).join(", ")})`;
   const list = columns.join(", ");
   const where = `${key.map((column) => `${column} IS ${value(column, random)}`).join(" AND ")}`;
@@ -219,8 +228,8 @@ function statement({ name, columns, key, value }: TableSpec, random: Random): st
   if (x < 65) return `UPDATE OR REPLACE ${name} SET ${set} WHERE ${where}`;
   if (x < 71) return `UPDATE ${name} SET ${set} WHERE ${column} IS ${value(column, random)}`;
   // A row that takes over its parent's key is deleted by the cascade from that parent.
-  const taken = name === "tree" && random.below(2) === 0 ? "coalesce(v, id)" : value(keyColumn, random);
-  if (x < 80) return `UPDATE OR REPLACE ${name} SET ${keyColumn} = ${taken} WHERE ${where}`;
+  const newKey = name === "tree" && random.below(2) === 0 ? "coalesce(v, id)" : value(keyColumn, random);
+  if (x < 80) return `UPDATE OR REPLACE ${name} SET ${keyColumn} = ${newKey} WHERE ${where}`;
   if (x < 92) return `DELETE FROM ${name} WHERE ${where}`;
   if (x < 94) return `DELETE FROM ${name}`;
   return `REPLACE INTO ${name}(${list}) VALUES ${one()}, ${one()}, ${one()}, ${one()}`;

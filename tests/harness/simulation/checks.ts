@@ -1,42 +1,48 @@
 /** Checks the invariants after every event, by reading each node's file through a separate connection. */
-import type { Stored } from "./cluster_broker.ts";
+import type { StoredMessage } from "./cluster_broker.ts";
 import type { Entry } from "./entries.ts";
-import { type Glance, HALF_APPLIED, type NodeFile } from "./file.ts";
+import { type FileSummary, type NodeFile, PARTIALLY_APPLIED_SQL } from "./file.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
 /** Returns true if a batch is partially applied on the node. */
-export function isHalfApplied(node: SimulatedNode): boolean {
-  return node.file.rows(HALF_APPLIED).length > 0;
+export function isPartiallyApplied(node: SimulatedNode): boolean {
+  return node.file.rows(PARTIALLY_APPLIED_SQL).length > 0;
 }
 
 /** Checks the invariants of a node whose file has changed. */
-export function check(world: World, node: SimulatedNode): void {
+export function checkInvariants(world: World, node: SimulatedNode): void {
   if (!node.isInstalled || !node.file.hasChanged()) return;
   // Without migrations the check needs few statements, and locking for each is cheaper than a transaction.
-  if (node.changing === undefined) checkState(world, node);
-  else node.file.reading(() => checkState(world, node));
+  if (node.migrationModel === undefined) checkState(world, node);
+  else node.file.inReadTransaction(() => checkState(world, node));
 }
 
 function checkState(world: World, node: SimulatedNode): void {
   world.counters.add("checks");
-  const glance = node.file.glance();
-  const pending = noEcho(world, node, glance);
+  const summary = node.file.readSummary();
+  const pending = checkNoEcho(world, node, summary);
   // The reference model covers only whole batches. The state is compared once the rest of the batch is applied.
-  if (glance.isHalfApplied) return world.counters.add("partially applied batches observed");
-  wholeTransactions(world, node, glance);
-  triggersOnce(node, glance);
-  const at = positions(world, node, glance);
-  world.note(`${world.time.now} ${node.name} ${at.map((stored) => stored?.sequence ?? 0)} ${pending.length}`);
-  const late = world.setting.later.length > 0 && isOvertaken(node);
-  if (isYoung(world, node, at) || late || world.isMended) return;
-  lawful(world, node, at, pending);
-  if (node.changing?.check(node.file, at, node.changes)) world.counters.add("states of migrating tables compared");
+  if (summary.isPartiallyApplied) return world.counters.add("partially applied batches observed");
+  checkAtomicity(world, node, summary);
+  checkTriggerEffects(node, summary);
+  const at = findCursorMessages(world, node, summary);
+  world.addToDigest(`${world.time.now} ${node.name} ${at.map((stored) => stored?.sequence ?? 0)} ${pending.length}`);
+  const isMisordered = world.scenario.schemaChanges.length > 0 && hasNewerTrigger(node);
+  if (isAheadOfCursors(world, node, at) || isMisordered || world.hasInjectedDifference) return;
+  checkAgainstModel(world, node, at, pending);
+  if (node.migrationModel?.check(node.file, at, node.changes)) {
+    world.counters.add("states of migrating tables compared");
+  }
 }
 
 /** Returns the message at each shard's cursor. The cursors are stored in the same file as the rows (I3). */
-function positions(world: World, node: SimulatedNode, { cursors }: Glance): (Stored | undefined)[] {
+function findCursorMessages(
+  world: World,
+  node: SimulatedNode,
+  { cursors }: FileSummary,
+): (StoredMessage | undefined)[] {
   return world.broker.streams.map((stream, shard) => {
     const cursor = cursors.get(shard);
     if (cursor === undefined || cursor.sequence === 0) return undefined;
@@ -51,27 +57,29 @@ function positions(world: World, node: SimulatedNode, { cursors }: Glance): (Sto
 }
 
 /** Returns true while a clone contains changes from its source that its cursors have not yet passed. */
-function isYoung(world: World, node: SimulatedNode, at: readonly (Stored | undefined)[]): boolean {
+function isAheadOfCursors(world: World, node: SimulatedNode, at: readonly (StoredMessage | undefined)[]): boolean {
   if (node.ahead.size === 0) return false;
-  const left = new Set(node.ahead);
+  const remaining = new Set(node.ahead);
   for (let stored of at) {
-    for (; stored !== undefined; stored = stored.before) {
-      for (const { stamp } of world.law.of(stored).entries) left.delete(stamp);
+    for (; stored !== undefined; stored = stored.previous) {
+      for (const { stamp } of world.model.getOutcome(stored).entries) remaining.delete(stamp);
     }
   }
-  node.ahead = left;
-  return left.size > 0;
+  node.ahead = remaining;
+  return remaining.size > 0;
 }
 
-function lawful(
+function checkAgainstModel(
   world: World,
   node: SimulatedNode,
-  at: readonly (Stored | undefined)[],
+  at: readonly (StoredMessage | undefined)[],
   pending: readonly Entry[],
 ): void {
-  const wanted = node.file.lawful(at, pending);
-  const found = node.file.dump(pending.length === 0);
-  if (found !== wanted) throw new Violation(`I1: ${node.name} differs from the model\n${difference(wanted, found)}`);
+  const expected = node.file.dumpExpected(at, pending);
+  const actual = node.file.dump(pending.length === 0);
+  if (actual !== expected) {
+    throw new Violation(`I1: ${node.name} differs from the model\n${diffLines(expected, actual)}`);
+  }
   world.counters.add("states compared with the reference model");
 }
 
@@ -80,8 +88,8 @@ function lawful(
  * (I5).
  * @returns the pending entries of the tables that do not migrate, with their original values
  */
-function noEcho(world: World, node: SimulatedNode, { stamps }: Glance): Entry[] {
-  const others = node.file.otherPending();
+function checkNoEcho(world: World, node: SimulatedNode, { stamps }: FileSummary): Entry[] {
+  const others = node.file.migratingPending();
   const isNew = (stamp: string) => !world.entries.has(stamp);
   const entries = [...stamps.some(isNew) ? node.file.pending() : [], ...others];
   const fresh = entries.filter(({ stamp }) => isNew(stamp));
@@ -90,17 +98,17 @@ function noEcho(world: World, node: SimulatedNode, { stamps }: Glance): Entry[] 
       throw new Violation(`I5: ${node.name} has an unexpected entry: ${entry.table} ${entry.values}`);
     }
     world.entries.record(entry);
-    node.must.add(entry.stamp);
+    node.requiredStamps.add(entry.stamp);
   }
-  return stamps.map((stamp) => world.entries.of(stamp));
+  return stamps.map((stamp) => world.entries.get(stamp));
 }
 
 /** Returns true if an application trigger is newer than the capture triggers, so entries may be out of order. */
-export function isOvertaken({ file }: SimulatedNode): boolean {
-  return file.ofSchema(newerTriggers).length > 0;
+export function hasNewerTrigger({ file }: SimulatedNode): boolean {
+  return file.cachePerSchema(findNewerTriggers).length > 0;
 }
 
-function newerTriggers(file: NodeFile): unknown[] {
+function findNewerTriggers(file: NodeFile): unknown[] {
   return file.rows(
     "SELECT 1 FROM sqlite_schema AS u, sqlite_schema AS m WHERE u.type = 'trigger' AND m.type = 'trigger' " +
       "AND u.tbl_name = m.tbl_name AND u.name NOT LIKE '\\_\\_marmot%' ESCAPE '\\' AND m.name LIKE '\\_\\_marmot%' ESCAPE '\\' " +
@@ -112,15 +120,15 @@ function newerTriggers(file: NodeFile): unknown[] {
  * Checks that readers never see part of a transaction (I4). The check is skipped with several shards, where the two
  * rows may appear separately, and after a row was deleted to test verification.
  */
-function wholeTransactions(world: World, node: SimulatedNode, { pair }: Glance): void {
-  if (world.shards > 1 || world.isMended) return;
+function checkAtomicity(world: World, node: SimulatedNode, { pair }: FileSummary): void {
+  if (world.shards > 1 || world.hasInjectedDifference) return;
   if (pair.length > 0 && (pair.length === 1 || pair[0] !== pair[1])) {
     throw new Violation(`I4: ${node.name} shows a partial transaction: ${pair.join()}`);
   }
 }
 
 /** Checks that a trigger that writes to an unreplicated table takes effect once per change on each node (I5). */
-function triggersOnce(node: SimulatedNode, { audit, ledger }: Glance): void {
+function checkTriggerEffects(node: SimulatedNode, { audit, ledger }: FileSummary): void {
   if (audit === ledger) return;
   const wrong = node.file.rows(
     "SELECT what FROM audit GROUP BY what HAVING count(*) > 1 UNION ALL SELECT id FROM ledger WHERE id NOT IN (SELECT what FROM audit) " +
@@ -130,8 +138,8 @@ function triggersOnce(node: SimulatedNode, { audit, ledger }: Glance): void {
 }
 
 /** Lists the lines that occur in only one of two texts. */
-export function difference(wanted: string, found: string): string {
-  const [some, others] = [new Set(wanted.split("\n")), new Set(found.split("\n"))];
+export function diffLines(expected: string, actual: string): string {
+  const [some, others] = [new Set(expected.split("\n")), new Set(actual.split("\n"))];
   const only = (a: Set<string>, b: Set<string>) =>
     [...a].filter((line) => !b.has(line)).map((line) => line.slice(0, 200));
   return [

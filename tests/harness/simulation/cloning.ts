@@ -1,13 +1,13 @@
 /** Copies a node's file for a clone or a resync. Virtual time is paused during the copy, which takes real time. */
 import { cloneDatabase } from "../../../src/backup/snapshot/clone.ts";
-import { isHalfApplied } from "./checks.ts";
+import { isPartiallyApplied } from "./checks.ts";
 import type { Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
 
 const SILENT = { debug() {}, info() {}, warn() {}, error() {} };
 
 /** Describes the changes that a copy contains although they come after its cursors in the streams. */
-export interface Cloned {
+export interface CloneState {
   /** The stamps of those changes. */
   readonly ahead: ReadonlySet<string>;
   /** The source's cursors when the copy was released, by shard. */
@@ -23,61 +23,63 @@ export interface Cloned {
 export function cloneNode(
   node: SimulatedNode,
   to: string,
-  isAble = () => true,
-): { readonly made: Promise<Cloned>; readonly still: Promise<unknown> } {
+  isSourceHealthy = () => true,
+): { readonly result: Promise<CloneState>; readonly idle: Promise<unknown> } {
   const { time } = node.world;
   const asleep = Promise.withResolvers<void>();
   const ahead = new Set(node.ahead);
   let [isCopied, hasPending, changes] = [false, false, 0];
   // A copy with a partially applied batch is discarded and taken again, so record the state of each attempt.
-  const copying = () => {
+  const recordAttempt = () => {
     if (isCopied) return;
     const pending = node.file.allPending();
     for (const { stamp } of pending) ahead.add(stamp);
     hasPending ||= pending.length > 0;
     changes = node.changes;
-    isCopied = !isHalfApplied(node);
+    isCopied = !isPartiallyApplied(node);
   };
-  copying();
-  const { signal } = node.endClones;
+  recordAttempt();
+  const { signal } = node.cloneAbort;
   const sleep = (ms: number) => {
     asleep.resolve();
     return new Promise<void>((resolve, reject) =>
       void time.after(ms, () => {
         if (signal.aborted) return reject(signal.reason);
-        if (!isAble()) return reject(new Error("the source node is stalled"));
-        copying();
+        if (!isSourceHealthy()) return reject(new Error("the source node is stalled"));
+        recordAttempt();
         resolve();
       })
     );
   };
-  const made = cloneDatabase({ from: node.path, to, log: SILENT, signal, clock: { now: () => time.now, sleep } })
-    .then((): Cloned => {
+  const result = cloneDatabase({ from: node.path, to, log: SILENT, signal, clock: { now: () => time.now, sleep } })
+    .then((): CloneState => {
       const aheadTo = new Map(node.aheadTo);
       for (const [shard, cursor] of hasPending ? node.file.cursors() : []) {
         if (cursor.sequence > (aheadTo.get(shard)?.sequence ?? 0)) aheadTo.set(shard, cursor);
       }
       return { ahead, aheadTo, changes };
     });
-  return { made, still: Promise.race([made.catch(() => {}), asleep.promise]) };
+  return { result, idle: Promise.race([result.catch(() => {}), asleep.promise]) };
 }
 
 /** Fetches the database of a healthy peer for a resync. Rejects if there is no such peer. */
-export async function cloneOther(node: SimulatedNode, to: string): Promise<void> {
+export async function clonePeer(node: SimulatedNode, to: string): Promise<void> {
   const { world } = node;
-  const able = world.nodes.filter((other) => other !== node && !other.application.holding && goesOn(other));
-  if (able.length === 0) throw new Error("no healthy peer is running");
-  const other = world.random.pick(able);
-  const { made, still } = cloneNode(other, to, () => goesOn(other));
-  world.time.outside = still;
-  const { ahead, aheadTo } = await made;
+  const candidates = world.nodes.filter((other) =>
+    other !== node && !other.application.isHoldingLock && isHealthy(other)
+  );
+  if (candidates.length === 0) throw new Error("no healthy peer is running");
+  const other = world.random.pick(candidates);
+  const { result, idle } = cloneNode(other, to, () => isHealthy(other));
+  world.time.realTimeWork = idle;
+  const { ahead, aheadTo } = await result;
   node.ahead = new Set([...node.ahead, ...ahead]);
   node.aheadTo = new Map(aheadTo);
-  world.entries.copiedUnseen(other.changing, node.changing);
+  world.entries.copyUncaptured(other.migrationModel, node.migrationModel);
   world.counters.add("resync copies");
 }
 
-function goesOn({ alive }: SimulatedNode): boolean {
+function isHealthy({ alive }: SimulatedNode): boolean {
   if (!alive?.started) return false;
   const { connected, shards } = alive.running.status();
   return connected && shards.length > 0 && shards.every(({ stopped }) => stopped === null);

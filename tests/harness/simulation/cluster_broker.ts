@@ -10,8 +10,8 @@ import { MemoryKeyValueStore } from "../memory_registry.ts";
  * A stored message with a link to its predecessor. After a truncation, these links distinguish the old and new
  * branches.
  */
-export interface Stored extends StreamMessage {
-  readonly before: Stored | undefined;
+export interface StoredMessage extends StreamMessage {
+  readonly previous: StoredMessage | undefined;
   readonly shard: number;
 }
 
@@ -22,19 +22,19 @@ export interface Position {
   readonly time: number;
 }
 
-function nameOf({ sequence, digest, time }: Position): string {
+function formatPosition({ sequence, digest, time }: Position): string {
   return `${sequence} ${digest} ${time}`;
 }
 
 export class ClusterStream {
-  readonly messages: Stored[] = [];
+  readonly messages: StoredMessage[] = [];
   /** Every message that was ever stored, including purged and truncated ones, by position. */
-  private readonly known = new Map<string, Stored>();
+  private readonly known = new Map<string, StoredMessage>();
   private first = 1;
-  private last: Stored | undefined;
+  private last: StoredMessage | undefined;
   private readonly listeners = new Set<() => void>();
   /** A truncated message whose duplicate is still in flight. It will be stored at its original sequence. */
-  private double: Stored | undefined;
+  private duplicate: StoredMessage | undefined;
 
   constructor(readonly name: string, readonly shard: number) {}
 
@@ -42,24 +42,24 @@ export class ClusterStream {
     return this.last?.sequence ?? 0;
   }
 
-  get tip(): Stored | undefined {
+  get tip(): StoredMessage | undefined {
     return this.last;
   }
 
   /** Appends a message and returns its sequence. */
   append(data: Uint8Array, time: number): number {
-    const stored: Stored = {
+    const stored: StoredMessage = {
       sequence: this.end + 1,
       time: Math.trunc(time),
       data,
-      before: this.last,
+      previous: this.last,
       shard: this.shard,
     };
     this.last = stored;
     this.messages.push(stored);
-    this.known.set(nameOf({ ...stored, digest: digestOf(data) }), stored);
+    this.known.set(formatPosition({ ...stored, digest: computeDigest(data) }), stored);
     for (const listener of [...this.listeners]) listener();
-    if (this.double?.sequence === this.end + 1) this.append(this.double.data, time);
+    if (this.duplicate?.sequence === this.end + 1) this.append(this.duplicate.data, time);
     return stored.sequence;
   }
 
@@ -69,22 +69,22 @@ export class ClusterStream {
 
   identity(sequence: number): MessageIdentity | undefined {
     const found = this.messages.find((message) => message.sequence === sequence);
-    return found === undefined ? undefined : { digest: digestOf(found.data), time: found.time };
+    return found === undefined ? undefined : { digest: computeDigest(found.data), time: found.time };
   }
 
   /**
    * Returns the messages starting at `sequence`.
    * @throws StreamGapError if that sequence is outside the stream
    */
-  from(sequence: number): Stored[] {
+  from(sequence: number): StoredMessage[] {
     if (sequence < this.first || sequence > this.end + 1) {
       throw new StreamGapError(this.name, sequence, this.first, this.end);
     }
     return this.messages.slice(sequence - this.first);
   }
 
-  at(position: Position): Stored | undefined {
-    return this.known.get(nameOf(position));
+  at(position: Position): StoredMessage | undefined {
+    return this.known.get(formatPosition(position));
   }
 
   /** Deletes the oldest messages, as retention or an operator would. */
@@ -97,10 +97,10 @@ export class ClusterStream {
    * @param doubled if true, the last lost message arrives again when the stream reaches its original sequence
    */
   loseTail(count: number, doubled: boolean): void {
-    const gone = this.messages.splice(Math.max(0, this.messages.length - count));
-    if (gone.length === 0) return;
-    this.last = gone[0]!.before;
-    this.double = doubled ? gone.at(-1) : undefined;
+    const lost = this.messages.splice(Math.max(0, this.messages.length - count));
+    if (lost.length === 0) return;
+    this.last = lost[0]!.previous;
+    this.duplicate = doubled ? lost.at(-1) : undefined;
   }
 
   listen(listener: () => void): () => void {
@@ -109,7 +109,7 @@ export class ClusterStream {
   }
 }
 
-export function digestOf(data: Uint8Array): string {
+export function computeDigest(data: Uint8Array): string {
   return createHash("sha256").update(data).digest("hex").slice(0, 32);
 }
 
@@ -123,11 +123,11 @@ export class ClusterBroker {
   readonly leases = new Map<string, string>();
   up = true;
   /** The registry's key-value store. It exists only if the schema is replicated. */
-  readonly facts: MemoryKeyValueStore | undefined;
+  readonly registry: MemoryKeyValueStore | undefined;
 
-  constructor(shards: number, travels: boolean) {
-    this.facts = travels ? new MemoryKeyValueStore() : undefined;
-    this.facts?.values.set(SCHEMA_MODE_KEY.name, "replicated");
+  constructor(shards: number, replicatesSchema: boolean) {
+    this.registry = replicatesSchema ? new MemoryKeyValueStore() : undefined;
+    this.registry?.values.set(SCHEMA_MODE_KEY.name, "replicated");
     this.streams = Array.from({ length: shards }, (_, shard) => new ClusterStream(`changes-${shard + 1}`, shard));
   }
 

@@ -6,7 +6,7 @@ import type { Database, DriverValue, Row, Statement } from "../../../src/core/da
 
 export class Killed extends Error {}
 
-export interface Surroundings {
+export interface ConnectionHooks {
   /** Called before each statement is prepared or executed. Throws to inject a fault. */
   before(sql: string, executes: boolean): void;
   /** Called after each COMMIT. */
@@ -23,31 +23,31 @@ const BEGIN = "BEGIN IMMEDIATE";
  * Returns a function that begins a write transaction. While the same holder has the lock, it rethrows the previous
  * error without calling SQLite, because Marmot may retry a hundred times in a row.
  */
-function beginning(db: Database, around: Surroundings): () => void {
-  let refused: { readonly holder: unknown; readonly error: unknown } | undefined;
+function createBegin(db: Database, hooks: ConnectionHooks): () => void {
+  let lastFailure: { readonly holder: unknown; readonly error: unknown } | undefined;
   return () => {
-    const holder = around.holder();
-    if (holder !== undefined && holder === refused?.holder) throw refused.error;
+    const holder = hooks.holder();
+    if (holder !== undefined && holder === lastFailure?.holder) throw lastFailure.error;
     try {
       db.exec(BEGIN);
     } catch (error) {
-      refused = { holder, error };
+      lastFailure = { holder, error };
       throw error;
     }
   };
 }
 
-export function surrounded(db: Database, around: Surroundings): Database {
+export function wrapConnection(db: Database, hooks: ConnectionHooks): Database {
   let current = "";
   const run = <T>(sql: string, action: () => T, executes = true): T => {
-    around.before(sql, executes);
+    hooks.before(sql, executes);
     current = sql;
     const result = action();
-    if (sql === "COMMIT") around.committed(sql);
+    if (sql === "COMMIT") hooks.committed(sql);
     return result;
   };
-  const begin = beginning(db, around);
-  db.function("random", { varargs: false, deterministic: false }, () => around.random(current));
+  const begin = createBegin(db, hooks);
+  db.function("random", { varargs: false, deterministic: false }, () => hooks.random(current));
   return {
     path: db.path,
     inode: db.inode,

@@ -17,13 +17,13 @@ export interface Entry {
 }
 
 /** A change to a row while its table has no capture triggers. */
-export type Unseen = "made" | "deleted";
+export type UncapturedChange = "made" | "deleted";
 
 export class Entries {
   private readonly byStamp = new Map<string, Entry>();
   private readonly expected = new Set<string>();
   /** Maps an uncaptured change (kind, table and key) to the nodes on which it happened. */
-  private readonly unseen = new Map<string, Set<unknown>>();
+  private readonly uncaptured = new Map<string, Set<unknown>>();
 
   /** Declares that one of Marmot's own statements is about to log a row with this stamp. */
   expect(stamp: string): void {
@@ -35,26 +35,26 @@ export class Entries {
   }
 
   /** Records that a row was created or deleted without an entry. */
-  happenedUnseen(change: Unseen, table: string, key: string, node: unknown): void {
+  recordUncaptured(change: UncapturedChange, table: string, key: string, node: unknown): void {
     const name = `${change} ${table} ${key}`;
-    this.unseen.set(name, (this.unseen.get(name) ?? new Set()).add(node));
+    this.uncaptured.set(name, (this.uncaptured.get(name) ?? new Set()).add(node));
   }
 
   /** Records that a node, as a copy of another node, inherits its uncaptured changes. */
-  copiedUnseen(from: unknown, to: unknown): void {
-    for (const nodes of this.unseen.values()) if (nodes.has(from)) nodes.add(to);
+  copyUncaptured(from: unknown, to: unknown): void {
+    for (const nodes of this.uncaptured.values()) if (nodes.has(from)) nodes.add(to);
   }
 
   /** Returns true if several nodes made the same uncaptured change. They then agree on the row without any message. */
-  isAgreedUnseen(change: Unseen, table: string, key: string): boolean {
-    return (this.unseen.get(`${change} ${table} ${key}`)?.size ?? 0) > 1;
+  isUncapturedOnSeveralNodes(change: UncapturedChange, table: string, key: string): boolean {
+    return (this.uncaptured.get(`${change} ${table} ${key}`)?.size ?? 0) > 1;
   }
 
   has(stamp: string): boolean {
     return this.byStamp.has(stamp);
   }
 
-  of(stamp: string): Entry {
+  get(stamp: string): Entry {
     return this.byStamp.get(stamp)!;
   }
 
@@ -66,15 +66,15 @@ export class Entries {
   }
 
   /** Returns the entry for a change in a message, and checks that the message carries its original values. */
-  travelled(stamp: string, op: number, columns: readonly string[], values: readonly string[]): Entry {
+  matchPublished(stamp: string, op: number, columns: readonly string[], values: readonly string[]): Entry {
     const entry = this.byStamp.get(stamp);
     if (entry === undefined) throw new Violation("I5: a message contains an entry that no application created");
     if (entry.values.length === 0) return { ...entry, op, columns, values };
-    const as = (names: readonly string[], some: readonly string[]) =>
-      names.map((name, i) => `${name}=${some[i]}`).sort();
-    const [sent, made] = [as(columns, values).join(), as(entry.columns, entry.values).join()];
-    if (entry.op !== op || sent !== made) {
-      throw new Violation(`a change was published as ${sent} instead of ${made}`);
+    const formatColumns = (names: readonly string[], literals: readonly string[]) =>
+      names.map((name, i) => `${name}=${literals[i]}`).sort();
+    const [sent, original] = [formatColumns(columns, values).join(), formatColumns(entry.columns, entry.values).join()];
+    if (entry.op !== op || sent !== original) {
+      throw new Violation(`a change was published as ${sent} instead of ${original}`);
     }
     return entry;
   }

@@ -2,9 +2,9 @@
 import { copyFileSync, renameSync, rmSync } from "node:fs";
 import { backup, DatabaseSync, type StatementSync } from "node:sqlite";
 import type { Entry } from "./entries.ts";
-import { Shadow, type StreamLaw } from "./oracle.ts";
-import type { Position, Stored } from "./cluster_broker.ts";
-import { literalOf } from "./literals.ts";
+import { ShadowDatabase, type StreamModel } from "./oracle.ts";
+import type { Position, StoredMessage } from "./cluster_broker.ts";
+import { literalSql } from "./literals.ts";
 import type { TableSpec } from "./tables.ts";
 
 export interface FileOptions {
@@ -12,20 +12,20 @@ export interface FileOptions {
   readonly wal: boolean;
   readonly tables: readonly TableSpec[];
   readonly shards: number;
-  readonly law: StreamLaw;
+  readonly model: StreamModel;
   readonly pragmas: string;
   /** True if the file also has tables that migrate, which are not listed in `tables`. */
-  readonly changing: boolean;
+  readonly hasMigrations: boolean;
   /** Generates the stamps for the entries of application writes. */
   readonly stamp: () => bigint;
 }
 
-export interface Pending extends Entry {
+export interface PendingEntry extends Entry {
   readonly seq: number;
 }
 
 /** The state that is checked after every commit, read at a single point in time. */
-export interface Glance {
+export interface FileSummary {
   /** The stamps of the pending entries, oldest first within each table. */
   readonly stamps: readonly string[];
   /** The cursors, by shard. */
@@ -36,7 +36,7 @@ export interface Glance {
   readonly audit: unknown;
   readonly ledger: unknown;
   /** True if a batch is partially applied. */
-  readonly isHalfApplied: boolean;
+  readonly isPartiallyApplied: boolean;
 }
 
 /** Application triggers can recurse indefinitely, and reaching SQLite's default limit takes 10 ms. */
@@ -50,12 +50,15 @@ interface Stamps {
  * Deno never frees a function that is registered with SQLite, or its closure. This indirection lets `close` release the
  * generator. See src/sqlite/driver/connection.ts.
  */
-function stampOf(stamps: Stamps): () => bigint {
+function createStampFunction(stamps: Stamps): () => bigint {
   return () => stamps.next!();
 }
 
 /** Creates the database that all nodes start from. */
-export function makeFile(path: string, { wal, sql }: { readonly wal: boolean; readonly sql: readonly string[] }): void {
+export function createInitialFile(
+  path: string,
+  { wal, sql }: { readonly wal: boolean; readonly sql: readonly string[] },
+): void {
   const db = new DatabaseSync(path);
   db.exec(`PRAGMA journal_mode = ${wal ? "WAL" : "MEMORY"}; PRAGMA synchronous = OFF`);
   db.exec(`BEGIN; ${sql.join("; ")}; COMMIT`);
@@ -66,7 +69,7 @@ export class NodeFile {
   app!: DatabaseSync;
   reader!: DatabaseSync;
   private stamps: Stamps = {};
-  private shadow: Shadow | undefined;
+  private shadow: ShadowDatabase | undefined;
   private readonly statements = new Map<string, StatementSync>();
   /** The file's `data_version` at the previous check. */
   private version: unknown;
@@ -85,14 +88,14 @@ export class NodeFile {
     this.app = new DatabaseSync(path, { limits: { triggerDepth: TRIGGER_DEPTH } });
     this.app.exec(`PRAGMA journal_mode = ${wal ? "WAL" : "MEMORY"}; PRAGMA synchronous = OFF; ${pragmas}`);
     this.stamps = { next: stamp };
-    this.app.function("random", stampOf(this.stamps));
+    this.app.function("random", createStampFunction(this.stamps));
     this.reader = new DatabaseSync(path);
     this.version = undefined;
     this.schema = undefined;
   }
 
   /** Runs `body` in a read transaction. */
-  reading(body: () => void): void {
+  inReadTransaction(body: () => void): void {
     this.reader.exec("BEGIN");
     try {
       body();
@@ -112,7 +115,7 @@ export class NodeFile {
     this.statements.clear();
     this.reader.close();
     this.closeApp();
-    this.forgetShadow();
+    this.closeShadow();
   }
 
   private closeApp(): void {
@@ -120,7 +123,7 @@ export class NodeFile {
     this.app.close();
   }
 
-  private forgetShadow(): void {
+  private closeShadow(): void {
     this.shadow?.close();
     this.shadow = undefined;
   }
@@ -136,7 +139,7 @@ export class NodeFile {
   }
 
   /** Returns the result of `read`, cached until the schema changes. */
-  ofSchema<T>(read: (file: NodeFile) => T): T {
+  cachePerSchema<T>(read: (file: NodeFile) => T): T {
     const version = this.rows("PRAGMA schema_version")[0]![0];
     if (this.schema?.version !== version) this.schema = { version, known: new Map() };
     const { known } = this.schema!;
@@ -149,20 +152,22 @@ export class NodeFile {
   }
 
   /** Returns the pending entries of the tables that do not migrate, oldest first within each table. */
-  pending(): Pending[] {
+  pending(): PendingEntry[] {
     const { tables } = this.options;
     const byName = new Map(tables.map((table) => [table.name, table]));
     const entries = this.rows(pendingSql(tables)).map(([name, seq, op, stamp, row]) => {
       const { columns, key } = byName.get(String(name))!;
-      const values = String(row).split(BETWEEN);
-      const places = Number(op) === 3 ? key.map((column) => columns.indexOf(column)) : columns.map((_, place) => place);
+      const values = String(row).split(SEPARATOR);
+      const indexes = Number(op) === 3
+        ? key.map((column) => columns.indexOf(column))
+        : columns.map((_, index) => index);
       return {
         seq: Number(seq),
         op: Number(op),
         stamp: String(stamp),
         table: String(name),
-        columns: places.map((place) => columns[place]!),
-        values: places.map((place) => values[place]!),
+        columns: indexes.map((index) => columns[index]!),
+        values: indexes.map((index) => values[index]!),
         transaction: 0,
         order: 0,
       };
@@ -173,29 +178,29 @@ export class NodeFile {
   /**
    * Reads the summary in one statement. This runs after every event, and each additional statement costs as much again.
    */
-  glance(): Glance {
-    const [cursors, pair, audit, ledger, half, ...stamps] = this.rows(glanceSql(this.options.tables))[0]!;
+  readSummary(): FileSummary {
+    const [cursors, pair, audit, ledger, partial, ...stamps] = this.rows(summarySql(this.options.tables))[0]!;
     return {
-      stamps: stamps.flatMap((some) => listed(some)),
-      cursors: new Map(listed(cursors, "\n").map(positionOf)),
-      pair: listed(pair),
+      stamps: stamps.flatMap((list) => splitList(list)),
+      cursors: new Map(splitList(cursors, "\n").map(parsePosition)),
+      pair: splitList(pair),
       audit,
       ledger,
-      isHalfApplied: half !== null,
+      isPartiallyApplied: partial !== null,
     };
   }
 
   /** Returns the pending entries of all tables. */
-  allPending(): Pending[] {
-    return [...this.pending(), ...this.otherPending()];
+  allPending(): PendingEntry[] {
+    return [...this.pending(), ...this.migratingPending()];
   }
 
   /** Returns the pending entries of the tables that migrate, without their values. */
-  otherPending(): Pending[] {
-    const { tables, changing } = this.options;
-    if (!changing) return [];
+  migratingPending(): PendingEntry[] {
+    const { tables, hasMigrations } = this.options;
+    if (!hasMigrations) return [];
     const known = new Set(tables.map(({ name }) => `__marmot__${name}_change_log`));
-    return [...this.ofSchema(changeLogs)].filter(([log]) => !known.has(log)).flatMap(([log, columns]) => {
+    return [...this.cachePerSchema(readChangeLogs)].filter(([log]) => !known.has(log)).flatMap(([log, columns]) => {
       const entries = this.rows(`SELECT seq, op, CAST(stamp AS TEXT) FROM "${log}" WHERE op > 0 ORDER BY seq`);
       return entries.map(([seq, op, stamp]) => ({
         seq: Number(seq),
@@ -211,7 +216,7 @@ export class NodeFile {
   }
 
   /** Returns all rows as text with their column names, for comparing tables that migrate. */
-  changingDump(): string {
+  dumpWithColumnNames(): string {
     const tables = this.reader.prepare(
       "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND name NOT LIKE '\\_\\_marmot%' ESCAPE '\\' " +
         "AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' AND name <> 'audit' ORDER BY name",
@@ -233,7 +238,7 @@ export class NodeFile {
   }
 
   /** Returns the position of the last message of each partially applied batch, by shard. */
-  halfAppliedTo(): Map<number, Position> {
+  readPartialBatchEnds(): Map<number, Position> {
     const rows = this.rows(
       "SELECT substr(e.name, 7), e.value FROM __marmot__node AS h, __marmot__node AS e " +
         "WHERE h.name GLOB 'half *' AND e.name = 'ahead ' || substr(h.name, 6)",
@@ -247,15 +252,15 @@ export class NodeFile {
    * one row in the cluster.
    */
   dump(nullKeys: boolean): string {
-    return this.rows(dumpsOf(this.options.tables, nullKeys).all)[0]!.join("\n");
+    return this.rows(getDumpQueries(this.options.tables, nullKeys).all)[0]!.join("\n");
   }
 
   /** Returns the dump that the reference model expects for these cursor messages and pending entries. */
-  lawful(at: readonly (Stored | undefined)[], pending: readonly Entry[]): string {
-    const { tables, shards, law } = this.options;
-    this.shadow ??= new Shadow(tables.flatMap(({ sql }) => sql), tables, shards, law);
+  dumpExpected(at: readonly (StoredMessage | undefined)[], pending: readonly Entry[]): string {
+    const { tables, shards, model } = this.options;
+    this.shadow ??= new ShadowDatabase(tables.flatMap(({ sql }) => sql), tables, shards, model);
     for (const [shard, stored] of at.entries()) this.shadow.advance(shard, stored);
-    return this.shadow.under(pending, dumpsOf(tables, pending.length === 0).each).join("\n");
+    return this.shadow.dumpWithPending(pending, getDumpQueries(tables, pending.length === 0).each).join("\n");
   }
 
   /** Copies the file. No write may be in progress. */
@@ -265,7 +270,7 @@ export class NodeFile {
   }
 
   /** Replaces the file with a new one that has the contents of `copy`. */
-  replaceBy(copy: string): void {
+  replaceWith(copy: string): void {
     this.close();
     copyFileSync(copy, `${this.path}.new`);
     for (const suffix of ["-wal", "-shm", "-journal"]) rmSync(this.path + suffix, { force: true });
@@ -284,18 +289,18 @@ export class NodeFile {
     } finally {
       source.close();
     }
-    this.forgetShadow();
+    this.closeShadow();
     this.open();
   }
 }
 
-const LOGS = "SELECT l.name, c.name FROM sqlite_schema AS l, pragma_table_info(l.name) AS c " +
+const LOG_COLUMNS_SQL = "SELECT l.name, c.name FROM sqlite_schema AS l, pragma_table_info(l.name) AS c " +
   "WHERE l.type = 'table' AND l.name LIKE '\\_\\_marmot\\_\\_%\\_change\\_log' ESCAPE '\\' AND c.cid > 2";
 
 /** Maps each change log to the columns of its table. */
-function changeLogs(file: NodeFile): Map<string, string[]> {
+function readChangeLogs(file: NodeFile): Map<string, string[]> {
   const logs = new Map<string, string[]>();
-  for (const [log, column] of file.rows(LOGS)) {
+  for (const [log, column] of file.rows(LOG_COLUMNS_SQL)) {
     const columns = logs.get(String(log)) ?? [];
     columns.push(String(column).slice("val_".length));
     logs.set(String(log), columns);
@@ -304,7 +309,7 @@ function changeLogs(file: NodeFile): Map<string, string[]> {
 }
 
 /** Separates the values of a row. No literal contains it. */
-const BETWEEN = "|";
+const SEPARATOR = "|";
 
 const pendingSqls = new WeakMap<readonly TableSpec[], string>();
 
@@ -312,7 +317,7 @@ function pendingSql(tables: readonly TableSpec[]): string {
   let sql = pendingSqls.get(tables);
   if (sql === undefined) {
     const selects = tables.map(({ name, columns }) => {
-      const values = columns.map((column) => literalOf(`"val_${column}"`)).join(` || '${BETWEEN}' || `);
+      const values = columns.map((column) => literalSql(`"val_${column}"`)).join(` || '${SEPARATOR}' || `);
       return `SELECT '${name}', seq, op, CAST(stamp AS TEXT), ${values} FROM "__marmot__${name}_change_log" WHERE op > 0`;
     });
     pendingSqls.set(tables, sql = selects.join(" UNION ALL "));
@@ -321,12 +326,12 @@ function pendingSql(tables: readonly TableSpec[]): string {
 }
 
 /** Returns a row if a batch is partially applied. */
-export const HALF_APPLIED = "SELECT 1 FROM __marmot__node WHERE name GLOB 'half *' LIMIT 1";
+export const PARTIALLY_APPLIED_SQL = "SELECT 1 FROM __marmot__node WHERE name GLOB 'half *' LIMIT 1";
 
-const glanceSqls = new WeakMap<readonly TableSpec[], string>();
+const summarySqls = new WeakMap<readonly TableSpec[], string>();
 
-function glanceSql(tables: readonly TableSpec[]): string {
-  let sql = glanceSqls.get(tables);
+function summarySql(tables: readonly TableSpec[]): string {
+  let sql = summarySqls.get(tables);
   if (sql === undefined) {
     const cursor = "shard || ' ' || cursor || ' ' || coalesce(digest, '') || ' ' || coalesce(time, 0)";
     const parts = [
@@ -334,40 +339,40 @@ function glanceSql(tables: readonly TableSpec[]): string {
       "SELECT group_concat(n) FROM (SELECT quote(n) AS n FROM pair ORDER BY id)",
       "SELECT group_concat(what) FROM (SELECT what FROM audit ORDER BY what)",
       "SELECT group_concat(id) FROM (SELECT id FROM ledger ORDER BY id)",
-      HALF_APPLIED,
+      PARTIALLY_APPLIED_SQL,
       ...tables.map(({ name }) =>
         `SELECT group_concat(stamp) FROM (SELECT stamp FROM "__marmot__${name}_change_log" WHERE op > 0 ORDER BY seq)`
       ),
     ];
-    glanceSqls.set(tables, sql = `SELECT ${parts.map((part) => `(${part})`).join(", ")}`);
+    summarySqls.set(tables, sql = `SELECT ${parts.map((part) => `(${part})`).join(", ")}`);
   }
   return sql;
 }
 
 /** Splits the result of group_concat, which is NULL for no rows. */
-function listed(text: unknown, separator = ","): string[] {
+function splitList(text: unknown, separator = ","): string[] {
   return text === null ? [] : String(text).split(separator);
 }
 
-function positionOf(row: string): [number, Position] {
+function parsePosition(row: string): [number, Position] {
   const [shard, sequence, digest, time] = row.split(" ");
   return [Number(shard), { sequence: Number(sequence), digest: digest!, time: Number(time) }];
 }
 
-interface Dumps {
+interface DumpQueries {
   /** One query per table. */
   readonly each: ReadonlyMap<string, string>;
   /** A single query for all tables, because it runs after every event. */
   readonly all: string;
 }
 
-const dumps = new WeakMap<readonly TableSpec[], readonly [Dumps, Dumps]>();
+const dumps = new WeakMap<readonly TableSpec[], readonly [DumpQueries, DumpQueries]>();
 
-function dumpsOf(tables: readonly TableSpec[], nullKeys: boolean): Dumps {
+function getDumpQueries(tables: readonly TableSpec[], nullKeys: boolean): DumpQueries {
   let known = dumps.get(tables);
   if (known === undefined) {
-    const make = (nulls: boolean): Dumps => {
-      const each = new Map(tables.map((table) => [table.name, `coalesce(${rowsOf(table, nulls)}, '')`]));
+    const make = (nulls: boolean): DumpQueries => {
+      const each = new Map(tables.map((table) => [table.name, `coalesce(${rowsSql(table, nulls)}, '')`]));
       return {
         each: new Map([...each].map(([name, text]) => [name, `SELECT ${text}`])),
         all: `SELECT ${[...each.values()].join(", ")}`,
@@ -378,8 +383,8 @@ function dumpsOf(tables: readonly TableSpec[], nullKeys: boolean): Dumps {
   return known[nullKeys ? 0 : 1];
 }
 
-function rowsOf({ name, columns, key }: TableSpec, nullKeys: boolean): string {
+function rowsSql({ name, columns, key }: TableSpec, nullKeys: boolean): string {
   const where = nullKeys ? "" : ` WHERE ${key.map((column) => `${column} IS NOT NULL`).join(" AND ")}`;
-  const row = `'${name} ' || ${columns.map((column) => literalOf(column)).join(` || ',' || `)}`;
+  const row = `'${name} ' || ${columns.map((column) => literalSql(column)).join(` || ',' || `)}`;
   return `(SELECT group_concat(r, char(10)) FROM (SELECT ${row} AS r FROM ${name}${where} ORDER BY r))`;
 }

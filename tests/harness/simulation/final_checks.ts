@@ -1,46 +1,46 @@
 /** Checks that the cluster has converged at the end of a history, with no write lost or reordered. */
 import type { ClusterStream, Position } from "./cluster_broker.ts";
 import type { SimulatedNode } from "./node.ts";
-import { difference, isOvertaken } from "./checks.ts";
-import { RANGE } from "./oracle.ts";
+import { diffLines, hasNewerTrigger } from "./checks.ts";
+import { RANGE_STAMP_PREFIX } from "./oracle.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
 /** Returns the reason why the cluster has not yet settled. Once it has, runs the final checks and returns undefined. */
-export function atRest(world: World): string | undefined {
+export function checkSettled(world: World): string | undefined {
   const cutOffs = world.nodes.map((node) => cutOff(world, node));
-  const whole = world.nodes.filter((_, place) => !cutOffs[place]!.includes(true));
-  for (const [place, node] of world.nodes.entries()) {
-    const unrest = unrestOf(world, node, cutOffs[place]!, whole);
-    if (unrest !== undefined) return `${node.name}: ${unrest}`;
+  const healthy = world.nodes.filter((_, index) => !cutOffs[index]!.includes(true));
+  for (const [index, node] of world.nodes.entries()) {
+    const reason = findUnsettledReason(world, node, cutOffs[index]!, healthy);
+    if (reason !== undefined) return `${node.name}: ${reason}`;
   }
-  const stopped = world.nodes.length - whole.length;
+  const stopped = world.nodes.length - healthy.length;
   world.counters.add("nodes stopped with a reported reason", stopped);
-  allEqual(whole);
-  for (const node of whole) fullTextAgrees(world, node);
-  nothingLost(world, whole);
-  inOrder(world);
+  checkNodesEqual(healthy);
+  for (const node of healthy) checkFullTextIndex(world, node);
+  checkNoWriteLost(world, healthy);
+  checkOriginOrder(world);
   return undefined;
 }
 
 /** Acts as an operator who is notified of emptied tables and chooses to restore their rows. */
-export function decideEmptied(world: World): void {
+export function restoreEmptiedTables(world: World): void {
   for (const node of world.nodes) {
     for (const [table] of node.file.rows("SELECT DISTINCT table_name FROM __marmot__gaps WHERE emptied")) {
       world.counters.add("emptied tables restored");
-      for (const other of world.nodes) if (other !== node) other.application.writeAgain(String(table));
+      for (const other of world.nodes) if (other !== node) other.application.rewriteRows(String(table));
     }
   }
 }
 
 /** Returns, for each shard, whether the node can no longer follow the stream. */
 function cutOff(world: World, node: SimulatedNode): boolean[] {
-  const [cursors, halves] = [node.file.cursors(), node.file.halfAppliedTo()];
+  const [cursors, partialBatchEnds] = [node.file.cursors(), node.file.readPartialBatchEnds()];
   return world.broker.streams.map((stream, shard) => {
     const cursor = cursors.get(shard);
     const lacks = (ahead: Position | undefined) =>
-      ahead !== undefined && ahead.sequence > (cursor?.sequence ?? 0) && !holds(stream, ahead);
-    return isCutOff(stream, cursor) || lacks(node.aheadTo.get(shard)) || lacks(halves.get(shard));
+      ahead !== undefined && ahead.sequence > (cursor?.sequence ?? 0) && !containsMessage(stream, ahead);
+    return isCutOff(stream, cursor) || lacks(node.aheadTo.get(shard)) || lacks(partialBatchEnds.get(shard));
   });
 }
 
@@ -52,36 +52,36 @@ function isCutOff(stream: ClusterStream, cursor: Position | undefined): boolean 
   const sequence = cursor?.sequence ?? 0;
   if (sequence + 1 < stream.state().firstSequence) return true;
   if (cursor === undefined || sequence === 0) return false;
-  return !holds(stream, cursor);
+  return !containsMessage(stream, cursor);
 }
 
 /** Returns true if the message at `position` was not lost in a truncation. */
-function holds(stream: ClusterStream, position: Position): boolean {
+function containsMessage(stream: ClusterStream, position: Position): boolean {
   const passed = stream.at(position);
   let at = stream.tip;
-  while (at !== undefined && at.sequence > position.sequence) at = at.before;
+  while (at !== undefined && at.sequence > position.sequence) at = at.previous;
   return at === passed;
 }
 
-function unrestOf(
+function findUnsettledReason(
   world: World,
   node: SimulatedNode,
   cutOff: readonly boolean[],
-  whole: readonly SimulatedNode[],
+  healthy: readonly SimulatedNode[],
 ): string | undefined {
   const process = node.alive;
   if (!process?.started) return "not started";
-  if (node.application.holding) return "the application has an open transaction";
-  const { migrations, later } = world.setting;
-  if (migrations !== undefined && node.changes < later.length) return "migrations remain to be run";
-  if (isOvertaken(node)) return "an application trigger is newer than the capture triggers";
+  if (node.application.isHoldingLock) return "the application has an open transaction";
+  const { migrations, schemaChanges } = world.scenario;
+  if (migrations !== undefined && node.changes < schemaChanges.length) return "migrations remain to be run";
+  if (hasNewerTrigger(node)) return "an application trigger is newer than the capture triggers";
   const status = process.running.status();
   if (status.parked.length > 0) return `parked: ${JSON.stringify(status.parked)}`;
   if (status.stops.length > 0) return `stopped: ${status.stops}`;
   if (!status.connected || status.shards.length < world.shards) return "not connected";
   const cursors = node.file.cursors();
   for (const [shard, { cursor, publisher, stopped }] of status.shards.entries()) {
-    if (cutOff[shard] && mayHeal(world, node, whole)) return "needs a resync that has not finished";
+    if (cutOff[shard] && canResync(world, node, healthy)) return "needs a resync that has not finished";
     if (cutOff[shard]) {
       if (stopped === null) return `cannot follow ${status.shards[shard]!.stream} but does not report it`;
       continue;
@@ -93,9 +93,9 @@ function unrestOf(
     const stored = cursors.get(shard)?.sequence ?? 0;
     if (cursor !== stored) return `the stored cursor is ${stored}, but the status reports ${cursor}`;
   }
-  const owed = node.file.rows("SELECT table_name FROM __marmot__gaps");
-  const isAlone = whole.every((other) => other === node);
-  if (owed.length > 0 && !cutOff.includes(true) && !isAlone) return `unrepaired capture gaps: ${owed}`;
+  const gaps = node.file.rows("SELECT table_name FROM __marmot__gaps");
+  const isAlone = healthy.every((other) => other === node);
+  if (gaps.length > 0 && !cutOff.includes(true) && !isAlone) return `unrepaired capture gaps: ${gaps}`;
   if (node.file.rows("SELECT 1 FROM __marmot__conflicts WHERE NOT sent").length > 0 && !cutOff.includes(true)) {
     return "unpublished conflicts";
   }
@@ -110,15 +110,15 @@ function unrestOf(
  * Returns true if the node should resync automatically. With a capture gap it has rows that exist nowhere else, so it
  * needs an operator.
  */
-function mayHeal({ heals }: World, { file }: SimulatedNode, whole: readonly SimulatedNode[]): boolean {
-  const owes = ({ file }: Pick<SimulatedNode, "file">) => file.rows("SELECT 1 FROM __marmot__gaps").length > 0;
+function canResync({ resyncs }: World, { file }: SimulatedNode, healthy: readonly SimulatedNode[]): boolean {
+  const hasGap = ({ file }: Pick<SimulatedNode, "file">) => file.rows("SELECT 1 FROM __marmot__gaps").length > 0;
   // A lone healthy node cannot repair its own capture gap, and cannot serve as a source while it has one.
-  return heals && (whole.length > 1 || whole.some((other) => !owes(other))) && !owes({ file });
+  return resyncs && (healthy.length > 1 || healthy.some((other) => !hasGap(other))) && !hasGap({ file });
 }
 
 /** Checks that the full-text index, which triggers maintain, matches its table. */
-function fullTextAgrees({ setting }: World, { name, file }: SimulatedNode): void {
-  if (!setting.tables.some((table) => table.name === "notes")) return;
+function checkFullTextIndex({ scenario }: World, { name, file }: SimulatedNode): void {
+  if (!scenario.tables.some((table) => table.name === "notes")) return;
   try {
     file.app.exec("BEGIN; INSERT INTO fts(fts, rank) VALUES ('integrity-check', 1); ROLLBACK");
   } catch (error) {
@@ -126,24 +126,26 @@ function fullTextAgrees({ setting }: World, { name, file }: SimulatedNode): void
   }
 }
 
-function allEqual([first, ...others]: readonly SimulatedNode[]): void {
+function checkNodesEqual([first, ...others]: readonly SimulatedNode[]): void {
   const dump = (node: SimulatedNode) =>
-    node.world.setting.migrations === undefined ? node.file.dump(true) : node.file.changingDump();
-  const wanted = first === undefined ? "" : dump(first);
+    node.world.scenario.migrations === undefined ? node.file.dump(true) : node.file.dumpWithColumnNames();
+  const expected = first === undefined ? "" : dump(first);
   for (const other of others) {
-    const found = dump(other);
-    if (found !== wanted) {
-      throw new Violation(`I1: ${other.name} differs from ${first?.name}\n${difference(wanted, found)}`);
+    const actual = dump(other);
+    if (actual !== expected) {
+      throw new Violation(`I1: ${other.name} differs from ${first?.name}\n${diffLines(expected, actual)}`);
     }
   }
 }
 
 /** Checks that every committed write is an accepted change in a stream, unless a file rollback undid it. */
-function nothingLost(world: World, nodes: readonly SimulatedNode[]): void {
+function checkNoWriteLost(world: World, nodes: readonly SimulatedNode[]): void {
   const accepted = new Set<string>();
-  eachAccepted(world, (_origin, stamp) => accepted.add(stamp));
-  for (const { name, must } of nodes) {
-    for (const stamp of must) if (!accepted.has(stamp)) throw new Violation(`a write on ${name} was lost: ${stamp}`);
+  forEachAccepted(world, (_origin, stamp) => accepted.add(stamp));
+  for (const { name, requiredStamps } of nodes) {
+    for (const stamp of requiredStamps) {
+      if (!accepted.has(stamp)) throw new Violation(`a write on ${name} was lost: ${stamp}`);
+    }
   }
 }
 
@@ -151,30 +153,30 @@ function nothingLost(world: World, nodes: readonly SimulatedNode[]): void {
  * Checks that each origin's changes to a table were accepted in order. Nodes whose file was rolled back are exempt,
  * because they publish old pending entries again.
  */
-function inOrder(world: World): void {
-  const steady = world.nodes.filter(({ wentBack }) => !wentBack);
+function checkOriginOrder(world: World): void {
+  const steady = world.nodes.filter(({ wasRolledBack }) => !wasRolledBack);
   const origins = new Set(
     steady.map(({ file }) => file.rows("SELECT value FROM __marmot__node WHERE name = 'id'")[0]![0]),
   );
   const last = new Map<string, number>();
-  eachAccepted(world, (origin, stamp, stream) => {
+  forEachAccepted(world, (origin, stamp, stream) => {
     if (!origins.has(origin)) return;
-    const { table, order } = world.entries.of(stamp);
-    const of = `${stream} ${origin} ${table}`;
-    if (order <= (last.get(of) ?? -1)) {
+    const { table, order } = world.entries.get(stamp);
+    const key = `${stream} ${origin} ${table}`;
+    if (order <= (last.get(key) ?? -1)) {
       throw new Violation(`an older change to ${table} was accepted after a newer one from the same origin`);
     }
-    last.set(of, order);
+    last.set(key, order);
   });
 }
 
-function eachAccepted(world: World, body: (origin: string, stamp: string, stream: string) => void): void {
+function forEachAccepted(world: World, body: (origin: string, stamp: string, stream: string) => void): void {
   for (const stream of world.broker.streams) {
-    const way = [];
-    for (let stored = stream.tip; stored !== undefined; stored = stored.before) way.push(stored);
-    for (const stored of way.reverse()) {
-      const { origin, entries } = world.law.of(stored);
-      for (const { stamp } of entries) if (!stamp.startsWith(RANGE)) body(origin, stamp, stream.name);
+    const messages = [];
+    for (let stored = stream.tip; stored !== undefined; stored = stored.previous) messages.push(stored);
+    for (const stored of messages.reverse()) {
+      const { origin, entries } = world.model.getOutcome(stored);
+      for (const { stamp } of entries) if (!stamp.startsWith(RANGE_STAMP_PREFIX)) body(origin, stamp, stream.name);
     }
   }
 }

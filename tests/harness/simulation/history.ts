@@ -6,42 +6,42 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process from "node:process";
 import { Random } from "../random.ts";
-import { act, brokerIsBack, drawPause } from "./actions.ts";
-import { mendDifference } from "./verification.ts";
+import { drawPause, performRandomAction, resumeBroker } from "./actions.ts";
+import { checkRepair } from "./verification.ts";
 import { Killed } from "./connection.ts";
 import type { Counters } from "./counters.ts";
-import { atRest, decideEmptied } from "./final_checks.ts";
-import { CALM } from "./link.ts";
-import { goBack } from "./restoring.ts";
-import { drawSetting } from "./scenario.ts";
+import { checkSettled, restoreEmptiedTables } from "./final_checks.ts";
+import { NO_FAULTS } from "./link.ts";
+import { checkFinalRestore } from "./restoring.ts";
+import { drawScenario } from "./scenario.ts";
 import { Violation } from "./violation.ts";
 import { settled } from "./virtual_time.ts";
 import { type Trace, World } from "./world.ts";
 
 /** The time limit for the first start of all nodes. */
-const START_MS = 60_000;
+const START_TIMEOUT_MS = 60_000;
 /** The time limit for the cluster to settle after the last action. */
-const REST_MS = 600_000;
-const REST_POLL_MS = 500;
+const SETTLE_TIMEOUT_MS = 600_000;
+const SETTLE_POLL_MS = 500;
 /** One seed in this many runs verification, which needs ten times as many messages. */
-const COMPARED = 8;
-const COMPARISONS = 3;
+const VERIFY_SEED_INTERVAL = 8;
+const VERIFY_WEIGHT = 3;
 /** One seed in this many restores the cluster to an earlier state. */
-const RESTORED = 8;
-const RESTORES = 3;
+const RESTORE_SEED_INTERVAL = 8;
+const RESTORE_WEIGHT = 3;
 /** One seed in this many replicates the schema, if its history has migrations. */
-const TRAVELLING = 12;
+const REPLICATED_SCHEMA_SEED_INTERVAL = 12;
 /** The weight of stream purges when resyncs are enabled. */
-const PURGES = 4;
+const PURGE_WEIGHT = 4;
 
 /**
  * Limits the application writes that are interleaved with Marmot's statements between two actions. Each write makes all
  * nodes run more statements, so without a limit a large cluster would never finish.
  */
-const BETWEEN = 3;
+const MAX_INTERLEAVED_WRITES = 3;
 
 /** The prefix of a failure that is an error in the simulation, as opposed to a violated invariant. */
-export const BROKEN = "simulation error";
+export const SIMULATION_ERROR = "simulation error";
 
 export interface HistoryOptions {
   readonly seed: number;
@@ -49,7 +49,7 @@ export interface HistoryOptions {
   readonly steps?: number;
   readonly trace?: Trace;
   /** Purges streams, and lets nodes that lack messages resync from a peer. */
-  readonly heals?: boolean;
+  readonly resyncs?: boolean;
 }
 
 export interface HistoryResult {
@@ -69,41 +69,43 @@ export interface HistoryResult {
  */
 let current: World | undefined;
 process.on("unhandledRejection", (error) => {
-  if (!(error instanceof Killed)) current?.violated(new Violation(`unhandled rejection: ${(error as Error).stack}`));
+  if (!(error instanceof Killed)) {
+    current?.reportViolation(new Violation(`unhandled rejection: ${(error as Error).stack}`));
+  }
 });
 
-export async function runHistory({ seed, steps, trace, heals = false }: HistoryOptions): Promise<HistoryResult> {
+export async function runHistory({ seed, steps, trace, resyncs = false }: HistoryOptions): Promise<HistoryResult> {
   const random = new Random(seed);
-  const drawn = drawSetting(random, seed % TRAVELLING === 0);
+  const drawn = drawScenario(random, seed % REPLICATED_SCHEMA_SEED_INTERVAL === 0);
   // Triggers and schema changes alter the result of a restore. The end-to-end tests cover those cases.
-  const isRestored = seed % RESTORED === 1 && (drawn.kind === "rows" || drawn.kind === "stream");
+  const isRestored = seed % RESTORE_SEED_INTERVAL === 1 && (drawn.kind === "rows" || drawn.kind === "stream");
   const weights = {
     ...drawn.weights,
-    compare: seed % COMPARED === 0 ? COMPARISONS : 0,
-    restore: isRestored ? RESTORES : 0,
+    compare: seed % VERIFY_SEED_INTERVAL === 0 ? VERIFY_WEIGHT : 0,
+    restore: isRestored ? RESTORE_WEIGHT : 0,
   };
-  const setting = { ...drawn, weights: heals ? { ...weights, loseTail: 0, purge: PURGES } : weights };
+  const setting = { ...drawn, weights: resyncs ? { ...weights, loseTail: 0, purge: PURGE_WEIGHT } : weights };
   const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
-  const world = current = new World(random, setting, folder, trace, heals);
+  const world = current = new World(random, setting, folder, trace, resyncs);
   let step = 0;
   let failure: string | undefined;
   try {
     trace?.(setting.sql.join(";\n"));
     trace?.(JSON.stringify({ ...setting, sql: undefined, tables: undefined }));
-    await begin(world);
-    world.begun = true;
-    for (const { weather } of world.nodes) Object.assign(weather, setting.weather);
+    await waitForStart(world);
+    world.hasStarted = true;
+    for (const { network } of world.nodes) Object.assign(network, setting.network);
     for (; step < Math.min(steps ?? Infinity, setting.steps); step++) {
       trace?.(`--- step ${step + 1}`);
-      world.between = BETWEEN;
+      world.interleavedWritesLeft = MAX_INTERLEAVED_WRITES;
       await world.run(world.time.now + drawPause(world));
-      world.note(`${await act(world)} ${world.time.events} ${random.next()}`);
+      world.addToDigest(`${await performRandomAction(world)} ${world.time.events} ${random.next()}`);
       await settled();
       world.afterEvent();
     }
-    await end(world);
+    await settleCluster(world);
   } catch (error) {
-    failure = error instanceof Violation ? error.message : `${BROKEN}: ${(error as Error).stack}`;
+    failure = error instanceof Violation ? error.message : `${SIMULATION_ERROR}: ${(error as Error).stack}`;
     trace?.(failure);
   } finally {
     world.counters.add("events", world.time.events);
@@ -117,8 +119,8 @@ export async function runHistory({ seed, steps, trace, heals = false }: HistoryO
   return { seed, steps: step, digest: world.digest, counters: world.counters, failure, failedAt };
 }
 
-async function begin(world: World): Promise<void> {
-  const limit = world.time.now + START_MS;
+async function waitForStart(world: World): Promise<void> {
+  const limit = world.time.now + START_TIMEOUT_MS;
   while (!world.nodes.every(({ isInstalled, process }) => isInstalled && process?.started)) {
     if (world.time.now >= limit) throw new Violation("the nodes did not start");
     await world.run(world.time.now + 10);
@@ -126,33 +128,35 @@ async function begin(world: World): Promise<void> {
 }
 
 /** Ends all faults and waits for the cluster to settle. Delayed messages may still arrive. */
-async function end(world: World): Promise<void> {
-  world.ending = true;
-  for (const twin of world.twins) twin.kill();
-  brokerIsBack(world);
+async function settleCluster(world: World): Promise<void> {
+  world.isEnding = true;
+  for (const twin of world.duplicates) twin.kill();
+  resumeBroker(world);
   for (const node of world.nodes) {
-    Object.assign(node.weather, CALM);
-    node.setAway(false);
+    Object.assign(node.network, NO_FAULTS);
+    node.setOffline(false);
     node.fault = undefined;
-    if (node.alive !== undefined) node.alive.fuse = undefined;
+    if (node.alive !== undefined) node.alive.killCountdown = undefined;
     else node.start();
   }
-  const limit = world.time.now + REST_MS;
-  let decision = limit - REST_MS / 2;
+  const limit = world.time.now + SETTLE_TIMEOUT_MS;
+  let restoreEmptiedAt = limit - SETTLE_TIMEOUT_MS / 2;
   for (;;) {
-    await world.run(world.time.now + REST_POLL_MS);
+    await world.run(world.time.now + SETTLE_POLL_MS);
     for (const node of world.nodes) {
       if (node.alive === undefined) node.start();
-      const left = world.setting.migrations === undefined ? undefined : world.setting.later[node.changes];
-      if (left !== undefined) node.application.change(left);
+      const nextChange = world.scenario.migrations === undefined
+        ? undefined
+        : world.scenario.schemaChanges[node.changes];
+      if (nextChange !== undefined) node.application.changeSchema(nextChange);
     }
-    const unrest = atRest(world);
-    if (unrest === undefined && await goBack(world)) continue;
-    if (unrest === undefined && (world.isMended || !await mendDifference(world))) return;
-    if (world.time.now >= decision) {
-      decideEmptied(world);
-      decision = Infinity;
+    const reason = checkSettled(world);
+    if (reason === undefined && await checkFinalRestore(world)) continue;
+    if (reason === undefined && (world.hasInjectedDifference || !await checkRepair(world))) return;
+    if (world.time.now >= restoreEmptiedAt) {
+      restoreEmptiedTables(world);
+      restoreEmptiedAt = Infinity;
     }
-    if (world.time.now >= limit) throw new Violation(`the cluster did not settle: ${unrest}`);
+    if (world.time.now >= limit) throw new Violation(`the cluster did not settle: ${reason}`);
   }
 }

@@ -22,13 +22,13 @@ import { never, type VirtualTime } from "./virtual_time.ts";
 /** A request fails if it has no response after this time. */
 const TIMEOUT_MS = 5_000;
 /** The time until a dead connection is detected. */
-const NOTICED_MS = 2_000;
+const DETECTION_DELAY_MS = 2_000;
 const RECONNECT_MS = 250;
 /** The maximum delay of a late message. */
-const LATE_MS = 30_000;
+const MAX_DELAY_MS = 30_000;
 
 /** The probability of each network fault per message, and the latency. */
-export interface Weather {
+export interface NetworkFaults {
   lost: number;
   answerLost: number;
   doubled: number;
@@ -38,13 +38,13 @@ export interface Weather {
 }
 
 /** The fault probabilities of a healthy network. */
-export const CALM = { lost: 0, answerLost: 0, doubled: 0, late: 0 } as const;
+export const NO_FAULTS = { lost: 0, answerLost: 0, doubled: 0, late: 0 } as const;
 
 export interface LinkOptions {
   readonly broker: ClusterBroker;
   readonly time: VirtualTime;
   readonly random: Random;
-  readonly weather: Weather;
+  readonly network: NetworkFaults;
   /** Deliveries of the node's publishes that the network is holding back. They outlive the process that sent them. */
   readonly held: (() => void)[];
   readonly counters: Counters;
@@ -54,7 +54,7 @@ export interface LinkOptions {
   readonly isDead: () => boolean;
 }
 
-interface Waiting {
+interface PendingRequest {
   fail(error: Error): void;
 }
 
@@ -63,34 +63,34 @@ export class Link implements Broker {
   readonly streams: readonly ChangeStream[];
   connected = true;
   /** True while the network is partitioned in both directions. */
-  private cut = false;
+  private isPartitioned = false;
   private readonly listeners = new Set<(connected: boolean) => void>();
-  private readonly waiting = new Set<Waiting>();
+  private readonly waiting = new Set<PendingRequest>();
   private readonly subscriptions = new Set<SimulatedSubscription>();
   private lastArrival = 0;
   private lastDelivery = 0;
   /** Increases with each scheduled connection event, which cancels the earlier ones. */
-  private life = 0;
+  private generation = 0;
 
   readonly registry: Registry;
 
   constructor(readonly options: LinkOptions) {
     const { broker } = options;
-    const { facts } = broker;
+    const { registry } = broker;
     this.streams = broker.streams.map((stream) => new LinkStream(this, stream));
     this.registry = {
       agreeShards: () => Promise.resolve(),
-      agreePlacement: (table, proposal) => this.registered(() => broker.agreePlacement(table, proposal)),
+      agreePlacement: (table, proposal) => this.requestRegistry(() => broker.agreePlacement(table, proposal)),
       lease: (nodeId, _, holder) => this.lease(nodeId, holder),
-      ...facts && {
-        change: (key, change) => this.registered(() => facts.change(key, change)),
+      ...registry && {
+        change: (key, change) => this.requestRegistry(() => registry.change(key, change)),
         onChange: (key, listener) => {
-          const end = facts.listen(key, () => this.deliver(listener));
-          const tell = (connected: boolean) => connected && listener();
-          this.listeners.add(tell);
+          const end = registry.listen(key, () => this.deliver(listener));
+          const notifyListeners = (connected: boolean) => connected && listener();
+          this.listeners.add(notifyListeners);
           return () => {
             end();
-            this.listeners.delete(tell);
+            this.listeners.delete(notifyListeners);
           };
         },
       },
@@ -105,68 +105,68 @@ export class Link implements Broker {
 
   close(): Promise<void> {
     this.listeners.clear();
-    this.drop("closed");
+    this.failRequests("closed");
     return Promise.resolve();
   }
 
   get reachable(): boolean {
-    return !this.cut && this.options.broker.up;
+    return !this.isPartitioned && this.options.broker.up;
   }
 
   /** Partitions the network. Messages in flight are lost, and the client detects the failure after a delay. */
-  break(): void {
-    if (this.cut) return;
-    this.cut = true;
-    this.later(NOTICED_MS, () => this.noticeLoss());
+  partition(): void {
+    if (this.isPartitioned) return;
+    this.isPartitioned = true;
+    this.scheduleConnectionEvent(DETECTION_DELAY_MS, () => this.markDisconnected());
   }
 
-  mend(): void {
-    if (!this.cut) return;
-    this.cut = false;
-    this.comeBack();
+  endPartition(): void {
+    if (!this.isPartitioned) return;
+    this.isPartitioned = false;
+    this.reconnect();
   }
 
   /** Handles a broker shutdown. The client detects it immediately, and the old connection delivers nothing more. */
-  brokerEnded(): void {
+  handleBrokerShutdown(): void {
     for (const subscription of this.subscriptions) subscription.cutOff();
-    this.noticeLoss();
+    this.markDisconnected();
   }
 
-  comeBack(): void {
-    this.later(RECONNECT_MS, () => {
+  reconnect(): void {
+    this.scheduleConnectionEvent(RECONNECT_MS, () => {
       if (!this.reachable || this.options.isDead()) return;
       for (const subscription of [...this.subscriptions]) subscription.lose("the connection was lost");
       if (this.connected) return;
       this.connected = true;
-      this.tell();
+      this.notifyListeners();
     });
   }
 
-  private noticeLoss(): void {
+  private markDisconnected(): void {
     if (!this.connected) return;
     this.connected = false;
-    this.drop("the connection was lost");
-    this.tell();
+    this.failRequests("the connection was lost");
+    this.notifyListeners();
   }
 
-  private drop(why: string): void {
+  private failRequests(reason: string): void {
     const waiting = [...this.waiting];
     this.waiting.clear();
-    for (const one of waiting) one.fail(new Error(why));
-    if (why === "closed") { for (const subscription of [...this.subscriptions]) subscription.lose(why); }
+    for (const one of waiting) one.fail(new Error(reason));
+    if (reason === "closed") { for (const subscription of [...this.subscriptions]) subscription.lose(reason); }
   }
 
-  private tell(): void {
+  private notifyListeners(): void {
     for (const listener of [...this.listeners]) listener(this.connected);
   }
 
-  private later(delay: number, action: () => void): void {
-    const life = ++this.life;
-    this.options.time.after(delay, () => life === this.life && !this.options.isDead() && action());
+  private scheduleConnectionEvent(delay: number, action: () => void): void {
+    const generation = ++this.generation;
+    this.options.time.after(delay, () => generation === this.generation && !this.options.isDead() && action());
   }
 
   /** Sends a request to the broker. If it fails for lack of a response, the broker may still have executed it. */
-  ask<T>(handle: () => T, isPublish = false): Promise<T> {
+  request<T>(handle: () => T, isPublish = false): Promise<T> {
     const { time, isDead, crashPoint } = this.options;
     crashPoint();
     if (isDead()) return never();
@@ -180,7 +180,7 @@ export class Link implements Broker {
     const waiting = { fail: (error: Error) => (timer.cancel(), isDead() || reject(error)) };
     this.waiting.add(waiting);
     const timer = time.after(TIMEOUT_MS, () => done(() => reject(new Error("request timed out"))));
-    this.travel(isPublish, () => {
+    this.sendRequest(isPublish, () => {
       let settle: () => void;
       try {
         const value = handle();
@@ -188,25 +188,27 @@ export class Link implements Broker {
       } catch (error) {
         settle = () => reject(error);
       }
-      this.answer(() => done(settle));
+      this.sendResponse(() => done(settle));
     });
     return promise;
   }
 
   /** Carries a request to the broker. A publish may be lost, delayed or duplicated. */
-  private travel(isPublish: boolean, arrive: () => void): void {
-    const { time, random, weather, counters, held } = this.options;
+  private sendRequest(isPublish: boolean, arrive: () => void): void {
+    const { time, random, network, counters, held } = this.options;
     const reach = () => this.reachable && arrive();
     if (isPublish) {
-      if (random.next() < weather.lost) return void counters.add("publishes lost");
-      if (random.next() < weather.late) {
+      if (random.next() < network.lost) return void counters.add("publishes lost");
+      if (random.next() < network.late) {
         counters.add("publishes delayed");
-        const comes = () => this.options.broker.up && arrive();
-        return void (random.below(2) === 0 ? held.push(comes) : time.after(random.next() * LATE_MS, comes));
+        const deliverLate = () => this.options.broker.up && arrive();
+        return void (random.below(2) === 0
+          ? held.push(deliverLate)
+          : time.after(random.next() * MAX_DELAY_MS, deliverLate));
       }
-      if (random.next() < weather.doubled) {
+      if (random.next() < network.doubled) {
         counters.add("publishes duplicated");
-        time.after(random.next() * random.pick([10, 1000, LATE_MS]), () => this.options.broker.up && arrive());
+        time.after(random.next() * random.pick([10, 1000, MAX_DELAY_MS]), () => this.options.broker.up && arrive());
       }
     }
     this.lastArrival = Math.max(this.lastArrival, time.now + this.delay());
@@ -214,23 +216,25 @@ export class Link implements Broker {
   }
 
   /** Delivers the held publishes at about the time when a starting publisher requests the end of the stream. */
-  letHeldCome(): void {
-    const { time, random, weather, held } = this.options;
-    for (const comes of held.splice(0)) time.after(weather.latency * random.next() * random.pick([1, 4, 20]), comes);
+  releaseHeldPublishes(): void {
+    const { time, random, network, held } = this.options;
+    for (const deliverLate of held.splice(0)) {
+      time.after(network.latency * random.next() * random.pick([1, 4, 20]), deliverLate);
+    }
   }
 
-  private answer(arrive: () => void): void {
-    const { time, random, weather, counters } = this.options;
+  private sendResponse(arrive: () => void): void {
+    const { time, random, network, counters } = this.options;
     if (!this.reachable) return;
-    if (random.next() < weather.answerLost) return void counters.add("responses lost");
-    const slow = random.next() < weather.answerLost ? LATE_MS / 6 : 0;
+    if (random.next() < network.answerLost) return void counters.add("responses lost");
+    const slow = random.next() < network.answerLost ? MAX_DELAY_MS / 6 : 0;
     time.after(this.delay() + slow * random.next(), () => this.reachable && arrive());
   }
 
   private delay(): number {
-    const { random, weather } = this.options;
+    const { random, network } = this.options;
     const x = random.next();
-    return weather.latency * (x < 0.9 ? x : 10 * x);
+    return network.latency * (x < 0.9 ? x : 10 * x);
   }
 
   /** Delivers a message that the broker pushes to the client, preserving order. */
@@ -241,7 +245,7 @@ export class Link implements Broker {
   }
 
   open(stream: ClusterStream, sequence: number): Promise<Subscription> {
-    return this.ask(() => {
+    return this.request(() => {
       stream.from(sequence);
       const subscription = new SimulatedSubscription(
         this,
@@ -256,9 +260,9 @@ export class Link implements Broker {
   }
 
   /** Sends a registry request. Like the NATS adapter, it reports transient failures as BrokerUnreachableError. */
-  private async registered<T>(handle: () => T): Promise<T> {
+  private async requestRegistry<T>(handle: () => T): Promise<T> {
     try {
-      return await this.ask(handle);
+      return await this.request(handle);
     } catch (error) {
       if (error instanceof MarmotError) throw error;
       throw new BrokerUnreachableError(String(error));
@@ -268,7 +272,7 @@ export class Link implements Broker {
   private lease(nodeId: string, holder: string): Promise<Lease> {
     const { leases } = this.options.broker;
     const lost = new AbortController();
-    return this.registered(() => {
+    return this.requestRegistry(() => {
       const held = leases.get(nodeId) ?? holder;
       if (held !== holder) throw new MarmotError(`Cannot run as node ${nodeId}: the ID is in use.`, EXIT.conflict);
       leases.set(nodeId, holder);
@@ -292,9 +296,9 @@ class LinkStream implements ChangeStream {
   }
 
   state(): Promise<StreamState> {
-    const asked = this.link.ask(() => this.stream.state());
-    this.link.letHeldCome();
-    return asked;
+    const response = this.link.request(() => this.stream.state());
+    this.link.releaseHeldPublishes();
+    return response;
   }
 
   publish(data: Uint8Array): Promise<number> {
@@ -304,7 +308,7 @@ class LinkStream implements ChangeStream {
     }
     const copy = data.slice();
     counters.add("publishes");
-    return this.link.ask(() => this.stream.append(copy, time.now), true);
+    return this.link.request(() => this.stream.append(copy, time.now), true);
   }
 
   subscribe(sequence: number): Promise<Subscription> {
@@ -312,7 +316,7 @@ class LinkStream implements ChangeStream {
   }
 
   identity(sequence: number): Promise<MessageIdentity | undefined> {
-    return this.link.ask(() => this.stream.identity(sequence));
+    return this.link.request(() => this.stream.identity(sequence));
   }
 }
 
@@ -320,7 +324,7 @@ class SimulatedSubscription implements Subscription {
   private readonly arrived: StreamMessage[] = [];
   private ended: Error | undefined;
   private wake = Promise.withResolvers<void>();
-  private readonly silence: () => void;
+  private readonly stopListening: () => void;
   private pumping = false;
   private isCutOff = false;
 
@@ -329,9 +333,9 @@ class SimulatedSubscription implements Subscription {
     private readonly link: Link,
     private readonly stream: ClusterStream,
     private next: number,
-    private readonly forget: () => void,
+    private readonly unregister: () => void,
   ) {
-    this.silence = stream.listen(() => this.pump());
+    this.stopListening = stream.listen(() => this.pump());
   }
 
   /** Delivers the available messages in batches of random size. */
@@ -348,7 +352,7 @@ class SimulatedSubscription implements Subscription {
       } catch (error) {
         this.end(error as Error);
       }
-      this.ring();
+      this.wakeReader();
       this.pump();
     });
   }
@@ -380,18 +384,18 @@ class SimulatedSubscription implements Subscription {
     this.isCutOff = true;
   }
 
-  lose(why: string): void {
-    this.end(new SubscriptionLostError(why));
-    this.ring();
+  lose(reason: string): void {
+    this.end(new SubscriptionLostError(reason));
+    this.wakeReader();
   }
 
   private end(error: Error): void {
     this.ended ??= error instanceof StreamGapError ? error : new SubscriptionLostError(error.message);
-    this.silence();
-    this.forget();
+    this.stopListening();
+    this.unregister();
   }
 
-  private ring(): void {
+  private wakeReader(): void {
     this.wake.resolve();
     this.wake = Promise.withResolvers();
   }

@@ -3,7 +3,7 @@ import { SqlText, type SqlValue } from "../../../src/wire/change.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
 
 /** Returns SQL that formats the value of an expression as a literal. */
-export function literalOf(expression: string): string {
+export function literalSql(expression: string): string {
   return `CASE typeof(${expression}) WHEN 'text' THEN '(+CAST(X''' || hex(${expression}) || ''' AS TEXT))' ` +
     `ELSE quote(${expression}) END`;
 }

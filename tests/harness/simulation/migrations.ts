@@ -33,12 +33,12 @@ const NAMES = ["order", "a b", "x-y", "Ünï", "it's", "select", "n", "V", "(", 
 /** The column types. A type change moves a column to a later entry, wrapping around. */
 const TYPES = ["", "TEXT", "INTEGER", "BLOB", "REAL", "DATETIME"];
 /** Values that some column types store unchanged and others convert. */
-const ODD = ["'007'", "1.5", "'1e3'", "7.0", "'x'", "X'37'", "'-1.50'", "NULL"];
+const CONVERTIBLE_VALUES = ["'007'", "1.5", "'1e3'", "7.0", "'x'", "X'37'", "'-1.50'", "NULL"];
 const id = (name: string) => `"${name}"`;
-const columnOf = (type: string): Column => ({ unique: false, type, retyped: false });
+const createColumn = (type: string): Column => ({ unique: false, type, retyped: false });
 
 /** Returns a canonical description of the tables, for comparing schemas. */
-export function describe(tables: Tables): string {
+export function describeTables(tables: Tables): string {
   const lines = [...tables].flatMap(([table, columns]) => {
     return [`${table}.id INTEGER`, ...[...columns].map(([name, { type }]) => `${table}.${name} ${type}`)];
   });
@@ -52,31 +52,37 @@ export function describe(tables: Tables): string {
  * because a node's progress is inferred from its tables.
  * @param maxChanges the maximum number of changes
  */
-export function drawMigrations(random: Random, uniques: boolean, travels: boolean, most: number): Migrations {
+export function drawMigrations(
+  random: Random,
+  allowsUnique: boolean,
+  replicatesSchema: boolean,
+  maxChanges: number,
+): Migrations {
   const renames = random.below(2) === 0;
-  const draw = new Draw(random, renames, uniques);
-  const tables: Tables[] = [new Map([["t", new Map([["v", columnOf("INTEGER")]])]])];
+  const generator = new MigrationGenerator(random, renames, allowsUnique);
+  const tables: Tables[] = [new Map([["t", new Map([["v", createColumn("INTEGER")]])]])];
   const later: string[] = [];
-  for (let i = 2 + random.below(most - 1); i > 0; i--) {
+  for (let i = 2 + random.below(maxChanges - 1); i > 0; i--) {
     const copied = () => new Map([...tables.at(-1)!].map(([name, columns]) => [name, new Map(columns)]));
     let next = copied();
-    let sql = draw.change(next);
+    let sql = generator.change(next);
     // A replicated schema does not drop the table on other nodes.
-    const isUnclear = sql.startsWith("DROP TABLE") || tables.some((known) => describe(known) === describe(next));
-    if (travels && isUnclear) sql = draw.create(next = copied());
+    const isAmbiguous = sql.startsWith("DROP TABLE") ||
+      tables.some((known) => describeTables(known) === describeTables(next));
+    if (replicatesSchema && isAmbiguous) sql = generator.create(next = copied());
     later.push(sql);
     tables.push(next);
   }
   return { sql: ["CREATE TABLE t(id INTEGER PRIMARY KEY, v INTEGER)"], later, tables, renames };
 }
 
-class Draw {
+class MigrationGenerator {
   private count = 0;
-  private readonly uniques: boolean;
+  private readonly allowsUnique: boolean;
 
-  constructor(private readonly random: Random, private readonly renames: boolean, uniques: boolean) {
+  constructor(private readonly random: Random, private readonly renames: boolean, allowsUnique: boolean) {
     // Making a column's values unique updates every row, including the rows that belong to other nodes.
-    this.uniques = uniques && !renames;
+    this.allowsUnique = allowsUnique && !renames;
   }
 
   /** Applies a random change to `tables` and returns its SQL. */
@@ -90,7 +96,7 @@ class Draw {
     if (x === 1 && this.renames) return this.renameTable(tables, table);
     if (x === 2 && column !== undefined) return this.renameColumn(columns, table, column);
     if (x === 3 || (x === 6 && tables.size === 1)) return this.rebuild(tables, table, columns);
-    if (x === 4 && column !== undefined && this.uniques) return this.addIndex(columns, table, column);
+    if (x === 4 && column !== undefined && this.allowsUnique) return this.addIndex(columns, table, column);
     if (x === 5 && column !== undefined && !columns.get(column)!.unique) return this.dropColumn(columns, table, column);
     if (x === 6) {
       tables.delete(table);
@@ -107,28 +113,28 @@ class Draw {
     const column = this.name();
     const rest = this.random.pick(["", " DEFAULT 7", " NOT NULL DEFAULT 'none'", " DEFAULT NULL"]);
     const type = TYPES[this.count % TYPES.length]!;
-    columns.set(column, columnOf(type));
+    columns.set(column, createColumn(type));
     return `ALTER TABLE ${id(table)} ADD COLUMN ${id(column)} ${type}${rest}`;
   }
 
   create(tables: Map<string, Columns>): string {
     const [table, column] = [this.name(), this.name()];
-    tables.set(table, new Map([[column, columnOf("TEXT")]]));
+    tables.set(table, new Map([[column, createColumn("TEXT")]]));
     return `CREATE TABLE ${id(table)}(id INTEGER PRIMARY KEY, ${id(column)} TEXT)`;
   }
 
   private renameTable(tables: Map<string, Columns>, table: string): string {
-    const now = this.name();
-    tables.set(now, tables.get(table)!);
+    const newName = this.name();
+    tables.set(newName, tables.get(table)!);
     tables.delete(table);
-    return `ALTER TABLE ${id(table)} RENAME TO ${id(now)}`;
+    return `ALTER TABLE ${id(table)} RENAME TO ${id(newName)}`;
   }
 
   private renameColumn(columns: Columns, table: string, column: string): string {
-    const now = this.name();
-    columns.set(now, columns.get(column)!);
+    const newName = this.name();
+    columns.set(newName, columns.get(column)!);
     columns.delete(column);
-    return `ALTER TABLE ${id(table)} RENAME COLUMN ${id(column)} TO ${id(now)}`;
+    return `ALTER TABLE ${id(table)} RENAME COLUMN ${id(column)} TO ${id(newName)}`;
   }
 
   /**
@@ -144,7 +150,7 @@ class Draw {
     });
     const name = this.name();
     const retyped = kept.some(([name, { type }]) => columns.get(name)!.type !== type);
-    const added: Columns = new Map(retyped ? [] : [[name, columnOf("")]]);
+    const added: Columns = new Map(retyped ? [] : [[name, createColumn("")]]);
     const names = ["id", ...kept.map(([name]) => id(name))].join(", ");
     const declared = kept.map(([name, { unique, type }]) => `, ${id(name)} ${type}${unique ? " UNIQUE" : ""}`).join("");
     const copy = id(`new__${table}`);
@@ -176,7 +182,7 @@ class Draw {
 export function migratingStatement(tables: Tables, row: number, random: Random): string {
   const table = random.pick([...tables.keys()]);
   const columns = [...tables.get(table)!];
-  const value = ({ unique }: Column) => unique ? `'u' || ${row}` : valueOf(random.below(100));
+  const value = ({ unique }: Column) => unique ? `'u' || ${row}` : chooseValue(random.below(100));
   const x = random.below(5);
   if (x === 0) return `DELETE FROM ${id(table)} WHERE id = ${row}`;
   if (x < 3 && columns.length > 0) {
@@ -188,8 +194,8 @@ export function migratingStatement(tables: Tables, row: number, random: Random):
   return `REPLACE INTO ${id(table)}(${names}) VALUES (${values})`;
 }
 
-function valueOf(number: number): string {
-  return number < 50 ? String(number) : ODD[number % ODD.length]!;
+function chooseValue(number: number): string {
+  return number < 50 ? String(number) : CONVERTIBLE_VALUES[number % CONVERTIBLE_VALUES.length]!;
 }
 
 /** Returns the table that `sql` rebuilds, if any. A rebuild drops the table's capture triggers. */

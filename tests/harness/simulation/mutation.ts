@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import process, { execPath } from "node:process";
 import { fileURLToPath } from "node:url";
-import { BROKEN } from "./history.ts";
+import { SIMULATION_ERROR } from "./history.ts";
 import type { Mutant } from "./mutant.ts";
 
 const PROJECT = fileURLToPath(new URL("../../../", import.meta.url));
@@ -20,12 +20,12 @@ const COPIED = [
 ];
 
 /** The maximum length of a failure summary. */
-const SHOWN = 120;
+const MAX_SUMMARY_LENGTH = 120;
 
 /** Matches a history's temporary directory. */
 const FOLDER = /\S*marmot-sim-\w+\//g;
 
-export interface Found {
+export interface MutantResult {
   readonly name: string;
   readonly rule: string;
   readonly firstSeed: number;
@@ -33,7 +33,7 @@ export interface Found {
   readonly histories: number | null;
   readonly seconds: number;
   /** The first line of the failure. */
-  readonly shown: string;
+  readonly summary: string;
 }
 
 /**
@@ -47,38 +47,38 @@ export function mutate(text: string, { name, file, from, to }: Mutant): string {
 }
 
 /** Copies the files that the simulation needs into `folder` and applies the mutant. */
-export function copyBroken(folder: string, mutant: Mutant): void {
+export function copyMutated(folder: string, mutant: Mutant): void {
   for (const path of COPIED) cpSync(join(PROJECT, path), join(folder, path), { recursive: true });
   symlinkSync(join(PROJECT, "node_modules"), join(folder, "node_modules"));
   const file = join(folder, mutant.file);
   writeFileSync(file, mutate(readFileSync(file, "utf8"), mutant));
 }
 
-export async function hunt(mutant: Mutant, firstSeed: number, mostSeeds: number): Promise<Found> {
+export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: number): Promise<MutantResult> {
   const folder = mkdtempSync(join(tmpdir(), "marmot-mutant-"));
   const started = performance.now();
   try {
-    copyBroken(folder, mutant);
-    const shown = await firstFailure(folder, firstSeed, mostSeeds);
-    if (shown?.failure.startsWith(BROKEN)) throw new Error(`${mutant.name}: ${shown.failure}`);
+    copyMutated(folder, mutant);
+    const detection = await findFirstFailure(folder, firstSeed, maxSeeds);
+    if (detection?.failure.startsWith(SIMULATION_ERROR)) throw new Error(`${mutant.name}: ${detection.failure}`);
     const seconds = Math.round((performance.now() - started) / 1000);
-    const histories = shown === undefined ? null : shown.seed - firstSeed + 1;
-    const [line = ""] = shown?.failure.split("\n") ?? [];
-    const first = line.replaceAll(FOLDER, "").slice(0, SHOWN);
-    return { name: mutant.name, rule: mutant.rule, firstSeed, histories, seconds, shown: first };
+    const histories = detection === undefined ? null : detection.seed - firstSeed + 1;
+    const [line = ""] = detection?.failure.split("\n") ?? [];
+    const first = line.replaceAll(FOLDER, "").slice(0, MAX_SUMMARY_LENGTH);
+    return { name: mutant.name, rule: mutant.rule, firstSeed, histories, seconds, summary: first };
   } finally {
     rmSync(folder, { recursive: true, force: true });
   }
 }
 
-async function firstFailure(
+async function findFirstFailure(
   folder: string,
   firstSeed: number,
-  mostSeeds: number,
+  maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
   const options = process.versions.bun === undefined ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
   const script = join(folder, "scripts/simulate.ts");
-  const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${mostSeeds}`, "--first-failure"];
+  const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
   const child = spawn(execPath, args, { stdio: ["ignore", "pipe", "pipe"] });
   let output = "";
   child.stdout.on("data", (data) => output += data);

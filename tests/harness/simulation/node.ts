@@ -3,16 +3,16 @@ import { mkdirSync } from "node:fs";
 import type { LogFields } from "../../../src/core/runtime_interface.ts";
 import type { StatementFault } from "./application.ts";
 import { Application } from "./application.ts";
-import { ChangingLaw } from "./migration_oracle.ts";
+import { MigrationModel } from "./migration_oracle.ts";
 import type { Position } from "./cluster_broker.ts";
 import { NodeFile } from "./file.ts";
-import { CALM, type Weather } from "./link.ts";
-import { changesOf } from "./operator.ts";
+import { type NetworkFaults, NO_FAULTS } from "./link.ts";
+import { countSchemaChanges } from "./operator.ts";
 import { SimulatedProcess, type Speed } from "./process.ts";
 import { Violation } from "./violation.ts";
 import type { World } from "./world.ts";
 
-export interface Copy {
+export interface SavedCopy {
   readonly path: string;
   readonly ahead: ReadonlySet<string>;
   readonly changes: number;
@@ -24,9 +24,9 @@ export class SimulatedNode {
   readonly application: Application;
   process: SimulatedProcess | undefined;
   id = "";
-  readonly copies: Copy[] = [];
+  readonly copies: SavedCopy[] = [];
   /** The stamps of the entries that must be accepted by the end of the history. */
-  must = new Set<string>();
+  requiredStamps = new Set<string>();
   /** For a clone, the stamps of its source's changes that it contains ahead of its cursors. */
   ahead: ReadonlySet<string> = new Set();
   /**
@@ -34,61 +34,61 @@ export class SimulatedNode {
    */
   aheadTo = new Map<number, Position>();
   /** True while the node is disconnected from the network. */
-  away = false;
+  isOffline = false;
   /** True if Marmot or the application has committed since the last check. */
   changed = false;
-  wentBack = false;
+  wasRolledBack = false;
   /** Aborts the clones of this file that are in progress. */
-  endClones = new AbortController();
+  cloneAbort = new AbortController();
   /** True during an application write that is interleaved with Marmot's statements. */
-  private inside = false;
+  private isInterleaving = false;
   private installed = false;
-  readonly weather: Weather;
-  readonly held: (() => void)[] = [];
+  readonly network: NetworkFaults;
+  readonly heldPublishes: (() => void)[] = [];
   readonly speed: Speed;
-  private made = 0;
+  private localChanges = 0;
   /** The reference model for tables that migrate, if the history has any. */
-  readonly changing: ChangingLaw | undefined;
+  readonly migrationModel: MigrationModel | undefined;
   /** A rebuilt table whose capture triggers have not yet been recreated. */
   rebuilt: string | undefined;
   /** True if the node runs on a plain copy of another node's file. It must fail to start. */
-  isTwin = false;
+  isDuplicate = false;
   /** The error to inject into an upcoming statement. */
   fault: StatementFault | undefined;
 
   constructor(readonly world: World, readonly name: string, readonly path: string) {
-    const { random, setting } = world;
+    const { random, scenario } = world;
     this.file = new NodeFile({
       path,
-      wal: setting.wal,
-      tables: setting.tables,
+      wal: scenario.wal,
+      tables: scenario.tables,
       shards: world.shards,
-      law: world.law,
-      pragmas: setting.pragmas,
-      changing: setting.migrations !== undefined,
+      model: world.model,
+      pragmas: scenario.pragmas,
+      hasMigrations: scenario.migrations !== undefined,
       stamp: () => world.stamp(),
     });
-    const { migrations } = setting;
-    if (migrations !== undefined) this.changing = new ChangingLaw(migrations, world.law, world.entries);
+    const { migrations } = scenario;
+    if (migrations !== undefined) this.migrationModel = new MigrationModel(migrations, world.model, world.entries);
     this.application = new Application(this);
     // With a replicated schema, the first start queries the registry and fails if the request is lost.
-    const calm = setting.travels && !world.begun ? { lost: 0, answerLost: 0 } : {};
+    const reliable = scenario.replicatesSchema && !world.hasStarted ? { lost: 0, answerLost: 0 } : {};
     // A clone may finish after all faults have ended.
-    this.weather = { ...setting.weather, ...world.ending ? CALM : calm };
-    this.speed = { statement: random.pick(setting.speeds) };
+    this.network = { ...scenario.network, ...world.isEnding ? NO_FAULTS : reliable };
+    this.speed = { statement: random.pick(scenario.speeds) };
     mkdirSync(`${path}-marmot`, { recursive: true });
   }
 
   /** The number of the history's schema changes that this node has. */
   get changes(): number {
-    return this.world.setting.travels ? this.file.ofSchema(this.countChanges) : this.made;
+    return this.world.scenario.replicatesSchema ? this.file.cachePerSchema(this.countChanges) : this.localChanges;
   }
 
   set changes(changes: number) {
-    this.made = changes;
+    this.localChanges = changes;
   }
 
-  private readonly countChanges = (file: NodeFile) => changesOf(file, this.world.setting.migrations!);
+  private readonly countChanges = (file: NodeFile) => countSchemaChanges(file, this.world.scenario.migrations!);
 
   /** True once Marmot has installed its tables and triggers. */
   get isInstalled(): boolean {
@@ -96,18 +96,18 @@ export class SimulatedNode {
   }
 
   get reachesBroker(): boolean {
-    return !this.away && this.world.broker.up;
+    return !this.isOffline && this.world.broker.up;
   }
 
   start(): void {
-    const { random, setting, counters } = this.world;
+    const { random, scenario, counters } = this.world;
     counters.add("starts");
     this.process = new SimulatedProcess({
       node: this,
-      weather: this.weather,
+      network: this.network,
       speed: this.speed,
-      maxPayload: setting.maxPayload,
-      frameBytes: random.pick(setting.frameBytes),
+      maxPayload: scenario.maxPayload,
+      frameBytes: random.pick(scenario.frameBytes),
     });
   }
 
@@ -118,12 +118,12 @@ export class SimulatedNode {
   }
 
   /** Disconnects the node from the network, or reconnects it. */
-  setAway(away: boolean): void {
-    if (this.away === away) return;
-    this.away = away;
+  setOffline(isOffline: boolean): void {
+    if (this.isOffline === isOffline) return;
+    this.isOffline = isOffline;
     const link = this.alive?.link;
-    if (away) link?.break();
-    else link?.mend();
+    if (isOffline) link?.partition();
+    else link?.endPartition();
   }
 
   kill(): void {
@@ -138,27 +138,27 @@ export class SimulatedNode {
    * disk.
    */
   beforeStatement(sql: string, executes: boolean): void {
-    if (this.inside || this.world.ending || !this.world.begun) return;
-    const { random, setting, counters } = this.world;
+    if (this.isInterleaving || this.world.isEnding || !this.world.hasStarted) return;
+    const { random, scenario, counters } = this.world;
     // Do not write during Marmot's poll for commits, or each write would cause another poll indefinitely.
-    const mayWrite = executes && sql !== "PRAGMA main.data_version" && this.world.between > 0;
-    if (mayWrite && random.next() < setting.interleaved) {
-      this.world.between--;
-      this.inside = true;
+    const mayWrite = executes && sql !== "PRAGMA main.data_version" && this.world.interleavedWritesLeft > 0;
+    if (mayWrite && random.next() < scenario.interleaved) {
+      this.world.interleavedWritesLeft--;
+      this.isInterleaving = true;
       try {
-        const migrates = setting.migrations !== undefined && random.below(4) === 0 && this.installed;
-        const sql = migrates ? setting.later[this.changes] : undefined;
+        const migrates = scenario.migrations !== undefined && random.below(4) === 0 && this.installed;
+        const sql = migrates ? scenario.schemaChanges[this.changes] : undefined;
         if (sql === undefined) this.application.write();
-        else this.application.change(sql);
+        else this.application.changeSchema(sql);
       } finally {
-        this.inside = false;
+        this.isInterleaving = false;
       }
     }
-    const trouble = this.fault;
-    if (trouble === undefined || !hits(trouble, sql, executes) || trouble.after-- > 0) return;
+    const fault = this.fault;
+    if (fault === undefined || !matchesFault(fault, sql, executes) || fault.after-- > 0) return;
     this.fault = undefined;
-    counters.add(trouble.message.includes("full") ? "disks full" : "lock errors");
-    throw new Error(trouble.message);
+    counters.add(fault.message.includes("full") ? "disks full" : "lock errors");
+    throw new Error(fault.message);
   }
 
   marmotCommitted(): void {
@@ -170,11 +170,11 @@ export class SimulatedNode {
   marmotStamp(sql: string): bigint {
     const stamp = this.world.stamp();
     if (sql.startsWith(`INSERT INTO "__marmot__`)) this.world.entries.expect(String(stamp));
-    else this.world.violated(new Violation(`I5: ${this.name} captured Marmot's own write: ${sql}`));
+    else this.world.reportViolation(new Violation(`I5: ${this.name} captured Marmot's own write: ${sql}`));
     return stamp;
   }
 
-  said(level: string, message: string, fields: LogFields): void {
+  recordLog(level: string, message: string, fields: LogFields): void {
     this.world.trace(
       this.name,
       () => `${level} ${message} ${JSON.stringify(fields, (_, v) => typeof v === "bigint" ? `${v}` : v)}`,
@@ -183,7 +183,7 @@ export class SimulatedNode {
       this.world.counters.add("schema changes replicated");
     }
     if (level === "error" && fields.problem === "other") {
-      this.world.violated(new Violation(`${this.name} ${message}: ${fields.reason} ${fields.stack}`));
+      this.world.reportViolation(new Violation(`${this.name} ${message}: ${fields.reason} ${fields.stack}`));
     }
   }
 
@@ -197,7 +197,7 @@ export class SimulatedNode {
  * Returns true if the fault applies to the statement. A lock error can affect anything but the end of a transaction and
  * the preparation of a PRAGMA.
  */
-function hits({ kind }: StatementFault, sql: string, executes: boolean): boolean {
+function matchesFault({ kind }: StatementFault, sql: string, executes: boolean): boolean {
   if (kind === "commit") return sql === "COMMIT" && executes;
   if (kind === "create") return executes && sql.startsWith("CREATE");
   if (kind === "write") return executes && /^(INSERT|UPDATE|DELETE|CREATE)/.test(sql);

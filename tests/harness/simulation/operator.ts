@@ -4,12 +4,12 @@ import { decodeSchema, SCHEMA_KEY } from "../../../src/schema/cluster_schema.ts"
 import { fold } from "../../../src/sqlite/driver/quote.ts";
 import { readSchema, type Schema } from "../../../src/sqlite/catalog/introspect.ts";
 import type { NodeFile } from "./file.ts";
-import { describe, type Migrations } from "./migrations.ts";
+import { describeTables, type Migrations } from "./migrations.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 
 /** Matches schema changes that remove no name or constraint. */
-const ADDS = /^(CREATE TABLE|ALTER TABLE ".*" ADD COLUMN) /;
+const ADDITIVE_CHANGE = /^(CREATE TABLE|ALTER TABLE ".*" ADD COLUMN) /;
 
 /**
  * Returns true if the migration may run now. A migration that removes something waits until Marmot has loaded the
@@ -17,7 +17,7 @@ const ADDS = /^(CREATE TABLE|ALTER TABLE ".*" ADD COLUMN) /;
  * that use it would be parked indefinitely.
  */
 export function mayMigrate(file: NodeFile, sql: string, migrations: Migrations, changes: number): boolean {
-  return ADDS.test(sql) || isTakenUp(file, migrations, changes);
+  return ADDITIVE_CHANGE.test(sql) || isSchemaLoaded(file, migrations, changes);
 }
 
 /**
@@ -25,27 +25,27 @@ export function mayMigrate(file: NodeFile, sql: string, migrations: Migrations, 
  * current cluster schema. All nodes must also have loaded a cluster schema, or they would bring back whatever is
  * renamed or dropped.
  */
-export function isNext({ world, file, changes }: SimulatedNode): boolean {
-  const { version } = decodeSchema(world.broker.facts?.values.get(SCHEMA_KEY.name));
-  const isReady = world.nodes.every((other) => other.changes <= changes && takenBy(other.file) > 0);
-  return isReady && takenBy(file) === version;
+export function mayChangeClusterSchema({ world, file, changes }: SimulatedNode): boolean {
+  const { version } = decodeSchema(world.broker.registry?.values.get(SCHEMA_KEY.name));
+  const isReady = world.nodes.every((other) => other.changes <= changes && readClusterSchemaVersion(other.file) > 0);
+  return isReady && readClusterSchemaVersion(file) === version;
 }
 
 /** Returns the version of the cluster schema that the node has loaded, or 0 if it has none. */
-export function takenBy(file: NodeFile): number {
-  const taken = file.rows("SELECT value FROM __marmot__node WHERE name = 'schema_agreed'")[0]?.[0];
-  return taken === undefined ? 0 : decodeSchema(String(taken)).version;
+export function readClusterSchemaVersion(file: NodeFile): number {
+  const stored = file.rows("SELECT value FROM __marmot__node WHERE name = 'schema_agreed'")[0]?.[0];
+  return stored === undefined ? 0 : decodeSchema(String(stored)).version;
 }
 
-const COLUMNS =
+const COLUMNS_SQL =
   "SELECT t.name || '.' || c.name || ' ' || c.type FROM sqlite_schema AS t, pragma_table_info(t.name) AS c " +
   "WHERE t.type = 'table' AND t.name NOT GLOB '__marmot__*' AND t.name NOT GLOB 'sqlite_*' AND t.name NOT IN ";
 
 /** Infers from a file's tables how many schema changes it has, whether local or replicated. */
-export function changesOf(file: NodeFile, { tables }: Migrations): number {
+export function countSchemaChanges(file: NodeFile, { tables }: Migrations): number {
   const fixed = [...file.options.tables.map(({ name }) => name), "audit"].map((name) => `'${name}'`);
-  const found = file.rows(`${COLUMNS}(${fixed})`).flat().map(String).sort().join("\n");
-  const changes = tables.findIndex((known) => describe(known) === found);
+  const found = file.rows(`${COLUMNS_SQL}(${fixed})`).flat().map(String).sort().join("\n");
+  const changes = tables.findIndex((known) => describeTables(known) === found);
   if (changes < 0) throw new Violation(`${file.path} has a schema that no migration produces:\n${found}`);
   return changes;
 }
@@ -54,10 +54,10 @@ export function changesOf(file: NodeFile, { tables }: Migrations): number {
 const tablesAfter = new WeakMap<Migrations, Map<number, Schema["tables"]>>();
 
 /** Returns true if Marmot has loaded the schema that results from this number of changes. */
-export function isTakenUp(file: NodeFile, migrations: Migrations, changes: number): boolean {
+export function isSchemaLoaded(file: NodeFile, migrations: Migrations, changes: number): boolean {
   let tables = tablesAfter.get(migrations);
   if (tables === undefined) tablesAfter.set(migrations, tables = new Map());
-  if (!tables.has(changes)) tables.set(changes, tablesOf(file));
+  if (!tables.has(changes)) tables.set(changes, readTables(file));
   const known = new Map(
     file.rows("SELECT name, shape FROM __marmot__tables WHERE state = 'captured'").map(([name, shape]) => {
       return [fold(String(name)), JSON.parse(String(shape))];
@@ -71,11 +71,11 @@ export function isTakenUp(file: NodeFile, migrations: Migrations, changes: numbe
   return [...tables.get(changes)!].every(([name, { fingerprint, affinities, columns }]) => {
     const shape = known.get(name);
     return shape?.fingerprint === fingerprint && String(shape.columns) === String(columns) &&
-      columns.every((column, place) => types.get(`${name} ${fold(column)}`)?.endsWith(affinities[place]!));
+      columns.every((column, index) => types.get(`${name} ${fold(column)}`)?.endsWith(affinities[index]!));
   });
 }
 
-function tablesOf({ reader }: NodeFile): Schema["tables"] {
+function readTables({ reader }: NodeFile): Schema["tables"] {
   const prepare = (sql: string) => {
     const statement = reader.prepare(sql);
     statement.setReturnArrays(true);

@@ -11,45 +11,45 @@ import { parseLogName } from "../../../src/sqlite/changelog/triggers.ts";
 import { decodePayload, isRepairRange, isRepairRequest } from "../../../src/wire/gap_repair_codec.ts";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { VERIFY_SHAPE } from "../../../src/wire/verify_codec.ts";
-import type { Stored } from "./cluster_broker.ts";
+import type { StoredMessage } from "./cluster_broker.ts";
 import type { Entries, Entry } from "./entries.ts";
 import { literal } from "./literals.ts";
 import { Violation } from "./violation.ts";
 
-interface Seen {
+interface LastAccepted {
   readonly nonce: string;
   readonly epoch: number;
   readonly number: number;
 }
 
 /** A shard's acceptance state after a message, and the changes that the message applies. */
-export interface Accepted {
+export interface MessageOutcome {
   readonly origin: string;
-  readonly seen: ReadonlyMap<string, Seen>;
+  readonly seen: ReadonlyMap<string, LastAccepted>;
   /** The parts of incomplete batches, by origin. */
-  readonly parts: ReadonlyMap<string, readonly Piece[]>;
+  readonly parts: ReadonlyMap<string, readonly BatchPart[]>;
   /** The entries that take effect at this message, in order. */
   readonly entries: readonly Entry[];
   /** Set if the message is a repair request. `table` is the table's original name. */
-  readonly question?: { readonly id: string; readonly table: string };
+  readonly request?: { readonly id: string; readonly table: string };
 }
 
-interface Piece {
+interface BatchPart {
   readonly frame: Uint8Array;
   readonly continues: boolean;
 }
 
 /** Pseudo-tables, whose messages are encoded like rows. */
-const NOT_OF_TABLES = [CONFLICT_SHAPE.table, VERIFY_SHAPE.table];
+const PSEUDO_TABLES = [CONFLICT_SHAPE.table, VERIFY_SHAPE.table];
 
 /** The prefix of the synthetic stamps of rows in a repair range, which no trigger captured. */
-export const RANGE = "range ";
+export const RANGE_STAMP_PREFIX = "range ";
 
-const NOTHING: Accepted = { origin: "", seen: new Map(), parts: new Map(), entries: [] };
+const EMPTY_OUTCOME: MessageOutcome = { origin: "", seen: new Map(), parts: new Map(), entries: [] };
 
 /** Implements the acceptance rule, and determines which entries take effect at each message. */
-export class StreamLaw {
-  private readonly judged = new Map<Stored, Accepted>();
+export class StreamModel {
+  private readonly outcomes = new Map<StoredMessage, MessageOutcome>();
 
   /** Maps a shard and a transaction to the stamps that the transaction wrote on that shard. */
   private readonly batches = new Map<string, string>();
@@ -63,18 +63,18 @@ export class StreamLaw {
    */
   constructor(
     private readonly entries: Entries,
-    private readonly whole: boolean,
+    private readonly checksAtomicity: boolean,
     /** Returns a table's name before any rename. */
-    private readonly firstName: (table: string) => string,
+    private readonly originalName: (table: string) => string,
   ) {}
 
-  of(stored: Stored | undefined): Accepted {
-    if (stored === undefined) return NOTHING;
-    const waiting: Stored[] = [];
-    let at: Stored | undefined = stored;
-    for (; at !== undefined && !this.judged.has(at); at = at.before) waiting.push(at);
-    let before = at === undefined ? NOTHING : this.judged.get(at)!;
-    for (const next of waiting.reverse()) this.judged.set(next, before = this.judge(next, before));
+  getOutcome(stored: StoredMessage | undefined): MessageOutcome {
+    if (stored === undefined) return EMPTY_OUTCOME;
+    const waiting: StoredMessage[] = [];
+    let at: StoredMessage | undefined = stored;
+    for (; at !== undefined && !this.outcomes.has(at); at = at.previous) waiting.push(at);
+    let before = at === undefined ? EMPTY_OUTCOME : this.outcomes.get(at)!;
+    for (const next of waiting.reverse()) this.outcomes.set(next, before = this.computeOutcome(next, before));
     return before;
   }
 
@@ -83,71 +83,77 @@ export class StreamLaw {
    * same ID.
    */
   stateAfter(state: number, { stamp }: Entry): number {
-    const way = `${state} ${stamp}`;
-    let after = this.states.get(way);
-    if (after === undefined) this.states.set(way, after = this.states.size + 1);
+    const transition = `${state} ${stamp}`;
+    let after = this.states.get(transition);
+    if (after === undefined) this.states.set(transition, after = this.states.size + 1);
     return after;
   }
 
-  textsOf(sql: string): Map<string, string> {
+  getDumpCache(sql: string): Map<string, string> {
     let texts = this.texts.get(sql);
     if (texts === undefined) this.texts.set(sql, texts = new Map());
     return texts;
   }
 
-  private judge(stored: Stored, before: Accepted): Accepted {
+  private computeOutcome(stored: StoredMessage, before: MessageOutcome): MessageOutcome {
     const { kind, origin, nonce, epoch, number, last, continues, frame } = decodeMessage(stored.data);
     const seen = before.seen.get(origin) ?? { nonce: "", epoch: 0, number: 0 };
     const higher = epoch > seen.epoch && number === 1;
     const next = epoch === seen.epoch && nonce === seen.nonce && number === seen.number + 1;
-    const { question: _, ...rest } = before;
+    const { request: _, ...rest } = before;
     if (!higher && !next) return { ...rest, origin, entries: [] };
     const parts = new Map(before.parts);
-    const pieces = [...(higher ? [] : parts.get(origin) ?? []), { frame, continues }];
+    const batchParts = [...(higher ? [] : parts.get(origin) ?? []), { frame, continues }];
     parts.delete(origin);
-    if (!last) parts.set(origin, pieces);
+    if (!last) parts.set(origin, batchParts);
     const accepted = { origin, seen: new Map(before.seen).set(origin, { nonce, epoch, number }), parts };
-    const payload = () => joined(pieces.map((piece) => piece.frame));
+    const payload = () => concatBytes(batchParts.map((part) => part.frame));
     if (last && kind === "question") {
       const { head } = decodePayload(payload(), isRepairRequest);
-      return { ...accepted, entries: [], question: { id: head.id, table: this.firstName(head.shape.table) } };
+      return { ...accepted, entries: [], request: { id: head.id, table: this.originalName(head.shape.table) } };
     }
-    if (last && kind === "range") return { ...accepted, entries: this.rangeOf(stored, origin, payload()) };
-    const entries = last && kind === "changes" ? this.entriesOf(pieces) : [];
-    if (this.whole) this.requireWhole(stored.shard, entries);
+    if (last && kind === "range") return { ...accepted, entries: this.decodeRange(stored, origin, payload()) };
+    const entries = last && kind === "changes" ? this.decodeBatch(batchParts) : [];
+    if (this.checksAtomicity) this.requireSingleBatch(stored.shard, entries);
     return { ...accepted, entries };
   }
 
   /**
    * Returns the rows of a repair range, except those that another node was the last to change since the repair request.
    */
-  private rangeOf({ before, sequence }: Stored, origin: string, payload: Uint8Array): Entry[] {
+  private decodeRange({ previous, sequence }: StoredMessage, origin: string, payload: Uint8Array): Entry[] {
     const { head, body } = decodePayload(payload, isRepairRange);
     const rows = decodeFrame(body).flatMap(({ table, columns, key, changes }) =>
-      changes.map(({ op, values }, place): Entry => {
+      changes.map(({ op, values }, index): Entry => {
         const names = op === 3 ? key.map((column) => columns[column]!) : columns;
-        const said = { op, columns: names, values: values.map(literal), transaction: 0, order: -1 };
-        return { ...said, stamp: `${RANGE}${sequence}.${place}`, table: `__marmot__${table}_change_log` };
+        const change = { op, columns: names, values: values.map(literal), transaction: 0, order: -1 };
+        return {
+          ...change,
+          stamp: `${RANGE_STAMP_PREFIX}${sequence}.${index}`,
+          table: `__marmot__${table}_change_log`,
+        };
       })
     );
-    const speakers = new Map<string, string>();
-    for (let at = before; at !== undefined; at = at.before) {
-      const { entries, question, origin: speaker } = this.of(at);
-      if (question?.id === head.id) return rows.filter((row) => (speakers.get(this.rowOf(row)) ?? origin) === origin);
+    const lastWriters = new Map<string, string>();
+    for (let at = previous; at !== undefined; at = at.previous) {
+      const { entries, request, origin: writer } = this.getOutcome(at);
+      if (request?.id === head.id) {
+        return rows.filter((row) => (lastWriters.get(this.identifyRow(row)) ?? origin) === origin);
+      }
       for (const entry of entries) {
-        if (!speakers.has(this.rowOf(entry))) speakers.set(this.rowOf(entry), speaker);
+        if (!lastWriters.has(this.identifyRow(entry))) lastWriters.set(this.identifyRow(entry), writer);
       }
     }
     throw new Violation("a repair range has no matching request");
   }
 
-  private rowOf({ table, columns, values }: Entry): string {
+  private identifyRow({ table, columns, values }: Entry): string {
     const name = parseLogName(table) ?? table;
-    return `${this.firstName(name)} ${values[columns.indexOf("id")]}`;
+    return `${this.originalName(name)} ${values[columns.indexOf("id")]}`;
   }
 
   /** Checks that a transaction's writes on a shard are in a single batch (I4). */
-  private requireWhole(shard: number, entries: readonly Entry[]): void {
+  private requireSingleBatch(shard: number, entries: readonly Entry[]): void {
     const batches = new Map<number, Map<string, string>>();
     for (const { transaction, table, stamp } of entries) {
       if (transaction === 0) continue;
@@ -165,42 +171,42 @@ export class StreamLaw {
     }
   }
 
-  private entriesOf(pieces: readonly Piece[]): Entry[] {
+  private decodeBatch(batchParts: readonly BatchPart[]): Entry[] {
     const entries: Entry[] = [];
     let frame: Uint8Array[] = [];
-    for (const piece of pieces) {
-      frame.push(piece.frame);
-      if (piece.continues) continue;
-      entries.push(...this.entriesOfFrame(joined(frame)));
+    for (const part of batchParts) {
+      frame.push(part.frame);
+      if (part.continues) continue;
+      entries.push(...this.decodeEntries(concatBytes(frame)));
       frame = [];
     }
     return entries;
   }
 
-  private entriesOfFrame(frame: Uint8Array): Entry[] {
-    return decodeFrame(frame).filter(({ table }) => !NOT_OF_TABLES.includes(table)).flatMap((
+  private decodeEntries(frame: Uint8Array): Entry[] {
+    return decodeFrame(frame).filter(({ table }) => !PSEUDO_TABLES.includes(table)).flatMap((
       { columns, key, changes },
     ) =>
       changes.map(({ op, stamp, values }) => {
-        const names = op === 3 ? key.map((place) => columns[place]!) : columns;
-        return this.entries.travelled(String(stamp), op, names, values.map(literal));
+        const names = op === 3 ? key.map((index) => columns[index]!) : columns;
+        return this.entries.matchPublished(String(stamp), op, names, values.map(literal));
       })
     );
   }
 }
 
-function joined(pieces: readonly Uint8Array[]): Uint8Array {
-  const whole = new Uint8Array(pieces.reduce((sum, { length }) => sum + length, 0));
+function concatBytes(batchParts: readonly Uint8Array[]): Uint8Array {
+  const result = new Uint8Array(batchParts.reduce((sum, { length }) => sum + length, 0));
   let at = 0;
-  for (const piece of pieces) {
-    whole.set(piece, at);
-    at += piece.length;
+  for (const part of batchParts) {
+    result.set(part, at);
+    at += part.length;
   }
-  return whole;
+  return result;
 }
 
 /** The description of a table that the reference model needs. */
-export interface LawTable {
+export interface ModelTable {
   readonly name: string;
   readonly columns: readonly string[];
   readonly key: readonly string[];
@@ -208,7 +214,7 @@ export interface LawTable {
 }
 
 interface ShadowTable {
-  readonly table: LawTable;
+  readonly table: ModelTable;
   /** Identifies the accepted entries that the table contains. See `StreamModel.stateAfter`. */
   state: number;
   /** Accepted entries that are not yet in the database. They are applied only when the table is read. */
@@ -216,36 +222,41 @@ interface ShadowTable {
 }
 
 /** The reference model's in-memory database for one node. */
-export class Shadow {
+export class ShadowDatabase {
   private readonly db = new DatabaseSync(":memory:", { enableForeignKeyConstraints: false });
   private readonly tables: ReadonlyMap<string, ShadowTable>;
   private readonly statements = new Map<string, StatementSync>();
   /** The last applied message, by shard. */
-  readonly at: (Stored | undefined)[];
+  readonly at: (StoredMessage | undefined)[];
 
-  constructor(sql: readonly string[], tables: readonly LawTable[], shards: number, private readonly law: StreamLaw) {
+  constructor(
+    sql: readonly string[],
+    tables: readonly ModelTable[],
+    shards: number,
+    private readonly model: StreamModel,
+  ) {
     this.db.exec(sql.join(";\n"));
     this.tables = new Map(tables.map((table) => [table.name, { table, state: 0, waiting: [] }]));
     this.at = new Array(shards).fill(undefined);
   }
 
   /** Applies the accepted messages up to `target`, which must not precede the current position. */
-  advance(shard: number, target: Stored | undefined): void {
-    const way: Stored[] = [];
+  advance(shard: number, target: StoredMessage | undefined): void {
+    const messages: StoredMessage[] = [];
     let at = target;
     while (at !== undefined && at !== this.at[shard]) {
-      way.push(at);
-      at = at.before;
+      messages.push(at);
+      at = at.previous;
     }
     if (at !== this.at[shard]) {
       const [from, to] = [this.at[shard]?.sequence, target?.sequence];
       throw new Violation(`a cursor on shard ${shard} moved from ${from} to ${to}, which does not follow it`);
     }
-    for (const stored of way.reverse()) {
-      for (const entry of this.law.of(stored).entries) {
+    for (const stored of messages.reverse()) {
+      for (const entry of this.model.getOutcome(stored).entries) {
         const known = this.tables.get(entry.table);
         if (known === undefined) continue;
-        known.state = this.law.stateAfter(known.state, entry);
+        known.state = this.model.stateAfter(known.state, entry);
         known.waiting.push(entry);
       }
     }
@@ -253,26 +264,28 @@ export class Shadow {
   }
 
   /** Runs each table's query on the accepted state with the pending entries applied on top. */
-  under(pending: readonly Entry[], sqls: ReadonlyMap<string, string>): string[] {
+  dumpWithPending(pending: readonly Entry[], sqls: ReadonlyMap<string, string>): string[] {
     return [...sqls].map(([name, sql]) => {
       const shadow = this.tables.get(name)!;
-      const over = pending.filter(({ table }) => table === name);
-      const place = over.length === 0 ? `${shadow.state}` : `${shadow.state} ${over.map(({ stamp }) => stamp)}`;
-      const texts = this.law.textsOf(sql);
-      let text = texts.get(place);
-      if (text === undefined) texts.set(place, text = this.read(shadow, over, sql));
+      const overlay = pending.filter(({ table }) => table === name);
+      const cacheKey = overlay.length === 0
+        ? `${shadow.state}`
+        : `${shadow.state} ${overlay.map(({ stamp }) => stamp)}`;
+      const texts = this.model.getDumpCache(sql);
+      let text = texts.get(cacheKey);
+      if (text === undefined) texts.set(cacheKey, text = this.read(shadow, overlay, sql));
       return text;
     });
   }
 
-  private read({ table, waiting }: ShadowTable, over: readonly Entry[], sql: string): string {
-    for (const entry of waiting.splice(0)) this.lay(table, entry);
-    if (over.length > 0) this.compiled("SAVEPOINT pending").run();
-    for (const entry of over) this.lay(table, entry);
-    const text = String(Object.values(this.compiled(sql).get()!)[0]);
-    if (over.length > 0) {
-      this.compiled("ROLLBACK TO pending").run();
-      this.compiled("RELEASE pending").run();
+  private read({ table, waiting }: ShadowTable, overlay: readonly Entry[], sql: string): string {
+    for (const entry of waiting.splice(0)) this.applyEntry(table, entry);
+    if (overlay.length > 0) this.prepareCached("SAVEPOINT pending").run();
+    for (const entry of overlay) this.applyEntry(table, entry);
+    const text = String(Object.values(this.prepareCached(sql).get()!)[0]);
+    if (overlay.length > 0) {
+      this.prepareCached("ROLLBACK TO pending").run();
+      this.prepareCached("RELEASE pending").run();
     }
     return text;
   }
@@ -281,29 +294,29 @@ export class Shadow {
     this.db.close();
   }
 
-  private lay(table: LawTable, entry: Entry): void {
-    let laid = layings.get(entry);
-    if (laid === undefined) layings.set(entry, laid = layingOf(table, entry));
-    for (const { sql, values } of laid) this.compiled(sql).run(...values);
+  private applyEntry(table: ModelTable, entry: Entry): void {
+    let statements = entryStatements.get(entry);
+    if (statements === undefined) entryStatements.set(entry, statements = buildStatements(table, entry));
+    for (const { sql, values } of statements) this.prepareCached(sql).run(...values);
   }
 
-  private compiled(sql: string): StatementSync {
+  private prepareCached(sql: string): StatementSync {
     let statement = this.statements.get(sql);
     if (statement === undefined) this.statements.set(sql, statement = this.db.prepare(sql));
     return statement;
   }
 }
 
-interface Laying {
+interface BoundSql {
   readonly sql: string;
   readonly values: readonly (Uint8Array | bigint)[];
 }
 
 /** Caches the statements for each entry, which is applied for several nodes and whenever the pending entries change. */
-const layings = new WeakMap<Entry, readonly Laying[]>();
+const entryStatements = new WeakMap<Entry, readonly BoundSql[]>();
 
-function layingOf({ name, key, keyCollate }: LawTable, { op, columns, values }: Entry): Laying[] {
-  const bound = new Map(columns.map((column, place) => [column, parameterOf(values[place]!)]));
+function buildStatements({ name, key, keyCollate }: ModelTable, { op, columns, values }: Entry): BoundSql[] {
+  const bound = new Map(columns.map((column, index) => [column, bindLiteral(values[index]!)]));
   const same = key.map((column) => `${column}${keyCollate} IS ${bound.get(column)!.sql}`).join(" AND ");
   const valuesOf = (names: readonly string[]) => names.flatMap((column) => bound.get(column)!.values);
   const remove = { sql: `DELETE FROM ${name} WHERE ${same}`, values: valuesOf(key) };
@@ -317,7 +330,7 @@ function layingOf({ name, key, keyCollate }: LawTable, { op, columns, values }: 
  * Binds texts, blobs and integers, which have many distinct values, so that they share a prepared statement. Other
  * values are inlined. So are empty blobs and texts, because some drivers bind them as NULL.
  */
-function parameterOf(literal: string): Laying {
+function bindLiteral(literal: string): BoundSql {
   const [, text, blob] = /^(?:\(\+CAST\(X'([0-9A-F]+)' AS TEXT\)\)|X'([0-9A-F]+)')$/.exec(literal) ?? [];
   if (text !== undefined) return { sql: "(+CAST(? AS TEXT))", values: [Buffer.from(text, "hex")] };
   if (blob !== undefined) return { sql: "?", values: [Buffer.from(blob, "hex")] };

@@ -6,9 +6,9 @@ import { type NodeOptions, RunningNode } from "../../../src/node/node.ts";
 import { type NodeLock, type NodePlace, tryLockNode } from "../../../src/state/data_directory.ts";
 import type { Log, LogFields, Runtime, Watcher } from "../../../src/core/runtime_interface.ts";
 import { Random } from "../random.ts";
-import { cloneOther } from "./cloning.ts";
-import { Killed, surrounded } from "./connection.ts";
-import { Link, type Weather } from "./link.ts";
+import { clonePeer } from "./cloning.ts";
+import { Killed, wrapConnection } from "./connection.ts";
+import { Link, type NetworkFaults } from "./link.ts";
 import type { SimulatedNode } from "./node.ts";
 import { Violation } from "./violation.ts";
 import { never } from "./virtual_time.ts";
@@ -21,13 +21,13 @@ const TURN_MS = 1;
 const LATE_TIMER_MS = 1;
 
 /** A simulated reader starts a read transaction at this interval, and holds it for `READ_MS`. */
-const READ_APART_MS = 23;
+const READ_INTERVAL_MS = 23;
 const READ_MS = 4;
 
 /** A turn of the event loop with more statements than this is treated as an infinite loop. */
-const TURN_STATEMENTS = 200_000;
+const MAX_TURN_STATEMENTS = 200_000;
 /** Nodes with this frame size split remote batches after each part. */
-const CUTS_WITH_BYTES = 150;
+const SPLITTING_FRAME_BYTES = 150;
 
 /** The virtual time that each statement takes, in milliseconds. */
 export interface Speed {
@@ -36,31 +36,31 @@ export interface Speed {
 
 export interface ProcessOptions {
   readonly node: SimulatedNode;
-  readonly weather: Weather;
+  readonly network: NetworkFaults;
   readonly speed: Speed;
   readonly maxPayload: number;
   readonly frameBytes: number | undefined;
 }
 
-class Running extends RunningNode {
+class InstrumentedNode extends RunningNode {
   protected override readonly frameBytes: number | undefined;
 
-  constructor(given: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
-    super(given, place, lock);
+  constructor(nodeOptions: NodeOptions, place: NodePlace, lock: NodeLock, private readonly process: SimulatedProcess) {
+    super(nodeOptions, place, lock);
     this.frameBytes = process.options.frameBytes;
   }
 
   protected override canResync(): boolean {
-    return this.process.options.node.world.heals;
+    return this.process.options.node.world.resyncs;
   }
 
   protected override fetchPeerCopy(_broker: Broker, to: string): Promise<void> {
-    return cloneOther(this.process.options.node, to);
+    return clonePeer(this.process.options.node, to);
   }
 
   protected override open(): Database {
     const db = super.open();
-    if (!this.process.options.node.world.setting.wal) db.exec("PRAGMA journal_mode = MEMORY");
+    if (!this.process.options.node.world.scenario.wal) db.exec("PRAGMA journal_mode = MEMORY");
     db.exec("PRAGMA synchronous = OFF");
     return this.process.wrap(db);
   }
@@ -68,17 +68,17 @@ class Running extends RunningNode {
 
 export class SimulatedProcess {
   dead = false;
-  running: Running;
+  running: InstrumentedNode;
   link: Link | undefined;
   started = false;
   /** If set, the process is killed after this many more statements and broker calls. */
-  fuse: number | undefined;
+  killCountdown: number | undefined;
   /** The time spent on statements in the current turn, in milliseconds. */
-  private work = 0;
+  private turnWorkMs = 0;
   private turn = -1;
   private statements = 0;
   /** The sum of all clock jumps, in milliseconds. */
-  private jumped = 0;
+  private clockOffsetMs = 0;
   private readonly connections: Database[] = [];
   private lock: NodeLock | undefined;
   /** Seeds the delays of this process's timers. */
@@ -93,37 +93,46 @@ export class SimulatedProcess {
       random: { bytes: (length) => Uint8Array.from({ length }, () => node.world.random.below(256)) },
       log: this.log(),
       watch: () => this.watch(),
-      openTransactions: () => ({ reading: () => this.reader(), writing: () => node.application.held !== undefined }),
+      openTransactions: () => ({
+        reading: () => this.reader(),
+        writing: () => node.application.heldLock !== undefined,
+      }),
     };
     const place = { dbPath: node.path, folder: `${node.path}-marmot`, created: false };
-    const maxLockMs = options.frameBytes === CUTS_WITH_BYTES ? 0 : undefined;
-    const given = { dbPath: node.path, shards: node.world.shards, maxLockMs, runtime, connect: () => this.connect() };
+    const maxLockMs = options.frameBytes === SPLITTING_FRAME_BYTES ? 0 : undefined;
+    const nodeOptions = {
+      dbPath: node.path,
+      shards: node.world.shards,
+      maxLockMs,
+      runtime,
+      connect: () => this.connect(),
+    };
     this.lock = tryLockNode(place)!;
-    this.running = new Running(given, place, { release: () => this.unlock() }, this);
-    void this.live();
+    this.running = new InstrumentedNode(nodeOptions, place, { release: () => this.unlock() }, this);
+    void this.run();
   }
 
-  private async live(): Promise<void> {
+  private async run(): Promise<void> {
     try {
       await this.running.start();
       if (this.dead) return;
       this.started = true;
-      this.end(await this.running.failed);
+      this.handleExit(await this.running.failed);
       this.kill();
     } catch (error) {
       if (this.dead) return;
-      this.end(error);
-      await this.running.stop().catch((cause) => this.options.node.world.violated(cause));
+      this.handleExit(error);
+      await this.running.stop().catch((cause) => this.options.node.world.reportViolation(cause));
       this.kill();
     }
   }
 
-  private end(error: unknown): void {
+  private handleExit(error: unknown): void {
     if (this.dead) return;
     const { node } = this.options;
     const conflict = error instanceof MarmotError && error.exitCode === EXIT.conflict;
-    if (conflict && node.isTwin) node.world.counters.add("duplicate nodes rejected");
-    else node.world.violated(new Violation(`a process exited: ${detail(error)}`));
+    if (conflict && node.isDuplicate) node.world.counters.add("duplicate nodes rejected");
+    else node.world.reportViolation(new Violation(`a process exited: ${describeError(error)}`));
   }
 
   /**
@@ -157,9 +166,9 @@ export class SimulatedProcess {
   }
 
   /** Marks a point at which the process can be killed. */
-  point(): void {
+  crashPoint(): void {
     if (this.dead) throw new Killed("killed");
-    if (this.fuse !== undefined && --this.fuse <= 0) {
+    if (this.killCountdown !== undefined && --this.killCountdown <= 0) {
       this.options.node.world.counters.add("kills");
       this.kill();
       throw new Killed("killed");
@@ -169,25 +178,25 @@ export class SimulatedProcess {
   /** Sends a file event for a commit. Most events for Marmot's own commits are dropped, because they only cost time. */
   fileChanged(own: boolean): void {
     if (own && this.options.node.world.random.below(24) > 0) return;
-    for (const watcher of this.watchers) watcher.notice();
+    for (const watcher of this.watchers) watcher.notify();
   }
 
   jump(ms: number): void {
-    this.jumped += ms;
+    this.clockOffsetMs += ms;
   }
 
   wrap(db: Database): Database {
     const { node, speed } = this.options;
-    const wrapped = surrounded(db, {
+    const wrapped = wrapConnection(db, {
       before: (sql, executes) => {
-        this.point();
+        this.crashPoint();
         this.spend(speed.statement);
         node.world.counters.add("statements");
         if (sql === "ROLLBACK") node.world.counters.add("Marmot transactions rolled back");
         node.beforeStatement(sql, executes);
       },
       committed: () => node.marmotCommitted(),
-      holder: () => node.application.held,
+      holder: () => node.application.heldLock,
       random: (sql) => node.marmotStamp(sql),
     });
     this.connections.push(wrapped);
@@ -196,22 +205,22 @@ export class SimulatedProcess {
 
   private spend(ms: number): void {
     const { time } = this.options.node.world;
-    if (this.turn !== time.events) [this.turn, this.work, this.statements] = [time.events, 0, 0];
-    this.work += ms;
-    if (++this.statements > TURN_STATEMENTS) throw new Violation("a turn of the event loop did not end");
+    if (this.turn !== time.events) [this.turn, this.turnWorkMs, this.statements] = [time.events, 0, 0];
+    this.turnWorkMs += ms;
+    if (++this.statements > MAX_TURN_STATEMENTS) throw new Violation("a turn of the event loop did not end");
   }
 
   private now(): number {
     this.spend(0);
-    return this.options.node.world.time.now + this.work + this.jumped;
+    return this.options.node.world.time.now + this.turnWorkMs + this.clockOffsetMs;
   }
 
   /** Simulates a periodic reader. Its schedule uses no random numbers, so it does not affect what a seed draws. */
   private reader(): number | undefined {
     const now = this.now();
-    if (now % READ_APART_MS >= READ_MS) return undefined;
+    if (now % READ_INTERVAL_MS >= READ_MS) return undefined;
     this.options.node.world.counters.add("waits for readers");
-    return Math.floor(now / READ_APART_MS);
+    return Math.floor(now / READ_INTERVAL_MS);
   }
 
   private sleep(ms: number, signal: AbortSignal): Promise<void> {
@@ -224,8 +233,8 @@ export class SimulatedProcess {
       timer.cancel();
       if (!this.dead) reject(signal.reason);
     };
-    const late = ms <= 0 ? TURN_MS : ms + this.lateness(ms) * LATE_TIMER_MS;
-    const timer = time.after(this.work + late, () => {
+    const late = ms <= 0 ? TURN_MS : ms + this.computeJitter(ms) * LATE_TIMER_MS;
+    const timer = time.after(this.turnWorkMs + late, () => {
       signal.removeEventListener("abort", abort);
       if (!this.dead) resolve();
     });
@@ -237,7 +246,7 @@ export class SimulatedProcess {
    * Derives a timer's delay from the time and its duration. Runtimes start the timers of one turn in different orders,
    * so the shared generator cannot be used.
    */
-  private lateness(ms: number): number {
+  private computeJitter(ms: number): number {
     const { time } = this.options.node.world;
     return new Random(this.salt + Math.floor(1_000 * time.now) + Math.floor(1_000 * ms)).next();
   }
@@ -249,33 +258,38 @@ export class SimulatedProcess {
   }
 
   private async connect(): Promise<Broker> {
-    const { node, weather, maxPayload } = this.options;
+    const { node, network, maxPayload } = this.options;
     const { world } = node;
-    const asked = new AbortController();
-    await this.sleep(weather.latency, asked.signal);
+    const controller = new AbortController();
+    await this.sleep(network.latency, controller.signal);
     if (!node.reachesBroker) {
-      await this.sleep(UNREACHABLE_MS, asked.signal);
+      await this.sleep(UNREACHABLE_MS, controller.signal);
       throw new BrokerUnreachableError("Cannot reach the broker.");
     }
     return this.link = new Link({
       broker: world.broker,
       time: world.time,
       random: world.random,
-      weather,
-      held: node.held,
+      network,
+      held: node.heldPublishes,
       counters: world.counters,
       maxPayload,
-      crashPoint: () => this.point(),
+      crashPoint: () => this.crashPoint(),
       isDead: () => this.dead,
     });
   }
 
   private log(): Log {
     const { node } = this.options;
-    const say = (level: string) => (message: string, fields: LogFields = {}) => {
-      if (!this.dead) node.said(level, message, fields);
+    const createLogger = (level: string) => (message: string, fields: LogFields = {}) => {
+      if (!this.dead) node.recordLog(level, message, fields);
     };
-    return { debug: say("debug"), info: say("info"), warn: say("warn"), error: say("error") };
+    return {
+      debug: createLogger("debug"),
+      info: createLogger("info"),
+      warn: createLogger("warn"),
+      error: createLogger("error"),
+    };
   }
 }
 
@@ -283,10 +297,10 @@ class SimulatedWatcher implements Watcher {
   private seen = false;
   private waiting: ((event: boolean) => void) | undefined;
 
-  constructor(private readonly process: SimulatedProcess, private readonly forget: () => void) {}
+  constructor(private readonly process: SimulatedProcess, private readonly unregister: () => void) {}
 
   /** Delivers a file event. Most arrive promptly, some late and some never. */
-  notice(): void {
+  notify(): void {
     const { time, random } = this.process.options.node.world;
     const x = random.below(20);
     if (x === 0) return;
@@ -323,7 +337,7 @@ class SimulatedWatcher implements Watcher {
   }
 
   close(): void {
-    this.forget();
+    this.unregister();
   }
 }
 
@@ -335,7 +349,7 @@ function close(db: Database): void {
   }
 }
 
-function detail(error: unknown): string {
+function describeError(error: unknown): string {
   return error instanceof Error
     ? `${error.message} ${error.cause instanceof Error ? error.cause.stack : error.stack}`
     : String(error);

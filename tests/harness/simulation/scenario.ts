@@ -1,13 +1,13 @@
 /** Draws the parameters of a history from its seed. */
 import type { Random } from "../random.ts";
-import type { Weather } from "./link.ts";
+import type { NetworkFaults } from "./link.ts";
 import { drawTriggerSchema, type TriggerSchema } from "./trigger_tables.ts";
 import { drawMigrations, type Migrations } from "./migrations.ts";
 import { AUDIT, drawTable, LEDGER, PAIR, type TableSpec } from "./tables.ts";
 
 export type Kind = "rows" | "stream" | "triggers" | "schema";
 
-export interface Setting {
+export interface Scenario {
   readonly kind: Kind;
   readonly nodes: number;
   readonly shards: number;
@@ -19,13 +19,13 @@ export interface Setting {
   /** The initial schema of every node. */
   readonly sql: readonly string[];
   /** The schema changes, which each node runs at a different time. */
-  readonly later: readonly string[];
+  readonly schemaChanges: readonly string[];
   /** Set if the schema changes alter tables. Those tables are not in `tables`, and have their own reference model. */
   readonly migrations: Migrations | undefined;
   /** True if each schema change runs on one node and Marmot replicates it. */
-  readonly travels: boolean;
+  readonly replicatesSchema: boolean;
   /** The network faults and latency. */
-  readonly weather: Weather;
+  readonly network: NetworkFaults;
   /** The durations of a statement in milliseconds. Each node draws one. */
   readonly speeds: readonly number[];
   readonly maxPayload: number;
@@ -38,67 +38,69 @@ export interface Setting {
 
 const HEADER_BYTES = 62;
 /** A payload limit that barely fits one row. */
-const TINY = HEADER_BYTES + 70;
+const TINY_PAYLOAD_BYTES = HEADER_BYTES + 70;
 
 /** The ranges from which a history's dimensions are drawn. Small histories run much faster than big ones. */
 interface Size {
   readonly nodes: readonly number[];
   readonly shards: readonly number[];
-  readonly fewestSteps: number;
-  readonly moreSteps: number;
-  readonly mostTables: number;
-  readonly mostChanges: number;
+  readonly minSteps: number;
+  readonly extraSteps: number;
+  readonly maxTables: number;
+  readonly maxChanges: number;
   readonly payloads: readonly number[];
 }
 
 const SMALL: Size = {
   nodes: [2, 2, 2, 3],
   shards: [1, 1, 1, 2, 2, 3],
-  fewestSteps: 6,
-  moreSteps: 13,
-  mostTables: 2,
-  mostChanges: 4,
-  payloads: [TINY, HEADER_BYTES + 300, 1e6, 1e6],
+  minSteps: 6,
+  extraSteps: 13,
+  maxTables: 2,
+  maxChanges: 4,
+  payloads: [TINY_PAYLOAD_BYTES, HEADER_BYTES + 300, 1e6, 1e6],
 };
 const BIG: Size = {
   nodes: [3, 4, 5, 7],
   shards: [1, 1, 2, 3, 8],
-  fewestSteps: 15,
-  moreSteps: 45,
-  mostTables: 3,
-  mostChanges: 6,
+  minSteps: 15,
+  extraSteps: 45,
+  maxTables: 3,
+  maxChanges: 6,
   payloads: [HEADER_BYTES + 300, 1e6, 1e6],
 };
 /** One history in this many is big. */
-const BIG_ONES = 16;
+const BIG_HISTORY_INTERVAL = 16;
 
 type StreamLoss = "lost" | "purged" | "whole";
-const STREAMS: readonly StreamLoss[] = ["lost", "purged"];
+const STREAM_LOSSES: readonly StreamLoss[] = ["lost", "purged"];
 /** The relative frequency of each kind of history. */
-const SHARES: Readonly<Record<Kind, number>> = { rows: 6, stream: 2, triggers: 3, schema: 2 };
-const KINDS = (Object.keys(SHARES) as Kind[]).flatMap((kind) => Array.from({ length: SHARES[kind] }, () => kind));
+const KIND_WEIGHTS: Readonly<Record<Kind, number>> = { rows: 6, stream: 2, triggers: 3, schema: 2 };
+const KINDS = (Object.keys(KIND_WEIGHTS) as Kind[]).flatMap((kind) =>
+  Array.from({ length: KIND_WEIGHTS[kind] }, () => kind)
+);
 
 /**
  * The weight of schema changes by kind. It must be high enough for successive migrations to overlap with other actions.
  */
-const CHANGES: Readonly<Record<Kind, number>> = { rows: 0, stream: 0, triggers: 5, schema: 25 };
+const SCHEMA_CHANGE_WEIGHTS: Readonly<Record<Kind, number>> = { rows: 0, stream: 0, triggers: 5, schema: 25 };
 
 /**
  * Draws the parameters of a history.
  * @param mayReplicateSchema whether the schema is replicated if the history has migrations
  */
-export function drawSetting(random: Random, mayTravel: boolean): Setting {
+export function drawScenario(random: Random, mayReplicateSchema: boolean): Scenario {
   const kind = random.pick(KINDS);
-  const size = random.below(BIG_ONES) === 0 ? BIG : SMALL;
-  const trouble = random.pick([0, 0, 0.02, 0.1]);
+  const size = random.below(BIG_HISTORY_INTERVAL) === 0 ? BIG : SMALL;
+  const faultRate = random.pick([0, 0, 0.02, 0.1]);
   const latency = random.pick([0.5, 5, 60]);
   const shards = random.pick(size.shards);
   // A table that is sharded by row cannot gain a UNIQUE constraint: the node would report it and stop publishing.
-  const travels = kind === "schema" && mayTravel;
+  const replicatesSchema = kind === "schema" && mayReplicateSchema;
   const migrations = kind === "schema"
-    ? drawMigrations(random, shards === 1 && !travels, travels, size.mostChanges)
+    ? drawMigrations(random, shards === 1 && !replicatesSchema, replicatesSchema, size.maxChanges)
     : undefined;
-  const schema = kind === "triggers" ? drawTriggerSchema(random) : drawTables(random, migrations, size.mostTables);
+  const schema = kind === "triggers" ? drawTriggerSchema(random) : drawTables(random, migrations, size.maxTables);
   const tables = [...schema.tables, PAIR, LEDGER];
   const recursive = kind === "triggers" &&
     (schema.tables.some(({ name }) => name === "notes") || random.below(4) === 0);
@@ -106,41 +108,41 @@ export function drawSetting(random: Random, mayTravel: boolean): Setting {
     kind,
     nodes: random.pick(size.nodes),
     shards,
-    steps: size.fewestSteps + random.below(size.moreSteps),
+    steps: size.minSteps + random.below(size.extraSteps),
     wal: random.below(4) > 0,
     pragmas: `PRAGMA foreign_keys = ${kind === "triggers" ? "ON" : "OFF"}; ` +
       `PRAGMA recursive_triggers = ${recursive ? "ON" : "OFF"}`,
     tables,
     sql: [...tables.flatMap(({ sql }) => sql), ...AUDIT, ...schema.before],
-    later: schema.after,
+    schemaChanges: schema.after,
     migrations,
-    travels,
-    weather: { lost: trouble, answerLost: trouble, doubled: trouble, late: trouble / 2, latency },
+    replicatesSchema,
+    network: { lost: faultRate, answerLost: faultRate, doubled: faultRate, late: faultRate / 2, latency },
     speeds: random.below(4) === 0 ? [0.01, 2] : [0.01],
     // With tiny payloads, repairing a capture gap would take hundreds of messages.
-    maxPayload: random.pick(size.payloads.filter((bytes) => kind !== "schema" || bytes > TINY)),
+    maxPayload: random.pick(size.payloads.filter((bytes) => kind !== "schema" || bytes > TINY_PAYLOAD_BYTES)),
     frameBytes: [1, 150, 1900, 1900],
     interleaved: random.pick([0, 0.003, 0.01]),
     weights: drawWeights(kind, random),
   };
 }
 
-function drawTables(random: Random, migrations: Migrations | undefined, most: number): TriggerSchema {
+function drawTables(random: Random, migrations: Migrations | undefined, maxTables: number): TriggerSchema {
   if (migrations !== undefined) return { tables: [], before: migrations.sql, after: migrations.later };
-  const tables = Array.from({ length: 1 + random.below(most) }, (_, i) => drawTable(`t${i + 1}`, random));
+  const tables = Array.from({ length: 1 + random.below(maxTables) }, (_, i) => drawTable(`t${i + 1}`, random));
   return { tables, before: [], after: [] };
 }
 
 function drawWeights(kind: Kind, random: Random): Record<string, number> {
-  const travels = random.below(3) === 0 ? 8 : 0;
+  const rollbackWeight = random.below(3) === 0 ? 8 : 0;
   // A stream is either purged or truncated. With both, the message at a cursor may be missing, so a truncation could
   // not be detected.
-  const drawn = kind === "stream" ? random.pick(STREAMS) : "whole";
+  const drawn = kind === "stream" ? random.pick(STREAM_LOSSES) : "whole";
   const kill = random.pick([0, 3, 10]);
   // Only a third of the trigger and schema histories lose messages, because a node that is cut off leaves less to
   // compare.
-  const isOther = kill === 10 && (kind === "schema" || kind === "triggers");
-  const stream: StreamLoss = isOther ? (travels > 0 ? "lost" : "purged") : drawn;
+  const losesMessages = kill === 10 && (kind === "schema" || kind === "triggers");
+  const stream: StreamLoss = losesMessages ? (rollbackWeight > 0 ? "lost" : "purged") : drawn;
   return {
     write: 60,
     hold: 3,
@@ -156,11 +158,11 @@ function drawWeights(kind: Kind, random: Random): Record<string, number> {
     busy: 2,
     full: random.pick([0, 2]),
     jump: 1,
-    save: travels,
-    travel: travels,
+    save: rollbackWeight,
+    travel: rollbackWeight,
     // Clone more often with rollbacks, because a source that rolls back loses changes that its clone may contain.
-    clone: random.pick(travels > 0 ? [0, 3] : [0, 1]),
+    clone: random.pick(rollbackWeight > 0 ? [0, 3] : [0, 1]),
     twin: random.below(4) === 0 ? 1 : 0,
-    change: CHANGES[kind],
+    change: SCHEMA_CHANGE_WEIGHTS[kind],
   };
 }

@@ -16,8 +16,8 @@ export interface TableSpec {
 
 type Values = (random: Random) => string;
 
-const few: Values = (random) => String(random.below(4));
-const some: Values = (random) => String(random.below(7));
+const tinyIntegers: Values = (random) => String(random.below(4));
+const smallIntegers: Values = (random) => String(random.below(7));
 const letters: Values = (random) => `'${random.pick("aAbBcC")}'`;
 const texts: Values = (random) =>
   random.pick(["''", "'a'", "'it''s'", "'🐟'", "(+CAST(X'610062' AS TEXT))", "(+CAST(X'FF61' AS TEXT))", "'A'"]);
@@ -30,12 +30,12 @@ const orNull = (values: Values): Values => (random) => random.below(6) === 0 ? "
 
 /** Occasionally returns an incompressible blob, which may exceed a small payload limit. */
 const large: Values = (random) => {
-  if (random.below(12) > 0) return few(random);
+  if (random.below(12) > 0) return tinyIntegers(random);
   const bytes = random.pick([40, 300, 3_000]);
   return `X'${random.hex(2 * bytes)}'`;
 };
 
-const PLAIN = [few, few, orNull(few), texts, blobs, numbers, mixed, large];
+const PLAIN = [tinyIntegers, tinyIntegers, orNull(tinyIntegers), texts, blobs, numbers, mixed, large];
 
 interface Key {
   readonly columns: readonly { readonly name: string; readonly type: string; readonly values: Values }[];
@@ -47,8 +47,8 @@ interface Key {
 
 const id = (type: string, values: Values) => [{ name: "id", type, values }];
 const KEYS: readonly Key[] = [
-  { columns: id("INTEGER PRIMARY KEY", some), constraint: "" },
-  { columns: id("INTEGER PRIMARY KEY", some), constraint: "" },
+  { columns: id("INTEGER PRIMARY KEY", smallIntegers), constraint: "" },
+  { columns: id("INTEGER PRIMARY KEY", smallIntegers), constraint: "" },
   { columns: id("TEXT PRIMARY KEY NOT NULL", letters), constraint: "" },
   { columns: id("TEXT COLLATE NOCASE PRIMARY KEY NOT NULL", letters), constraint: "" },
   {
@@ -60,12 +60,16 @@ const KEYS: readonly Key[] = [
   { columns: id("PRIMARY KEY", orNull(numbers)), constraint: "", nulls: true },
   { columns: id("TEXT PRIMARY KEY", orNull(letters)), constraint: "", nulls: true },
   {
-    columns: [{ name: "a", type: "TEXT NOT NULL", values: letters }, { name: "b", type: "INT NOT NULL", values: few }],
+    columns: [{ name: "a", type: "TEXT NOT NULL", values: letters }, {
+      name: "b",
+      type: "INT NOT NULL",
+      values: tinyIntegers,
+    }],
     constraint: ", PRIMARY KEY (b, a)",
     withoutRowid: true,
   },
   {
-    columns: [{ name: "a", type: "", values: orNull(few) }, { name: "b", type: "TEXT", values: letters }],
+    columns: [{ name: "a", type: "", values: orNull(tinyIntegers) }, { name: "b", type: "TEXT", values: letters }],
     constraint: ", PRIMARY KEY (a, b)",
     nulls: true,
   },
@@ -101,8 +105,8 @@ export function drawTable(name: string, random: Random): TableSpec {
   // values.
   const unique = random.below(2) === 0 || key.nulls ? NONE : random.pick(UNIQUENESS);
   const isUnique = unique !== NONE;
-  const vValues = unique.values ?? (isUnique ? orNull(few) : random.pick(PLAIN));
-  const wValues = isUnique ? orNull(few) : random.pick(PLAIN);
+  const vValues = unique.values ?? (isUnique ? orNull(tinyIntegers) : random.pick(PLAIN));
+  const wValues = isUnique ? orNull(tinyIntegers) : random.pick(PLAIN);
   const values = new Map<string, Values>([...key.columns.map((c) => [c.name, c.values] as const), ["v", vValues]]);
   values.set("w", wValues);
   const columns = key.columns.map(({ name, type }) => `${name} ${type}`);
@@ -127,20 +131,27 @@ export function drawTable(name: string, random: Random): TableSpec {
 }
 
 /** Describes a table with the columns id, v and w. */
-export function simpleTable(name: string, sql: string, values: Values, keys: Values = some): TableSpec {
+export function simpleTable(name: string, sql: string, values: Values, keys: Values = smallIntegers): TableSpec {
   const value = (column: string, random: Random) => column === "id" ? keys(random) : values(random);
   return { name, sql: [sql], columns: ["id", "v", "w"], key: ["id"], keyCollate: "", value };
 }
 
-function twoColumns(name: string, type: string): TableSpec {
+function twoColumnTable(name: string, type: string): TableSpec {
   const sql = [`CREATE TABLE ${name}(id ${type}, n)`];
-  return { name, sql, columns: ["id", "n"], key: ["id"], keyCollate: "", value: (_column, random) => few(random) };
+  return {
+    name,
+    sql,
+    columns: ["id", "n"],
+    key: ["id"],
+    keyCollate: "",
+    value: (_column, random) => tinyIntegers(random),
+  };
 }
 
 /** Its two rows are always written together, so readers must never see them differ. */
-export const PAIR = twoColumns("pair", "INTEGER PRIMARY KEY");
+export const PAIR = twoColumnTable("pair", "INTEGER PRIMARY KEY");
 /** Its rows are inserted once and never changed. A trigger records each one in `audit`, which is not replicated. */
-export const LEDGER = twoColumns("ledger", "TEXT PRIMARY KEY NOT NULL");
+export const LEDGER = twoColumnTable("ledger", "TEXT PRIMARY KEY NOT NULL");
 
 export const AUDIT = [
   "CREATE TABLE audit(what)",

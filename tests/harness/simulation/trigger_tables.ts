@@ -14,31 +14,31 @@ export interface TriggerSchema {
 }
 
 const letters = (random: Random) => `'${random.pick("abcd")}'`;
-const few = (random: Random) => random.below(8) === 0 ? "NULL" : String(random.below(5));
+const smallIntegers = (random: Random) => random.below(8) === 0 ? "NULL" : String(random.below(5));
 
 export function drawTriggerSchema(random: Random): TriggerSchema {
   // Sometimes use only the tree table. A row rarely replaces its own parent, so the table needs many writes.
-  if (random.below(6) === 0) return { tables: [tree(random)], before: [], after: [] };
+  if (random.below(6) === 0) return { tables: [drawTreeTable(random)], before: [], after: [] };
   const tables = [
-    simpleTable("a", "CREATE TABLE a(id INTEGER PRIMARY KEY, v, w)", few),
-    simpleTable("b", `CREATE TABLE b(id INTEGER PRIMARY KEY, v ${random.pick(["", "UNIQUE"])}, w)`, few),
+    simpleTable("a", "CREATE TABLE a(id INTEGER PRIMARY KEY, v, w)", smallIntegers),
+    simpleTable("b", `CREATE TABLE b(id INTEGER PRIMARY KEY, v ${random.pick(["", "UNIQUE"])}, w)`, smallIntegers),
   ];
   const others: string[] = [];
-  if (random.below(2) === 0) family(tables, random);
-  if (random.below(2) === 0) tables.push(tree(random));
-  if (random.below(2) === 0) notes(tables, others);
+  if (random.below(2) === 0) addParentAndChild(tables, random);
+  if (random.below(2) === 0) tables.push(drawTreeTable(random));
+  if (random.below(2) === 0) addFullTextTable(tables, others);
   if (random.below(3) === 0) tables.push(drawTable("t1", random));
-  const refuses = random.below(2) === 0;
-  const before = Array.from({ length: random.below(3) }, (_, i) => trigger(`before${i}`, random, refuses));
-  const after = Array.from({ length: random.below(4) }, (_, i) => trigger(`after${i}`, random, refuses));
+  const mayReject = random.below(2) === 0;
+  const before = Array.from({ length: random.below(3) }, (_, i) => drawTrigger(`before${i}`, random, mayReject));
+  const after = Array.from({ length: random.below(4) }, (_, i) => drawTrigger(`after${i}`, random, mayReject));
   return { tables, before: [...others, ...before], after };
 }
 
 /** Adds parent and child tables whose foreign key has ON UPDATE and ON DELETE actions. */
-function family(tables: TableSpec[], random: Random): void {
+function addParentAndChild(tables: TableSpec[], random: Random): void {
   const onDelete = random.pick(["CASCADE", "SET NULL", "CASCADE", "SET DEFAULT"]);
   tables.push(
-    simpleTable("parent", "CREATE TABLE parent(id TEXT PRIMARY KEY NOT NULL, v, w)", few, letters),
+    simpleTable("parent", "CREATE TABLE parent(id TEXT PRIMARY KEY NOT NULL, v, w)", smallIntegers, letters),
     simpleTable(
       "child",
       `CREATE TABLE child(id INTEGER PRIMARY KEY, v TEXT REFERENCES parent ON UPDATE CASCADE ON DELETE ${onDelete}, w)`,
@@ -49,7 +49,7 @@ function family(tables: TableSpec[], random: Random): void {
 }
 
 /** Returns a self-referencing table. If a row is its own parent, changing its key updates the row a second time. */
-function tree(random: Random): TableSpec {
+function drawTreeTable(random: Random): TableSpec {
   const onDelete = random.pick(["CASCADE", "SET NULL"]);
   const parent = `TEXT REFERENCES tree ON UPDATE CASCADE ON DELETE ${onDelete}`;
   const values = (r: Random) => r.below(4) === 0 ? "NULL" : letters(r);
@@ -57,7 +57,7 @@ function tree(random: Random): TableSpec {
 }
 
 /** Adds a table with an external-content index, maintained by the triggers from the FTS5 documentation. */
-function notes(tables: TableSpec[], others: string[]): void {
+function addFullTextTable(tables: TableSpec[], others: string[]): void {
   tables.push(
     simpleTable(
       "notes",
@@ -81,7 +81,7 @@ function notes(tables: TableSpec[], others: string[]): void {
  * @param mayReject whether the trigger may reject a change. It then uses no UPDATE OR REPLACE, which compiles triggers
  * recursively. Marmot would be unable to isolate the validation, and would park the table.
  */
-function trigger(name: string, random: Random, refuses: boolean): string {
+function drawTrigger(name: string, random: Random, mayReject: boolean): string {
   const table = random.pick(["a", "b"]);
   const other = random.pick(["a", "b"]);
   const event = random.pick(["INSERT", "UPDATE", "UPDATE OF v", "DELETE"]);
@@ -99,7 +99,7 @@ function trigger(name: string, random: Random, refuses: boolean): string {
       `INSERT OR REPLACE INTO ${other} VALUES (${row}.id + 1, ${row}.v, 'made')`,
       `INSERT OR IGNORE INTO ${other} VALUES (${row}.id + 2, NULL, ${row}.w)`,
       `DELETE FROM ${other} WHERE id = ${row}.id + 3`,
-      refuses
+      mayReject
         ? `SELECT RAISE(ABORT, 'constraint failed') WHERE ${row}.v = 4`
         : `UPDATE OR REPLACE ${other} SET v = ${row}.w WHERE id = ${row}.id`,
     ]));

@@ -3,7 +3,7 @@
  */
 
 /** Stops a runaway history. A normal one has a few thousand events. */
-const MOST_EVENTS = 500_000;
+const MAX_EVENTS = 500_000;
 
 interface Event {
   readonly time: number;
@@ -20,7 +20,7 @@ export class VirtualTime {
   now = 0;
   events = 0;
   /** Work that takes real time. No event runs until it has finished. */
-  outside: Promise<unknown> | undefined;
+  realTimeWork: Promise<unknown> | undefined;
   private readonly heap: Event[] = [];
   private count = 0;
 
@@ -44,11 +44,11 @@ export class VirtualTime {
       this.pop();
       if (event.action === undefined) continue;
       this.now = event.time;
-      if (++this.events > MOST_EVENTS) throw new Error("the history exceeded the event limit");
+      if (++this.events > MAX_EVENTS) throw new Error("the history exceeded the event limit");
       event.action();
       await settled();
-      for (let work = this.outside; work !== undefined; work = this.outside) {
-        this.outside = undefined;
+      for (let work = this.realTimeWork; work !== undefined; work = this.realTimeWork) {
+        this.realTimeWork = undefined;
         await work;
         await settled();
       }
@@ -62,7 +62,7 @@ export class VirtualTime {
     heap.push(event);
     while (at > 0) {
       const parent = (at - 1) >> 1;
-      if (!before(event, heap[parent]!)) break;
+      if (!isEarlier(event, heap[parent]!)) break;
       heap[at] = heap[parent]!;
       at = parent;
     }
@@ -77,8 +77,8 @@ export class VirtualTime {
     for (;;) {
       let child = 2 * at + 1;
       if (child >= heap.length) break;
-      if (child + 1 < heap.length && before(heap[child + 1]!, heap[child]!)) child++;
-      if (!before(heap[child]!, last)) break;
+      if (child + 1 < heap.length && isEarlier(heap[child + 1]!, heap[child]!)) child++;
+      if (!isEarlier(heap[child]!, last)) break;
       heap[at] = heap[child]!;
       at = child;
     }
@@ -86,7 +86,7 @@ export class VirtualTime {
   }
 }
 
-function before(a: Event, b: Event): boolean {
+function isEarlier(a: Event, b: Event): boolean {
   return a.time < b.time || (a.time === b.time && a.order < b.order);
 }
 

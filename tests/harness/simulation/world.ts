@@ -5,20 +5,20 @@ import { join } from "node:path";
 import { decodeFrame, decodeMessage } from "../../../src/wire/message_codec.ts";
 import { bytesToHex } from "../../../src/wire/bytes.ts";
 import type { Random } from "../random.ts";
-import { FirstNames } from "./migration_oracle.ts";
-import { check } from "./checks.ts";
+import { OriginalNames } from "./migration_oracle.ts";
+import { checkInvariants } from "./checks.ts";
 import { ClusterBroker } from "./cluster_broker.ts";
 import { Counters } from "./counters.ts";
 import { Entries } from "./entries.ts";
-import { StreamLaw } from "./oracle.ts";
+import { StreamModel } from "./oracle.ts";
 import { literal } from "./literals.ts";
 import { SimulatedNode } from "./node.ts";
-import { makeFile } from "./file.ts";
-import type { Setting } from "./scenario.ts";
+import { createInitialFile } from "./file.ts";
+import type { Scenario } from "./scenario.ts";
 import { VirtualTime } from "./virtual_time.ts";
 
 /** Formats a message for the digest. Compressed frames are decoded, because zstd output differs between runtimes. */
-function contentOf(data: Uint8Array): string {
+function formatForDigest(data: Uint8Array): string {
   const { frame, ...header } = decodeMessage(data);
   if (header.kind !== "changes") return JSON.stringify(header);
   const compressed = header.part === 1 && !header.continues && frame[0] === ZSTD;
@@ -27,7 +27,7 @@ function contentOf(data: Uint8Array): string {
 }
 
 /** Formats a message for the trace. It lists rows only for the first part of a batch. */
-function summaryOf(data: Uint8Array): string {
+function formatForTrace(data: Uint8Array): string {
   const { kind, origin, epoch, number, base, part, last, continues, frame } = decodeMessage(data);
   const header = `from ${origin.slice(0, 4)}, ${epoch}.${number}, base ${base}${last ? "" : ", more parts follow"}`;
   if (kind !== "changes") return `${kind} ${header}`;
@@ -48,24 +48,24 @@ export class World {
   readonly time = new VirtualTime();
   readonly counters = new Counters();
   readonly entries = new Entries();
-  readonly law: StreamLaw;
+  readonly model: StreamModel;
   readonly broker: ClusterBroker;
   readonly nodes: SimulatedNode[] = [];
-  readonly twins: SimulatedNode[] = [];
+  readonly duplicates: SimulatedNode[] = [];
   /** True once all nodes have started. */
-  begun = false;
+  hasStarted = false;
   /** How many more application writes may be interleaved with Marmot's statements before the next action. */
-  between = 0;
+  interleavedWritesLeft = 0;
   /** The node that was just cloned. This is the worst time for its file to be rolled back. */
   cloned: SimulatedNode | undefined;
   /** True once faults and random writes have ended. */
-  ending = false;
+  isEnding = false;
   /** True once a row was deleted without being captured, after which the tables no longer match the reference model. */
-  isMended = false;
+  hasInjectedDifference = false;
   /** True once the final cluster restore has started. */
-  isBack = false;
+  hasFinalRestore = false;
   /** The paths of the saved databases to which the cluster can be restored. */
-  readonly pasts: string[] = [];
+  readonly restorePoints: string[] = [];
   closed = false;
   private violation: unknown;
   private count = 0;
@@ -74,24 +74,28 @@ export class World {
 
   constructor(
     readonly random: Random,
-    readonly setting: Setting,
+    readonly scenario: Scenario,
     private readonly folder: string,
     private readonly tracing: Trace | undefined,
     /** Whether nodes that lack messages resync from a peer. */
-    readonly heals: boolean,
+    readonly resyncs: boolean,
   ) {
-    const names = setting.migrations && new FirstNames(setting.migrations);
-    this.law = new StreamLaw(this.entries, setting.later.length === 0, (table) => names?.table(table) ?? table);
-    this.broker = new ClusterBroker(setting.shards, setting.travels);
+    const names = scenario.migrations && new OriginalNames(scenario.migrations);
+    this.model = new StreamModel(
+      this.entries,
+      scenario.schemaChanges.length === 0,
+      (table) => names?.table(table) ?? table,
+    );
+    this.broker = new ClusterBroker(scenario.shards, scenario.replicatesSchema);
     for (const stream of this.broker.streams) {
       stream.listen(() => {
-        this.note(`${this.time.now} ${stream.name} ${contentOf(stream.tip!.data)}`);
-        this.trace(stream.name, () => `${stream.tip!.sequence} ${summaryOf(stream.tip!.data)}`);
+        this.addToDigest(`${this.time.now} ${stream.name} ${formatForDigest(stream.tip!.data)}`);
+        this.trace(stream.name, () => `${stream.tip!.sequence} ${formatForTrace(stream.tip!.data)}`);
       });
     }
     const first = this.path("first.db");
-    makeFile(first, setting);
-    for (let i = 0; i < setting.nodes; i++) {
+    createInitialFile(first, scenario);
+    for (let i = 0; i < scenario.nodes; i++) {
       const path = this.path(`n${i + 1}.db`);
       copyFileSync(first, path);
       this.makeNode(path).start();
@@ -99,7 +103,7 @@ export class World {
   }
 
   get shards(): number {
-    return this.setting.shards;
+    return this.scenario.shards;
   }
 
   path(name: string): string {
@@ -122,12 +126,12 @@ export class World {
   }
 
   /** Starts Marmot on a plain copy of a node's file. */
-  addTwin(path: string, changes: number): void {
-    const twin = new SimulatedNode(this, "twin", path);
-    twin.changes = changes;
-    twin.isTwin = true;
-    this.twins.push(twin);
-    twin.start();
+  addDuplicate(path: string, changes: number): void {
+    const duplicate = new SimulatedNode(this, "twin", path);
+    duplicate.changes = changes;
+    duplicate.isDuplicate = true;
+    this.duplicates.push(duplicate);
+    duplicate.start();
   }
 
   next(): number {
@@ -139,16 +143,16 @@ export class World {
     return BigInt.asIntN(64, (half() << 32n) | half());
   }
 
-  violated(error: unknown): void {
+  reportViolation(error: unknown): void {
     this.violation ??= error;
   }
 
   /** Writes a line to the trace, if tracing is enabled. */
-  trace(who: string, line: () => string): void {
-    this.tracing?.(`${this.time.now.toFixed(3).padStart(12)}  ${who.padEnd(4)} ${line()}`);
+  trace(source: string, line: () => string): void {
+    this.tracing?.(`${this.time.now.toFixed(3).padStart(12)}  ${source.padEnd(4)} ${line()}`);
   }
 
-  note(line: string): void {
+  addToDigest(line: string): void {
     this.hash.update(`${line}\n`);
   }
 
@@ -157,13 +161,13 @@ export class World {
   }
 
   /** Records the entries of the transaction that the application has just committed. */
-  record(node: SimulatedNode): void {
+  recordTransaction(node: SimulatedNode): void {
     const transaction = ++this.transactions;
     if (!node.isInstalled) return;
     for (const pending of node.file.allPending()) {
       if (this.entries.has(pending.stamp)) continue;
       this.entries.record({ ...pending, transaction });
-      node.must.add(pending.stamp);
+      node.requiredStamps.add(pending.stamp);
       this.counters.add("entries");
     }
   }
@@ -178,13 +182,13 @@ export class World {
     for (const node of this.nodes) {
       if (!node.changed) continue;
       node.changed = false;
-      check(this, node);
+      checkInvariants(this, node);
     }
     if (this.violation !== undefined) throw this.violation;
   }
 
   close(): void {
     this.closed = true;
-    for (const node of [...this.nodes, ...this.twins]) node.close();
+    for (const node of [...this.nodes, ...this.duplicates]) node.close();
   }
 }
