@@ -32,9 +32,9 @@ async function withCluster(body: (cluster: MonitoredCluster) => Promise<void>): 
     statusPolls: 0,
     streamStates: 0,
   }];
-  store.listen("roll-call", () => requests.calls++);
+  store.listen("roll-call", () => requests.statusPolls++);
   const state: ChangeStream["state"] = () => {
-    requests.states++;
+    requests.streamStates++;
     return MemoryStream.prototype.state.call(stream);
   };
   stream.state = state;
