@@ -1,6 +1,8 @@
 /** Stores snapshots in the broker's object store, to transfer databases to new nodes. This is not a backup. */
+import { setTimeout as sleep } from "node:timers/promises";
 import { jetstream, type JetStreamClient } from "@nats-io/jetstream";
 import { type ObjectStore, Objm, setSha256Backend } from "@nats-io/obj";
+import { untilAborted } from "../core/async.ts";
 import { BrokerUnreachableError } from "../core/errors.ts";
 import type { Store } from "../core/store_interface.ts";
 import type { NatsLink } from "./connection.ts";
@@ -11,6 +13,7 @@ const WRITE_TIMEOUT_MS = 30_000;
 /** Applies to API calls only. If a leader dies, the response is lost and the next attempt finds the new leader. */
 const READ_TIMEOUT_MS = 5_000;
 const READ_ATTEMPTS = 6;
+const REMOVAL_CHECK_INTERVAL_MS = 3_000;
 /** Metadata key for a bucket that can be lost safely, so it is not migrated when the brokers form a cluster. */
 const EXPENDABLE_KEY = "marmot.expendable";
 
@@ -49,7 +52,16 @@ export class NatsStore implements Store {
   }
 
   async get(name: string, signal: AbortSignal): Promise<Uint8Array | undefined> {
-    return await this.read(`read ${name}`, signal, (objects) => objects.getBlob(name)) ?? undefined;
+    signal.throwIfAborted();
+    const finished = new AbortController();
+    // The library waits forever for the chunks of an object that is removed during the download.
+    const download = (objects: ObjectStore) =>
+      Promise.race([objects.getBlob(name), waitUntilRemoved(objects, name, finished.signal)]);
+    try {
+      return await untilAborted(this.read(`read ${name}`, signal, download), signal) ?? undefined;
+    } finally {
+      finished.abort();
+    }
   }
 
   async has(name: string, signal: AbortSignal): Promise<boolean> {
@@ -154,6 +166,15 @@ export class NatsStore implements Store {
     const { name, replicas, maxBytes } = this.bucket;
     const limit = maxBytes === undefined ? {} : { max_bytes: maxBytes, metadata: { [EXPENDABLE_KEY]: "true" } };
     return new Objm(client).create(name, { replicas, ...limit });
+  }
+}
+
+async function waitUntilRemoved(objects: ObjectStore, name: string, signal: AbortSignal): Promise<null> {
+  for (;;) {
+    await sleep(REMOVAL_CHECK_INTERVAL_MS, undefined, { signal });
+    // On a slow link the lookup can time out behind the download. The download reports connection errors itself.
+    const isRemoved = await objects.info(name).then((info) => info === null, () => false);
+    if (isRemoved) return null;
   }
 }
 
