@@ -30,7 +30,7 @@ test("a new node keeps waiting for its snapshot during a broker outage, but even
       new AbortController().signal,
     );
   };
-  assert.deepEqual(await request((polls) => polls > 100), { id: "made", isKept: false });
+  assert.deepEqual(await request((polls) => polls > 100), { id: "made", isCached: false });
   await assert.rejects(request(() => false), unreachable);
 });
 
