@@ -1,4 +1,5 @@
 /** Assigns every test file to its suites and runtimes, and estimates how much CPU it uses. */
+import { availableParallelism } from "node:os";
 
 export const SUITES = ["fast", "integration", "soak"] as const;
 export type Suite = typeof SUITES[number];
@@ -99,6 +100,12 @@ const EXECUTABLE_ONLY: Names = ["e2e/smoke"];
 /** These tests compute continuously or run many processes. The others spend about half of their time waiting. */
 const CPU_BOUND: Names = ["property/", "cluster/"];
 
+/**
+ * Counts transactions that start between Marmot's last check for readers and its commit. That interval grows whenever
+ * another test preempts the process, so these run alone.
+ */
+const RUNS_ALONE: Names = ["e2e/deferred"];
+
 /** Every name above, so that a test can detect names that no longer exist. */
 export const LISTED_NAMES: Names = [
   FAST,
@@ -110,6 +117,7 @@ export const LISTED_NAMES: Names = [
   STARTS_MARMOT,
   EXECUTABLE_ONLY,
   CPU_BOUND,
+  RUNS_ALONE,
 ].flat();
 
 export function isListed(file: string, names: Names): boolean {
@@ -136,5 +144,6 @@ export function canTestExecutable(file: string): boolean {
 
 /** Returns the number of cores that the runner reserves while the file runs. */
 export function coresFor(file: string): number {
+  if (isListed(file, RUNS_ALONE)) return availableParallelism();
   return isListed(file, CPU_BOUND) ? 1 : 0.5;
 }
