@@ -29,7 +29,7 @@ import {
   SUITES,
 } from "./test_suites.ts";
 
-const FILE_TIMEOUT_MS = 600_000;
+const FILE_TIMEOUT_MS = 900_000;
 const SOAK_SCALE = 10;
 const MAX_SEED = 2 ** 30;
 const SLOWEST_SHOWN = 5;

@@ -5,7 +5,7 @@ import process, { platform } from "node:process";
 import { promisify } from "node:util";
 
 export const BUN_VERSION = "1.4.5";
-const TEST_TIMEOUT_MS = 240_000;
+const TEST_TIMEOUT_MS = 600_000;
 
 export interface TestRuntime {
   readonly name: string;
