@@ -183,7 +183,11 @@ class VerifyScheduler {
     signal: AbortSignal,
   ): Promise<void> {
     const startedAt = Date.now();
-    const nodes = await this.listMembers(signal);
+    const nodes = await this.listMembers(signal).catch((error) => {
+      // Nothing has been reported yet, so the command repeats its request. Accept it again.
+      if (this.acceptedRequestId === request?.id) this.acceptedRequestId = undefined;
+      throw error;
+    });
     if (request === undefined && nodes.filter(({ runs }) => runs).length < 2) {
       // There is no peer to compare with, so wait for the next interval.
       await SCHEDULE_KEY.update(this.registry, (schedule) => ({ ...schedule, claim: undefined, time: startedAt }));

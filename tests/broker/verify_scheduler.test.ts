@@ -10,6 +10,8 @@ import { formatStatus, readStatus } from "../../src/state/status.ts";
 import { waitUntil } from "../harness/cluster.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { startNatsServer } from "../harness/nats.ts";
+import { runProgram } from "../harness/process.ts";
+import { marmotCommand } from "../harness/runtime.ts";
 import { tempFolder } from "../harness/tmp.ts";
 
 const VERIFY_INTERVAL_MS = 300;
@@ -69,5 +71,31 @@ test("every node reports the last verification and the number of differing rows"
   } finally {
     app.close();
     await Promise.all(nodes.map((node) => node.stop()));
+  }
+});
+
+test("marmot verify succeeds although the node's first status poll fails", async () => {
+  await using folder = await tempFolder();
+  await using server = await startNatsServer();
+  const [dbPath, log] = [folder.file("a.db"), createRecordingLog()];
+  let statusPolls = 0;
+  const connect = async () => {
+    const broker = await connectBroker({ urls: [server.url] }, log);
+    const { registry } = broker;
+    const change = registry.change!.bind(registry);
+    registry.change = (key, update) => {
+      const isFirstPoll = key === "roll-call" && update(undefined) !== undefined && ++statusPolls === 1;
+      return isFirstPoll ? Promise.reject(new Error("no leader")) : change(key, update);
+    };
+    return broker;
+  };
+  const node = await startNode({ dbPath, create: true, connect, runtime: systemRuntime(log) });
+  try {
+    const command = [...marmotCommand(), "verify", "--db-path", dbPath, "--nats-url", server.url, "--json"];
+    const { stdout, stderr } = await runProgram(command);
+    assert.match(stdout, /"finished": ?"/, stderr);
+    assert.ok(statusPolls >= 2, String(statusPolls));
+  } finally {
+    await node.stop();
   }
 });
