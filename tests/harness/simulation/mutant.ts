@@ -1,4 +1,5 @@
 /** Defines a mutant: an edit to a copy of src/ that injects a bug, to verify that the simulation detects it. */
+import type { Focus } from "./history.ts";
 
 export interface Mutant {
   readonly name: string;
@@ -8,6 +9,8 @@ export interface Mutant {
   /** The text to replace. It must occur exactly once in the file. */
   readonly from: string;
   readonly to: string;
+  /** Restricts the search to the histories that exercise the rule. */
+  readonly focus?: Focus;
 }
 
 export function mutant(name: string, rule: string, file: string, from: string, to: string): Mutant {

@@ -1,4 +1,5 @@
 /** Lists all mutants. Each one breaks a single rule of the implementation. */
+import type { Focus } from "./history.ts";
 import { type Mutant, mutant } from "./mutant.ts";
 import { APPLY } from "./mutants_apply.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
@@ -47,4 +48,19 @@ const RESTORES: readonly Mutant[] = [
   ),
 ];
 
-export const MUTANTS: readonly Mutant[] = [...PUBLISH, ...APPLY, ...SCHEMA, ...MIGRATIONS, ...RESTORES, ...REGRESSIONS];
+/** The mutants of the mixed groups that only one class of histories can detect. */
+const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
+  "cursor not verified": "stream",
+  "message time not compared": "stream",
+  "displaced parent not logged": "triggers",
+  "stale row image after a cascade": "triggers",
+  "stale row images not recaptured": "triggers",
+  "validation triggers repeated": "triggers",
+  "incomplete guard treated as complete": "triggers",
+};
+
+export const MUTANTS: readonly Mutant[] = [
+  ...[...PUBLISH, ...APPLY, ...SCHEMA, ...REGRESSIONS].map((one) => ({ ...one, focus: FOCUS_BY_NAME[one.name] })),
+  ...MIGRATIONS.map((one): Mutant => ({ ...one, focus: "schema" })),
+  ...RESTORES.map((one): Mutant => ({ ...one, focus: "restore" })),
+];

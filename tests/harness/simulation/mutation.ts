@@ -29,7 +29,7 @@ export interface MutantResult {
   readonly name: string;
   readonly rule: string;
   readonly firstSeed: number;
-  /** The number of histories until the mutant was detected, or null if it survived. */
+  /** The number of seeds until the mutant was detected, including those outside its focus, or null if it survived. */
   readonly histories: number | null;
   readonly seconds: number;
   /** The first line of the failure. */
@@ -59,7 +59,7 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
   const started = performance.now();
   try {
     copyMutated(folder, mutant);
-    const detection = await findFirstFailure(folder, firstSeed, maxSeeds);
+    const detection = await findFirstFailure(folder, mutant, firstSeed, maxSeeds);
     if (detection?.failure.startsWith(SIMULATION_ERROR)) throw new Error(`${mutant.name}: ${detection.failure}`);
     const seconds = Math.round((performance.now() - started) / 1000);
     const histories = detection === undefined ? null : detection.seed - firstSeed + 1;
@@ -73,12 +73,14 @@ export async function testMutant(mutant: Mutant, firstSeed: number, maxSeeds: nu
 
 async function findFirstFailure(
   folder: string,
+  { focus }: Mutant,
   firstSeed: number,
   maxSeeds: number,
 ): Promise<{ seed: number; failure: string } | undefined> {
   const options = process.versions.bun === undefined ? ["run", "--quiet", "--allow-all", "--no-check"] : [];
   const script = join(folder, "scripts/simulate.ts");
   const args = [...options, script, "--seed", `${firstSeed}`, "--seeds", `${maxSeeds}`, "--first-failure"];
+  if (focus !== undefined) args.push("--focus", focus);
   const child = spawn(execPath, args, { stdio: ["ignore", "pipe", "pipe"] });
   let output = "";
   child.stdout.on("data", (data) => output += data);
