@@ -99,6 +99,15 @@ Example:
   marmot status --db-path my.db --check || notify-the-admin
 `;
 
+export const CONFLICTS_HELP = `${COMMAND_HELP}
+Restoring or dismissing a conflict marks it resolved on all nodes. --json always includes resolved conflicts.
+
+Examples:
+  marmot conflicts my.db                                show a summary and the unresolved conflicts
+  marmot conflicts my.db --restore 3f2a91c0-notes-17    write the losing row back
+  marmot conflicts my.db --dismiss all --table notes    accept all outcomes in one table
+`;
+
 export const WAIT_HELP = `${COMMAND_HELP}
 Prints the node's position once its writes have reached the cluster. Pass that position on another node to wait until
 that node has applied those writes. The exit code is ${EXIT.failure} on timeout.

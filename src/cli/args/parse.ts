@@ -13,6 +13,7 @@ import {
   CLUSTER_HELP,
   COMMAND_HELP,
   COMMAND_USAGE,
+  CONFLICTS_HELP,
   DEFAULT_COMMAND_USAGE,
   DESCRIPTION,
   FORGET_HELP,
@@ -164,14 +165,7 @@ class Parser {
     this.#addCommand("join-command", "print the commands that add another node").addHelpText("after", COMMAND_HELP);
     this.#addCommand("clone", "copy this database for use by another node")
       .option("--to <FILE>", "path of the new database").addHelpText("after", CLONE_HELP);
-    this.#addCommand("ids", "show how each table generates IDs and whether they can collide across nodes")
-      .option("--autoincrement <TABLE>", "add AUTOINCREMENT to this table so that each node generates distinct IDs")
-      .addHelpText("after", COMMAND_HELP);
-    this.#addCommand("conflicts", "list or restore changes that lost a conflict with another node")
-      .option("--json", "print JSON").option("--table <TABLE>", "show only this table")
-      .option("--since <TIME>", "show only conflicts since a time (UTC) or an age such as 2h")
-      .option("--restore <ID>", "reapply the losing change as a new write; may be repeated", collectValues)
-      .addHelpText("after", COMMAND_HELP);
+    this.#addDataCommands();
     this.#addCommand("nodes", "list the cluster's nodes and their status").option("--json", "print JSON")
       .addHelpText("after", COMMAND_HELP);
     this.#addCommand("forget", "permanently remove a node from the cluster").addHelpText(
@@ -195,6 +189,23 @@ class Parser {
       .option("--list", "list the active invitations of the cluster")
       .option("--revoke <ID>", "revoke an invitation").addHelpText("after", INVITE_HELP);
     this.#addBackupCommands();
+  }
+
+  #addDataCommands(): void {
+    this.#addCommand("ids", "show how each table generates IDs and whether they can collide across nodes")
+      .option("--autoincrement <TABLE>", "add AUTOINCREMENT to this table so that each node generates distinct IDs")
+      .addHelpText("after", COMMAND_HELP);
+    this.#addCommand("conflicts", "list, restore or dismiss changes that lost a conflict with another node")
+      .option("--json", "print JSON").option("--table <TABLE>", "show only this table")
+      .option("--since <TIME>", "show only conflicts since a time (UTC) or an age such as 2h")
+      .option("--restore <ID>", "reapply the losing change as a new write; may be repeated", collectValues)
+      .option(
+        "--dismiss <ID>",
+        "keep the winning change and mark the conflict resolved; may be repeated",
+        collectValues,
+      )
+      .option("--all", "list every conflict, including resolved ones")
+      .addHelpText("after", CONFLICTS_HELP);
   }
 
   #addBackupCommands(): void {
@@ -378,7 +389,12 @@ function parseClusterRequest(
 
 function parseConflictsRequest(commandOptions: Record<string, unknown>): ConflictsRequest {
   const restore = (commandOptions.restore ?? []) as readonly string[];
-  return { json: commandOptions.json === true, ...pickStrings(commandOptions, ["table", "since"]), restore };
+  const dismiss = (commandOptions.dismiss ?? []) as readonly string[];
+  if (restore.length > 0 && dismiss.length > 0) {
+    throw usage("Cannot use --restore with --dismiss. Run them as separate commands.");
+  }
+  const [json, all] = [commandOptions.json === true, commandOptions.all === true];
+  return { json, all, ...pickStrings(commandOptions, ["table", "since"]), restore, dismiss };
 }
 
 function parseApplication(program: readonly string[], once: boolean): { program?: readonly string[]; once?: boolean } {

@@ -14,6 +14,10 @@ export interface ConflictsRequest {
   readonly since: string | undefined;
   /** IDs of the conflicts whose losing changes should be reapplied. */
   readonly restore: readonly string[];
+  /** IDs of the conflicts to mark as resolved. "all" selects every conflict that matches `table` and `since`. */
+  readonly dismiss: readonly string[];
+  /** List every entry, including resolved ones. */
+  readonly all: boolean;
 }
 
 export interface InviteRequest {

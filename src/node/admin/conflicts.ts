@@ -1,4 +1,4 @@
-/** Implements `marmot conflicts`, which lists rows that lost a conflict and restores them as ordinary writes. */
+/** Implements `marmot conflicts`, which lists rows that lost a conflict, and restores or dismisses them. */
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase, toCommandError } from "../../state/data_directory.ts";
@@ -7,7 +7,10 @@ import {
   type Conflict,
   type ConflictFilter,
   countDroppedConflicts,
+  type LoggedConflict,
   readConflicts,
+  type Resolution,
+  writeResolution,
 } from "../../sqlite/metadata/conflicts.ts";
 import { readCapturedTables } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
@@ -17,7 +20,6 @@ import { type TableChanges, toDisplayValue } from "../../wire/change.ts";
 
 /** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
-const MAX_ROW_TEXT_LENGTH = 60;
 
 /** A conflict in the format of `marmot conflicts --json`. */
 export interface ConflictReport {
@@ -28,6 +30,10 @@ export interface ConflictReport {
   readonly kind: Conflict["kind"];
   readonly winner: ConflictSide;
   readonly loser: ConflictSide;
+  /** The columns of the table's key. */
+  readonly key?: readonly string[];
+  /** Null until an operator restores or dismisses the conflict. */
+  readonly resolution?: Resolution | null;
 }
 
 export interface ConflictSide {
@@ -42,12 +48,14 @@ export interface ConflictSide {
  * @throws MarmotError if the database is missing, unreadable or locked, or (usage) if the table is not replicated
  */
 export function listConflicts(dbPath: string, filter: ConflictFilter): Promise<readonly ConflictReport[]> {
-  return Promise.resolve(withDatabase(dbPath, true, (db) => {
-    const conflicts = readConflicts(db, filter);
-    // Check the table only if nothing was found, because a dropped table can still have conflicts.
-    if (conflicts.length === 0 && filter.table !== undefined) requireReplicated(db, filter.table);
-    return conflicts.map(toConflictReport);
-  }));
+  return Promise.resolve(withDatabase(dbPath, true, (db) => readFiltered(db, filter).map(toConflictReport)));
+}
+
+function readFiltered(db: Database, filter: ConflictFilter): LoggedConflict[] {
+  const conflicts = readConflicts(db, filter);
+  // Check the table only if nothing was found, because a dropped table can still have conflicts.
+  if (conflicts.length === 0 && filter.table !== undefined) requireReplicated(db, filter.table);
+  return conflicts;
 }
 
 /** Returns how many conflicts, of all tables, are missing from the log because of its limits. */
@@ -62,7 +70,8 @@ function requireReplicated(db: Database, table: string): void {
 
 /**
  * Writes the losing row back to its table as an ordinary change, which replicates to all nodes. If two rows were
- * inserted with the same database-assigned ID, the losing row is inserted as a new row.
+ * inserted with the same database-assigned ID, the losing row is inserted as a new row. The conflict becomes resolved,
+ * and a row that has already been restored is not inserted again.
  * @returns a description of what was written
  * @throws MarmotError (refused) if the conflict does not exist or has no row to restore
  */
@@ -73,28 +82,54 @@ export async function restoreConflict(dbPath: string, id: string): Promise<strin
 
 /** Restores several conflicts in order, in one transaction. If any of them fails, nothing is written. */
 export function restoreConflicts(dbPath: string, ids: readonly string[]): Promise<string[]> {
-  // Restoring an ID twice could insert two rows.
   const uniqueIds = [...new Set(ids)];
   return Promise.resolve(
     withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => uniqueIds.map((id) => restoreOne(db, id)))),
   );
 }
 
-function restoreOne(db: Database, id: string): string {
+/**
+ * Marks conflicts as resolved without changing any rows.
+ * @param selection the IDs of the conflicts, or a filter that selects them
+ * @returns the number of conflicts that were unresolved
+ * @throws MarmotError (refused) if an ID does not exist. Nothing is dismissed in that case.
+ */
+export function dismissConflicts(dbPath: string, selection: readonly string[] | ConflictFilter): number {
+  const dismiss = (db: Database) => {
+    const selected = "length" in selection
+      ? [...new Set(selection)].map((id) => requireConflict(db, id, "dismiss"))
+      : readFiltered(db, selection);
+    const unresolved = selected.filter(({ resolution }) => resolution === null);
+    for (const { id } of unresolved) writeResolution(db, id, "dismissed");
+    return unresolved.length;
+  };
+  return withDatabase(dbPath, false, (db) => transaction(db, "IMMEDIATE", () => dismiss(db)));
+}
+
+function requireConflict(db: Database, id: string, action: "restore" | "dismiss"): LoggedConflict {
   const [conflict] = readConflicts(db, { id });
-  if (conflict === undefined) {
-    throw new MarmotError(
-      `Cannot restore ${id}: no such conflict. Run \`marmot conflicts\` to list the conflicts.`,
-      EXIT.refused,
-    );
+  if (conflict !== undefined) return conflict;
+  throw new MarmotError(
+    `Cannot ${action} ${id}: no such conflict. Run \`marmot conflicts\` to list the conflicts.`,
+    EXIT.refused,
+  );
+}
+
+function restoreOne(db: Database, id: string): string {
+  const conflict = requireConflict(db, id, "restore");
+  // Repeating an update cannot create a second record, and lets the operator choose again between several losers.
+  if (conflict.resolution === "restored" && conflict.kind !== "update/update") {
+    return `Conflict ${id} has already been restored. Nothing was changed.`;
   }
   if (conflict.loser === undefined) {
     throw new MarmotError(
-      `Cannot restore ${id}: the losing change was a deletion. To repeat it, delete the row yourself.`,
+      `Cannot restore ${id}: the losing change was a deletion. To repeat it, delete the row yourself. Then run \`marmot conflicts --dismiss ${id}\`.`,
       EXIT.refused,
     );
   }
-  return restoreRow(db, conflict.loser, conflict.kind);
+  const written = restoreRow(db, conflict.loser, conflict.kind);
+  writeResolution(db, id, "restored");
+  return written;
 }
 
 function withDatabase<T>(dbPath: string, readOnly: boolean, action: (db: Database) => T): T {
@@ -114,7 +149,9 @@ function withDatabase<T>(dbPath: string, readOnly: boolean, action: (db: Databas
   }
 }
 
-function toConflictReport({ id, time, table, kind, winnerNode, loserNode, winner, loser }: Conflict): ConflictReport {
+function toConflictReport(conflict: LoggedConflict): ConflictReport {
+  const { id, time, table, kind, winnerNode, loserNode, winner, loser, resolution } = conflict;
+  const shape = loser ?? winner;
   return {
     id,
     time: new Date(time).toISOString(),
@@ -122,6 +159,8 @@ function toConflictReport({ id, time, table, kind, winnerNode, loserNode, winner
     kind,
     winner: { node: winnerNode, row: toRowRecord(winner) },
     loser: { node: loserNode, row: toRowRecord(loser) },
+    key: shape?.key.map((index) => shape.columns[index]!) ?? [],
+    resolution,
   };
 }
 
@@ -129,30 +168,4 @@ function toRowRecord(changes: TableChanges | undefined): Record<string, unknown>
   const values = changes?.changes[0]?.values;
   if (changes === undefined || values === undefined) return null;
   return Object.fromEntries(changes.columns.map((column, index) => [column, toDisplayValue(values[index]!)]));
-}
-
-const KIND_DESCRIPTIONS: Readonly<Record<Conflict["kind"], string>> = {
-  "insert/insert": "two nodes inserted rows with the same ID; one row was overwritten",
-  "update/update": "two nodes updated the same row",
-  "update/delete": "one node updated the row and another deleted it",
-  "displaced": "another row has the same UNIQUE value",
-};
-
-/** Formats conflicts as the text that `marmot conflicts` prints. */
-export function formatConflicts(conflicts: readonly ConflictReport[]): string {
-  if (conflicts.length === 0) return "No conflicts.";
-  const formatSide = ({ node, row }: ConflictSide) => {
-    const rowText = row === null
-      ? "deleted"
-      : JSON.stringify(row, (_, value) => typeof value === "bigint" ? `${value}` : value);
-    return `${node.slice(0, 8)}  ${
-      rowText.length > MAX_ROW_TEXT_LENGTH ? `${rowText.slice(0, MAX_ROW_TEXT_LENGTH)}…` : rowText
-    }`;
-  };
-  const lines = conflicts.flatMap((conflict) => [
-    `${conflict.id}  ${conflict.time}  ${conflict.table}: ${KIND_DESCRIPTIONS[conflict.kind]}`,
-    `  winner  ${formatSide(conflict.winner)}`,
-    `  loser   ${formatSide(conflict.loser)}`,
-  ]);
-  return [...lines, "", "To restore a losing row, run `marmot conflicts --restore ID`."].join("\n");
 }

@@ -39,6 +39,27 @@ const CHECK = "check";
 
 export type ConflictKind = "insert/insert" | "update/update" | "update/delete" | "displaced";
 
+/** Returns true if the loser of this kind of conflict was a separate record, which the table no longer contains. */
+export function losesRecord(kind: ConflictKind): boolean {
+  return kind === "insert/insert" || kind === "displaced";
+}
+
+/** How an operator has resolved a conflict. */
+export type Resolution = "restored" | "dismissed";
+
+/**
+ * A resolution is a row of its own, with the kind and ID prefix CHECK, so older versions publish and store it too. Such
+ * rows are never updated, so resolutions on different nodes cannot undo each other. The ID contains the entry's time,
+ * because an entry's ID is reused when another change loses to the same winner.
+ */
+const resolutionIdSql = (resolution: Resolution) => `'${CHECK}-${resolution}-' || c.time || '-' || c.id`;
+const hasResolutionSql = (resolution: Resolution) =>
+  `EXISTS (SELECT 1 FROM ${CONFLICTS_TABLE} AS r WHERE r.id = ${resolutionIdSql(resolution)})`;
+/** The resolution of the entry `c`, or NULL. */
+const RESOLUTION_SQL = `CASE WHEN ${hasResolutionSql("restored")} THEN 'restored'
+  WHEN ${hasResolutionSql("dismissed")} THEN 'dismissed' END`;
+const IS_RESOLUTION = `(id GLOB '${CHECK}-restored-*' OR id GLOB '${CHECK}-dismissed-*')`;
+
 export interface Conflict {
   readonly id: string;
   /** The time at which the stream stored the losing change, in Unix milliseconds. */
@@ -51,6 +72,10 @@ export interface Conflict {
   /** The winning and losing rows, each as a table with one change. Undefined for a deleted row. */
   readonly winner: TableChanges | undefined;
   readonly loser: TableChanges | undefined;
+}
+
+export interface LoggedConflict extends Conflict {
+  readonly resolution: Resolution | null;
 }
 
 const COLUMNS = ["id", "time", "table_name", "kind", "winner_node", "loser_node", "winner", "loser"];
@@ -110,7 +135,7 @@ export class ConflictStore {
     );
   }
 
-  /** Returns true if a command has written a restore check row that has not been published yet. */
+  /** Returns true if a command has written a restore check row or a resolution that has not been published yet. */
   hasUnsentRestoreCheck(): boolean {
     return this.selectUnsentCheck.get() !== undefined;
   }
@@ -188,7 +213,9 @@ export class ConflictStore {
         `id IN (SELECT id FROM (${totals} WHERE ${isPublished}) WHERE bytes > ${Number(limits.bytes)})`,
       );
     }
-    if (trimmed > 0) writeMetadata(db, TRIMMED_KEY, String(Number(readMetadata(db, TRIMMED_KEY) ?? 0) + trimmed));
+    if (trimmed === 0) return;
+    writeMetadata(db, TRIMMED_KEY, String(Number(readMetadata(db, TRIMMED_KEY) ?? 0) + trimmed));
+    remove(`${IS_RESOLUTION} AND sent AND time < (SELECT min(time) FROM ${CONFLICTS_TABLE} WHERE kind <> '${CHECK}')`);
   }
 
   private measure(where: string): ConflictLogSize {
@@ -235,13 +262,37 @@ export interface ConflictFilter {
 }
 
 /** Returns the conflicts that match the filter, oldest first. */
-export function readConflicts(db: Database, { table, since, id }: ConflictFilter): Conflict[] {
+export function readConflicts(db: Database, { table, since, id }: ConflictFilter): LoggedConflict[] {
   if (!hasConflictLog(db)) return [];
-  const where =
-    `kind <> '${CHECK}' AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND (?3 IS NULL OR id = ?3)`;
-  const rows = db.prepare(`SELECT ${COLUMNS.join(", ")} FROM ${CONFLICTS_TABLE} WHERE ${where} ORDER BY time, id`)
+  // A plain comparison lets SQLite use the index.
+  const hasId = id === undefined ? "?3 IS NULL" : "id = ?3";
+  const where = `kind <> '${CHECK}' AND (?1 IS NULL OR table_name = ?1 COLLATE NOCASE) AND time >= ?2 AND ${hasId}`;
+  const columns = [...COLUMNS, RESOLUTION_SQL].join(", ");
+  const rows = db.prepare(`SELECT ${columns} FROM ${CONFLICTS_TABLE} AS c WHERE ${where} ORDER BY time, id`)
     .all(table ?? null, BigInt(since ?? 0), id ?? null);
-  return rows.map(parseConflict);
+  return rows.map((row) => ({ ...parseConflict(row), resolution: row.at(-1) as Resolution | null }));
+}
+
+/** Marks a conflict as resolved. The node publishes the mark, which expires with the conflict. */
+export function writeResolution(db: Database, id: string, resolution: Resolution): void {
+  db.prepare(
+    `INSERT OR IGNORE INTO ${CONFLICTS_TABLE} SELECT ${resolutionIdSql(resolution)}, time, '', '${CHECK}', '', '',
+    NULL, NULL, 0 FROM ${CONFLICTS_TABLE} AS c WHERE id = ?`,
+  ).run(id);
+}
+
+export interface ConflictCount {
+  readonly table: string;
+  readonly kind: ConflictKind;
+  readonly count: number;
+}
+
+/** Counts the unresolved conflicts by table and kind. */
+export function countUnresolvedConflicts(db: Database): ConflictCount[] {
+  if (!hasConflictLog(db)) return [];
+  const where = `kind <> '${CHECK}' AND ${RESOLUTION_SQL} IS NULL`;
+  return db.prepare(`SELECT table_name, kind, count(*) FROM ${CONFLICTS_TABLE} AS c WHERE ${where} GROUP BY 1, 2`).all()
+    .map(([table, kind, count]) => ({ table: String(table), kind: kind as ConflictKind, count: Number(count) }));
 }
 
 function parseConflict([id, time, table, kind, winnerNode, loserNode, winner, loser]: Row): Conflict {

@@ -1,0 +1,24 @@
+/** Formats counts and aligned columns for reports that operators read. */
+
+/** Returns a number with its noun, as in "1 row" or "1,200 rows". */
+export function formatCount(count: number, noun: string): string {
+  return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+}
+
+/** Returns one line for each row, with the cells padded to form columns. */
+export function alignColumns(rows: readonly (readonly string[])[]): string[] {
+  const widths: number[] = [];
+  for (const row of rows) row.forEach((cell, column) => widths[column] = Math.max(widths[column] ?? 0, cell.length));
+  return rows.map((row) => row.map((cell, column) => cell.padEnd(widths[column]!)).join("  ").trimEnd());
+}
+
+/** Quotes a word for a POSIX shell if necessary, so that a suggested command can be pasted. */
+export function quoteShellWord(word: string): string {
+  return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+}
+
+/** Returns the start of a suggested command, such as "marmot doctor my.db". */
+export function formatCommand(command: string, dbPath: string): string {
+  // Only a word with a dot or a slash is recognized as a path.
+  return `marmot ${command} ${/[./]/.test(dbPath) ? "" : "--db-path "}${quoteShellWord(dbPath)}`;
+}

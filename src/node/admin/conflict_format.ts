@@ -1,0 +1,108 @@
+/** Formats the text of `marmot conflicts`: a summary by table and kind, then the columns that differ in each entry. */
+import { alignColumns, formatCommand, formatCount, quoteShellWord } from "../../core/format.ts";
+import { type ConflictKind, losesRecord } from "../../sqlite/metadata/conflicts.ts";
+import type { ConflictReport, ConflictSide } from "./conflicts.ts";
+
+/** Without --all, the list is limited so that the summary stays in view. */
+const MAX_LISTED_CONFLICTS = 10;
+const MAX_VALUE_LENGTH = 44;
+/** The number of equal characters shown before the first difference in a long value. */
+const CONTEXT_LENGTH = 12;
+const SHORT_ID_LENGTH = 8;
+
+const KIND_DESCRIPTIONS: Readonly<Record<ConflictKind, string>> = {
+  "insert/insert": "two nodes inserted rows with the same ID; one row was overwritten",
+  "update/update": "two nodes updated the same row",
+  "update/delete": "one node updated the row and another deleted it",
+  "displaced": "another row has the same UNIQUE value; one row was deleted",
+};
+
+export interface ConflictFormatOptions {
+  /** List every conflict. By default, only the first unresolved ones are listed. */
+  readonly all?: boolean;
+  /** The database path to use in suggested commands. */
+  readonly dbPath?: string;
+}
+
+/** Formats conflicts as the text that `marmot conflicts` prints. Lost records come first, then newer conflicts. */
+export function formatConflicts(
+  conflicts: readonly ConflictReport[],
+  { all = false, dbPath }: ConflictFormatOptions = {},
+): string {
+  if (conflicts.length === 0) return "No conflicts.";
+  const rank = ({ kind, resolution }: ConflictReport) => resolution ? 2 : losesRecord(kind) ? 0 : 1;
+  const sorted = conflicts.toReversed().sort((a, b) => rank(a) - rank(b));
+  const unresolved = sorted.filter(({ resolution }) => !resolution);
+  const listed = all ? sorted : unresolved.slice(0, MAX_LISTED_CONFLICTS);
+  const lines = [...formatSummary(unresolved), ...listed.flatMap((conflict) => ["", ...formatEntry(conflict)])];
+  const resolved = conflicts.length - unresolved.length;
+  const hidden = [
+    ...unresolved.length > listed.length ? [`${unresolved.length - listed.length} more unresolved`] : [],
+    ...resolved > 0 && !all ? [`${resolved} resolved`] : [],
+  ];
+  if (hidden.length > 0) lines.push("", `Not shown: ${hidden.join(" and ")}. Use --all to list them.`);
+  if (unresolved.length === 0) return lines.join("\n");
+  const command = dbPath === undefined ? "marmot conflicts" : formatCommand("conflicts", dbPath);
+  const advice = alignColumns([
+    ["To write a losing row back:", `${command} --restore ID`],
+    ["To keep the winner:", `${command} --dismiss ID`],
+    ["To keep all winners in a table:", `${command} --dismiss all --table ${quoteShellWord(sorted[0]!.table)}`],
+  ]);
+  return [...lines, "", ...advice].join("\n");
+}
+
+function formatSummary(unresolved: readonly ConflictReport[]): string[] {
+  if (unresolved.length === 0) return ["No unresolved conflicts."];
+  const lost = unresolved.filter(({ kind }) => losesRecord(kind)).length;
+  const groups = [...Map.groupBy(unresolved, ({ table, kind }) => `${kind} ${table}`).values()]
+    .map((group) => ({ ...group[0]!, count: group.length }))
+    .sort((a, b) => Number(losesRecord(b.kind)) - Number(losesRecord(a.kind)) || b.count - a.count);
+  const rows = groups.map(({ table, kind, count }) => [`  ${table}`, String(count), KIND_DESCRIPTIONS[kind]]);
+  const losses = lost === 0 ? "" : `, including ${formatCount(lost, "lost record")}`;
+  return [`${formatCount(unresolved.length, "unresolved conflict")}${losses}:`, ...alignColumns(rows)];
+}
+
+function formatEntry({ id, time, table, kind, winner, loser, key = [], resolution }: ConflictReport): string[] {
+  const row = loser.row ?? winner.row ?? {};
+  const keyText = key.map((column) => `${column} = ${shorten(formatValue(row[column]), 0)}`).join(", ");
+  const state = resolution ? `  (${resolution})` : "";
+  const title = (name: string, { node }: ConflictSide) => `${name} (node ${node.slice(0, SHORT_ID_LENGTH)})`;
+  return [
+    `${id}  ${time}${state}`,
+    `  ${table}${keyText === "" ? "" : ` (${keyText})`}: ${KIND_DESCRIPTIONS[kind]}`,
+    ...alignColumns([["", title("winner", winner), title("loser", loser)], ...listDifferences(winner, loser, key)])
+      .map((line) => `    ${line}`),
+  ];
+}
+
+/** Returns the name, winning value and losing value of each column that differs. */
+function listDifferences(winner: ConflictSide, loser: ConflictSide, key: readonly string[]): string[][] {
+  const columns = [...new Set([...Object.keys(winner.row ?? {}), ...Object.keys(loser.row ?? {})])];
+  const cell = ({ row }: ConflictSide, column: string) => row === null ? "(deleted)" : formatValue(row[column]);
+  const isDeletion = winner.row === null || loser.row === null;
+  // The key is in the heading, and repeating it is only useful if the table has no other column.
+  const compared = isDeletion && columns.length > key.length ? columns.filter((name) => !key.includes(name)) : columns;
+  return compared.flatMap((column) => {
+    const [won, lost] = [cell(winner, column), cell(loser, column)];
+    if (won === lost) return [];
+    let common = 0;
+    while (won[common] === lost[common]) common++;
+    const isVisible = common < MAX_VALUE_LENGTH - CONTEXT_LENGTH ||
+      Math.max(won.length, lost.length) <= MAX_VALUE_LENGTH;
+    const start = isVisible ? 0 : common - CONTEXT_LENGTH;
+    return [[column, shorten(won, start), shorten(lost, start)]];
+  });
+}
+
+/** Formats a value on one line. JSON quoting escapes the control characters in text. */
+function formatValue(value: unknown): string {
+  if (value === undefined) return "(absent)";
+  if (value === null) return "NULL";
+  if (typeof value === "object" && "hex" in value) return `x'${value.hex}'`;
+  return typeof value === "string" ? JSON.stringify(value) : String(value);
+}
+
+function shorten(text: string, start: number): string {
+  const end = start + MAX_VALUE_LENGTH;
+  return `${start > 0 ? "…" : ""}${text.slice(start, end)}${text.length > end ? "…" : ""}`;
+}

@@ -1,0 +1,95 @@
+/** Tests how an operator works through conflicts: the listing, and restoring or dismissing entries. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { formatConflicts } from "../../src/node/admin/conflict_format.ts";
+import { dismissConflicts, listConflicts, restoreConflict } from "../../src/node/admin/conflicts.ts";
+import { writeConflictLimits } from "../../src/sqlite/metadata/conflict_limits.ts";
+import { ConflictStore, countConflicts, countUnresolvedConflicts } from "../../src/sqlite/metadata/conflicts.ts";
+import { type CorePair, corePair } from "../harness/core_pair.ts";
+
+const SCHEMA = `CREATE TABLE payment(id INTEGER PRIMARY KEY, payer TEXT);
+  CREATE TABLE note(id TEXT PRIMARY KEY, title TEXT, body TEXT); INSERT INTO note VALUES ('n1', 'Minutes', '')`;
+
+/** Creates a pair whose clock advances on every reading, so that marks written by a command are always due. */
+function createPair(): Promise<CorePair> {
+  let time = 0;
+  return corePair(SCHEMA, { now: () => time += 50 });
+}
+
+/** Runs the statement on both nodes concurrently, with "a" or "b" in place of NODE. Node a's change loses. */
+async function writeOnBoth(pair: CorePair, sql: string): Promise<void> {
+  await pair.converged();
+  pair.a.run(sql.replaceAll("NODE", "a"));
+  pair.b.run(sql.replaceAll("NODE", "b"));
+  pair.a.node.publish(0);
+  pair.stream.flush();
+  await publishLog(pair);
+}
+
+async function publishLog(pair: CorePair): Promise<void> {
+  const hasUnsent = () => [pair.a, pair.b].some(({ node }) => new ConflictStore(node.db).unsent(1).length > 0);
+  for (let round = 0; round === 0 || hasUnsent(); round++) {
+    assert.ok(round < 100, "the conflict log was not published");
+    await pair.converged("payment", "note");
+  }
+}
+
+test("a lost record is restored only once, even if the command is repeated on another node", async () => {
+  await using pair = await createPair();
+  const [a, b] = [pair.a.node.db.path, pair.b.node.db.path];
+  await writeOnBoth(pair, "INSERT INTO payment VALUES (1, 'NODE')");
+  const { id } = (await listConflicts(a, {}))[0]!;
+  assert.match(await restoreConflict(a, id), /new row/);
+  assert.match(await restoreConflict(a, id), /already been restored/);
+  // A concurrent dismissal must not make the row restorable again.
+  assert.equal(dismissConflicts(b, [id]), 1);
+  await publishLog(pair);
+  assert.match(await restoreConflict(b, id), /already been restored/);
+  assert.deepEqual(pair.b.rows("SELECT payer FROM payment ORDER BY payer"), [["a"], ["b"]]);
+  assert.deepEqual((await listConflicts(b, {})).map(({ resolution }) => resolution), ["restored"]);
+});
+
+test("dismissing resolves the selected conflicts on all nodes, and they can still be restored", async () => {
+  await using pair = await createPair();
+  const [a, b] = [pair.a.node.db.path, pair.b.node.db.path];
+  await writeOnBoth(pair, "INSERT INTO payment VALUES (1, 'NODE'), (2, 'NODE'); UPDATE note SET body = 'NODE'");
+  const { id } = (await listConflicts(a, { table: "payment" }))[0]!;
+  assert.throws(() => dismissConflicts(a, [id, "12-34"]), /Cannot dismiss 12-34: no such conflict/);
+  assert.equal(dismissConflicts(a, { table: "payment" }), 2);
+  assert.equal(dismissConflicts(a, [id]), 0);
+  await publishLog(pair);
+  assert.deepEqual(countUnresolvedConflicts(pair.b.node.db), [{ table: "note", kind: "update/update", count: 1 }]);
+  const listed = await listConflicts(b, {});
+  assert.match(formatConflicts(listed), /Not shown: 2 resolved/);
+  assert.doesNotMatch(formatConflicts(listed), /payment/);
+  assert.match(formatConflicts(listed, { all: true }), /\(dismissed\)\n +payment \(id = 1\)/);
+  assert.match(await restoreConflict(b, id), /new row/);
+});
+
+test("resolutions are removed with the conflicts that the log drops", async () => {
+  await using pair = await createPair();
+  const { db } = pair.a.node;
+  writeConflictLimits(db, { entries: 1, bytes: 2 ** 20 });
+  await writeOnBoth(pair, "INSERT INTO payment VALUES (1, 'NODE')");
+  dismissConflicts(db.path, {});
+  await publishLog(pair);
+  pair.a.run("UPDATE __marmot__conflicts SET time = time - 1000");
+  await writeOnBoth(pair, "INSERT INTO payment VALUES (2, 'NODE')");
+  assert.equal(countConflicts(db), 1);
+  assert.deepEqual(pair.a.rows("SELECT kind FROM __marmot__conflicts"), [["insert/insert"]]);
+});
+
+test("the list starts with a summary, puts lost records first and shows only the differences", async () => {
+  await using pair = await createPair();
+  const payments = Array.from({ length: 9 }, (_, index) => `(${index + 1}, 'NODE')`).join(", ");
+  await writeOnBoth(pair, `INSERT INTO payment VALUES ${payments}`);
+  await writeOnBoth(pair, `UPDATE note SET body = '${"agenda ".repeat(50)}signed by NODE${" and so on".repeat(50)}'`);
+  const text = formatConflicts(await listConflicts(pair.a.node.db.path, {}));
+  assert.match(text, /^10 unresolved conflicts, including 9 lost records:\n +payment +9 .*\n +note +1 /);
+  assert.match(text, /note \(id = "n1"\).*\n.*\n +body +…[a-z ]*signed by b and.*… +…[a-z ]*signed by a and.*…\n/);
+  assert.doesNotMatch(text, /Minutes|Not shown/);
+  await writeOnBoth(pair, "INSERT INTO payment VALUES (10, 'NODE')");
+  const longer = formatConflicts(await listConflicts(pair.a.node.db.path, {}));
+  assert.match(longer, /Not shown: 1 more unresolved/);
+  assert.doesNotMatch(longer, /signed by/);
+});
