@@ -6,18 +6,17 @@
  */
 import { type Change, OP_DELETE, type SqlValue } from "../../wire/change.ts";
 import { FrameEncoder } from "../../wire/message_codec.ts";
-import type { Database, Statement } from "../../core/database_interface.ts";
+import type { Database } from "../../core/database_interface.ts";
 import { ReadThrottle } from "./read_throttle.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { hashKey, shardForHash } from "../../wire/row_key.ts";
 import type { TablePlacement } from "../../core/broker_interface.ts";
 import { EntryCache } from "./entry_cache.ts";
-import { type ChangeLog, listLoggedTables, prepareHeadQueries } from "../../sqlite/changelog/change_log.ts";
-import { transaction } from "../../sqlite/driver/connection.ts";
+import { type ChangeLog, listLoggedTables } from "../../sqlite/changelog/change_log.ts";
+import { type LogHead, LogHeads } from "../../sqlite/changelog/log_heads.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import { RestoreBarrierStore } from "../../sqlite/metadata/restore_barriers.ts";
-import { schemaVersion } from "../../sqlite/catalog/introspect.ts";
 
 /**
  * Limits for combining marks into a batch, which receivers apply in one transaction of about 2 ms. With several shards,
@@ -72,7 +71,7 @@ export class Capture {
   private readonly scannedTo = new Map<string, number>();
   /** The newest entry read for publishing from each change log. Its stamp reveals a rollback of the database. */
   private readonly lastRead = new Map<string, { readonly seq: number; readonly stamp: bigint }>();
-  private heads: { readonly query: Statement; readonly names: readonly string[] }[] = [];
+  private heads: LogHeads;
   private version = -1;
   private readonly entryCache = new EntryCache();
   private readonly encoder = new FrameEncoder();
@@ -90,6 +89,7 @@ export class Capture {
     /** The frame size before compression. The last row of a frame may exceed it. */
     private readonly frameBytes = FRAME_BYTES,
   ) {
+    this.heads = new LogHeads(db, []);
     this.restores = new RestoreBarrierStore(db);
     this.readThrottle = new ReadThrottle(() => clock.now());
     this.maxBatchChanges = Math.min(MAX_SHARDED_BATCH_CHANGES, MAX_BATCH_CHANGES * shards);
@@ -123,7 +123,7 @@ export class Capture {
     version: number,
   ): void {
     // This can fail on a lock, so do it before changing any state. The caller can then retry.
-    this.heads = prepareHeadQueries(this.db, [...tables.entries()].map(([name, log]) => [name, log.shape.table]));
+    this.heads = new LogHeads(this.db, [...tables].map(([name, log]) => [name, log.shape.table]));
     this.sources.clear();
     this.entryCache.clear();
     for (const [name, log] of tables) this.sources.set(name, { name, log });
@@ -166,8 +166,7 @@ export class Capture {
    */
   scan(): ScanResult {
     this.scannedAt = this.clock.now();
-    const heads = () => schemaVersion(this.db) === this.version ? this.readHeads() : undefined;
-    const mark = this.readThrottle.read(() => transaction(this.db, "DEFERRED", heads));
+    const mark = this.readThrottle.read(() => this.heads.read(this.version, (heads) => this.createMark(heads)));
     if (mark === undefined) return { kind: "schema changed" };
     // This can fail on a lock, so do it before advancing the scan positions.
     if (mark.changes > 0) this.addMark(mark);
@@ -184,20 +183,15 @@ export class Capture {
     if (this.clock.now() - this.scannedAt >= BUSY_SCAN_INTERVAL_MS) this.scan();
   }
 
-  private readHeads(): Mark {
+  private createMark(heads: readonly LogHead[]): Mark {
     const mark: Mark = { ends: new Map(), changes: 0 };
-    for (const { query, names } of this.heads) {
-      for (const [index, head] of query.all()) {
-        const name = names[Number(index)]!;
-        const scannedSeq = this.getScannedSeq(name);
-        if (head === null || Number(head) <= scannedSeq) continue;
-        mark.ends.set(name, Number(head));
-        // On the first scan, everything before the oldest pending entry has already been published.
-        const published = this.isFirstScan
-          ? (this.sources.get(name)!.log.lowest() ?? Number(head) + 1) - 1
-          : scannedSeq;
-        mark.changes += Number(head) - published;
-      }
+    for (const { name, seq } of heads) {
+      const scannedSeq = this.getScannedSeq(name);
+      if (seq <= scannedSeq) continue;
+      mark.ends.set(name, seq);
+      // On the first scan, everything before the oldest pending entry has already been published.
+      const published = this.isFirstScan ? (this.sources.get(name)!.log.lowest() ?? seq + 1) - 1 : scannedSeq;
+      mark.changes += seq - published;
     }
     return mark;
   }

@@ -246,29 +246,6 @@ function groupIntoRuns(seqs: readonly number[], maxGap = 1): [number, number][] 
   return runs;
 }
 
-/** The maximum number of terms in one compound SELECT. SQLite's limit is 500. */
-const MAX_COMPOUND_TERMS = 200;
-
-/**
- * Prepares queries that read the highest sequence number of many change logs at once. Each result row is [index into
- * `names`, seq or NULL].
- * @param tables Pairs of the name to return in `names` and the table name.
- */
-export function prepareHeadQueries(
-  db: Database,
-  tables: readonly [string, string][],
-): { query: Statement; names: string[] }[] {
-  const queries: { query: Statement; names: string[] }[] = [];
-  for (let from = 0; from < tables.length; from += MAX_COMPOUND_TERMS) {
-    const group = tables.slice(from, from + MAX_COMPOUND_TERMS);
-    const sql = group.map(([, table], index) => `SELECT ${index}, max(seq) FROM ${id(logName(table))}`).join(
-      " UNION ALL ",
-    );
-    queries.push({ query: db.prepare(sql), names: group.map(([name]) => name) });
-  }
-  return queries;
-}
-
 /** Lists the tables that have a change log, including tables that have been dropped. */
 export function listLoggedTables(db: Database): string[] {
   const names = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().map(([name]) =>

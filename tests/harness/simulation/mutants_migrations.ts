@@ -124,8 +124,8 @@ export const MIGRATIONS: readonly Mutant[] = [
   mutant(
     "scan uses an outdated schema",
     "change logs are not scanned while the schema differs from the loaded schema",
-    "replication/capture/capture",
-    "schemaVersion(this.db) === this.version ? this.readHeads() : undefined",
-    "schemaVersion(this.db) > 0 ? this.readHeads() : undefined",
+    "sqlite/changelog/log_heads",
+    "if (schemaVersion(this.db) !== version) return undefined;",
+    "if (schemaVersion(this.db) <= 0) return undefined;",
   ),
 ];
