@@ -55,6 +55,8 @@ export interface Database {
   exec(sql: string): void;
   setAuthorizer(authorizer: Authorizer | null): void;
   function(name: string, options: FunctionOptions, implementation: (...args: DriverValue[]) => DriverValue): void;
+  /** Turns SQLite's defensive mode, which forbids editing sqlite_schema, off or on. Absent on simulated connections. */
+  setDefensive?(isDefensive: boolean): void;
   /** If set, called just before a write transaction commits. Throwing rolls the transaction back. */
   beforeCommit?: (() => void) | undefined;
   close(): void;

@@ -17,6 +17,7 @@ import { type NodeStatus, StatusFile } from "../state/status.ts";
 import { CommitWindows } from "./apply/commit_windows.ts";
 import { ParkedRetry } from "./apply/parked_retry.ts";
 import { ApplyScheduler } from "./apply_scheduler.ts";
+import { AutoincrementSync } from "./autoincrement_sync.ts";
 import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
@@ -66,6 +67,7 @@ export class Replication {
   readonly between: CommitWindows["run"];
   private readonly capture: CaptureScheduler;
   private readonly apply: ApplyScheduler;
+  private readonly autoincrement: AutoincrementSync;
   private readonly reporter: StatusReporter;
   private readonly agreement: TablePlacements;
   private readonly commits: CommitWatcher;
@@ -121,7 +123,11 @@ export class Replication {
       mayRepairForeignKeys: () => schema.isReplicated,
     });
     const shared = { db, runtime, problems, engine, schema, link, commits };
-    const onInstalled = () => this.parkedRetry.requestRetry();
+    this.autoincrement = new AutoincrementSync({ db, log, between, wake, rescan: () => this.capture.requestScan() });
+    const onInstalled = () => {
+      this.parkedRetry.requestRetry();
+      this.autoincrement.requestCheck();
+    };
     this.capture = new CaptureScheduler({ ...shared, agreement, between, wake, onInstalled });
     this.apply = new ApplyScheduler({ ...shared, windows, wal, metadataBackup, capture: this.capture });
     this.reporter = new StatusReporter({ ...shared, file, locks: this.stepErrors.locks });
@@ -155,6 +161,7 @@ export class Replication {
     if (this.ended.signal.aborted) return;
     this.engine.connect(broker.streams, (other) => this.options.conflict(`process ${other}`));
     this.schema.connect(broker.registry);
+    this.autoincrement.connect(broker.registry, this.ended.signal);
     this.link.start(broker, this.engine, this.ended.signal);
   }
 
@@ -255,7 +262,7 @@ export class Replication {
   private runMaintenance(now: number, idleMs: number): number {
     this.nextMaintenanceAt = Infinity;
     const parkedDelayMs = this.parkedRetry.step(this.engine.applier, now, this.commits.isWriting(now));
-    const maintenanceDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now));
+    const maintenanceDelayMs = Math.min(parkedDelayMs, this.advanceRepairs(now), this.autoincrement.step(now));
     if (maintenanceDelayMs <= 0) this.nextMaintenanceAt = now;
     this.stepErrors.recordSuccess();
     this.conflictLogger.logIfDue(now, () => this.engine.takeConflictCounts());

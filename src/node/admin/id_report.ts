@@ -1,8 +1,17 @@
 /** Implements `marmot ids`, which reports how each table gets its IDs and adds AUTOINCREMENT where they can collide. */
+import { setTimeout as sleep } from "node:timers/promises";
+import type { TablePatterns } from "../../core/table_filter.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
 import { findDatabase, toCommandError } from "../../state/data_directory.ts";
-import { addAutoincrement, runIntegrityCheck } from "../../sqlite/catalog/autoincrement.ts";
-import { openDatabase } from "../../sqlite/driver/connection.ts";
+import { addAutoincrement, canAddAutoincrement, runIntegrityCheck } from "../../sqlite/catalog/autoincrement.ts";
+import { openDatabase, transaction } from "../../sqlite/driver/connection.ts";
+import { BATCH_PAUSE_MS } from "../../sqlite/driver/retry.ts";
+import {
+  findCollidingTables,
+  readAutoincrementPolicy,
+  requestAutoincrementPolicy,
+} from "../../sqlite/metadata/autoincrement_policy.ts";
+import { readEffectiveFilter } from "../../sqlite/metadata/backup_metadata.ts";
 import { IdSequences, isAutoincrement, readCapturedTables, readNextIds } from "../../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables } from "../../sqlite/catalog/internal_tables.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
@@ -11,6 +20,8 @@ import type { Database } from "../../core/database_interface.ts";
 
 /** How long to wait for another process's lock. */
 const BUSY_TIMEOUT_MS = 10_000;
+/** Limits how long the write lock is held. Each table gets two triggers. */
+const TABLES_PER_TRANSACTION = 100;
 
 export interface TableIdReport {
   readonly table: string;
@@ -52,29 +63,19 @@ export function readIdReport(dbPath: string): TableIdReport[] {
 }
 
 /**
- * Adds AUTOINCREMENT to a table. Applications and Marmot can keep running.
+ * Adds AUTOINCREMENT to a table, and makes this node add it again if a migration removes it. Applications and Marmot
+ * can keep running.
  * @throws MarmotError (usage) if the table is not eligible, or (refused) if its definition cannot be parsed
  */
 export function enableAutoincrement(dbPath: string, name: string): void {
-  withDatabase(dbPath, { editsSchema: true }, (db) => {
-    const table = readSchema(db, false).tables.get(fold(name));
-    if (table === undefined) throw ineligibleTableError(name, "the table does not exist or has no primary key");
-    if (!table.assignedKey) {
-      throw ineligibleTableError(name, "its key is not an INTEGER PRIMARY KEY, so the application supplies the IDs");
-    }
-    if (isAutoincrement(table)) throw ineligibleTableError(name, "the table already uses AUTOINCREMENT");
-    const installIdTriggers = () => {
-      if (!hasInternalTables(db)) return;
-      const { tables, names } = readCapturedTables(db);
-      new IdSequences(db).install(tables, names);
-    };
-    if (!addAutoincrement(db, table.name, table.sql, installIdTriggers)) {
-      throw new MarmotError(
-        `Cannot add AUTOINCREMENT to ${name}: its CREATE TABLE statement could not be parsed. Rebuild the table with your ` +
-          "migration tool.",
-        EXIT.refused,
-      );
-    }
+  withDatabase(dbPath, {}, (db) => {
+    transaction(db, "IMMEDIATE", () => {
+      const table = readSchema(db, false).tables.get(fold(name));
+      requireEligible(table, name);
+      convertTables(db, [table]);
+      const policy = readAutoincrementPolicy(db);
+      requestAutoincrementPolicy(db, { ...policy, tables: [...new Set([...policy.tables, fold(table.name)])] });
+    });
     const state = runIntegrityCheck(db);
     if (state !== "ok") {
       throw new MarmotError(
@@ -85,9 +86,62 @@ export function enableAutoincrement(dbPath: string, name: string): void {
   });
 }
 
+/**
+ * Adds AUTOINCREMENT to every replicated table that needs it, and makes all nodes do the same from now on.
+ * @returns the names of the tables that were changed on this node
+ */
+export async function enableAutoincrementEverywhere(dbPath: string, patterns: TablePatterns): Promise<string[]> {
+  const convertBatch = (db: Database) => {
+    const colliding = findCollidingTables(db, readSchema(db, false), readEffectiveFilter(db, patterns));
+    const tables = colliding.values().filter(canAddAutoincrement).take(TABLES_PER_TRANSACTION).toArray();
+    convertTables(db, tables);
+    const policy = readAutoincrementPolicy(db);
+    // This comes last, because a running node would convert all remaining tables in one transaction.
+    if (tables.length < TABLES_PER_TRANSACTION && !policy.all) {
+      requestAutoincrementPolicy(db, { ...policy, all: true, version: policy.version + 1 });
+    }
+    return tables.map(({ name }) => name);
+  };
+  for (const converted: string[] = [];; await sleep(BATCH_PAUSE_MS)) {
+    const batch = withDatabase(dbPath, {}, (db) => transaction(db, "IMMEDIATE", () => convertBatch(db)));
+    converted.push(...batch);
+    if (batch.length < TABLES_PER_TRANSACTION) return converted.sort();
+  }
+}
+
+/** Stops adding AUTOINCREMENT automatically. Tables that have it keep it. */
+export function disableAutomaticAutoincrement(dbPath: string): void {
+  withDatabase(dbPath, {}, (db) =>
+    transaction(db, "IMMEDIATE", () => {
+      requestAutoincrementPolicy(db, { all: false, version: readAutoincrementPolicy(db).version + 1, tables: [] });
+    }));
+}
+
+function requireEligible(table: Table | undefined, name: string): asserts table is Table {
+  if (table === undefined) throw ineligibleTableError(name, "the table does not exist or has no primary key");
+  if (!table.assignedKey) {
+    throw ineligibleTableError(name, "its key is not an INTEGER PRIMARY KEY, so the application supplies the IDs");
+  }
+  if (isAutoincrement(table)) throw ineligibleTableError(name, "the table already uses AUTOINCREMENT");
+  if (canAddAutoincrement(table)) return;
+  throw new MarmotError(
+    `Cannot add AUTOINCREMENT to ${name}: its CREATE TABLE statement could not be parsed. Rebuild the table with your ` +
+      "migration tool.",
+    EXIT.refused,
+  );
+}
+
+/** Adds AUTOINCREMENT and the ID triggers together, so that the next insert already uses this node's partition. */
+function convertTables(db: Database, converted: readonly Table[]): void {
+  addAutoincrement(db, converted);
+  if (converted.length === 0 || !hasInternalTables(db)) return;
+  const { tables, names } = readCapturedTables(db);
+  new IdSequences(db).install(tables, names);
+}
+
 function withDatabase<T>(
   dbPath: string,
-  options: { readonly readOnly?: boolean; readonly editsSchema?: boolean },
+  options: { readonly readOnly?: boolean },
   action: (db: Database) => T,
 ): T {
   const place = findDatabase(dbPath, false);

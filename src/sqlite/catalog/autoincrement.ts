@@ -4,10 +4,10 @@
  * sqlite_schema.
  */
 import type { Database, Row } from "../../core/database_interface.ts";
-import { openDatabase, transaction } from "../driver/connection.ts";
+import { openDatabase } from "../driver/connection.ts";
 import { skipQuoted } from "./sql_scanner.ts";
 import { id } from "../driver/quote.ts";
-import { PREFIX, schemaVersion } from "./introspect.ts";
+import { PREFIX, type Table } from "./introspect.ts";
 
 const KEYWORD = " AUTOINCREMENT";
 
@@ -58,37 +58,37 @@ function describeTable(sql: string): { readonly columns: Row[]; readonly hasAuto
   }
 }
 
-/**
- * Adds AUTOINCREMENT to a table in one transaction.
- * @param db A connection that is allowed to write to sqlite_schema.
- * @param beforeCommit Runs at the end of the same transaction.
- * @returns False if the table's SQL cannot be edited safely. In that case the database is unchanged.
- */
-export function addAutoincrement(db: Database, table: string, sql: string, beforeCommit: () => void): boolean {
+/** Returns true if `addAutoincrement` can edit the table's definition without changing anything else. */
+export function canAddAutoincrement({ sql }: Table): boolean {
   const edited = withAutoincrement(sql);
-  if (edited === undefined || !differsOnlyInAutoincrement(sql, edited)) return false;
-  transaction(db, "IMMEDIATE", () => {
-    const currentSql = db.prepare("SELECT sql FROM main.sqlite_schema WHERE type = 'table' AND name = ?").get(table)
-      ?.[0];
-    if (currentSql !== sql) {
-      throw new Error(
-        `Cannot add AUTOINCREMENT to table ${table}: its definition was changed concurrently. Try again.`,
-      );
-    }
-    // SQLite creates sqlite_sequence along with the first AUTOINCREMENT table, and never drops it.
-    const first = id(`${PREFIX}first_sequence`);
-    db.exec(`CREATE TABLE main.${first}(id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE main.${first}`);
+  return edited !== undefined && differsOnlyInAutoincrement(sql, edited);
+}
+
+/**
+ * Adds AUTOINCREMENT to tables that satisfy `canAddAutoincrement`. Must be called inside the write transaction in
+ * which the tables were read.
+ */
+export function addAutoincrement(db: Database, tables: readonly Table[]): void {
+  if (tables.length === 0) return;
+  db.setDefensive?.(false);
+  try {
     db.exec("PRAGMA writable_schema = ON");
-    db.prepare("UPDATE main.sqlite_schema SET sql = ? WHERE type = 'table' AND name = ?").run(edited, table);
-    db.exec(`PRAGMA main.schema_version = ${schemaVersion(db) + 1}`);
-    // Reload the schema. Other connections do so before their next statement.
+    const update = db.prepare("UPDATE main.sqlite_schema SET sql = ? WHERE type = 'table' AND name = ?");
+    for (const { name, sql } of tables) update.run(withAutoincrement(sql)!, name);
+  } finally {
+    // This also reloads the schema.
     db.exec("PRAGMA writable_schema = RESET");
-    db.prepare("DELETE FROM main.sqlite_sequence WHERE name = ?").run(table);
-    db.prepare(`INSERT INTO main.sqlite_sequence(name, seq) SELECT ?, coalesce(max(rowid), 0) FROM main.${id(table)}`)
-      .run(table);
-    beforeCommit();
-  });
-  return true;
+    db.setDefensive?.(true);
+  }
+  // SQLite creates sqlite_sequence along with the first AUTOINCREMENT table, and never drops it. The DDL also makes
+  // other connections reload the schema, and this one after a rollback.
+  const first = id(`${PREFIX}first_sequence`);
+  db.exec(`CREATE TABLE main.${first}(id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE main.${first}`);
+  for (const { name, key } of tables) {
+    const highest = `SELECT ?, max(0, coalesce(max(${id(key[0]!)}), 0)) FROM main.${id(name)}`;
+    db.prepare("DELETE FROM main.sqlite_sequence WHERE name = ?").run(name);
+    db.prepare(`INSERT INTO main.sqlite_sequence(name, seq) ${highest}`).run(name);
+  }
 }
 
 function differsOnlyInAutoincrement(sql: string, edited: string): boolean {

@@ -161,12 +161,12 @@ export function clearNodeIdentity(db: Database): void {
   if (hasChangeFeed) db.exec(`DELETE FROM ${CHANGE_FEED_TABLE}`);
 }
 
-/** Drops all of Marmot's triggers and tables, and returns their names. */
+/** Drops all of Marmot's triggers, views and tables, and returns their names. */
 export function dropInternalObjects(db: Database): string[] {
   const isInternal = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
   const objects = db.prepare(
-    `SELECT type, name FROM main.sqlite_schema WHERE type IN ('trigger', 'table') AND ${isInternal} ORDER BY type DESC, name`,
+    `SELECT type, name FROM main.sqlite_schema WHERE type IN ('trigger', 'table', 'view') AND ${isInternal} ORDER BY type DESC, name`,
   ).all();
-  for (const [type, name] of objects) db.exec(`DROP ${type === "trigger" ? "TRIGGER" : "TABLE"} ${id(String(name))}`);
+  for (const [type, name] of objects) db.exec(`DROP ${String(type)} ${id(String(name))}`);
   return objects.map(([, name]) => String(name));
 }

@@ -33,8 +33,6 @@ export interface ConnectionOptions {
   readOnly?: boolean;
   /** How long SQLite waits for a lock. The thread is blocked during the wait. */
   busyTimeoutMs?: number;
-  /** Disables SQLite's defensive mode so that the connection can edit table definitions directly. */
-  editsSchema?: boolean;
 }
 
 /**
@@ -49,7 +47,6 @@ export function openDatabase(path: string, options: ConnectionOptions = {}): Dat
     // The application's triggers and CHECK constraints may rely on this default of standard SQLite builds.
     enableDoubleQuotedStringLiterals: true,
     timeout: options.busyTimeoutMs ?? 0,
-    ...(options.editsSchema ? { defensive: false } : {}),
   });
   if (options.readOnly) db.exec("PRAGMA query_only = ON");
   return new NodeSqliteDatabase(path, inode, db);
@@ -122,6 +119,11 @@ class NodeSqliteDatabase implements Database {
 
   setAuthorizer(authorizer: Authorizer | null): void {
     this.db.setAuthorizer(authorizer);
+  }
+
+  setDefensive(isDefensive: boolean): void {
+    // Node.js 24.11 lacks this method, and its connections are never defensive.
+    (this.db as { enableDefensive?(isActive: boolean): void }).enableDefensive?.(isDefensive);
   }
 
   function(name: string, options: FunctionOptions, implementation: Implementation): void {

@@ -7,6 +7,7 @@ import { EXIT, MarmotError } from "../../core/errors.ts";
 import { getExclusionReason, hasFixedColumns, type TablePatterns } from "../../core/table_filter.ts";
 import { transaction, tryInSavepoint } from "../driver/connection.ts";
 import { findDroppableColumns } from "../catalog/droppable_columns.ts";
+import { enforceAutoincrementPolicy, storeRequestedPolicy } from "../metadata/autoincrement_policy.ts";
 import { advanceCaptureGeneration, writeTableFilter } from "../metadata/backup_metadata.ts";
 import { deleteTableGaps, recordGap, renameRepairState } from "../metadata/capture_gaps.ts";
 import { findIdCollisionTables, type IdSequences } from "../metadata/id_partitions.ts";
@@ -96,7 +97,8 @@ export function install(
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
     request.change?.apply();
-    const { schema } = schemaVersion(db) === before.version ? before : read();
+    let { schema } = schemaVersion(db) === before.version ? before : read();
+    if (enforceAutoincrementPolicy(db, schema, request.patterns)) schema = read().schema;
     return new Installation(db, request, schema).run(maxStatements);
   });
 }
@@ -138,6 +140,7 @@ class Installation {
     createInternalTables(this.db, this.schema.internalTables);
     const nodeId = this.initializeIdentity();
     writeTableFilter(this.db, this.request.patterns);
+    storeRequestedPolicy(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
     this.migrateRenamedTables();

@@ -4,7 +4,7 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import type { TablePatterns } from "../../core/table_filter.ts";
-import { readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
 import { fold } from "../driver/quote.ts";
 
 const FILTER_KEY = "table filter";
@@ -19,6 +19,11 @@ export function writeTableFilter(db: Database, { include, exclude }: TablePatter
 export function readTableFilter(db: Database): TablePatterns | undefined {
   const text = readMetadata(db, FILTER_KEY);
   return text === undefined ? undefined : JSON.parse(text);
+}
+
+/** Returns the filter that the node last ran with, or `fallback` if none has been saved. */
+export function readEffectiveFilter(db: Database, fallback: TablePatterns): TablePatterns {
+  return (hasInternalTables(db) ? readTableFilter(db) : undefined) ?? fallback;
 }
 
 /** Returns how many times the table's triggers have been created. Within one generation, every write was captured. */

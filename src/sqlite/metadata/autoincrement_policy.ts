@@ -1,0 +1,82 @@
+/**
+ * Stores and enforces the policy that says which tables must have AUTOINCREMENT. Every installation enforces it, so
+ * it covers new tables and tables that a migration rebuilds without the keyword.
+ *
+ * A changed policy is first written as a view. That works on a database without internal tables, and it is a schema
+ * change, which a running node notices without polling. The next installation moves the policy to the metadata table.
+ */
+import type { Database } from "../../core/database_interface.ts";
+import { getExclusionReason, type TablePatterns } from "../../core/table_filter.ts";
+import { addAutoincrement, canAddAutoincrement } from "../catalog/autoincrement.ts";
+import { hasInternalTables, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
+import { PREFIX, type Schema, type Table } from "../catalog/introspect.ts";
+import { fold, id, quoteString } from "../driver/quote.ts";
+import { isAutoincrement } from "./id_partitions.ts";
+
+const POLICY_KEY = "autoincrement";
+const REQUEST_VIEW = `${PREFIX}autoincrement`;
+
+/** The part of the policy that all nodes share. Stored as JSON in the registry. */
+export interface SharedAutoincrementPolicy {
+  /** True if every replicated table whose IDs SQLite assigns must have AUTOINCREMENT. */
+  readonly all: boolean;
+  /** Increases whenever an operator changes `all`. */
+  readonly version: number;
+}
+
+/** Stored as JSON. */
+export interface AutoincrementPolicy extends SharedAutoincrementPolicy {
+  /** The case-folded names of the tables that `marmot ids --autoincrement` has changed on this node. */
+  readonly tables: readonly string[];
+}
+
+/** Returns the policy, including a change that has not been installed yet. */
+export function readAutoincrementPolicy(db: Database): AutoincrementPolicy {
+  const isRequested = db.prepare("SELECT 1 FROM main.sqlite_schema WHERE name = ?").get(REQUEST_VIEW) !== undefined;
+  const text = isRequested ? readRequest(db) : hasInternalTables(db) ? readMetadata(db, POLICY_KEY) : undefined;
+  return text === undefined ? { all: false, version: 0, tables: [] } : JSON.parse(text);
+}
+
+/** Changes the policy. Must be called inside a transaction. */
+export function requestAutoincrementPolicy(db: Database, policy: AutoincrementPolicy): void {
+  db.exec(`DROP VIEW IF EXISTS main.${id(REQUEST_VIEW)}`);
+  db.exec(`CREATE VIEW main.${id(REQUEST_VIEW)} AS SELECT ${quoteString(JSON.stringify(policy))} AS policy`);
+}
+
+/** Moves a changed policy to the metadata table, which must exist. */
+export function storeRequestedPolicy(db: Database, { views }: Schema): void {
+  if (!views.has(REQUEST_VIEW)) return;
+  writeMetadata(db, POLICY_KEY, readRequest(db));
+  db.exec(`DROP VIEW main.${id(REQUEST_VIEW)}`);
+}
+
+function readRequest(db: Database): string {
+  return String(db.prepare(`SELECT policy FROM main.${id(REQUEST_VIEW)}`).get()![0]);
+}
+
+/**
+ * Returns the replicated tables in which SQLite assigns IDs without a partition. A key that references another table
+ * is omitted, because the application copies it from the parent row.
+ */
+export function findCollidingTables(db: Database, { tables }: Schema, patterns: TablePatterns): Table[] {
+  const reference = db.prepare(`SELECT 1 FROM pragma_foreign_key_list(?, 'main') WHERE "from" = ? COLLATE NOCASE`);
+  return [...tables.values()].filter((table) =>
+    table.assignedKey && !isAutoincrement(table) && getExclusionReason(table.name, patterns) === undefined &&
+    reference.get(table.name, table.key[0]!) === undefined
+  );
+}
+
+/**
+ * Adds AUTOINCREMENT wherever the policy requires it and the definition can be edited. Must be called inside the write
+ * transaction in which `schema` is current.
+ * @returns true if a table was changed
+ */
+export function enforceAutoincrementPolicy(db: Database, schema: Schema, patterns: TablePatterns): boolean {
+  const { all, tables } = readAutoincrementPolicy(db);
+  const named = tables.flatMap((name) => schema.tables.get(fold(name)) ?? [])
+    .filter((table) => table.assignedKey && !isAutoincrement(table));
+  const required = new Set([...named, ...all ? findCollidingTables(db, schema, patterns) : []]);
+  const editable = [...required].filter(canAddAutoincrement);
+  addAutoincrement(db, editable);
+  return editable.length > 0;
+}
