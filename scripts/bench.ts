@@ -26,11 +26,13 @@ import type { Measurement } from "./bench/results.ts";
 import type { Run, Scenario } from "./bench/run.ts";
 import { APPLICATION } from "./bench/scenarios/application.ts";
 import { BACKLOG, CATCH_UP } from "./bench/scenarios/catch_up.ts";
+import { DEFAULT_CLUSTER } from "./bench/scenarios/cluster.ts";
 import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
 import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
+import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
 import { TOGETHER } from "./bench/scenarios/together.ts";
 import { WRITES } from "./bench/scenarios/writes.ts";
@@ -55,10 +57,12 @@ const SCENARIOS: readonly Scenario[] = [
   CATCH_UP,
   BACKLOG,
   TOGETHER,
+  SUSTAINED,
   APPLICATION,
   TABLE_SIZE,
   PENDING_CHANGES,
   IDLE,
+  DEFAULT_CLUSTER,
   FAILOVER,
   SNAPSHOTS,
 ];

@@ -169,6 +169,25 @@ class App:
                 times.append(ended - before)
         return {"started": started, "ended": ended, "commits": summary(times), "waits": summary(waits)}
 
+    def write_for(self, request):
+        """Inserts at full speed for `seconds`, repeating the workload with new IDs, and then writes the mark."""
+        _, rows = self.build_workload(request)
+        per, db, waits = request["per"], self.db, []
+        started = clock()
+        limit = started + int(request["seconds"] * 1e9)
+        with self.manual_lock_waits():
+            for written in itertools.count(0, per):
+                start = written % len(rows)
+                sql = f"INSERT INTO {request['table']} VALUES (? + {written - start}, ?, ?, ?, ?)"
+                waits.append(self.execute_with_lock("BEGIN IMMEDIATE"))
+                db.executemany(sql, rows[start : start + per])
+                is_last = clock() >= limit
+                if is_last:
+                    db.execute("INSERT INTO mark VALUES (?, ?)", (request["mark"], clock()))
+                db.execute("COMMIT")
+                if is_last:
+                    return {"started": started, "ended": clock(), "rows": written + per, "waits": summary(waits)}
+
     def paced(self, request):
         """Writes one row per transaction with random pauses, until `count` rows are written or `seconds` pass."""
         sql, rows = self.build_workload(request)

@@ -41,6 +41,10 @@ export interface WriteResult {
   readonly waits: LatencyDistribution;
 }
 
+export interface TimedWriteResult extends Omit<WriteResult, "commits"> {
+  readonly rows: number;
+}
+
 export interface ThrottledWriteResult {
   readonly commits: LatencyDistribution;
   readonly waits: LatencyDistribution;
@@ -98,6 +102,11 @@ export class Application implements AsyncDisposable {
   /** Writes at full speed, `per` rows per transaction. The last one also inserts `mark`, if given, into `mark`. */
   async write(workload: Workload, per: number, mark: number | null = null): Promise<WriteResult> {
     return await this.#request("write", { ...workload, per, mark }) as WriteResult;
+  }
+
+  /** Inserts at full speed for `seconds`, and then inserts `mark`. The workload's count must be a multiple of `per`. */
+  async writeFor(workload: Workload, per: number, seconds: number, mark: number): Promise<TimedWriteResult> {
+    return await this.#request("write_for", { ...workload, per, seconds, mark }) as TimedWriteResult;
   }
 
   /** Writes one row per transaction for at most `seconds`, with random pauses that average `pause` seconds. */

@@ -115,13 +115,13 @@ export interface ClusterOptions {
   readonly prepare?: (app: Application) => Promise<void>;
 }
 
-export class Cluster implements AsyncDisposable {
+/** Nodes that replicate to each other, and the directory that holds their files. */
+export class NodeGroup implements AsyncDisposable {
   #probes = 0;
 
   constructor(
     readonly system: System,
     readonly nodes: readonly Node[],
-    readonly broker: Broker,
     readonly shards: number,
     private readonly folder: TempFolder,
   ) {}
@@ -157,9 +157,25 @@ export class Cluster implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
+    await this.stopBrokers();
     await Promise.all(this.nodes.map((node) => node[Symbol.asyncDispose]()));
-    await this.broker.server[Symbol.asyncDispose]();
     await this.folder[Symbol.asyncDispose]();
+  }
+
+  /** A node that stops gracefully waits for its embedded broker, which would otherwise write to a deleted directory. */
+  protected async stopBrokers(): Promise<void> {
+    await this.stopNodes();
+  }
+}
+
+/** Nodes that share one external broker. */
+export class Cluster extends NodeGroup {
+  constructor(system: System, nodes: readonly Node[], readonly broker: Broker, shards: number, folder: TempFolder) {
+    super(system, nodes, shards, folder);
+  }
+
+  protected override async stopBrokers(): Promise<void> {
+    await this.broker.server[Symbol.asyncDispose]();
   }
 }
 

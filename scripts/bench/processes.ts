@@ -36,6 +36,22 @@ export function diffCpuSeconds(before: ReadonlyMap<string, number>, after: Reado
   return [...after].reduce((sum, [task, seconds]) => sum + seconds - (before.get(task) ?? 0), 0);
 }
 
+/** Starts measuring. The returned function returns the CPU seconds that the processes have used since. */
+export async function startCpuMeter(pids: readonly number[]): Promise<() => Promise<number>> {
+  const sample = async () =>
+    new Map((await Promise.all(pids.map(readThreadCpuSeconds))).flatMap((tasks) => [...tasks]));
+  const before = await sample();
+  return async () => diffCpuSeconds(before, await sample());
+}
+
+/** Returns the IDs of a process and its descendants, parents first. */
+export async function listProcessTree(pid: number): Promise<number[]> {
+  const threads = await readdir(`/proc/${pid}/task`);
+  const lists = await Promise.all(threads.map((thread) => readFile(`/proc/${pid}/task/${thread}/children`, "utf8")));
+  const children = lists.join(" ").split(" ").filter((text) => text !== "").map(Number);
+  return [pid, ...(await Promise.all(children.map(listProcessTree))).flat()];
+}
+
 export interface MemoryUsage {
   /** The current resident set size in MB. */
   readonly resident: number;

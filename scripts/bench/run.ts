@@ -1,7 +1,7 @@
 /** Defines the scenario interface and the measurement steps that scenarios share. */
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Application, LatencyDistribution, Workload, WriteResult } from "./application.ts";
-import { type Cluster, Database, type Node, TABLE } from "./cluster.ts";
+import { Database, type Node, type NodeGroup, TABLE } from "./cluster.ts";
 import { tempFolder } from "../../tests/harness/tmp.ts";
 import type { Litestream } from "./litestream.ts";
 import type { Measurement } from "./results.ts";
@@ -120,7 +120,7 @@ export async function writeBare(
 }
 
 /** Writes enough rows to warm up the JIT compilers, and waits until all nodes have them. */
-export async function warmUp(cluster: Cluster): Promise<void> {
+export async function warmUp(cluster: NodeGroup): Promise<void> {
   const { app } = cluster.node(0);
   const count = Math.max(100, Math.round(WARM_UP_ROWS * cluster.system.workloadFraction));
   await app.write(createWorkload(count, { first: WARM_UP_FIRST_ID }), 100);
@@ -140,7 +140,7 @@ export interface ReplicatedWriteResult {
 
 /** Writes on the first node at full speed and waits until all other nodes have the rows. */
 export async function writeReplicated(
-  cluster: Cluster,
+  cluster: NodeGroup,
   workload: Workload,
   rowsPerTransaction: number,
   mark: number,

@@ -27,6 +27,8 @@ export interface System {
   readonly workloadFraction: number;
   /** True if the system's change log tables show whether all changes have been published. */
   readonly hasChangeLogs: boolean;
+  /** The command that runs Marmot, without arguments. Undefined for the Go predecessor. */
+  readonly program?: readonly string[];
   /** Returns the command line that starts a node, after writing its configuration file if it needs one. */
   command(node: NodeOptions): Promise<readonly string[]>;
 }
@@ -38,6 +40,7 @@ function createMarmotSystem(name: string, program: readonly string[]): System {
     name,
     workloadFraction: 1,
     hasChangeLogs: true,
+    program,
     command: ({ database, brokerUrl, shards }) =>
       Promise.resolve([...program, "--db-path", database, "--nats-url", brokerUrl, "--shards", String(shards)]),
   };

@@ -1,5 +1,4 @@
 /** Measures replication delay while a three-broker cluster forms, loses a broker or regains its quorum. */
-import { readdir, readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Cluster, startCluster, type TestNode } from "../../../tests/harness/cluster.ts";
 import { joinNode, SEED_NODE_OPTIONS } from "../../../tests/harness/autocluster.ts";
@@ -7,6 +6,7 @@ import { freezeProcess, runProgram } from "../../../tests/harness/process.ts";
 import { marmotCommand } from "../../../tests/harness/runtime.ts";
 import { Application } from "../application.ts";
 import { SCHEMA, TABLE } from "../cluster.ts";
+import { listProcessTree } from "../processes.ts";
 import { Measurement } from "../results.ts";
 import { computeDelays, createWorkload, NS_PER_MS, type Run, type Scenario } from "../run.ts";
 import { createDenoSystem } from "../systems.ts";
@@ -195,11 +195,4 @@ async function thawAll(node: TestNode): Promise<void> {
 
 async function listNodeProcesses({ marmot }: TestNode): Promise<number[]> {
   return marmot === undefined ? [] : await listProcessTree(marmot.pid);
-}
-
-async function listProcessTree(pid: number): Promise<number[]> {
-  const threads = await readdir(`/proc/${pid}/task`);
-  const lists = await Promise.all(threads.map((thread) => readFile(`/proc/${pid}/task/${thread}/children`, "utf8")));
-  const children = lists.join(" ").split(" ").filter((text) => text !== "").map(Number);
-  return [pid, ...(await Promise.all(children.map(listProcessTree))).flat()];
 }

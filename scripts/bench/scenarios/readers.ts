@@ -1,6 +1,6 @@
 /** Measures how overlapping read transactions on the receiver affect latency, catch-up and local writers. */
 import { Application } from "../application.ts";
-import { type Cluster, type Node, startCluster, TABLE } from "../cluster.ts";
+import { type Cluster, type Node, type NodeGroup, startCluster, TABLE } from "../cluster.ts";
 import { Measurement, quantile } from "../results.ts";
 import { computeDelays, createWorkload, measureSystems, NS_PER_MS, rate, type Scenario, warmUp } from "../run.ts";
 import type { System } from "../systems.ts";
@@ -75,7 +75,8 @@ async function measureRound(result: Measurement, system: System, { begin, flags 
   return `p50 ${visibleP50.toFixed(2)} ms, ${quietP50.toFixed(2)} ms without readers`;
 }
 
-async function startReaders({ database }: Node): Promise<AsyncDisposable> {
+/** Starts the overlapping read transactions on a node. */
+export async function startReaders({ database }: Node): Promise<AsyncDisposable> {
   const readers = await Promise.all(Array.from({ length: READERS }, () => Application.start(database.path)));
   await Promise.all(readers.map((reader, seed) => reader.startReading(TABLE, seed)));
   return {
@@ -83,17 +84,17 @@ async function startReaders({ database }: Node): Promise<AsyncDisposable> {
   };
 }
 
-async function nextId(cluster: Cluster): Promise<number> {
+async function nextId(cluster: NodeGroup): Promise<number> {
   const [row] = await cluster.node(0).app.rows(`SELECT max(id) + 1 FROM ${TABLE}`);
   return Math.max(FIRST_REPLICATED_ID, Number(row![0]));
 }
 
-/** Returns each row's delay from commit to visible, in milliseconds. */
-async function measureDelays(cluster: Cluster, rows: number): Promise<number[]> {
+/** Returns each row's delay from its commit on the first node until it is visible on the second, in milliseconds. */
+export async function measureDelays(cluster: NodeGroup, rows: number, pauseS = PAUSE_S): Promise<number[]> {
   const first = await nextId(cluster);
   const [{ seen }, { ends }] = await Promise.all([
     cluster.node(1).reader.watch(`SELECT max(id) FROM ${TABLE}`, first + rows - 1, POLL_INTERVAL_S, TIMEOUT_S),
-    cluster.node(0).app.writeThrottled(createWorkload(rows, { first }), PAUSE_S, TIMEOUT_S),
+    cluster.node(0).app.writeThrottled(createWorkload(rows, { first }), pauseS, TIMEOUT_S),
   ]);
   return computeDelays(first, ends, seen).map((ns) => ns / NS_PER_MS);
 }
