@@ -230,11 +230,8 @@ async function runDatabaseCommand(invocation: ConfiguredInvocation, loaded: Load
     }
     case "status": {
       if (invocation.check) return await runHealthCheck(dbPath, invocation.json, log);
-      const { formatStatus, readStatus } = await import("./src/state/status.ts");
-      const show = async () => {
-        const report = await readStatus(dbPath);
-        print(invocation.json ? toJson(report) : formatStatus(report));
-      };
+      const { status } = await import("./src/cli/commands/status.ts");
+      const show = async () => print(await status(dbPath, loaded.config, selectFormatter(invocation)));
       await (invocation.watch ? watchStatus(show, createStopSignal(log)) : show());
       break;
     }
@@ -249,24 +246,21 @@ async function runDatabaseCommand(invocation: ConfiguredInvocation, loaded: Load
       break;
     }
     case "ids": {
-      const [{ formatIds }, ids] = await Promise.all([
-        import("./src/cli/commands/ids.ts"),
-        import("./src/node/admin/id_report.ts"),
-      ]);
-      const table = invocation.autoincrement;
-      if (table === undefined) print(formatIds(ids.readIdReport(dbPath), dbPath));
-      else {
-        ids.enableAutoincrement(dbPath, table);
-        print(
-          `Table ${table} now uses AUTOINCREMENT. Run this command on every node so that their IDs cannot collide.`,
-        );
-      }
+      const { ids } = await import("./src/cli/commands/ids.ts");
+      print(ids(dbPath, invocation));
       break;
     }
     case "conflicts": {
       const { conflicts } = await import("./src/cli/commands/conflicts.ts");
       print(await conflicts(dbPath, invocation, toJson));
       break;
+    }
+    case "doctor": {
+      const { doctor } = await import("./src/cli/commands/doctor.ts");
+      const context = { effective: loaded, dbPath, runtime: systemRuntime(log), signal: createStopSignal(log) };
+      const { text, exitCode } = await doctor(context, invocation, selectFormatter(invocation));
+      print(text);
+      return exitCode;
     }
     case "cleanup": {
       const { cleanUp } = await import("./src/node/admin/cleanup.ts");

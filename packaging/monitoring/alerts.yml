@@ -75,6 +75,15 @@ groups:
           summary: "Nodes are overwriting each other's rows ({{ $value }} conflicts in the last hour)"
           description: "Use `marmot conflicts` to list the conflicts and restore overwritten values."
 
+      # All nodes report the same lost records and orphans, so the alert fires once for each kind.
+      - alert: MarmotDataAtRisk
+        expr: max by (kind) (marmot_doctor_errors) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Data has been lost or is at risk: {{ $labels.kind }}"
+          description: "Run `marmot doctor` on a node for the affected tables and the remedy."
+
       - alert: MarmotStoreUnreachable
         expr: marmot_store_up == 0
         for: 15m

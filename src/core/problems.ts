@@ -25,7 +25,9 @@ export type ProblemCode =
   /** Changes are parked because their table does not exist on this node. */
   | "missing_table"
   /** Changes are parked because the table's columns or constraints differ from those at their origin. */
-  | "schema_mismatch";
+  | "schema_mismatch"
+  /** Snapshots or archived changes cannot be written to the store. */
+  | "backup_failing";
 
 /** An active problem in the format of `marmot status --json`. */
 export interface Problem {

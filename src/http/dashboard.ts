@@ -89,6 +89,18 @@ function problemCard({ subject, name, reason, code, since, stands }) {
   card.className = "card " + (stands ? "trouble" : "warning");
   return card;
 }
+function findingCard({ severity, title, items, consequence, remedy }) {
+  const names = items.map(({ table, detail }) => table ?? detail).filter(Boolean);
+  const more = names.length > 12 ? " and " + (names.length - 12) + " more" : "";
+  const isError = severity === "error";
+  return element("div", [
+    element("h3", [element("span", title), element("span", severity, "state " + (isError ? "bad" : "warn"))]),
+    element("span", names.slice(0, 12).join(", ") + more, "soft"),
+    element("p", consequence),
+    ...items.slice(0, 3).flatMap(({ sql }) => sql === undefined ? [] : [element("code", sql)]),
+    element("p", remedy),
+  ], "card " + (isError ? "trouble" : "warning"));
+}
 function describeLag({ state, stops, behind }) {
   if (state === "stopped") return "shut down";
   if (state === "silent") return "the node has exited or cannot reach the broker";
@@ -134,6 +146,7 @@ function conflictCard({ id, table, kind, time, winner, loser }, database) {
     element("span", CONFLICT_DESCRIPTIONS[kind] ?? kind, "soft"),
     element("table", [head, ...rows]),
     ...loser.row === null ? [] : [element("p", ["To restore the losing row: ", element("code", "marmot conflicts " + shellQuote(database) + " --restore " + id)])],
+    element("p", ["To keep the winner: ", element("code", "marmot conflicts " + shellQuote(database) + " --dismiss " + id)]),
   ], "card");
 }
 function tableCard(titles, rows) {
@@ -182,11 +195,14 @@ function render({ report, nodes, conflicts, events, snapshots, ready }) {
   find("database").textContent = report.db;
   sampleRates(report);
   section("problems", "Problems", report.problems.toSorted((a, b) => b.stands - a.stands).map(problemCard));
+  const findings = (severity) => report.doctor?.findings.filter((finding) => finding.severity === severity).map(findingCard) ?? [];
+  section("risks", "Data at risk (marmot doctor)", findings("error"));
+  section("warnings", "Warnings (marmot doctor)", findings("warning"));
   section("nodes", "Nodes", nodes.map((node) => nodeCard(node, report.node)));
   const busy = report.rows.toSorted((a, b) => b.in + b.out - a.in - a.out).slice(0, 8);
   const rows = busy.map((row) => [row.table, row.in.toLocaleString("en"), row.out.toLocaleString("en")]);
   section("rows", "Rows per second", [rateCard(), ...rows.length === 0 ? [] : [tableCard(["total since startup", "received", "sent"], rows)]]);
-  section("conflicts", "Conflicts", conflicts.map((conflict) => conflictCard(conflict, report.db)));
+  section("conflicts", "Unresolved conflicts", conflicts.map((conflict) => conflictCard(conflict, report.db)));
   const stored = snapshots.map(({ time, bytes, stored }) => [ago(time), formatBytes(bytes), formatBytes(stored)]);
   section("snapshots", "Snapshots", stored.length === 0 ? [] : [tableCard(["created", "database size", "stored size"], stored)]);
   section("events", "Events since startup", events.length === 0 ? [] : [
@@ -219,9 +235,11 @@ export const DASHBOARD_HTML = `<!doctype html>
 <header><h1>Marmot</h1><span id="state" class="state warn" role="status">loading</span><span id="database" class="soft"></span></header>
 <main>
 <section id="problems"></section>
+<section id="risks"></section>
 <section id="nodes"></section>
 <section id="rows"></section>
 <section id="conflicts"></section>
+<section id="warnings"></section>
 <div class="cards">
 <section id="snapshots"></section>
 <section id="events"></section>

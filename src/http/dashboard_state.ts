@@ -4,12 +4,13 @@ import { listConflicts } from "../node/admin/conflicts.ts";
 import { MarmotError } from "../core/errors.ts";
 import { describeEvent } from "../core/events.ts";
 import { retry, type RetryPolicy } from "../core/retry.ts";
+import { addFindings, DEFAULT_SETTINGS, type ExaminedStatus, readSchemaKey } from "../doctor/examine.ts";
 import type { Node } from "../node/node.ts";
 import { sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readStatusInProcess, type StatusReport } from "../state/status.ts";
 import type { ClusterCache } from "./cluster_cache.ts";
 
-/** The dashboard shows only the most recent conflicts and snapshots. */
+/** The dashboard shows only the most recent unresolved conflicts and snapshots. */
 const MAX_CONFLICTS = 50;
 const MAX_SNAPSHOTS = 10;
 /** How long to keep retrying while an application has the database locked. */
@@ -17,18 +18,26 @@ const LOCK_TIMEOUT_MS = 5_000;
 const LOCK_RETRY_MS = 50;
 const EMPTY_STATE = { report: null, ready: false, nodes: [], snapshots: [], conflicts: [], events: [] };
 
-export async function readReportIfStarted(node: Node | undefined): Promise<StatusReport | undefined> {
-  return node === undefined ? undefined : await readReport(node);
+/** Reads the node's status with the findings of `marmot doctor`. Returns undefined while the node is starting. */
+export async function readReportIfStarted(node: Node | undefined): Promise<ExaminedStatus | undefined> {
+  if (node === undefined) return undefined;
+  return await retryWhileLocked(() => {
+    const [report, schemaKey] = readStatusInProcess(node.dbPath, node.status(), readSchemaKey, 0);
+    return addFindings(report, DEFAULT_SETTINGS, { busyTimeoutMs: 0, schemaKey });
+  });
 }
 
-/** Reads the node's status. Retries asynchronously on a lock, because SQLite's busy wait would block the whole node. */
 export function readReport(node: Node): Promise<StatusReport> {
+  return retryWhileLocked(() => readStatusInProcess(node.dbPath, node.status(), () => {}, 0)[0]);
+}
+
+/** Retries asynchronously, because SQLite's busy wait would block the whole node. */
+function retryWhileLocked<T>(read: () => T): Promise<T> {
   const deadline = performance.now() + LOCK_TIMEOUT_MS;
   const policy: RetryPolicy = (error) => {
     const isLocked = error instanceof MarmotError && sqliteProblem(error.cause) === "busy";
     return isLocked && performance.now() < deadline ? LOCK_RETRY_MS : undefined;
   };
-  const read = () => readStatusInProcess(node.dbPath, node.status(), () => {}, 0)[0];
   return retry(read, policy, { sleep: (ms) => sleep(ms) }, new AbortController().signal);
 }
 
@@ -55,7 +64,8 @@ export async function renderDashboardState(node: Node | undefined, cache: Cluste
     ready: listNotReadyReasons(report).length === 0,
     nodes: await cache.nodes(),
     snapshots: (await cache.snapshots()).slice(-MAX_SNAPSHOTS).reverse(),
-    conflicts: (await listConflicts(node.dbPath, {})).slice(-MAX_CONFLICTS).reverse(),
+    conflicts: (await listConflicts(node.dbPath, {})).filter(({ resolution }) => !resolution).slice(-MAX_CONFLICTS)
+      .reverse(),
   };
   return JSON.stringify(state, (_, value) => typeof value === "bigint" ? String(value) : value);
 }

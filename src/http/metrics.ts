@@ -4,6 +4,8 @@ import { msSince, type Problem } from "../core/problems.ts";
 import type { ListedNode } from "../cluster/node_directory.ts";
 import type { Manifest } from "../backup/snapshot/manifest.ts";
 import type { ShardStatus, StatusReport } from "../state/status.ts";
+import type { ExaminedStatus } from "../doctor/examine.ts";
+import { listFindingKinds } from "../doctor/findings.ts";
 import { VERSION } from "../core/version.ts";
 import { listNotReadyReasons } from "./dashboard_state.ts";
 
@@ -43,7 +45,7 @@ class Metrics {
 
 /** Returns the content type and body of GET /metrics. Both arguments are undefined while the node is starting. */
 export async function renderMetrics(
-  report: StatusReport | undefined,
+  report: ExaminedStatus | undefined,
   cluster: ClusterMetricsInput | undefined,
 ): Promise<{ type: string; text: string }> {
   const metrics = new Metrics();
@@ -55,6 +57,7 @@ export async function renderMetrics(
     addChangeMetrics(metrics, report, cluster?.pendingSeconds ?? 0);
     addHealthMetrics(metrics, report);
     addVerificationMetrics(metrics, report);
+    addDoctorMetrics(metrics, report);
   }
   if (cluster !== undefined) addClusterMetrics(metrics, cluster);
   return { type: metrics.registry.contentType, text: await metrics.registry.metrics() };
@@ -70,6 +73,16 @@ function addVerificationMetrics(metrics: Metrics, { verified }: StatusReport): v
     "Rows that differed between nodes in the last verification.",
     verified.differences,
   );
+}
+
+function addDoctorMetrics(metrics: Metrics, { doctor }: ExaminedStatus): void {
+  if (doctor === undefined) return;
+  const counts = new Map(doctor.findings.map(({ kind, count }) => [kind, count]));
+  for (const severity of ["error", "warning"] as const) {
+    const help = `Rows, tables or causes behind each kind of ${severity} that \`marmot doctor\` reports.`;
+    const values = listFindingKinds(severity).map((kind) => [kind, counts.get(kind) ?? 0] as const);
+    metrics.gauge(`doctor_${severity}s`, help, values, "kind");
+  }
 }
 
 function addStreamMetrics(metrics: Metrics, { connected, shards }: StatusReport): void {
@@ -151,6 +164,11 @@ function addHealthMetrics(
     metrics.gauge("last_verified_restore_timestamp_seconds", help, Date.parse(restored) / 1_000);
   }
   metrics.gauge("conflicts", "Entries in the conflict log, which `marmot conflicts` lists.", conflicts?.all ?? 0);
+  metrics.gauge(
+    "conflicts_unresolved",
+    "Conflicts that have not been restored or dismissed.",
+    conflicts?.unresolved ?? 0,
+  );
   metrics.counter(
     "conflicts_dropped",
     "Conflicts dropped from the conflict log by its limits.",

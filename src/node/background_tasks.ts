@@ -23,6 +23,7 @@ import { requestSnapshot, runSnapshotScheduler, type SnapshotPlan } from "../bac
 import { TableMonitor } from "../backup/snapshot/table_monitor.ts";
 import { runBrokerCacheScheduler } from "../backup/snapshot/broker_cache_scheduler.ts";
 import { readStatusFile } from "../state/status.ts";
+import { observeBackup } from "./backup_observer.ts";
 import { monitorRetention } from "./retention_monitor.ts";
 import { runVerifyScheduler } from "./verify_scheduler.ts";
 import { sleepUntilWoken } from "../core/async.ts";
@@ -142,7 +143,11 @@ export class BackgroundTasks {
       snapshots === undefined
         ? runBrokerCacheScheduler(broker, node, snapshotEveryMs)
         : this.runBackups(snapshots, broker),
-      runVerifyScheduler(broker, { ...context, engine: () => context.replication().engine }, verifyEveryMs),
+      observeBackup(broker.registry, snapshots, {
+        ...context,
+        cursors: () => node.status().shards.map(({ cursor }) => cursor),
+      }),
+      runVerifyScheduler(broker, { ...node, engine: () => context.replication().engine }, verifyEveryMs),
     ]);
   }
 }

@@ -13,6 +13,8 @@ import type { Runtime } from "../core/runtime_interface.ts";
 import { jsonKey, runWatchLoop, supportsWatch } from "../core/registry_client.ts";
 import { type Claim, TaskLease, TimestampClamp } from "../core/task_lease.ts";
 import { type LastVerified, readVerifyFile, type VerifyReport, writeVerifyFile } from "../state/verify_report.ts";
+import type { NodeStatus } from "../state/status.ts";
+import { findOrphans, isCaughtUp } from "../doctor/orphan_check.ts";
 import { listUncomparedTables } from "./uncompared_tables.ts";
 import { toDisplayValue } from "../wire/change.ts";
 
@@ -40,6 +42,8 @@ const MAX_REPAIR_ROUNDS = 4;
 const REPAIR_ROUND_DELAY_MS = 1_000;
 /** Verification is aborted if a local shard has been stopped for this long. */
 const STOPPED_SHARD_TIMEOUT_MS = 30_000;
+/** Limits the size of the registry entry, which lists orphaned rows by foreign key. */
+const MAX_SHARED_ORPHANS = 100;
 
 /** A request from `marmot verify` to the node that runs on its database, as stored in the registry. */
 export interface VerifyRequest {
@@ -68,6 +72,7 @@ interface VerifyContext {
   readonly problems: Problems;
   readonly signal: AbortSignal;
   engine(): Engine;
+  status(): Pick<NodeStatus, "connected" | "shards" | "parked">;
 }
 
 interface ActiveRun {
@@ -141,7 +146,7 @@ class VerifyScheduler {
     }
     const schedule = await SCHEDULE_KEY.get(this.registry);
     const stored = readVerifyFile(this.node.place);
-    if (schedule.last !== undefined && schedule.last.finished !== stored.last?.finished) {
+    if (schedule.last !== undefined && JSON.stringify(schedule.last) !== JSON.stringify(stored.last)) {
       writeVerifyFile(this.node.place, { ...stored, last: schedule.last });
     }
     if (this.running !== undefined) return;
@@ -206,8 +211,17 @@ class VerifyScheduler {
     });
     const { finished, rows, differences, silent } = report;
     const isAlone = report.nodes.length - silent.length < 2;
-    if (finished === null || request !== undefined && (isAlone || request.table !== undefined)) return;
-    const last = { finished, rows, differences, silent: silent.length };
+    if (finished === null || request?.table !== undefined) return;
+    const orphans = (report.orphans ?? readVerifyFile(this.node.place).last?.orphans)?.slice(0, MAX_SHARED_ORPHANS);
+    if (request !== undefined && isAlone) {
+      // Nothing was compared, but orphans that have been repaired must not remain in the status.
+      await SCHEDULE_KEY.update(
+        this.registry,
+        (stored) => stored.last && { ...stored, last: { ...stored.last, orphans } },
+      );
+      return;
+    }
+    const last = { finished, rows, differences, silent: silent.length, orphans };
     const ends = (await Promise.all(this.broker.streams.map((stream) => stream.state()))).map((state) =>
       state.lastSequence
     );
@@ -264,6 +278,7 @@ interface Member {
 /** One verification run and its progress reports. */
 class VerifyRun {
   private published = 0;
+  private orphanResult: Pick<VerifyReport, "orphans" | "orphansSkipped"> = {};
 
   constructor(
     private readonly node: VerifyContext,
@@ -281,7 +296,8 @@ class VerifyRun {
     const engine = this.node.engine();
     let found: VerificationResult | undefined;
     let failure: string | null = null;
-    const done = this.compare(engine, signal, (now) => found = now).then(() => true, (error) => {
+    const compared = this.compare(engine, signal, (now) => found = now);
+    const done = compared.then(() => this.checkOrphans(signal)).then(() => true, (error) => {
       failure = errorMessage(error);
       return true;
     });
@@ -328,6 +344,23 @@ class VerifyRun {
     }
   }
 
+  /** Looks for orphaned rows on this node. The comparison shows whether the other nodes have the same rows. */
+  private async checkOrphans(signal: AbortSignal): Promise<void> {
+    const { place: { dbPath }, runtime } = this.node;
+    const rest = this.request === undefined ? THROTTLE_FACTOR : 0;
+    try {
+      const orphans = await findOrphans({ dbPath, runtime, signal, rest, table: this.request?.table });
+      this.orphanResult = orphans.length === 0 || isCaughtUp(this.node.status())
+        ? { orphans }
+        : { orphansSkipped: "this node is behind or has parked changes, so missing rows may still arrive" };
+    } catch (error) {
+      signal.throwIfAborted();
+      // A migration can remove a table during the check, which does not invalidate the comparison.
+      this.orphanResult = { orphansSkipped: errorMessage(error) };
+      runtime.log.warn("cannot check foreign keys during verification", { error: errorMessage(error) });
+    }
+  }
+
   private buildReport(
     found: VerificationResult | undefined,
     finished: string | null,
@@ -350,6 +383,7 @@ class VerifyRun {
       skipped: [...found?.skipped.values() ?? []],
       notCompared: found === undefined ? [] : listUncomparedTables(this.node.engine(), found, this.request?.table),
       settled: found?.settled ?? [],
+      ...this.orphanResult,
     };
   }
 }

@@ -7,7 +7,7 @@ import type { InstallNote } from "../sqlite/install/installed_state.ts";
 const NOT_REPLICATED_MESSAGE = "table is not replicated";
 const ID_COLLISION_RISK_MESSAGE =
   "two nodes may assign the same ID in these tables, and the row published last would overwrite " +
-  "the other; run `marmot ids --autoincrement TABLE` to prevent this";
+  "the other; prevent this with `marmot doctor --fix`, or for one table with `marmot ids --autoincrement TABLE`";
 /** The minimum interval between log messages about conflicts. */
 const CONFLICT_LOG_INTERVAL_MS = 60_000;
 const CONFLICTS_MESSAGE =

@@ -10,7 +10,12 @@ import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
 import { readNextIds } from "../sqlite/metadata/id_partitions.ts";
 import { hasInternalTables, LAST_RESTORE_TEST_KEY, readMetadata } from "../sqlite/catalog/internal_tables.ts";
 import { type ParkedTable, readParkedTables } from "../sqlite/metadata/parked_changes.ts";
-import { countConflicts, countDroppedConflicts } from "../sqlite/metadata/conflicts.ts";
+import {
+  countConflicts,
+  countDroppedConflicts,
+  countUnresolvedConflicts,
+  losesRecord,
+} from "../sqlite/metadata/conflicts.ts";
 import { readCursors } from "../sqlite/metadata/cursors.ts";
 import { countPending } from "../sqlite/changelog/change_log.ts";
 import { PendingCounts } from "../sqlite/changelog/pending_counts.ts";
@@ -113,6 +118,10 @@ export interface ConflictCounts {
   readonly sameId: number;
   /** Conflicts that are missing from the log because of its limits. Not included in `all`. */
   readonly dropped?: number;
+  /** The conflicts that have been neither restored nor dismissed. Included in `all`. */
+  readonly unresolved?: number;
+  /** The unresolved conflicts that removed a record, by table, most first. */
+  readonly lost?: readonly { readonly table: string; readonly rows: number }[];
 }
 
 /** Half of the positive range of a signed 32-bit integer. */
@@ -270,7 +279,7 @@ const NEVER_REPLICATED: StoredStatus = {
   position: null,
   parked: [],
   largeIds: [],
-  conflicts: { all: 0, sameId: 0, dropped: 0 },
+  conflicts: { all: 0, sameId: 0, dropped: 0, unresolved: 0, lost: [] },
 };
 
 /** Reads the part of the status that is stored in the database. */
@@ -288,11 +297,7 @@ function readStoredStatus<T>(
       const largeIds = [...readNextIds(db)].map(([table, next]) => ({ table, next: Number(next) }))
         .filter(({ next }) => next >= LARGE_ID_THRESHOLD && Number.isSafeInteger(next));
       const { pending, parked } = count(db);
-      const conflicts = {
-        all: countConflicts(db),
-        sameId: countConflicts(db, "insert/insert"),
-        dropped: countDroppedConflicts(db),
-      };
+      const conflicts = readConflictCounts(db);
       // Read the position after the pending counts, so that it covers every change that is no longer pending.
       const position = pending.length === 0 ? formatPosition(readPosition(db)) : null;
       const [node, restored] = [readMetadata(db, "id"), readMetadata(db, LAST_RESTORE_TEST_KEY)];
@@ -309,6 +314,19 @@ function readStoredStatus<T>(
     }
     throw toCommandError(path, error);
   }
+}
+
+function readConflictCounts(db: Database): ConflictCounts {
+  const unresolved = countUnresolvedConflicts(db);
+  const sum = (counts: typeof unresolved) => counts.reduce((total, { count }) => total + count, 0);
+  const lost = Map.groupBy(unresolved.filter(({ kind }) => losesRecord(kind)), ({ table }) => table);
+  return {
+    all: countConflicts(db),
+    sameId: countConflicts(db, "insert/insert"),
+    dropped: countDroppedConflicts(db),
+    unresolved: sum(unresolved),
+    lost: [...lost].map(([table, counts]) => ({ table, rows: sum(counts) })).sort((a, b) => b.rows - a.rows),
+  };
 }
 
 function unknownShard(cursor: number): ShardStatus {
@@ -386,14 +404,11 @@ export function formatStatus(report: StatusReport): string {
 function formatConsistencyLines(report: StatusReport): string[] {
   const { conflicts } = report;
   const lines: string[] = [];
-  if (conflicts !== undefined && conflicts.all > 0) {
-    const { sameId } = conflicts;
-    const lost = "two nodes inserted a row with the same ID, and one of the two rows was overwritten";
-    lines.push(
-      `conflicts  ${conflicts.all} (run marmot conflicts to list them)${
-        sameId === 0 ? "" : `; in ${sameId} of them, ${lost}`
-      }`,
-    );
+  const unresolved = conflicts?.unresolved ?? conflicts?.all ?? 0;
+  if (unresolved > 0) {
+    const lost = conflicts?.lost?.reduce((sum, { rows }) => sum + rows, 0) ?? 0;
+    const losses = lost === 0 ? "" : `; in ${lost} of them, a record was lost to one with the same ID or UNIQUE value`;
+    lines.push(`conflicts  ${unresolved} unresolved (run marmot conflicts to list them)${losses}`);
   }
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
   if (report.restored !== undefined) {

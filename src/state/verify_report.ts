@@ -11,6 +11,18 @@ export interface LastVerified {
   readonly differences: number;
   /** The number of nodes that did not respond. Absent in summaries from older versions. */
   readonly silent?: number;
+  /** The orphaned rows on the verifying node. Absent if they have never been checked. */
+  readonly orphans?: readonly OrphanedRows[] | undefined;
+}
+
+/** The rows of one foreign key that refer to missing rows. */
+export interface OrphanedRows {
+  readonly table: string;
+  readonly columns: readonly string[];
+  readonly parent: string;
+  readonly rows: number;
+  /** SQL that performs the declared ON DELETE action or, if there is none, selects the rows. */
+  readonly sql: string;
 }
 
 export interface DifferingRow {
@@ -55,6 +67,10 @@ export interface VerifyReport {
   readonly notCompared?: readonly UncomparedTable[];
   /** Tables that differ on only one node, because of writes that bypassed the triggers or because of corruption. */
   readonly settled: readonly { readonly table: string; readonly node: string }[];
+  /** The orphaned rows on this node. They do not count as differences. Absent if they were not checked. */
+  readonly orphans?: readonly OrphanedRows[] | undefined;
+  /** The reason why orphaned rows were not checked. */
+  readonly orphansSkipped?: string | undefined;
 }
 
 /** The contents of verify.json. */

@@ -98,6 +98,7 @@ test("the command-line reference's commands and exit codes match the help", asyn
     "config",
     "conflicts",
     "diagnose",
+    "doctor",
     "forget",
     "ids",
     "invite",

@@ -19,7 +19,7 @@ const LAYERS = [
   ["sqlite", "nats"],
   ["state", "schema", "broker"],
   ["replication", "cluster"],
-  ["backup"],
+  ["backup", "doctor"],
   ["node"],
   ["http"],
   ["app"],
@@ -214,6 +214,7 @@ const WALL_CLOCK_FILES = [
   "src/backup/snapshot/table_watcher.ts",
   "src/backup/snapshot/broker_cache_scheduler.ts",
   "src/node/verify_scheduler.ts",
+  "src/node/backup_observer.ts",
 ];
 
 test("only the listed files read the wall clock", () => {

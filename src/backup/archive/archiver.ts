@@ -112,7 +112,7 @@ export async function runArchiver(
       // Reload the state from the store, because another node may have taken over.
       archiver = undefined;
       if (!signal.aborted && context.status().connected) {
-        problem.raise(errorMessage(error));
+        problem.raise(errorMessage(error), {}, "backup_failing");
       }
       delayMs = SEGMENT_INTERVAL_MS;
     }
@@ -164,7 +164,11 @@ class Archiver {
       this.wroteAt = clock.now();
       // A new cluster takes its first snapshot automatically, so that case is not reported as a problem.
       if (await requestSnapshot(this.broker.registry)) {
-        noSnapshotProblem(this.context.problems).raise(`${this.store.description} ${NO_SNAPSHOT_REASON}`);
+        noSnapshotProblem(this.context.problems).raise(
+          `${this.store.description} ${NO_SNAPSHOT_REASON}`,
+          {},
+          "backup_failing",
+        );
       }
       return POLL_INTERVAL_MS;
     }

@@ -48,6 +48,8 @@ export interface SnapshotRecord {
   readonly store?: string;
   /** When the snapshot was started. */
   readonly time: number;
+  /** The snapshot interval of the node that took the snapshot. Older versions omit it. */
+  readonly everyMs?: number;
   /** If the snapshot was unscheduled, when the last scheduled snapshot was started. */
   readonly scheduledAt?: number | undefined;
   /** The last sequence on each shard that the snapshot includes. */
@@ -62,7 +64,7 @@ export interface SnapshotRecord {
 }
 
 export const NO_SNAPSHOT: SnapshotRecord = { time: 0, positions: [] };
-const KEY = jsonKey("snapshots", NO_SNAPSHOT);
+export const SNAPSHOT_KEY = jsonKey("snapshots", NO_SNAPSHOT);
 
 export interface SnapshotContext {
   readonly dbPath: string;
@@ -92,13 +94,13 @@ export interface SnapshotSummary extends Pick<Manifest, "node" | "time"> {
 
 /** Reads the last snapshot's details from the registry. Returns undefined before the first snapshot. */
 export async function readLastSnapshot(registry: Registry): Promise<SnapshotSummary | undefined> {
-  const { node, time, store = "the store" } = await KEY.get(registry);
+  const { node, time, store = "the store" } = await SNAPSHOT_KEY.get(registry);
   return node === undefined ? undefined : { node, time: new Date(time).toISOString(), store };
 }
 
 /** Requests an early snapshot. Returns false, without making a request, if no snapshot has been taken yet. */
 export async function requestSnapshot(registry: Registry): Promise<boolean> {
-  const { id } = await KEY.update(
+  const { id } = await SNAPSHOT_KEY.update(
     registry,
     (record) => record.id === undefined || record.isWanted ? undefined : { ...record, isWanted: true },
   );
@@ -122,7 +124,7 @@ export class SnapshotScheduler {
     protected readonly plan: SnapshotPlan,
     protected readonly registry: Registry,
     protected readonly context: SnapshotContext,
-    protected readonly key: RegistryKey<SnapshotRecord> = KEY,
+    protected readonly key: RegistryKey<SnapshotRecord> = SNAPSHOT_KEY,
   ) {
     this.lease = new TaskLease(registry, key, { durationMs: LEASE_DURATION_MS, reentrant: true });
   }
@@ -173,7 +175,10 @@ export class SnapshotScheduler {
   protected createReporter(): { onSuccess(): void; onFailure(error: Error): void } {
     const says = "cannot store snapshot";
     const problem = this.context.problems.condition({ subject: "node", message: says, warnsOnly: true });
-    return { onSuccess: () => problem.clear(), onFailure: ({ message }) => problem.raise(message) };
+    return {
+      onSuccess: () => problem.clear(),
+      onFailure: ({ message }) => problem.raise(message, {}, "backup_failing"),
+    };
   }
 
   /** Acquires the lease if a snapshot is due and no other node is taking it. Returns whether it was acquired. */
@@ -241,7 +246,7 @@ export class SnapshotScheduler {
         const manifest = await createSnapshot({ dbPath, store, runtime, signal, isThrottled, unscheduled });
         return { manifest, known: await this.createRecord(manifest) };
       });
-      await this.key.set(this.registry, { ...record, scheduledAt });
+      await this.key.set(this.registry, { ...record, scheduledAt, everyMs: this.plan.everyMs });
       const { id, bytes, stored } = manifest;
       problems.recordEvent("snapshotStored", { id, store: store.description, bytes, stored });
       await this.context.monitor?.refresh();

@@ -104,7 +104,7 @@ export class TableMonitor {
       await action();
       problem.clear();
     } catch (error) {
-      if (!this.context.signal.aborted) problem.raise(errorMessage(error));
+      if (!this.context.signal.aborted) problem.raise(errorMessage(error), {}, "backup_failing");
     }
   }
 

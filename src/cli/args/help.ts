@@ -27,6 +27,7 @@ export const SHORT_HELP = `Usage: marmot ${USAGE}
 
 ${DESCRIPTION.split("\n")[0]}
 
+  marmot doctor my.db                find what can lose data; also \`ids\`
   marmot my.db                       replicate until Ctrl-C; --create creates it
   marmot run my.db -- COMMAND        replicate and run an application
   marmot invite my.db                print an invitation for another machine
@@ -38,7 +39,6 @@ ${DESCRIPTION.split("\n")[0]}
   marmot wait my.db                  wait until local writes reach the cluster
   marmot conflicts my.db             list changes that lost a conflict
   marmot snapshot my.db --store DIR  back up; also \`snapshots\`, \`restore\`, \`verify\`
-  marmot ids my.db                   list tables whose IDs can collide across nodes
   marmot config                      print the effective configuration
   marmot diagnose my.db              write a diagnostics file for a bug report
   marmot cleanup my.db               remove Marmot's triggers and tables
@@ -75,7 +75,7 @@ Examples:
   marmot clone --db-path my.db --to other.db     create the database for that node
   marmot --db-path my.db --nats-url nats://nats.example:4222 --nats-credentials marmot.creds
   marmot invite --db-path my.db                  print an invitation for another machine
-  marmot ids --db-path my.db                     list tables whose IDs can collide across nodes
+  marmot doctor --db-path my.db                  find what can lose data; --fix applies the safe remedies
   marmot status --db-path my.db                  show replication status; --check sets the exit code
   marmot conflicts --db-path my.db --since 2h    list changes that lost a conflict
   marmot snapshot --db-path my.db --store /mnt/backup/my          back up; restore with \`marmot restore\`
@@ -97,6 +97,18 @@ and the reason goes to stderr.
 
 Example:
   marmot status --db-path my.db --check || notify-the-admin
+`;
+
+export const DOCTOR_HELP = `${COMMAND_HELP}
+Works on a running node and on a database that Marmot has never used. For the latter, pass the options that you will
+start Marmot with, such as --exclude. The exit code is ${EXIT.failure} if there are errors; warnings do not affect it.
+
+Without --fix, the database is not changed. --fix adds AUTOINCREMENT wherever IDs can collide, and makes all nodes do
+so for future and rebuilt tables. Applications can keep running.
+
+Examples:
+  marmot doctor my.db
+  marmot doctor my.db --fix
 `;
 
 export const CONFLICTS_HELP = `${COMMAND_HELP}
@@ -176,7 +188,7 @@ Examples:
 export const VERIFY_HELP = `${COMMAND_HELP}
 Applications can keep running. The exit code is 0 if all nodes respond and have the same rows. Changes that are in
 flight or waiting for a migration do not count as differences. Identify a node by a prefix of its ID or by the location
-that \`marmot nodes\` shows.
+that \`marmot nodes\` shows. Rows with a foreign key to a missing row are reported, but do not affect the exit code.
 
 With --restore, the command tests the backup instead. The exit code is ${EXIT.failure} if a trial restore lacks a newly written test
 row or has stale tables. \`marmot status\` shows when each check last ran.

@@ -16,6 +16,7 @@ import {
   CONFLICTS_HELP,
   DEFAULT_COMMAND_USAGE,
   DESCRIPTION,
+  DOCTOR_HELP,
   FORGET_HELP,
   INVITE_HELP,
   PROGRAM_HELP,
@@ -29,7 +30,14 @@ import {
   VERIFY_HELP,
   WAIT_HELP,
 } from "./help.ts";
-import type { ClusterRequest, ConflictsRequest, InviteRequest, WaitRequest } from "./requests.ts";
+import type {
+  ClusterRequest,
+  ConflictsRequest,
+  DoctorRequest,
+  IdsRequest,
+  InviteRequest,
+  WaitRequest,
+} from "./requests.ts";
 import { parseInviteRequest } from "./invite.ts";
 
 /** A parsed command line: the command, its arguments and the configuration flags. */
@@ -46,7 +54,8 @@ export type Invocation =
   }
   | { readonly command: "config"; readonly flags: Flags; readonly template: boolean }
   | { readonly command: "clone"; readonly flags: Flags; readonly to: string }
-  | { readonly command: "ids"; readonly flags: Flags; readonly autoincrement: string | undefined }
+  | ({ readonly command: "doctor"; readonly flags: Flags } & DoctorRequest)
+  | ({ readonly command: "ids"; readonly flags: Flags } & IdsRequest)
   | ({ readonly command: "conflicts"; readonly flags: Flags } & ConflictsRequest)
   | { readonly command: "forget"; readonly flags: Flags; readonly node: string; readonly force: boolean }
   | { readonly command: "snapshot"; readonly flags: Flags; readonly json: boolean; readonly force?: true }
@@ -96,6 +105,7 @@ interface SelectedCommand {
     | "config"
     | "join-command"
     | "clone"
+    | "doctor"
     | "ids"
     | "conflicts"
     | "snapshot"
@@ -192,8 +202,12 @@ class Parser {
   }
 
   #addDataCommands(): void {
+    this.#addCommand("doctor", "check a database or node for problems that can lose data")
+      .option("--json", "print JSON").option("--fix", "apply the safe remedies first")
+      .addHelpText("after", DOCTOR_HELP);
     this.#addCommand("ids", "show how each table generates IDs and whether they can collide across nodes")
       .option("--autoincrement <TABLE>", "add AUTOINCREMENT to this table so that each node generates distinct IDs")
+      .option("--manual", "stop adding AUTOINCREMENT to new and rebuilt tables, which `doctor --fix` turns on")
       .addHelpText("after", COMMAND_HELP);
     this.#addCommand("conflicts", "list, restore or dismiss changes that lost a conflict with another node")
       .option("--json", "print JSON").option("--table <TABLE>", "show only this table")
@@ -324,8 +338,10 @@ function createInvocation(command: SelectedCommand["command"], args: CommandArgu
         return { command, flags, to: String(commandOptions.to ?? operand) };
       }
       throw usage("Cannot clone: no destination. Use --to FILE.");
+    case "doctor":
+      return { command, flags, json, fix: commandOptions.fix === true };
     case "ids":
-      return { command, flags, autoincrement: commandOptions.autoincrement as string | undefined };
+      return { command, flags, ...parseIdsRequest(commandOptions) };
     case "conflicts":
       return { command, flags, ...parseConflictsRequest(commandOptions) };
     case "forget":
@@ -385,6 +401,12 @@ function parseClusterRequest(
   throw usage(
     "Cannot change the cluster: missing or unknown action. Use `marmot cluster shrink`, `grow` or `take-over`.",
   );
+}
+
+function parseIdsRequest(commandOptions: Record<string, unknown>): IdsRequest {
+  const request = { ...pickStrings(commandOptions, ["autoincrement"]), manual: commandOptions.manual === true };
+  if (request.autoincrement === undefined || !request.manual) return request;
+  throw usage("Cannot use --autoincrement with --manual. Run them as separate commands.");
 }
 
 function parseConflictsRequest(commandOptions: Record<string, unknown>): ConflictsRequest {

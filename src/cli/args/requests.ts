@@ -20,6 +20,19 @@ export interface ConflictsRequest {
   readonly all: boolean;
 }
 
+export interface DoctorRequest {
+  readonly json: boolean;
+  /** Apply the safe remedies before reporting. */
+  readonly fix: boolean;
+}
+
+export interface IdsRequest {
+  /** The table to which AUTOINCREMENT should be added. */
+  readonly autoincrement: string | undefined;
+  /** Stop adding AUTOINCREMENT automatically. */
+  readonly manual: boolean;
+}
+
 export interface InviteRequest {
   /** The number of nodes that may use the invitation. Defaults to one. */
   readonly uses: string | undefined;

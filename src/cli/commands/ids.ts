@@ -1,5 +1,12 @@
-/** Formats the output of `marmot ids`, which shows how each table's IDs are assigned. */
-import type { TableIdReport } from "../../node/admin/id_report.ts";
+/** `marmot ids`: shows how each table's IDs are assigned, or changes how AUTOINCREMENT is added. */
+import { formatCommand } from "../../core/format.ts";
+import {
+  disableAutomaticAutoincrement,
+  enableAutoincrement,
+  readIdReport,
+  type TableIdReport,
+} from "../../node/admin/id_report.ts";
+import type { IdsRequest } from "../args/requests.ts";
 
 const KIND_DESCRIPTIONS: Readonly<Record<TableIdReport["kind"], string>> = {
   given: "IDs are assigned by the application",
@@ -8,7 +15,22 @@ const KIND_DESCRIPTIONS: Readonly<Record<TableIdReport["kind"], string>> = {
   local: "not replicated",
 };
 
-export function formatIds(tables: readonly TableIdReport[], dbPath: string): string {
+/**
+ * Runs the command and returns the text to print.
+ * @throws MarmotError
+ */
+export function ids(dbPath: string, { autoincrement: table, manual }: IdsRequest): string {
+  if (manual) {
+    disableAutomaticAutoincrement(dbPath);
+    return "Marmot will no longer add AUTOINCREMENT to new or rebuilt tables. Tables that have it keep it.";
+  }
+  if (table === undefined) return formatIds(readIdReport(dbPath), dbPath);
+  enableAutoincrement(dbPath, table);
+  return `Table ${table} now uses AUTOINCREMENT, and keeps it if a migration rebuilds the table. Run this command on ` +
+    "every node so that their IDs cannot collide, or run `marmot doctor --fix` once for all tables and nodes.";
+}
+
+function formatIds(tables: readonly TableIdReport[], dbPath: string): string {
   const width = Math.max(0, ...tables.map(({ table }) => table.length));
   const lines = tables.map(({ table, kind, next }) => {
     const suffix = next === undefined ? "" : `; the next ID on this node is ${next}`;
@@ -17,9 +39,6 @@ export function formatIds(tables: readonly TableIdReport[], dbPath: string): str
   const colliding = tables.find(({ kind }) => kind === "colliding");
   if (tables.length === 0) return "There are no tables.";
   if (colliding === undefined) return lines.join("\n");
-  const command = `marmot ids --db-path ${dbPath} --autoincrement ${colliding.table}`;
-  return [...lines, "", "To prevent collisions, run this command on every node, for each affected table:", command]
-    .join(
-      "\n",
-    );
+  const advice = "To prevent collisions in these and future tables, on all nodes, run:";
+  return [...lines, "", advice, `${formatCommand("doctor", dbPath)} --fix`].join("\n");
 }

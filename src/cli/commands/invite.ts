@@ -13,6 +13,7 @@ import type { Clock } from "../../core/runtime_interface.ts";
 import { getGatewayAddress, listAdvertisedAddresses } from "../../app/local_addresses.ts";
 import { readJoinInfo } from "../../app/join_info.ts";
 import type { InviteRequest } from "../args/requests.ts";
+import { summarizeFindings } from "./status.ts";
 import { SHORT_ID_LENGTH } from "./nodes.ts";
 
 const DEFAULT_EXPIRES = "1h";
@@ -74,10 +75,12 @@ export async function invite(
     `Valid for ${nodes} until ${new Date(expiresAt).toISOString()}. Keep it secret. On the other machine, run:\n` +
     `marmot --db-path my.db --join INVITATION\nThe new node connects to port ${settings.listen.port} on this machine. ` +
     "Allow that port in the firewall" + (forwarded ? ` and forward ${request.address} to it.` : ".");
-  return {
-    line,
-    note: `${note}\nIts ID for \`marmot invite --revoke\` is ${computeInvitationId(secret).slice(0, SHORT_ID_LENGTH)}.`,
-  };
+  const revocation = `Its ID for \`marmot invite --revoke\` is ${
+    computeInvitationId(secret).slice(0, SHORT_ID_LENGTH)
+  }.`;
+  const { summary } = await summarizeFindings(dbPath, config);
+  const findings = summary === undefined ? [] : [`Before you write on a second node: ${summary}`];
+  return { line, note: [note, revocation, ...findings].join("\n") };
 }
 
 /**

@@ -1,4 +1,5 @@
 /** `marmot --db-path FILE` and `marmot run`: runs a node until it is stopped or its application exits. */
+import { existsSync } from "node:fs";
 import { EXIT } from "../../core/errors.ts";
 import type { Node } from "../../node/node.ts";
 import type { HttpServer } from "../../http/server.ts";
@@ -7,7 +8,9 @@ import type { Log, Runtime } from "../../core/runtime_interface.ts";
 import { pollUntil } from "../../core/retry.ts";
 import { createServiceManager } from "../../runtime/systemd.ts";
 import { systemRuntime } from "../../runtime/system_runtime.ts";
-import { readStatus } from "../../state/status.ts";
+import { findDatabase } from "../../state/data_directory.ts";
+import { readStatus, readStatusFile } from "../../state/status.ts";
+import { summarizeFindings } from "./status.ts";
 import type { Application } from "./run_child.ts";
 import { type StartedNode, startFromConfig, type StartRequest } from "../../app/start.ts";
 import { CommandLease, waitUntilCaughtUp } from "./run_once.ts";
@@ -41,9 +44,10 @@ interface RunOptions extends Pick<StartRequest, "given" | "reconfigure"> {
  * @throws MarmotError if the node cannot start
  */
 export async function runNode(options: RunOptions): Promise<number> {
-  const { given, reconfigure, log, stop, once } = options;
+  const { given, reconfigure, dbPath, log, stop, once } = options;
   if (stop.aborted) return EXIT.ok;
   const runtime = systemRuntime(log);
+  const isFirstStart = !existsSync(dbPath) || readStatusFile(findDatabase(dbPath, false)) === undefined;
   // `stop` aborts only the startup. A running node is stopped gracefully so that it can publish its pending changes.
   const starting = new AbortController();
   const abortStartup = () => starting.abort(stop.reason);
@@ -65,10 +69,17 @@ export async function runNode(options: RunOptions): Promise<number> {
     stop.removeEventListener("abort", abortStartup);
   }
   try {
+    if (isFirstStart) await logFindings(options);
     return await runUntilStopped(started, options, runtime);
   } finally {
     await started.close();
   }
+}
+
+/** Logs a summary of `marmot doctor`, so that a new user learns about risks before a second node writes. */
+async function logFindings({ dbPath, given, log }: RunOptions): Promise<void> {
+  const { summary, hasErrors } = await summarizeFindings(dbPath, given.config);
+  if (summary !== undefined) log[hasErrors ? "warn" : "info"](`checked the database: ${summary}`);
 }
 
 async function runUntilStopped(

@@ -1,6 +1,9 @@
 /** `marmot verify`: requests a comparison of all nodes' tables from the local node and reports the result. */
 import type { Broker } from "../../core/broker_interface.ts";
 import { EXIT, type ExitCode, MarmotError } from "../../core/errors.ts";
+import { formatCount } from "../../core/format.ts";
+import { buildFindings, describeOrphans } from "../../doctor/findings.ts";
+import { formatFinding } from "../../doctor/format.ts";
 import { findDatabase, isRunning, type NodePlace } from "../../state/data_directory.ts";
 import { listNodes } from "../../cluster/node_directory.ts";
 import { readStatus } from "../../state/status.ts";
@@ -141,7 +144,13 @@ export function formatReport(report: VerifyReport, dbPath: string): string {
         `marmot verify --db-path ${dbPath} --repair --from NODE`,
     );
   }
-  return lines.join("\n");
+  return [...lines, ...formatOrphans(report, dbPath)].join("\n");
+}
+
+function formatOrphans({ orphans = [], orphansSkipped }: VerifyReport, dbPath: string): string[] {
+  if (orphansSkipped !== undefined) return [`Foreign keys were not checked: ${orphansSkipped}.`];
+  const { findings } = buildFindings({ orphaned_rows: orphans.map(describeOrphans) }, dbPath);
+  return findings.flatMap((finding) => ["", ...formatFinding(finding)]);
 }
 
 /**
@@ -160,8 +169,4 @@ function formatDifferingRow({ table, key, nodes }: DifferingRow, getNodeName: (i
     return row === "missing" ? `missing on ${names}` : `row ${row.slice(0, 8)} on ${names}`;
   });
   return `${table} ${JSON.stringify(key)}: ${versions.join("; ")}`;
-}
-
-function formatCount(number: number, noun: string): string {
-  return `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 }

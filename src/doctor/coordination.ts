@@ -1,0 +1,68 @@
+/** Recognizes, by their names, tables and constraints that need coordination between nodes to work correctly. */
+import type { ForeignKey } from "../sqlite/catalog/foreign_keys.ts";
+import type { Table } from "../sqlite/catalog/introspect.ts";
+import { fold, unquote } from "../sqlite/driver/quote.ts";
+
+/** A library's name, a pattern for its tables and, where that pattern is a common word, columns that must exist. */
+const QUEUES: readonly (readonly [name: string, table: RegExp, ...columns: string[]])[] = [
+  ["huey", /^(task|schedule)$/, "queue", "data"],
+  ["huey", /^kv$/, "queue", "key"],
+  ["Solid Queue", /^solid_queue_/],
+  ["Delayed Job", /^delayed_jobs$/],
+  ["Django Q", /^django_q_(ormq|schedule)$/],
+  ["Django Tasks", /^django_tasks_database_|^background_task$/],
+  ["Celery", /^kombu_message$|^django_celery_beat_periodictask$/],
+  ["APScheduler", /^apscheduler_jobs$|^django_apscheduler_djangojob$/],
+  ["Laravel", /^jobs$/, "queue", "reserved_at"],
+  ["Symfony Messenger", /^messenger_messages$/],
+  ["MediaWiki", /(^|_)job$/, "job_cmd"],
+  ["Oban", /^oban_(jobs|peers)$/],
+  ["River", /^river_(job|leader)$/],
+  ["goqite", /^goqite$/],
+  ["Quartz", /^qrtz_(triggers|locks)$/],
+];
+const LOCK_TABLE = /(^|_)(locks?|mutex(es)?|semaphores?)$|^shedlock$/;
+const QUEUE_TABLE = /(^|_)(jobs?|tasks?|queue|outbox)$/;
+const CLAIM_COLUMN = /^(locked|claimed|reserved|leased)_(at|by|until)$/;
+
+/** Column names that suggest "the highest value so far, plus one". */
+const COUNTER_COLUMN =
+  /(^|_)(number|num|no|nr|index|idx|iid|position|pos|rank|order|ordinal|seq|sequence|serial|counter|version|revision)$/;
+/** These documents are numbered consecutively even if the number is stored as text. */
+const DOCUMENT_NUMBER = /(invoice|order|ticket|receipt)s?_(number|num|no|nr)$/;
+
+/** Describes the table if it appears to be a job queue or to hold locks. */
+export function recognizeQueue(table: Table): string | undefined {
+  const [name, columns] = [toSnakeCase(table.name), table.columns.map(toSnakeCase)];
+  const known = QUEUES.find(([, pattern, ...required]) =>
+    pattern.test(name) && required.every((column) => columns.includes(column))
+  );
+  if (known !== undefined) return `${known[0]} job queue`;
+  if (LOCK_TABLE.test(name)) return "locks, judging by its name";
+  const isClaimed = QUEUE_TABLE.test(name) && columns.some((column) => CLAIM_COLUMN.test(column));
+  return isClaimed ? "job queue, judging by its columns" : undefined;
+}
+
+/**
+ * Describes the table's keys and UNIQUE constraints that appear to contain a number that the application counts up.
+ * @param foreignKeys the table's foreign keys, whose columns are copied from another row rather than counted
+ */
+export function findCountedKeys(table: Table, foreignKeys: readonly ForeignKey[]): string[] {
+  const copied = new Set(foreignKeys.flatMap(({ columns }) => columns));
+  const isCounted = (column: string) => {
+    const [name, index] = [toSnakeCase(column), table.columns.indexOf(column)];
+    if (index < 0 || copied.has(fold(column))) return false;
+    if (DOCUMENT_NUMBER.test(name) || DOCUMENT_NUMBER.test(`${toSnakeCase(table.name)}_${name}`)) return true;
+    return COUNTER_COLUMN.test(name) && table.affinities[index] === "N";
+  };
+  const keys = [
+    ...table.assignedKey ? [] : [{ label: "key", columns: table.key }],
+    ...table.uniques.map(({ terms }) => ({ label: "UNIQUE", columns: terms.map(({ sql }) => unquote(sql)) })),
+  ];
+  return keys.filter(({ columns }) => columns.some(isCounted))
+    .map(({ label, columns }) => `${label} (${columns.join(", ")})`);
+}
+
+function toSnakeCase(name: string): string {
+  return name.replace(/([a-z\d])([A-Z])/g, "$1_$2").toLowerCase();
+}

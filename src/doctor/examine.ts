@@ -1,0 +1,122 @@
+/** Combines the checks of `marmot doctor`, in full for the command and without reading rows for summaries. */
+import type { Database } from "../core/database_interface.ts";
+import { errorMessage, MarmotError } from "../core/errors.ts";
+import { formatCount } from "../core/format.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import { hasInternalTables, readMetadata } from "../sqlite/catalog/internal_tables.ts";
+import { schemaVersion } from "../sqlite/catalog/introspect.ts";
+import { openDatabase, sqliteProblem } from "../sqlite/driver/connection.ts";
+import { journalMode } from "../sqlite/driver/pragmas.ts";
+import { readBackupFile } from "../state/backup_file.ts";
+import { findDatabase, toCommandError } from "../state/data_directory.ts";
+import { readStatus, type StatusReport } from "../state/status.ts";
+import { checkBackup } from "./backup_check.ts";
+import { buildFindings, describeOrphans, type Findings, type Observations } from "./findings.ts";
+import { findOrphans, isCaughtUp } from "./orphan_check.ts";
+import { checkSchema, type TableSettings } from "./schema_check.ts";
+
+const BUSY_TIMEOUT_MS = 5_000;
+
+/** The settings to assume where the node has not recorded its own. */
+export interface DoctorSettings extends TableSettings {
+  readonly store?: unknown;
+  readonly wal?: boolean;
+}
+
+/** A status report with the findings that need no scan of the tables. */
+export interface ExaminedStatus extends StatusReport {
+  readonly doctor?: Findings;
+  /** The reason why `doctor` is absent. */
+  readonly doctorFailure?: string;
+}
+
+interface SummaryOptions {
+  readonly busyTimeoutMs?: number;
+  /** The result of `readSchemaKey`. With it, an unchanged schema is not examined again. */
+  readonly schemaKey?: string | undefined;
+}
+
+export const DEFAULT_SETTINGS: DoctorSettings = { include: [], exclude: [], rowidTables: false };
+
+/** The last result of the schema check, by database path. Metrics and the dashboard ask for it every few seconds. */
+const schemaResults = new Map<string, { readonly key: string; readonly observations: Observations }>();
+
+/**
+ * Runs all checks, including a scan for orphaned rows.
+ * @throws MarmotError if the database is missing, unreadable or locked
+ */
+export async function examine(
+  dbPath: string,
+  settings: DoctorSettings,
+  context: { readonly runtime: Pick<Runtime, "clock" | "log">; readonly signal: AbortSignal },
+): Promise<Findings> {
+  const before = await readStatus(dbPath);
+  const orphans = await findOrphans({ ...context, dbPath: before.db, rest: 0 }).catch((error) => {
+    throw toCommandError(dbPath, error);
+  });
+  const report = orphans.length === 0 ? before : await readStatus(dbPath);
+  const items = orphans.map(describeOrphans);
+  const isCertain = report.node === undefined || (isCaughtUp(before) && isCaughtUp(report));
+  const found = isCertain ? { orphaned_rows: items } : { possible_orphans: items.map(({ sql: _, ...item }) => item) };
+  return buildFindings({ ...observe(report, settings, BUSY_TIMEOUT_MS), ...found }, dbPath);
+}
+
+/**
+ * Adds findings to a status report. Orphaned rows are taken from the last verification. If the checks fail, the report
+ * gets the reason instead, because the status is needed most when something is wrong.
+ * @throws MarmotError if the database is locked
+ */
+export function addFindings(
+  report: StatusReport,
+  settings: DoctorSettings,
+  { busyTimeoutMs = BUSY_TIMEOUT_MS, schemaKey }: SummaryOptions = {},
+): ExaminedStatus {
+  try {
+    const orphans = report.verified?.orphans?.map(describeOrphans) ?? [];
+    const observations = { ...observe(report, settings, busyTimeoutMs, schemaKey), orphaned_rows: orphans };
+    return { ...report, doctor: buildFindings(observations, report.db) };
+  } catch (error) {
+    if (error instanceof MarmotError && sqliteProblem(error.cause) === "busy") throw error;
+    return { ...report, doctorFailure: errorMessage(error) };
+  }
+}
+
+/** Returns a value that changes whenever the schema check could have a different result. */
+export function readSchemaKey(db: Database): string {
+  const installedVersion = hasInternalTables(db) ? readMetadata(db, "schema") : undefined;
+  return [db.inode, schemaVersion(db), installedVersion, journalMode(db)].join();
+}
+
+function observe(
+  report: StatusReport,
+  settings: DoctorSettings,
+  busyTimeoutMs: number,
+  schemaKey?: string,
+): Observations {
+  const key = JSON.stringify([schemaKey, report.excluded]);
+  let result = schemaResults.get(report.db);
+  if (schemaKey === undefined || result?.key !== key) {
+    result = { key, observations: observeDatabase(report, settings, busyTimeoutMs) };
+    if (schemaKey !== undefined) schemaResults.set(report.db, result);
+  }
+  const lost = report.conflicts?.lost ?? [];
+  return {
+    ...result.observations,
+    ...checkBackup(report, readBackupFile(findDatabase(report.db, false)), settings.store !== undefined),
+    lost_records: lost.map(({ table, rows }) => ({ table, rows, detail: formatCount(rows, "record") })),
+  };
+}
+
+function observeDatabase(report: StatusReport, settings: DoctorSettings, busyTimeoutMs: number): Observations {
+  try {
+    const db = openDatabase(report.db, { busyTimeoutMs });
+    try {
+      const isWal = journalMode(db) === "wal" || (settings.wal === true && !report.running);
+      return { ...checkSchema(db, settings, report.excluded), rollback_journal: isWal ? [] : [{}] };
+    } finally {
+      db.close();
+    }
+  } catch (error) {
+    throw toCommandError(report.db, error);
+  }
+}

@@ -1,0 +1,163 @@
+/** Defines what `marmot doctor` can find, worst first, with the consequence and remedy of each kind of finding. */
+import { formatCommand, formatCount } from "../core/format.ts";
+import type { OrphanedRows } from "../state/verify_report.ts";
+
+export type Severity = "error" | "warning";
+
+/** One affected table, or one cause for findings that concern the whole database. */
+export interface FindingItem {
+  readonly table?: string;
+  readonly detail?: string;
+  /** The number of affected rows. */
+  readonly rows?: number;
+  /** A statement that repairs or lists the affected rows. */
+  readonly sql?: string;
+}
+
+interface Advice {
+  readonly severity: Severity;
+  /** @param count the number of affected rows if the items have row counts, and otherwise the number of items */
+  readonly title: (count: number) => string;
+  readonly consequence: string;
+  /** @param command returns a Marmot command for this database */
+  readonly remedy: (command: (name: string) => string) => string;
+  /** True if `marmot doctor --fix` applies the remedy. */
+  readonly fixable?: true;
+}
+
+const tables = (count: number) => formatCount(count, "table");
+
+/** The keys appear in JSON output and metrics, and must not change. */
+const ADVICE = {
+  lost_records: {
+    severity: "error",
+    title: (count) => `${formatCount(count, "record")} lost in conflicts`,
+    consequence: "Two nodes created rows with the same key or UNIQUE value, and only one row of each pair was kept.",
+    remedy: (command) => `Restore or dismiss each lost row: ${command("conflicts")}`,
+  },
+  orphaned_rows: {
+    severity: "error",
+    title: (count) => `${formatCount(count, "row")} with a foreign key to a missing row`,
+    consequence: "The application may fail on these rows or never show them.",
+    remedy: (command) =>
+      "Insert the missing rows, or review the SQL above and run it on one node. A SELECT only lists the rows, " +
+      `because the schema declares no ON DELETE action. If Marmot is running, confirm the repair: ${command("verify")}`,
+  },
+  colliding_ids: {
+    severity: "error",
+    title: (count) => `IDs can collide in ${tables(count)}`,
+    consequence: "Two nodes that insert at the same time choose the same ID, and one of the rows is overwritten.",
+    remedy: (command) => `Add AUTOINCREMENT, which gives each node its own IDs: ${command("doctor")} --fix`,
+    fixable: true,
+  },
+  colliding_keys: {
+    severity: "error",
+    title: (count) => `Keys can collide in ${tables(count)} that Marmot cannot change`,
+    consequence: "Two nodes that insert at the same time choose the same key, and one of the rows is overwritten.",
+    remedy: () => "Rebuild each table with INTEGER PRIMARY KEY AUTOINCREMENT, or insert into it on only one node.",
+  },
+  backup_failing: {
+    severity: "error",
+    title: () => "The backup is failing",
+    consequence: "Recent changes cannot be restored from it.",
+    remedy: (command) =>
+      `Correct the cause above; Marmot retries. Then test it: ${command("verify")} --restore --store STORE`,
+  },
+  backup_stale: {
+    severity: "error",
+    title: () => "The backup is out of date",
+    consequence: "Rows have changed, but no node has stored a snapshot. Recent changes may not be restorable.",
+    remedy: (command) =>
+      `Start a node that has --store, or run \`marmot status\` on it. To list the nodes: ${command("nodes")}`,
+  },
+  unreplicated_tables: {
+    severity: "warning",
+    title: (count) => `${tables(count)} not replicated`,
+    consequence: "Each node has different rows in these tables, so the application behaves differently on each.",
+    remedy: () => "Remove the cause, or start Marmot with --exclude TABLE if the table is meant to be local.",
+  },
+  contended_unique: {
+    severity: "warning",
+    title: (count) => `Two nodes are likely to choose the same UNIQUE number in ${tables(count)}`,
+    consequence: "If the application takes the next free number on two nodes at once, one of the two rows is deleted.",
+    remedy: () => "Send the requests that create these rows to one node.",
+  },
+  queue_tables: {
+    severity: "warning",
+    title: (count) => `Job queues or locks in ${tables(count)}`,
+    consequence: "Two nodes can claim the same job or take the same lock, so work can run twice.",
+    remedy: () => "Run workers and schedulers on only one node, or give each node its own queue with --exclude TABLE.",
+  },
+  application_functions: {
+    severity: "warning",
+    title: (count) => `Triggers or indexes need the application in ${tables(count)}`,
+    consequence: "Marmot cannot write to these tables, so changes from other nodes are parked and never appear.",
+    remedy: () => "Rewrite the trigger, index or generated column with built-in functions, or use --exclude TABLE.",
+  },
+  possible_orphans: {
+    severity: "warning",
+    title: (count) => `${formatCount(count, "row")} with a foreign key to a row that this node lacks`,
+    consequence: "This node is stopped or behind, so the missing rows may still arrive.",
+    remedy: () => "Run this command again when the node is running and has caught up.",
+  },
+  rollback_journal: {
+    severity: "warning",
+    title: () => "The database uses a rollback journal",
+    consequence: 'Marmot and the application block each other, which causes "database is locked" errors.',
+    remedy: () => "Start Marmot with --wal. The database and its -wal and -shm files must be on one local disk.",
+  },
+  no_backup: {
+    severity: "warning",
+    title: () => "No continuous backup",
+    consequence: "Replication also copies mistakes, such as a wrong DELETE, to every node.",
+    remedy: () => "Start at least one node with --store, followed by a directory or an S3, SFTP or WebDAV address.",
+  },
+} as const satisfies Record<string, Advice>;
+
+export type FindingKind = keyof typeof ADVICE;
+
+/** The items of each kind of finding. A kind without items was not found. An empty item only counts. */
+export type Observations = { readonly [Kind in FindingKind]?: readonly FindingItem[] };
+
+/** An entry of `marmot doctor --json`. */
+export interface Finding {
+  readonly kind: FindingKind;
+  readonly severity: Severity;
+  readonly title: string;
+  /** The number of affected rows, tables or causes. */
+  readonly count: number;
+  readonly consequence: string;
+  readonly remedy: string;
+  readonly fixable: boolean;
+  readonly items: readonly FindingItem[];
+}
+
+export interface Findings {
+  readonly errors: number;
+  readonly warnings: number;
+  /** Worst first. */
+  readonly findings: readonly Finding[];
+}
+
+export function listFindingKinds(severity: Severity): FindingKind[] {
+  return (Object.keys(ADVICE) as FindingKind[]).filter((kind) => ADVICE[kind].severity === severity);
+}
+
+/** @param dbPath the database path to use in suggested commands */
+export function buildFindings(observations: Observations, dbPath: string): Findings {
+  const findings = (Object.entries(ADVICE) as [FindingKind, Advice][]).flatMap(([kind, advice]): Finding[] => {
+    const items = observations[kind] ?? [];
+    if (items.length === 0) return [];
+    const { severity, consequence, fixable = false } = advice;
+    const count = items.reduce((sum, { rows = 1 }) => sum + rows, 0);
+    const remedy = advice.remedy((name) => formatCommand(name, dbPath));
+    const listed = items.filter(({ table, detail }) => (table ?? detail) !== undefined);
+    return [{ kind, severity, title: advice.title(count), count, consequence, remedy, fixable, items: listed }];
+  });
+  const errors = findings.filter(({ severity }) => severity === "error").length;
+  return { errors, warnings: findings.length - errors, findings };
+}
+
+export function describeOrphans({ table, columns, parent, rows, sql }: OrphanedRows): FindingItem {
+  return { table, detail: `${formatCount(rows, "row")} whose ${columns.join(", ")} is not in ${parent}`, rows, sql };
+}

@@ -1,0 +1,72 @@
+/** Formats findings as the report of `marmot doctor` and as the summaries of other commands. */
+import { formatCommand, formatCount } from "../core/format.ts";
+import type { ExaminedStatus } from "./examine.ts";
+import type { Finding, FindingItem, Findings } from "./findings.ts";
+
+const WIDTH = 100;
+const INDENT = " ".repeat(2);
+const LABEL_WIDTH = 8;
+/** Longer lists are cut, so that the report stays short. */
+const MAX_NAMES = 12;
+const MAX_DETAILS = 5;
+
+export function formatFindings(report: Findings, dbPath: string): string {
+  if (report.findings.length === 0) return `No problems found in ${dbPath}.`;
+  const blocks = report.findings.map((finding) => formatFinding(finding).join("\n"));
+  return [...blocks, `Found ${formatTotals(report)} in ${dbPath}.`].join("\n\n");
+}
+
+/** Returns one line with the totals and the errors' titles, or undefined if there are no findings. */
+export function formatSummary({ doctor: report, doctorFailure }: ExaminedStatus, dbPath: string): string | undefined {
+  if (report === undefined) return `the checks failed: ${doctorFailure}`;
+  if (report.findings.length === 0) return undefined;
+  const errors = report.findings.filter(({ severity }) => severity === "error").map(({ title }) => title);
+  const titles = errors.length === 0 ? "" : ` (${errors.join("; ")})`;
+  return `${formatTotals(report)}${titles}; run ${formatCommand("doctor", dbPath)}`;
+}
+
+/** Joins names, as in "a, b and 3 more". */
+export function formatNames(names: readonly string[]): string {
+  const more = names.length - MAX_NAMES;
+  return more > 1 ? `${names.slice(0, MAX_NAMES).join(", ")} and ${more} more` : names.join(", ");
+}
+
+function formatTotals({ errors, warnings }: Findings): string {
+  const counts = [[errors, "error"], [warnings, "warning"]] as const;
+  return counts.filter(([count]) => count > 0).map(([count, noun]) => formatCount(count, noun)).join(" and ");
+}
+
+export function formatFinding({ severity, title, items, consequence, remedy }: Finding): string[] {
+  // A remedy's command gets a line of its own, so that it is never wrapped and can be pasted.
+  const [, advice = remedy, command] = /^(.*?:) (marmot .*)$/s.exec(remedy) ?? [];
+  return [
+    `${severity.toUpperCase()}: ${title}`,
+    ...formatItems(items),
+    ...wrap(consequence, "Effect:"),
+    ...wrap(advice, "Remedy:"),
+    ...command === undefined ? [] : [`${INDENT}${" ".repeat(LABEL_WIDTH)}${command}`],
+  ];
+}
+
+/** Lists the items. Tables with the same detail share a line. */
+function formatItems(items: readonly FindingItem[]): string[] {
+  const groups = [...Map.groupBy(items, ({ detail, sql }) => JSON.stringify([detail, sql])).values()];
+  const lines = groups.slice(0, MAX_DETAILS).flatMap((group) => {
+    const { detail, sql } = group[0]!;
+    const text = [formatNames(group.flatMap(({ table }) => table ?? [])), detail].filter(Boolean).join(": ");
+    return [...wrap(text, "-", 2), ...sql === undefined ? [] : [`${INDENT}  ${sql}`]];
+  });
+  const more = groups.slice(MAX_DETAILS).flat().length;
+  return more === 0 ? lines : [...lines, `${INDENT}- and ${more} more; --json lists all`];
+}
+
+/** Wraps text with a label and a hanging indent. */
+function wrap(text: string, label: string, labelWidth = LABEL_WIDTH): string[] {
+  const lines: string[] = [];
+  for (const word of text.split(" ")) {
+    const last = lines.at(-1);
+    if (last !== undefined && last.length + 1 + word.length <= WIDTH) lines[lines.length - 1] += ` ${word}`;
+    else lines.push(`${INDENT}${(last === undefined ? label : "").padEnd(labelWidth)}${word}`);
+  }
+  return lines;
+}

@@ -1,0 +1,77 @@
+/**
+ * Keeps backup.json current on every node, including those without a store, so that any node can tell when the backup
+ * has stopped. The registry is read only after a notification.
+ */
+import { SNAPSHOT_KEY, type SnapshotPlan, type SnapshotRecord } from "../backup/snapshot/scheduler.ts";
+import { Alarm, sleepUntilWoken } from "../core/async.ts";
+import type { Registry } from "../core/broker_interface.ts";
+import { supportsWatch } from "../core/registry_client.ts";
+import type { Runtime } from "../core/runtime_interface.ts";
+import { type BackupState, readBackupFile, writeBackupFile } from "../state/backup_file.ts";
+import type { NodePlace } from "../state/data_directory.ts";
+
+/** The cursors are compared with the last snapshot once per snapshot interval, but not more often than this. */
+const MIN_INTERVAL_MS = 600_000;
+const RETRY_MS = 10_000;
+/** Older versions do not record their interval. A long one avoids false alarms during an upgrade. */
+const ASSUMED_INTERVAL_MS = 24 * 3_600_000;
+
+interface ObserverContext {
+  readonly place: NodePlace;
+  readonly runtime: Pick<Runtime, "clock" | "log">;
+  readonly signal: AbortSignal;
+  cursors(): readonly number[];
+}
+
+/** Runs until the signal is aborted. */
+export async function observeBackup(
+  registry: Registry,
+  plan: Pick<SnapshotPlan, "everyMs"> | undefined,
+  { place, runtime: { clock, log }, signal, cursors }: ObserverContext,
+): Promise<void> {
+  if (!supportsWatch(registry)) return;
+  const alarm = new Alarm();
+  let request: Promise<SnapshotRecord> | undefined;
+  const unsubscribe = SNAPSHOT_KEY.watch(registry, () => {
+    request = undefined;
+    alarm.ring();
+  });
+  while (!signal.aborted) {
+    const woken = alarm.next();
+    let delayMs = RETRY_MS;
+    try {
+      const record = await (request ??= SNAPSHOT_KEY.get(registry));
+      const previous = readBackupFile(place);
+      const state = deriveState(record, plan, cursors(), previous);
+      if (JSON.stringify(state) !== JSON.stringify(previous)) writeBackupFile(place, state);
+      delayMs = Math.min(Math.max(state.everyMs, MIN_INTERVAL_MS), ASSUMED_INTERVAL_MS);
+    } catch (error) {
+      request = undefined;
+      if (!signal.aborted) log.debug("failed to record the state of the backup; will retry", { error: String(error) });
+    }
+    await sleepUntilWoken(
+      woken,
+      (stop) => clock.sleep(delayMs, AbortSignal.any([stop, signal])).catch(() => {/* woken */}),
+    );
+  }
+  unsubscribe();
+}
+
+function deriveState(
+  { id, time, store = "the store", positions, everyMs }: SnapshotRecord,
+  plan: Pick<SnapshotPlan, "everyMs"> | undefined,
+  cursors: readonly number[],
+  previous: BackupState | undefined,
+): BackupState {
+  const snapshot = id === undefined ? undefined : { time: new Date(time).toISOString(), store };
+  const isBehind = snapshot === undefined
+    ? plan !== undefined
+    : cursors.some((cursor, shard) => cursor > (positions[shard] ?? 0));
+  const knownSince = previous?.snapshot?.time === snapshot?.time ? previous?.behindSince : undefined;
+  return {
+    hasStore: plan !== undefined,
+    everyMs: everyMs ?? plan?.everyMs ?? ASSUMED_INTERVAL_MS,
+    snapshot,
+    behindSince: knownSince ?? (isBehind ? new Date().toISOString() : undefined),
+  };
+}

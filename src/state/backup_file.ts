@@ -1,0 +1,33 @@
+/** Stores what the node knows about the cluster's backup in backup.json, so that commands need no broker to read it. */
+import { join } from "node:path";
+import { writeFileAtomic } from "../runtime/atomic_file.ts";
+import { type NodePlace, readIfExists } from "./data_directory.ts";
+
+/** The contents of backup.json. Times are in ISO 8601 format. */
+export interface BackupState {
+  /** True if this node has a store. */
+  readonly hasStore: boolean;
+  /** The snapshot interval of the node that takes the snapshots. */
+  readonly everyMs: number;
+  /** The cluster's last snapshot in a store. */
+  readonly snapshot?: { readonly time: string; readonly store: string } | undefined;
+  /** When this node first noticed that it has changes that the last snapshot lacks. */
+  readonly behindSince?: string | undefined;
+}
+
+const backupFilePath = ({ folder }: Pick<NodePlace, "folder">) => join(folder, "backup.json");
+
+/** Returns undefined if the node has not written the file yet. */
+export function readBackupFile(place: Pick<NodePlace, "folder">): BackupState | undefined {
+  const text = readIfExists(backupFilePath(place));
+  try {
+    return text === undefined ? undefined : JSON.parse(text) as BackupState;
+  } catch {
+    // The file may be incomplete after a power failure. The node rewrites it when it connects.
+    return undefined;
+  }
+}
+
+export function writeBackupFile(place: Pick<NodePlace, "folder">, state: BackupState): void {
+  writeFileAtomic(backupFilePath(place), JSON.stringify(state), { sync: false });
+}
