@@ -124,3 +124,27 @@ test("a donor releases the request if it falls behind while taking the snapshot"
   await serveSnapshotRequests({ registry, handover: {} } as unknown as Broker, giver, takeSnapshot as never);
   assert.deepEqual(JSON.parse(text), { id: "new", beats: 4 });
 });
+
+test("a donor delivers its snapshot even if it cannot remove the old ones", async () => {
+  await using folder = await tempFolder();
+  const path = folder.file("small.db");
+  writeFileSync(path, "");
+  let text = JSON.stringify({ id: "new" });
+  const registry = {
+    change: (_key: string, next: (text: string | undefined) => string | undefined) =>
+      Promise.resolve(text = next(text) ?? text),
+    onChange: () => () => {},
+  };
+  const handover = { list: () => Promise.reject(new BrokerUnreachableError("timed out")) };
+  const stop = new AbortController();
+  const warnings: string[] = [];
+  const warn = (message: string) => (warnings.push(message), stop.abort());
+  const clock = { now: () => 0, sleep: () => new Promise<void>((resolve) => setTimeout(resolve)) };
+  const runtime = { clock, log: { ...createRecordingLog(), warn } } as unknown as Runtime;
+  const status = () => ({ id: "this", connected: true, shards: [], parked: [] });
+  const donor = { dbPath: path, runtime, signal: stop.signal, status };
+  const takeSnapshot = () => Promise.resolve({ id: "made" });
+  await serveSnapshotRequests({ registry, handover } as unknown as Broker, donor, takeSnapshot as never);
+  assert.equal(JSON.parse(text).snapshot, "made");
+  assert.match(warnings.join(), /cannot remove old snapshots/);
+});

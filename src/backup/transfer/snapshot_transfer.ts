@@ -124,8 +124,6 @@ async function handleRequest(
       const options = { ...donor, store, signal: AbortSignal.any([signal, stalled.signal]) };
       // The brokers may be electing a leader.
       const { id: snapshot } = await retryBroker(() => create(options), clock, options.signal);
-      const old = (await readManifests(store, signal)).manifests.slice(0, -RETAINED_SNAPSHOTS);
-      for (const { id } of old) await removeSnapshot(store, id, signal);
       return { snapshot };
     } catch (error) {
       // If this node has stalled or is lagging, release the request so that another node can serve it.
@@ -133,6 +131,20 @@ async function handleRequest(
     }
   });
   await updateRequest(outcome, outcome.refusal === undefined ? undefined : request.id);
+  if (outcome.snapshot !== undefined) await removeOldSnapshots(store, donor);
+}
+
+/** Runs after the response, so that a slow or failed cleanup cannot fail the transfer. The next transfer repeats it. */
+async function removeOldSnapshots(store: Store, { runtime: { log }, signal }: DonorContext): Promise<void> {
+  try {
+    const old = (await readManifests(store, signal)).manifests.slice(0, -RETAINED_SNAPSHOTS);
+    for (const { id } of old) await removeSnapshot(store, id, signal);
+  } catch (error) {
+    if (signal.aborted) return;
+    log.warn("cannot remove old snapshots from the broker; will retry after the next transfer", {
+      reason: errorMessage(error),
+    });
+  }
 }
 
 /** Returns the ID of the newest cached snapshot if it is usable and has this node's schema and migrations. */
