@@ -17,6 +17,7 @@ import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 import { describeRevision } from "../tests/harness/commit.ts";
 import { Counters } from "../tests/harness/simulation/counters.ts";
+import type { Focus } from "../tests/harness/simulation/focus.ts";
 import { hasFocus, type HistoryOptions, type HistoryResult, runHistory } from "../tests/harness/simulation/history.ts";
 import { MUTANTS } from "../tests/harness/simulation/mutants.ts";
 import { type MutantResult, testMutant } from "../tests/harness/simulation/mutation.ts";
@@ -65,7 +66,7 @@ async function main(): Promise<number> {
   const first = values.seed === undefined ? Date.now() % SEED_LIMIT : Number(values.seed);
   const seconds = Number(values.seconds ?? Infinity);
   if (values.mutants) return await testMutants(first, Number(values.seeds ?? MUTANT_SEEDS), values);
-  if (values["first-failure"]) return await runUntilFailure(first, Number(values.seeds), values.focus);
+  if (values["first-failure"]) return await runUntilFailure(first, Number(values.seeds), values.focus as Focus);
   if (values.part !== undefined) return await runWorker(first, Number(values.seeds), Number(values.part), seconds);
   if (values.seed !== undefined && values.seeds === undefined) {
     return await runOne(first, values.steps === undefined ? undefined : Number(values.steps), values.trace ?? false);
@@ -96,7 +97,7 @@ async function runWorker(first: number, seeds: number, stride: number, seconds: 
   return 0;
 }
 
-async function runUntilFailure(first: number, seeds: number, focus: string | undefined): Promise<number> {
+async function runUntilFailure(first: number, seeds: number, focus: Focus | undefined): Promise<number> {
   for (let seed = first; seed < first + seeds; seed++) {
     if (focus !== undefined && !hasFocus(seed, focus)) continue;
     const { failure } = await simulate({ seed });

@@ -11,9 +11,10 @@ import { checkRepair } from "./verification.ts";
 import { Killed } from "./connection.ts";
 import type { Counters } from "./counters.ts";
 import { checkSettled, restoreEmptiedTables } from "./final_checks.ts";
+import { type Focus, FOCUSES } from "./focus.ts";
 import { NO_FAULTS } from "./link.ts";
 import { checkFinalRestore } from "./restoring.ts";
-import { drawScenario, type Kind } from "./scenario.ts";
+import { drawScenario, type Scenario } from "./scenario.ts";
 import { Violation } from "./violation.ts";
 import { settled } from "./virtual_time.ts";
 import { type Trace, World } from "./world.ts";
@@ -74,29 +75,26 @@ process.on("unhandledRejection", (error) => {
   }
 });
 
-/** A class of histories: those of one kind, or those that restore the cluster. */
-export type Focus = Kind | "restore";
-
 /** Returns whether a seed's history belongs to a class, without running it. */
-export function hasFocus(seed: number, focus: string): boolean {
-  const { kind } = drawScenario(new Random(seed), false);
-  return focus === "restore" ? restoresCluster(seed, kind) : kind === focus;
+export function hasFocus(seed: number, focus: Focus): boolean {
+  return FOCUSES[focus](drawSetting(seed, new Random(seed), false));
 }
 
-/** Triggers and schema changes alter the result of a restore. The end-to-end tests cover those cases. */
-function restoresCluster(seed: number, kind: Kind): boolean {
-  return seed % RESTORE_SEED_INTERVAL === 1 && (kind === "rows" || kind === "stream");
+function drawSetting(seed: number, random: Random, resyncs: boolean): Scenario {
+  const drawn = drawScenario(random, seed % REPLICATED_SCHEMA_SEED_INTERVAL === 0);
+  // Triggers and schema changes alter the result of a restore. The end-to-end tests cover those cases.
+  const isRestored = seed % RESTORE_SEED_INTERVAL === 1 && (drawn.kind === "rows" || drawn.kind === "stream");
+  const weights = {
+    ...drawn.weights,
+    compare: seed % VERIFY_SEED_INTERVAL === 0 ? VERIFY_WEIGHT : 0,
+    restore: isRestored ? RESTORE_WEIGHT : 0,
+  };
+  return { ...drawn, weights: resyncs ? { ...weights, loseTail: 0, purge: PURGE_WEIGHT } : weights };
 }
 
 export async function runHistory({ seed, steps, trace, resyncs = false }: HistoryOptions): Promise<HistoryResult> {
   const random = new Random(seed);
-  const drawn = drawScenario(random, seed % REPLICATED_SCHEMA_SEED_INTERVAL === 0);
-  const weights = {
-    ...drawn.weights,
-    compare: seed % VERIFY_SEED_INTERVAL === 0 ? VERIFY_WEIGHT : 0,
-    restore: restoresCluster(seed, drawn.kind) ? RESTORE_WEIGHT : 0,
-  };
-  const setting = { ...drawn, weights: resyncs ? { ...weights, loseTail: 0, purge: PURGE_WEIGHT } : weights };
+  const setting = drawSetting(seed, random, resyncs);
   const folder = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "marmot-sim-"));
   const world = current = new World(random, setting, folder, trace, resyncs);
   let step = 0;

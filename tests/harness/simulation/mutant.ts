@@ -1,5 +1,5 @@
 /** Defines a mutant: an edit to a copy of src/ that injects a bug, to verify that the simulation detects it. */
-import type { Focus } from "./history.ts";
+import type { Focus } from "./focus.ts";
 
 export interface Mutant {
   readonly name: string;

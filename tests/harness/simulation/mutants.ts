@@ -1,5 +1,5 @@
 /** Lists all mutants. Each one breaks a single rule of the implementation. */
-import type { Focus } from "./history.ts";
+import type { Focus } from "./focus.ts";
 import { type Mutant, mutant } from "./mutant.ts";
 import { APPLY } from "./mutants_apply.ts";
 import { MIGRATIONS } from "./mutants_migrations.ts";
@@ -50,8 +50,16 @@ const RESTORES: readonly Mutant[] = [
 
 /** The mutants of the mixed groups that only one class of histories can detect. */
 const FOCUS_BY_NAME: Readonly<Record<string, Focus>> = {
-  "cursor not verified": "stream",
-  "message time not compared": "stream",
+  "lost message ignored": "lost messages",
+  "cursor not verified": "truncation",
+  "message time not compared": "truncation",
+  "acknowledgement ignores the stamp": "rollback",
+  "file rollback not detected": "rollback",
+  "replaced file not detected": "rollback",
+  "clone skips the read-back": "rollback of a clone's source",
+  "transient error parks a table": "full disk",
+  "pending index out of date": "interleaved writes",
+  "only one conflicting row displaced": "two UNIQUE columns",
   "displaced parent not logged": "triggers",
   "stale row image after a cascade": "triggers",
   "stale row images not recaptured": "triggers",

@@ -1,0 +1,17 @@
+/** Defines classes of histories, so that the search for a mutant can skip the seeds that never exercise its rule. */
+import type { Scenario } from "./scenario.ts";
+
+export const FOCUSES = {
+  schema: ({ kind }) => kind === "schema",
+  triggers: ({ kind }) => kind === "triggers",
+  restore: ({ weights }) => weights.restore! > 0,
+  truncation: ({ weights }) => weights.loseTail! > 0,
+  rollback: ({ weights }) => weights.travel! > 0,
+  "rollback of a clone's source": ({ weights }) => weights.travel! > 0 && weights.clone! > 0,
+  "lost messages": ({ network }) => network.lost >= 0.1,
+  "full disk": ({ weights }) => weights.full! > 0,
+  "interleaved writes": ({ interleaved }) => interleaved >= 0.01,
+  "two UNIQUE columns": ({ sql }) => sql.some((statement) => statement.includes("v UNIQUE, w UNIQUE")),
+} satisfies Record<string, (scenario: Scenario) => boolean>;
+
+export type Focus = keyof typeof FOCUSES;
