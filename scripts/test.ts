@@ -17,6 +17,7 @@ import process, { env } from "node:process";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 import { ensureNatsServer } from "./nats_server.ts";
+import { bundleMarmot, resolvePython } from "./test_environment.ts";
 import { describeTotals, joinJUnit, type TestCase, testCases, total } from "./test_results.ts";
 import { bunRuntime, denoRuntime, programRuntime, type TestRuntime } from "./test_runtimes.ts";
 import {
@@ -25,6 +26,7 @@ import {
   isInSuite,
   type RuntimeName,
   runtimesOf,
+  startRank,
   type Suite,
   SUITES,
 } from "./test_suites.ts";
@@ -98,6 +100,11 @@ async function main(): Promise<number> {
   }
   const runtimes = new Map(jobs.map(({ reports, runtime }) => [reports, runtime]));
   for (const reports of runtimes.keys()) await rm(reports, { recursive: true, force: true });
+  await resolvePython();
+  await mkdir(RESULTS, { recursive: true });
+  // Bundling takes a few seconds, which only a long run recovers.
+  const isLongRun = suite === "integration" && program === undefined && positionals.length === 0;
+  await using _bundle = isLongRun ? await bundleMarmot(RESULTS) : undefined;
   print(
     [`nats-server ${binary.version}`, ...runtimes.values().map(({ name, version }) => `${name} ${version}`)].join(", "),
   );
@@ -144,12 +151,12 @@ async function testFiles(words: readonly string[]): Promise<string[]> {
   return files.filter((name) => words.length === 0 || words.some((word) => name.includes(word)));
 }
 
-/** Runs the jobs, most expensive first, keeping the total cost of the running jobs within `capacity`. */
+/** Runs the jobs, keeping the total cost of the running jobs within `capacity`. */
 async function runAll(jobs: readonly Job[], capacity: number, cost: (file: string) => number): Promise<FileResult[]> {
   const results: FileResult[] = [];
   const running = new Set<Promise<void>>();
   let reserved = 0;
-  for (const job of jobs.toSorted((a, b) => cost(b.file) - cost(a.file))) {
+  for (const job of jobs.toSorted((a, b) => cost(b.file) - cost(a.file) || startRank(a.file) - startRank(b.file))) {
     while (running.size > 0 && reserved + cost(job.file) > capacity) await Promise.race(running);
     reserved += cost(job.file);
     const run: Promise<void> = runFile(job).then((result) => {

@@ -106,6 +106,29 @@ const CPU_BOUND: Names = ["property/", "cluster/"];
  */
 const RUNS_ALONE: Names = ["e2e/deferred"];
 
+/** The longest files, longest first. They start early, so that no core is idle while a run waits for its last file. */
+const LONGEST: Names = [
+  "cluster/five_brokers",
+  "e2e/stream_recovery",
+  "e2e/snapshot",
+  "e2e/lifecycle",
+  "e2e/cluster_clone",
+  "compatibility/written_formats",
+  "e2e/tables",
+  "e2e/crash",
+  "e2e/transactions",
+  "e2e/run_child",
+  "e2e/resync",
+  "e2e/verify",
+  "project/package",
+  "e2e/triggers",
+  "e2e/store_safety",
+  "e2e/values",
+  "unit/encrypted_store",
+  "e2e/essentials",
+  "unit/pending_index",
+];
+
 /** Every name above, so that a test can detect names that no longer exist. */
 export const LISTED_NAMES: Names = [
   FAST,
@@ -118,6 +141,7 @@ export const LISTED_NAMES: Names = [
   EXECUTABLE_ONLY,
   CPU_BOUND,
   RUNS_ALONE,
+  LONGEST,
 ].flat();
 
 export function isListed(file: string, names: Names): boolean {
@@ -146,4 +170,10 @@ export function canTestExecutable(file: string): boolean {
 export function coresFor(file: string): number {
   if (isListed(file, RUNS_ALONE)) return availableParallelism();
   return isListed(file, CPU_BOUND) ? 1 : 0.5;
+}
+
+/** Among files that reserve the same number of cores, the runner starts those with a lower rank first. */
+export function startRank(file: string): number {
+  const rank = LONGEST.findIndex((name) => isListed(file, [name]));
+  return rank < 0 ? LONGEST.length : rank;
 }

@@ -14,6 +14,8 @@ import { type TempFolder, tempFolder } from "./tmp.ts";
 /** Tables with this prefix are excluded when nodes are compared. */
 const LOCAL_TABLE_PREFIX = "local_";
 const POLL_INTERVAL_MS = 20;
+/** A long wait polls less often, so that its queries do not take CPU time from the nodes. */
+const MAX_POLL_INTERVAL_MS = 200;
 const MAX_LOG_CHARS = 6_000;
 const MAX_DIFFERING_ROWS = 3;
 const MAX_ROW_CHARS = 300;
@@ -366,7 +368,7 @@ export async function waitUntil(
       const logs = nodes.map((node, index) => `--- ${node.name}: ${states[index]}\n${logTail(node.log)}`);
       assert.fail(`Timed out after ${timeoutMs} ms waiting until ${description}\n${logs.join("\n")}`);
     }
-    await sleep(POLL_INTERVAL_MS);
+    await sleep(Math.min(POLL_INTERVAL_MS + (Date.now() - started) / 20, MAX_POLL_INTERVAL_MS));
   }
 }
 

@@ -23,8 +23,12 @@ export function testedProgram(): string | undefined {
   return env.MARMOT_PROGRAM || undefined;
 }
 
-/** Returns the command that starts Marmot: the compiled executable, or cli.ts on the current runtime. */
+/** Returns the command that starts Marmot: the compiled executable, the runner's bundle on Deno, or cli.ts. */
 export function marmotCommand(): string[] {
   const program = testedProgram();
-  return program === undefined ? scriptCommand("cli.ts") : [program];
+  if (program !== undefined) return [program];
+  const bundle = RUNTIME === "deno" ? env.TEST_BUNDLE : undefined;
+  return bundle
+    ? [execPath, "run", "--quiet", "--allow-all", "--no-config", "--no-npm", bundle]
+    : scriptCommand("cli.ts");
 }

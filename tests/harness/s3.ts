@@ -12,7 +12,7 @@ export const S3_REGION = "us-east-1";
 export const S3_PROGRAM = ["swift-ring-builder"];
 
 /** The maximum number of keys in one listing response. Amazon S3 returns up to 1,000. */
-export const S3_PAGE_SIZE = 50;
+export const S3_PAGE_SIZE = 10;
 
 const BUCKET = "bucket";
 const READY_TIMEOUT_MS = 30_000;

@@ -4,6 +4,8 @@ import process from "node:process";
 import { runProgram } from "./process.ts";
 import { RUNTIME } from "./runtime.ts";
 
+const workingCommands = new Set<string>();
+
 /** The part of node:test's TestContext that is needed to skip a test. */
 export interface SkippableTest {
   readonly name: string;
@@ -29,10 +31,12 @@ export function skipTest(context: SkippableTest, reason: string): void {
  * `if (!await haveProgram(context, ["sqlite3", "--version"])) return;`
  */
 export async function haveProgram(context: SkippableTest, command: readonly string[]): Promise<boolean> {
+  if (workingCommands.has(command.join(" "))) return true;
   const failure = await runProgram(command).then(
     (result) => result.code === 0 ? undefined : `exit code ${result.code}: ${result.stderr.trim()}`,
     (error: unknown) => error instanceof Error ? error.message : String(error),
   );
   if (failure !== undefined) skipTest(context, `Cannot run ${command.join(" ")}: ${failure}`);
+  else workingCommands.add(command.join(" "));
   return failure === undefined;
 }

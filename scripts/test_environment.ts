@@ -1,0 +1,31 @@
+/** Prepares the programs that tests start hundreds of times, so that each start costs less CPU time. */
+import { execFile } from "node:child_process";
+import { existsSync } from "node:fs";
+import { mkdtemp, rm } from "node:fs/promises";
+import { delimiter, dirname, join, resolve } from "node:path";
+import { env, execPath } from "node:process";
+import { promisify } from "node:util";
+
+const run = promisify(execFile);
+
+/** Bypasses a version manager's `python3` shim, which takes several times as long to start as Python itself. */
+export async function resolvePython(): Promise<void> {
+  // If Python is missing, the tests that need it report that.
+  const found = await run("python3", ["-c", "import sys; print(sys.executable)"]).catch(() => undefined);
+  if (found === undefined) return;
+  const folder = dirname(found.stdout.trim());
+  const folders = (env.PATH ?? "").split(delimiter);
+  if (folders.includes(folder) || !existsSync(join(folder, "python3"))) return;
+  env.PATH = [folder, ...folders].join(delimiter);
+}
+
+/**
+ * Bundles cli.ts as the build does, and sets TEST_BUNDLE so that tests on Deno start Marmot from the bundle. Disposing
+ * of the result deletes the bundle.
+ */
+export async function bundleMarmot(parent: string): Promise<AsyncDisposable> {
+  const folder = await mkdtemp(join(resolve(parent), "bundle-"));
+  await run(execPath, ["bundle", "--quiet", "--platform=deno", "--code-splitting", `--outdir=${folder}`, "cli.ts"]);
+  env.TEST_BUNDLE = join(folder, "cli.js");
+  return { [Symbol.asyncDispose]: () => rm(folder, { recursive: true }) };
+}
