@@ -407,7 +407,8 @@ function formatConsistencyLines(report: StatusReport): string[] {
   const unresolved = conflicts?.unresolved ?? conflicts?.all ?? 0;
   if (unresolved > 0) {
     const lost = conflicts?.lost?.reduce((sum, { rows }) => sum + rows, 0) ?? 0;
-    const losses = lost === 0 ? "" : `; in ${lost} of them, a record was lost to one with the same ID or UNIQUE value`;
+    const cause = "two nodes inserted a row with the same ID or UNIQUE value, and one of the rows was lost";
+    const losses = lost === 0 ? "" : `; in ${lost} of them, ${cause}`;
     lines.push(`conflicts  ${unresolved} unresolved (run marmot conflicts to list them)${losses}`);
   }
   if (conflicts?.dropped) lines.push(`conflicts  ${describeDroppedConflicts(conflicts.dropped)}`);
