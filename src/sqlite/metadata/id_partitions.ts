@@ -15,20 +15,15 @@ import { skipQuoted, stripComments } from "../catalog/sql_scanner.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { SchemaHistory } from "./schema_history.ts";
 import { IDS_TABLE, readMetadata, writeMetadata } from "../catalog/internal_tables.ts";
-import { fold, id, quoteString } from "../driver/quote.ts";
+import { fold, id } from "../driver/quote.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
+import { buildIdTriggers, type IdBlocks, MANAGED_ID_LIMIT, SHARED_TABLES_SQL, SHARED_TRIGGER } from "./id_triggers.ts";
 
-/** IDs from this value up are close to the end of the 64-bit range and are not managed. */
-const MANAGED_ID_LIMIT = 1n << 62n;
 const PARTITION_KEY = "lane";
 
-/** An ID partition. It owns the blocks whose number modulo `of`, a power of two, equals `place`. Stored as JSON. */
-export interface IdPartition {
-  readonly place: number;
-  readonly of: number;
-  /** The number of IDs in a block. It is always even. */
-  readonly block: number;
+/** An ID partition. Stored as JSON. */
+export interface IdPartition extends IdBlocks {
   /** The partition's owner in the registry. */
   readonly holder: string;
 }
@@ -96,32 +91,6 @@ export function isPartitionTrigger(name: string): boolean {
   return fold(name).startsWith(PREFIX) && /_(ids|moved)$/.test(name);
 }
 
-function buildPartitionTriggers(
-  table: Table,
-  partition: IdPartition,
-): { readonly name: string; readonly sql: string }[] {
-  const { place, of, block } = partition;
-  const key = `NEW.${id(table.key[0]!)}`;
-  const distance = (n: string) => `((${place} - (${n}) / ${block}) & ${of - 1})`;
-  const next = `${key} + 1`;
-  const end = `((${next}) / ${block} + 1 + ${distance(`${next} + ${block}`)}) * ${block} - 1`;
-  const fromCounters = `FROM sqlite_sequence WHERE name = ${quoteString(table.name)}`;
-  // This is evaluated for every row. Counting in half blocks lets one comparison detect that the next ID is outside the
-  // first half of a block that the partition owns.
-  const when = `((${next}) / ${block / 2} & ${2 * of - 1}) <> ${
-    2 * place
-  } AND ${key} > (SELECT max(seq) ${fromCounters}) AND ${key} < ${MANAGED_ID_LIMIT}`;
-  // Keep the first row, which the current statement may be using. Later rows are obsolete.
-  const deleteObsolete = `DELETE ${fromCounters} AND rowid > (SELECT min(rowid) ${fromCounters})`;
-  const newFirstRow = `SELECT min(rowid) - 1, ${quoteString(table.name)}, ${end} FROM sqlite_sequence`;
-  const body = `BEGIN ${deleteObsolete}; INSERT INTO sqlite_sequence(rowid, name, seq) ${newFirstRow}; END`;
-  const trigger = (suffix: string, event: string) => {
-    const name = `${PREFIX}${table.name}_${suffix}`;
-    return { name, sql: `CREATE TRIGGER ${id(name)} AFTER ${event} ON ${id(table.name)} WHEN ${when} ${body}` };
-  };
-  return [trigger("ids", "INSERT"), trigger("moved", `UPDATE OF ${id(table.key[0]!)}`)];
-}
-
 /** A table's rows in `sqlite_sequence`, in rowid order. SQLite continues from the first. */
 type SequenceRows = readonly { readonly rowid: bigint; readonly seq: bigint }[];
 
@@ -183,20 +152,20 @@ export class IdSequences {
    */
   installTriggers(captured: Iterable<Table>, maxStatements: number): boolean {
     const partition = this.nextPartition ?? this.readPartition();
-    const wanted = partition === undefined
-      ? []
-      : [...captured].filter(isAutoincrement).flatMap((table) => buildPartitionTriggers(table, partition));
+    const wanted = partition === undefined ? [] : buildIdTriggers([...captured].filter(isAutoincrement), partition);
     const rows = this.db.prepare("SELECT name, sql FROM main.sqlite_schema WHERE type = 'trigger'").all();
     const existing = new Map(
       rows.filter(([name]) => isPartitionTrigger(String(name))).map(([name, sql]) => [fold(String(name)), sql]),
     );
     const texts = new Map(wanted.map(({ name, sql }) => [fold(name), sql]));
     let statements = 0;
-    for (const name of new Set([...existing.keys(), ...texts.keys()])) {
+    // The shared trigger comes first, so that the triggers of every batch can rely on it.
+    for (const name of new Set([...texts.keys(), ...existing.keys()])) {
       const sql = texts.get(name);
       if (existing.get(name) === sql) continue;
       if (statements >= maxStatements) return false;
       if (existing.has(name)) this.db.exec(`DROP TRIGGER main.${id(name)}`);
+      if (sql !== undefined && name === SHARED_TRIGGER) this.db.exec(SHARED_TABLES_SQL);
       if (sql !== undefined) this.db.exec(sql);
       statements += Number(existing.has(name)) + Number(sql !== undefined);
     }
