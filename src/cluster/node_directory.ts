@@ -106,7 +106,12 @@ function buildReport(
     schema: digest.read(db),
     agreed: reportSchema(db),
   }));
-  if (details === undefined) throw new Error("Cannot report node status: the database is no longer replicated.");
+  if (details === undefined) {
+    throw new Error(
+      "Cannot report node status: Marmot's tables are missing from the database. " +
+        "Run `marmot status` on this node to see whether it is recovering.",
+    );
+  }
   return {
     id: current.id,
     key: readMemberFile(place.folder)?.key,

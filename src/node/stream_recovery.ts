@@ -179,7 +179,7 @@ export async function reinitializeStreams(context: WritableRecoveryContext): Pro
     const isSame = state.lastSequence === lastSequence || state.firstSequence > state.lastSequence;
     // A later reinitialization has a higher start, so this purge cannot remove its messages.
     if (isSame && await isLatestRecord()) await stream.beginAt!(record.start);
-    if (!isSame || !await isLatestRecord()) throw new Error(`another node is reinitializing ${stream.name}`);
+    if (!isSame || !await isLatestRecord()) throw concurrentReinitialization(stream.name);
   }
   await write(() =>
     planned.forEach(({ truncation, record }) => moveCursorToStart(db, truncation.shard, record, truncation.newest.time))
@@ -206,7 +206,7 @@ async function recordReinitializations(
       const newer = (all[shard] ?? []).filter(({ start }) => start > newest.sequence + 1);
       const isConflicting = ({ by: other, start }: Reinitialization) =>
         start <= lastSequence + 1 || (other !== by && nodes.some(({ id, state }) => id === other && state === "runs"));
-      if (newer.some(isConflicting)) throw new Error(`another node is reinitializing ${stream.name}`);
+      if (newer.some(isConflicting)) throw concurrentReinitialization(stream.name);
       const lowerBounds = [newest.sequence, newest.time, ...newer.map(({ start }) => start)];
       const peerCursors = nodes.map(({ cursors }) => cursors[shard] ?? 0);
       return { truncation, record: { by, start: Math.max(...lowerBounds, ...peerCursors) + 1, seen } };
@@ -300,4 +300,8 @@ export async function findCopyObjection(
   }
   const lost = await findTruncations(copy, streams);
   return lost.length > 0 ? "the source node also has changes that the streams have lost" : undefined;
+}
+
+function concurrentReinitialization(stream: string): Error {
+  return new Error(`another node is reinitializing ${stream}; this node will check again automatically`);
 }
