@@ -11,7 +11,7 @@
  * written as JSON to dist/bench, or to the --out directory.
  *
  * --save also stores the results of documented scenarios in docs/benchmarks/ and regenerates the documentation from
- * them. --document only regenerates the documentation. --check takes about two minutes, and fails if a throughput ratio
+ * them. --document only regenerates the documentation. --check takes about a minute, and fails if a throughput ratio
  * to bare SQLite is less than half of the baseline that --record stored.
  */
 import { mkdir, readFile, writeFile } from "node:fs/promises";
@@ -31,6 +31,7 @@ import { FAILOVER } from "./bench/scenarios/failover.ts";
 import { IDLE } from "./bench/scenarios/idle.ts";
 import { LATENCY } from "./bench/scenarios/latency.ts";
 import { OVERLAPPING_READERS } from "./bench/scenarios/readers.ts";
+import { RECOVERY } from "./bench/scenarios/recovery.ts";
 import { SNAPSHOTS } from "./bench/scenarios/snapshots.ts";
 import { SUSTAINED } from "./bench/scenarios/sustained.ts";
 import { PENDING_CHANGES, TABLE_SIZE } from "./bench/scenarios/tables.ts";
@@ -63,11 +64,12 @@ const SCENARIOS: readonly Scenario[] = [
   PENDING_CHANGES,
   IDLE,
   DEFAULT_CLUSTER,
+  RECOVERY,
   FAILOVER,
   SNAPSHOTS,
 ];
 
-/** The scenarios that --check runs. They take about two minutes on two cores. */
+/** The scenarios that --check runs. */
 const CHECK_SCENARIOS: readonly string[] = ["insert", "together", "catch-up"];
 const CHECK_ROUNDS = 3;
 const BASELINE_PATH = fileURLToPath(new URL("../docs/benchmarks/recorded.json", import.meta.url));
@@ -123,16 +125,22 @@ async function main(): Promise<void> {
 
 /** Runs a short benchmark and compares it with the baseline. With `record`, stores it as the new baseline. */
 async function compareWithStoredBaseline(record: boolean): Promise<void> {
-  const run: Run = { systems: [await createDenoSystem()], rounds: CHECK_ROUNDS, quick: true, large: false, log };
-  const results: Measurement[] = [];
-  for (const scenario of SCENARIOS.filter(({ name }) => CHECK_SCENARIOS.includes(name))) {
-    results.push(...await scenario.measure(run));
-  }
+  const systems = [await createDenoSystem()];
+  const measure = async (rounds: number) => {
+    const results: Measurement[] = [];
+    for (const scenario of SCENARIOS.filter(({ name }) => CHECK_SCENARIOS.includes(name))) {
+      results.push(...await scenario.measure({ systems, rounds, quick: true, large: false, log }));
+    }
+    return results;
+  };
   if (record) {
-    await writeFile(BASELINE_PATH, `${JSON.stringify(createBaseline(results), null, 2)}\n`);
+    await writeFile(BASELINE_PATH, `${JSON.stringify(createBaseline(await measure(CHECK_ROUNDS)), null, 2)}\n`);
     return;
   }
   const baseline: Baseline = JSON.parse(await readFile(BASELINE_PATH, "utf8"));
+  const results = await measure(1);
+  // Only the best round counts, so further rounds matter only if the first one is too slow.
+  if (findRegressions(results, baseline).length > 0) results.push(...await measure(CHECK_ROUNDS - 1));
   const regressions = findRegressions(results, baseline);
   for (const line of regressions) log(`performance regression: ${line}`);
   if (regressions.length === 0) log("no regression: every ratio to bare SQLite is at least half of its baseline");

@@ -11,7 +11,7 @@ export type Baseline = Readonly<Record<string, Readonly<Partial<Record<FigureNam
 
 /** Builds a baseline from the median of each ratio. */
 export function createBaseline(results: readonly Result[]): Baseline {
-  return Object.fromEntries(results.map((result) => [formatResultKey(result), summarizeRatios(result, median)]));
+  return Object.fromEntries(results.map((result) => [formatResultKey(result), summarizeRatios(result)]));
 }
 
 /**
@@ -19,13 +19,12 @@ export function createBaseline(results: readonly Result[]): Baseline {
  * processes can only make a round slower.
  */
 export function findRegressions(results: readonly Result[], baseline: Baseline): string[] {
-  const measured = Object.fromEntries(
-    results.map((result) => [formatResultKey(result), summarizeRatios(result, (values) => Math.max(...values))]),
-  );
   return Object.entries(baseline).flatMap(([name, ratios]) =>
     Object.entries(ratios).flatMap(([figure, expected]) => {
-      const actual = measured[name]?.[figure as FigureName];
-      if (actual === undefined) return [`${name}: ${figure} was not measured`];
+      const rounds = results.filter((result) => formatResultKey(result) === name)
+        .flatMap(({ figures }) => figures[figure as FigureName] ?? []);
+      if (rounds.length === 0) return [`${name}: ${figure} was not measured`];
+      const actual = Math.max(...rounds);
       if (actual >= expected * REGRESSION_THRESHOLD) return [];
       return [`${name}: ${figure} is ${formatPercent(actual)} of bare SQLite, and was ${formatPercent(expected)}`];
     })
@@ -36,13 +35,10 @@ function formatResultKey({ scenario, variant }: Result): string {
   return `${scenario}, ${variant}`;
 }
 
-function summarizeRatios(
-  { figures }: Result,
-  aggregate: (values: readonly number[]) => number,
-): Partial<Record<FigureName, number>> {
+function summarizeRatios({ figures }: Result): Partial<Record<FigureName, number>> {
   return Object.fromEntries(RATIOS.flatMap((name) => {
     const values = figures[name];
-    return values === undefined ? [] : [[name, Number(aggregate(values).toFixed(3))]];
+    return values === undefined ? [] : [[name, Number(median(values).toFixed(3))]];
   }));
 }
 

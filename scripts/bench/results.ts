@@ -21,6 +21,8 @@ export const FIGURES = {
   answerP50: { title: "broker publish round trip, p50", unit: "ms" },
   answerP99: { title: "p99", unit: "ms" },
   resumed: { title: "time to resume", unit: "ms" },
+  duration: { title: "duration", unit: "ms" },
+  durationFactor: { title: "… of the time to start the cluster", unit: "share" },
   visibleP50: { title: "commit to visible, p50", unit: "ms" },
   visibleP99: { title: "p99", unit: "ms" },
   visibleMax: { title: "max", unit: "ms" },
