@@ -43,6 +43,12 @@ import { bytesToHex } from "../wire/bytes.ts";
 import { decodeFrame } from "../wire/message_codec.ts";
 import type { TablePatterns } from "../core/table_filter.ts";
 
+/** Determines which tables are replicated, and how. */
+export interface TableOptions extends TablePatterns {
+  readonly rowidTables: boolean;
+  readonly backfill: boolean;
+}
+
 export interface EngineOptions {
   readonly db: Database;
   /** The data directory, which holds the logs of sent messages. Without it, sent messages are not recorded. */
@@ -52,7 +58,7 @@ export interface EngineOptions {
   readonly log: Log;
   readonly problems: Problems;
   readonly random: Random;
-  readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
+  readonly tables: TableOptions;
   readonly shards: number;
   /** The uncompressed size at which a frame is full. One row may exceed it. */
   readonly frameBytes?: number | undefined;
@@ -103,6 +109,8 @@ export class Engine {
   publishers: readonly Publisher[] = [];
   /** Created by the first installation, if the option `mayRepairForeignKeys` is set. */
   foreignKeyRepair: ForeignKeyRepair | undefined;
+  /** If true, the next installation starts replicating tables without a primary key. */
+  keylessTables = false;
   /** Set by the first installation, which creates the tables that the applier reads. */
   private loaded: LoadedSchema | undefined;
   private readonly repairContext: EngineRepairContext;
@@ -226,6 +234,7 @@ export class Engine {
     const result = install(db, {
       patterns: tables,
       rowidTables: tables.rowidTables,
+      keylessTables: this.keylessTables,
       backfill: tables.backfill,
       shards,
       newId: (digits) => bytesToHex(random.bytes(digits / 2)),

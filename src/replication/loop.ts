@@ -7,7 +7,6 @@ import type { Broker } from "../core/broker_interface.ts";
 import type { Database } from "../core/database_interface.ts";
 import type { Problems } from "../core/problems.ts";
 import type { Runtime } from "../core/runtime_interface.ts";
-import type { TablePatterns } from "../core/table_filter.ts";
 import { SchemaReplicator } from "../schema/replicator.ts";
 import { WalCheckpointer } from "../sqlite/driver/checkpoint.ts";
 import { BusyError } from "../sqlite/driver/connection.ts";
@@ -22,7 +21,7 @@ import { BrokerLink } from "./broker_link.ts";
 import { CommitWatcher, ReplacedError } from "./capture/commit_watcher.ts";
 import { TablePlacements } from "./capture/table_placement.ts";
 import { CaptureScheduler } from "./capture_scheduler.ts";
-import { DDL_BATCH_STATEMENTS, Engine } from "./engine.ts";
+import { DDL_BATCH_STATEMENTS, Engine, type TableOptions } from "./engine.ts";
 import { ConflictLogger } from "./event_logging.ts";
 import { StatusReporter } from "./status_reporter.ts";
 import { StepErrorHandler } from "./step_errors.ts";
@@ -41,7 +40,7 @@ export interface ReplicationOptions {
   readonly nonce: string;
   readonly runtime: Runtime;
   readonly problems: Problems;
-  readonly tables: TablePatterns & { readonly rowidTables: boolean; readonly backfill: boolean };
+  readonly tables: TableOptions;
   readonly shards: number;
   /** See `EngineOptions.frameBytes`. */
   readonly frameBytes: number | undefined;

@@ -4,6 +4,7 @@
  */
 import { Buffer } from "node:buffer";
 import { SqlText, type SqlValue } from "./change.ts";
+import { EXACT_COLLATION } from "./counted_rows.ts";
 
 /** The cache of table name hashes is cleared when it reaches this size. */
 const MAX_CACHED_TABLE_HASHES = 10_000;
@@ -152,7 +153,7 @@ interface TextForm {
 
 function getTextForm(bytes: Uint8Array, collation: string): TextForm {
   const size = bytes.length;
-  if (collation === "BINARY") return { compared: size, size, fold: false };
+  if (collation === "BINARY" || collation === EXACT_COLLATION) return { compared: size, size, fold: false };
   const name = collation.toUpperCase();
   if (name === "RTRIM") {
     let end = size;
@@ -174,7 +175,9 @@ function foldAscii(byte: number): number {
 function canonicalValue(value: SqlValue, collation: string): string {
   if (value === null) return "n";
   if (typeof value === "bigint") return canonicalInteger(value);
-  if (typeof value === "number") return isInteger64(value) ? canonicalInteger(BigInt(value)) : `r${value}`;
+  if (typeof value === "number") {
+    return isInteger64(value) && collation !== EXACT_COLLATION ? canonicalInteger(BigInt(value)) : `r${value}`;
+  }
   if (value instanceof Uint8Array) return `b${value.length}:${decodeLatin1(value, false)}`;
   const { bytes } = value;
   const { compared, size, fold } = getTextForm(bytes, collation);

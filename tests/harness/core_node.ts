@@ -28,6 +28,8 @@ export interface CoreNodeOptions {
   readonly now?: () => number;
   readonly patterns?: TablePatterns;
   readonly rowidTables?: boolean;
+  /** Whether tables without a primary key are replicated, as in a new cluster. */
+  readonly keylessTables?: boolean;
   readonly backfill?: boolean;
   readonly maxLockMs?: number | undefined;
   readonly frameBytes?: number;
@@ -85,6 +87,7 @@ export class CoreNode {
       wake: () => {},
       mayRepairForeignKeys: () => true,
     });
+    this.engine.keylessTables = options.keylessTables ?? false;
     this.install();
     this.engine.connect(options.streams, (other) => this.conflict = other);
     this.shards = options.streams.map((_, shard) => {

@@ -205,10 +205,7 @@ export class ClusterRestore {
   /** Yields the rows that have pending local changes. */
   private *pendingRows(): Generator<[TablePair, readonly SqlValue[]]> {
     for (const pair of this.pairs.values()) {
-      const { liveTable, local: { log } } = pair;
-      for (const { op, values } of log.read(0, log.highest(), Infinity)) {
-        yield [pair, op === OP_DELETE ? values : liveTable.keyIndexes.map((index) => values[index]!)];
-      }
+      for (const key of pair.local.log.readKeys()) yield [pair, key];
     }
   }
 
@@ -249,11 +246,14 @@ export class ClusterRestore {
       }
     }
     const [deletes, upserts]: [Change[], Change[]] = [[], []];
-    for (const key of rows.values()) {
-      const [present, past] = [liveRows.finder.read(key), readPastRow(pair, key)];
+    const keys = [...rows.values()];
+    const presentRows = liveRows.finder.withKeys(() => keys, () => keys.map((key) => liveRows.finder.read(key)));
+    const restoredRows = pastRows.finder.withKeys(() => keys, () => keys.map((key) => readPastRow(pair, key)));
+    for (const [index, key] of keys.entries()) {
+      const [present, past] = [presentRows[index], restoredRows[index]];
       if (past === undefined && present !== undefined) deletes.push({ op: OP_DELETE, seq: 0, stamp: 0n, values: key });
       // Several rows can share a key that contains NULL, so one matching row does not prove that nothing changed.
-      else if (past !== undefined && (key.includes(null) || !isEqual(past, present))) {
+      else if (past !== undefined && ((liveTable.nullableKey && key.includes(null)) || !isEqual(past, present))) {
         upserts.push({ op: present === undefined ? OP_INSERT : OP_UPDATE, seq: 0, stamp: 0n, values: past });
       }
     }

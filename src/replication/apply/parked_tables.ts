@@ -13,6 +13,7 @@ import { combineNewer, RowRejectedError } from "./row_applier.ts";
 import type { ApplyTarget, TableMapping } from "./table_mapping.ts";
 import type { ApplyTransaction } from "./transaction.ts";
 import { ParkedConflicts } from "./parked_conflicts.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 
 /** The maximum number of parked batches applied in one transaction. */
 const MAX_BATCHES_PER_TRANSACTION = 16;
@@ -228,6 +229,8 @@ export class ParkedTables {
   private getLocalLookahead(name: string, { tables, originSchemaKnown }: ParkedBatch): ParkedLookahead | undefined {
     const target = this.mapping.resolve(tables[0]!, originSchemaKnown);
     if (target.kind !== "write" || target.local.table.uniques.length > 0) return undefined;
+    // The same holds for a counted table, where a change from before a migration can replace several rows.
+    if (isCounted(target.local.table)) return undefined;
     const localLookahead = this.localLookahead.get(name) ??
       new ParkedLookahead(this.store, name, this.mapping, this.nodeId);
     this.localLookahead.set(name, localLookahead);

@@ -72,7 +72,8 @@ export function applyChanges(
   laterParked?: NewerChanges,
 ): void {
   try {
-    new RowApplier(local, mapping, pending, onSuperseded, laterParked).applyRows(changes);
+    const applier = new RowApplier(local, mapping, pending, onSuperseded, laterParked);
+    local.writer.withKeys(() => changes.map((change) => extractKey(change, mapping)), () => applier.applyRows(changes));
   } catch (error) {
     if (!isRowError(error)) throw error;
     throw new RowRejectedError(local.table.name, describeWriteError(error as Error));

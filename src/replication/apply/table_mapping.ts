@@ -18,6 +18,12 @@ import { ChangeFeedWriter } from "../../sqlite/writer/change_feed_writer.ts";
 import type { CarriedColumns, RowWriter } from "../../sqlite/writer/row_writer.ts";
 import { constraintName, type Table } from "../../sqlite/catalog/introspect.ts";
 import { TriggerPolicy } from "../../sqlite/writer/trigger_policy.ts";
+import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
+import { hasDerivedKey } from "../../sqlite/catalog/keyless_tables.ts";
+import { CopyCounter } from "../../sqlite/changelog/copy_counter.ts";
+import { CountedRowWriter } from "../../sqlite/writer/counted_row_writer.ts";
+import { KeyTranslator } from "../../sqlite/writer/key_translator.ts";
+import { compareKeys, UNMATCHED_ROWS_REASON } from "./key_changes.ts";
 
 export const MISSING_TABLE_REASON = "the table does not exist on this node";
 
@@ -40,10 +46,25 @@ export interface ColumnMapping {
   readonly deleteKey: readonly number[];
   /** For each local UNIQUE constraint, true if the origin had it too. Only those constraints can displace rows. */
   readonly displaces: readonly boolean[];
+  /** Set if the origin's key differs. `upsertKey` and `deleteKey` then apply only after `translateChanges`. */
+  readonly translator?: KeyTranslator;
+}
+
+/** Returns changes that can be applied by the local key, and their mapping. Must be called inside the transaction. */
+export function translateChanges(
+  changes: readonly Change[],
+  mapping: ColumnMapping,
+): [readonly Change[], ColumnMapping] {
+  if (mapping.translator === undefined) return [changes, mapping];
+  const { translator, ...rest } = mapping;
+  const { columns } = translator;
+  return [translator.translate(changes), { ...rest, carried: { columns, valueIndexes: [...columns.keys()] } }];
 }
 
 /** Returns the primary key of the changed row, in local key column order. */
-export function extractKey({ op, values }: Change, { deleteKey, upsertKey }: ColumnMapping): SqlValue[] {
+export function extractKey(change: Change, { deleteKey, upsertKey, translator }: ColumnMapping): SqlValue[] {
+  if (translator !== undefined) return translator.extractKey(change);
+  const { op, values } = change;
   return (op === OP_DELETE ? deleteKey : upsertKey).map((index) => values[index]!);
 }
 
@@ -75,7 +96,9 @@ export class TableMapping {
       const filledByColumn = names.getBackfillLimits(name);
       const filled = new Map(table.columns.flatMap((column, index) => {
         const lastSeq = filledByColumn.get(fold(column));
-        return lastSeq === undefined || table.keyIndexes.includes(index) ? [] : [[index, lastSeq]];
+        return lastSeq === undefined || (table.keyIndexes.includes(index) && !isCounted(table))
+          ? []
+          : [[index, lastSeq]];
       }));
       const shape = {
         table: table.name,
@@ -91,6 +114,7 @@ export class TableMapping {
           { ...shape, collations: table.collations, backfilledThrough: filled, nullableKey: table.nullableKey },
           encoding,
           new StreamedBlobs(db, table, encoding, () => installed.version),
+          isCounted(table) ? new CopyCounter(db, table, encoding, () => installed.version) : undefined,
         ),
       );
     }
@@ -168,6 +192,7 @@ export class TableMapping {
       return park("the primary key or UNIQUE constraints differ from those on the origin node", "schema_mismatch");
     }
     const mapping = this.mapColumns(shape, table);
+    if (mapping === undefined) return { kind: "skip", reason: UNMATCHED_ROWS_REASON };
     if (typeof mapping === "string") return park(mapping, "schema_mismatch");
     const local = this.getLocalTable(table);
     return typeof local === "string" ? park(local) : { kind: "write", local, mapping };
@@ -177,14 +202,15 @@ export class TableMapping {
     return columns.map((column) => this.installed.names.affinities(table, column));
   }
 
-  /** Returns the column mapping, or the reason why the changes must be parked. */
-  private mapColumns(shape: TableShape, table: Table): ColumnMapping | string {
+  /** Returns the column mapping, the reason why the changes must be parked, or undefined if they must be skipped. */
+  private mapColumns(shape: TableShape, table: Table): ColumnMapping | string | undefined {
     const byName = new Map(table.columns.map((column, index) => [fold(column), index]));
     const present = new Set(byName.keys());
     const columns: number[] = [];
     const valueIndexes: number[] = [];
     const valueIndexByColumn = new Map<number, number>();
     for (const [index, name] of shape.columns.entries()) {
+      if (name === COUNT_COLUMN && !isCounted(table)) continue;
       const localName = this.installed.names.resolveColumn(table.name, name, present);
       if (localName === undefined) return `column ${name} does not exist on this node`;
       const originHistory = shape.affinities[index]!;
@@ -204,6 +230,11 @@ export class TableMapping {
       valueIndexes.push(index);
       valueIndexByColumn.set(column, index);
     }
+    if (hasDerivedKey(table) || isCounted(shape) || this.installed.names.hadDerivedKey(table.name, shape.fingerprint)) {
+      const keys = compareKeys(shape, table, { columns, valueIndexes });
+      if (keys === "unrelated") return undefined;
+      if (keys === "translatable") return this.mapTranslated(shape, table, { columns, valueIndexes });
+    }
     const upsertKey = table.keyIndexes.map((column) => valueIndexByColumn.get(column) ?? -1);
     const deleteKey = upsertKey.map((index) => shape.key.indexOf(index));
     if (upsertKey.includes(-1) || deleteKey.includes(-1)) {
@@ -215,6 +246,13 @@ export class TableMapping {
       deleteKey,
       displaces: this.findSharedConstraints(shape, table),
     };
+  }
+
+  private mapTranslated(shape: TableShape, table: Table, carried: CarriedColumns): ColumnMapping {
+    const translator = new KeyTranslator(this.db, table, shape, carried, this.installed.schema.encoding);
+    const upsertKey = table.keyIndexes.map((column) => translator.columns.indexOf(column));
+    const displaces = this.findSharedConstraints(shape, table);
+    return { carried, upsertKey, deleteKey: [...table.key.keys()], displaces, translator };
   }
 
   private findSharedConstraints({ fingerprint }: TableShape, table: Table): boolean[] {
@@ -241,7 +279,13 @@ export class TableMapping {
     const { encoding } = this.installed.schema;
     try {
       const log = this.logs.get(fold(table.name))!;
-      const writer = new ChangeFeedWriter(this.db, table, this.policy, encoding, this.changeFeed);
+      const writer = new (isCounted(table) ? CountedRowWriter : ChangeFeedWriter)(
+        this.db,
+        table,
+        this.policy,
+        encoding,
+        this.changeFeed,
+      );
       const pending = new PendingIndex(this.db, table, encoding, writer.uniqueValues);
       return { table, writer, log, pending, hasTriggers: policy.hasTriggers };
     } catch (error) {

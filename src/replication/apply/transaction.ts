@@ -6,7 +6,7 @@ import type { Cursor } from "../../sqlite/metadata/cursors.ts";
 import type { ConflictRecorder } from "./conflict_recorder.ts";
 import type { ControlEvent } from "./control_events.ts";
 import { applyChanges, type NewerChanges, type SupersededListener } from "./row_applier.ts";
-import { type ColumnMapping, extractKey, type LocalTable } from "./table_mapping.ts";
+import { type ColumnMapping, extractKey, type LocalTable, translateChanges } from "./table_mapping.ts";
 import type { BatchConflicts, ChangeSource } from "./parked_conflicts.ts";
 import { RowCounters } from "./row_counters.ts";
 
@@ -91,6 +91,7 @@ export class ApplyTransaction {
    * @throws RowRejectedError if the table rejects a row
    */
   applyChanges(changes: readonly Change[], local: LocalTable, mapping: ColumnMapping, source?: ChangeSource): void {
+    [changes, mapping] = translateChanges(changes, mapping);
     this.applyWithPrecedence(changes, local, mapping, (change, key) => {
       if (source !== undefined) {
         this.conflictRecorder.recordSuperseded(change, key, this.findNewestPending(key, local), source, local, mapping);
@@ -111,7 +112,8 @@ export class ApplyTransaction {
     { source, superseded }: BatchConflicts,
     laterParked?: NewerChanges,
   ): void {
-    this.applyWithPrecedence(changes, local, mapping, () => {}, laterParked);
+    const [translated, translatedMapping] = translateChanges(changes, mapping);
+    this.applyWithPrecedence(translated, local, translatedMapping, () => {}, laterParked);
     // This node's own parked changes were counted as outgoing when they were acknowledged.
     if (source === undefined) return;
     this.rowCounters.count("in", local.table.name, changes.length);

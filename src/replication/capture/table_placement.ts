@@ -8,6 +8,8 @@ import type { Condition, Problems } from "../../core/problems.ts";
 import type { InstalledState } from "../../sqlite/install/installed_state.ts";
 import { fold } from "../../sqlite/driver/quote.ts";
 import type { Table } from "../../sqlite/catalog/introspect.ts";
+import { hasDerivedKey } from "../../sqlite/catalog/keyless_tables.ts";
+import { EXACT_COLLATION } from "../../wire/counted_rows.ts";
 
 /** An unreachable registry is reported as a problem after this many consecutive failures. */
 const REPORT_AFTER_FAILURES = 8;
@@ -79,7 +81,8 @@ export class TablePlacements {
   private async agree(registry: Registry, name: string, { captured, names }: InstalledState): Promise<void> {
     const table = captured.get(name);
     // A dropped table may still have pending entries. A single shard is correct for them whatever its schema was.
-    const placement = table === undefined ? "whole" : choosePlacement(table);
+    // A derived key changes with the table's columns and indexes, which would move its rows to other shards.
+    const placement = table === undefined || hasDerivedKey(table) ? "whole" : choosePlacement(table);
     const home = fold(names.getHomeName(name));
     const first = await registry.agreePlacement(home, { placement, home });
     // Also register the current name, so that a node that missed the rename hashes under the original name too.
@@ -89,6 +92,6 @@ export class TablePlacements {
 
 /** Requires a single shard if rows can displace each other, or if keys with different bytes can compare equal. */
 function choosePlacement(table: Table): Placement {
-  const binary = table.collations.every((collation) => fold(collation) === "binary");
+  const binary = table.collations.every((collation) => fold(collation) === "binary" || collation === EXACT_COLLATION);
   return table.uniques.length === 0 && binary ? "rows" : "whole";
 }

@@ -104,7 +104,7 @@ export class EngineRepairContext implements RepairContext {
   /** Maps the shape's columns to a local table. Returns undefined unless the table accepts all of them. */
   private matchShape(shape: TableShape): ComparedTable | undefined {
     const target = this.components.mapping.resolve(shape);
-    if (target.kind !== "write") return undefined;
+    if (target.kind !== "write" || target.mapping.translator !== undefined) return undefined;
     const { columns, valueIndexes } = target.mapping.carried;
     const columnAt = new Map(valueIndexes.map((shapeIndex, i) => [shapeIndex, columns[i]!]));
     const mapped = shape.columns.map((_, shapeIndex) => columnAt.get(shapeIndex));
@@ -142,7 +142,9 @@ export class EngineRepairContext implements RepairContext {
     const { pending, writer } = target.local;
     return this.withCurrentSchema(() => {
       while (!pending.indexNextBatch());
-      return keys.map((key) => pending.findNewestEntry(key) === undefined ? writer.read(key) : "pending");
+      const read = (key: readonly SqlValue[]) =>
+        pending.findNewestEntry(key) === undefined ? writer.read(key) : "pending";
+      return writer.withKeys(() => keys, () => keys.map(read));
     });
   }
 

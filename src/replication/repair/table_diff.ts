@@ -112,13 +112,15 @@ export function* diffTable(
 ): Generator<DifferingRow[]> {
   const indexes = columnIndexes(source.table, target.table);
   for (const rows of source.chunks()) {
-    yield rows.flatMap((row) => {
-      const key = source.table.keyIndexes.map((index) => row[index]!);
-      const values = indexes.map((index) => row[index]!);
-      const found = target.finder.read(key);
-      const matches = report === "missing" ? found !== undefined : isEqual(values, found);
-      return matches ? [] : [{ key, values }];
-    });
+    const keys = rows.map((row) => source.table.keyIndexes.map((index) => row[index]!));
+    yield target.finder.withKeys(() => keys, () =>
+      rows.flatMap((row, i) => {
+        const key = keys[i]!;
+        const values = indexes.map((index) => row[index]!);
+        const found = target.finder.read(key);
+        const matches = report === "missing" ? found !== undefined : isEqual(values, found);
+        return matches ? [] : [{ key, values }];
+      }));
   }
 }
 

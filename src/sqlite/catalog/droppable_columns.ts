@@ -6,6 +6,7 @@ import { openDatabase, sqliteProblem } from "../driver/connection.ts";
 import { findTopLevel, stripComments } from "./sql_scanner.ts";
 import { fold, id, unquote } from "../driver/quote.ts";
 import { PREFIX, type Table } from "./introspect.ts";
+import { hasDerivedKey, listStoredColumns } from "./keyless_tables.ts";
 
 /** Matches the clauses of a table definition that can refer to other columns. */
 const COLUMN_REFERENCE_PATTERN = /\b(check|as|unique|foreign)\b/;
@@ -24,8 +25,8 @@ export function findDroppableColumns(table: Table): ReadonlySet<string> {
 }
 
 function computeDroppableColumns(table: Table): ReadonlySet<string> {
-  const required = new Set([...table.key, ...table.uniqueConstraintColumns].map(fold));
-  const columns = [...table.columns, ...table.generated].filter((column) => !required.has(fold(column)));
+  const required = new Set([...hasDerivedKey(table) ? [] : table.key, ...table.uniqueConstraintColumns].map(fold));
+  const columns = [...listStoredColumns(table), ...table.generated].filter((column) => !required.has(fold(column)));
   const definitions = splitDefinitions(table.sql);
   const isNeeded = columns.some((column) => mayBeReferenced(definitions, column));
   return new Set(isNeeded ? tryDroppingColumns(table, columns) : columns);

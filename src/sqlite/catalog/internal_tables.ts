@@ -164,8 +164,10 @@ export function clearNodeIdentity(db: Database): void {
 /** Drops all of Marmot's triggers, views and tables, and returns their names. */
 export function dropInternalObjects(db: Database): string[] {
   const isInternal = "name LIKE '\\_\\_marmot\\_\\_%' ESCAPE '\\'";
+  // The indexes of internal tables are dropped with them.
+  const isSeparate = `(type <> 'index' OR tbl_name NOT GLOB '${PREFIX}*')`;
   const objects = db.prepare(
-    `SELECT type, name FROM main.sqlite_schema WHERE type IN ('trigger', 'table', 'view') AND ${isInternal} ORDER BY type DESC, name`,
+    `SELECT type, name FROM main.sqlite_schema WHERE ${isSeparate} AND ${isInternal} ORDER BY type DESC, name`,
   ).all();
   for (const [type, name] of objects) db.exec(`DROP ${String(type)} ${id(String(name))}`);
   return objects.map(([, name]) => String(name));

@@ -5,8 +5,17 @@ import type { Database, Statement } from "../../core/database_interface.ts";
 import { determineAffinity } from "./affinity.ts";
 import { sqliteProblem } from "../driver/connection.ts";
 import { parseGeneratedExpressions, parseIndexSql, stripComments } from "./sql_scanner.ts";
-import { fold, id, quoteString } from "../driver/quote.ts";
+import { fold, id, knownCollate, quoteString } from "../driver/quote.ts";
 import type { TextEncoding } from "../driver/values.ts";
+import { COUNT_COLUMN, EXACT_COLLATION } from "../../wire/counted_rows.ts";
+import {
+  chooseUniqueKey,
+  hasDerivedKey,
+  type KeyTerm,
+  MAX_COUNTED_COLUMNS,
+  readKeylessMode,
+  type RowIdentity,
+} from "./keyless_tables.ts";
 
 /** The name prefix of every object that Marmot adds to a database. */
 export const PREFIX = "__marmot__";
@@ -31,7 +40,11 @@ export interface UniqueConstraint {
 /** A table that can be captured. */
 export interface Table {
   readonly name: string;
-  /** The replicated columns in declaration order. Generated columns are omitted. */
+  readonly identity: RowIdentity;
+  /**
+   * The replicated columns in declaration order. Generated columns are omitted. The rowid or COUNT_COLUMN comes first
+   * if the table is identified by rowid or by whole rows.
+   */
   readonly columns: readonly string[];
   /** One affinity character for each of `columns`. */
   readonly affinities: string;
@@ -40,11 +53,11 @@ export interface Table {
   readonly defaults: readonly string[];
   /** SQL for each column's substitute value, or null if the column must not be given one. See `zeroValueSql`. */
   readonly zeroValues: readonly (string | null)[];
-  /** The primary key columns in key order, or the rowid for a table without a primary key (--rowid-tables). */
+  /** The columns that identify a row, in key order. If these are all columns, they are sorted by name. */
   readonly key: readonly string[];
   /**
-   * A COLLATE clause with a leading space for each key column if the PRIMARY KEY clause specifies a collation.
-   * Otherwise empty strings.
+   * A COLLATE clause with a leading space for each key column if the key's collations may differ from those of
+   * its columns. Otherwise empty strings.
    */
   readonly keyCollates: readonly string[];
   /** The indexes of the key columns in `columns`. */
@@ -138,11 +151,17 @@ interface TableRow {
 interface IndexRow {
   name: string;
   origin: string;
+  isPartial: boolean;
   terms: { column: string | null; cid: number; collation: string }[];
 }
 
-/** Reads the whole schema with a few queries that each cover all tables. */
-export function readSchema(db: Database, rowidTables: boolean): Schema {
+/**
+ * Reads the whole schema with a few queries that each cover all tables.
+ * @param rowidTables Whether to identify the rows of tables without a primary key by rowid instead of skipping them.
+ * @param byContent Whether to identify them by a UNIQUE index or by all columns. This overrides `rowidTables`, and
+ * defaults to what was last installed.
+ */
+export function readSchema(db: Database, rowidTables: boolean, byContent = readKeylessMode(db) === "content"): Schema {
   const definitions = new Map<string, string>();
   const triggers: Trigger[] = [];
   const views = new Set<string>();
@@ -166,10 +185,11 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
       internalTables.set(fold(row.name), row.columns.map((column) => column.name));
       continue;
     }
-    const reason = findSkipReason(row, rowidTables, unknownModuleTables);
+    const key = chooseKey(row, byContent);
+    const reason = findSkipReason(row, unknownModuleTables) ?? findKeyProblem(row, key.identity, rowidTables);
     if (reason !== undefined) {
       skipped.push({ name: row.name, reason, ...(row.type === "shadow" ? { isShadow: true } : {}) });
-    } else tables.set(fold(row.name), describeTable(db, row, definitions));
+    } else tables.set(fold(row.name), describeTable(db, row, key, definitions));
   }
   const encoding = String(db.prepare("PRAGMA main.encoding").get()![0]) as TextEncoding;
   return { encoding, tables, skipped, triggers, views, internalTables };
@@ -177,7 +197,6 @@ export function readSchema(db: Database, rowidTables: boolean): Schema {
 
 function findSkipReason(
   row: TableRow,
-  rowidTables: boolean,
   unknownModuleTables: readonly TableRow[],
 ): string | undefined {
   if (row.type === "virtual") {
@@ -188,14 +207,42 @@ function findSkipReason(
   if (owner !== undefined) return `it may be a shadow table of ${owner.name}, a virtual table with an unknown module`;
   const key = row.indexes.find(({ origin }) => origin === "pk")?.terms.map(({ cid }) => cid) ?? [];
   if (new Set(key).size < key.length) return "its primary key contains the same column twice";
-  if (row.columns.length > MAX_COLUMNS) return `it has more than ${MAX_COLUMNS} columns`;
-  if (row.columns.some((column) => column.keyPosition > 0)) return undefined;
-  if (rowidTables && rowidName(row) === undefined) {
-    return "it has no primary key, and its column names hide all rowid aliases";
+  return row.columns.length > MAX_COLUMNS ? `it has more than ${MAX_COLUMNS} columns` : undefined;
+}
+
+function findKeyProblem(row: TableRow, identity: RowIdentity, rowidTables: boolean): string | undefined {
+  if (identity === "primary key" || identity === "unique index") return undefined;
+  if (identity === "rowid" && !rowidTables) {
+    return "it has no primary key (--rowid-tables captures it by rowid, but rows inserted on different nodes " +
+      "can then overwrite each other)";
   }
-  if (rowidTables) return undefined;
-  return "it has no primary key (--rowid-tables captures it by rowid, but rows inserted on different nodes " +
-    "can then overwrite each other)";
+  if (rowidName(row) === undefined) return "it has no primary key, and its column names hide all rowid aliases";
+  const isTooWide = identity === "whole row" && row.columns.length > MAX_COUNTED_COLUMNS;
+  return isTooWide ? `it has no primary key and more than ${MAX_COUNTED_COLUMNS} columns` : undefined;
+}
+
+interface Key {
+  readonly identity: RowIdentity;
+  readonly terms: readonly KeyTerm[];
+}
+
+function chooseKey(row: TableRow, byContent: boolean): Key {
+  const stored = row.columns.filter((column) => column.hidden === 0);
+  const primary = stored.filter((column) => column.keyPosition > 0).sort((a, b) => a.keyPosition - b.keyPosition);
+  if (primary.length > 0) {
+    const index = row.indexes.find(({ origin }) => origin === "pk");
+    const terms = primary.map(({ name }, i) => ({ column: name, collation: index?.terms[i]?.collation ?? "BINARY" }));
+    return { identity: "primary key", terms };
+  }
+  if (!byContent) return { identity: "rowid", terms: [{ column: rowidName(row) ?? null, collation: "BINARY" }] };
+  const unique = chooseUniqueKey(
+    row.indexes.filter(({ isPartial }) => !isPartial).map(({ terms }) => terms),
+    new Set(stored.filter(({ notNull }) => notNull).map(({ name }) => name)),
+  );
+  if (unique !== undefined) return { identity: "unique index", terms: unique };
+  // Nodes that added columns in different orders must still agree on the key order.
+  const names = stored.map(({ name }) => name).sort((a, b) => fold(a) < fold(b) ? -1 : 1);
+  return { identity: "whole row", terms: names.map((column) => ({ column, collation: EXACT_COLLATION })) };
 }
 
 const MODULE_PATTERN =
@@ -246,10 +293,12 @@ function readTables(db: Database): TableRow[] {
     });
   }
   const indexes =
-    `SELECT l.name, i.name, i.origin, x.name, x.cid, x.coll ${from}, pragma_index_list(l.name) AS i, pragma_index_xinfo(i.name) AS x WHERE i."unique" = 1 AND x.key = 1 ORDER BY l.name, i.name, x.seqno`;
-  for (const [table, name, origin, column, cid, coll] of db.prepare(indexes).all()) {
+    `SELECT l.name, i.name, i.origin, x.name, x.cid, x.coll, i.partial ${from}, pragma_index_list(l.name) AS i, pragma_index_xinfo(i.name) AS x WHERE i."unique" = 1 AND x.key = 1 ORDER BY l.name, i.name, x.seqno`;
+  for (const [table, name, origin, column, cid, coll, partial] of db.prepare(indexes).all()) {
     const list = rows.get(String(table))!.indexes;
-    if (list.at(-1)?.name !== String(name)) list.push({ name: String(name), origin: String(origin), terms: [] });
+    if (list.at(-1)?.name !== String(name)) {
+      list.push({ name: String(name), origin: String(origin), isPartial: Number(partial) === 1, terms: [] });
+    }
     const term = { column: column === null ? null : String(column), cid: Number(cid), collation: String(coll) };
     list.at(-1)!.terms.push(term);
   }
@@ -285,51 +334,52 @@ function isInCascadeCycle(table: string, children: ReadonlyMap<string, readonly 
 /** Matches a COLLATE inside a PRIMARY KEY clause, which can differ from the column's own collation. */
 const KEY_COLLATION = /\bPRIMARY\s+KEY\s*\((?:"(?:[^"]|"")*"|[^()])*\bCOLLATE\b/i;
 
-function describeTable(db: Database, row: TableRow, definitions: Map<string, string>): Table {
+function describeTable(db: Database, row: TableRow, { identity, terms }: Key, definitions: Map<string, string>): Table {
   const replicated = row.columns.filter((column) => column.hidden === 0);
-  const keyColumns = replicated.filter((column) => column.keyPosition > 0).sort((a, b) =>
-    a.keyPosition - b.keyPosition
-  );
-  const byRowid = keyColumns.length === 0;
+  const [isDeclared, isCounted] = [identity === "primary key", identity === "whole row"];
+  const isDerived = hasDerivedKey({ identity });
   const rowid = row.withoutRowid ? undefined : rowidName(row);
-  const key = byRowid ? [rowid!] : keyColumns.map((column) => column.name);
-  const columns = byRowid ? [key[0]!, ...replicated.map((c) => c.name)] : replicated.map((c) => c.name);
+  const [key, collations] = [terms.map(({ column }) => column!), terms.map(({ collation }) => collation)];
+  const extra = identity === "rowid" ? key : isCounted ? [COUNT_COLUMN] : [];
+  const columns = [...extra, ...replicated.map(({ name }) => name)];
   const defaults = replicated.map((column) => compilableOrNull(db, defaultExpression(column.defaultSql)));
-  const keyIndex = row.indexes.find((index) => index.origin === "pk");
-  const assignedKey = !byRowid && keyIndex === undefined && !row.withoutRowid;
-  const collations = key.map((_, i) => keyIndex?.terms[i]?.collation ?? "BINARY");
+  const assignedKey = isDeclared && !row.indexes.some(({ origin }) => origin === "pk") && !row.withoutRowid;
   const allUniques = row.indexes.filter((index) => index.origin !== "pk").map((index) =>
     describeUnique(index, definitions)
   );
-  const uniques = allUniques.filter((unique) => !includesPrimaryKey(unique, key, collations));
+  const uniques = allUniques.filter((unique) => isCounted || !includesPrimaryKey(unique, key, collations));
   const sql = definitions.get(`table ${fold(row.name)}`) ?? "";
   const plain = stripComments(sql);
-  const isUnique = createUniqueColumnTest(uniques, new Set(columns.map(id)), plain);
+  const isUnique = createUniqueColumnTest(isDeclared ? uniques : allUniques, new Set(columns.map(id)), plain);
   const affinities = replicated.map(({ type }) => determineAffinity(type, row.strict)).join("");
   const zeroValues = replicated.map((column, i) => isUnique(column.name) ? null : zeroValueSql(column, affinities[i]!));
   return {
     name: row.name,
+    identity,
     columns,
-    affinities: byRowid ? `N${affinities}` : affinities,
+    affinities: "N".repeat(extra.length) + affinities,
     generated: row.columns.filter((column) => column.hidden !== 0).map((column) => column.name),
-    defaults: byRowid ? ["NULL", ...defaults] : defaults,
-    zeroValues: byRowid ? [null, ...zeroValues] : zeroValues,
+    defaults: [...extra.map(() => isCounted ? "1" : "NULL"), ...defaults],
+    zeroValues: [...extra.map(() => null), ...zeroValues],
     key,
-    keyCollates: collations.map((collation) => KEY_COLLATION.test(plain) ? ` COLLATE ${id(collation)}` : ""),
+    keyCollates: collations.map((collation) =>
+      isDerived ? knownCollate(collation) : KEY_COLLATION.test(plain) ? ` COLLATE ${id(collation)}` : ""
+    ),
     keyIndexes: key.map((name) => columns.indexOf(name)),
     collations,
     rowid,
-    nullableKey: !byRowid && !assignedKey && !row.withoutRowid && keyColumns.some((column) => !column.notNull),
+    nullableKey: !assignedKey && !row.withoutRowid && replicated.some((c) => c.keyPosition > 0 && !c.notNull),
     uniques,
     uniqueConstraintColumns: row.indexes.filter(({ origin }) => origin === "u").flatMap(({ terms }) =>
       terms.flatMap(({ column }) => column ?? [])
     ),
     assignedKey,
-    cascadesOnUpdate: cascadesOnUpdate(row, key, plain),
-    cascadesToItself: row.cascadesToItself,
+    cascadesOnUpdate: isDerived && row.cascades.length > 0 ? "any" : cascadesOnUpdate(row, key, plain),
+    cascadesToItself: row.cascadesToItself && !isCounted,
     conflictClause: /\bON\s+CONFLICT\b/i.test(plain),
     sql,
-    fingerprint: fingerprint(key, collations, allUniques),
+    // The columns of a counted table are mapped by name, so adding or dropping one need not park changes.
+    fingerprint: isCounted ? fingerprint([COUNT_COLUMN], [], allUniques) : fingerprint(key, collations, allUniques),
   };
 }
 

@@ -4,6 +4,9 @@ import { estimateBytes, type SqlValue } from "../../wire/change.ts";
 import { id, LIMIT } from "../driver/quote.ts";
 import type { Table } from "./introspect.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import { CountedReader, readSortedKeys } from "./counted_reader.ts";
+import { CopyFinder } from "./row_matcher.ts";
 
 /** The size of the first batch. Later batches aim for TARGET_BATCH_BYTES, because one row can be several megabytes. */
 const FIRST_BATCH_ROWS = 20;
@@ -24,6 +27,7 @@ export class TableReader {
    * the table every time.
    */
   private readonly byRowid: { readonly first: Statement; readonly next: Statement } | undefined;
+  private readonly counted: CountedReader | undefined;
   private rows = FIRST_BATCH_ROWS;
   /** The position of the last row read: its rowid, or its key when reading in key order. */
   private rowid: bigint | undefined;
@@ -38,7 +42,8 @@ export class TableReader {
   ) {
     this.selectList = exactColumns(table.columns.map((column) => `t.${id(column)}`));
     this.key = range?.after;
-    if (table.rowid === undefined || range !== undefined) return;
+    if (isCounted(table)) this.counted = new CountedReader(db, table, encoding, range);
+    if (table.rowid === undefined || range !== undefined || isCounted(table)) return;
     const rowid = `t.${id(table.rowid)}`;
     const select = (where: string) =>
       db.prepare(
@@ -49,6 +54,7 @@ export class TableReader {
 
   /** Returns up to `limit` more rows with values in table column order, or an empty array at the end. */
   next(limit: number): SqlValue[][] {
+    if (this.counted !== undefined) return this.counted.next(limit);
     if (this.byRowid === undefined) return this.readByKey(limit);
     const count = Math.min(limit, this.rows);
     const rows = this.readByRowid(this.byRowid, count);
@@ -106,6 +112,9 @@ export function findKeyAtOffset(
   encoding: TextEncoding,
   { after, count }: { readonly after: readonly SqlValue[] | undefined; readonly count: number },
 ): SqlValue[] | undefined {
+  if (isCounted(table)) {
+    return [...readSortedKeys(db, table, encoding, [after, undefined], `LIMIT 1 OFFSET ${count - 1}`)][0];
+  }
   const key = exactColumns(table.key.map((column) => `t.${id(column)}`));
   let remaining = count;
   for (const range of indexRangesAfter(table, after, encoding)) {
@@ -175,11 +184,20 @@ function afterKeyCondition(table: Table, key: readonly SqlValue[], encoding: Tex
 /** Looks up rows by primary key. */
 export class RowFinder {
   private readonly statements = new Map<string, Statement>();
+  private readonly copies: CopyFinder | undefined;
 
-  constructor(private readonly db: Database, readonly table: Table, private readonly encoding: TextEncoding) {}
+  constructor(private readonly db: Database, readonly table: Table, private readonly encoding: TextEncoding) {
+    if (isCounted(table)) this.copies = new CopyFinder(db, table, encoding);
+  }
+
+  /** Runs `action`, which reads the listed keys. A counted table is then scanned once instead of once per key. */
+  withKeys<T>(listKeys: () => readonly (readonly SqlValue[])[], action: () => T): T {
+    return this.copies === undefined ? action() : this.copies.withKeys(listKeys(), action);
+  }
 
   /** Returns the row's values in table column order, or undefined if the row does not exist. */
   read(key: readonly SqlValue[]): SqlValue[] | undefined {
+    if (this.copies !== undefined) return this.copies.read(key);
     const { name, columns, key: names, keyCollates } = this.table;
     const placeholders = key.map((value) => placeholder(value, this.encoding));
     let statement = this.statements.get(placeholders.join());

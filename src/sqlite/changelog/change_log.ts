@@ -1,5 +1,13 @@
 /** Reads a table's change log and deletes its entries once they are acknowledged. */
-import { type Change, estimateBytes, type Op, OP_DELETE, OP_INSERT, type TableShape } from "../../wire/change.ts";
+import {
+  type Change,
+  estimateBytes,
+  type Op,
+  OP_DELETE,
+  OP_INSERT,
+  type SqlValue,
+  type TableShape,
+} from "../../wire/change.ts";
 import type { Database, Statement } from "../../core/database_interface.ts";
 import { transaction } from "../driver/connection.ts";
 import { EntryReader, type ReadRunner, type StoredEntry } from "./entry_reader.ts";
@@ -10,6 +18,8 @@ import { schemaVersion } from "../catalog/introspect.ts";
 import type { StreamedBlobs } from "./streamed_blobs.ts";
 import { logName, parseLogName, valueColumn } from "./triggers.ts";
 import type { TextEncoding } from "../driver/values.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import type { CopyCounter } from "./copy_counter.ts";
 
 /**
  * Entries are read in chunks. The first chunk has at most this many rows, and fewer if recent entries were large. Later
@@ -69,7 +79,13 @@ export class ChangeLog {
   /** The highest sequence number that this instance has deleted. */
   private bookmark = 0;
 
-  constructor(db: Database, readonly shape: LogShape, encoding: TextEncoding, private readonly blobs?: StreamedBlobs) {
+  constructor(
+    db: Database,
+    readonly shape: LogShape,
+    encoding: TextEncoding,
+    private readonly blobs?: StreamedBlobs,
+    private readonly copies?: CopyCounter,
+  ) {
     this.lastBackfilledSeq = Math.max(0, ...shape.backfilledThrough.values());
     const log = id(logName(shape.table));
     const prepare = (sql: string) => new LazyStatement(db, () => sql);
@@ -123,12 +139,22 @@ export class ChangeLog {
       this.firstChunkRows = Math.min(FIRST_CHUNK_ROWS, rowsWithinTarget);
       for (const entry of entries) {
         this.blobs?.fill(entry, this, runRead);
-        yield this.toChange(entry);
+        yield this.toChange(this.copies?.complete(entry, this.entries, runRead) ?? entry);
       }
       if (entries.length < wanted) return;
       position = entries.at(-1)!.seq;
       remaining -= entries.length;
       chunkRows = Math.min(MAX_CHUNK_ROWS, 4 * chunkRows, rowsWithinTarget);
+    }
+  }
+
+  /** Yields the key of every pending entry. Unlike `read`, this can be called inside a transaction. */
+  *readKeys(): Generator<SqlValue[]> {
+    for (let position = 0;;) {
+      const entries = this.entries.read(position, Number.MAX_SAFE_INTEGER, FIRST_CHUNK_ROWS, (query) => query());
+      if (entries.length === 0) return;
+      for (const { values } of entries) yield this.shape.key.map((index) => values[index]!);
+      position = entries.at(-1)!.seq;
     }
   }
 
@@ -160,6 +186,7 @@ export class ChangeLog {
 
   /** Returns the indexes of the columns that were added after the entry was logged. */
   columnsAddedAfter(seq: number): number[] {
+    if (isCounted(this.shape)) return [];
     return [...this.shape.backfilledThrough].filter(([, to]) => seq <= to).map(([column]) => column);
   }
 

@@ -5,6 +5,9 @@ import { sqliteProblem } from "../driver/connection.ts";
 import { fold, id, knownCollate } from "../driver/quote.ts";
 import { constraintName, PREFIX, type Table } from "../catalog/introspect.ts";
 import { DROPPED_COLUMN_MARKER, logName, valueColumn } from "./triggers.ts";
+import { COUNT_COLUMN, isCounted } from "../../wire/counted_rows.ts";
+import { rowValueSql } from "../catalog/keyless_tables.ts";
+import { recaptureLoggedCopies } from "./recapture_copies.ts";
 
 /** The old and new name of a column or table. */
 export type ColumnRename = readonly [oldName: string, newName: string];
@@ -100,7 +103,8 @@ export class ChangeLogMigrator {
         table.defaults[index]
       }) END`;
     });
-    if (values.length > 0) {
+    // In a counted table, the new values are part of the key. See install/identity_change.ts.
+    if (values.length > 0 && !isCounted(table)) {
       this.db.exec(`UPDATE ${log} SET ${values.join(", ")} WHERE op IN (${OP_INSERT}, ${OP_UPDATE})`);
     }
     for (const column of logColumns) {
@@ -130,7 +134,7 @@ export class ChangeLogMigrator {
    */
   deleteKeylessEntries(table: Table, added: readonly string[]): number {
     const missing = table.key.filter((column) => added.includes(column));
-    if (missing.length === 0) return 0;
+    if (missing.length === 0 || isCounted(table)) return 0;
     const isNull = missing.map((column) => `${id(valueColumn(column))} IS NULL`).join(" OR ");
     return this.db.prepare(`DELETE FROM ${id(logName(table.name))} WHERE op > 0 AND (${isNull})`).run();
   }
@@ -159,6 +163,7 @@ export class ChangeLogMigrator {
    * affected rows are logged, along with the rows that now hold one of the logged UNIQUE values.
    */
   recaptureStaleRows(table: Table, since: number): void {
+    if (isCounted(table)) return recaptureLoggedCopies(this.db, table, since);
     const log = id(logName(table.name));
     const keys = table.key.map((column) => id(valueColumn(column)));
     const images = table.columns.map((column) => `${id(valueColumn(column))} AS ${id(column)}`).join(", ");
@@ -209,7 +214,7 @@ export class ChangeLogMigrator {
   recaptureDisplacedRows(table: Table, previousConstraints: readonly string[]): void {
     const stored = new Set(table.columns.map(id));
     // Without COLLATE BINARY, DISTINCT would need the columns' collations, which may be application-defined.
-    const values = table.columns.map((column) => `t.${id(column)} COLLATE BINARY`).join(", ");
+    const values = table.columns.map((column) => `${rowValueSql(column)} COLLATE BINARY`).join(", ");
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
     const sameRow = table.key.map((key) => `${keyColumnSql(table, key)} IS e.${id(valueColumn(key))}`).join(" AND ");
     for (const unique of table.uniques) {
@@ -254,7 +259,7 @@ export class ChangeLogMigrator {
    */
   logRows(table: Table, clause = ""): number {
     const names = table.columns.map((column) => id(valueColumn(column))).join(", ");
-    const values = table.columns.map(id).join(", ");
+    const values = table.columns.map((column) => column === COUNT_COLUMN ? "1" : id(column)).join(", ");
     const into = `INSERT INTO ${id(logName(table.name))}(op, ${names})`;
     return this.db.prepare(`${into} SELECT ${OP_UPDATE}, ${values} FROM main.${id(table.name)} ${clause}`).run();
   }

@@ -5,6 +5,8 @@ import { id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "./triggers.ts";
 import { placeholder, type TextEncoding, toDriver } from "../driver/values.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import { recaptureCopies } from "./recapture_copies.ts";
 
 /** Logs an update for each key that has a row, and a delete for each key that does not. */
 export function recaptureRows(
@@ -13,6 +15,7 @@ export function recaptureRows(
   keys: readonly (readonly SqlValue[])[],
   encoding: TextEncoding,
 ): void {
+  if (isCounted(table)) return recaptureCopies(db, table, keys, encoding);
   const log = id(logName(table.name));
   const logColumnList = (columns: readonly string[]) => columns.map((column) => id(valueColumn(column))).join(", ");
   for (const key of keys) {

@@ -17,6 +17,7 @@ import { fold, id } from "../driver/quote.ts";
 import { diffMigrationHistories, listMigrations, readMigrationHistories } from "../ddl/migration_tables.ts";
 import { PREFIX, readSchema, type Table } from "../catalog/introspect.ts";
 import { exactColumns, readExact, type TextEncoding } from "../driver/values.ts";
+import { listStoredColumns } from "../catalog/keyless_tables.ts";
 
 /** The number of rows read per statement. No snapshot is held between statements. */
 const BATCH_ROWS = 2_000;
@@ -36,6 +37,8 @@ export class ContentDigestReader {
     readonly db: Database,
     private readonly patterns: TablePatterns,
     private readonly rowidTables: boolean,
+    /** See `readSchema`. */
+    private readonly byContent = false,
   ) {
     this.version = prepareDataVersion(db);
   }
@@ -52,11 +55,11 @@ export class ContentDigestReader {
    */
   async read(runRead: <T>(read: () => T) => Promise<T>, pause: () => Promise<void>): Promise<TableDigests> {
     this.initialDataVersion = await runRead(() => this.version.get()![0]);
-    const { tables, encoding } = await runRead(() => readSchema(this.db, this.rowidTables));
+    const { tables, encoding } = await runRead(() => readSchema(this.db, this.rowidTables, this.byContent));
     const contents: Record<string, TableDigest> = {};
     for (const [name, table] of tables) {
       if (getExclusionReason(table.name, this.patterns) !== undefined) continue;
-      const columns = [...table.columns].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
+      const columns = [...listStoredColumns(table)].sort((a, b) => fold(a) < fold(b) ? -1 : 1).map(id);
       const next = this.createBatchReader(table, exactColumns(columns));
       let [rows, digest] = [0, 0];
       for (let batch: Row[]; (batch = await runRead(next)).length > 0;) {
@@ -97,7 +100,7 @@ export async function findTablesLosingData(
   pause: () => Promise<void>,
 ): Promise<string[]> {
   const [currentSchema, replacementSchema] = await runRead(() =>
-    [readSchema(current, true), readSchema(replacement, true)] as const
+    [readSchema(current, true, false), readSchema(replacement, true, false)] as const
   );
   const names = [...currentSchema.tables.values()].map(({ name }) => name).filter((name) => !isBackupToolTable(name));
   const lost = new Set(names.filter((name) => {

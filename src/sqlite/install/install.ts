@@ -47,6 +47,10 @@ import {
   parseTriggerColumns,
   parseTriggerName,
 } from "../changelog/triggers.ts";
+import { hasDerivedKey, KEYLESS_METADATA_KEY, readKeylessMode } from "../catalog/keyless_tables.ts";
+import { buildKeylessTriggers } from "../changelog/keyless_triggers.ts";
+import { migrateRowIdentity } from "./identity_change.ts";
+import { installRowidIndexes } from "./rowid_indexes.ts";
 
 /** Lengths of node IDs and capture gap IDs, in hexadecimal digits. */
 const NODE_ID_DIGITS = 32;
@@ -55,6 +59,8 @@ const GAP_ID_DIGITS = 16;
 export interface InstallRequest {
   readonly patterns: TablePatterns;
   readonly rowidTables: boolean;
+  /** Starts replicating tables without a primary key. The database remembers this for all later installations. */
+  readonly keylessTables?: boolean | undefined;
   /** Whether the first installation queues the existing rows for publishing. */
   readonly backfill: boolean;
   readonly shards: number;
@@ -93,7 +99,7 @@ export function install(
   maxStatements = Infinity,
 ): InstalledState | PartialInstall {
   // Reading the schema is half of the work, so do it before taking the write lock.
-  const read = () => ({ schema: readSchema(db, request.rowidTables), version: schemaVersion(db) });
+  const read = () => ({ schema: readRequestedSchema(db, request), version: schemaVersion(db) });
   const before = transaction(db, "DEFERRED", read);
   return transaction(db, "IMMEDIATE", () => {
     request.change?.apply();
@@ -101,6 +107,16 @@ export function install(
     if (enforceAutoincrementPolicy(db, schema, request.patterns)) schema = read().schema;
     return new Installation(db, request, schema).run(maxStatements);
   });
+}
+
+/** Returns the value for KEYLESS_METADATA_KEY, or undefined if the cluster skips tables without a primary key. */
+function chooseKeylessMode(db: Database, { keylessTables, rowidTables }: InstallRequest): string | undefined {
+  if (keylessTables !== true && readKeylessMode(db) === undefined) return undefined;
+  return rowidTables ? "rowid" : "content";
+}
+
+function readRequestedSchema(db: Database, request: InstallRequest): Schema {
+  return readSchema(db, request.rowidTables, chooseKeylessMode(db, request) === "content");
 }
 
 /** Holds the state of one installation transaction. */
@@ -140,6 +156,8 @@ class Installation {
     createInternalTables(this.db, this.schema.internalTables);
     const nodeId = this.initializeIdentity();
     writeTableFilter(this.db, this.request.patterns);
+    const keylessMode = chooseKeylessMode(this.db, this.request);
+    if (keylessMode !== readKeylessMode(this.db)) writeMetadata(this.db, KEYLESS_METADATA_KEY, keylessMode!);
     storeRequestedPolicy(this.db, this.schema);
     this.hasSchemaChanged = readMetadata(this.db, "schema") !== String(schemaVersion(this.db));
     this.names = SchemaHistory.read(this.db);
@@ -169,6 +187,7 @@ class Installation {
     for (const { name } of this.schema.skipped) this.dropTriggers(name);
     this.cleanUpDroppedTables(captured);
     this.dropUnusedDisplacementTables(captured);
+    installRowidIndexes(this.db, captured.values());
     for (const { name, reason } of excluded) this.addNote("notReplicated", name, reason);
     for (const { name, reason } of rejected) this.addNote("captureRejected", name, reason);
     excluded.push(...rejected);
@@ -274,7 +293,7 @@ class Installation {
       this.names.recordRenamedLog(newName, shapes[index]!, columns);
       this.addNote("tableRenamed", newName, `formerly ${oldName}`);
     }
-    this.schema = readSchema(this.db, this.request.rowidTables);
+    this.schema = readRequestedSchema(this.db, this.request);
     this.triggers = groupTriggersByTable(this.schema);
   }
 
@@ -361,7 +380,7 @@ class Installation {
     const droppable = hasFixedColumns(table.name, this.request.patterns)
       ? new Set<string>()
       : findDroppableColumns(table);
-    const expected = buildCaptureTriggers(table, droppable);
+    const expected = (hasDerivedKey(table) ? buildKeylessTriggers : buildCaptureTriggers)(table, droppable);
     const isUpToDate = captureTriggers.length === expected.length &&
       captureTriggers.every((t, i) => t.name === expected[i]!.name && t.sql === expected[i]!.sql);
     const isMisordered = this.misorderedTables.has(fold(table.name)) ||
@@ -396,6 +415,10 @@ class Installation {
     if (isRebuilt && hadNoTriggers) this.logs.recaptureAfterGap(table);
     if (!isNew && (hadNoTriggers || !hasLog)) this.resumeCapture(table.name, known.state === "excluded");
     this.names.recordCapturedTable(table);
+    const previous = hasLog && !isNew ? known.shape : null;
+    if (previous !== null && migrateRowIdentity(this.db, table, this.names, { previous, added, since })) {
+      this.openGap(table.name, "the columns that identify its rows have changed");
+    }
     updateSample(this.db, table, this.schema.encoding);
     if (added.length > 0 || this.names.getBackfillLimits(table.name).size > 0) {
       this.names.recordBackfill(table.name, added, this.logs.highest(table.name));
@@ -437,10 +460,13 @@ class Installation {
       this.addNote("tableIncluded", table, reason);
       return;
     }
+    this.openGap(table, "the table was rebuilt or its capture triggers were dropped");
+  }
+
+  private openGap(table: string, cause: string): void {
     const gap = { table, id: this.request.newId(GAP_ID_DIGITS), logged: this.logs.highest(table) };
     recordGap(this.db, gap, this.request.shards);
-    const reason = "the table was rebuilt or its capture triggers were dropped; it will be compared with another " +
-      "node's table, and any differences will be repaired";
+    const reason = `${cause}; it will be compared with another node's table, and any differences will be repaired`;
     this.addNote("captureResumed", table, reason);
   }
 

@@ -12,6 +12,8 @@ import { fold, id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import { TableReader } from "../catalog/table_reader.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
+import { listStoredColumns } from "../catalog/keyless_tables.ts";
 
 const SAMPLE_ROWS = 20;
 /** Larger non-key values are sampled as NULL. They would enlarge the file, and the other columns are sufficient. */
@@ -27,11 +29,11 @@ export function updateSample(db: Database, table: Table, encoding: TextEncoding)
   if (hasSameColumns && before.changes.length >= SAMPLE_ROWS) return true;
   const [count] = db.prepare(`SELECT count(*) FROM (SELECT 1 FROM main.${id(table.name)} LIMIT ${SAMPLE_ROWS})`).get()!;
   if (hasSameColumns && Number(count) <= before.changes.length) return false;
-  const rows = new TableReader(db, table, encoding).next(SAMPLE_ROWS);
+  const rows = readSampleRows(db, table, encoding);
   const shape: TableShape = {
     table: table.name,
     columns: table.columns,
-    key: table.keyIndexes,
+    key: listSampledKey(table),
     fingerprint: table.fingerprint,
     affinities: [...table.affinities],
   };
@@ -46,6 +48,17 @@ export function updateSample(db: Database, table: Table, encoding: TextEncoding)
   return rows.length >= SAMPLE_ROWS;
 }
 
+/** A counted table is read copy by copy, because counting would scan it. */
+function readSampleRows(db: Database, table: Table, encoding: TextEncoding): SqlValue[][] {
+  const rows = new TableReader(db, { ...table, columns: listStoredColumns(table) }, encoding).next(SAMPLE_ROWS);
+  return isCounted(table) ? rows.map((row) => [1n, ...row.map((value) => isLarge(value) ? null : value)]) : rows;
+}
+
+/** Returns the key in an order that renames do not change. */
+function listSampledKey(table: Table): readonly number[] {
+  return isCounted(table) ? table.keyIndexes.toSorted((a, b) => a - b) : table.keyIndexes;
+}
+
 function isLarge(value: SqlValue): boolean {
   const bytes = value instanceof SqlText ? value.bytes : value;
   return bytes instanceof Uint8Array && bytes.length > MAX_SAMPLED_VALUE_BYTES;
@@ -54,7 +67,9 @@ function isLarge(value: SqlValue): boolean {
 /** Returns the columns that a rebuild of the table renamed, as [old name, new name] pairs. */
 export function detectRenamedColumns(db: Database, table: Table, encoding: TextEncoding): ColumnRename[] {
   const sample = readSample(db, table.name);
-  if (sample === undefined || sample.key.length !== table.key.length) return [];
+  if (sample === undefined || sample.key.length !== table.key.length || isCounted(sample) !== isCounted(table)) {
+    return [];
+  }
   const missing = (columns: readonly string[], from: readonly string[]) => {
     const names = new Set(from.map(fold));
     return columns.filter((column) => !names.has(fold(column)));
@@ -98,8 +113,8 @@ function readCurrentRows(
   const exact = exactColumns(columns.map((column) => `t.${id(column)}`));
   return changes.flatMap(({ values }) => {
     const keyValues = key.map((index) => values[index]!);
-    const conditions = table.key.map((column, i) =>
-      `t.${id(column)}${table.keyCollates[i]!} IS ${placeholder(keyValues[i]!, encoding)}`
+    const conditions = listSampledKey(table).map((column, i) =>
+      `t.${id(table.columns[column]!)}${table.keyCollates[i]!} IS ${placeholder(keyValues[i]!, encoding)}`
     );
     const row = db.prepare(`SELECT ${exact} FROM main.${id(table.name)} AS t WHERE ${conditions.join(" AND ")}`)
       .get(...keyValues.map((value) => toDriver(value, encoding)));

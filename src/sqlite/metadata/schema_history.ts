@@ -7,13 +7,24 @@ import type { Database, Statement } from "../../core/database_interface.ts";
 import { typeForAffinity } from "../catalog/affinity.ts";
 import { LazyStatement } from "../driver/lazy_statement.ts";
 import { COLUMNS_TABLE, FINGERPRINTS_TABLE, TABLES_TABLE } from "../catalog/internal_tables.ts";
-import { fold, id, knownCollate } from "../driver/quote.ts";
+import { fold, id, knownCollate, quoteString } from "../driver/quote.ts";
 import { constraintName, type Table } from "../catalog/introspect.ts";
 import { logName, valueColumn } from "../changelog/triggers.ts";
+import { hasDerivedKey } from "../catalog/keyless_tables.ts";
 
 /** The number of rows sampled to infer a new column's fill value. It is limited because the write lock is held. */
 const FILL_SAMPLE_ROWS = 1_000;
 const FILL_TEMP_TABLE = "temp.marmot_stored";
+
+/** Listed among the UNIQUE constraints of a fingerprint under which the table had a derived key. */
+const DERIVED_KEY_MARKER = "derived key";
+
+/** Returns SQL for the value that existing rows received when a column was added. */
+export function fillValueSql({ name, columns, defaults, zeroValues }: Table, column: string): string {
+  const index = columns.indexOf(column);
+  const where = `table_name = ${quoteString(fold(name))} AND name = ${quoteString(fold(column))}`;
+  return `coalesce((SELECT fill FROM main.${COLUMNS_TABLE} WHERE ${where}), ${zeroValues[index] ?? defaults[index]})`;
+}
 
 export type TableState = "captured" | "excluded" | "dropped" | "renamed";
 
@@ -150,6 +161,11 @@ export class SchemaHistory {
     return this.getFingerprints(table).has(fingerprint);
   }
 
+  /** Returns true if the table had this fingerprint and its key was then derived from an index or from all columns. */
+  hadDerivedKey(table: string, fingerprint: string): boolean {
+    return this.getUniqueConstraints(table, fingerprint)?.includes(DERIVED_KEY_MARKER) === true;
+  }
+
   /** Returns the affinities that a column of this name has had, oldest first. */
   affinities(table: string, column: string): string {
     return this.getColumnAffinities(table).get(fold(column)) ?? "";
@@ -177,7 +193,8 @@ export class SchemaHistory {
       this.recordAffinities(table.name, column, table.affinities[index]!);
     }
     if ((this.getFingerprints(table.name).get(table.fingerprint) ?? null) === null) {
-      this.saveFingerprint(table.name, table.fingerprint, table.uniques.map(constraintName));
+      const marker = hasDerivedKey(table) ? [DERIVED_KEY_MARKER] : [];
+      this.saveFingerprint(table.name, table.fingerprint, [...table.uniques.map(constraintName), ...marker]);
     }
   }
 

@@ -160,11 +160,15 @@ export class ChangeFeedTable {
     if (changes.length === 0) return [{ table: table.name, key: undefined, row: undefined }];
     const finder = this.finders.get(table) ?? new RowFinder(this.db, table, schema.encoding);
     this.finders.set(table, finder);
-    return changes.map(({ values }) => ({
-      table: table.name,
-      key: table.key.map((column, index) => [column, values[index]!]),
-      row: finder.read(values)?.map((value, index) => [table.columns[index]!, value]),
-    }));
+    const keys = changes.map(({ values }) => values);
+    // A migration has changed the key since the entry was recorded.
+    if (keys[0]!.length !== table.key.length) return [{ table: table.name, key: undefined, row: undefined }];
+    return finder.withKeys(() => keys, () =>
+      keys.map((values) => ({
+        table: table.name,
+        key: table.key.map((column, index) => [column, values[index]!]),
+        row: finder.read(values)?.map((value, index) => [table.columns[index]!, value]),
+      })));
   }
 
   /** Returns true if the feed is recording. */

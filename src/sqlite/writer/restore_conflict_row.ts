@@ -10,6 +10,8 @@ import { SchemaHistory } from "../metadata/schema_history.ts";
 import { fold, id } from "../driver/quote.ts";
 import { readSchema, type Schema, type Table } from "../catalog/introspect.ts";
 import { placeholder, toDriver } from "../driver/values.ts";
+import { COUNT_COLUMN, decodeCount, isCounted } from "../../wire/counted_rows.ts";
+import { CopyFinder } from "../catalog/row_matcher.ts";
 
 /** Pairs of current column name and value. */
 type Row = readonly (readonly [column: string, value: SqlValue])[];
@@ -32,6 +34,7 @@ export function restoreRow(db: Database, row: TableChanges, conflictKind: Confli
   const hasAssignedId = table.assignedKey || table.key[0] === table.rowid;
   const needsNewId = conflictKind === "insert/insert" && hasAssignedId;
   const fullRow = mapToCurrentColumns(row, table, names);
+  if (isCounted(table)) return restoreCopies(db, schema, table, fullRow);
   const toWrite = needsNewId ? fullRow.filter(([column]) => !table.key.includes(column)) : fullRow;
   const replaces = conflictKind === "update/update";
   if (!replaces && !needsNewId) assertKeyUnused(db, schema, table, fullRow);
@@ -40,6 +43,17 @@ export function restoreRow(db: Database, row: TableChanges, conflictKind: Confli
   return `Restored the row in ${table.name} as a new row with ID ${
     db.prepare("SELECT last_insert_rowid()").get()![0]
   }.`;
+}
+
+/** Inserts copies of a row until a counted table has as many as the losing change specified. It never deletes any. */
+function restoreCopies(db: Database, schema: Schema, table: Table, row: Row): string {
+  const values = new Map(row);
+  const key = table.key.map((column) => values.get(column) ?? null);
+  const existing = new CopyFinder(db, table, schema.encoding).findRowids(key).length;
+  const missing = decodeCount(values.get(COUNT_COLUMN)) - existing;
+  const stored = row.filter(([column]) => column !== COUNT_COLUMN);
+  for (let copy = 0; copy < missing; copy++) writeRow(db, schema, table, stored, false);
+  return missing > 0 ? `Restored the row in ${table.name}.` : `The row already exists in ${table.name}.`;
 }
 
 /** Maps the row's values to the table's current column names, omitting dropped columns. */

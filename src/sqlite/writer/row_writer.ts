@@ -67,6 +67,11 @@ export class RowWriter {
     if (table.uniques.length > 0) this.probe = new UniqueProbe(db, table, policy, encoding);
   }
 
+  /** Runs `action`, which reads or writes the listed keys. A writer that has no index finds them all in one scan. */
+  withKeys<T>(_listKeys: () => readonly (readonly SqlValue[])[], action: () => T): T {
+    return action();
+  }
+
   /** Returns all columns of the row with the given key, or undefined if it does not exist. */
   read(key: readonly SqlValue[]): SqlValue[] | undefined {
     const row = this.statement(

@@ -22,6 +22,7 @@ import {
   SelectPlan,
   type TriggerParts,
 } from "./trigger_selects.ts";
+import { listStoredColumns } from "../catalog/keyless_tables.ts";
 
 const { SQLITE_OK, SQLITE_IGNORE, SQLITE_INSERT, SQLITE_DELETE, SQLITE_UPDATE, SQLITE_SELECT, SQLITE_FUNCTION } =
   constants;
@@ -351,7 +352,7 @@ export class TriggerPolicy {
 
 /** Returns an INSERT, an UPDATE and a DELETE that together fire all triggers of the table. */
 function buildProbeStatements(table: Table): string[] {
-  const columns = table.columns.map(id);
+  const columns = listStoredColumns(table).map(id);
   const name = `main.${id(table.name)}`;
   return [
     `INSERT INTO ${name}(${columns.join(", ")}) VALUES (${columns.map(() => "?").join(", ")})`,

@@ -9,6 +9,7 @@ import { fold, id } from "../driver/quote.ts";
 import type { Table } from "../catalog/introspect.ts";
 import type { TriggerPolicy } from "./trigger_policy.ts";
 import { exactColumns, placeholder, readExact, type TextEncoding, toDriver } from "../driver/values.ts";
+import { isCounted } from "../../wire/counted_rows.ts";
 
 /** Returns true if a DEFAULT expression gives every row the same non-NULL value. */
 const isConstant = (sql: string) => sql !== "NULL" && !/\(|^CURRENT_/i.test(sql);
@@ -100,10 +101,11 @@ export class UniqueProbe {
   /** Replaces the probe row. Columns that are undefined in `row` get their fill value or default. */
   private loadRow(row: readonly (SqlValue | undefined)[]): void {
     this.db.exec(`DELETE FROM ${this.name}`);
-    const filled = buildFillValues(this.table, (column) => row[column] !== undefined);
-    const provided = this.table.columns.map((_, column) => column).filter((column) => row[column] !== undefined);
+    const isCount = (column: number) => column === 0 && isCounted(this.table);
+    const filled = buildFillValues(this.table, (column) => row[column] !== undefined || isCount(column));
+    const provided = [...this.table.columns.keys()].filter((column) => row[column] !== undefined && !isCount(column));
     const names = [...provided, ...filled.columns].map((column) => id(this.table.columns[column]!));
-    const values = row.filter((value) => value !== undefined);
+    const values = provided.map((column) => row[column] as SqlValue);
     const placeholders = values.map((value) => placeholder(value, this.encoding));
     const insertSql = `INSERT OR ABORT INTO ${this.name}(${names.join(", ")}) VALUES (${
       [...placeholders, ...filled.sql].join(", ")
