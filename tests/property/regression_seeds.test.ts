@@ -59,6 +59,7 @@ const REGRESSIONS: readonly [seed: number, defect: string, coveredBy: string][] 
   [49094048, "simulation bug: a copy held its original's lease", "property/simulation"],
   [130259790, "file closed twice", "property/simulation"],
   [591243768, "unresponsive node hid a difference; simulation bug: faults continued after the end", "unit/verify"],
+  [787052257, "an earlier restore overrode one started on a lagging node", "unit/cluster_restore"],
 ];
 
 /** Histories are identical on both runtimes, so the slower Deno runs only every fifth seed. */

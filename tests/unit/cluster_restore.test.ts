@@ -86,3 +86,37 @@ test("a restore waits only briefly for a partially published transaction, and ov
   await pair.converged("t");
   assert.deepEqual(b.rows("SELECT count(*) FROM t"), [[rows]]);
 });
+
+test("a restore waits for its node to catch up, and changes nothing if it does not", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'past')");
+  await using folder = await tempFolder();
+  const { a, b, stream } = pair;
+  await pair.converged("t");
+  copyFileSync(a.node.db.path, folder.file("past.db"));
+  b.run("UPDATE t SET v = 'applied'");
+  await pair.converged("t");
+  b.run("INSERT INTO t VALUES (2, 'only in the stream')");
+  b.node.publish(0);
+  stream.deliver();
+  const [db, past] = [openDatabase(a.node.db.path), openDatabase(folder.file("past.db"))];
+  const restore = (whileWaiting: () => void) => {
+    let time = 0;
+    const clock = { now: () => time, sleep: (ms: number) => Promise.resolve(void (time += ms, ms && whileWaiting())) };
+    const { signal } = new AbortController();
+    return new ClusterRestore({ id: "1", db, past, streams: [stream], only: [], clock, signal }).run();
+  };
+  try {
+    await assert.rejects(restore(() => {}), /this node has not caught up with the cluster/);
+    assert.deepEqual(a.rows("SELECT v FROM t"), [["applied"]]);
+    const changed = await restore(() => {
+      a.node.receive(0, Infinity);
+      while (a.node.apply(0) !== undefined);
+    });
+    assert.deepEqual([...changed], [["t", 2]]);
+  } finally {
+    past.close();
+    db.close();
+  }
+  await pair.converged("t");
+  assert.deepEqual(b.rows("SELECT v FROM t"), [["past"]]);
+});

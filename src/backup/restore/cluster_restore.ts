@@ -9,6 +9,7 @@ import { type ColumnMapping, type LocalTable, TableMapping } from "../../replica
 import type { ChangeStream } from "../../core/change_stream_interface.ts";
 import type { Database } from "../../core/database_interface.ts";
 import { EXIT, MarmotError } from "../../core/errors.ts";
+import { pollUntil } from "../../core/retry.ts";
 import type { Clock } from "../../core/runtime_interface.ts";
 import { type TouchedRow, TouchedRows } from "./touched_rows.ts";
 import { ChangeFeedTable } from "../../sqlite/writer/change_feed_table.ts";
@@ -29,6 +30,8 @@ import { serializeKey } from "../../wire/row_key.ts";
 const POLL_INTERVAL_MS = 50;
 /** How long to wait for the rest of a batch. Its origin may have failed while publishing it. */
 const BATCH_TIMEOUT_MS = 10_000;
+/** How long to wait for this node to apply the messages that are already in the streams. */
+const CATCH_UP_TIMEOUT_MS = 60_000;
 
 export interface ClusterRestoreOptions {
   /** A random ID for this restore. */
@@ -96,12 +99,28 @@ export class ClusterRestore {
     }
   }
 
-  /** Restores the rows and returns the number of changed rows per table. */
+  /**
+   * Restores the rows and returns the number of changed rows per table.
+   * @throws MarmotError (refused) if this node does not catch up with the streams.
+   */
   async run(): Promise<ReadonlyMap<string, number>> {
+    await this.waitUntilCaughtUp();
     for (;;) {
       const changed = await this.tryOnce();
       if (changed !== undefined) return changed;
     }
+  }
+
+  /** If this node had not yet reached the barrier of an earlier restore, that restore would supersede this one. */
+  private async waitUntilCaughtUp(): Promise<void> {
+    const { db, streams, clock, signal } = this.options;
+    const ends = await Promise.all(streams.map(async (stream) => (await stream.state()).lastSequence));
+    const isCaughtUp = () => {
+      const cursors = readPositions(db);
+      return ends.every((end, shard) => (cursors.get(shard)?.sequence ?? 0) >= end);
+    };
+    if (await pollUntil(isCaughtUp, POLL_INTERVAL_MS, clock, signal, CATCH_UP_TIMEOUT_MS)) return;
+    throw restoreError("this node has not caught up with the cluster. Check `marmot status`, or use another node");
   }
 
   /**
