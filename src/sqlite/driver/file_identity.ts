@@ -4,7 +4,10 @@
  */
 import type { Database } from "../../core/database_interface.ts";
 import { openDatabase } from "./connection.ts";
-import { clearPageCache, journalMode } from "./pragmas.ts";
+import { clearPageCache, journalMode, prepareDataVersion } from "./pragmas.ts";
+
+/** The data version of a new connection. Its first read advances the version only if it opens a WAL. */
+const INITIAL_DATA_VERSION = 1n;
 
 export class DatabaseFile {
   private writtenAt: bigint | undefined;
@@ -37,7 +40,8 @@ export class DatabaseFile {
     try {
       const probe = openDatabase(this.db.path);
       try {
-        return journalMode(probe) !== "wal";
+        // This runs after every checkpoint, and asking for the journal mode makes SQLite parse the whole schema.
+        return prepareDataVersion(probe).get()![0] === INITIAL_DATA_VERSION && journalMode(probe) !== "wal";
       } finally {
         probe.close();
       }
