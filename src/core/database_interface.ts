@@ -36,6 +36,8 @@ export interface WalGuard {
   isWalDeleted(): boolean;
   /** Flushes the WAL to disk, so that a following checkpoint starts copying without delay. */
   syncWal(): void;
+  /** Fills `target` from the WAL file. Returns false if there is no WAL or it is too short. */
+  readWal(target: Uint8Array, offset: number): boolean;
 }
 
 export interface Database {

@@ -82,6 +82,11 @@ export class ReaderWalGuard implements WalGuard {
     if (reader !== undefined && process.platform !== "win32") fsyncSync(reader.walDescriptor);
   }
 
+  readWal(target: Uint8Array, offset: number): boolean {
+    const reader = this.attach();
+    return reader !== undefined && readSync(reader.walDescriptor, target, 0, target.length, offset) === target.length;
+  }
+
   /** Closes both connections. A read-only connection cannot checkpoint, so it closes last if the WAL was deleted. */
   closeConnections(): void {
     const { reader } = this;
