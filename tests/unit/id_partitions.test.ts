@@ -10,7 +10,7 @@ import { type IdPartition, IdSequences, nextIdInPartition } from "../../src/sqli
 import { SchemaHistory } from "../../src/sqlite/metadata/schema_history.ts";
 import { createInternalTables } from "../../src/sqlite/catalog/internal_tables.ts";
 import { settle } from "../harness/core_node.ts";
-import { OP_INSERT } from "../../src/wire/change.ts";
+import { OP_DELETE, OP_INSERT } from "../../src/wire/change.ts";
 import { corePair } from "../harness/core_pair.ts";
 import { createRecordingLog } from "../harness/recording_log.ts";
 import { memoryBroker, MemoryStream } from "../harness/memory_stream.ts";
@@ -195,4 +195,25 @@ test("keeps IDs in the node's partition after a resync writes another node's row
   assert.ok(node.applier.applyOutOfBand((work) => work.applyChanges([row], target.local, target.mapping)));
   app.exec("INSERT INTO t(v) VALUES ('next')");
   assert.deepEqual(pair.b.rows("SELECT id FROM t"), [[2100], [3000]]);
+});
+
+test("corrects the counter of a table that has been idle", async () => {
+  await using pair = await corePair("CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, v)");
+  const { b } = pair;
+  const { ids } = b.node.engine;
+  b.node.engine.useIdPartition({ place: 1, of: 2, block: 1_000, holder: "" }, {});
+  const idle = () => [1, 2, 3].forEach(() => assert.ok(b.node.applier.applyOutOfBand(() => {})));
+  const readCounters = () => b.rows("SELECT seq FROM sqlite_sequence");
+  for (const reset of ["UPDATE sqlite_sequence SET seq = 0", "DELETE FROM sqlite_sequence"]) {
+    idle();
+    b.run(reset);
+    assert.ok(ids.checkCounters());
+    assert.deepEqual(readCounters(), [[999]], reset);
+  }
+  idle();
+  // A remote delete reveals a higher ID without changing the local counter.
+  const shape = b.node.mapping.logs.get("t")!.shape;
+  ids.observeIds({ ...shape, changes: [{ op: OP_DELETE, seq: 0, stamp: 0n, values: [2_100n] }] });
+  idle();
+  assert.deepEqual(readCounters(), [[2_999]]);
 });

@@ -42,7 +42,8 @@ export class EntryReader {
   private selectedLengthCount = 0;
   /** For each column, the index of its length in the result row, or 0 if the length is not selected. */
   private lengthIndexes: readonly number[] = [];
-  private pool = new Uint8Array(POOL_BYTES);
+  /** Allocated on first use, because most tables go unchanged for long periods. */
+  private pool = new Uint8Array(0);
   private poolOffset = 0;
 
   /**
@@ -131,7 +132,7 @@ export class EntryReader {
   }
 
   private encodeAscii(text: string): Uint8Array | undefined {
-    if (this.poolOffset + text.length > POOL_BYTES) {
+    if (this.poolOffset + text.length >= this.pool.length) {
       this.pool = new Uint8Array(POOL_BYTES);
       this.poolOffset = 0;
     }

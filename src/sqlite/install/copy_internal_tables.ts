@@ -14,7 +14,7 @@ import {
   PARKED_TABLE,
   PARTS_TABLE,
 } from "../catalog/internal_tables.ts";
-import { id } from "../driver/quote.ts";
+import { id, quoteString } from "../driver/quote.ts";
 
 /**
  * Maps the tables that store whole messages to their grouping column. New rows have higher IDs, and within a group the
@@ -34,7 +34,9 @@ const MAX_ROWID = 2n ** 63n - 1n;
 
 /** Lists the internal tables that exist. A backup written by an older version may lack some. */
 export function listInternalTables(db: Database): string[] {
-  const existing = db.prepare("SELECT name FROM main.sqlite_schema WHERE type = 'table'").all().flat();
+  const names = INTERNAL_TABLES.map(quoteString).join();
+  const existing = db.prepare(`SELECT name FROM main.sqlite_schema WHERE type = 'table' AND name IN (${names})`).all()
+    .flat();
   return INTERNAL_TABLES.filter((name) => existing.includes(name));
 }
 
@@ -86,7 +88,8 @@ function syncFile(path: string): void {
 
 /** Throws if a schema tool has just dropped the internal tables, so that the previous backup is not overwritten. */
 function requireTables(db: Database): void {
-  if (CORE_TABLES.some((name) => !listInternalTables(db).includes(name))) {
+  const existing = listInternalTables(db);
+  if (CORE_TABLES.some((name) => !existing.includes(name))) {
     throw new Error("Marmot's internal tables are missing");
   }
 }

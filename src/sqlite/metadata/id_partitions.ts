@@ -99,6 +99,8 @@ interface ManagedTable {
   readonly largest: LazyStatement;
   /** The highest ID that this process has observed, including IDs of deleted rows. */
   highestSeen: bigint;
+  /** A counter value that was found to be valid and already stored as the table's highest ID. */
+  settledSeq?: bigint;
 }
 
 /** Maintains the ID triggers and `sqlite_sequence` counters of the captured AUTOINCREMENT tables. */
@@ -114,7 +116,7 @@ export class IdSequences {
 
   constructor(private readonly db: Database) {
     this.sequences = new LazyStatement(db, () => "SELECT rowid, name, seq FROM main.sqlite_sequence ORDER BY rowid");
-    this.highest = new LazyStatement(db, () => `SELECT name, highest FROM ${IDS_TABLE}`);
+    this.highest = new LazyStatement(db, () => `SELECT highest FROM ${IDS_TABLE} WHERE name = ?`);
   }
 
   /**
@@ -209,6 +211,7 @@ export class IdSequences {
     const sequences = this.readSequences();
     const allValid = [...this.tables.values()].every((managed) => {
       const counters = sequences.get(managed.table.name) ?? [];
+      if (isSettled(managed, counters)) return true;
       managed.highestSeen = maxCounter(counters, managed.highestSeen);
       return counters.length > 0 && this.isCounterValid(counters[0]!.seq, managed.highestSeen);
     });
@@ -240,15 +243,15 @@ export class IdSequences {
   private adjustAllCounters(rescan: boolean): void {
     if (this.partition === undefined || this.tables.size === 0) return;
     const sequences = this.readSequences();
-    const known = new Map(this.highest.all().map(([name, highest]) => [String(name), highest as bigint]));
     for (const [name, managed] of this.tables) {
       const counters = sequences.get(managed.table.name) ?? [];
-      const before = known.get(name) ?? 0n;
+      if (isSettled(managed, counters)) continue;
+      const before = (this.highest.get(name)?.[0] ?? 0n) as bigint;
       const hasDecreased = maxCounter(counters, 0n) < managed.highestSeen;
       managed.highestSeen = maxCounter(counters, managed.highestSeen > before ? managed.highestSeen : before);
       if (rescan || counters.length !== 1 || !this.isCounterValid(counters[0]!.seq, managed.highestSeen)) {
         this.advanceCounter(managed, counters, rescan || hasDecreased);
-      }
+      } else if (counters[0]!.seq === before) managed.settledSeq = before;
       if (managed.highestSeen > before) raiseHighestId(this.db, name, managed.highestSeen);
     }
   }
@@ -290,6 +293,11 @@ export class IdSequences {
     }
     return found;
   }
+}
+
+/** Returns true if a table has been idle since its counter last needed no adjustment. */
+function isSettled({ settledSeq, highestSeen }: ManagedTable, counters: SequenceRows): boolean {
+  return counters.length === 1 && counters[0]!.seq === settledSeq && highestSeen === settledSeq;
 }
 
 function maxCounter(sequence: SequenceRows, minimum: bigint): bigint {
